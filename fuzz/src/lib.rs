@@ -229,7 +229,7 @@ pub fn block_index(data: &[u8]) -> bool {
         let pattern = synod_promql::Matcher::new(name, "=~", ".+").expect("a pattern");
         let _ = index.select(&[pattern]);
     }
-    index.all().is_ok_and(|all| all.iter().all(|number| index.series(*number).is_ok()))
+    index.all_postings().is_ok_and(|all| all.iter().all(|number| index.series(*number).is_ok()))
 }
 
 /// Decodes the bytes as a chunk, which must contain as many samples as it declares.
@@ -287,7 +287,7 @@ pub fn template(data: &[u8]) -> bool {
         value: 12.5,
         external_labels: &labels,
         external_url: "http://localhost/x",
-        at: 1_500,
+        timestamp_ms: 1_500,
         source: &Nothing,
         limits: synod_promql::Limits::default(),
     };
@@ -439,7 +439,8 @@ pub fn monitored(samples: i64) -> (synod_tsdb::Head, MemDisk) {
     for round in 0..samples {
         let (at, value) = (1_000 * round, (round % 7) as f64);
         for id in series {
-            head.append(id, synod_promql::Sample { at, value }).expect("append succeeds");
+            head.append(id, synod_promql::Sample { timestamp_ms: at, value })
+                .expect("append succeeds");
         }
         gather.add(&head, at, &series.map(|id| (id, value)));
     }

@@ -125,7 +125,7 @@ fn run_packages(runner: Runner, filters: &[&str]) -> Result<(), String> {
 
 /// `cargo xtask test --all`: everything, for hours. A missing prerequisite is a failure, and a part
 /// that fails stops no other.
-pub fn all() -> Result<(), String> {
+pub fn run_all() -> Result<(), String> {
     fn strict<'a>(env: &'a [(&'a str, &'a str)]) -> Runner<'a> {
         Runner { env, strict: true, show_output: false }
     }

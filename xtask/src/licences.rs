@@ -85,8 +85,8 @@ fn eval_term(tokens: &mut Tokens<'_>) -> Option<bool> {
         return (tokens.next()? == ")").then_some(inner);
     }
     if tokens.next_if_eq(&"WITH").is_some() {
-        let whole = format!("{token} WITH {}", tokens.next()?);
-        return Some(ALLOWED.contains(&whole.as_str()));
+        let with_exception = format!("{token} WITH {}", tokens.next()?);
+        return Some(ALLOWED.contains(&with_exception.as_str()));
     }
     Some(ALLOWED.contains(&token))
 }

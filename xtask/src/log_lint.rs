@@ -104,7 +104,7 @@ fn arguments(text: &str) -> Vec<&str> {
 mod tests {
     use super::*;
 
-    fn found(code: &str) -> Vec<String> {
+    fn findings_for(code: &str) -> Vec<String> {
         let names: BTreeSet<String> = ["error", "peer", "count"].map(str::to_owned).into();
         let (mut used, mut findings) = (BTreeSet::new(), Vec::new());
         check("crates/x/src/y.rs", code, &names, &mut used, &mut findings);
@@ -120,7 +120,7 @@ mod tests {
             "tracing::info!(\"{event}\");",
             "fn f() {}\n#[cfg(test)]\nmod tests { tracing::info!(\"{x}\"); }",
         ] {
-            assert_eq!(found(good), Vec::<String>::new(), "{good}");
+            assert_eq!(findings_for(good), Vec::<String>::new(), "{good}");
         }
         for (bad, why) in [
             ("\n\ntracing::info!(\"read {file}\");", "crates/x/src/y.rs:3: a value is in"),
@@ -128,7 +128,7 @@ mod tests {
             ("tracing::info!(why = %e, \"x\");", "\"why\" is no field"),
             ("tracing::info!(?other, \"x\");", "\"other\" is no field"),
         ] {
-            let findings = found(bad);
+            let findings = findings_for(bad);
             assert!(findings.len() == 1 && findings[0].contains(why), "{bad}: {findings:?}");
         }
     }

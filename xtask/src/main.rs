@@ -79,7 +79,7 @@ fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let argv: Vec<&str> = args.iter().map(String::as_str).collect();
     let done = match argv.as_slice() {
-        ["test", "--all"] => levels::all(),
+        ["test", "--all"] => levels::run_all(),
         ["test", "--cluster", rest @ ..] => levels::cluster(rest),
         ["test", "--packages", rest @ ..] => levels::packages(rest),
         ["test", "-p", name] => test_selection::run(&root(), name),

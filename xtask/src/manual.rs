@@ -23,8 +23,12 @@ pub fn write(root: &Path, check: bool) -> Result<(), String> {
         |name: &str| std::fs::read_to_string(root.join(name)).map_err(|e| format!("{name}: {e}"));
     let text = settings(&read(SOURCE)?)?;
     if check {
-        let same = read(PAGE).is_ok_and(|have| have == text);
-        return if same { Ok(()) } else { Err(format!("{PAGE} is old: run `cargo xtask manual`")) };
+        let is_current = read(PAGE).is_ok_and(|have| have == text);
+        return if is_current {
+            Ok(())
+        } else {
+            Err(format!("{PAGE} is old: run `cargo xtask manual`"))
+        };
     }
     std::fs::write(root.join(PAGE), text).map_err(|e| format!("{PAGE}: {e}"))
 }
@@ -58,9 +62,9 @@ fn settings(source: &str) -> Result<String, String> {
         // Prefer the declared default if it is a plain number or the help gives none.
         let declared = line.split(" = ").nth(1).and_then(|rest| rest.split(", \"").next());
         let declared = declared.unwrap_or_default().replace('_', "").replace(".into()", "");
-        let plain = !declared.is_empty() && declared.chars().all(|c| c.is_ascii_digit());
+        let is_number = !declared.is_empty() && declared.chars().all(|c| c.is_ascii_digit());
         let default = match declared.trim_matches('"') {
-            word if plain || output.is_empty() => word,
+            word if is_number || output.is_empty() => word,
             _ => output.trim_end_matches(']'),
         };
         page += &format!("| `{name}` | {value} | {default} | {meaning} |\n");
@@ -82,7 +86,7 @@ pub fn check_links(root: &Path, findings: &mut Vec<String>) {
         .collect();
     let (mut named, map) = (Vec::new(), root.join("docs/README.md").canonicalize().ok());
     for (page, text) in &texts {
-        let short = page.strip_prefix(root).unwrap_or(page).display();
+        let relative_path = page.strip_prefix(root).unwrap_or(page).display();
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             if link.contains("://") {
                 continue;
@@ -97,7 +101,7 @@ pub fn check_links(root: &Path, findings: &mut Vec<String>) {
                     || texts.get(to).is_some_and(|text| headings(text).any(|h| h == heading))
             });
             if !exists {
-                findings.push(format!("{short} links to {link}, which does not exist"));
+                findings.push(format!("{relative_path} links to {link}, which does not exist"));
             }
             if Some(page) == map.as_ref() {
                 named.extend(to.ok());
@@ -123,8 +127,8 @@ fn headings(text: &str) -> impl Iterator<Item = String> {
     let titles = text.lines().filter(|line| line.starts_with('#'));
     titles.map(|line| {
         let title = line.trim_start_matches('#').trim().to_lowercase();
-        let kept = title.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
-        kept.map(|c| if c == ' ' { '-' } else { c }).collect()
+        let slug_chars = title.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
+        slug_chars.map(|c| if c == ' ' { '-' } else { c }).collect()
     })
 }
 
@@ -134,7 +138,7 @@ mod tests {
     fn generates_settings_rows_and_heading_anchors() {
         let source = "\nsettings! {\n    /// Where it is; not there: none [default: x]\n    \
                       data_dir: PathBuf = PathBuf::new(), \"SYNOD_DATA_DIR\", \"DIR\";\n}\n";
-        let page = super::settings(source).expect("a page");
+        let page = super::settings(source).unwrap();
         assert!(
             page.ends_with("| `data-dir` | DIR | x | Where it is; not there: none |\n"),
             "{page}"

@@ -83,8 +83,8 @@ fn text<'a>(series: &'a Value, field: &str) -> Result<&'a str, String> {
 }
 
 fn samples(series: &Value, field: &str) -> Result<Vec<f64>, String> {
-    let all = series[field].as_array().ok_or_else(|| format!("a series has no `{field}`"))?;
-    Ok(all.iter().map(|sample| sample.as_f64().unwrap_or(f64::NAN)).collect())
+    let samples = series[field].as_array().ok_or_else(|| format!("a series has no `{field}`"))?;
+    Ok(samples.iter().map(|sample| sample.as_f64().unwrap_or(f64::NAN)).collect())
 }
 
 fn evaluate(case: &Value) -> Result<Outcome, String> {
@@ -125,8 +125,8 @@ fn evaluate(case: &Value) -> Result<Outcome, String> {
     let ranking = rank(&series, &CallGraph::new(calls), case["entry"].as_str());
     Ok(match case["root_cause"].as_str() {
         Some(origin) => {
-            let place = ranking.candidates.iter().position(|one| one.owner == origin);
-            Outcome::Fault(place, ranking.level)
+            let position = ranking.candidates.iter().position(|one| one.owner == origin);
+            Outcome::Fault(position, ranking.level)
         }
         None => Outcome::Quiet(ranking.level),
     })
@@ -146,9 +146,9 @@ mod tests {
             });
             json!({"root_cause": origin, "entry": "web", "calls": {"web": ["db"]}, "series": series})
         };
-        let all = [case(Some("db"), 2.0), case(Some("web"), 2.0), case(None, 0.1)];
-        let all = all.map(|case| evaluate(&case).expect("a valid case"));
-        let line = row("set", &all);
+        let cases = [case(Some("db"), 2.0), case(Some("web"), 2.0), case(None, 0.1)];
+        let outcomes = cases.map(|case| evaluate(&case).unwrap());
+        let line = row("set", &outcomes);
         let cells: Vec<&str> = line.split_whitespace().collect();
         assert_eq!(cells, ["set", "2", "1", "2", "2", "1", "0"]);
         assert!(evaluate(&json!({"series": [{}]})).is_err());

@@ -50,8 +50,8 @@ pub fn check(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
             ));
         }
     }
-    let named = rows.iter().flat_map(|row| row.changed.iter().chain(&row.crates));
-    for name in named.filter(|name| !existing.contains(*name)) {
+    let names = rows.iter().flat_map(|row| row.changed.iter().chain(&row.crates));
+    for name in names.filter(|name| !existing.contains(*name)) {
         found.push(format!("{PAGE}: there is no crate {name}"));
     }
     let suites = root.join("crates/synod/tests/cluster");

@@ -318,20 +318,20 @@ fn is_function(code: &str) -> bool {
 fn check_architecture(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
     let text = std::fs::read_to_string(root.join("ARCHITECTURE.md"))
         .map_err(|e| format!("ARCHITECTURE.md: {e}"))?;
-    let named: BTreeSet<&str> = text
+    let mentioned_paths: BTreeSet<&str> = text
         .split('`')
         .skip(1)
         .step_by(2)
         .filter(|p| p.contains('/') && !p.contains(' ') && !p.starts_with('/') && !p.contains("::"))
         .collect();
-    for path in &named {
+    for path in &mentioned_paths {
         if !root.join(path.trim_end_matches('/')).exists() {
             findings.push(format!("ARCHITECTURE.md names `{path}`, which does not exist"));
         }
     }
     for entry in std::fs::read_dir(root.join("crates")).map_err(|e| e.to_string())?.flatten() {
         let name = format!("crates/{}", entry.file_name().to_string_lossy());
-        if !named.iter().any(|n| n.trim_end_matches('/') == name) {
+        if !mentioned_paths.iter().any(|n| n.trim_end_matches('/') == name) {
             findings.push(format!("ARCHITECTURE.md does not mention `{name}`"));
         }
     }
@@ -387,12 +387,12 @@ mod tests {
         super::check_banned("crates/kv-replica/src/x.rs", "let t = Instant::now();", &mut findings);
         super::check_banned("crates/kv-runtime/src/x.rs", "let t = Instant::now();", &mut findings);
         assert_eq!(findings.len(), 1, "{findings:?}");
-        let behind = "#[cfg(test)]\nmod tests;\nlet t = Instant::now();";
-        super::check_banned("crates/kv-replica/src/x.rs", behind, &mut findings);
+        let after_test_mod = "#[cfg(test)]\nmod tests;\nlet t = Instant::now();";
+        super::check_banned("crates/kv-replica/src/x.rs", after_test_mod, &mut findings);
         assert_eq!(findings.len(), 2, "{findings:?}");
         findings.pop();
-        let long = format!("pub(super) fn long() {{\n{}}}\n", "    x();\n".repeat(100));
-        super::check_sizes("crates/kv-replica/src/x.rs", &long, &mut findings);
+        let long_fn = format!("pub(super) fn long() {{\n{}}}\n", "    x();\n".repeat(100));
+        super::check_sizes("crates/kv-replica/src/x.rs", &long_fn, &mut findings);
         assert_eq!(findings.len(), 2, "{findings:?}");
     }
 }

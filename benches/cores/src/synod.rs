@@ -107,7 +107,9 @@ impl<const WHICH: u8> Replica for Synod<WHICH> {
                         }
                     }
                 }
-                Output::Refused { why, .. } => return Err(format!("refused: {why:?}").into()),
+                Output::Refused { reason, .. } => {
+                    return Err(format!("refused: {reason:?}").into());
+                }
                 Output::NeedSnapshot { to } | Output::ReadJournal { to, .. } => {
                     return Err(format!("{to} wants the state").into());
                 }

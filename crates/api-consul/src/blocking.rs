@@ -37,12 +37,12 @@ pub struct Listing {
     pub waited: Duration,
 }
 
-/// The revisions that bear on a result.
+/// The revisions that determine a result's index.
 #[derive(Clone, Copy, Debug)]
 struct Revisions {
     current: u64,
     /// The latest write among the pairs, unless there are none.
-    newest: Option<u64>,
+    last_write: Option<u64>,
     /// The latest deletion that may have been in the range.
     deletion: u64,
 }
@@ -50,19 +50,19 @@ struct Revisions {
 #[derive(PartialEq, Eq, Debug)]
 enum Change {
     Certain,
-    /// The result has changed if it had another number of keys.
+    /// The result has changed if its key count differs from the count at the client's index.
     IfCountDiffers,
     Impossible,
 }
 
 impl Revisions {
     fn index(self) -> u64 {
-        self.newest.map_or(self.current, |newest| newest.max(self.deletion)).max(1)
+        self.last_write.map_or(self.current, |newest| newest.max(self.deletion)).max(1)
     }
 
     fn change_after(self, index: u64) -> Change {
         // Clients that know no index yet may send 1, and expect an answer.
-        if self.newest.is_some_and(|newest| newest > index) || index == 1 && self.index() > 1 {
+        if self.last_write.is_some_and(|newest| newest > index) || index == 1 && self.index() > 1 {
             Change::Certain
         } else if self.deletion > index {
             Change::IfCountDiffers
@@ -81,12 +81,12 @@ fn revisions(state: &State, query: &Query, pairs: &[KeyValue]) -> Result<Revisio
         let marker = get(state, query.deletion_marker.clone())?;
         marker.map_or(state.revision(), |pair| pair.mod_revision) as u64
     };
-    Ok(Revisions { current: state.revision() as u64, newest, deletion })
+    Ok(Revisions { current: state.revision() as u64, last_write: newest, deletion })
 }
 
 impl Store {
-    /// Reads a range. With an index, waits until the range differs from what it was then, the time is
-    /// up, or the node drains its `connections`.
+    /// Reads a range. With an index, waits until the range has changed since that index, the wait
+    /// times out, or the node drains its `connections`.
     pub async fn query(&self, query: &Query, connections: &ServerStats) -> Result<Listing> {
         let options = query.options;
         if !options.is_stale {
@@ -98,34 +98,36 @@ impl Store {
             let state = self.state();
             let pairs = self.read(&state, query.range.clone(), query.keys_only).await?;
             let revisions = revisions(&state, query, &pairs)?;
-            let is_due = match revisions.change_after(options.index) {
+            let should_return = match revisions.change_after(options.index) {
                 _ if is_last => true,
                 Change::Certain => true,
                 Change::Impossible => false,
-                // If the index is compacted, the query may return without news, as Consul's may.
+                // If the index is compacted, the query may return an unchanged result, as Consul's
+                // may.
                 Change::IfCountDiffers => {
                     let before =
                         self.count(&state, query.range.clone(), options.index as i64).await;
                     before != Ok(pairs.len())
                 }
             };
-            if is_due {
+            if should_return {
                 return Ok(Listing { pairs, index: revisions.index(), waited });
             }
             let from = state.revision() + 1;
             // Waiting must not keep an old state or a large result in memory.
             drop((state, pairs));
             let paused = Instant::now();
-            let left = options.wait.saturating_sub(started.elapsed());
+            let remaining = options.wait.saturating_sub(started.elapsed());
             let change =
-                self.keyspace.wait_for_change_within(query.range.clone(), from, false, left);
-            is_last = left.is_zero() || !self.wait(change, options, connections).await?;
+                self.keyspace.wait_for_change_within(query.range.clone(), from, false, remaining);
+            is_last = remaining.is_zero() || !self.wait(change, options, connections).await?;
             waited += paused.elapsed();
         }
     }
 
-    /// Reads the catalog with `answer`. With an index or a `hash`, waits until the answer differs from
-    /// the client's, the time is up, or the node drains its `connections`. Also returns the time waited.
+    /// Reads the catalog with `answer`. With an index or a `hash`, waits until the answer differs
+    /// from the client's, the wait times out, or the node drains its `connections`. Also returns
+    /// the time waited.
     pub async fn query_catalog(
         &self,
         (options, hash): (ReadOptions, &str),
@@ -151,14 +153,15 @@ impl Store {
             last_hash = Some(found.hash);
             drop(found.body);
             let paused = Instant::now();
-            let left = options.wait.saturating_sub(started.elapsed());
-            let change = async { tokio::time::timeout(left, changes.changed()).await.is_ok() };
-            is_last = left.is_zero() || !self.wait(change, options, connections).await?;
+            let remaining = options.wait.saturating_sub(started.elapsed());
+            let change = async { tokio::time::timeout(remaining, changes.changed()).await.is_ok() };
+            is_last = remaining.is_zero() || !self.wait(change, options, connections).await?;
             waited += paused.elapsed();
         }
     }
 
-    /// Waits for `change`, which returns `false` on a timeout. Returns whether there may be news.
+    /// Waits for `change`, which returns `false` on a timeout. Returns whether the result may have
+    /// changed.
     async fn wait(
         &self,
         change: impl Future<Output = bool>,
@@ -176,13 +179,14 @@ impl Store {
                 self.metrics.wakeups.add(u64::from(is_woken));
                 Ok(is_woken)
             }
-            reason = self.lose_quorum(), if !options.is_stale => Err(reason),
+            reason = self.wait_for_quorum_loss(), if !options.is_stale => Err(reason),
             () = connections.on_drain() => Ok(false),
         }
     }
 
-    /// Resolves when this node is cut off. A lock's holder must learn that it would see no changes.
-    async fn lose_quorum(&self) -> Error {
+    /// Resolves when this node is cut off from the quorum. A lock holder must learn that it can no
+    /// longer see changes.
+    async fn wait_for_quorum_loss(&self) -> Error {
         let mut leadership = self.keyspace.leadership();
         loop {
             // Thousands of queries may wait, so they have no timers while there is a leader.
@@ -205,20 +209,20 @@ mod tests {
 
     #[test]
     fn index_covers_deletions_and_is_never_zero() {
-        assert_eq!(Revisions { current: 9, newest: Some(4), deletion: 0 }.index(), 4);
-        assert_eq!(Revisions { current: 9, newest: Some(4), deletion: 6 }.index(), 6);
-        assert_eq!(Revisions { current: 9, newest: None, deletion: 6 }.index(), 9);
-        assert_eq!(Revisions { current: 0, newest: None, deletion: 0 }.index(), 1);
+        assert_eq!(Revisions { current: 9, last_write: Some(4), deletion: 0 }.index(), 4);
+        assert_eq!(Revisions { current: 9, last_write: Some(4), deletion: 6 }.index(), 6);
+        assert_eq!(Revisions { current: 9, last_write: None, deletion: 6 }.index(), 9);
+        assert_eq!(Revisions { current: 0, last_write: None, deletion: 0 }.index(), 1);
     }
 
     #[test]
-    fn writes_to_other_keys_are_no_change() {
-        let list = Revisions { current: 9, newest: Some(4), deletion: 6 };
+    fn writes_to_other_keys_do_not_count_as_changes() {
+        let list = Revisions { current: 9, last_write: Some(4), deletion: 6 };
         assert_eq!(list.change_after(3), Change::Certain);
         assert_eq!(list.change_after(4), Change::IfCountDiffers);
         assert_eq!(list.change_after(6), Change::Impossible);
         assert_eq!(list.change_after(100), Change::Impossible);
-        let missing = Revisions { current: 9, newest: None, deletion: 0 };
+        let missing = Revisions { current: 9, last_write: None, deletion: 0 };
         assert_eq!(missing.change_after(5), Change::Impossible);
         assert_eq!(missing.change_after(1), Change::Certain);
     }

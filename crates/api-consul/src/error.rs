@@ -70,10 +70,10 @@ impl fmt::Display for Error {
             Error::NoSession(id) => write!(f, "Session id '{}' not found", id.escape_debug()),
             Error::Method(method) => write!(f, "method {method} not allowed"),
             // OpenTofu splits its state when it reads "too large".
-            Error::TooLarge(what, max, unit) => {
-                write!(f, "{what} is too large: the limit is {max} {unit}")
+            Error::TooLarge(subject, max, unit) => {
+                write!(f, "{subject} is too large: the limit is {max} {unit}")
             }
-            Error::NotImplemented(what) => write!(f, "Synod does not implement {what}"),
+            Error::NotImplemented(subject) => write!(f, "Synod does not implement {subject}"),
             Error::Keyspace(reason) => write!(f, "{reason}"),
         }
     }

@@ -60,10 +60,10 @@ pub struct Snapshot {
     /// The entries that the operations name, except those that only `delete-tree` covers.
     pub entries: BTreeMap<String, Entry>,
     /// The revision of the keys' deletion marker, or 0 if it is missing.
-    pub deletion: i64,
-    /// Those of the sessions named by `lock` that are alive.
+    pub deletion_revision: i64,
+    /// The live sessions among those that `lock` operations name.
     pub live_sessions: BTreeSet<String>,
-    /// Those of the keys named by `lock` that are in a lock delay.
+    /// The keys of `lock` operations that are in a lock delay.
     pub delayed: BTreeSet<String>,
 }
 
@@ -159,7 +159,7 @@ fn guards(ops: &[KvOp], snapshot: &Snapshot) -> Vec<Compare> {
         match &op.verb {
             Verb::GetTree => guards.extend([
                 not_written_after(entry_range(&op.key), snapshot.revision),
-                mod_revision_eq(layout::key_deletion_marker(), snapshot.deletion),
+                mod_revision_eq(layout::key_deletion_marker(), snapshot.deletion_revision),
             ]),
             Verb::Lock(id) => guards.extend([
                 key_exists(layout::session_key(id, layout::TTL)),
@@ -181,7 +181,7 @@ struct Draft<'a> {
     deletions: Vec<Op>,
 }
 
-fn unmet<T>(reason: String) -> Result<T, Failure> {
+fn condition_failed<T>(reason: String) -> Result<T, Failure> {
     Err(Failure::Condition(reason))
 }
 
@@ -200,7 +200,7 @@ impl Draft<'_> {
         let old = found.unwrap_or_else(|| Entry { key: key.clone(), ..Entry::default() });
         match &op.verb {
             Verb::Cas(index) if *index != old.modify_index => {
-                unmet(format!("failed to set key {key:?}, index is stale"))
+                condition_failed(format!("failed to set key {key:?}, index is stale"))
             }
             // Consul keeps the holder, but resets the lock index.
             Verb::Set | Verb::Cas(_) => Ok(self.write(op, 0, &old.session)),
@@ -209,10 +209,10 @@ impl Draft<'_> {
             }
             Verb::Lock(id) => self.lock(op, id, &old),
             Verb::Unlock(id) if *id == old.session => Ok(self.write(op, old.lock_index, "")),
-            Verb::Unlock(_) => unmet(format!(
+            Verb::Unlock(_) => condition_failed(format!(
                 "failed to unlock key {key:?}, lock isn't held, or is held by another session"
             )),
-            Verb::Get if !exists => unmet(format!("key {key:?} doesn't exist")),
+            Verb::Get if !exists => condition_failed(format!("key {key:?} doesn't exist")),
             Verb::Get | Verb::GetOrEmpty => Ok(vec![old]),
             Verb::GetTree => {
                 let from = (Bound::Included(key.as_str()), Bound::Unbounded);
@@ -220,24 +220,24 @@ impl Draft<'_> {
                 Ok(after.take_while(|entry| entry.key.starts_with(key.as_str())).cloned().collect())
             }
             Verb::CheckIndex(_) if !exists => {
-                unmet(format!("failed to check index, key {key:?} doesn't exist"))
+                condition_failed(format!("failed to check index, key {key:?} doesn't exist"))
             }
-            Verb::CheckIndex(index) if *index != old.modify_index => unmet(format!(
+            Verb::CheckIndex(index) if *index != old.modify_index => condition_failed(format!(
                 "failed index check for key {key:?}, current modify index {} != {index}",
                 old.modify_index
             )),
             Verb::CheckSession(_) if !exists => {
-                unmet(format!("failed to check session, key {key:?} doesn't exist"))
+                condition_failed(format!("failed to check session, key {key:?} doesn't exist"))
             }
-            Verb::CheckSession(id) if *id != old.session => unmet(format!(
+            Verb::CheckSession(id) if *id != old.session => condition_failed(format!(
                 "failed session check for key {key:?}, current session {:?} != {id:?}",
                 old.session
             )),
             Verb::CheckIndex(_) | Verb::CheckSession(_) => Ok(without_value(old)),
-            Verb::CheckNotExists if exists => unmet(format!("key {key:?} exists")),
+            Verb::CheckNotExists if exists => condition_failed(format!("key {key:?} exists")),
             Verb::CheckNotExists => Ok(Vec::new()),
             Verb::DeleteCas(index) if exists && *index != old.modify_index => {
-                unmet(format!("failed to delete key {key:?}, index is stale"))
+                condition_failed(format!("failed to delete key {key:?}, index is stale"))
             }
             Verb::Delete | Verb::DeleteCas(_) => {
                 if self.entries.remove(key).is_some() {
@@ -257,7 +257,7 @@ impl Draft<'_> {
     fn lock(&mut self, op: &KvOp, id: &str, old: &Entry) -> Result<Vec<Entry>, Failure> {
         let key = &op.key;
         if self.snapshot.delayed.contains(key) {
-            unmet(format!("failed to lock key {key:?} due to lock delay"))
+            condition_failed(format!("failed to lock key {key:?} due to lock delay"))
         } else if !self.snapshot.live_sessions.contains(id) {
             // Patroni matches this message, and creates a new session.
             Err(Failure::Invalid(format!("invalid session {id:?}")))
@@ -266,7 +266,7 @@ impl Draft<'_> {
         } else if old.session.is_empty() {
             Ok(self.write(op, old.lock_index + 1, id))
         } else {
-            unmet(format!("failed to lock key {key:?}, lock is already held"))
+            condition_failed(format!("failed to lock key {key:?}, lock is already held"))
         }
     }
 
@@ -290,7 +290,8 @@ impl Draft<'_> {
         without_value(entry)
     }
 
-    /// Returns the net effect. Deletions come first, because a put may follow one of the same key.
+    /// Returns the net writes. Deletions come first, because a key may be deleted and then put
+    /// again.
     fn into_writes(self) -> Vec<Op> {
         let mut writes = self.deletions;
         if !writes.is_empty() {
@@ -319,7 +320,7 @@ pub fn fold_keys<'a>(
     separator: &str,
 ) -> Vec<&'a str> {
     let fold = |key: &'a str| match key.get(prefix.len()..).and_then(|rest| rest.find(separator)) {
-        Some(at) if !separator.is_empty() => &key[..prefix.len() + at + separator.len()],
+        Some(pos) if !separator.is_empty() => &key[..prefix.len() + pos + separator.len()],
         _ => key,
     };
     let mut folded: Vec<&str> = keys.map(fold).collect();
@@ -351,7 +352,7 @@ mod tests {
     fn snapshot() -> Snapshot {
         let entries = [entry("free", ""), entry("held", "a")];
         Snapshot {
-            deletion: 1,
+            deletion_revision: 1,
             revision: 8,
             entries: entries.map(|entry| (entry.key.clone(), entry)).into(),
             live_sessions: ["a".to_owned(), "b".to_owned()].into(),
@@ -420,17 +421,17 @@ mod tests {
     fn plain_put_keeps_the_holder_and_release_keeps_the_lock_index() {
         let (outcome, txn) = run(&[op(Verb::Set, "held", "new")]);
         assert_eq!((outcome.results[0].session.as_str(), outcome.results[0].lock_index), ("a", 0));
-        assert_eq!(txn.expect("a write").compare, [mod_revision_eq(entry_key("held"), 5)]);
+        assert_eq!(txn.unwrap().compare, [mod_revision_eq(entry_key("held"), 5)]);
         let (outcome, txn) = run(&[op(Verb::Unlock("a".into()), "held", "new")]);
         assert_eq!((outcome.results[0].session.as_str(), outcome.results[0].lock_index), ("", 1));
-        assert!(txn.expect("a write").success.contains(&delete(single_key(held_key("a", "held")))));
+        assert!(txn.unwrap().success.contains(&delete(single_key(held_key("a", "held")))));
     }
 
     #[test]
     fn lone_put_requires_only_that_the_key_is_still_unlocked() {
         let (_, txn) = run(&[op(Verb::Set, "free", "new")]);
         let created = compare_eq(entry_key("free"), CompareTarget::Create(3));
-        assert_eq!(txn.expect("a write").compare, [layout::is_unlocked("free"), created]);
+        assert_eq!(txn.unwrap().compare, [layout::is_unlocked("free"), created]);
     }
 
     #[test]
@@ -448,15 +449,15 @@ mod tests {
             put(layout::key_deletion_marker(), "", 0),
             put(entry_key("free"), new.encode(), 0),
         ];
-        assert_eq!(txn.expect("a write").success, writes);
+        assert_eq!(txn.unwrap().success, writes);
         assert_eq!(outcome.results[1..], [new]);
     }
 
     #[test]
     fn repeated_reads_count_against_the_limit() {
         let mut snapshot = snapshot();
-        let large = Entry { value: vec![0; 1 << 20].into(), ..entry("large", "") };
-        snapshot.entries.insert("large".into(), large);
+        let large_entry = Entry { value: vec![0; 1 << 20].into(), ..entry("large", "") };
+        snapshot.entries.insert("large".into(), large_entry);
         let ops = vec![op(Verb::GetTree, "l", ""); 100];
         assert!(matches!(plan(&ops, &snapshot), Err(Error::TooLarge(..))));
     }

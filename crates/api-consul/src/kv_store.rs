@@ -112,8 +112,8 @@ impl Store {
         {
             committed = self.keyspace.commit_if_permitted(&Command::Txn(txn), &permit).await;
         }
-        let (outcome, at) = committed?;
-        Ok(matches!(outcome, Outcome::Txn(result) if result.succeeded).then_some(at.revision))
+        let (outcome, meta) = committed?;
+        Ok(matches!(outcome, Outcome::Txn(result) if result.succeeded).then_some(meta.revision))
     }
 
     /// Pauses after a conflict, or gives up if the attempts since `started` have taken too long.
@@ -135,7 +135,8 @@ impl Store {
     ) -> Result<TxnOutcome> {
         let permit = |users: &AuthStore| client.permit_ops(users, ops);
         let is_read_only = ops.iter().all(|op| !op.verb.is_write());
-        // A write first tries the local state without a barrier, because the log checks its guards.
+        // A write first tries the local state without a barrier, because its guards are checked
+        // when the log entry is applied.
         let mut is_synced = is_read_only;
         if is_read_only && !is_stale {
             self.keyspace.barrier().await?;
@@ -149,7 +150,7 @@ impl Store {
                 None if is_synced => return Ok(outcome),
                 None => self.keyspace.barrier().await?,
                 Some(mut txn) => {
-                    if snapshot.deletion == 0 {
+                    if snapshot.deletion_revision == 0 {
                         // Without the marker, the index of every list rises with every revision.
                         let marker = put(layout::key_deletion_marker(), "", 0);
                         if !txn.success.contains(&marker) {
@@ -168,12 +169,16 @@ impl Store {
         }
     }
 
-    /// Reads what the operations depend on.
+    /// Reads the state that the operations depend on.
     async fn snapshot(&self, ops: &[KvOp]) -> Result<Snapshot> {
         let state = self.state();
         let deletion =
             get(&state, layout::key_deletion_marker())?.map_or(0, |pair| pair.mod_revision);
-        let mut snapshot = Snapshot { revision: state.revision(), deletion, ..Snapshot::default() };
+        let mut snapshot = Snapshot {
+            revision: state.revision(),
+            deletion_revision: deletion,
+            ..Snapshot::default()
+        };
         let (mut keys, mut bytes, mut pause) = (0, 0, Duration::ZERO);
         for op in ops {
             if op.verb == Verb::DeleteTree {

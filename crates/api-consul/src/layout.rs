@@ -143,8 +143,8 @@ pub fn catalog_deletion_marker() -> String {
     format!("{CONSUL_META}deleted-record")
 }
 
-/// Returns the transaction with a deletion in place of each put of a deletion marker, unless it has
-/// other puts.
+/// Replaces each put of a deletion marker with a delete of that marker. Returns `None` if the
+/// transaction has other puts.
 pub fn without_puts(mut txn: TxnRequest) -> Option<TxnRequest> {
     let markers = [key_deletion_marker(), session_deletion_marker()];
     for op in &mut txn.success {
@@ -183,7 +183,7 @@ pub fn uuid(bits: u128) -> String {
     [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
 }
 
-/// Returns whether a client's text can be a session's ID, and so a part of a key.
+/// Returns whether client input is a well-formed session ID, and therefore safe to use in a key.
 pub fn is_session_id(text: &str) -> bool {
     text.len() == SESSION_ID_BYTES && text.bytes().all(|c| c.is_ascii_hexdigit() || c == b'-')
 }
@@ -206,13 +206,13 @@ pub fn is_unlocked(key: &str) -> Compare {
 mod tests {
     use super::*;
 
-    fn stored(value: Bytes) -> KeyValue {
+    fn key_value(value: Bytes) -> KeyValue {
         let key = entry_key("a/b").into();
         KeyValue { key, value, create_revision: 3, mod_revision: 5, ..KeyValue::default() }
     }
 
     #[test]
-    fn entries_survive_encoding() {
+    fn entries_round_trip() {
         for session in [String::new(), uuid(7)] {
             let entry = Entry {
                 key: "a/b".into(),
@@ -225,14 +225,14 @@ mod tests {
             };
             let encoded = entry.encode();
             assert_eq!(encoded[..] < [LOCKED][..], entry.session.is_empty());
-            assert_eq!(Entry::decode(&stored(encoded)), Ok(entry));
+            assert_eq!(Entry::decode(&key_value(encoded)), Ok(entry));
         }
     }
 
     #[test]
     fn malformed_entries_are_errors() {
         for value in [vec![], vec![UNLOCKED; 16], vec![LOCKED; 40], vec![9; 80]] {
-            assert!(Entry::decode(&stored(value.into())).is_err());
+            assert!(Entry::decode(&key_value(value.into())).is_err());
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Consul's HTTP API for keys, sessions, locks and services, translated into transactions on
 //! reserved keys. Proxies serve a part of it from their own table (`proxy`).
 //!
-//! A write reads what it depends on, decides in a pure function (`kv`, `session`,
-//! `catalog::change`), and commits a transaction that fails if any of that has changed. It then
-//! starts over. Consul's indexes are revisions, and `layout` describes the keys.
+//! A write reads the state it depends on, plans its changes in a pure function (`kv`, `session`,
+//! `catalog::change`), and commits a transaction that fails if that state has changed. On failure
+//! it retries. Consul's indexes are revisions, and `layout` describes the keys.
 //!
 //! **Invariants**
 //! - A key's holder changes only in a transaction that compares the key's previous state and, for a

@@ -8,7 +8,7 @@ pub const KEY_BYTES_MAX: usize = 8 << 10;
 pub const VALUE_BYTES_MAX: usize = 512 << 10;
 /// The operations of a transaction, as in Consul.
 pub const TXN_OPS_MAX: usize = 128;
-/// The body of a transaction. It has room for the largest value in base64.
+/// The body size of a transaction. The largest value fits in base64.
 pub const TXN_BYTES_MAX: usize = 1 << 20;
 /// The keys that one request reads.
 pub const READ_KEYS_MAX: usize = 100_000;
@@ -30,13 +30,13 @@ pub const TTL_MIN: Duration = Duration::from_secs(10);
 pub const TTL_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// The longest lock delay. Consul shortens longer ones, too.
 pub const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
-/// The time for which a write starts over because others changed its keys first.
+/// How long a write keeps retrying after conflicts with other writes.
 pub const CONFLICT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The body of a request that changes the catalog.
 pub const CATALOG_BODY_BYTES_MAX: usize = 256 << 10;
 /// The stored definition of a node, a service or a check. A full node stays below [`READ_BYTES_MAX`].
 pub const RECORD_BYTES_MAX: usize = 16 << 10;
-/// The output of a check, as in Consul. More is cut off.
+/// The output size of a check, as in Consul. Longer output is truncated.
 pub const OUTPUT_BYTES_MAX: usize = 4 << 10;
 /// The nodes of the catalog.
 pub const NODES_MAX: usize = 5_000;

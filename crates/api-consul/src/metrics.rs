@@ -8,12 +8,12 @@ use synod_metrics::{Counter, Family, Gauge, MetricsPage, counter, gauge};
 /// The metric families of the Consul API.
 pub const METRICS: &[Family] = &[
     counter("synod_consul_requests_total", "Requests to Consul's API, by operation and status."),
-    gauge("synod_consul_blocking_queries", "Blocking queries that wait on this node."),
+    gauge("synod_consul_blocking_queries", "Blocking queries waiting on this node."),
     counter("synod_consul_wakeups_total", "Times that a write woke a blocking query."),
     counter("synod_consul_conflicts_total", "Writes retried because of a conflicting write."),
     counter(
         "synod_consul_sessions_expired_total",
-        "Sessions that this node removed because their TTL ran out or their node failed.",
+        "Sessions that this node removed because their TTL expired or their node failed.",
     ),
     gauge("synod_consul_agent_services", "Services that are registered on this node."),
     gauge("synod_consul_agent_checks", "Checks that are registered on this node, by status."),

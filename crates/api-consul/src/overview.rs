@@ -3,10 +3,10 @@
 use crate::catalog::{Catalog, Check, SERVER_SERVICE, Status, join_host_port};
 use serde_json::{Value, json};
 
-/// The most rows of each list.
+/// The maximum number of rows in each list.
 const ROWS_MAX: usize = 5_000;
 
-fn worst<'a>(checks: impl Iterator<Item = &'a Check>) -> Status {
+fn worst_status<'a>(checks: impl Iterator<Item = &'a Check>) -> Status {
     checks.map(|check| check.status).max().unwrap_or(Status::Passing)
 }
 
@@ -18,7 +18,7 @@ pub fn overview(catalog: &Catalog) -> Value {
             node.services.values().filter(|entry| entry.id != SERVER_SERVICE).collect();
         nodes.push(json!({
             "name": node.name, "address": node.info.address, "is_agent": node.info.is_agent,
-            "status": worst(node.checks_of("")), "services": node_services.len(),
+            "status": worst_status(node.checks_of("")), "services": node_services.len(),
         }));
         for service in node_services.into_iter().take(ROWS_MAX - services.len()) {
             let host =
@@ -26,7 +26,7 @@ pub fn overview(catalog: &Catalog) -> Value {
             services.push(json!({
                 "node": node.name, "id": service.id, "name": service.name, "tags": service.tags,
                 "address": join_host_port(host, service.port),
-                "status": worst(node.health_of(&service.id)),
+                "status": worst_status(node.health_of(&service.id)),
             }));
         }
         let checks = node.checks.values().filter(|check| check.status != Status::Passing);

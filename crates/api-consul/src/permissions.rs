@@ -14,8 +14,8 @@ use synod_kv_services::Result;
 use synod_kv_services::access::authorize_caller;
 use synod_kv_state::{AuthStore, KeyPermission, KeyRange};
 
-/// The permission to register HTTP and TCP checks. A node sends them from its own address, and their
-/// results tell what answers there.
+/// The permission to register HTTP and TCP checks. A node sends them from its own address, and
+/// their results reveal what is listening at the target.
 const REGISTER_PROBES: RequiredAccess =
     RequiredAccess::Api("synod/api/checks", KeyPermission::Write);
 
@@ -75,23 +75,23 @@ impl Client {
     }
 
     /// Like [`Client::permit_session`], for filtering a list. It audits nothing.
-    pub fn sees_session(&self, users: &AuthStore, record: &SessionRecord) -> bool {
-        self.may(users, session_action(users, record))
+    pub fn can_see_session(&self, users: &AuthStore, record: &SessionRecord) -> bool {
+        self.is_allowed(users, session_action(users, record))
     }
 
-    fn may(&self, users: &AuthStore, action: AuthAction<'_>) -> bool {
+    fn is_allowed(&self, users: &AuthStore, action: AuthAction<'_>) -> bool {
         check_access(users, &self.principal, action, ResourcePolicy::Abstains).is_ok()
     }
 
     pub fn is_root(&self, users: &AuthStore) -> bool {
-        self.may(users, AuthAction::Call(RequiredAccess::Root))
+        self.is_allowed(users, AuthAction::Call(RequiredAccess::Root))
     }
 
     pub fn permit_user(&self, users: &AuthStore) -> Result<()> {
         self.permit(users, AuthAction::Call(RequiredAccess::User))
     }
 
-    /// Checks the permissions of a change to the catalog. They are those of Synod's own services.
+    /// Checks the permissions for a catalog change. They are the same as for Synod's own services.
     pub fn check_permissions(&self, users: &AuthStore, permissions: &[Permission]) -> Result<()> {
         self.permit_user(users)?;
         permissions.iter().try_for_each(|permission| match permission {
@@ -104,9 +104,9 @@ impl Client {
     }
 
     /// Returns whether a list may show the service. It audits nothing.
-    pub fn sees_service(&self, users: &AuthStore, name: &str) -> bool {
+    pub fn can_see_service(&self, users: &AuthStore, name: &str) -> bool {
         !users.enabled
-            || self.may(users, AuthAction::Keys(&keys_of_service(name), KeyPermission::Read))
+            || self.is_allowed(users, AuthAction::Keys(&keys_of_service(name), KeyPermission::Read))
     }
 
     /// Returns the name and number of the user, if there is one.

@@ -42,7 +42,7 @@ pub enum View {
     Raw,
     /// All entries with the prefix.
     Tree,
-    /// Their keys, up to this separator.
+    /// The keys with the prefix, each truncated after this separator.
     Keys(String),
 }
 
@@ -107,44 +107,44 @@ impl Call {
 pub struct Params(Vec<(String, String)>);
 
 impl Params {
-    pub fn of(uri: &Uri) -> Params {
+    pub fn from_uri(uri: &Uri) -> Params {
         let query = uri.query().unwrap_or_default();
         Params(form_urlencoded::parse(query.as_bytes()).into_owned().collect())
     }
 
     /// Returns all values of a parameter.
-    pub fn all(&self, name: &'static str) -> impl Iterator<Item = &str> {
+    pub fn get_all(&self, name: &'static str) -> impl Iterator<Item = &str> {
         self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    fn has(&self, name: &str) -> bool {
+    fn contains(&self, name: &str) -> bool {
         self.0.iter().any(|(key, _)| key == name)
     }
 
-    /// Returns whether one of the few flags that take a value is on.
+    /// Returns whether a boolean flag is on, for the few flags whose value matters.
     pub fn is_true(&self, name: &'static str) -> bool {
         let is_off =
             |value: &str| ["false", "f", "0"].contains(&value.to_ascii_lowercase().as_str());
-        self.all(name).next().is_some_and(|value| !is_off(value))
+        self.get_all(name).next().is_some_and(|value| !is_off(value))
     }
 
     pub fn text(&self, name: &'static str) -> &str {
-        self.all(name).next().unwrap_or_default()
+        self.get_all(name).next().unwrap_or_default()
     }
 
     pub fn number(&self, name: &'static str) -> Result<u64> {
-        let Some(text) = self.all(name).next() else { return Ok(0) };
+        let Some(text) = self.get_all(name).next() else { return Ok(0) };
         text.parse().map_err(|_| Error::BadRequest(format!("Invalid {name}")))
     }
 
     fn at_most_one(&self, names: &[&str]) -> Result<()> {
-        if names.iter().filter(|name| self.has(name)).count() > 1 {
+        if names.iter().filter(|name| self.contains(name)).count() > 1 {
             return Err(Error::BadRequest(format!("Conflicting flags: {}", names.join(", "))));
         }
         Ok(())
     }
 
-    /// Refuses parameters that would change the answer if they were obeyed.
+    /// Rejects unsupported scope parameters, which would change the answer if they were honored.
     fn check_scope(&self) -> Result<()> {
         check_datacenter(self.text("dc"))?;
         for (name, only, feature) in [
@@ -169,7 +169,7 @@ impl Params {
         };
         Ok(ReadOptions {
             // A linearizable read meets every bound on staleness.
-            is_stale: self.has("stale") && !self.has("max_stale"),
+            is_stale: self.contains("stale") && !self.contains("max_stale"),
             index: if self.text("index").is_empty() { 0 } else { self.number("index")? },
             wait: if wait.is_zero() { DEFAULT_WAIT } else { wait.min(WAIT_MAX) },
         })
@@ -179,7 +179,9 @@ impl Params {
 /// Refuses another datacenter with the status and message that Consul's clients expect.
 pub fn check_datacenter(name: &str) -> Result<()> {
     if !name.is_empty() && name != DATACENTER {
-        return Err(Error::Rejected(format!("No path to datacenter: there is only {DATACENTER}")));
+        return Err(Error::Rejected(format!(
+            "No path to datacenter: the only datacenter is {DATACENTER}"
+        )));
     }
     Ok(())
 }
@@ -190,7 +192,7 @@ pub fn token(uri: &Uri, headers: &HeaderMap) -> Option<String> {
     let bearer = header(AUTHORIZATION.as_str())
         .and_then(|value| value.split_once(' '))
         .and_then(|(scheme, token)| scheme.eq_ignore_ascii_case("bearer").then_some(token.trim()));
-    let params = Params::of(uri);
+    let params = Params::from_uri(uri);
     let tokens = [Some(params.text("token")), header("x-consul-token"), bearer];
     tokens.into_iter().flatten().find(|token| !token.is_empty()).map(str::to_owned)
 }
@@ -199,7 +201,7 @@ pub fn parse_call(method: &str, uri: &Uri) -> Result<Call> {
     let path = percent_encoding::percent_decode_str(uri.path())
         .decode_utf8()
         .map_err(|_| Error::BadRequest("the path is not UTF-8".into()))?;
-    let params = Params::of(uri);
+    let params = Params::from_uri(uri);
     params.check_scope()?;
     let takes_filter =
         ["/v1/catalog/", "/v1/health/", "/v1/agent/"].iter().any(|api| path.starts_with(api));
@@ -254,8 +256,8 @@ fn parse_catalog_call(method: &str, segments: &[&str], params: &Params) -> Resul
 fn parse_kv_call(method: &str, key: &str, params: &Params) -> Result<Call> {
     check_key(key)?;
     let is_tree = match method {
-        "GET" => params.has("recurse") || params.has("keys"),
-        "DELETE" => params.has("recurse"),
+        "GET" => params.contains("recurse") || params.contains("keys"),
+        "DELETE" => params.contains("recurse"),
         "PUT" => false,
         _ => return Err(Error::Method(method.into())),
     };
@@ -263,11 +265,11 @@ fn parse_kv_call(method: &str, key: &str, params: &Params) -> Result<Call> {
         return Err(Error::BadRequest("Missing key name".into()));
     }
     if method == "GET" {
-        let separator = if params.has("separator") { "separator" } else { "seperator" };
+        let separator = if params.contains("separator") { "separator" } else { "seperator" };
         let view = match is_tree {
-            true if params.has("keys") => View::Keys(params.text(separator).into()),
+            true if params.contains("keys") => View::Keys(params.text(separator).into()),
             true => View::Tree,
-            false if params.has("raw") => View::Raw,
+            false if params.contains("raw") => View::Raw,
             false => View::Entry,
         };
         return Ok(Call::Read(key.into(), view, params.read_options()?));
@@ -277,11 +279,11 @@ fn parse_kv_call(method: &str, key: &str, params: &Params) -> Result<Call> {
         if is_put { &["cas", "acquire", "release"] } else { &["cas", "recurse"] };
     params.at_most_one(exclusive)?;
     let verb = match is_put {
-        true if params.has("cas") => Verb::Cas(params.number("cas")?),
-        true if params.has("acquire") => Verb::Lock(params.text("acquire").into()),
-        true if params.has("release") => Verb::Unlock(params.text("release").into()),
+        true if params.contains("cas") => Verb::Cas(params.number("cas")?),
+        true if params.contains("acquire") => Verb::Lock(params.text("acquire").into()),
+        true if params.contains("release") => Verb::Unlock(params.text("release").into()),
         true => Verb::Set,
-        false if params.has("cas") => Verb::DeleteCas(params.number("cas")?),
+        false if params.contains("cas") => Verb::DeleteCas(params.number("cas")?),
         false if is_tree => Verb::DeleteTree,
         false => Verb::Delete,
     };
@@ -418,8 +420,8 @@ mod tests {
             Ok(Call::Read("a+b c".into(), View::Keys("/".into()), options))
         );
         let options = ReadOptions { wait: DEFAULT_WAIT, ..ReadOptions::default() };
-        let all = Call::Read(String::new(), View::Tree, options);
-        assert_eq!(call("GET", "/v1/kv/?recurse=1&raw"), Ok(all));
+        let read_all = Call::Read(String::new(), View::Tree, options);
+        assert_eq!(call("GET", "/v1/kv/?recurse=1&raw"), Ok(read_all));
     }
 
     #[test]
@@ -469,12 +471,12 @@ mod tests {
         let op = KvOp { verb: Verb::Cas(4), key: "a".into(), value: "a".into(), flags: 0 };
         assert_eq!(parse_txn(body), Ok(vec![op]));
         assert!(matches!(parse_txn(br#"[{"Node": {}}]"#), Err(Error::NotImplemented(_))));
-        let many = format!("[{}]", ["{}"; TXN_OPS_MAX + 1].join(","));
-        assert!(matches!(parse_txn(many.as_bytes()), Err(Error::TooLarge(..))));
+        let too_many_ops = format!("[{}]", ["{}"; TXN_OPS_MAX + 1].join(","));
+        assert!(matches!(parse_txn(too_many_ops.as_bytes()), Err(Error::TooLarge(..))));
     }
 
     #[test]
-    fn first_token_that_is_not_empty_counts() {
+    fn first_non_empty_token_wins() {
         let mut headers = HeaderMap::new();
         let (empty, tokens) = (Uri::from_static("/?token="), Uri::from_static("/?token=a%3Ab"));
         assert_eq!(token(&empty, &headers), None);

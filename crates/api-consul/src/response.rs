@@ -24,7 +24,8 @@ pub fn ok(body: &Value) -> Response {
     json_response(StatusCode::OK, body)
 }
 
-/// Builds a response that a browser never runs, whatever a user has put into it.
+/// Builds a plain-text response that a browser never executes, even if it has user-supplied
+/// content.
 pub fn text(status: StatusCode, body: impl Into<Body>) -> Response {
     let mut response = respond(status, "text/plain; charset=utf-8", body);
     let headers = response.headers_mut();
@@ -91,9 +92,9 @@ pub fn txn_outcome(outcome: &TxnOutcome) -> Response {
 
 pub fn sessions(sessions: &[Session]) -> Response {
     let render = |Session { id, record, index, .. }: &Session| {
-        let leased = record.checks_node.then_some(NODE_CHECK);
+        let node_check = record.checks_node.then_some(NODE_CHECK);
         let checks: Value =
-            leased.into_iter().chain(record.node_checks.iter().map(String::as_str)).collect();
+            node_check.into_iter().chain(record.node_checks.iter().map(String::as_str)).collect();
         let service_checks =
             record.service_checks.iter().map(|id| json!({"ID": id, "Namespace": ""}));
         let service_checks =

@@ -32,10 +32,10 @@ use synod_kv_services::access::{run_as, spawn_as_member};
 use synod_kv_services::{ErrorCode, Keyspace};
 use synod_metrics::MetricsPage;
 
-/// The release of Consul that the agent reports. Nomad refuses older ones, and clients expect
-/// features of newer ones that Synod lacks.
+/// The Consul version that the agent reports. Nomad refuses older versions, and with newer ones
+/// clients expect features that Synod lacks.
 const CONSUL_VERSION: &str = "1.8.0";
-/// The different missing features that are logged.
+/// The maximum number of distinct unsupported features that are logged.
 const LOGGED_FEATURES_MAX: usize = 100;
 
 /// Consul's HTTP API on one node. Cheap to clone.
@@ -48,7 +48,8 @@ struct Inner {
     logged_features: Mutex<BTreeSet<String>>,
 }
 
-/// Returns what a request requires before its keys are known. As in Consul, the status is public.
+/// Returns the access that a request requires before its keys are known. As in Consul, the status
+/// endpoints are public.
 pub fn required_access(request: &Request) -> RequiredAccess {
     match request.uri().path() {
         "/v1/status/leader" | "/v1/status/peers" => RequiredAccess::Public,
@@ -134,7 +135,7 @@ impl Inner {
         };
         let response = result.unwrap_or_else(|reason| {
             if let Error::NotImplemented(feature) = &reason {
-                self.log_missing(feature);
+                self.log_unsupported(feature);
             }
             response::text(reason.status(), reason.to_string())
         });
@@ -142,7 +143,7 @@ impl Inner {
         response
     }
 
-    fn log_missing(&self, feature: &str) {
+    fn log_unsupported(&self, feature: &str) {
         let mut logged = self.logged_features.lock().unwrap_or_else(PoisonError::into_inner);
         if logged.len() < LOGGED_FEATURES_MAX && logged.insert(feature.to_owned()) {
             tracing::warn!(key = feature, "a client requested an unsupported part of Consul's API");
@@ -218,7 +219,7 @@ impl Inner {
             Call::WriteCatalog(write) => {
                 let change = write.with_body(&body)?;
                 self.agent.apply(client, &change).await?;
-                // The catalog's endpoints answer `true`, and the agent's nothing.
+                // Catalog endpoints return `true`; agent endpoints return an empty body.
                 let is_catalog = change.node().is_some();
                 Ok(if is_catalog { ok(&json!(true)) } else { Response::new(Body::empty()) })
             }
@@ -248,7 +249,7 @@ impl Inner {
             // Permissions may change while the query waits.
             let users = agent.store.keyspace.users();
             client.permit_user(&users)?;
-            let may_read = |service: &str| client.sees_service(&users, service);
+            let may_read = |service: &str| client.can_see_service(&users, service);
             let reader = Reader { datacenter: DATACENTER, agent: &agent.name, may_read: &may_read };
             query::answer(catalog, &query, &filter, &reader)
         });
@@ -302,7 +303,8 @@ impl Inner {
         let listing = self.store().query(&query, &self.connections).await?;
         let (users, mut sessions) =
             (self.store().keyspace.users(), session::decode(&listing.pairs)?);
-        sessions.retain(|session| session.is_alive && client.sees_session(&users, &session.record));
+        sessions
+            .retain(|session| session.is_alive && client.can_see_session(&users, &session.record));
         if let SessionFilter::Node(node) = &filter {
             sessions.retain(|session| session.record.node == *node);
         }

@@ -14,7 +14,7 @@ use synod_kv_coordination::txn::{change_if, delete, key_exists, mod_revision_eq,
 use synod_kv_state::{KeyValue, TxnRequest};
 
 const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(15);
-/// Consul reads a smaller number as seconds, and any other as nanoseconds.
+/// Consul reads a numeric `LockDelay` below this as seconds, and otherwise as nanoseconds.
 const LOCK_DELAY_SECONDS_BELOW: u64 = 1_000;
 
 /// The action taken on a session's keys when it ends.
@@ -34,7 +34,8 @@ pub struct SessionRecord {
     pub behavior: Behavior,
     /// The TTL as the client wrote it, or empty.
     pub ttl: String,
-    /// Whether the session has the [`NODE_CHECK`] of the node that created it, as a lease.
+    /// Whether the session depends on the [`NODE_CHECK`] of the node that created it, implemented
+    /// as a lease.
     pub checks_node: bool,
     /// The other IDs in `Checks` and `NodeChecks`, which name checks in the catalog.
     #[serde(default)]
@@ -47,16 +48,17 @@ pub struct SessionRecord {
 }
 
 impl SessionRecord {
-    /// Parses the body of `session/create`, which the node of this name has received.
+    /// Parses the body of `session/create`. `node` is the name of the node that received the
+    /// request.
     pub fn parse(body: &[u8], node: &str) -> Result<SessionRecord> {
         let json = if body.is_empty() { Value::Null } else { parse_json(body)? };
         if !json.is_null() && !json.is_object() {
             return Err(Error::BadRequest("Request decode failed: expected an object".into()));
         }
-        let named =
+        let node_name =
             Some(text_field(&json, "Node")?).filter(|name| !name.is_empty()).unwrap_or(node);
         let (mut node_checks, service_checks) = parse_checks(&json)?;
-        let checks_node = named == node && node_checks.iter().any(|id| id == NODE_CHECK);
+        let checks_node = node_name == node && node_checks.iter().any(|id| id == NODE_CHECK);
         node_checks.retain(|id| !checks_node || id != NODE_CHECK);
         let behavior = match text_field(&json, "Behavior")? {
             "" | "release" => Behavior::Release,
@@ -68,7 +70,7 @@ impl SessionRecord {
         };
         let record = SessionRecord {
             name: text_field(&json, "Name")?.to_owned(),
-            node: named.to_owned(),
+            node: node_name.to_owned(),
             lock_delay_ns: parse_lock_delay(&json)?.as_nanos().try_into().unwrap_or(u64::MAX),
             behavior,
             ttl: text_field(&json, "TTL")?.to_owned(),
@@ -81,8 +83,8 @@ impl SessionRecord {
         Ok(record)
     }
 
-    /// Returns how long the session lasts without a renewal. That is twice its TTL, as in Consul:
-    /// Patroni relies on it, and asks for half of what it needs.
+    /// Returns how long the session lasts without a renewal: twice its TTL, as in Consul. Patroni
+    /// relies on the doubling, and requests half the TTL it needs.
     pub fn lifetime(&self) -> Result<Option<Duration>> {
         if self.ttl.is_empty() {
             return Ok(None);
@@ -100,7 +102,7 @@ impl SessionRecord {
         }
     }
 
-    /// Returns the IDs of the catalog's checks that end the session.
+    /// Returns the IDs of the catalog checks whose failure ends the session.
     pub fn checks(&self) -> impl Iterator<Item = &str> {
         self.node_checks.iter().chain(&self.service_checks).map(String::as_str)
     }
@@ -165,8 +167,8 @@ pub struct Session {
     pub index: u64,
     /// The lease of its TTL, or 0.
     pub ttl_lease: i64,
-    /// Whether neither its TTL nor its node's check has run out. A dead session waits for its
-    /// locks to be released.
+    /// Whether both its TTL lease and its node check are still valid. A dead session remains until
+    /// its locks are released.
     pub is_alive: bool,
 }
 
@@ -221,7 +223,7 @@ pub fn node_leases(pairs: &[KeyValue], member: u64) -> Vec<i64> {
     leases
 }
 
-/// Returns the transaction that creates a session. A lease of 0 never runs out.
+/// Returns the transaction that creates a session. A lease of 0 never expires.
 pub fn create_txn(
     id: &str,
     record: &SessionRecord,
@@ -248,13 +250,13 @@ pub struct HeldKeys {
     pub has_more: bool,
 }
 
-/// Returns the transaction that kills a session and frees these keys. With the last of them, it
-/// removes the session. `delay_lease` carries the lock delay, or is 0 if there is none.
-pub fn end_txn(session: &Session, held: &HeldKeys, delay_lease: i64) -> TxnRequest {
+/// Returns the transaction that kills a session and frees `held_keys`. The last batch also removes
+/// the session. `delay_lease` is the lease for the lock delay, or 0 if there is none.
+pub fn end_txn(session: &Session, held_keys: &HeldKeys, delay_lease: i64) -> TxnRequest {
     let Session { id, record, .. } = session;
     let mut guards = vec![key_exists(session_key(id, RECORD))];
     let mut writes = Vec::from([NODE, TTL].map(|part| delete(single_key(session_key(id, part)))));
-    for entry in &held.entries {
+    for entry in &held_keys.entries {
         let key = entry_key(&entry.key);
         guards.push(mod_revision_eq(key.clone(), entry.modify_index as i64));
         writes.push(match record.behavior {
@@ -269,13 +271,13 @@ pub fn end_txn(session: &Session, held: &HeldKeys, delay_lease: i64) -> TxnReque
         }
     }
     // A lost key can be acquired again before this transaction commits.
-    guards.push(layout::not_written_after(layout::held_range(id), held.revision));
-    let keys = held.entries.iter().map(|entry| &entry.key).chain(&held.lost);
+    guards.push(layout::not_written_after(layout::held_range(id), held_keys.revision));
+    let keys = held_keys.entries.iter().map(|entry| &entry.key).chain(&held_keys.lost);
     writes.extend(keys.map(|key| delete(single_key(held_key(id, key)))));
-    if record.behavior == Behavior::Delete && !held.entries.is_empty() {
+    if record.behavior == Behavior::Delete && !held_keys.entries.is_empty() {
         writes.push(put(layout::key_deletion_marker(), "", 0));
     }
-    if !held.has_more {
+    if !held_keys.has_more {
         writes.push(delete(single_key(session_key(id, RECORD))));
         writes.push(put(layout::session_deletion_marker(), "", 0));
     }
@@ -292,10 +294,10 @@ mod tests {
     }
 
     fn record(body: &str) -> SessionRecord {
-        parse(body).expect("valid")
+        parse(body).unwrap()
     }
 
-    fn stored(id: &str, body: &str, member: u64, leases: (i64, i64)) -> Vec<KeyValue> {
+    fn stored_pairs(id: &str, body: &str, member: u64, leases: (i64, i64)) -> Vec<KeyValue> {
         let pair = |op: Op| match op {
             Op::Put(put) => {
                 KeyValue { key: put.key, value: put.value, lease: put.lease, ..KeyValue::default() }
@@ -307,9 +309,12 @@ mod tests {
 
     #[test]
     fn settings_have_consuls_defaults_and_ignore_case() {
-        let plain = record("");
-        assert_eq!((plain.lock_delay(), plain.lifetime()), (DEFAULT_LOCK_DELAY, Ok(None)));
-        assert!(plain.checks_node && plain.behavior == Behavior::Release);
+        let default_record = record("");
+        assert_eq!(
+            (default_record.lock_delay(), default_record.lifetime()),
+            (DEFAULT_LOCK_DELAY, Ok(None))
+        );
+        assert!(default_record.checks_node && default_record.behavior == Behavior::Release);
         let patroni = record(
             r#"{"ttl": "15.0s", "lockdelay": "0.001s", "behavior": "delete", "checks": []}"#,
         );
@@ -324,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_would_not_be_obeyed_are_refused() {
+    fn unsupported_settings_are_rejected() {
         for (body, status) in [
             (r#"{"Checks": [1]}"#, 400),
             (r#"{"TTL": "5s"}"#, 500),
@@ -334,14 +339,15 @@ mod tests {
             (r#"{"LockDelay": -1}"#, 400),
             ("[]", 400),
         ] {
-            assert_eq!(parse(body).map_err(|why| why.status().as_u16()), Err(status), "{body}");
+            assert_eq!(parse(body).map_err(|error| error.status().as_u16()), Err(status), "{body}");
         }
     }
 
     #[test]
-    fn only_the_own_nodes_check_is_a_lease() {
-        let own = record(r#"{"Checks": ["serfHealth", "disk"], "ServiceChecks": [{"ID": "web"}]}"#);
-        assert!(own.checks_node && own.checks().eq(["disk", "web"]));
+    fn only_the_local_node_check_uses_a_lease() {
+        let custom_record =
+            record(r#"{"Checks": ["serfHealth", "disk"], "ServiceChecks": [{"ID": "web"}]}"#);
+        assert!(custom_record.checks_node && custom_record.checks().eq(["disk", "web"]));
         assert!(record(r#"{"Checks": ["disk"]}"#).checks_node);
         assert!(!record(r#"{"NodeChecks": ["disk"]}"#).checks_node);
         let other = record(r#"{"Node": "n2"}"#);
@@ -353,14 +359,15 @@ mod tests {
 
     #[test]
     fn session_dies_with_either_lease() {
-        let all = [stored("a", "", 1, (10, 11)), stored("b", "", 2, (20, 21))].concat();
-        assert_eq!(node_leases(&all, 2), [21]);
-        assert!(dead_ids(&all).is_empty());
+        let pairs =
+            [stored_pairs("a", "", 1, (10, 11)), stored_pairs("b", "", 2, (20, 21))].concat();
+        assert_eq!(node_leases(&pairs, 2), [21]);
+        assert!(dead_ids(&pairs).is_empty());
         for expired in [20, 21] {
-            let mut left = all.clone();
+            let mut left = pairs.clone();
             left.retain(|pair| pair.lease != expired);
             assert_eq!(dead_ids(&left), ["b"]);
-            let sessions = decode(&left).expect("valid");
+            let sessions = decode(&left).unwrap();
             assert!(sessions[0].is_alive && sessions[0].ttl_lease == 10 && !sessions[1].is_alive);
         }
     }
@@ -369,19 +376,19 @@ mod tests {
     fn ending_frees_the_keys_and_removes_the_record_last() {
         let free = Entry { key: "k".into(), lock_index: 1, modify_index: 5, ..Entry::default() };
         let entries = vec![Entry { session: "a".into(), ..free.clone() }];
-        let mut held = HeldKeys { revision: 8, entries, lost: Vec::new(), has_more: true };
-        let session = |body| decode(&stored("a", body, 1, (0, 0))).expect("valid").remove(0);
+        let mut held_keys = HeldKeys { revision: 8, entries, lost: Vec::new(), has_more: true };
+        let session = |body| decode(&stored_pairs("a", body, 1, (0, 0))).unwrap().remove(0);
         let removal = delete(single_key(session_key("a", RECORD)));
 
-        let txn = end_txn(&session(""), &held, 7);
+        let txn = end_txn(&session(""), &held_keys, 7);
         assert!(txn.compare.contains(&mod_revision_eq(entry_key("k"), 5)));
         assert!(txn.compare.contains(&layout::not_written_after(layout::held_range("a"), 8)));
         assert!(txn.success.contains(&put(entry_key("k"), free.encode(), 0)));
         assert!(txn.success.contains(&put(layout::delay_key("k"), "15000000000", 7)));
         assert!(!txn.success.contains(&removal));
 
-        held.has_more = false;
-        let txn = end_txn(&session(r#"{"Behavior": "delete"}"#), &held, 0);
+        held_keys.has_more = false;
+        let txn = end_txn(&session(r#"{"Behavior": "delete"}"#), &held_keys, 0);
         assert!(txn.success.contains(&delete(single_key(entry_key("k")))));
         assert!(txn.success.contains(&put(layout::key_deletion_marker(), "", 0)));
         assert!(txn.success.contains(&removal));

@@ -41,11 +41,11 @@ fn load(state: &State, id: &str) -> Result<Option<Session>> {
 /// Reads the first batch of the keys that a session has acquired.
 fn held_keys(state: &State, id: &str) -> Result<HeldKeys> {
     let range = layout::held_range(id);
-    let mut held = HeldKeys { revision: state.revision(), ..HeldKeys::default() };
+    let mut keys = HeldKeys { revision: state.revision(), ..HeldKeys::default() };
     let mut bytes = 0;
     for (position, pair) in state.page(&range, END_BATCH_KEYS + 1, usize::MAX)?.iter().enumerate() {
         if position == END_BATCH_KEYS || bytes >= END_BATCH_BYTES {
-            held.has_more = true;
+            keys.has_more = true;
             break;
         }
         let key =
@@ -53,16 +53,16 @@ fn held_keys(state: &State, id: &str) -> Result<HeldKeys> {
         let entry = get(state, layout::entry_key(key))?.as_ref().map(Entry::decode).transpose()?;
         bytes += key.len() + entry.as_ref().map_or(0, |entry| entry.value.len());
         match entry {
-            Some(entry) if entry.session == id => held.entries.push(entry),
-            _ => held.lost.push(key.to_owned()),
+            Some(entry) if entry.session == id => keys.entries.push(entry),
+            _ => keys.lost.push(key.to_owned()),
         }
     }
-    Ok(held)
+    Ok(keys)
 }
 
 impl Store {
     /// Grants a lease that lasts at least this long. Returns 0 for no lifetime.
-    async fn grant(&self, lifetime: Option<Duration>) -> Result<i64> {
+    async fn grant_lease(&self, lifetime: Option<Duration>) -> Result<i64> {
         let Some(lifetime) = lifetime else { return Ok(0) };
         Ok(lease::grant(&self.keyspace, 0, lifetime.as_secs_f64().ceil() as i64).await?.id)
     }
@@ -96,7 +96,8 @@ impl Store {
         Ok(())
     }
 
-    /// Creates a session, and returns its ID. With `in_catalog`, its node and its checks must be there.
+    /// Creates a session, and returns its ID. With `in_catalog`, its node and its checks must exist
+    /// in the catalog.
     pub async fn create_session(
         &self,
         client: &Client,
@@ -107,19 +108,20 @@ impl Store {
         permit(&self.keyspace.users())?;
         self.check_session_limits(client).await?;
         if in_catalog {
-            // A refused session would leave its leases behind until they run out.
+            // Validate first: a rejected session would leave its leases behind until they expire.
             self.keyspace.barrier().await?;
             record.check_node(self.load_catalog().await?.node(&record.node))?;
         }
         let (id, lifetime) = (random_id()?, record.lifetime()?);
         let leases = tokio::try_join!(
-            self.grant(lifetime),
-            self.grant(record.checks_node.then_some(NODE_TIMEOUT))
+            self.grant_lease(lifetime),
+            self.grant_lease(record.checks_node.then_some(NODE_TIMEOUT))
         )?;
         let record = SessionRecord { owner: client.owner(), ..record };
         let txn = session::create_txn(&id, &record, self.keyspace.handle().id().0, leases);
         if in_catalog {
-            // As a change to the node, it conflicts with a check that fails at the same time.
+            // Commit it as a change to the node, so that it conflicts with a concurrent check
+            // failure.
             self.update_node(
                 &record.node,
                 |users, _| permit(users),
@@ -132,8 +134,8 @@ impl Store {
         Ok(id)
     }
 
-    /// Returns the IDs of a node's sessions that end with these checks, or with the node itself.
-    pub async fn sessions_that_fail(
+    /// Returns the IDs of the node's sessions that end when `checks` fail or the node is removed.
+    pub async fn invalidated_sessions(
         &self,
         node: &str,
         checks: &[&str],
@@ -150,8 +152,8 @@ impl Store {
         Ok(sessions.into_iter().map(|session| session.id).collect())
     }
 
-    /// Returns a session as of now, provided that the client may use it.
-    async fn own_session(&self, client: &Client, id: &str) -> Result<Option<Session>> {
+    /// Reads a session after a barrier, and checks that the client may use it.
+    async fn authorized_session(&self, client: &Client, id: &str) -> Result<Option<Session>> {
         self.keyspace.barrier().await?;
         let session = load(&self.state(), id)?;
         if let Some(session) = &session {
@@ -162,7 +164,7 @@ impl Store {
 
     pub async fn renew_session(&self, client: &Client, id: &str) -> Result<Session> {
         let not_found = || Error::NoSession(id.to_owned());
-        let session = self.own_session(client, id).await?;
+        let session = self.authorized_session(client, id).await?;
         let session = session.filter(|session| session.is_alive).ok_or_else(not_found)?;
         if session.ttl_lease != 0 && lease::renew(&self.keyspace, session.ttl_lease).await? == 0 {
             return Err(not_found());
@@ -171,7 +173,7 @@ impl Store {
     }
 
     pub async fn destroy_session(&self, client: &Client, id: &str) -> Result<()> {
-        let Some(session) = self.own_session(client, id).await? else { return Ok(()) };
+        let Some(session) = self.authorized_session(client, id).await? else { return Ok(()) };
         self.end_session(id).await?;
         if session.ttl_lease != 0 {
             // The lease is empty now. If this fails, it simply expires.
@@ -186,11 +188,11 @@ impl Store {
         loop {
             let state = self.state();
             let Some(session) = load(&state, id)? else { return Ok(false) };
-            let held = held_keys(&state, id)?;
+            let keys = held_keys(&state, id)?;
             let delay = session.record.lock_delay();
-            let is_delayed = !delay.is_zero() && !held.entries.is_empty();
-            let delay_lease = self.grant(is_delayed.then_some(delay)).await?;
-            let txn = session::end_txn(&session, &held, delay_lease);
+            let is_delayed = !delay.is_zero() && !keys.entries.is_empty();
+            let delay_lease = self.grant_lease(is_delayed.then_some(delay)).await?;
+            let txn = session::end_txn(&session, &keys, delay_lease);
             if self.commit(txn, |_| Ok(())).await?.is_none() {
                 self.back_off(started).await?;
                 continue;
@@ -199,7 +201,7 @@ impl Store {
                 // The delay counts from the release. If this fails, it counts from the grant.
                 let _ = lease::renew(&self.keyspace, delay_lease).await;
             }
-            if !held.has_more {
+            if !keys.has_more {
                 return Ok(true);
             }
             started = Instant::now();
@@ -228,22 +230,23 @@ impl Store {
         let pairs = self.read(&self.state(), layout::all_sessions(), true).await?;
         let mut result = Ok(());
         for id in session::dead_ids(&pairs) {
-            // One session that cannot be ended must not keep the locks of the others.
+            // A failure to end one session must not block the release of other sessions' locks.
             let ended = self.end_session(&id).await;
             match ended {
                 Ok(true) => {
                     self.metrics.sessions_expired.inc();
-                    let reason = "its TTL ran out or its node failed";
+                    let reason = "its TTL expired or its node failed";
                     tracing::info!(key = id, reason, "ended a Consul session");
                 }
                 Ok(false) => {}
-                Err(why) => result = Err(why),
+                Err(error) => result = Err(error),
             }
         }
         result
     }
 
-    /// Passes `serfHealth` for the sessions that this member has created, also before a restart.
+    /// Keeps `serfHealth` passing for the sessions that this member created, including those from
+    /// before a restart.
     pub async fn renew_node_leases(&self) {
         loop {
             let renewed = self.renew_node_leases_once().await;

@@ -3,8 +3,9 @@
 use crate::gateway;
 use synod_http::{Request, is_grpc, node_permission};
 pub(crate) use synod_kv_services::access::{
-    AuditMethod, AuthAction, CallerContext, Principal, RequiredAccess, authorize, current_caller,
-    current_principal, from, permit_txn, run_as, run_as_caller, run_as_caller_sync, spawn,
+    AuditMethod, AuthAction, CallerContext, Principal, RequiredAccess, authorize, current_address,
+    current_caller, current_principal, permit_txn, run_as, run_as_caller, run_as_caller_sync,
+    spawn,
 };
 
 /// Returns the permission that a request's path requires.
@@ -59,7 +60,7 @@ mod tests {
             .map(|m| format!("/{}/{}", m.parent_service().full_name(), m.name()))
             .filter(|path| method_permission(path) == RequiredAccess::Public)
             .collect();
-        let wanted = [
+        let expected = [
             "/etcdserverpb.Auth/AuthStatus",
             "/etcdserverpb.Auth/Authenticate",
             "/grpc.health.v1.Health/Check",
@@ -67,7 +68,7 @@ mod tests {
         ];
         let mut open = open;
         open.sort();
-        assert_eq!(open, wanted);
+        assert_eq!(open, expected);
         assert_eq!(method_permission("/etcdserverpb.KV/Unheard"), RequiredAccess::Root);
     }
 }

@@ -1,6 +1,6 @@
 //! etcd's Auth service: users, roles and tokens.
 
-use crate::access::{AuthAction, Principal, authorize, from};
+use crate::access::{AuthAction, Principal, authorize, current_address};
 use crate::handler::EtcdApi;
 use crate::{convert, error};
 use bytes::Bytes;
@@ -83,7 +83,7 @@ macro_rules! changes {
                 let token = self.login().authenticate(&r.name, r.password).await.map_err(|err| {
                     if err == WRONG_PASSWORD {
                         let user = Principal::User(r.name.into());
-                        audit::log_rejected(&user, from(), AUTHENTICATE, b"", "Unauthenticated");
+                        audit::log_rejected(&user, current_address(), AUTHENTICATE, b"", "Unauthenticated");
                     }
                     error::to_status(err)
                 })?;

@@ -19,8 +19,8 @@ const CHILDREN_MIN: usize = 2;
 /// Flag for an entry whose value refers to a bucket.
 const BUCKET_FLAG: u32 = 1;
 
-fn write_at(page: &mut [u8], at: usize, bytes: &[u8]) {
-    page[at..at + bytes.len()].copy_from_slice(bytes);
+fn write_at(page: &mut [u8], pos: usize, bytes: &[u8]) {
+    page[pos..pos + bytes.len()].copy_from_slice(bytes);
 }
 
 /// Pads a page to a page boundary and writes its header.
@@ -50,8 +50,8 @@ pub fn header_pages(root: u64, pages: u64) -> Vec<u8> {
     [meta_page(0), meta_page(1), finish_page(vec![0; HEADER_BYTES], 2, FREELIST_PAGE, 0)].concat()
 }
 
-/// Splits a level of at least [`CHILDREN_MIN`] pages into the children of each branch above it. A
-/// branch overflows its page where it would otherwise have too few.
+/// Splits a level of at least [`CHILDREN_MIN`] pages into groups, one per parent branch. A branch
+/// uses overflow pages if it would otherwise have too few children.
 fn group_children(mut level: &[(Vec<u8>, u64)]) -> Vec<&[(Vec<u8>, u64)]> {
     let mut groups = Vec::new();
     while !level.is_empty() {
@@ -102,8 +102,8 @@ impl TreeBuilder {
     /// Appends a pair in key order. Returns a leaf page when one is full.
     pub fn push(&mut self, key: Vec<u8>, value: Vec<u8>) -> Option<Vec<u8>> {
         let entry_bytes = ENTRY_BYTES + key.len() + value.len();
-        let full = !self.pairs.is_empty() && self.bytes + entry_bytes > PAGE_BYTES;
-        let page = full.then(|| self.flush_leaf());
+        let is_full = !self.pairs.is_empty() && self.bytes + entry_bytes > PAGE_BYTES;
+        let page = is_full.then(|| self.flush_leaf());
         self.bytes += entry_bytes;
         self.pairs.push((key, value));
         page
@@ -117,10 +117,10 @@ impl TreeBuilder {
     fn flush_leaf(&mut self) -> Vec<u8> {
         let pairs = std::mem::take(&mut self.pairs);
         let mut page = vec![0; HEADER_BYTES + pairs.len() * ENTRY_BYTES];
-        for (at, (key, value)) in (HEADER_BYTES..).step_by(ENTRY_BYTES).zip(&pairs) {
-            let offset = page.len() - at;
+        for (pos, (key, value)) in (HEADER_BYTES..).step_by(ENTRY_BYTES).zip(&pairs) {
+            let offset = page.len() - pos;
             let fields = [self.flags as usize, offset, key.len(), value.len()];
-            write_at(&mut page, at, &fields.map(|n| (n as u32).to_le_bytes()).concat());
+            write_at(&mut page, pos, &fields.map(|n| (n as u32).to_le_bytes()).concat());
             page.extend_from_slice(key);
             page.extend_from_slice(value);
         }
@@ -154,14 +154,14 @@ impl TreeBuilder {
 
     fn write_branch(&mut self, children: &[(Vec<u8>, u64)]) -> Vec<u8> {
         let mut page = vec![0; HEADER_BYTES + children.len() * ENTRY_BYTES];
-        for (at, (key, id)) in (HEADER_BYTES..).step_by(ENTRY_BYTES).zip(children) {
-            let offset = page.len() - at;
+        for (pos, (key, id)) in (HEADER_BYTES..).step_by(ENTRY_BYTES).zip(children) {
+            let offset = page.len() - pos;
             write_at(
                 &mut page,
-                at,
+                pos,
                 &[offset, key.len()].map(|n| (n as u32).to_le_bytes()).concat(),
             );
-            write_at(&mut page, at + 8, &id.to_le_bytes());
+            write_at(&mut page, pos + 8, &id.to_le_bytes());
             page.extend_from_slice(key);
         }
         let id = self.next_page;
@@ -176,8 +176,8 @@ mod tests {
     /// The length of a key in etcd's history.
     const REVISION_KEY: usize = 17;
 
-    fn number(bytes: &[u8], at: usize, width: usize) -> usize {
-        bytes[at..at + width].iter().rev().fold(0, |n, byte| (n << 8) | usize::from(*byte))
+    fn number(bytes: &[u8], pos: usize, width: usize) -> usize {
+        bytes[pos..pos + width].iter().rev().fold(0, |n, byte| (n << 8) | usize::from(*byte))
     }
 
     /// Checks the subtree at page `id`, marks its pages and appends its keys. Returns its height.
@@ -235,9 +235,10 @@ mod tests {
     #[test]
     fn trees_of_every_size_are_valid() {
         let fanout = (PAGE_BYTES - HEADER_BYTES) / (ENTRY_BYTES + REVISION_KEY);
-        let full = fanout * fanout;
-        for leaves in (1..=300).chain(full - 1..=full + 2).chain([full + fanout + 1]) {
-            let height = [1, fanout, full].iter().filter(|max_bytes| leaves > **max_bytes).count();
+        let capacity = fanout * fanout;
+        for leaves in (1..=300).chain(capacity - 1..=capacity + 2).chain([capacity + fanout + 1]) {
+            let height =
+                [1, fanout, capacity].iter().filter(|max_bytes| leaves > **max_bytes).count();
             assert_eq!(check(std::iter::repeat_n(REVISION_KEY, leaves)), height, "{leaves}");
         }
     }

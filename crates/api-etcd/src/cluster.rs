@@ -96,8 +96,11 @@ impl CellClusterService {
         let published = self.first.handle().published();
         if let Some(offset) = published.cells().get(number).map(|cell| cell.port_offset) {
             for member in &mut members {
-                let first = published.members().values().find(|first| first.name == member.name);
-                let urls = first.into_iter().flat_map(|first| &first.client_urls);
+                let first_cell_member =
+                    published.members().values().find(|first| first.name == member.name);
+                let urls = first_cell_member
+                    .into_iter()
+                    .flat_map(|first_cell_member| &first_cell_member.client_urls);
                 member.client_ur_ls = urls.filter_map(|url| offset_port(url, offset)).collect();
             }
         }
@@ -155,7 +158,7 @@ mod tests {
     use super::offset_port;
 
     #[test]
-    fn shard_address_adds_port_offset() {
+    fn cell_url_adds_port_offset() {
         assert_eq!(offset_port("http://[::1]:2379", 3_100).as_deref(), Some("http://[::1]:5479"));
         assert_eq!(
             (offset_port("http://a:65000", 1_000), offset_port("http://a", 1)),

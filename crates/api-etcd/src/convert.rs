@@ -91,7 +91,7 @@ fn op(op: pb::RequestOp) -> Result<Op, Status> {
 fn compare(c: pb::Compare) -> Result<Compare, Status> {
     use pb::compare::{CompareResult as PbResult, CompareTarget as PbTarget, TargetUnion};
     let unknown =
-        |what: &str| Status::invalid_argument(format!("etcdserver: unknown compare {what}"));
+        |field: &str| Status::invalid_argument(format!("etcdserver: unknown compare {field}"));
     let result = match PbResult::try_from(c.result) {
         Ok(PbResult::Equal) => CompareResult::Equal,
         Ok(PbResult::Greater) => CompareResult::Greater,
@@ -100,8 +100,9 @@ fn compare(c: pb::Compare) -> Result<Compare, Status> {
         Err(_) => return Err(unknown("result")),
     };
     // `target` decides the comparison; an operand of another type counts as absent.
-    let number =
-        |of: fn(&TargetUnion) -> Option<i64>| c.target_union.as_ref().and_then(of).unwrap_or(0);
+    let number = |extract: fn(&TargetUnion) -> Option<i64>| {
+        c.target_union.as_ref().and_then(extract).unwrap_or(0)
+    };
     let target = match PbTarget::try_from(c.target) {
         Ok(PbTarget::Version) => CompareTarget::Version(number(|t| match t {
             TargetUnion::Version(v) => Some(*v),
@@ -148,13 +149,13 @@ fn to_proto_unredacted(kv: KeyValue) -> mvccpb::KeyValue {
     }
 }
 
-pub(crate) fn event(e: &Event, prev: bool) -> mvccpb::Event {
+pub(crate) fn event(e: &Event, with_prev_kv: bool) -> mvccpb::Event {
     let kind =
         if e.deleted { mvccpb::event::EventType::Delete } else { mvccpb::event::EventType::Put };
     mvccpb::Event {
         r#type: kind.into(),
         kv: Some(key_value(e.kv.clone())),
-        prev_kv: e.prev.clone().filter(|_| prev).map(key_value),
+        prev_kv: e.prev.clone().filter(|_| with_prev_kv).map(key_value),
     }
 }
 
@@ -173,8 +174,8 @@ pub(crate) fn range_response(
 }
 
 pub(crate) fn txn_response(r: TxnResult, header: &pb::ResponseHeader) -> pb::TxnResponse {
-    // Inner headers carry the revision only, as etcd's do: the one before the
-    // transaction until its first write.
+    // As in etcd, inner headers carry only the revision. Until the first write, that is the
+    // revision from before the transaction.
     let mut revision = header.revision - i64::from(has_writes(&r));
     pb::TxnResponse {
         header: Some(*header),

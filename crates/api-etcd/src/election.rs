@@ -38,9 +38,9 @@ impl Election for EtcdApi {
         request: Request<v3::ProclaimRequest>,
     ) -> Result<Response<v3::ProclaimResponse>, Status> {
         let r = request.into_inner();
-        let done =
+        let result =
             etcd_concurrency::proclaim(self.keyspace(), &leader_key(r.leader)?, r.value).await;
-        let header = Some(convert::header(done.map_err(error::to_status)?));
+        let header = Some(convert::header(result.map_err(error::to_status)?));
         Ok(Response::new(v3::ProclaimResponse { header }))
     }
 

@@ -78,7 +78,7 @@ etcd_errors! {
 }
 
 /// Returns the error for attaching another cell's key to a lease of the first cell.
-pub(crate) fn lease_of_main(id: i64) -> Status {
+pub(crate) fn lease_in_wrong_cell(id: i64) -> Status {
     Status::failed_precondition(format!(
         "synod: lease {id:x} belongs to cell main, but the key is in another cell: grant a lease \
          in that cell, for example with `synod lease grant --cell NAME`"

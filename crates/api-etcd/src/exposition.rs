@@ -32,7 +32,7 @@ fn write_server(page: &mut MetricsPage, api: &EtcdApi) {
     page.scalar("etcd_server_proposals_committed_total", committed);
     page.scalar("etcd_server_proposals_applied_total", published.applied());
     page.scalar("etcd_server_proposals_pending", m.pending.get());
-    // etcd always has a quota and its alerts divide by it, so report none as infinite.
+    // etcd always has a quota and its alerts divide by it, so report "no quota" as +Inf.
     match api.quota_bytes() {
         0 => page.scalar("etcd_server_quota_backend_bytes", "+Inf"),
         bytes => page.scalar("etcd_server_quota_backend_bytes", bytes),
@@ -65,9 +65,9 @@ fn write_storage(page: &mut MetricsPage, api: &EtcdApi) {
     page.scalar("etcd_debugging_mvcc_current_revision", published.revision());
     page.scalar("etcd_debugging_mvcc_compact_revision", published.compacted());
     let counts = published.counts();
-    let answered =
+    let ranges_served =
         api.call_metrics().by_path.get(FAST_PATHS[0]).map_or(0, |m| m.stat.handled[0].get());
-    page.scalar("etcd_mvcc_range_total", answered + counts.ranges);
+    page.scalar("etcd_mvcc_range_total", ranges_served + counts.ranges);
     page.scalar("etcd_mvcc_put_total", counts.puts);
     page.scalar("etcd_mvcc_delete_total", counts.deletes);
     page.scalar("etcd_mvcc_txn_total", counts.txns);
@@ -77,7 +77,7 @@ fn write_storage(page: &mut MetricsPage, api: &EtcdApi) {
     page.scalar("etcd_debugging_server_lease_expired_total", counts.leases_expired);
     let (streams, waiting) = (api.hub().counts(), api.keyspace().waiter_stats());
     page.scalar("etcd_debugging_mvcc_watcher_total", streams.watches + waiting.watches);
-    page.scalar("etcd_debugging_mvcc_slow_watcher_total", streams.behind + waiting.behind);
+    page.scalar("etcd_debugging_mvcc_slow_watcher_total", streams.lagging + waiting.lagging);
     page.scalar("etcd_debugging_mvcc_pending_events_total", api.pending_events());
     page.scalar("synod_watch_fell_behind_total", streams.fell_behind + waiting.fell_behind);
 }
@@ -91,11 +91,12 @@ fn write_network(page: &mut MetricsPage, api: &EtcdApi) {
     family("etcd_network_peer_sent_bytes_total", "To", |p| &p.sent_bytes);
     family("etcd_network_peer_received_bytes_total", "From", |p| &p.received_bytes);
     family("etcd_network_peer_sent_failures_total", "To", |p| &p.send_failures);
-    let trips = peers.iter().map(|(id, peer)| (format!("To=\"{:x}\"", id.0), &peer.round_trip));
-    page.histograms("etcd_network_peer_round_trip_time_seconds", trips);
-    let (own, connected) = (api.handle().id(), api.handle().connected());
+    let round_trips =
+        peers.iter().map(|(id, peer)| (format!("To=\"{:x}\"", id.0), &peer.round_trip));
+    page.histograms("etcd_network_peer_round_trip_time_seconds", round_trips);
+    let (local_id, connected) = (api.handle().id(), api.handle().connected_peers());
     let peer_labels =
-        || peers.keys().map(|id| (format!("Local=\"{:x}\",Remote=\"{:x}\"", own.0, id.0), id));
+        || peers.keys().map(|id| (format!("Local=\"{:x}\",Remote=\"{:x}\"", local_id.0, id.0), id));
     page.samples("etcd_network_known_peers", peer_labels().map(|(labels, _)| (labels, 1)));
     let active = peer_labels().map(|(labels, id)| (labels, u8::from(connected.contains(id))));
     page.samples("etcd_network_active_peers", active);

@@ -93,8 +93,8 @@ impl FastCall {
         credentials_from(headers)
     }
 
-    /// Runs a call. `call` turns the request into a response [`grpc::encode_frame`]; `subject` extracts
-    /// its key for diagnostics.
+    /// Runs a call. `call` turns the request into a response encoded by [`grpc::encode_frame`];
+    /// `subject` extracts its key for diagnostics.
     fn run<M, F>(
         self,
         (api, caller, request): (&EtcdApi, CallerContext, Request),
@@ -105,7 +105,7 @@ impl FastCall {
         M: Message + Default + 'static,
         F: Future<Output = Result<Bytes, Status>> + Send,
     {
-        let started = api.call_metrics().start_fast(self as usize).with_trace(request.headers());
+        let timer = api.call_metrics().start_fast(self as usize).with_trace(request.headers());
         let credentials = self.check_headers(api, request.headers());
         let (api, body) = (api.clone(), request.into_body());
         Box::pin(run_as_caller(caller, async move {
@@ -120,7 +120,7 @@ impl FastCall {
                 Ok(frame) => (grpc::ok_response(frame), Code::Ok),
                 Err(status) => (grpc::error_response(&status), status.code()),
             };
-            started.finish_with_subject(code, &call_subject);
+            timer.finish_with_subject(code, &call_subject);
             response
         }))
     }

@@ -132,7 +132,7 @@ const ETCD_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 /// Descriptors of all the API's messages and services.
 pub(crate) static DESCRIPTOR_POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     // Compiled into this binary, so a decoding failure would fail every test.
-    DescriptorPool::decode(DESCRIPTORS).expect("the embedded protobuf descriptors are valid")
+    DescriptorPool::decode(DESCRIPTORS).expect("invalid embedded protobuf descriptors")
 });
 
 fn resolve_method(path: &str) -> Option<(&'static str, MethodDescriptor)> {
@@ -200,14 +200,14 @@ pub(crate) async fn handle(
 /// Copies grpc-gateway's `Grpc-Metadata-NAME` headers, including a sequencer, to `NAME`. Duplicates
 /// are rejected later.
 fn copy_metadata(headers: &mut HeaderMap) {
-    let passed: Vec<(HeaderName, HeaderValue)> = headers
+    let forwarded: Vec<(HeaderName, HeaderValue)> = headers
         .iter()
         .filter_map(|(name, value)| {
             let name = name.as_str().strip_prefix("grpc-metadata-")?;
             Some((name.parse().ok()?, value.clone()))
         })
         .collect();
-    for (name, value) in passed {
+    for (name, value) in forwarded {
         headers.append(name, value);
     }
 }
@@ -238,10 +238,10 @@ async fn call_grpc(
             messages.len()
         )));
     }
-    let streams_in = method.is_client_streaming();
-    let started = router.api.call_metrics().start(grpc).with_trace(headers).with_subject(subject);
+    let is_client_streaming = method.is_client_streaming();
+    let timer = router.api.call_metrics().start(grpc).with_trace(headers).with_subject(subject);
     if grpc == "/etcdserverpb.KV/Range" {
-        return handle_range(router, method, messages, started).await;
+        return handle_range(router, method, messages, timer).await;
     }
     let reply = if grpc == "/etcdserverpb.Watch/Watch" {
         router.watch_messages(messages, wants_leader)?.map(tonic::body::Body::new)
@@ -264,12 +264,12 @@ async fn call_grpc(
     };
     if let Some(status) = Status::from_header_map(reply.headers()).filter(|s| s.code() != Code::Ok)
     {
-        started.finish(status.code());
+        timer.finish(status.code());
         return Err(status);
     }
     let body =
-        MeteredBody::new(reply.into_body(), started).until_drained(grpc, router.api.connections());
-    if method.is_server_streaming() || streams_in {
+        MeteredBody::new(reply.into_body(), timer).until_drained(grpc, router.api.connections());
+    if method.is_server_streaming() || is_client_streaming {
         return Ok(stream_json(method.clone(), body));
     }
     let body = body.collect().await?;
@@ -291,7 +291,7 @@ async fn handle_range(
     router: &EtcdRouter,
     method: &MethodDescriptor,
     messages: BytesMut,
-    started: CallTimer,
+    timer: CallTimer,
 ) -> Result<Response<Body>, Status> {
     let mut requests = split_messages::<RangeRequest>(messages)?;
     let request = requests.pop().unwrap_or_default();
@@ -300,7 +300,7 @@ async fn handle_range(
         to_json(&method, Bytes::from(prost::Message::encode_to_vec(&response)))
     });
     let text = text.await.and_then(|text| text);
-    started.finish(text.as_ref().err().map_or(Code::Ok, Status::code));
+    timer.finish(text.as_ref().err().map_or(Code::Ok, Status::code));
     text.map(|text| respond(StatusCode::OK, JSON, text))
 }
 
@@ -318,7 +318,7 @@ fn parse_request(
     json: &[u8],
 ) -> Result<(BytesMut, RequestTarget), Status> {
     let (mut out, mut subject) = (BytesMut::new(), RequestTarget::default());
-    let bad = |e: serde_json::Error| {
+    let invalid_json = |e: serde_json::Error| {
         Status::invalid_argument(if e.is_eof() {
             "unexpected end of JSON input".into()
         } else {
@@ -331,7 +331,7 @@ fn parse_request(
     let values = serde_json::Deserializer::from_slice(json).into_iter::<serde_json::Value>();
     let mut count = 0;
     for value in values {
-        let mut value = value.map_err(bad)?;
+        let mut value = value.map_err(invalid_json)?;
         if !is_synod_api {
             drop_unknown(&method.input(), &mut value);
         }
@@ -384,8 +384,8 @@ fn describe_mismatch(
             Kind::String => "expected a string".into(),
             Kind::Bool => "expected true or false".into(),
             Kind::Float | Kind::Double => "expected a number".into(),
-            Kind::Enum(of) => {
-                let names: Vec<String> = of.values().map(|v| v.name().to_owned()).collect();
+            Kind::Enum(enum_type) => {
+                let names: Vec<String> = enum_type.values().map(|v| v.name().to_owned()).collect();
                 format!("expected one of {}", names.join(", "))
             }
             _ => "expected a whole number".to_owned(),
@@ -476,7 +476,7 @@ fn stream_json(
             }
         }
     });
-    respond(StatusCode::OK, JSON, Body::stream(StreamBody::plain(rx)))
+    respond(StatusCode::OK, JSON, Body::stream(StreamBody::unframed(rx)))
 }
 
 fn take_message(buffer: &mut BytesMut) -> Option<Bytes> {

@@ -55,8 +55,8 @@ fn body_error(err: BodyError) -> Status {
 async fn read_body(mut body: Incoming, bytes_max: usize) -> Result<Bytes, Status> {
     let mut first: Option<Bytes> = None;
     let mut buffer = BytesMut::new();
-    let mut arrival = BodyProgress::default();
-    while let Some(frame) = arrival.next(&mut body).await.map_err(body_error)? {
+    let mut progress = BodyProgress::default();
+    while let Some(frame) = progress.next(&mut body).await.map_err(body_error)? {
         let Ok(data) = frame.into_data() else { continue };
         let so_far = buffer.len() + first.as_ref().map_or(0, Bytes::len);
         if so_far + data.len() > bytes_max {
@@ -95,7 +95,7 @@ pub(crate) fn encode_frame<O: Message>(message: O) -> Bytes {
     synod_kv_runtime::memory::count_until_sent(bytes.freeze())
 }
 
-/// Builds a successful response from one [`encode_frame`].
+/// Builds a successful response from one message encoded by [`encode_frame`].
 pub(crate) fn ok_response(message: Bytes) -> Response<Body> {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
@@ -203,7 +203,7 @@ const FRAME_BYTES: usize = 64 << 10;
 
 impl StreamBody {
     /// Creates a body without gRPC framing or trailers, for JSON.
-    pub fn plain(messages: tokio::sync::mpsc::Receiver<Result<Bytes, Status>>) -> StreamBody {
+    pub fn unframed(messages: tokio::sync::mpsc::Receiver<Result<Bytes, Status>>) -> StreamBody {
         StreamBody { messages: Some(messages), trailers: None, framed: false }
     }
 

@@ -1,6 +1,6 @@
 //! State shared by all of the API's services.
 
-use crate::access::from;
+use crate::access::current_address;
 use crate::metrics::CallMetrics;
 use crate::watch::hub::{Hub, WatchQueue};
 use crate::watch::leader::LeaderMonitor;
@@ -43,7 +43,7 @@ pub struct EtcdConfig {
     pub quota_bytes: u64,
     /// Threshold for reporting a request as slow, in ms; 0 disables reporting.
     pub slow_ms: u64,
-    /// Election timeout in ms. Streams that require a leader survive several.
+    /// Election timeout in ms. Streams that require a leader survive several timeouts without one.
     pub election_ms: u64,
     /// Authentication settings.
     pub login: LoginConfig,
@@ -85,8 +85,8 @@ struct Inner {
     metrics: CallMetrics,
     login: Login,
     disk_space_probe: OnceLock<DiskSpaceProbe>,
-    /// Whether the node takes jobs yet. Unset on a node without a job agent.
-    takes_jobs: OnceLock<Arc<AtomicBool>>,
+    /// Whether the node is ready to accept jobs. Unset on a node without a job agent.
+    jobs_ready: OnceLock<Arc<AtomicBool>>,
 }
 
 /// A callback that queries all nodes for their free disk space.
@@ -124,7 +124,7 @@ impl EtcdApi {
             metrics,
             login,
             disk_space_probe: OnceLock::new(),
-            takes_jobs: OnceLock::new(),
+            jobs_ready: OnceLock::new(),
         }))
     }
 
@@ -135,12 +135,12 @@ impl EtcdApi {
 
     /// Adds the readiness check `jobs`, which passes once `flag` is set.
     pub fn require_jobs_ready(&self, flag: Arc<AtomicBool>) {
-        let _ = self.0.takes_jobs.set(flag);
+        let _ = self.0.jobs_ready.set(flag);
     }
 
-    /// Returns whether the node takes jobs yet, or `None` if it never will.
-    pub(crate) fn takes_jobs(&self) -> Option<bool> {
-        self.0.takes_jobs.get().map(|flag| flag.load(Ordering::Acquire))
+    /// Returns whether the node is ready to accept jobs, or `None` if it never will be.
+    pub(crate) fn jobs_ready(&self) -> Option<bool> {
+        self.0.jobs_ready.get().map(|flag| flag.load(Ordering::Acquire))
     }
 
     pub(crate) async fn free_space(&self) -> NodeDiskSpace {
@@ -153,16 +153,16 @@ impl EtcdApi {
     /// Returns the handler for another cell that has a member on this node.
     pub(crate) fn for_cell(&self, number: u32) -> Result<EtcdApi, Status> {
         let keyspace = self.keyspace().for_cell(number).map_err(error::to_status)?;
-        let others = self.0.other_cells.read().unwrap_or_else(|e| e.into_inner());
-        if let Some(api) = others.get(&number) {
+        let other_cells = self.0.other_cells.read().unwrap_or_else(|e| e.into_inner());
+        if let Some(api) = other_cells.get(&number) {
             return Ok(api.clone());
         }
-        drop(others);
+        drop(other_cells);
         let api = EtcdApi::with_keyspace(keyspace, self.0.config.clone(), self.login().clone());
-        let mut others = self.0.other_cells.write().unwrap_or_else(|e| e.into_inner());
+        let mut other_cells = self.0.other_cells.write().unwrap_or_else(|e| e.into_inner());
         // Drop the handlers of removed cells.
-        others.retain(|number, _| self.handle().for_cell(*number).is_some());
-        Ok(others.entry(number).or_insert(api).clone())
+        other_cells.retain(|number, _| self.handle().for_cell(*number).is_some());
+        Ok(other_cells.entry(number).or_insert(api).clone())
     }
 
     /// Returns the cell's keyspace.
@@ -185,8 +185,13 @@ impl EtcdApi {
 
     /// Creates the event queue for a new watch stream.
     pub(crate) fn new_queue(&self) -> WatchQueue {
-        let demand = self.connections().load().clone();
-        WatchQueue::new(self.0.config.watch_buffer_bytes, self.0.pending.clone(), demand, from())
+        let load = self.connections().load().clone();
+        WatchQueue::new(
+            self.0.config.watch_buffer_bytes,
+            self.0.pending.clone(),
+            load,
+            current_address(),
+        )
     }
 
     /// Returns the number of events queued across all watch streams.
@@ -215,11 +220,16 @@ impl EtcdApi {
 
     /// Records that the current caller made a call with no effect, such as a failed compare.
     pub(crate) fn record_ineffective_call(&self, call: &str, key: &[u8]) {
-        use crate::access::{current_principal, from};
-        let kind = || {
-            Some(synod_http::LoadKey::new(from()?, current_principal().user().cloned(), call, key))
+        use crate::access::{current_address, current_principal};
+        let load_key = || {
+            Some(synod_http::LoadKey::new(
+                current_address()?,
+                current_principal().user().cloned(),
+                call,
+                key,
+            ))
         };
-        self.connections().ineffective().record(0, kind);
+        self.connections().ineffective().record(0, load_key);
     }
 
     /// Records a misuse of the API by the current caller, with the call's duration.
@@ -228,15 +238,15 @@ impl EtcdApi {
         misuse: ClientError,
         call: &str,
         key: &[u8],
-        took: Duration,
+        duration: Duration,
     ) {
-        use crate::access::{current_principal, from};
-        if let Some(from) = from() {
-            let kind =
+        use crate::access::{current_address, current_principal};
+        if let Some(from) = current_address() {
+            let load_key =
                 synod_http::LoadKey::new(from, current_principal().user().cloned(), call, key);
             self.connections()
                 .client_errors(misuse)
-                .record_unsampled(took.as_micros() as u64, kind);
+                .record_unsampled(duration.as_micros() as u64, load_key);
         }
     }
 
@@ -302,7 +312,7 @@ impl EtcdApi {
         self.keyspace().read(request).await.map(|(found, _)| found).map_err(error::to_status)
     }
 
-    /// A learner serves serializable reads and status only.
+    /// Fails if this member is a learner, which serves only serializable reads and status.
     pub(crate) fn reject_on_learner(&self) -> Result<(), Status> {
         self.keyspace().reject_on_learner().map_err(error::to_status)
     }

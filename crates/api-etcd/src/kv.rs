@@ -80,13 +80,13 @@ impl EtcdApi {
         self.handle().published().lease_times(id).is_ok_and(|found| found.is_some())
     }
 
-    /// Explains the error of attaching another cell's key to a lease of this cell. Leases unknown
-    /// to both are left for the other cell to decide.
+    /// Returns a descriptive error if a key of another cell is attached to a lease of this cell.
+    /// Leases unknown to both cells are left for the other cell to decide.
     fn check_leases(&self, other: Option<&EtcdApi>, leases: &[i64]) -> Result<(), Status> {
         let Some(other) = other else { return Ok(()) };
-        let wrong =
+        let misplaced_lease =
             leases.iter().find(|id| **id != 0 && !other.has_lease(**id) && self.has_lease(**id));
-        wrong.map_or(Ok(()), |id| Err(error::lease_of_main(*id)))
+        misplaced_lease.map_or(Ok(()), |id| Err(error::lease_in_wrong_cell(*id)))
     }
 
     /// Applies a client's write.
@@ -115,7 +115,7 @@ impl EtcdApi {
             Outcome::Put(prev) => {
                 Ok(pb::PutResponse { header: Some(header), prev_kv: prev.map(convert::key_value) })
             }
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_outcome(&other)),
         }
     }
 
@@ -156,7 +156,7 @@ impl EtcdApi {
                 };
                 api.keyspace().run_sized(size, build_response).await.map_err(error::to_status)
             }
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_outcome(&other)),
         }
     }
 
@@ -185,18 +185,18 @@ impl EtcdApi {
         if credentials.fence.is_none() && txn.is_read_only() {
             return api.read_txn(txn, serializable, encode).await;
         }
-        let compared = txn.compare.first().map(|first| first.range.key.clone());
+        let compared_key = txn.compare.first().map(|first| first.range.key.clone());
         let (outcome, header) = api.write(Op::Txn(txn), credentials).await?;
         match outcome {
             Outcome::Txn(result) => {
-                if let Some(key) = compared.filter(|_| !result.succeeded) {
+                if let Some(key) = compared_key.filter(|_| !result.succeeded) {
                     self.record_ineffective_call("KV/Txn", &key);
                 }
                 let size = results_size(&result.responses);
                 let build_response = move || encode(convert::txn_response(result, &header));
                 api.keyspace().run_sized(size, build_response).await.map_err(error::to_status)
             }
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_outcome(&other)),
         }
     }
 
@@ -290,6 +290,6 @@ fn results_size(responses: &[OpResult]) -> (usize, usize) {
     sizes.fold((0, 0), |total, size| (total.0 + size.0, total.1 + size.1))
 }
 
-fn unexpected(outcome: &Outcome) -> Status {
+fn unexpected_outcome(outcome: &Outcome) -> Status {
     Status::internal(format!("unexpected response from the state machine: {outcome:?}"))
 }

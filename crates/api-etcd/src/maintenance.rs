@@ -39,13 +39,15 @@ impl EtcdApi {
         alarms.map(|(m, kind)| format!("memberID:{} alarm:{} ", m.0, alarm_name(*kind))).collect()
     }
 
-    fn alarms(&self, wanted: pb::AlarmType) -> Vec<pb::AlarmMember> {
+    fn alarms(&self, type_filter: pb::AlarmType) -> Vec<pb::AlarmMember> {
         let published = self.handle().published();
         let alarms = published.alarms().iter().map(|(member, kind)| pb::AlarmMember {
             member_id: member.0,
             alarm: alarm_type(*kind).into(),
         });
-        alarms.filter(|a| wanted == pb::AlarmType::None || a.alarm == i32::from(wanted)).collect()
+        alarms
+            .filter(|a| type_filter == pb::AlarmType::None || a.alarm == i32::from(type_filter))
+            .collect()
     }
 }
 
@@ -83,8 +85,8 @@ fn send_chunk(
 /// Checks that a version is `major.minor` or `major.minor.patch`.
 fn check_version(version: &str) -> Result<(), Status> {
     let parts: Vec<&str> = version.split('.').collect();
-    let numbers = parts.iter().all(|p| p.parse::<u64>().is_ok());
-    if numbers && (2..=3).contains(&parts.len()) {
+    let is_numeric = parts.iter().all(|p| p.parse::<u64>().is_ok());
+    if is_numeric && (2..=3).contains(&parts.len()) {
         Ok(())
     } else {
         Err(error::bad_version_format())
@@ -179,7 +181,8 @@ impl Maintenance for EtcdApi {
         let header = self.header(published.revision(), self.handle().term());
         let hash_revision = if revision <= 0 { published.revision() } else { revision };
         // etcd reports -1 for "never compacted".
-        let compact_revision = Some(published.compacted()).filter(|at| *at > 0).unwrap_or(-1);
+        let compact_revision =
+            Some(published.compacted()).filter(|compacted| *compacted > 0).unwrap_or(-1);
         let hash = self
             .keyspace()
             .run_blocking(move || snapshot_export::hash_kv(&published, hash_revision))
@@ -213,12 +216,12 @@ impl Maintenance for EtcdApi {
                 // Fails if the client has disconnected or stalled.
                 send_chunk(&tx, chunk).ok_or_else(|| RequestError::Stopped.into())
             };
-            let done = if as_etcd {
+            let result = if as_etcd {
                 snapshot_export::export(&cell.handle().published(), emit)
             } else {
                 snapshot::export(&cell, emit)
             };
-            if let Err(reason) = done {
+            if let Err(reason) = result {
                 let _ = tx.try_send(Err(error::to_status(reason)));
             }
             drop(permit);

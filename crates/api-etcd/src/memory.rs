@@ -11,7 +11,7 @@ use synod_kv_services::access::permit_range;
 use synod_kv_state::{PublishedState, RangeRequest, RangeResult, TxnRequest};
 use tonic::Status;
 
-/// A pair is in memory as it was read, as protobuf, and possibly as JSON.
+/// Copies of each pair in memory: as read, as protobuf, and possibly as JSON.
 const COPIES: usize = 3;
 /// A range within these numbers of pairs and bytes is read on the calling thread.
 const INLINE_PAIRS_MAX: usize = 1_000;
@@ -42,8 +42,9 @@ impl EtcdApi {
         }
         let read = move || -> Result<T, Status> {
             let mut memory = Reservation::default();
-            let mut fits = |bytes: usize| memory.grow_to(bytes.saturating_mul(COPIES)).is_ok();
-            match published.range_within(&request, &mut fits).map_err(error::to_status)? {
+            let mut try_reserve =
+                |bytes: usize| memory.grow_to(bytes.saturating_mul(COPIES)).is_ok();
+            match published.range_within(&request, &mut try_reserve).map_err(error::to_status)? {
                 Some(found) => Ok(encode(found.map_err(error::to_status)?, meta)),
                 None => Err(exhausted_status(memory.refuse(usize::MAX))),
             }
@@ -51,15 +52,15 @@ impl EtcdApi {
         self.keyspace().run_blocking(read).await.map_err(error::to_status)?
     }
 
-    /// Reserves memory for the spans of keys that a transaction returns. A logged transaction
-    /// cannot be stopped, so their size is estimated from the present keys.
+    /// Reserves memory for the key ranges that a transaction returns. A transaction cannot be
+    /// aborted once it is in the log, so their size is estimated from the current keys.
     pub(crate) async fn reserve_for(&self, txn: &TxnRequest) -> Result<Reservation, Status> {
         let mut memory = Reservation::default();
         self.reserve_in(self.handle(), txn, &mut memory).await?;
         Ok(memory)
     }
 
-    /// Adds the part of a transaction that one cell runs to `memory`.
+    /// Grows `memory` by the estimate for the part of a transaction that runs in `cell`.
     pub(crate) async fn reserve_in(
         &self,
         cell: &MemberHandle,

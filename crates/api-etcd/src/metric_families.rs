@@ -5,7 +5,7 @@ use synod_metrics::{Family, counter, gauge, histogram};
 /// The metric families of the etcd API.
 pub const METRICS: &[Family] = &[
     gauge("etcd_server_has_leader", "Whether a leader is known."),
-    gauge("etcd_server_is_leader", "Whether this member leads."),
+    gauge("etcd_server_is_leader", "Whether this member is the leader."),
     gauge("etcd_server_is_learner", "Whether this member is a learner."),
     counter("etcd_server_leader_changes_seen_total", "Leader changes seen."),
     counter("etcd_server_proposals_failed_total", "Requests refused or lost."),
@@ -56,7 +56,7 @@ pub const METRICS: &[Family] = &[
         "Transactions of more than one operation that this member applied.",
     ),
     counter("etcd_debugging_lease_granted_total", "Leases granted through any node."),
-    counter("etcd_debugging_lease_renewed_total", "Renewals of leases."),
+    counter("etcd_debugging_lease_renewed_total", "Lease renewals."),
     counter("etcd_debugging_lease_revoked_total", "Leases revoked or expired."),
     counter("etcd_debugging_server_lease_expired_total", "Leases that expired."),
     gauge("etcd_debugging_mvcc_current_revision", "The store's revision."),
@@ -72,7 +72,7 @@ pub const METRICS: &[Family] = &[
     gauge("etcd_debugging_mvcc_pending_events_total", "Events queued for watches."),
     counter("etcd_network_peer_sent_bytes_total", "Bytes sent to a peer."),
     counter("etcd_network_peer_received_bytes_total", "Bytes received from a peer."),
-    counter("etcd_network_peer_sent_failures_total", "Messages to a peer dropped."),
+    counter("etcd_network_peer_sent_failures_total", "Messages to a peer that were dropped."),
     histogram(
         "etcd_network_peer_round_trip_time_seconds",
         "Round-trip time to a peer, including processing at both ends. Probed every 250 ms.",

@@ -1,7 +1,9 @@
 //! Call metrics by method and status code, for all request paths. Every started call is counted as
 //! handled exactly once.
 
-use crate::access::{CallerContext, current_caller, current_principal, from, run_as_caller_sync};
+use crate::access::{
+    CallerContext, current_address, current_caller, current_principal, run_as_caller_sync,
+};
 use crate::fast_path::FAST_PATHS;
 use crate::gateway::DESCRIPTOR_POOL;
 use bytes::Bytes;
@@ -123,8 +125,8 @@ impl CallMetrics {
 /// A call in progress. Dropping it unfinished counts as a cancellation by the client.
 pub(crate) struct CallTimer {
     stat: Option<Arc<MethodStats>>,
-    at: Instant,
-    /// Details for the slow-call log. Boxed because streams hold this for long.
+    started_at: Instant,
+    /// Details for the slow-call log. Boxed because streams keep their timer for a long time.
     details: Option<Box<CallDetails>>,
 }
 
@@ -144,7 +146,7 @@ impl CallMetrics {
     pub fn start(&self, path: &str) -> CallTimer {
         match self.by_path.get(path) {
             Some(method) => CallTimer::new(method.stat.clone()),
-            None => CallTimer { stat: None, at: Instant::now(), details: None },
+            None => CallTimer { stat: None, started_at: Instant::now(), details: None },
         }
     }
 }
@@ -152,7 +154,7 @@ impl CallMetrics {
 impl CallTimer {
     fn new(stat: Arc<MethodStats>) -> CallTimer {
         stat.started.inc();
-        CallTimer { stat: Some(stat), at: Instant::now(), details: None }
+        CallTimer { stat: Some(stat), started_at: Instant::now(), details: None }
     }
 
     /// Attaches the trace header, if present.
@@ -183,7 +185,7 @@ impl CallTimer {
         let Some(stat) = self.stat.take() else { return };
         let name = CODE_NAMES[code as usize % CODE_COUNT];
         stat.handled[code as usize % CODE_COUNT].inc();
-        let us = self.at.elapsed().as_micros() as u64;
+        let us = self.started_at.elapsed().as_micros() as u64;
         stat.seconds.observe_us(us);
         let target = subject.or(self.details.as_ref().map(|details| &details.subject));
         let key = target.map(|target| &target.key[..]).unwrap_or_default();
@@ -193,7 +195,7 @@ impl CallTimer {
         let Some(slow) = &stat.slow else { return };
         slow.load.record(us, || {
             let call = stat.path.rsplit_once('.').map_or(&*stat.path, |(_, call)| call);
-            Some(LoadKey::new(from()?, current_principal().user().cloned(), call, key))
+            Some(LoadKey::new(current_address()?, current_principal().user().cloned(), call, key))
         });
         if slow.is_slow(us) {
             let details = self.details.take().unwrap_or_default();
@@ -203,7 +205,7 @@ impl CallTimer {
     }
 }
 
-/// Returns what a method does to its key, or `None` if it is not one of the KV service.
+/// Returns whether a method reads or writes its key, or `None` if it is not a KV method.
 fn key_operation(path: &str) -> Option<&'static str> {
     match path.strip_prefix("/etcdserverpb.KV/")? {
         "Range" => Some("read"),
@@ -228,8 +230,8 @@ pub(crate) struct MeteredBody<B> {
 }
 
 impl<B> MeteredBody<B> {
-    pub fn new(body: B, started: CallTimer) -> MeteredBody<B> {
-        MeteredBody { body, timer: Some(started), caller: current_caller(), drain: None }
+    pub fn new(body: B, timer: CallTimer) -> MeteredBody<B> {
+        MeteredBody { body, timer: Some(timer), caller: current_caller(), drain: None }
     }
 
     /// Ends the stream once clients must move to another member and no data is pending. Snapshots

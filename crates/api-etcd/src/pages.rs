@@ -70,14 +70,14 @@ impl EtcdApi {
         crate::exposition::write_metrics(&mut page, self);
         let sources = sources.read().unwrap_or_else(PoisonError::into_inner);
         sources.iter().for_each(|show| show(&mut page));
-        let kind = if format == Format::Text { PROMETHEUS_TEXT } else { OPENMETRICS };
-        (StatusCode::OK, kind, page.into_text())
+        let content_type = if format == Format::Text { PROMETHEUS_TEXT } else { OPENMETRICS };
+        (StatusCode::OK, content_type, page.into_text())
     }
 
     /// Returns the cell's consensus protocol and this member's view of its peers.
     fn cell_status(&self) -> serde_json::Value {
         let published = self.handle().published();
-        let connected = self.handle().connected();
+        let connected = self.handle().connected_peers();
         let peers = self.handle().suspicions().into_iter().map(|(id, h)| {
             let name = published.members().get(&id).map_or("", |m| &*m.name);
             serde_json::json!({
@@ -94,7 +94,7 @@ impl EtcdApi {
     fn cell_events(&self, include: fn(&CellEvent) -> bool) -> Vec<(SystemTime, String)> {
         let events = self.handle().events();
         let matching = events.iter().filter(|e| include(&e.event));
-        matching.map(|e| (e.at, e.event.to_string())).collect()
+        matching.map(|e| (e.time, e.event.to_string())).collect()
     }
 
     /// Lists cell events and slow requests. Given a slow request's ID, lists only that request and
@@ -108,10 +108,12 @@ impl EtcdApi {
                 let reason = format!("no recent slow request has the id {id}\n");
                 return (StatusCode::NOT_FOUND, TEXT, reason);
             }
-            let within = |at: SystemTime| slow.iter().any(|r| at <= r.at && at + r.took >= r.at);
-            events.retain(|(at, _)| within(*at));
+            let is_during_slow_call = |time: SystemTime| {
+                slow.iter().any(|r| time <= r.finished_at && time + r.duration >= r.finished_at)
+            };
+            events.retain(|(time, _)| is_during_slow_call(*time));
         }
-        events.extend(slow.iter().map(|r| (r.at, r.to_string())));
+        events.extend(slow.iter().map(|r| (r.finished_at, r.to_string())));
         (StatusCode::OK, TEXT, format_events(events))
     }
 
@@ -153,7 +155,7 @@ impl EtcdApi {
         match name {
             "serializable_read" => self.probe(true).await.map_err(|e| e.message().to_owned()),
             "linearizable_read" => self.probe(false).await.map_err(|e| e.message().to_owned()),
-            "jobs" if self.takes_jobs() == Some(false) => {
+            "jobs" if self.jobs_ready() == Some(false) => {
                 Err("this node does not accept jobs yet".into())
             }
             "non_learner" if self.handle().is_learner() => Err("this member is a learner".into()),
@@ -165,9 +167,9 @@ impl EtcdApi {
     }
 
     async fn checks_page(&self, path: &str, query: &str) -> HttpPage {
-        let live = path.starts_with("/livez");
-        let mut checks = if live { LIVE_CHECKS.to_vec() } else { READY_CHECKS.to_vec() };
-        checks.extend((!live && self.takes_jobs().is_some()).then_some("jobs"));
+        let is_livez = path.starts_with("/livez");
+        let mut checks = if is_livez { LIVE_CHECKS.to_vec() } else { READY_CHECKS.to_vec() };
+        checks.extend((!is_livez && self.jobs_ready().is_some()).then_some("jobs"));
         let check_name = path.splitn(3, '/').nth(2);
         let exclude = query_values(query, "exclude");
         let mut lines = String::new();
@@ -204,9 +206,9 @@ impl EtcdApi {
 
 /// Formats events newest first, with their age.
 fn format_events(mut events: Vec<(SystemTime, String)>) -> String {
-    events.sort_by_key(|(at, _)| *at);
-    let line = |(at, text): &(SystemTime, String)| {
-        let age = at.elapsed().unwrap_or_default().as_secs_f64();
+    events.sort_by_key(|(time, _)| *time);
+    let line = |(time, text): &(SystemTime, String)| {
+        let age = time.elapsed().unwrap_or_default().as_secs_f64();
         format!("{age:.1} s ago: {text}\n")
     };
     events.iter().rev().map(line).collect()
@@ -220,10 +222,11 @@ pub(crate) fn negotiate_format(headers: &HeaderMap) -> Format {
         let mut parts = kind.split(';').map(str::trim);
         let name = parts.next().unwrap_or_default().to_ascii_lowercase();
         let parts: Vec<_> = parts.filter_map(|p| p.split_once('=')).collect();
-        let of = |name: &str| parts.iter().find(|p| p.0 == name).map(|p| p.1.trim_matches('"'));
-        let weight = of("q").map_or(1.0, |q| q.parse().unwrap_or(0.0));
+        let parameter =
+            |name: &str| parts.iter().find(|p| p.0 == name).map(|p| p.1.trim_matches('"'));
+        let weight = parameter("q").map_or(1.0, |q| q.parse().unwrap_or(0.0));
         match &*name {
-            "application/openmetrics-text" if of("version").is_none_or(|v| v == "1.0.0") => {
+            "application/openmetrics-text" if parameter("version").is_none_or(|v| v == "1.0.0") => {
                 open = open.max(weight);
             }
             "text/plain" | "text/*" | "*/*" => text = text.max(weight),
@@ -282,9 +285,9 @@ mod tests {
 
     #[test]
     fn metrics_format_follows_accept_header() {
-        let wanted = |accept: &str| {
+        let negotiate = |accept: &str| {
             let mut headers = HeaderMap::new();
-            headers.insert(header::ACCEPT, accept.parse().expect("a header"));
+            headers.insert(header::ACCEPT, accept.parse().unwrap());
             negotiate_format(&headers)
         };
         assert_eq!(negotiate_format(&HeaderMap::new()), Format::Text);
@@ -302,7 +305,7 @@ mod tests {
                 Format::OpenMetrics,
             ),
         ] {
-            assert_eq!(wanted(accept), format, "{accept}");
+            assert_eq!(negotiate(accept), format, "{accept}");
         }
     }
 }

@@ -28,7 +28,7 @@ const WATCH_REQUEST_BUFFER: usize = 16;
 const WATCH_RESPONSE_BUFFER: usize = 64;
 /// Maximum size of a keep-alive request.
 const MAX_KEEP_ALIVE_BYTES: usize = 1 << 10;
-/// etcd's v2 API, whose clients take 404 for a key that does not exist.
+/// Paths of etcd's v2 API. They return 501, because v2 clients treat 404 as a missing key.
 const V2_PATHS: [&str; 5] = ["/v2/keys", "/v2/members", "/v2/machines", "/v2/stats", "/v2/auth"];
 
 /// Returns the API for etcd's RPCs, Synod's RPCs and the node's status pages. `sources` adds the
@@ -59,12 +59,12 @@ impl Api for EtcdRouter {
         // Box the future so that it is freed when the response starts. A long-lived stream would
         // otherwise retain memory for the largest call.
         let context = CallerContext::new(caller.identity, Some(caller.address.ip()));
-        let names_cell = request.headers().contains_key(CELL_HEADER);
-        if !names_cell && let Some(call) = FastCall::from_request(&request) {
+        let has_cell_header = request.headers().contains_key(CELL_HEADER);
+        if !has_cell_header && let Some(call) = FastCall::from_request(&request) {
             return call.handle(&self.api, context, request);
         }
         let context = context.with_method(AuditMethod::Path(request.uri().path().into()));
-        if names_cell {
+        if has_cell_header {
             Box::pin(run_as_caller(context, self.clone().in_named_cell(request)))
         } else {
             Box::pin(run_as_caller(context, self.clone().respond(request)))
@@ -110,17 +110,17 @@ impl EtcdRouter {
     async fn respond(self, request: Request) -> Response<Body> {
         let path = request.uri().path().to_owned();
         if is_grpc(request.headers()) {
-            let started = self.api.call_metrics().start(&path).with_trace(request.headers());
+            let timer = self.api.call_metrics().start(&path).with_trace(request.headers());
             if grpc::requires_leader(request.headers()) && self.api.lacks_leader_for(&path) {
-                started.finish(Code::Unavailable);
+                timer.finish(Code::Unavailable);
                 return grpc::error_response(&error::no_leader());
             }
             let fence = reject_unchecked_fence(request.headers(), &path);
             if let Err(status) = self.check_learner(&path).and(fence) {
-                started.finish(status.code());
+                timer.finish(status.code());
                 return grpc::error_response(&status);
             }
-            return self.handle_grpc(request, &path, started).await;
+            return self.handle_grpc(request, &path, timer).await;
         }
         self.handle_http(request, path).await
     }
@@ -149,8 +149,8 @@ impl EtcdRouter {
         };
         match self.api.reject_on_learner() {
             Err(_) if allowed => Ok(()),
-            // etcd's code means something else in Synod's API: on a lock release, that the lock was
-            // lost.
+            // etcd's status code has another meaning in Synod's API: on a lock release, it means
+            // that the lock was lost.
             Err(rejection) if path.starts_with("/synod.") => {
                 Err(Status::unavailable(rejection.message()))
             }
@@ -162,16 +162,16 @@ impl EtcdRouter {
         mut self,
         request: Request,
         path: &str,
-        started: CallTimer,
+        timer: CallTimer,
     ) -> Response<Body> {
         if path == "/etcdserverpb.Watch/Watch" && grpc::is_uncompressed(&request) {
-            let body = MeteredBody::new(self.watch(request).into_body(), started);
+            let body = MeteredBody::new(self.watch(request).into_body(), timer);
             return grpc_response(Body::stream(body.until_drained(path, self.api.connections())));
         }
         if path == "/synod.v1.Session/KeepAlive" && grpc::is_uncompressed(&request) {
             let reader = MessageReader::new(request.into_body(), MAX_KEEP_ALIVE_BYTES);
             let responses = self.api.clone().keep_alive_stream(reader);
-            let body = MeteredBody::new(PolledBody::new(responses), started);
+            let body = MeteredBody::new(PolledBody::new(responses), timer);
             return grpc_response(Body::stream(body.until_drained(path, self.api.connections())));
         }
         let response = match self.routes.call(request).await {
@@ -180,12 +180,11 @@ impl EtcdRouter {
         };
         // A status in the headers means a trailers-only response.
         if let Some(status) = Status::from_header_map(response.headers()) {
-            started.finish(status.code());
+            timer.finish(status.code());
             return response.map(Body::stream);
         }
         let connections = self.api.connections();
-        response
-            .map(|b| Body::stream(MeteredBody::new(b, started).until_drained(path, connections)))
+        response.map(|b| Body::stream(MeteredBody::new(b, timer).until_drained(path, connections)))
     }
 
     fn watch(&self, request: Request) -> Response<StreamBody> {

@@ -64,10 +64,11 @@ fn add_reflection(routes: Routes) -> Routes {
         builder.register_encoded_file_descriptor_set(DESCRIPTORS)
     };
     // Compiled into this binary, so a decoding failure would fail every test.
-    let newer = reflection().build_v1().expect("the embedded protobuf descriptors are valid");
+    let reflection_v1 = reflection().build_v1().expect("invalid embedded protobuf descriptors");
     // Many tools support only `v1alpha`.
-    let older = reflection().build_v1alpha().expect("the embedded protobuf descriptors are valid");
-    routes.add_service(newer).add_service(older)
+    let reflection_v1alpha =
+        reflection().build_v1alpha().expect("invalid embedded protobuf descriptors");
+    routes.add_service(reflection_v1).add_service(reflection_v1alpha)
 }
 
 /// Pairs read per chunk of a streamed range.
@@ -99,8 +100,8 @@ impl Kv for EtcdApi {
             || r.max_mod_revision != 0
             || r.min_create_revision != 0
             || r.max_create_revision != 0;
-        let ascends = r.sort_order() != pb::range_request::SortOrder::Descend;
-        if filtered || r.sort_target != 0 || !ascends {
+        let is_ascending = r.sort_order() != pb::range_request::SortOrder::Descend;
+        if filtered || r.sort_target != 0 || !is_ascending {
             // Sorting and filtering need the whole range first.
             let chunks = EtcdApi::range_with(self, r, split_response).await?;
             let chunks = chunks
@@ -182,7 +183,7 @@ async fn stream_range(
             read.map_err(error::to_status)?.map_err(error::to_status)?.map_err(error::to_status)?;
         let total = *total.get_or_insert(result.count);
         sent += result.kvs.len() as i64;
-        let last = request.count_only || !result.more || sent >= max_pairs;
+        let is_last = request.count_only || !result.more || sent >= max_pairs;
         if let Some(kv) = result.kvs.last() {
             // Continue just after the last key.
             let mut next = kv.key.to_vec();
@@ -191,7 +192,7 @@ async fn stream_range(
         }
         let kvs = result.kvs.into_iter().map(convert::key_value).collect();
         let mut response = pb::RangeResponse { kvs, ..Default::default() };
-        if last {
+        if is_last {
             response.header = Some(header);
             response.count = total;
             response.more = sent < total && !request.count_only;
@@ -202,7 +203,7 @@ async fn stream_range(
                 return Ok(());
             }
         }
-        if last {
+        if is_last {
             return Ok(());
         }
     }

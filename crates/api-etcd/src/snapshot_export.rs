@@ -23,7 +23,7 @@ struct LeaseRecord {
     #[prost(int64, tag = "2")]
     ttl: i64,
     #[prost(int64, tag = "3")]
-    left: i64,
+    remaining_ttl: i64,
 }
 
 /// etcd's stored user record, including fields that its public protobuf omits.
@@ -63,17 +63,17 @@ fn encode_write(write: ExportedWrite) -> (Vec<u8>, Vec<u8>) {
 /// Hashes the pairs that are live at `revision`, as an etcd without older versions would.
 /// Compaction does not affect the result. Slow: call it on a blocking thread.
 pub fn hash_kv(state: &PublishedState<HostView>, revision: i64) -> Result<u32> {
-    let at = |key| {
+    let read_key = |key| {
         let range = KeyRange { key, ..KeyRange::default() };
         state.range(&RangeRequest { range, revision, ..RangeRequest::default() })
     };
     // Rejects compacted and future revisions.
-    at("\0".into())??;
+    read_key("\0".into())??;
     let mut sum = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
     sum.update(b"key");
     state.for_each_write(|write| -> Result<()> {
-        let may_live = !write.deleted && write.kv.mod_revision <= revision;
-        if may_live && at(write.kv.key.clone())??.kvs.first() == Some(&write.kv) {
+        let may_be_live = !write.deleted && write.kv.mod_revision <= revision;
+        if may_be_live && read_key(write.kv.key.clone())??.kvs.first() == Some(&write.kv) {
             let (key, value) = encode_write(write);
             sum.update(&key);
             sum.update(&value);
@@ -85,7 +85,7 @@ pub fn hash_kv(state: &PublishedState<HostView>, revision: i64) -> Result<u32> {
 
 fn encode_role(name: &str, grants: &[RangeGrant]) -> (Vec<u8>, Vec<u8>) {
     use authpb::permission::Type;
-    let allowed = |grant: &RangeGrant| authpb::Permission {
+    let to_permission = |grant: &RangeGrant| authpb::Permission {
         perm_type: match (grant.read, grant.write) {
             (true, true) => Type::Readwrite,
             (false, true) => Type::Write,
@@ -94,7 +94,7 @@ fn encode_role(name: &str, grants: &[RangeGrant]) -> (Vec<u8>, Vec<u8>) {
         key: grant.range.key.clone(),
         range_end: grant.range.end.clone(),
     };
-    let key_permission = grants.iter().map(allowed).collect();
+    let key_permission = grants.iter().map(to_permission).collect();
     let role = authpb::Role { name: Bytes::copy_from_slice(name.as_bytes()), key_permission };
     (name.into(), role.encode_to_vec())
 }
@@ -130,8 +130,8 @@ fn small_buckets(state: &PublishedState<HostView>) -> Result<Vec<SmallBucket>> {
     let mut leases = Vec::new();
     for id in state.leases()? {
         if let Some((ttl, expiry)) = state.lease_times(id)? {
-            let left = (expiry.saturating_sub(clock) / 1_000).max(1) as i64;
-            let record = LeaseRecord { id, ttl, left: left.min(ttl) };
+            let remaining_s = (expiry.saturating_sub(clock) / 1_000).max(1) as i64;
+            let record = LeaseRecord { id, ttl, remaining_ttl: remaining_s.min(ttl) };
             leases.push((id.to_be_bytes().to_vec(), record.encode_to_vec()));
         }
     }

@@ -30,8 +30,8 @@ impl Transaction for EtcdApi {
         let cells = names.collect();
         let credentials = credentials_from(headers.as_ref())?;
         if plan.parts.len() < 2 {
-            let done = self.txn(pb, credentials).await?;
-            let (succeeded, responses) = (done.succeeded, done.responses);
+            let response = self.txn(pb, credentials).await?;
+            let (succeeded, responses) = (response.succeeded, response.responses);
             return Ok(Response::new(v1::TransactionResponse { succeeded, responses, cells }));
         }
         if credentials.fence.is_some() {
@@ -46,10 +46,10 @@ impl Transaction for EtcdApi {
                 self.reserve_in(&cell, part, &mut memory).await?;
             }
         }
-        let done =
+        let result =
             transactions::run(self.keyspace(), &txn, plan).await.map_err(error::to_status)?;
-        let succeeded = done.succeeded;
-        let responses = convert::txn_response(done, &Default::default()).responses;
+        let succeeded = result.succeeded;
+        let responses = convert::txn_response(result, &Default::default()).responses;
         Ok(Response::new(v1::TransactionResponse { succeeded, responses, cells }))
     }
 

@@ -74,7 +74,10 @@ mod tests {
         let change = pb::AuthUserChangePasswordRequest { password: secret(), ..Default::default() };
         let answer = pb::AuthenticateResponse { token: secret(), ..Default::default() };
         let user = super::authpb::User { password: "hush".into(), ..Default::default() };
-        let all = format!("{login:?} {add:?} {change:?} {answer:?} {user:?}");
-        assert!(all.contains("AuthenticateRequest") && !all.contains("hush"), "{all}");
+        let debug_output = format!("{login:?} {add:?} {change:?} {answer:?} {user:?}");
+        assert!(
+            debug_output.contains("AuthenticateRequest") && !debug_output.contains("hush"),
+            "{debug_output}"
+        );
     }
 }

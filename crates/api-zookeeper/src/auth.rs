@@ -42,17 +42,17 @@ pub fn authenticate(scheme: &[u8], credentials: &[u8]) -> Option<AuthId> {
     }
 }
 
-fn is_valid(to: &AuthId) -> bool {
+fn is_valid(grantee: &AuthId) -> bool {
     let is_pair = |id: &[u8]| {
         let mut parts = id.splitn(2, |b| *b == b':');
         parts.next().is_some() && parts.next().is_some_and(|hash| !hash.is_empty())
     };
-    match &to.scheme[..] {
-        b"world" => *to == AuthId::ANYONE,
-        b"digest" => is_pair(&to.id),
-        b"ip" => is_network(&to.id),
-        b"sasl" => !to.id.is_empty(),
-        b"x509" => to.id.contains(&b'='),
+    match &grantee.scheme[..] {
+        b"world" => *grantee == AuthId::ANYONE,
+        b"digest" => is_pair(&grantee.id),
+        b"ip" => is_network(&grantee.id),
+        b"sasl" => !grantee.id.is_empty(),
+        b"x509" => grantee.id.contains(&b'='),
         _ => false,
     }
 }
@@ -69,17 +69,18 @@ pub fn check_size(acl: &Acl) -> Result<(), Limit> {
 }
 
 /// Expands `auth` entries with the client's identities. Returns `None` if the ACL is invalid.
-pub fn expand_acl(written: &Acl, ids: &[AuthId]) -> Option<Acl> {
+pub fn expand_acl(requested: &Acl, ids: &[AuthId]) -> Option<Acl> {
     let mut acl = Vec::<AclEntry>::new();
-    for (i, AclEntry { perms, grantee }) in written.0.iter().enumerate() {
-        if written.0[..i].contains(&written.0[i]) {
+    for (i, AclEntry { perms, grantee }) in requested.0.iter().enumerate() {
+        if requested.0[..i].contains(&requested.0[i]) {
             continue;
         }
         let entry_for = |grantee: &AuthId| AclEntry { perms: *perms, grantee: grantee.clone() };
         if grantee.scheme == "auth" {
             let before = acl.len();
-            let is_proven = |id: &&AuthId| matches!(&id.scheme[..], b"digest" | b"sasl" | b"x509");
-            acl.extend(ids.iter().filter(is_proven).map(entry_for));
+            let is_authenticated =
+                |id: &&AuthId| matches!(&id.scheme[..], b"digest" | b"sasl" | b"x509");
+            acl.extend(ids.iter().filter(is_authenticated).map(entry_for));
             if acl.len() == before {
                 return None;
             }
@@ -124,21 +125,22 @@ mod tests {
 
     #[test]
     fn digest_matches_zookeeper() {
-        let super_test = authenticate(b"digest", b"super:test").expect("a known scheme");
+        let super_test = authenticate(b"digest", b"super:test").unwrap();
         assert_eq!(super_test.id, "super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
         assert_eq!(authenticate(b"sasl", b"x"), None);
     }
 
     #[test]
     fn acls_are_validated_and_auth_scheme_is_expanded() {
-        let ann = authenticate(b"digest", b"ann:secret").expect("a known scheme");
+        let ann = authenticate(b"digest", b"ann:secret").unwrap();
         let ids = [ip_identity([127, 0, 0, 1].into()), ann.clone()];
         let open = [(31, "world", "anyone")];
         assert_eq!(expand_acl(&acl(&open), &ids), Some(Acl::default()));
-        let own = Acl(vec![AclEntry { perms: 31, grantee: ann }]);
-        assert_eq!(expand_acl(&acl(&[(31, "auth", "")]), &ids), Some(own));
-        let twice = acl(&[(1, "ip", "10.0.0.0/8"), (1, "ip", "10.0.0.0/8"), (2, "digest", "a:b")]);
-        assert_eq!(expand_acl(&twice, &ids).map(|acl| acl.0.len()), Some(2));
+        let expected = Acl(vec![AclEntry { perms: 31, grantee: ann }]);
+        assert_eq!(expand_acl(&acl(&[(31, "auth", "")]), &ids), Some(expected));
+        let with_duplicate =
+            acl(&[(1, "ip", "10.0.0.0/8"), (1, "ip", "10.0.0.0/8"), (2, "digest", "a:b")]);
+        assert_eq!(expand_acl(&with_duplicate, &ids).map(|acl| acl.0.len()), Some(2));
         assert_eq!(expand_acl(&acl(&[(31, "auth", "")]), &ids[..1]), None);
         for (scheme, name) in
             [("world", "all"), ("digest", "a"), ("digest", "a:"), ("ip", "x"), ("x509", "a")]
@@ -150,6 +152,6 @@ mod tests {
             );
         }
         assert_eq!(expand_acl(&Acl::default(), &ids), None);
-        assert_eq!(mask_digests(twice.0)[2].grantee.id, "a:x");
+        assert_eq!(mask_digests(with_duplicate.0)[2].grantee.id, "a:x");
     }
 }

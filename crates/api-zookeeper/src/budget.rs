@@ -13,8 +13,8 @@ pub struct Limit {
 }
 
 pub const RESPONSE_BYTES: Limit = Limit { name: "bytes of a response", max: 8 << 20 };
-/// A response up to this size needs none of the [`LARGE_RESPONSES`]. The data of any znode fits,
-/// unless the limit on requests was raised.
+/// A response up to this size needs no [`LARGE_RESPONSES`] permit. The data of any znode fits,
+/// unless the request size limit was raised.
 pub const SMALL_RESPONSE_BYTES: usize = (1 << 20) + (64 << 10);
 pub const LARGE_RESPONSES: Limit = Limit { name: "large responses of a node", max: 8 };
 /// Timeout for a large response to get a permit.
@@ -30,8 +30,8 @@ pub const AUTH_BYTES: Limit = Limit { name: "bytes of credentials", max: 1 << 10
 pub const RESTORED_WATCHES: Limit = Limit { name: "paths of a setWatches", max: 50_000 };
 pub const WATCHED_BYTES: Limit = Limit { name: "bytes of watched paths", max: 32 << 20 };
 pub const WATCH_MEMORY: Limit = Limit { name: "memory for a node's watches", max: 256 << 20 };
-/// A connection within both of these is exempt from [`WATCH_MEMORY`], so that a greedy client cannot
-/// take the watches of modest ones away.
+/// A connection within both of these limits is exempt from [`WATCH_MEMORY`], so that a client with
+/// many watches cannot starve clients with few.
 pub const EXEMPT_WATCHES: usize = 1_000;
 pub const EXEMPT_WATCHED_BYTES: usize = 256 << 10;
 pub const EVENT_BYTES: Limit = Limit { name: "bytes of unsent events", max: 32 << 20 };
@@ -49,7 +49,7 @@ impl Limit {
         let suppressed = LOG_RATE.lock().unwrap_or_else(PoisonError::into_inner).admit();
         let Some(suppressed) = suppressed else { return };
         tracing::warn!(
-            address = access::from().map(tracing::field::display),
+            address = access::current_address().map(tracing::field::display),
             reason = self.name,
             limit = self.max,
             left_out = Some(suppressed).filter(|count| *count > 0),
@@ -60,6 +60,6 @@ impl Limit {
     /// Logs the violation and returns the error that closes the connection.
     pub fn disconnect(self) -> std::io::Error {
         self.report();
-        std::io::Error::other(format!("over the limit on {}", self.name))
+        std::io::Error::other(format!("exceeded the limit on {}", self.name))
     }
 }

@@ -137,9 +137,9 @@ mod tests {
             lists.apply(2 + n, &event(&format!("/q/{n}"), 1), None);
         }
         assert_eq!((lists.by_path.len(), lists.bytes), (0, 0));
-        let long = [Bytes::from(vec![b'x'; 10_000])];
+        let long_names = [Bytes::from(vec![b'x'; 10_000])];
         for n in 0..2_000 {
-            lists.insert(format!("/{n}").as_bytes(), 1, 1, &long);
+            lists.insert(format!("/{n}").as_bytes(), 1, 1, &long_names);
             assert!(lists.bytes <= BYTES_MAX);
         }
     }

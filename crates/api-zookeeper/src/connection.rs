@@ -54,7 +54,7 @@ pub struct Transport {
     pub output: BytesMut,
     /// Held from before a large response is built until it is sent.
     pub large_response: Option<OwnedSemaphorePermit>,
-    message_bytes: usize,
+    message_bytes_max: usize,
     io_timeout: Duration,
     meter: Meter,
 }
@@ -73,7 +73,7 @@ impl Transport {
     fn next_message(&mut self) -> io::Result<Option<Bytes>> {
         let Some(head) = self.input.first_chunk::<4>() else { return Ok(None) };
         let length = u32::from_be_bytes(*head) as usize;
-        if length > self.message_bytes {
+        if length > self.message_bytes_max {
             return Err(protocol_error("a message is longer than jute.maxbuffer"));
         }
         if self.input.len() < 4 + length {
@@ -110,8 +110,15 @@ pub async fn serve(
     let (message_bytes, io_timeout) = (server.limits.message_bytes, server.limits.io_timeout);
     let (input, output) = (BytesMut::new(), BytesMut::new());
     let (large_response, meter) = (None, server.traffic.track(address));
-    let mut wire =
-        Transport { stream, input, output, large_response, message_bytes, io_timeout, meter };
+    let mut wire = Transport {
+        stream,
+        input,
+        output,
+        large_response,
+        message_bytes_max: message_bytes,
+        io_timeout,
+        meter,
+    };
     let Some(connect) = timeout(io_timeout, read_first_message(server, &mut wire)).await?? else {
         return Ok(());
     };
@@ -146,8 +153,8 @@ pub async fn serve(
     served
 }
 
-/// Reads the first message. Returns `None` after answering a four-letter command, which needs no
-/// user, and if the caller may not have a session.
+/// Reads the first message. Returns `None` if the caller may not have a session, or after answering
+/// a four-letter command, which needs no user.
 async fn read_first_message(
     server: &ServerState,
     wire: &mut Transport,
@@ -178,7 +185,8 @@ async fn read_first_message(
 
 /// Returns the caller's initial identities, before any `addauth`.
 fn initial_ids(server: &ServerState, subject: Option<&str>) -> Vec<AuthId> {
-    let mut ids: Vec<AuthId> = access::from().map(auth::ip_identity).into_iter().collect();
+    let mut ids: Vec<AuthId> =
+        access::current_address().map(auth::ip_identity).into_iter().collect();
     ids.extend(subject.map(auth::x509_identity));
     if access::is_root(&server.cell.users()) {
         ids.push(AuthId::SUPER);
@@ -229,8 +237,8 @@ async fn establish_session(
         }
         resumed.map(|session| (session, password))
     };
-    let welcome = found.map(|(session, password)| (session.id, session.timeout_ms, password));
-    response::write_connect(&mut wire.output, welcome, connect.has_read_only);
+    let session_info = found.map(|(session, password)| (session.id, session.timeout_ms, password));
+    response::write_connect(&mut wire.output, session_info, connect.has_read_only);
     wire.flush().await?;
     wire.meter.on_answered(0);
     Ok(found.map(|(session, _)| session))
@@ -246,7 +254,7 @@ struct Heartbeat {
     /// Time without a response from the cell after which the client must reconnect elsewhere.
     timeout: Duration,
     last_renewal: Instant,
-    running: Option<JoinHandle<Result<bool, Error>>>,
+    in_flight: Option<JoinHandle<Result<bool, Error>>>,
     /// Start of the earliest unacknowledged renewal.
     unacked_since: Option<Instant>,
 }
@@ -260,39 +268,39 @@ impl Heartbeat {
             interval,
             timeout: renewal_interval,
             last_renewal,
-            running: None,
+            in_flight: None,
             unacked_since: None,
         }
     }
 
     /// Records client activity and starts a renewal if one is due.
     fn on_activity(&mut self, server: &Arc<ServerState>, session: Session) {
-        if self.running.is_some() || self.last_renewal.elapsed() < self.interval {
+        if self.in_flight.is_some() || self.last_renewal.elapsed() < self.interval {
             return;
         }
         self.last_renewal = Instant::now();
         self.unacked_since.get_or_insert(self.last_renewal);
         let server = server.clone();
         let renewal = async move { znode::keep_alive(&server.cell, &session).await };
-        self.running = Some(access::spawn(renewal));
+        self.in_flight = Some(access::spawn(renewal));
     }
 
     /// Waits until the session can no longer be relied on.
     async fn wait_until_lost(&mut self) {
         loop {
             let until = self.unacked_since.map(|since| since + self.timeout);
-            let late = async {
+            let timeout = async {
                 match until {
                     Some(until) => sleep_until(until).await,
                     None => pending().await,
                 }
             };
-            let Some(running) = &mut self.running else { return late.await };
+            let Some(running) = &mut self.in_flight else { return timeout.await };
             let renewed = tokio::select! {
                 renewed = running => renewed,
-                () = late => return,
+                () = timeout => return,
             };
-            self.running = None;
+            self.in_flight = None;
             match renewed {
                 Ok(Ok(true)) => self.unacked_since = None,
                 Ok(Ok(false)) => return,
@@ -484,8 +492,8 @@ impl Connection<'_> {
                     out.string(&path);
                 });
             }
-            Operation::Unsupported(what) => {
-                self.server.record_unsupported(what);
+            Operation::Unsupported(feature) => {
+                self.server.record_unsupported(feature);
                 self.reply_empty(xid, code::UNIMPLEMENTED)?;
             }
             Operation::Invalid(error) => self.reply_empty(xid, error)?,
@@ -512,11 +520,11 @@ impl Connection<'_> {
         else {
             return (op, shape);
         };
-        let fits = |acl: &Acl| auth::check_size(acl).map_err(Limit::report).is_ok();
+        let is_within_limit = |acl: &Acl| auth::check_size(acl).map_err(Limit::report).is_ok();
         // Check the size before expanding, which takes quadratic time, and after, because `auth`
         // entries multiply.
-        let expanded = if fits(acl) { auth::expand_acl(acl, &self.ids) } else { None };
-        match expanded.filter(fits) {
+        let expanded = if is_within_limit(acl) { auth::expand_acl(acl, &self.ids) } else { None };
+        match expanded.filter(is_within_limit) {
             Some(expanded) => {
                 *acl = expanded;
                 (op, shape)
@@ -548,8 +556,10 @@ impl Connection<'_> {
             self.queued.front()
         {
             count += ops.len();
-            let next = ops.iter().map(|(op, _)| op_size(op)).sum::<usize>();
-            if !requests.is_empty() && (count > MAX_BATCH_OPS || bytes + next > MAX_BATCH_BYTES) {
+            let request_bytes = ops.iter().map(|(op, _)| op_size(op)).sum::<usize>();
+            if !requests.is_empty()
+                && (count > MAX_BATCH_OPS || bytes + request_bytes > MAX_BATCH_BYTES)
+            {
                 break;
             }
             let Some(Request { xid, operation: Operation::Write { ops, multi } }) =
@@ -563,16 +573,16 @@ impl Connection<'_> {
                     return self.reject_over_limit(xid, limit).map(|()| NextStep::Continue);
                 }
                 Err(limit) => {
-                    // The requests before it are answered first.
+                    // Requeue it, so that the earlier requests are answered first.
                     self.queued.push_front(Request { xid, operation: Operation::TooLarge(limit) });
                     break;
                 }
             };
             bytes += ops.iter().map(|(op, _)| op_size(op)).sum::<usize>();
             let targets = ops.iter().map(|(op, _)| AuditTarget::from_op(op)).collect();
-            let checks = |op: &ZnodeOp| matches!(op, ZnodeOp::Check { .. });
+            let is_check = |op: &ZnodeOp| matches!(op, ZnodeOp::Check { .. });
             let (shapes, ops) =
-                ops.into_iter().map(|(op, shape)| ((shape, checks(&op)), op)).unzip();
+                ops.into_iter().map(|(op, shape)| ((shape, is_check(&op)), op)).unzip();
             pending_writes.push(PendingWrite { xid, shapes, targets, multi });
             requests.push(ops);
         }
@@ -623,11 +633,11 @@ impl Connection<'_> {
     }
 
     /// Answers a request that was refused as a whole.
-    fn reply_write_error(&mut self, pending_writes: &PendingWrite, error: i32) -> io::Result<()> {
+    fn reply_write_error(&mut self, pending: &PendingWrite, error: i32) -> io::Result<()> {
         if error == code::NO_AUTH {
-            self.audit_write(&pending_writes.targets, ResourcePolicy::Abstains);
+            self.audit_write(&pending.targets, ResourcePolicy::Abstains);
         }
-        self.reply_empty(pending_writes.xid, error)
+        self.reply_empty(pending.xid, error)
     }
 
     async fn reply_writes(
@@ -652,10 +662,10 @@ impl Connection<'_> {
 
 /// Returns an operation's approximate encoded size.
 fn op_size(op: &ZnodeOp) -> usize {
-    let of_data = |data: &Option<Bytes>| data.as_ref().map_or(0, Bytes::len);
+    let data_len = |data: &Option<Bytes>| data.as_ref().map_or(0, Bytes::len);
     let (path, extra_bytes) = match op {
-        ZnodeOp::Create(new) => (&new.path, of_data(&new.data) + auth::acl_bytes(&new.acl)),
-        ZnodeOp::Set { path, data, .. } => (path, of_data(data)),
+        ZnodeOp::Create(new) => (&new.path, data_len(&new.data) + auth::acl_bytes(&new.acl)),
+        ZnodeOp::Set { path, data, .. } => (path, data_len(data)),
         ZnodeOp::SetAcl { path, acl, .. } => (path, auth::acl_bytes(acl)),
         ZnodeOp::Delete { path, .. }
         | ZnodeOp::Check { path, .. }

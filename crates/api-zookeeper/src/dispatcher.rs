@@ -25,7 +25,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, watch};
 /// A message from the dispatcher to a connection.
 #[derive(Debug)]
 pub enum Notification {
-    /// A watch event with its revision and the node's ACL. The permit is its share of the queue.
+    /// A watch event with its revision and the node's ACL. The permit accounts for its bytes in the
+    /// queue.
     Event(WatchEvent, i64, Arc<Acl>, OwnedSemaphorePermit),
     /// The session ended or moved to another connection, or events may have been missed.
     Close,
@@ -47,15 +48,15 @@ impl EventQueue {
         (EventQueue { sender, permits: Arc::new(Semaphore::new(EVENT_BYTES.max)) }, receiver)
     }
 
-    /// Queues an event. If there is no room, the connection ends in place of this event, so the client
-    /// never misses one without noticing.
+    /// Queues an event. If the queue is full, closes the connection instead, so the client never
+    /// misses an event without noticing.
     fn push(&self, watch_event: &WatchEvent, revision: i64, acl: &Arc<Acl>) {
         let acl_bytes = auth::acl_bytes(acl) + acl.0.len() * size_of::<AclEntry>();
         let bytes =
             u32::try_from(EVENT_OVERHEAD + watch_event.path.len() + acl_bytes).unwrap_or(u32::MAX);
         match self.permits.clone().try_acquire_many_owned(bytes) {
             Ok(permit) => {
-                // A connection that has gone needs no events.
+                // Ignore send errors: a closed connection needs no events.
                 let _ = self.sender.send(Notification::Event(
                     watch_event.clone(),
                     revision,
@@ -71,7 +72,7 @@ impl EventQueue {
         }
     }
 
-    /// Ends the connection after the events that are queued.
+    /// Closes the connection after the already queued events.
     fn close(&self) {
         if !self.permits.is_closed() {
             self.permits.close();
@@ -116,13 +117,13 @@ impl DispatchState {
         for (index, event) in events.iter().enumerate() {
             let event: &Event = &event;
             for (watch_event, clients) in self.watches.dispatch(*revision, event) {
-                // A multi may change a znode and then delete it, and its ACL with it.
+                // A multi may change a znode and then delete it, which also deletes its ACL.
                 let is_deleted = watch_event.change != EventType::Created
                     && deletions
                         .get(&znode_key(&watch_event.path))
                         .is_some_and(|last| *last >= index);
-                let had_acl = revision - i64::from(is_deleted);
-                let acl = acl_at_revision(member, &watch_event.path, had_acl).map(Arc::new);
+                let acl_revision = revision - i64::from(is_deleted);
+                let acl = acl_at_revision(member, &watch_event.path, acl_revision).map(Arc::new);
                 for client in clients {
                     let Some((_, queue)) = self.clients.get(&client) else { continue };
                     count += 1;
@@ -142,8 +143,8 @@ impl DispatchState {
     /// Closes a session's connections if this event ends the session or moves it elsewhere.
     fn close_ended_session(&mut self, revision: i64, event: &Event) {
         let Some(id) = znode_session_of_key(&event.kv.key) else { return };
-        let its = self.by_session.range((id, 0)..=(id, ConnectionId::MAX));
-        for (session, queue) in its.filter_map(|(_, client)| self.clients.get(client)) {
+        let connections = self.by_session.range((id, 0)..=(id, ConnectionId::MAX));
+        for (session, queue) in connections.filter_map(|(_, client)| self.clients.get(client)) {
             if event.deleted || session.is_taken_by(revision) {
                 queue.close();
             }
@@ -265,8 +266,9 @@ impl Dispatcher {
         if dispatched > seen_zxid {
             // Revisions not yet dispatched will reach the new watches normally.
             let Some((revisions, _)) = member.feed().since(seen_zxid) else { return Ok(nodes) };
-            let before = revisions.iter().take_while(|revision| revision.revision <= dispatched);
-            for event in before.flat_map(|revision| revision.events.iter()) {
+            let already_dispatched =
+                revisions.iter().take_while(|revision| revision.revision <= dispatched);
+            for event in already_dispatched.flat_map(|revision| revision.events.iter()) {
                 late.extend(affected_nodes(&event, &nodes).cloned());
             }
             nodes.retain(|node| !late.contains(node));
@@ -307,8 +309,9 @@ impl Dispatcher {
         remove: bool,
     ) -> bool {
         let watches = &mut self.lock().watches;
-        let found =
-            watch_types.iter().any(|(aspect, mode)| watches.has(client, *aspect, path, *mode));
+        let found = watch_types
+            .iter()
+            .any(|(aspect, mode)| watches.has_watch(client, *aspect, path, *mode));
         if remove {
             watch_types
                 .iter()

@@ -46,7 +46,7 @@ struct Load {
     uptime_ms: u128,
     /// Open file descriptors, and their limit.
     descriptors: Option<(u64, u64)>,
-    /// Only a leader has them.
+    /// Set only on the leader.
     followers: Option<Followers>,
 }
 
@@ -57,8 +57,8 @@ struct Followers {
     synced: usize,
 }
 
-/// Returns whether a connection starts with a four-letter command. Read as a length, one would
-/// exceed any message.
+/// Returns whether a connection starts with a four-letter command. Read as a length prefix, four
+/// letters would exceed any message size.
 pub fn is_command(head: [u8; 4]) -> bool {
     head.iter().all(u8::is_ascii_lowercase)
 }
@@ -116,10 +116,10 @@ fn conf(server: &ServerState) -> String {
 }
 
 impl Followers {
-    fn of(leader: &MemberHandle) -> Followers {
+    fn from_leader(leader: &MemberHandle) -> Followers {
         let (status, suspicions) = (leader.status(), leader.suspicions());
         let membership = &status.consensus.membership;
-        let mut peers = leader.connected();
+        let mut peers = leader.connected_peers();
         peers.retain(|id| {
             membership.contains(*id) && suspicions.get(id).is_none_or(|peer| !peer.suspected)
         });
@@ -144,9 +144,9 @@ impl Report {
         let load = is_allowed(server, RequiredAccess::READ_NODE).then(|| Load {
             traffic: server.traffic.summary(),
             watches: server.dispatcher.counts().1,
-            uptime_ms: member.started().elapsed().unwrap_or_default().as_millis(),
+            uptime_ms: member.started_at().elapsed().unwrap_or_default().as_millis(),
             descriptors: machine::file_descriptors(),
-            followers: (mode == "leader").then(|| Followers::of(member)),
+            followers: (mode == "leader").then(|| Followers::from_leader(member)),
         });
         let may_count = znode::may_read_below(&server.cell, b"/");
         Report {
@@ -158,7 +158,7 @@ impl Report {
         }
     }
 
-    /// Formats the response to `stat`, which without the list of clients is that to `srvr`.
+    /// Formats the response to `stat`. Without the client list, it is the response to `srvr`.
     fn stat(&self) -> String {
         let mut text = format!("Zookeeper version: {}\n", self.version);
         if let Some(Load { traffic, .. }) = &self.load {
@@ -246,7 +246,7 @@ mod tests {
             latency.record(ms);
         }
         let client = |address: &str, queued| ClientSummary {
-            address: address.parse().expect("an address"),
+            address: address.parse().unwrap(),
             queued,
             received: 3,
             sent: 2,

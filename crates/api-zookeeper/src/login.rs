@@ -31,9 +31,9 @@ impl Connection<'_> {
         credentials: &[u8],
     ) -> io::Result<NextStep> {
         let identity = auth::authenticate(scheme, credentials);
-        let others =
+        let other_digests =
             self.ids.iter().filter(|id| id.scheme == "digest" && Some(*id) != identity.as_ref());
-        let count = others.count() + usize::from(identity.is_some());
+        let count = other_digests.count() + usize::from(identity.is_some());
         if let Err(limit) = AUTH_BYTES.check(credentials.len()).and(AUTH_IDS.check(count)) {
             limit.report();
             self.reply_empty(xid, code::AUTH_FAILED)?;
@@ -67,8 +67,10 @@ impl Connection<'_> {
         let refuse = |reason| Err(LoginError { user: None, reason });
         let verdict = match self.challenge.take() {
             Some(challenge) => challenge.verify(users, token),
-            None if self.has_sasl_identity() => refuse("the connection has logged in already"),
-            None if !token.is_empty() => refuse("the mechanism is not DIGEST-MD5"),
+            None if self.has_sasl_identity() => refuse("the connection is already authenticated"),
+            None if !token.is_empty() => {
+                refuse("the SASL mechanism is not supported: use DIGEST-MD5")
+            }
             None => {
                 let challenge = Challenge::new().ok_or_else(|| io::Error::other("no entropy"))?;
                 self.reply(xid, 0, |out| out.string(challenge.token().as_bytes()))?;
@@ -96,8 +98,8 @@ impl Connection<'_> {
         self.ids.iter().any(|id| id.scheme == "sasl")
     }
 
-    /// Refuses the next request if the server requires SASL, and the client has not logged in.
-    /// Returns whether it did.
+    /// Rejects the next request if the server requires SASL and the client has not logged in.
+    /// Returns whether the request was rejected.
     pub fn refuse_without_sasl(&mut self) -> io::Result<bool> {
         let Some(request) = self.queued.front() else { return Ok(false) };
         let is_exempt = matches!(
@@ -116,5 +118,6 @@ impl Connection<'_> {
 
 fn audit_refusal(user: Option<&str>, reason: &str) {
     let (method, code) = ("ZooKeeper/sasl", "Unauthenticated");
-    Entry { user, address: access::from(), method, key: None, code }.refused(Some(reason));
+    Entry { user, address: access::current_address(), method, key: None, code }
+        .log_refusal(Some(reason));
 }

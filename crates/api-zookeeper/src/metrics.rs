@@ -7,13 +7,10 @@ use synod_metrics::{Counter, Family, MetricsPage, counter, gauge};
 
 /// The metric families of the ZooKeeper API.
 pub const METRICS: &[Family] = &[
-    gauge(
-        "synod_zookeeper_sessions",
-        "Sessions of ZooKeeper's clients that are connected to this node.",
-    ),
+    gauge("synod_zookeeper_sessions", "ZooKeeper client sessions connected to this node."),
     gauge("synod_zookeeper_watches", "Watches that ZooKeeper clients have set on this node."),
     counter("synod_zookeeper_events_total", "Watch events sent."),
-    counter("synod_zookeeper_requests_total", "Requests of ZooKeeper's clients, by operation."),
+    counter("synod_zookeeper_requests_total", "ZooKeeper client requests, by operation."),
     counter(
         "synod_zookeeper_refused_total",
         "Requests rejected because they use an unsupported feature.",

@@ -26,7 +26,7 @@ pub fn admit(users: &AuthStore) -> bool {
 pub struct AuditTarget {
     operation: &'static str,
     path: Bytes,
-    right: KeyPermission,
+    permission: KeyPermission,
 }
 
 impl AuditTarget {
@@ -40,7 +40,7 @@ impl AuditTarget {
             ZnodeOp::SetAcl { path, .. } => ("setACL", path, KeyPermission::Write),
             ZnodeOp::Check { path, .. } => ("check", path, KeyPermission::Read),
         };
-        AuditTarget { operation, path: path.clone(), right }
+        AuditTarget { operation, path: path.clone(), permission: right }
     }
 }
 
@@ -50,7 +50,7 @@ impl Connection<'_> {
         znode::may_read(&self.server.cell, path, acl.allows(&self.ids, perms::READ))
     }
 
-    /// Fails if the user is gone, or has gained or lost the role `root`. These two are decided when a
+    /// Fails if the user was deleted, or has gained or lost the `root` role. Both are fixed when a
     /// client connects. All other permissions are checked for each request and event.
     pub fn check_user(&self) -> io::Result<()> {
         let users = self.server.cell.users();
@@ -71,10 +71,10 @@ impl Connection<'_> {
         znode::authorize_below(&self.server.cell, &Method(self.operation), path).is_ok()
     }
 
-    /// Has the authorizer audit the first forbidden operation of a refused write. The cell has
-    /// enforced the decision already, when it proposed or applied the write.
+    /// Audits the first forbidden operation of a rejected write, through the authorizer. The cell
+    /// already enforced the decision when it proposed or applied the write.
     pub fn audit_write(&self, targets: &[AuditTarget], acl: ResourcePolicy) {
-        for AuditTarget { operation, path, right } in targets {
+        for AuditTarget { operation, path, permission: right } in targets {
             if znode::authorize(&self.server.cell, &Method(operation), path, *right, acl).is_err() {
                 return;
             }

@@ -69,7 +69,7 @@ impl ProblemLog {
 
     /// Records a problem for the current task's client.
     pub(crate) fn record_for_caller(&self, problem: ClientProblem) {
-        access::from().inspect(|client| self.record(*client, problem));
+        access::current_address().inspect(|client| self.record(*client, problem));
     }
 
     /// Records a failure to open a session, which may need an operator's attention.
@@ -84,7 +84,7 @@ impl ProblemLog {
         state.session_failure = Some((err.to_string(), now, logged_at));
     }
 
-    /// Clears that failure after a session was opened.
+    /// Clears the session-open failure after a session was opened.
     pub(crate) fn clear_session_failure(&self) {
         self.lock().session_failure = None;
     }

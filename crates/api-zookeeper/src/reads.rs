@@ -19,7 +19,7 @@ use synod_kv_state::{ZnodeStat, perms};
 use tokio::task::coop::consume_budget;
 use tokio::time::timeout;
 
-/// Bytes of a response's header, a `Stat` and other fields of fixed size, at most.
+/// Upper bound on the size of a response's header, a `Stat` and other fixed-size fields.
 const FIXED_BYTES: usize = 128;
 
 /// The encoded size of a list of names.
@@ -114,15 +114,15 @@ impl Connection<'_> {
         if self.wire.large_response.is_some() {
             return Ok(false);
         }
-        let turn = self.server.large_responses.clone().acquire_owned();
-        let Ok(Ok(permit)) = timeout(LARGE_RESPONSE_WAIT, turn).await else {
+        let acquire = self.server.large_responses.clone().acquire_owned();
+        let Ok(Ok(permit)) = timeout(LARGE_RESPONSE_WAIT, acquire).await else {
             return Err(LARGE_RESPONSES.disconnect());
         };
         self.wire.large_response = Some(permit);
         Ok(true)
     }
 
-    /// Returns whether the present response may have this size.
+    /// Reserves `bytes` for the current response. Returns `false` if that exceeds the limit.
     async fn reserve(&mut self, bytes: usize) -> io::Result<bool> {
         while bytes > self.remaining_bytes(0) {
             if !self.acquire_large_permit().await? {
@@ -146,9 +146,9 @@ impl Connection<'_> {
         let (server, pzxid) = (self.server, node.stat.pzxid);
         server.dispatcher.wait_for(tree.revision()).await;
         loop {
-            let room = self.remaining_bytes(out.len());
+            let remaining = self.remaining_bytes(out.len());
             let cached = server.dispatcher.with_cached_children(path, pzxid, |names| {
-                let fits = list_bytes(names) <= room;
+                let fits = list_bytes(names) <= remaining;
                 if fits {
                     response::write_names(out, names.iter());
                 }
@@ -158,8 +158,9 @@ impl Connection<'_> {
                 return Ok(Ok(()));
             }
             if cached.is_none() {
-                let names = tree.children(path, usize::MAX, room).await.map_err(to_io_error)?;
-                if list_bytes(&names) <= room {
+                let names =
+                    tree.children(path, usize::MAX, remaining).await.map_err(to_io_error)?;
+                if list_bytes(&names) <= remaining {
                     server.dispatcher.cache_children(
                         server.cell.handle(),
                         path,
@@ -212,8 +213,8 @@ impl Connection<'_> {
                 }
             }
             (Operation::GetData { .. }, Some(node)) => {
-                let fits = self.reserve(node.stat.data_length as usize).await?;
-                if !fits {
+                let is_reserved = self.reserve(node.stat.data_length as usize).await?;
+                if !is_reserved {
                     return self.reject_over_limit(xid, self.server.limits.response_bytes());
                 }
             }
@@ -329,25 +330,25 @@ impl Connection<'_> {
         // Clients ignore an error in the response, and would wait for events that never come.
         RESTORED_WATCHES.check(lists.into_iter().map(Vec::len).sum()).map_err(Limit::disconnect)?;
         // Persistent watches do not replay missed events.
-        let on = |paths: Vec<Bytes>, mode| paths.into_iter().map(move |path| (path, mode));
+        let with_mode = |paths: Vec<Bytes>, mode| paths.into_iter().map(move |path| (path, mode));
         self.watch_persistent(
-            on(restored.persistent, WatchMode::Persistent)
-                .chain(on(restored.recursive, WatchMode::Recursive)),
+            with_mode(restored.persistent, WatchMode::Persistent)
+                .chain(with_mode(restored.recursive, WatchMode::Recursive)),
         )?;
         let tagged = |paths: Vec<Bytes>, kind| paths.into_iter().map(move |path| (path, kind));
-        let mut left: Vec<(Bytes, RestoredKind)> = tagged(restored.data, RestoredKind::Data)
+        let mut pending: Vec<(Bytes, RestoredKind)> = tagged(restored.data, RestoredKind::Data)
             .chain(tagged(restored.exists, RestoredKind::Exists))
             .chain(tagged(restored.children, RestoredKind::Children))
             .collect();
-        // A large znode is read once, however often it is named.
-        let mut named = BTreeSet::new();
-        left.retain(|watch| named.insert(watch.clone()));
+        // Deduplicate, so that a large znode is read only once.
+        let mut seen = BTreeSet::new();
+        pending.retain(|watch| seen.insert(watch.clone()));
         let (mut revision, mut missed) = (0, Vec::<WatchEvent>::new());
-        while !left.is_empty() || revision == 0 {
+        while !pending.is_empty() || revision == 0 {
             let tree = TreeView::current(&self.server.cell);
             revision = tree.revision();
             let mut nodes = BTreeSet::new();
-            for (path, kind) in &left {
+            for (path, kind) in &pending {
                 let Ok(node) = self.lookup(&tree, path, 0).await? else { continue };
                 let may_read = node.as_ref().is_none_or(|node| self.may_read(path, &node.acl));
                 match kind.change_since(node.map(|node| node.stat).as_ref(), restored.last_zxid) {
@@ -359,8 +360,8 @@ impl Connection<'_> {
                     None => drop(nodes.insert((kind.aspect(), path.clone()))),
                 }
             }
-            let late = self.watch_once(nodes, revision)?;
-            left.retain(|(path, kind)| late.contains(&(kind.aspect(), path.clone())));
+            let stale_watches = self.watch_once(nodes, revision)?;
+            pending.retain(|(path, kind)| stale_watches.contains(&(kind.aspect(), path.clone())));
         }
         self.catch_up(revision).await?;
         missed
@@ -388,9 +389,9 @@ impl RestoredKind {
     }
 
     /// Returns the change since revision `seen_zxid`, if any.
-    fn change_since(self, now: Option<&ZnodeStat>, seen_zxid: i64) -> Option<EventType> {
-        match (self, now) {
-            (RestoredKind::Exists, now) => now.map(|_| EventType::Created),
+    fn change_since(self, current_stat: Option<&ZnodeStat>, seen_zxid: i64) -> Option<EventType> {
+        match (self, current_stat) {
+            (RestoredKind::Exists, current_stat) => current_stat.map(|_| EventType::Created),
             (_, None) => Some(EventType::Deleted),
             (RestoredKind::Data, Some(stat)) => (stat.mzxid > seen_zxid).then_some(EventType::Data),
             (RestoredKind::Children, Some(stat)) => {

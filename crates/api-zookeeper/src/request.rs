@@ -427,7 +427,7 @@ mod tests {
             m.string(id.as_bytes());
         }
         m.put_i32(flags);
-        let request = parse(m.freeze()).expect("a whole message");
+        let request = parse(m.freeze()).unwrap();
         assert_eq!(request.xid, 7);
         request.operation
     }
@@ -452,8 +452,8 @@ mod tests {
         };
         let (persistent, container) = (ZnodeMode::Persistent, ZnodeMode::Container);
         assert_eq!(mode_of(create(CREATE, "/a", OPEN, 4)), (persistent, ResultShape::Path));
-        let alone = mode_of(create(CREATE_CONTAINER, "/a", OPEN, 4));
-        assert_eq!(alone, (container, ResultShape::PathAndStat));
+        let container_mode = mode_of(create(CREATE_CONTAINER, "/a", OPEN, 4));
+        assert_eq!(container_mode, (container, ResultShape::PathAndStat));
         let mut body = BytesMut::new();
         for (opcode, is_end) in [(CREATE, 0), (-1, 1)] {
             body.put_i32(opcode);
@@ -494,7 +494,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), opcode in 0i32..25) {
+        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), opcode in 0i32..25) {
             let _ = parse_connect(bytes.clone().into());
             let _ = parse(bytes.clone().into());
             let head = [&[0; 4][..], &opcode.to_be_bytes(), &bytes].concat();

@@ -15,11 +15,11 @@ const EVENT_XID: i32 = -1;
 const SYNC_CONNECTED: i32 = 3;
 
 fn write_frame(out: &mut BytesMut, fill: impl FnOnce(&mut BytesMut)) {
-    let at = out.len();
+    let start = out.len();
     out.put_i32(0);
     fill(out);
-    let length = (out.len() - at - 4) as i32;
-    out[at..at + 4].copy_from_slice(&length.to_be_bytes());
+    let length = (out.len() - start - 4) as i32;
+    out[start..start + 4].copy_from_slice(&length.to_be_bytes());
 }
 
 /// Writes the connect response. `None` means that the session has expired.
@@ -137,11 +137,11 @@ fn op_error_code(error: ZnodeError, shape: ResultShape) -> i32 {
     if let ResultShape::Invalid(code) = shape { code } else { error_code(error) }
 }
 
-fn write_result(out: &mut BytesMut, done: &ZnodeOpResult, shape: ResultShape) {
-    match (done, shape) {
-        (ZnodeOpResult::Created(path, made), ResultShape::PathAndStat) => {
+fn write_result(out: &mut BytesMut, result: &ZnodeOpResult, shape: ResultShape) {
+    match (result, shape) {
+        (ZnodeOpResult::Created(path, created), ResultShape::PathAndStat) => {
             out.string(path);
-            write_stat(out, made);
+            write_stat(out, created);
         }
         (ZnodeOpResult::Created(path, _), _) => out.string(path),
         (ZnodeOpResult::Set(written), _) => write_stat(out, written),
@@ -150,8 +150,8 @@ fn write_result(out: &mut BytesMut, done: &ZnodeOpResult, shape: ResultShape) {
 }
 
 /// Returns the opcode of a result in a multi response.
-fn result_opcode(done: &ZnodeOpResult, shape: ResultShape, is_check: bool) -> i32 {
-    match done {
+fn result_opcode(result: &ZnodeOpResult, shape: ResultShape, is_check: bool) -> i32 {
+    match result {
         ZnodeOpResult::Created(..) if shape == ResultShape::PathAndStat => 15,
         ZnodeOpResult::Created(..) => 1,
         ZnodeOpResult::Set(_) => 5,
@@ -187,21 +187,21 @@ pub fn write_multi_end(out: &mut BytesMut) {
 pub fn write_results(
     out: &mut BytesMut,
     xid: i32,
-    answer: &ZnodeResponse,
+    response: &ZnodeResponse,
     shapes: &[(ResultShape, bool)],
     multi: bool,
 ) {
-    let revision = answer.revision;
+    let revision = response.revision;
     if !multi {
         let shape = shapes.first().map_or(ResultShape::Empty, |(shape, _)| *shape);
-        let error = answer.result.as_ref().err().map_or(0, |(_, err)| op_error_code(*err, shape));
+        let error = response.result.as_ref().err().map_or(0, |(_, err)| op_error_code(*err, shape));
         return write_reply(out, (xid, revision, error), |out| {
-            let results = answer.result.iter().flatten();
+            let results = response.result.iter().flatten();
             results.for_each(|result| write_result(out, result, shape));
         });
     }
     write_reply(out, (xid, revision, 0), |out| {
-        match &answer.result {
+        match &response.result {
             Ok(results) => {
                 for (result, (shape, is_check)) in results.iter().zip(shapes) {
                     write_multi_header(out, result_opcode(result, *shape, *is_check));

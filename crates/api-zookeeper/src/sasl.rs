@@ -1,6 +1,6 @@
 //! SASL with DIGEST-MD5 (RFC 2831), without integrity or privacy layers, as ZooKeeper offers it.
 //!
-//! **Invariant**: a nonce is good for one response, and a wrong one ends the connection.
+//! **Invariant**: a nonce is valid for one response, and a wrong response closes the connection.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -32,10 +32,10 @@ impl fmt::Display for JaasError {
         match self {
             JaasError::UnterminatedComment(line) => write!(f, "line {line}: unterminated comment"),
             JaasError::UnterminatedString(line) => write!(f, "line {line}: unterminated string"),
-            JaasError::NoServerSection => f.write_str("it has no section `Server`"),
+            JaasError::NoServerSection => f.write_str("the file has no `Server` section"),
             JaasError::NoUsers => f.write_str(
-                "its section `Server` has no option user_NAME=\"PASSWORD\"; only DIGEST-MD5 is \
-                 supported, not Kerberos",
+                "the `Server` section has no user_NAME=\"PASSWORD\" \
+                 option; only DIGEST-MD5 is supported, not Kerberos",
             ),
         }
     }
@@ -51,12 +51,12 @@ impl SaslUsers {
     /// Reads the options `user_NAME="PASSWORD"` in the section `Server` of a JAAS file.
     pub fn from_jaas(text: &str) -> Result<SaslUsers, JaasError> {
         let tokens = jaas_tokens(text)?;
-        let is_start = |pair: &[Token]| pair == [Token::Text("Server".into()), Token::Mark('{')];
+        let is_start = |pair: &[Token]| pair == [Token::Text("Server".into()), Token::Punct('{')];
         let start = tokens.windows(2).position(is_start).ok_or(JaasError::NoServerSection)?;
-        let section = tokens[start..].split(|token| *token == Token::Mark('}')).next();
+        let section = tokens[start..].split(|token| *token == Token::Punct('}')).next();
         let mut users = BTreeMap::new();
         for option in section.unwrap_or_default().windows(3) {
-            if let [Token::Text(key), Token::Mark('='), Token::Text(password)] = option
+            if let [Token::Text(key), Token::Punct('='), Token::Text(password)] = option
                 && let Some(name) = key.strip_prefix("user_")
             {
                 users.insert(name.to_owned(), password.clone());
@@ -77,7 +77,7 @@ impl SaslUsers {
 #[derive(PartialEq, Eq)]
 enum Token {
     Text(String),
-    Mark(char),
+    Punct(char),
 }
 
 /// Splits a JAAS file into words, quoted strings and punctuation, and drops its comments.
@@ -95,7 +95,7 @@ fn jaas_tokens(text: &str) -> Result<Vec<Token>, JaasError> {
             tokens.push(Token::Text(value));
             after
         } else if "{};=".contains(first) {
-            tokens.push(Token::Mark(first));
+            tokens.push(Token::Punct(first));
             &rest[1..]
         } else {
             let end = rest.find(|c: char| c.is_whitespace() || "{};=".contains(c));
@@ -122,7 +122,7 @@ fn parse_quoted(text: &str) -> Option<(String, &str)> {
 }
 
 /// Parses a list of `name=value` and `name="value"`. Returns `None` if a name occurs twice.
-fn directives(mut rest: &str) -> Option<BTreeMap<String, String>> {
+fn parse_directives(mut rest: &str) -> Option<BTreeMap<String, String>> {
     let mut directives = BTreeMap::new();
     while !rest.is_empty() {
         let (name, after) = rest.split_once('=')?;
@@ -145,18 +145,18 @@ pub struct Challenge {
     nonce: String,
 }
 
-/// A user who has proved to know the password.
+/// A successfully authenticated user.
 #[derive(PartialEq, Eq, Debug)]
 pub struct Login {
     pub user: String,
-    /// The last token, by which the server proves the same.
+    /// The final token, which proves that the server also knows the password.
     pub proof: String,
 }
 
-/// A response that is refused.
+/// A rejected login.
 #[derive(PartialEq, Eq, Debug)]
 pub struct LoginError {
-    /// The name that the client has claimed, if it is a user's.
+    /// The user name that the client claimed, if that user exists.
     pub user: Option<String>,
     pub reason: &'static str,
 }
@@ -178,7 +178,7 @@ impl Challenge {
     pub fn verify(self, users: &SaslUsers, token: &[u8]) -> Result<Login, LoginError> {
         let text = std::str::from_utf8(token).ok().filter(|text| text.len() < RESPONSE_BYTES_MAX);
         let malformed = LoginError { user: None, reason: "the response is not DIGEST-MD5" };
-        let fields = text.and_then(directives).ok_or(malformed)?;
+        let fields = text.and_then(parse_directives).ok_or(malformed)?;
         let get = |name: &str| fields.get(name).map_or("", String::as_str);
         let unknown = LoginError { user: None, reason: "the user is not in the JAAS file" };
         let (user, password) = users.0.get_key_value(get("username")).ok_or(unknown)?;
@@ -188,12 +188,12 @@ impl Challenge {
             && ["", "auth"].contains(&get("qop"))
             && get("digest-uri").eq_ignore_ascii_case(DIGEST_URI);
         if !is_expected {
-            return refuse("the response does not belong to the challenge");
+            return refuse("the response does not match the challenge");
         }
         if fields.get("authzid").is_some_and(|other| other != user) {
             return refuse("the authorization ID must match the user");
         }
-        // The RFC wants Latin-1 where possible. Java obeys, and other clients send UTF-8.
+        // The RFC requires Latin-1 where possible. Java complies, but other clients send UTF-8.
         for encode in [latin1_if_possible, |text: &str| text.as_bytes().to_vec()] {
             let secret = [user.as_str(), get("realm"), password.as_str()].map(encode).join(&b':');
             if digest(&secret, &fields, "AUTHENTICATE") == get("response") {
@@ -238,19 +238,19 @@ mod tests {
     fn digests_match_the_example_of_the_rfc() {
         let response = r#"nonce="OA6MG9tEQGm2hh",nc=00000001,cnonce="OA6MHXh6VqTrRk",
             digest-uri="imap/elwood.innosoft.com""#;
-        let fields = directives(response).expect("valid directives");
-        let of = |method| digest(b"chris:elwood.innosoft.com:secret", &fields, method);
-        assert_eq!(of("AUTHENTICATE"), "d388dad90d4bbd760a152321f2143af7");
-        assert_eq!(of(""), "ea40f60335c427b5527b84dbabcdfffd");
+        let fields = parse_directives(response).expect("valid directives");
+        let digest_for = |method| digest(b"chris:elwood.innosoft.com:secret", &fields, method);
+        assert_eq!(digest_for("AUTHENTICATE"), "d388dad90d4bbd760a152321f2143af7");
+        assert_eq!(digest_for(""), "ea40f60335c427b5527b84dbabcdfffd");
     }
 
     #[test]
     fn only_the_server_section_of_a_jaas_file_counts() {
-        let users = SaslUsers::from_jaas(JAAS).expect("a valid file");
+        let users = SaslUsers::from_jaas(JAAS).unwrap();
         let found: Vec<_> = users.0.iter().map(|(n, p)| (n.as_str(), p.as_str())).collect();
         assert_eq!(found, [("kafka", "se\"c}ret"), ("solr", "plain")]);
         for (text, error) in [
-            ("Client { };", "no section"),
+            ("Client { };", "no `Server` section"),
             ("Server { Krb5LoginModule required useKeyTab=true; };", "Kerberos"),
             ("Server {\n user_a=\"b };", "line 2"),
         ] {
@@ -263,13 +263,13 @@ mod tests {
 
     #[test]
     fn a_login_needs_the_password_and_the_nonce() {
-        let users = SaslUsers::from_jaas(JAAS).expect("a valid file");
+        let users = SaslUsers::from_jaas(JAAS).unwrap();
         let log_in = |user: &str, password: &str, extra: &str| {
             let start = format!(
                 "username=\"{user}\",realm=\"{REALM}\",nc=00000001,cnonce=\"c\",\
                  digest-uri=\"{DIGEST_URI}\",{extra}"
             );
-            let fields = directives(&start).unwrap_or_default();
+            let fields = parse_directives(&start).unwrap_or_default();
             let secret = format!("{user}:{REALM}:{password}");
             let response = digest(secret.as_bytes(), &fields, "AUTHENTICATE");
             let token = format!("{start},response={response}");

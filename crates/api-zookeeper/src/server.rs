@@ -51,16 +51,16 @@ impl Default for Limits {
 
 impl Limits {
     /// Returns `limit`, raised so that the largest message fits with room to spare.
-    fn at_least_a_message(&self, limit: Limit) -> Limit {
+    fn raise_to_fit_message(&self, limit: Limit) -> Limit {
         Limit { max: limit.max.max(self.message_bytes + (1 << 20)), ..limit }
     }
 
     pub(crate) fn response_bytes(&self) -> Limit {
-        self.at_least_a_message(RESPONSE_BYTES)
+        self.raise_to_fit_message(RESPONSE_BYTES)
     }
 
     pub(crate) fn expanded_bytes(&self) -> Limit {
-        self.at_least_a_message(EXPANDED_BYTES)
+        self.raise_to_fit_message(EXPANDED_BYTES)
     }
 }
 
@@ -73,7 +73,7 @@ pub struct SaslConfig {
     pub is_required: bool,
 }
 
-/// The ports of the first listener without TLS and of the first with it.
+/// The ports of the first plaintext listener and the first TLS listener.
 #[derive(Default)]
 pub struct Ports {
     pub plain: Option<u16>,
@@ -91,15 +91,15 @@ pub struct ServerState {
     pub ports: Ports,
     pub traffic: Arc<Traffic>,
     pub counts: Arc<ServerStats>,
-    /// One permit for each large response that may be built or wait for its client.
+    /// Limits the number of large responses that are being built or waiting to be sent.
     pub large_responses: Arc<Semaphore>,
 }
 
 impl ServerState {
     /// Records that the current client requested an unimplemented feature.
-    pub fn record_unsupported(&self, what: &'static str) {
+    pub fn record_unsupported(&self, feature: &'static str) {
         self.metrics.refused.inc();
-        self.problems.record_for_caller(ClientProblem::Unsupported(what));
+        self.problems.record_for_caller(ClientProblem::Unsupported(feature));
     }
 }
 
@@ -114,13 +114,13 @@ impl Server {
     /// drained with them.
     pub async fn open(
         cell: Keyspace,
-        listening: &[ListenConfig],
+        listen_configs: &[ListenConfig],
         counts: Arc<ServerStats>,
         limits: Limits,
         sasl: SaslConfig,
     ) -> io::Result<Server> {
         let (mut listeners, mut ports) = (Vec::new(), Ports::default());
-        for listen in listening {
+        for listen in listen_configs {
             let listener = TcpListener::bind(listen.address).await.map_err(|e| {
                 let (setting, address) = (listen.setting, listen.address);
                 io::Error::new(e.kind(), format!("{setting}: cannot listen on {address}: {e}"))
@@ -148,10 +148,10 @@ impl Server {
         for (listener, tls) in listeners {
             tasks.spawn(accept(inner.clone(), listener, tls));
         }
-        let follower = inner.clone();
+        let state = inner.clone();
         tasks.spawn(async move {
-            let count = |events| follower.metrics.events.add(events);
-            follower.dispatcher.run(follower.cell.handle(), count).await;
+            let count = |events| state.metrics.events.add(events);
+            state.dispatcher.run(state.cell.handle(), count).await;
         });
         Ok(Server { inner, _tasks: tasks })
     }
@@ -181,7 +181,7 @@ async fn accept(server: Arc<ServerState>, listener: TcpListener, tls: Option<Arc
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,
             Err(e) => {
-                tracing::warn!(error = %e, "accepting a client failed");
+                tracing::warn!(error = %e, "cannot accept a client connection");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
@@ -219,7 +219,7 @@ async fn serve(
     let subject = peer_cert.subject.as_deref();
     let revoked = async {
         match &tls {
-            Some(tls) => tls.revoked(&peer_cert).await,
+            Some(tls) => tls.wait_revoked(&peer_cert).await,
             None => std::future::pending().await,
         }
     };

@@ -60,7 +60,7 @@ pub struct WatchEvent {
 struct Watch {
     /// Earliest and latest revisions at which a one-time watch was set. A change in between fires
     /// the first and leaves the last armed.
-    once: Option<(i64, i64)>,
+    one_shot: Option<(i64, i64)>,
     persistent: Option<i64>,
     recursive: Option<i64>,
 }
@@ -69,26 +69,28 @@ impl Watch {
     fn add(&mut self, mode: WatchMode, seen_zxid: i64) {
         match mode {
             WatchMode::Once => {
-                let (first, last) = self.once.unwrap_or((seen_zxid, seen_zxid));
-                self.once = Some((first.min(seen_zxid), last.max(seen_zxid)));
+                let (first, last) = self.one_shot.unwrap_or((seen_zxid, seen_zxid));
+                self.one_shot = Some((first.min(seen_zxid), last.max(seen_zxid)));
             }
             WatchMode::Persistent => drop(self.persistent.get_or_insert(seen_zxid)),
             WatchMode::Recursive => drop(self.recursive.get_or_insert(seen_zxid)),
         }
     }
 
-    fn has(&self, mode: Option<WatchMode>) -> bool {
+    fn has_mode(&self, mode: Option<WatchMode>) -> bool {
         match mode {
-            Some(WatchMode::Once) => self.once.is_some(),
+            Some(WatchMode::Once) => self.one_shot.is_some(),
             Some(WatchMode::Persistent) => self.persistent.is_some(),
             Some(WatchMode::Recursive) => self.recursive.is_some(),
-            None => self.once.is_some() || self.persistent.is_some() || self.recursive.is_some(),
+            None => {
+                self.one_shot.is_some() || self.persistent.is_some() || self.recursive.is_some()
+            }
         }
     }
 
     fn remove(&mut self, mode: Option<WatchMode>) {
         match mode {
-            Some(WatchMode::Once) => self.once = None,
+            Some(WatchMode::Once) => self.one_shot = None,
             Some(WatchMode::Persistent) => self.persistent = None,
             Some(WatchMode::Recursive) => self.recursive = None,
             None => *self = Watch::default(),
@@ -99,12 +101,12 @@ impl Watch {
     fn trigger(&mut self, revision: i64) -> bool {
         let is_unseen =
             |seen_zxid: Option<i64>| seen_zxid.is_some_and(|seen_zxid| seen_zxid < revision);
-        let once = is_unseen(self.once.map(|(first, _)| first));
-        if once {
-            self.once =
-                self.once.map(|(_, last)| (last, last)).filter(|(_, last)| *last >= revision);
+        let fires_once = is_unseen(self.one_shot.map(|(first, _)| first));
+        if fires_once {
+            self.one_shot =
+                self.one_shot.map(|(_, last)| (last, last)).filter(|(_, last)| *last >= revision);
         }
-        once || is_unseen(self.persistent) || is_unseen(self.recursive)
+        fires_once || is_unseen(self.persistent) || is_unseen(self.recursive)
     }
 }
 
@@ -121,8 +123,8 @@ fn to_watch_event(event: &Event) -> Option<(WatchEvent, Option<Bytes>)> {
     if name.is_empty() {
         return Some((WatchEvent { change, path: Bytes::from_static(b"/") }, None));
     }
-    let above = (change != EventType::Data).then(|| Bytes::copy_from_slice(parent));
-    Some((WatchEvent { change, path: join_path(parent, name) }, above))
+    let changed_parent = (change != EventType::Data).then(|| Bytes::copy_from_slice(parent));
+    Some((WatchEvent { change, path: join_path(parent, name) }, changed_parent))
 }
 
 /// Returns the entries of `nodes` that a key event affects.
@@ -179,7 +181,7 @@ impl WatchTable {
     }
 
     /// Returns whether a client has a watch in this mode (`None` for any).
-    pub fn has(
+    pub fn has_watch(
         &self,
         client: ConnectionId,
         aspect: WatchAspect,
@@ -188,7 +190,7 @@ impl WatchTable {
     ) -> bool {
         let watch =
             self.by_node.get(&(aspect, path.clone())).and_then(|clients| clients.get(&client));
-        watch.is_some_and(|watch| watch.has(mode))
+        watch.is_some_and(|watch| watch.has_mode(mode))
     }
 
     /// Removes a client's watch in this mode (`None` for all).
@@ -205,14 +207,14 @@ impl WatchTable {
             let was_recursive = watch.recursive.is_some();
             watch.remove(mode);
             self.recursive_count -= usize::from(was_recursive && watch.recursive.is_none());
-            if !watch.has(None) {
-                self.forget(client, &node);
+            if !watch.has_mode(None) {
+                self.remove_from_node(client, &node);
                 self.by_client.entry(client).or_default().remove(&node);
             }
         }
     }
 
-    fn forget(&mut self, client: ConnectionId, node: &(WatchAspect, Bytes)) {
+    fn remove_from_node(&mut self, client: ConnectionId, node: &(WatchAspect, Bytes)) {
         let Some(clients) = self.by_node.get_mut(node) else { return };
         let length = node.1.len();
         if clients.remove(&client).is_some() {
@@ -251,8 +253,8 @@ impl WatchTable {
     pub fn remove_client(&mut self, client: ConnectionId) {
         for node in self.by_client.remove(&client).unwrap_or_default() {
             self.recursive_count -=
-                usize::from(self.has(client, node.0, &node.1, Some(WatchMode::Recursive)));
-            self.forget(client, &node);
+                usize::from(self.has_watch(client, node.0, &node.1, Some(WatchMode::Recursive)));
+            self.remove_from_node(client, &node);
         }
         self.path_bytes.remove(&client);
     }
@@ -304,13 +306,13 @@ impl WatchTable {
         let notified: BTreeSet<ConnectionId> = notified.collect();
         let spent: Vec<ConnectionId> = clients
             .iter()
-            .filter(|(_, watch)| !watch.has(None))
+            .filter(|(_, watch)| !watch.has_mode(None))
             .map(|(client, _)| *client)
             .collect();
         for client in spent {
-            self.forget(client, &node);
-            if let Some(own) = self.by_client.get_mut(&client) {
-                own.remove(&node);
+            self.remove_from_node(client, &node);
+            if let Some(client_watches) = self.by_client.get_mut(&client) {
+                client_watches.remove(&node);
             }
         }
         notified
@@ -335,7 +337,7 @@ mod tests {
         Event { deleted: created == 0, kv, prev: None }
     }
 
-    fn delivered(
+    fn deliver(
         watches: &mut WatchTable,
         revision: i64,
         event: &Event,
@@ -353,16 +355,16 @@ mod tests {
         let a = Bytes::from_static(b"/a");
         watches.add(1, WatchAspect::Node, &a, WatchMode::Once, 5);
         watches.add(2, WatchAspect::Node, &a, WatchMode::Once, 7);
-        assert_eq!(delivered(&mut watches, 5, &event("/a", 2, 5)), []);
+        assert_eq!(deliver(&mut watches, 5, &event("/a", 2, 5)), []);
         assert_eq!(
-            delivered(&mut watches, 7, &event("/a", 2, 7)),
+            deliver(&mut watches, 7, &event("/a", 2, 7)),
             [(1, EventType::Data, "/a".into())]
         );
         assert_eq!(
-            delivered(&mut watches, 8, &event("/a", 2, 8)),
+            deliver(&mut watches, 8, &event("/a", 2, 8)),
             [(2, EventType::Data, "/a".into())]
         );
-        assert_eq!(delivered(&mut watches, 9, &event("/a", 2, 9)), []);
+        assert_eq!(deliver(&mut watches, 9, &event("/a", 2, 9)), []);
         assert_eq!(watches.len(), 0);
     }
 
@@ -375,9 +377,12 @@ mod tests {
         watches.add(2, WatchAspect::Children, &b, WatchMode::Once, 1);
         watches.add(1, WatchAspect::Children, &a, WatchMode::Once, 1);
         watches.add(3, WatchAspect::Node, &a, WatchMode::Once, 1);
-        let gone = |client| (client, EventType::Deleted, "/a/b".to_owned());
+        let deleted = |client| (client, EventType::Deleted, "/a/b".to_owned());
         let parents = (1, EventType::Children, "/a".to_owned());
-        assert_eq!(delivered(&mut watches, 2, &event("/a/b", 0, 2)), [gone(1), gone(2), parents]);
+        assert_eq!(
+            deliver(&mut watches, 2, &event("/a/b", 0, 2)),
+            [deleted(1), deleted(2), parents]
+        );
         watches.add(4, WatchAspect::Children, &Bytes::from_static(b"/"), WatchMode::Once, 1);
         watches.remove_client(3);
         let nodes: BTreeSet<_> =
@@ -391,7 +396,7 @@ mod tests {
         assert_eq!(aspect(event("/a/b", 0, 3)).len(), 2);
         assert_eq!(aspect(event("/a/c", 3, 3)), [(WatchAspect::Children, a.clone())]);
         assert_eq!(
-            delivered(&mut watches, 3, &event("/c", 3, 3)),
+            deliver(&mut watches, 3, &event("/c", 3, 3)),
             [(4, EventType::Children, "/".into())]
         );
         assert_eq!((watches.len(), watches.by_node.len()), (0, 0));
@@ -402,9 +407,9 @@ mod tests {
         watches.add(1, WatchAspect::Node, &a, WatchMode::Once, 5);
         watches.add(1, WatchAspect::Node, &a, WatchMode::Once, 7);
         let data = || vec![(1, EventType::Data, "/a".to_owned())];
-        assert_eq!(delivered(&mut watches, 6, &event("/a", 2, 6)), data());
-        assert_eq!(delivered(&mut watches, 7, &event("/a", 2, 7)), []);
-        assert_eq!(delivered(&mut watches, 8, &event("/a", 2, 8)), data());
+        assert_eq!(deliver(&mut watches, 6, &event("/a", 2, 6)), data());
+        assert_eq!(deliver(&mut watches, 7, &event("/a", 2, 7)), []);
+        assert_eq!(deliver(&mut watches, 8, &event("/a", 2, 8)), data());
         assert_eq!(watches.len(), 0);
     }
 
@@ -417,24 +422,26 @@ mod tests {
         }
         watches.add(2, WatchAspect::Node, &root, WatchMode::Recursive, 1);
         watches.add(2, WatchAspect::Node, &a, WatchMode::Once, 1);
-        let is = |client, change, path: &str| (client, change, path.to_owned());
+        let notification = |client, change, path: &str| (client, change, path.to_owned());
         for revision in [2, 3] {
-            let below = is(2, EventType::Created, "/a/b");
-            let above = is(1, EventType::Children, "/a");
+            let child_event = notification(2, EventType::Created, "/a/b");
+            let above = notification(1, EventType::Children, "/a");
             let event = event("/a/b", revision, revision);
-            assert_eq!(delivered(&mut watches, revision, &event), [below, above]);
-            let both = [is(1, EventType::Data, "/a"), is(2, EventType::Data, "/a")];
+            assert_eq!(deliver(&mut watches, revision, &event), [child_event, above]);
+            let data_events =
+                [notification(1, EventType::Data, "/a"), notification(2, EventType::Data, "/a")];
             assert_eq!(
-                delivered(&mut watches, revision, &super::tests::event("/a", 1, revision)),
-                both
+                deliver(&mut watches, revision, &super::tests::event("/a", 1, revision)),
+                data_events
             );
         }
-        let gone = [is(1, EventType::Deleted, "/a"), is(2, EventType::Deleted, "/a")];
-        assert_eq!(delivered(&mut watches, 4, &event("/a", 0, 4)), gone);
-        assert!(watches.has(1, WatchAspect::Children, &a, Some(WatchMode::Persistent)));
+        let delete_events =
+            [notification(1, EventType::Deleted, "/a"), notification(2, EventType::Deleted, "/a")];
+        assert_eq!(deliver(&mut watches, 4, &event("/a", 0, 4)), delete_events);
+        assert!(watches.has_watch(1, WatchAspect::Children, &a, Some(WatchMode::Persistent)));
         assert!(
-            !watches.has(2, WatchAspect::Node, &a, None)
-                && !watches.has(2, WatchAspect::Node, &root, Some(WatchMode::Once))
+            !watches.has_watch(2, WatchAspect::Node, &a, None)
+                && !watches.has_watch(2, WatchAspect::Node, &root, Some(WatchMode::Once))
         );
         watches.remove_watch(1, WatchAspect::Children, &a, None);
         watches.remove_watch(2, WatchAspect::Node, &root, Some(WatchMode::Once));
@@ -446,10 +453,10 @@ mod tests {
     }
 
     #[test]
-    fn limits_stop_greedy_clients_and_spare_modest_ones() {
+    fn limits_reject_heavy_clients_and_exempt_light_ones() {
         let mut watches = WatchTable::default();
-        let long = Bytes::from(vec![b'x'; EXEMPT_WATCHED_BYTES + 1]);
-        watches.add(1, WatchAspect::Node, &long, WatchMode::Once, 1);
+        let long_path = Bytes::from(vec![b'x'; EXEMPT_WATCHED_BYTES + 1]);
+        watches.add(1, WatchAspect::Node, &long_path, WatchMode::Once, 1);
         watches.add(2, WatchAspect::Node, &Bytes::from_static(b"/a"), WatchMode::Once, 1);
         assert_eq!(watches.check(1, 1), Ok(()));
         assert_eq!(watches.check(1, 0).map_err(|limit| limit.max), Err(0));
@@ -457,7 +464,7 @@ mod tests {
         watches.memory += WATCH_MEMORY.max;
         assert_eq!((watches.check(1, 1), watches.check(2, 1)), (Err(WATCH_MEMORY), Ok(())));
         watches.remove_client(1);
-        assert_eq!(delivered(&mut watches, 2, &event("/a", 1, 2)).len(), 1);
+        assert_eq!(deliver(&mut watches, 2, &event("/a", 1, 2)).len(), 1);
         assert_eq!((watches.memory, watches.path_bytes[&2]), (WATCH_MEMORY.max, 0));
     }
 }

@@ -20,14 +20,14 @@ pub struct Damage {
 struct Checker<'a> {
     repository: &'a Repository,
     progress: ProgressFn<'a>,
-    /// Whether damage is collected. Otherwise it is an error.
+    /// Whether to collect damage instead of failing at the first error.
     keep_going: bool,
-    /// The reasons by name.
+    /// Maps each damaged file or part to the reason.
     damage: BTreeMap<String, String>,
 }
 
 impl Checker<'_> {
-    /// Returns `None` for damage that was collected.
+    /// With `keep_going`, records a damage error and returns `None`. Passes other results through.
     fn collect<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
         match result {
             Err(BackupError::Damaged { name, reason }) if self.keep_going => {
@@ -38,15 +38,15 @@ impl Checker<'_> {
         }
     }
 
-    fn require(&mut self, holds: bool, error: impl FnOnce() -> BackupError) -> Result<()> {
-        if holds { Ok(()) } else { self.collect::<()>(Err(error())).map(drop) }
+    fn require(&mut self, condition: bool, error: impl FnOnce() -> BackupError) -> Result<()> {
+        if condition { Ok(()) } else { self.collect::<()>(Err(error())).map(drop) }
     }
 
     fn check_cell(&mut self, cell: &CellManifest) -> Result<()> {
         let (repository, progress) = (self.repository, self.progress);
         let report = |done: u64| progress("checking keys", done, Some(cell.state.bytes));
         if self.collect(read_cell(repository, cell, &report, |_| Ok(())))?.is_none() {
-            // Reading the records has stopped at the first damaged chunk.
+            // `read_cell` stopped at the first damaged chunk, so check each chunk separately.
             for id in &cell.state.chunks {
                 self.collect(repository.chunk(*id))?;
             }
@@ -73,12 +73,12 @@ impl Checker<'_> {
                 (self.progress)("checking objects", done, Some(manifest.blob_bytes));
             }
             self.require(done - before == entry.size, || {
-                BackupError::damaged(&entry.describe(), "its length is wrong")
+                BackupError::damaged(&entry.describe(), "unexpected length")
             })?;
             count += 1;
         }
-        let adds_up = (count, done) == (manifest.catalog.count, manifest.blob_bytes);
-        self.require(has_gaps || adds_up, || {
+        let totals_match = (count, done) == (manifest.catalog.count, manifest.blob_bytes);
+        self.require(has_gaps || totals_match, || {
             BackupError::damaged("the catalog", "entries are missing")
         })
     }

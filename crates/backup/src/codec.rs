@@ -8,11 +8,11 @@ const NONE: u8 = 0;
 const LZ4: u8 = 1;
 const DEFLATE: u8 = 2;
 const ZSTD: u8 = 3;
-/// At this level, Zstandard searches less and less while it finds no match, so data that is already
-/// compressed costs little.
+/// At this level, Zstandard skips ahead faster while it finds no match, so already compressed data
+/// costs little.
 const ZSTD_LEVEL: i32 = 3;
 
-/// Returns the most bytes that [`compress`] needs for content of this length.
+/// Returns the maximum buffer size that [`compress`] needs for content of this length.
 pub(crate) fn compress_bound(length: usize) -> usize {
     zstd::compress_bound(length)
 }
@@ -21,9 +21,9 @@ pub(crate) fn compress_bound(length: usize) -> usize {
 pub(crate) fn compress(content: &[u8], out: &mut Vec<u8>) -> io::Result<u8> {
     let start = out.len();
     out.reserve(compress_bound(content.len()));
-    let mut end = Cursor::new(&mut *out);
-    end.set_position(start as u64);
-    if zstd::bulk::Compressor::new(ZSTD_LEVEL)?.compress_to_buffer(content, &mut end)?
+    let mut cursor = Cursor::new(&mut *out);
+    cursor.set_position(start as u64);
+    if zstd::bulk::Compressor::new(ZSTD_LEVEL)?.compress_to_buffer(content, &mut cursor)?
         < content.len()
     {
         return Ok(ZSTD);

@@ -12,18 +12,18 @@ use std::path::Path;
 use synod_kv_state::{FIRST_CELL, KeyValue};
 use synod_s3::backup::{RestoredBlobs, may_refer_to_blobs, placement_prefixes, referenced_blobs};
 
-/// Returns some of a cell's keys from the given one on, in order, or none at the end.
+/// Returns a sorted page of a cell's keys, starting at the given key. An empty page marks the end.
 pub type PageFn<'a> = &'a dyn Fn(u32, Bytes) -> Result<Vec<KeyValue>, String>;
 
-fn differs(what: &str, reason: impl std::fmt::Display) -> BackupError {
-    BackupError::Differs(format!("{what}: {reason}"))
+fn mismatch(subject: &str, reason: impl std::fmt::Display) -> BackupError {
+    BackupError::Differs(format!("{subject}: {reason}"))
 }
 
 /// The keys of one restored cell.
 struct RestoredKeys<'a> {
     cell: &'a CellManifest,
     page: PageFn<'a>,
-    from: Bytes,
+    next_key: Bytes,
     unread: VecDeque<KeyValue>,
 }
 
@@ -31,10 +31,10 @@ impl RestoredKeys<'_> {
     fn next_pair(&mut self, ignored: &[Vec<u8>]) -> Result<Option<KeyValue>> {
         loop {
             if self.unread.is_empty() {
-                let page = (self.page)(self.cell.number, self.from.clone());
-                self.unread = page.map_err(|e| differs(&self.cell.label(), e))?.into();
+                let page = (self.page)(self.cell.number, self.next_key.clone());
+                self.unread = page.map_err(|e| mismatch(&self.cell.label(), e))?.into();
                 let Some(last) = self.unread.back() else { return Ok(None) };
-                self.from = [&last.key[..], &[0]].concat().into();
+                self.next_key = [&last.key[..], &[0]].concat().into();
             }
             let pair = self.unread.pop_front().filter(|pair| !has_prefix(&pair.key, ignored));
             if pair.is_some() {
@@ -52,8 +52,8 @@ fn has_prefix(key: &[u8], prefixes: &[Vec<u8>]) -> bool {
 fn check_references(blobs: &RestoredBlobs, pair: &KeyValue) -> Result<()> {
     for blob in referenced_blobs(&pair.key, &pair.value).map_err(BackupError::Differs)? {
         let object = format!("{}/{}", blob.bucket, blob.key.escape_debug());
-        if blobs.size(blob.blob).map_err(|e| differs(&object, e))? != blob.size {
-            return Err(differs(&object, "its length has changed"));
+        if blobs.size(blob.blob).map_err(|e| mismatch(&object, e))? != blob.size {
+            return Err(mismatch(&object, "the length has changed"));
         }
     }
     Ok(())
@@ -74,15 +74,15 @@ fn compare_cell(
         ignored.push(synod_s3::NODES.as_bytes().to_vec());
     }
     let from = Bytes::from_static(b"\0");
-    let mut restored = RestoredKeys { cell, page, from, unread: VecDeque::new() };
+    let mut restored = RestoredKeys { cell, page, next_key: from, unread: VecDeque::new() };
     let key_differs = |pair: &KeyValue, reason: &str| {
-        differs(&format!("{}, key {}", cell.label(), pair.key.escape_ascii()), reason)
+        mismatch(&format!("{}, key {}", cell.label(), pair.key.escape_ascii()), reason)
     };
     let mut done = 0;
     read_keys(repository, cell, b"", |pairs| {
         for saved in pairs.iter().filter(|pair| !has_prefix(&pair.key, &ignored)) {
             if restored.next_pair(&ignored)?.as_ref() != Some(saved) {
-                return Err(key_differs(saved, "it is missing or has changed"));
+                return Err(key_differs(saved, "missing or changed"));
             }
             if is_main && may_refer_to_blobs(&saved.key) {
                 check_references(blobs, saved)?;
@@ -93,7 +93,7 @@ fn compare_cell(
         Ok(())
     })?;
     match restored.next_pair(&ignored)? {
-        Some(extra) => Err(key_differs(&extra, "it is not in the backup")),
+        Some(extra) => Err(key_differs(&extra, "not in the backup")),
         None => Ok(()),
     }
 }
@@ -119,9 +119,9 @@ pub fn compare(
             saved.update(&reader.read(extent)?);
         }
         let read = blobs.read(entry.blob, |data| restored.update(data));
-        read.map_err(|e| differs(&entry.describe(), e))?;
+        read.map_err(|e| mismatch(&entry.describe(), e))?;
         if saved.finish().as_ref() != restored.finish().as_ref() {
-            return Err(differs(&entry.describe(), "its data has changed"));
+            return Err(mismatch(&entry.describe(), "the data has changed"));
         }
         done += entry.size;
         progress("comparing objects", done, Some(manifest.blob_bytes));

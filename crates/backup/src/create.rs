@@ -18,7 +18,7 @@ use synod_s3::backup::{may_refer_to_blobs, referenced_blobs};
 /// The memory for sorting the list of blobs.
 const SORT_RUN_BYTES: usize = 32 << 20;
 
-/// How often the cells are requested if their stream breaks.
+/// Maximum number of attempts to stream the cells.
 const STREAM_ATTEMPTS_MAX: usize = 3;
 /// The interval at which a waiting backup checks whether pruning has ended.
 const PRUNE_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -52,7 +52,8 @@ fn cluster_error(reason: impl std::fmt::Display) -> BackupError {
 }
 
 impl Inventory {
-    /// Notes what a live key of the first cell refers to.
+    /// Records the blobs that a live key of the first cell references, and whether secrets are
+    /// sealed.
     fn inspect(&mut self, key: &[u8], record: Bytes) -> Result<()> {
         self.sealed |= key == KEYRING.as_bytes();
         if !may_refer_to_blobs(key) {
@@ -130,13 +131,13 @@ fn copy_cells(
 pub fn create(
     repository: &Repository,
     source: &mut dyn ClusterSource,
-    began: SystemTime,
+    started_at: SystemTime,
     progress: ProgressFn<'_>,
 ) -> Result<Manifest> {
     repository.initialize()?;
     let lock = repository.lock(LockKind::Backup)?;
     while lock.is_held_by_others(LockKind::Prune)? {
-        progress("waiting for `synod backup prune` to end", 0, None);
+        progress("waiting for `synod backup prune` to finish", 0, None);
         std::thread::sleep(PRUNE_POLL_INTERVAL);
     }
     repository.take_added_bytes();
@@ -154,7 +155,7 @@ pub fn create(
     let previous = repository.previous_catalog(&cluster);
     let report = |done: u64| progress("saving objects", done, Some(total));
     let (catalog, blob_bytes) = copy_blobs(repository, blobs, &previous, source, &report)?;
-    let created = humantime::format_rfc3339_millis(began).to_string();
+    let created = humantime::format_rfc3339_millis(started_at).to_string();
     let manifest = Manifest {
         id: format!("{}-{}", created.replace(['-', ':'], ""), hex(&random::<4>()?)),
         created,

@@ -1,5 +1,5 @@
-//! Stores the output of a service's dump command. The content decides where chunks end, so an
-//! insertion leaves the chunks after it as they were.
+//! Stores the output of a service's dump command. Chunking is content-defined, so an insertion
+//! leaves later chunks unchanged.
 
 use crate::manifest::Dump;
 use crate::upload::{Upload, Uploader};
@@ -33,7 +33,7 @@ impl DumpWriter {
             buffer: Vec::new(),
             bytes: 0,
             hash: 0,
-            // The checksum is linear, which the power hides.
+            // The checksum is linear; cubing it hides the linearity.
             gear: std::array::from_fn(|byte| hash64(&[&[byte as u8][..]]).wrapping_pow(3)),
         }
     }
@@ -81,7 +81,7 @@ impl Dump {
         if lengths.sum::<Result<u64>>()? == self.bytes {
             Ok(())
         } else {
-            Err(BackupError::damaged("a volume's dump", "its length is wrong"))
+            Err(BackupError::damaged("a volume's dump", "unexpected length"))
         }
     }
 }

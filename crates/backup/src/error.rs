@@ -28,7 +28,7 @@ pub enum BackupError {
     Cluster(String),
     /// The data of these objects could not be read. Each has its reason.
     Unreadable(Vec<String>),
-    /// Another command took this one for dead, and broke its lock in the target.
+    /// Another command considered this one dead and broke its lock in the target.
     LockLost,
     /// A restored cluster differs from its backup.
     Differs(String),
@@ -66,8 +66,8 @@ impl fmt::Display for BackupError {
                 })
             }
             BackupError::LockLost => f.write_str(
-                "the lock in the target has expired or was deleted: check this machine's clock, and \
-                 run the command again",
+                "this command's lock on the backup target has expired or was \
+                 deleted: check this machine's clock, and run the command again",
             ),
             BackupError::Differs(reason) => {
                 write!(f, "the restored cluster differs from the backup: {reason}")

@@ -10,12 +10,12 @@ use synod_kv_state::{KeyValue, Space, live_pair};
 use synod_s3::BlobId;
 use synod_s3::backup::{ObjectRecord, bucket_key, object_prefix};
 
-/// Passes the live keys of a cell that begin with `prefix` to `take`, in order and in batches.
+/// Passes a cell's live keys that begin with `prefix` to `on_batch`, in order and in batches.
 pub fn read_keys(
     repository: &Repository,
     cell: &CellManifest,
     prefix: &[u8],
-    mut take: impl FnMut(Vec<KeyValue>) -> Result<()>,
+    mut on_batch: impl FnMut(Vec<KeyValue>) -> Result<()>,
 ) -> Result<()> {
     read_cell(repository, cell, &|_| (), |pairs| {
         let mut batch = Vec::new();
@@ -25,7 +25,7 @@ pub fn read_keys(
                 batch.push(pair.map_err(|e| BackupError::damaged(&cell.label(), e))?);
             }
         }
-        if batch.is_empty() { Ok(()) } else { take(batch) }
+        if batch.is_empty() { Ok(()) } else { on_batch(batch) }
     })
 }
 
@@ -73,7 +73,7 @@ impl<'a> BucketReader<'a> {
             let lengths = this.read(object).map(|piece| piece.map(|data| data.len() as u64));
             if lengths.sum::<Result<u64>>()? != object.size {
                 let name = format!("{bucket}/{}", object.key.escape_debug());
-                return Err(BackupError::damaged(&name, "its length is wrong"));
+                return Err(BackupError::damaged(&name, "unexpected length"));
             }
         }
         Ok((this, objects))

@@ -14,7 +14,7 @@ const MAGIC: &[u8; 7] = b"SYNODBK";
 /// The maximum length of a file's content before compression.
 pub(crate) const CONTENT_BYTES_MAX: usize = 60 << 20;
 const KEY_FILE_BYTES_MAX: u64 = 1_024;
-/// The length of a file's plain part: the magic, the format and the nonce.
+/// The length of a file's unencrypted header: the magic, the format and the nonce.
 const HEADER_BYTES: usize = MAGIC.len() + 1 + NONCE_LEN;
 
 /// The encrypted part of a file.
@@ -29,14 +29,14 @@ pub(crate) struct Decrypted<'a> {
 pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map_err(|_| BackupError::local("the system provides no random numbers"))?;
+    filled.map_err(|_| BackupError::local("the system random number generator failed"))?;
     Ok(bytes)
 }
 
 /// The keys that are derived from a key file.
 pub struct BackupKey {
     cipher: LessSafeKey,
-    chunk_ids: hmac::Key,
+    chunk_id_key: hmac::Key,
     fingerprint: String,
 }
 
@@ -61,19 +61,21 @@ impl BackupKey {
 
     /// Reads a key file.
     pub fn read(path: &Path) -> Result<BackupKey> {
-        let at = path.display();
-        let failed = |e: io::Error| BackupError::KeyFile(format!("cannot read {at}: {e}"));
+        let display_path = path.display();
+        let failed =
+            |e: io::Error| BackupError::KeyFile(format!("cannot read {display_path}: {e}"));
         let file = File::open(path).map_err(failed)?;
         if file.metadata().map_err(failed)?.permissions().mode() & 0o007 != 0 {
-            let reason = format!("{at} is world-readable: run `chmod 600 {at}`");
+            let reason =
+                format!("{display_path} is world-readable: run `chmod 600 {display_path}`");
             return Err(BackupError::KeyFile(reason));
         }
         let mut text = Vec::new();
         file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut text).map_err(failed)?;
         let Some(secret) = parse_hex(String::from_utf8_lossy(&text).trim()) else {
             return Err(BackupError::KeyFile(format!(
-                "{at} is not a backup key, which is 64 hexadecimal digits: `synod backup key FILE` \
-                 creates one"
+                "{display_path} is not a backup key: expected 64 hexadecimal \
+                 digits; create a key with `synod backup key FILE`"
             )));
         };
         BackupKey::derive(&secret)
@@ -85,7 +87,10 @@ impl BackupKey {
         let cipher = UnboundKey::new(&CHACHA20_POLY1305, derive("synod backup cipher").as_ref());
         Ok(BackupKey {
             cipher: LessSafeKey::new(cipher.map_err(BackupError::local)?),
-            chunk_ids: hmac::Key::new(hmac::HMAC_SHA256, derive("synod backup chunk id").as_ref()),
+            chunk_id_key: hmac::Key::new(
+                hmac::HMAC_SHA256,
+                derive("synod backup chunk id").as_ref(),
+            ),
             fingerprint: hex(derive("synod backup fingerprint").as_ref()),
         })
     }
@@ -98,14 +103,14 @@ impl BackupKey {
     /// Returns a chunk's ID. It is keyed, so that names do not confirm guesses about contents.
     pub(crate) fn chunk_id(&self, content: &[u8]) -> ChunkId {
         let mut id = [0; 32];
-        id.copy_from_slice(hmac::sign(&self.chunk_ids, content).as_ref());
+        id.copy_from_slice(hmac::sign(&self.chunk_id_key, content).as_ref());
         ChunkId(id)
     }
 
     /// Compresses and encrypts the content of the file `name`.
     pub(crate) fn seal(&self, name: &str, content: &[u8]) -> Result<Vec<u8>> {
         if content.len() > CONTENT_BYTES_MAX {
-            let reason = format!("{name} would hold more than {CONTENT_BYTES_MAX} bytes");
+            let reason = format!("{name} would exceed the limit of {CONTENT_BYTES_MAX} bytes");
             return Err(BackupError::Unsupported(reason));
         }
         let nonce = random::<NONCE_LEN>()?;
@@ -127,30 +132,32 @@ impl BackupKey {
     pub(crate) fn open(&self, name: &str, mut file: Vec<u8>) -> Result<Vec<u8>> {
         let Decrypted { codec, length, payload } = self.decrypt(name, &mut file)?;
         let content = codec::decompress(codec, payload, length);
-        content.ok_or_else(|| BackupError::damaged(name, "it is malformed"))
+        content.ok_or_else(|| BackupError::damaged(name, "the file is malformed"))
     }
 
     /// Authenticates and decrypts the file `name` in place, without decompressing it.
     pub(crate) fn decrypt<'a>(&self, name: &str, file: &'a mut [u8]) -> Result<Decrypted<'a>> {
         let damaged = |reason: &str| BackupError::damaged(name, reason);
         if file.len() < HEADER_BYTES || !file.starts_with(MAGIC) {
-            return Err(damaged("it is not a file of a backup"));
+            return Err(damaged("not a backup file"));
         }
         let (header, body) = file.split_at_mut(HEADER_BYTES);
         if header[MAGIC.len()] != FORMAT_VERSION {
-            return Err(damaged("its format is unknown: was it written by a newer release?"));
+            return Err(damaged(
+                "unknown file format; it may have been written by a newer release",
+            ));
         }
         let nonce = Nonce::try_assume_unique_for_key(&header[MAGIC.len() + 1..]);
-        let nonce = nonce.map_err(|_| damaged("it is too short"))?;
-        let plain = self.cipher.open_in_place(nonce, associated_data(name), body);
-        let plain: &[u8] =
-            plain.map_err(|_| damaged("it was altered, or written with another key"))?;
-        let Some((&[codec, a, b, c, d], payload)) = plain.split_first_chunk::<5>() else {
-            return Err(damaged("it is too short"));
+        let nonce = nonce.map_err(|_| damaged("the file is too short"))?;
+        let plaintext = self.cipher.open_in_place(nonce, associated_data(name), body);
+        let plaintext: &[u8] =
+            plaintext.map_err(|_| damaged("the file was altered, or written with another key"))?;
+        let Some((&[codec, a, b, c, d], payload)) = plaintext.split_first_chunk::<5>() else {
+            return Err(damaged("the file is too short"));
         };
         let length = u32::from_le_bytes([a, b, c, d]) as usize;
         if length > CONTENT_BYTES_MAX {
-            return Err(damaged("it is malformed"));
+            return Err(damaged("the file is malformed"));
         }
         if !codec::is_known(codec) {
             return Err(BackupError::Unsupported(format!("{name} needs a newer release")));
@@ -165,29 +172,31 @@ mod tests {
 
     #[test]
     fn any_change_to_a_file_its_name_or_the_key_is_detected() {
-        let [key, other] = [1, 2].map(|byte| BackupKey::derive(&[byte; 32]).expect("a key"));
+        let [key, other] = [1, 2].map(|byte| BackupKey::derive(&[byte; 32]).unwrap());
         let content = b"secret ".repeat(100);
-        let file = key.seal("a", &content).expect("sealed");
+        let file = key.seal("a", &content).unwrap();
         assert!(file.len() < 100 && !file.windows(6).any(|bytes| bytes == b"secret"));
-        assert_eq!(key.open("a", file.clone()).expect("intact"), content);
+        assert_eq!(key.open("a", file.clone()).unwrap(), content);
         assert!(key.open("b", file.clone()).is_err() && other.open("a", file.clone()).is_err());
-        for at in 0..file.len() {
+        for pos in 0..file.len() {
             let mut flipped = file.clone();
-            flipped[at] ^= 1;
-            assert!(key.open("a", flipped).is_err() && key.open("a", file[..at].to_vec()).is_err());
+            flipped[pos] ^= 1;
+            assert!(
+                key.open("a", flipped).is_err() && key.open("a", file[..pos].to_vec()).is_err()
+            );
         }
         assert_ne!(key.chunk_id(&content), other.chunk_id(&content));
     }
 
     #[test]
     fn key_file_is_private_and_never_overwritten() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
-        BackupKey::generate(&path).expect("a new file");
+        BackupKey::generate(&path).unwrap();
         assert!(BackupKey::read(&path).is_ok() && BackupKey::generate(&path).is_err());
-        std::fs::write(&path, "password").expect("a write");
+        std::fs::write(&path, "password").unwrap();
         assert!(BackupKey::read(&path).is_err_and(|e| e.to_string().contains("64 hexadecimal")));
-        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o644)).expect("a mode");
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o644)).unwrap();
         assert!(BackupKey::read(&path).is_err_and(|e| e.to_string().contains("chmod 600")));
     }
 }

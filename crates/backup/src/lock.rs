@@ -1,4 +1,4 @@
-//! Keeps pruning and backups apart, with files in the target.
+//! Mutual exclusion between pruning and backups, using lock files in the target.
 //!
 //! Each side writes its lock and then lists the other side's, so at least one sees the other. A lock
 //! that is not renewed is broken by deleting it. Renewals go to a second file, so they cannot bring a
@@ -16,7 +16,7 @@ use synod_s3::now;
 const LOCKS: &str = "locks";
 const RENEWAL_SUFFIX: &str = ".renewed";
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
-/// A lock may be broken when it has not been renewed for this long, ms.
+/// Time in ms without a renewal after which a lock may be broken.
 const LOCK_TTL_MS: u64 = 15 * 60_000;
 
 #[derive(Clone, Copy)]
@@ -51,12 +51,12 @@ fn read_time(target: &Target, name: &str) -> Result<u64> {
     Ok(String::from_utf8_lossy(&text).parse().unwrap_or(0))
 }
 
-fn renewal_of(name: &str) -> String {
+fn renewal_file_name(name: &str) -> String {
     format!("{name}{RENEWAL_SUFFIX}")
 }
 
 fn remove(target: &Target, name: &str) -> Result<()> {
-    target.delete(&[name.to_owned(), renewal_of(name)]).map_err(BackupError::Target)
+    target.delete(&[name.to_owned(), renewal_file_name(name)]).map_err(BackupError::Target)
 }
 
 impl TargetLock {
@@ -64,7 +64,7 @@ impl TargetLock {
         let name = format!("{LOCKS}/{}{}", kind.prefix(), hex(&random::<8>()?));
         write_time(target, &name)?;
         let (stop, stopped) = mpsc::channel();
-        let (shared, renewal) = (target.clone(), renewal_of(&name));
+        let (shared, renewal) = (target.clone(), renewal_file_name(&name));
         let renew = move || {
             while stopped.recv_timeout(RENEWAL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 // If renewals keep failing, the lock is broken, which `confirm` reports.
@@ -85,7 +85,7 @@ impl TargetLock {
                 continue;
             }
             let name = format!("{LOCKS}/{file}");
-            let renewed = read_time(&self.target, &renewal_of(&name))?;
+            let renewed = read_time(&self.target, &renewal_file_name(&name))?;
             let renewed = renewed.max(read_time(&self.target, &name)?);
             if now().saturating_sub(renewed) < LOCK_TTL_MS {
                 is_held = true;
@@ -109,7 +109,7 @@ impl Drop for TargetLock {
             drop(stop);
             let _ = thread.join();
         }
-        // An account that may not delete leaves the lock to expire.
+        // If the account lacks delete permission, the lock is left to expire.
         let _ = remove(&self.target, &self.name);
     }
 }

@@ -37,7 +37,7 @@ impl TryFrom<String> for ChunkId {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<ChunkId, &'static str> {
-        parse_hex(&text).map(ChunkId).ok_or("a chunk ID is 64 hexadecimal digits")
+        parse_hex(&text).map(ChunkId).ok_or("invalid chunk ID: expected 64 hexadecimal digits")
     }
 }
 
@@ -83,7 +83,7 @@ pub struct Dump {
     pub chunks: Vec<ChunkId>,
 }
 
-/// The volume dumps in a backup.
+/// An instance's volume dump, or the reason why the backup has none.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeData {
@@ -114,8 +114,8 @@ impl InstanceVolumes {
         self.names.iter().map(|name| format!("{name}/{}", self.instance)).collect()
     }
 
-    /// Returns why the backup does not hold the volumes, unless it does.
-    pub fn left_out(&self) -> Option<&str> {
+    /// Returns why the volumes are missing from the backup, or `None` if they are included.
+    pub fn omission_reason(&self) -> Option<&str> {
         match &self.data {
             VolumeData::Dump(_) => None,
             VolumeData::Skipped(reason) | VolumeData::Failed(reason) => Some(reason),

@@ -1,7 +1,7 @@
 //! Copies blobs into chunks, and writes the catalog.
 //!
-//! A blob never changes, so one that the previous backup has is not read again. Both lists are
-//! sorted by ID, which makes finding them a merge. Small blobs share chunks.
+//! Blobs are immutable, so a blob that is in the previous backup is not read again. Both lists are
+//! sorted by ID, so a merge join finds these blobs. Small blobs share chunks.
 
 use crate::manifest::{CatalogEntry, ChunkId, Extent, RecordList};
 use crate::records::{RecordWriter, is_boundary, read_catalog};
@@ -15,7 +15,7 @@ use synod_s3::backup::{BlobRange, READ_BYTES_MAX, READ_RANGES_MAX};
 const LARGE_BLOB_BYTES: u64 = 1 << 20;
 /// The mean length of a chunk of small blobs.
 const PACK_BYTES_MEAN: u64 = 2 << 20;
-/// A smaller blob counts as this long when chunks are cut.
+/// The minimum size that a blob counts as when choosing chunk boundaries.
 const PACK_WEIGHT_MIN: u64 = 8 << 10;
 /// The number of entries that may wait behind a chunk that is still being stored.
 const QUEUED_MAX: usize = 10_000;
@@ -31,7 +31,10 @@ pub trait ObjectSource {
 }
 
 pub(crate) fn sort_error(e: std::io::Error) -> BackupError {
-    BackupError::Local(format!("a temporary file in {}: {e}", std::env::temp_dir().display()))
+    BackupError::Local(format!(
+        "cannot use a temporary file in {}: {e}",
+        std::env::temp_dir().display()
+    ))
 }
 
 fn range(entry: &CatalogEntry, from: u64, to: u64) -> BlobRange {
@@ -159,8 +162,8 @@ impl Copier<'_> {
         Ok(true)
     }
 
-    /// Reads small blobs at once, or else one by one to learn which are unreadable. Returns `None`
-    /// if any is.
+    /// Reads small blobs in one request. If that fails, reads them one by one to find the
+    /// unreadable ones. Returns `None` if any is unreadable.
     fn read_pack(&mut self, entries: &[&mut Queued]) -> Result<Option<Vec<u8>>> {
         let ranges: Vec<BlobRange> =
             entries.iter().map(|queued| range(&queued.entry, 0, queued.entry.size)).collect();
@@ -213,10 +216,11 @@ impl Copier<'_> {
     }
 }
 
-/// Copies the blobs whose entries are in `wanted`. Returns the catalog and the blobs' total length.
+/// Copies the blobs whose entries are in `required`. Returns the catalog and the blobs' total
+/// length.
 pub(crate) fn copy_blobs(
     repository: &Repository,
-    wanted: Sorter,
+    required: Sorter,
     previous: &RecordList,
     source: &mut dyn ObjectSource,
     report: &dyn Fn(u64),
@@ -236,7 +240,7 @@ pub(crate) fn copy_blobs(
         unreadable: Vec::new(),
     };
     let mut last = None;
-    for line in wanted.finish().map_err(sort_error)? {
+    for line in required.finish().map_err(sort_error)? {
         let entry: CatalogEntry =
             serde_json::from_str(&line.map_err(sort_error)?).map_err(BackupError::local)?;
         let blob = entry.blob;

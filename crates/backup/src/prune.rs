@@ -1,7 +1,7 @@
 //! Deletes the backups that the retention rules do not keep, and the chunks that no backup needs.
 //!
-//! A chunk is deleted only with proof: every manifest and catalog in the target was read and
-//! authenticated, none refers to it, and no backup is running that could begin to.
+//! A chunk is deleted only if it is provably unused: every manifest and catalog in the target was
+//! read and authenticated, none references the chunk, and no running backup could add a reference.
 
 use crate::lock::LockKind;
 use crate::manifest::{ChunkId, Manifest};
@@ -17,7 +17,8 @@ const DELETE_BATCH_SIZE: usize = 100;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct PruneReport {
     /// The IDs of the backups that remain.
-    pub kept: Vec<String>,
+    #[serde(rename = "kept")]
+    pub retained: Vec<String>,
     /// The IDs of the backups that were deleted.
     pub removed: Vec<String>,
     /// The number of chunks that were deleted.
@@ -57,10 +58,14 @@ pub fn prune(
     if let Some(lock) = &lock
         && lock.is_held_by_others(LockKind::Backup)?
     {
-        return Ok(PruneReport { kept: repository.list()?, deferred: true, ..Default::default() });
+        return Ok(PruneReport {
+            retained: repository.list()?,
+            deferred: true,
+            ..Default::default()
+        });
     }
     let ids = repository.list()?;
-    let backups: Result<Vec<_>> = ids.iter().map(|id| repository.known_manifest(id)).collect();
+    let backups: Result<Vec<_>> = ids.iter().map(|id| repository.strict_manifest(id)).collect();
     let backups = backups?;
     let keep = rules.keep(&backups);
     let (kept, removed): (Vec<&Manifest>, Vec<&Manifest>) = backups.iter().partition(|backup| {
@@ -70,7 +75,7 @@ pub fn prune(
     let ids_of =
         |manifests: &[&Manifest]| manifests.iter().map(|b| b.id.clone()).collect::<Vec<_>>();
     let mut report =
-        PruneReport { kept: ids_of(&kept), removed: ids_of(&removed), ..Default::default() };
+        PruneReport { retained: ids_of(&kept), removed: ids_of(&removed), ..Default::default() };
     if let Some(lock) = &lock {
         lock.confirm()?;
         repository.remove_manifests(&report.removed)?;

@@ -1,5 +1,5 @@
-//! Stores sequences of records in chunks. Keys decide where chunks end, so a change leaves the
-//! chunks around it as they were.
+//! Stores sequences of records in chunks. Chunk boundaries depend on the keys, so a change leaves
+//! neighboring chunks unchanged.
 
 use crate::manifest::{CatalogEntry, RecordList};
 use crate::upload::{Upload, Uploader};
@@ -39,9 +39,9 @@ impl RecordWriter {
         put_bytes(&mut self.buffer, key);
         put_bytes(&mut self.buffer, value);
         self.list.count += 1;
-        let ends = self.buffer.len() >= CHUNK_BYTES_MIN
+        let ends_chunk = self.buffer.len() >= CHUNK_BYTES_MIN
             && is_boundary(key, (key.len() + value.len()) as u64, CHUNK_BYTES_MEAN);
-        if ends || self.buffer.len() >= CHUNK_BYTES_MAX { self.flush() } else { Ok(()) }
+        if ends_chunk || self.buffer.len() >= CHUNK_BYTES_MAX { self.flush() } else { Ok(()) }
     }
 
     fn flush(&mut self) -> Result<()> {

@@ -12,7 +12,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-/// The only file that is not encrypted. It tells a wrong key from damage.
+/// The only unencrypted file. It distinguishes a wrong key from corruption.
 const MARKER: &str = "synod-backup.json";
 const MANIFESTS: &str = "backups";
 
@@ -44,7 +44,7 @@ pub struct Repository {
     replaced_chunks: Arc<AtomicU64>,
 }
 
-/// Tells IDs from other files, such as those that a file manager leaves.
+/// Distinguishes backup IDs from other file names, such as those that a file manager leaves.
 fn is_backup_id(name: &str) -> bool {
     name.starts_with(|c: char| c.is_ascii_digit())
         && name.chars().all(|c| c.is_ascii_hexdigit() || "TZ.-".contains(c))
@@ -53,7 +53,7 @@ fn is_backup_id(name: &str) -> bool {
 fn read_file(target: &Target, name: &str) -> Result<Option<Vec<u8>>> {
     target.get(name).map_err(|e| match e.kind() {
         ErrorKind::FileTooLarge => {
-            BackupError::damaged(name, format!("it is longer than {FILE_BYTES_MAX} bytes"))
+            BackupError::damaged(name, format!("the file is larger than {FILE_BYTES_MAX} bytes"))
         }
         _ => BackupError::Target(e),
     })
@@ -115,19 +115,19 @@ impl Repository {
             Selection::Backup(id) => self.manifest(id),
             Selection::LatestOf(cluster) => {
                 for id in self.list()?.iter().rev() {
-                    let manifest = self.candidate(id)?;
+                    let manifest = self.read_candidate(id)?;
                     if manifest.cluster == cluster {
                         return Ok(manifest);
                     }
                 }
                 Err(BackupError::NotFound(format!(
-                    "there is no backup of cluster {cluster:?}: see `synod backup list`"
+                    "no backup found for cluster {cluster:?}: see `synod backup list`"
                 )))
             }
             Selection::Latest => {
                 let (mut clusters, mut latest) = (BTreeMap::new(), None);
                 for id in self.list()? {
-                    let manifest = self.candidate(&id)?;
+                    let manifest = self.read_candidate(&id)?;
                     clusters.insert(manifest.cluster.clone(), id);
                     latest = Some(manifest);
                 }
@@ -143,7 +143,7 @@ impl Repository {
 
     /// Reads a manifest during a search. A damaged one ends the search, because it may be the
     /// backup that the user wants.
-    fn candidate(&self, id: &str) -> Result<Manifest> {
+    fn read_candidate(&self, id: &str) -> Result<Manifest> {
         self.manifest(id).map_err(|e| match e {
             BackupError::Damaged { name, reason } => {
                 BackupError::damaged(&name, format!("{reason}; --backup ID selects another backup"))
@@ -171,9 +171,9 @@ impl Repository {
         self.read_manifest(id)
     }
 
-    /// Reads a manifest, and fails if it has fields that this release does not know. They may refer
-    /// to chunks.
-    pub(crate) fn known_manifest(&self, id: &str) -> Result<Manifest> {
+    /// Reads a manifest. Fails if it has fields that this release does not know, because they may
+    /// reference chunks.
+    pub(crate) fn strict_manifest(&self, id: &str) -> Result<Manifest> {
         let known_fields = serde_json::to_value(Manifest::default()).map_err(BackupError::local)?;
         let fields: serde_json::Map<String, serde_json::Value> = self.read_manifest(id)?;
         match fields.keys().find(|field| known_fields.get(field.as_str()).is_none()) {
@@ -188,7 +188,7 @@ impl Repository {
         let name = format!("{MANIFESTS}/{id}");
         let file = if is_backup_id(id) { read_file(&self.target, &name)? } else { None };
         let Some(file) = file else {
-            let reason = format!("there is no backup {id:?}: see `synod backup list`");
+            let reason = format!("backup {id:?} not found: see `synod backup list`");
             return Err(BackupError::NotFound(reason));
         };
         let json = self.key.open(&name, file)?;
@@ -200,7 +200,7 @@ impl Repository {
         TargetLock::acquire(&self.target, kind)
     }
 
-    /// Deletes manifests durably, so that none returns after its chunks are gone.
+    /// Deletes manifests durably, so that none reappears after its chunks are gone.
     pub(crate) fn remove_manifests(&self, ids: &[String]) -> Result<()> {
         let names: Vec<String> = ids.iter().map(|id| format!("{MANIFESTS}/{id}")).collect();
         self.target.delete(&names).and_then(|()| self.target.sync()).map_err(BackupError::Target)
@@ -236,9 +236,9 @@ impl Repository {
     }
 
     /// Returns whether a chunk's file exists and has this length.
-    pub(crate) fn has_chunk(&self, id: ChunkId, stored: u64) -> Result<bool> {
+    pub(crate) fn has_chunk(&self, id: ChunkId, expected_len: u64) -> Result<bool> {
         let length = self.target.length(&id.file_name()).map_err(BackupError::Target)?;
-        Ok(length == Some(stored))
+        Ok(length == Some(expected_len))
     }
 
     /// Authenticates a file, and returns its length if it exists.
@@ -275,7 +275,7 @@ impl Repository {
     pub(crate) fn chunk(&self, id: ChunkId) -> Result<Bytes> {
         let name = id.file_name();
         let file = read_file(&self.target, &name)?;
-        let file = file.ok_or_else(|| BackupError::damaged(&name, "it is missing"))?;
+        let file = file.ok_or_else(|| BackupError::damaged(&name, "the file is missing"))?;
         self.key.open(&name, file).map(Bytes::from)
     }
 

@@ -38,7 +38,7 @@ impl<'a> ExtentReader<'a> {
 
     pub fn read(&mut self, extent: &Extent) -> Result<Bytes> {
         let content = match self.cache.iter().position(|(id, _)| *id == extent.chunk) {
-            Some(at) => self.cache.remove(at).1,
+            Some(index) => self.cache.remove(index).1,
             None => self.repository.chunk(extent.chunk)?,
         };
         self.cache.insert(0, (extent.chunk, content.clone()));
@@ -47,27 +47,27 @@ impl<'a> ExtentReader<'a> {
         if from + length <= content.len() {
             Ok(content.slice(from..from + length))
         } else {
-            Err(BackupError::damaged(&extent.chunk.file_name(), "it is too short"))
+            Err(BackupError::damaged(&extent.chunk.file_name(), "the data is too short"))
         }
     }
 }
 
-/// Passes a cell's records to `take`, and checks that none is missing.
+/// Passes a cell's records to `on_batch`, and checks that none is missing.
 pub(crate) fn read_cell(
     repository: &Repository,
     cell: &CellManifest,
     report: &dyn Fn(u64),
-    mut take: impl FnMut(StagedPairs) -> Result<()>,
+    mut on_batch: impl FnMut(StagedPairs) -> Result<()>,
 ) -> Result<()> {
     let damaged = |reason: &str| BackupError::damaged(&cell.label(), reason);
     let (mut count, mut bytes) = (0, 0);
     for batch in read_batches(repository, &cell.state) {
         let to_pair = |(kind, key, value): Record| Some((Space::from_u8(kind)?, key, value));
         let pairs: Option<StagedPairs> = batch?.into_iter().map(to_pair).collect();
-        let pairs = pairs.ok_or_else(|| damaged("a record is of an unknown kind"))?;
+        let pairs = pairs.ok_or_else(|| damaged("unknown record type"))?;
         count += pairs.len() as u64;
         bytes += pairs.iter().map(|(_, key, value)| (key.len() + value.len()) as u64).sum::<u64>();
-        take(pairs)?;
+        on_batch(pairs)?;
         report(bytes);
     }
     if count == cell.state.count { Ok(()) } else { Err(damaged("records are missing")) }
@@ -81,7 +81,7 @@ pub(crate) fn split_cells(manifest: &Manifest) -> Result<(&CellManifest, &[CellM
     }
 }
 
-/// Writes this member's files, and replaces the records of where the old cluster kept its files.
+/// Writes this member's blob files, and replaces the old cluster's placement records.
 fn restore_objects(
     repository: &Repository,
     manifest: &Manifest,
@@ -98,12 +98,15 @@ fn restore_objects(
     }
     let dir = member.data_dir.join("objects");
     let failed = |e: std::io::Error| BackupError::Local(format!("{}: {e}", dir.display()));
-    let files = BlobRestorer::open(&dir, &member.name, member.members.clone()).map_err(failed)?;
+    let restorer =
+        BlobRestorer::open(&dir, &member.name, member.members.clone()).map_err(failed)?;
     let mut reader = ExtentReader::new(repository);
-    let (mut records, mut done) = (files.node_records(), 0);
+    let (mut records, mut done) = (restorer.node_records(), 0);
     for entry in read_catalog(repository, &manifest.catalog) {
         let entry = entry?;
-        if let Some(mut file) = files.place(&entry.to_ref(), &mut records).map_err(failed)? {
+        if let Some(mut file) =
+            restorer.place_blob(&entry.to_ref(), &mut records).map_err(failed)?
+        {
             let mut written = done;
             for extent in &entry.extents {
                 file.write(reader.read(extent)?).map_err(failed)?;
@@ -118,16 +121,16 @@ fn restore_objects(
         }
     }
     editor.put_all(records).map_err(BackupError::local)?;
-    files.sync().map_err(failed)
+    restorer.sync().map_err(failed)
 }
 
-/// Restores one member of a new cluster, and returns the revision at which `main` starts. `begin`
-/// creates the data directory, and is called only if the whole backup is intact.
+/// Restores one member of a new cluster, and returns the revision at which `main` starts.
+/// `create_data_dir` is called only if the whole backup is intact.
 pub fn restore(
     repository: &Repository,
     manifest: &Manifest,
     member: &NewMember,
-    begin: impl FnOnce() -> Result<RestoreTarget, String>,
+    create_data_dir: impl FnOnce() -> Result<RestoreTarget, String>,
     progress: ProgressFn<'_>,
 ) -> Result<i64> {
     verify(repository, manifest, progress)?;
@@ -136,13 +139,13 @@ pub fn restore(
         let report = |done: u64| progress("restoring keys", done, Some(cell.state.bytes));
         read_cell(repository, cell, &report, |pairs| target.put(pairs).map_err(BackupError::local))
     };
-    let mut target = begin().map_err(BackupError::Local)?;
+    let mut target = create_data_dir().map_err(BackupError::Local)?;
     // Members restored from different backups must not form one cluster.
     target.salt_token(synod_base::hash64(&[manifest.id.as_bytes()]));
     fill(main, &mut target)?;
     let names: Vec<&str> = others.iter().map(|cell| cell.name.as_str()).collect();
     let to_start_error = |e: BackupError| StartError(e.to_string());
-    let done = target.finish_with_edit(
+    let result = target.finish_with_edit(
         REVISION_BUMP,
         &names,
         |name, target| {
@@ -153,5 +156,5 @@ pub fn restore(
             restore_objects(repository, manifest, member, editor, progress).map_err(to_start_error)
         },
     );
-    done.map(|(revision, _)| revision).map_err(BackupError::local)
+    result.map(|(revision, _)| revision).map_err(BackupError::local)
 }

@@ -82,15 +82,15 @@ impl Retention {
                 groups.entry((backup.cluster.as_str(), true)).or_default().push(backup);
             }
         }
-        let mut kept = BTreeSet::new();
+        let mut retained = BTreeSet::new();
         for group in groups.values() {
             for (period, count) in &self.0 {
                 let mut seen = BTreeSet::new();
                 let newest = group.iter().copied().filter(|b| seen.insert(period.label(b)));
-                kept.extend(newest.take(*count).map(|backup| backup.id.as_str()));
+                retained.extend(newest.take(*count).map(|backup| backup.id.as_str()));
             }
         }
-        kept
+        retained
     }
 }
 
@@ -103,7 +103,7 @@ mod tests {
         Manifest { id: time.into(), created: format!("2026-{time}:00:00Z"), ..Manifest::default() }
     }
 
-    fn kept(rules: &str, backups: &[Manifest]) -> String {
+    fn retained_ids(rules: &str, backups: &[Manifest]) -> String {
         let rules: Retention = rules.parse().expect("valid rules");
         Vec::from_iter(rules.keep(backups)).join(" ")
     }
@@ -111,24 +111,24 @@ mod tests {
     #[test]
     fn each_rule_keeps_the_newest_backup_of_its_periods() {
         // 1 March 2026 is a Sunday.
-        let all = ["01-31T03", "02-28T03", "03-01T03", "03-02T03", "03-02T15"].map(backup);
-        assert_eq!(kept("last=2", &all), "03-02T03 03-02T15");
-        assert_eq!(kept("hourly=2", &all), "03-02T03 03-02T15");
-        assert_eq!(kept("daily=3", &all), "02-28T03 03-01T03 03-02T15");
-        assert_eq!(kept("weekly=3", &all), "01-31T03 03-01T03 03-02T15");
-        assert_eq!(kept("monthly=2, last=2", &all), "02-28T03 03-02T03 03-02T15");
-        assert_eq!(kept("yearly=9", &all), "03-02T15");
+        let backups = ["01-31T03", "02-28T03", "03-01T03", "03-02T03", "03-02T15"].map(backup);
+        assert_eq!(retained_ids("last=2", &backups), "03-02T03 03-02T15");
+        assert_eq!(retained_ids("hourly=2", &backups), "03-02T03 03-02T15");
+        assert_eq!(retained_ids("daily=3", &backups), "02-28T03 03-01T03 03-02T15");
+        assert_eq!(retained_ids("weekly=3", &backups), "01-31T03 03-01T03 03-02T15");
+        assert_eq!(retained_ids("monthly=2, last=2", &backups), "02-28T03 03-02T03 03-02T15");
+        assert_eq!(retained_ids("yearly=9", &backups), "03-02T15");
     }
 
     #[test]
-    fn other_clusters_and_failed_dumps_push_out_nothing() {
-        let mut all = ["03-01T03", "03-02T03", "03-03T03", "03-04T03"].map(backup);
-        all[0].cluster = "other".into();
-        for failed in &mut all[2..] {
+    fn other_clusters_and_failed_dumps_do_not_evict_backups() {
+        let mut backups = ["03-01T03", "03-02T03", "03-03T03", "03-04T03"].map(backup);
+        backups[0].cluster = "other".into();
+        for failed in &mut backups[2..] {
             let (service, data) = ("db".into(), VolumeData::Failed("exit code 1".into()));
             failed.volumes.push(InstanceVolumes { service, instance: 0, names: Vec::new(), data });
         }
-        assert_eq!(kept("last=1", &all), "03-01T03 03-02T03 03-04T03");
+        assert_eq!(retained_ids("last=1", &backups), "03-01T03 03-02T03 03-04T03");
     }
 
     #[test]

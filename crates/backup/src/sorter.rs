@@ -84,11 +84,11 @@ mod tests {
         let mut lines: Vec<String> = (0..500).map(|i| format!("{}", i * 7_919 % 331)).collect();
         let mut sorter = Sorter::new(256);
         for line in &lines {
-            sorter.push(line.clone()).expect("space");
+            sorter.push(line.clone()).unwrap();
         }
         assert!(sorter.runs.len() > 2);
         lines.sort();
-        let sorted = sorter.finish().expect("space").collect::<io::Result<Vec<_>>>();
-        assert_eq!(sorted.expect("a read"), lines);
+        let sorted = sorter.finish().unwrap().collect::<io::Result<Vec<_>>>();
+        assert_eq!(sorted.unwrap(), lines);
     }
 }

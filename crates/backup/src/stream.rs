@@ -86,7 +86,7 @@ pub(crate) fn read_frame(stream: &mut dyn Read) -> io::Result<Vec<u8>> {
     stream.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length) as usize;
     if length > FRAME_BYTES_MAX {
-        return Err(io::Error::other(format!("a frame claims {length} bytes")));
+        return Err(io::Error::other(format!("invalid frame length: {length} bytes")));
     }
     let mut payload = vec![0; length];
     stream.read_exact(&mut payload)?;

@@ -5,9 +5,9 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use synod_s3::client::{S3Account, S3Client, S3Url};
 
-/// No valid file is longer.
+/// The maximum size of a valid file.
 pub(crate) const FILE_BYTES_MAX: u64 = 64 << 20;
-/// Where files are written before they get their names.
+/// The directory in which files are written before they are renamed into place.
 const TEMP_DIR: &str = "unfinished";
 
 /// A store of files that appear whole or not at all. Names are relative paths.
@@ -60,10 +60,10 @@ fn list_dir(path: &Path) -> io::Result<Vec<(String, u64)>> {
 }
 
 impl Target {
-    /// Parses a path or `s3://BUCKET/PREFIX`. `variable` looks up the standard AWS variables.
-    pub fn parse(text: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Target, String> {
+    /// Parses a path or `s3://BUCKET/PREFIX`. `get_env` looks up the standard AWS variables.
+    pub fn parse(text: &str, get_env: impl Fn(&str) -> Option<String>) -> Result<Target, String> {
         match S3Url::parse(text) {
-            Some(url) => Ok(Target::S3(S3Client::open(S3Account::from_env(variable)?)?, url)),
+            Some(url) => Ok(Target::S3(S3Client::open(S3Account::from_env(get_env)?)?, url)),
             None if text.is_empty() || text.contains("://") => {
                 Err(format!("{text:?} is neither a directory nor s3://BUCKET/PREFIX"))
             }
@@ -98,7 +98,7 @@ impl Target {
         }
     }
 
-    /// Writes a file. Its name is durable after [`Target::sync`].
+    /// Writes a file. Its directory entry is durable after [`Target::sync`].
     pub(crate) fn put(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
         match self {
             Target::Directory(root) => {
@@ -147,7 +147,8 @@ impl Target {
         }
     }
 
-    /// Makes the names of all files durable, including those that an interrupted run has left.
+    /// Makes the directory entries of all files durable, including those left by an interrupted
+    /// run.
     pub(crate) fn sync(&self) -> io::Result<()> {
         let Target::Directory(root) = self else { return Ok(()) };
         let chunks = (0..=u8::MAX).map(|byte| format!("chunks/{byte:02x}"));
@@ -171,11 +172,11 @@ mod tests {
     fn serve_zeros(mut stream: TcpStream) -> io::Result<()> {
         let lines = BufReader::new(&stream).lines().map_while(Result::ok);
         let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-        let number = |text: &str| text.parse::<u64>().expect("a number");
+        let number = |text: &str| text.parse::<u64>().unwrap();
         let key = head[0].strip_prefix("GET /b/").and_then(|rest| rest.split(' ').next());
-        let size = number(key.expect("a key"));
+        let size = number(key.unwrap());
         let range = head.iter().find_map(|line| line.strip_prefix("range: bytes="));
-        let (first, last) = range.and_then(|range| range.split_once('-')).expect("a range");
+        let (first, last) = range.and_then(|range| range.split_once('-')).unwrap();
         let (first, last) = (number(first), number(last).min(size - 1));
         let length = last + 1 - first;
         write!(
@@ -188,15 +189,15 @@ mod tests {
 
     #[test]
     fn s3_reads_stop_at_the_size_limit() {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let endpoint = format!("http://{}", listener.local_addr().expect("an address"));
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
         std::thread::spawn(move || listener.incoming().try_for_each(|stream| serve_zeros(stream?)));
         let variable = |name: &str| match name {
             "AWS_ENDPOINT_URL" => Some(endpoint.clone()),
             "AWS_ACCESS_KEY_ID" | "AWS_SECRET_ACCESS_KEY" => Some("test".to_owned()),
             _ => None,
         };
-        let target = Target::parse("s3://b", variable).expect("a target");
+        let target = Target::parse("s3://b", variable).unwrap();
         let read = |size: u64| {
             let file = target.get(&size.to_string()).map_err(|e| e.kind());
             file.map(|file| file.map(|bytes| bytes.len() as u64))

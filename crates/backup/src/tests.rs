@@ -79,8 +79,7 @@ impl ObjectSource for Cluster {
             if Some(range.blob) == self.lost {
                 return Err("no copy is left".into());
             }
-            let (_, bytes) =
-                self.objects.values().find(|(id, _)| *id == range.blob).expect("a blob");
+            let (_, bytes) = self.objects.values().find(|(id, _)| *id == range.blob).unwrap();
             data.extend_from_slice(&bytes[range.from as usize..range.to as usize]);
         }
         self.read_bytes += data.len() as u64;
@@ -92,7 +91,7 @@ impl ObjectSource for Cluster {
 
 impl Cluster {
     /// Creates 300 small objects and one that needs two chunks.
-    fn filled() -> Cluster {
+    fn populated_cluster() -> Cluster {
         let mut cluster = Cluster::default();
         (0..300).for_each(|name| cluster.put(name, 10_000));
         cluster.put(300, 5 << 20);
@@ -106,8 +105,7 @@ impl Cluster {
     }
 
     fn stream(&self) -> Vec<u8> {
-        let mut state =
-            StateMachine::open(MemStore::default(), StateLimits::default()).expect("a state");
+        let mut state = StateMachine::open(MemStore::default(), StateLimits::default()).unwrap();
         let puts = self.objects.iter().map(|(name, (blob, data))| {
             let size = data.len();
             let meta =
@@ -116,18 +114,18 @@ impl Cluster {
         });
         let puts = puts.chain([put("synod/s3/bucket/b", "{}", 0)]);
         let txn = Command::Txn(change_if(Vec::new(), puts.collect()));
-        state.apply(1, 1, &txn).expect("a store").expect("a write");
+        state.apply(1, 1, &txn).unwrap().unwrap();
         if let Some(kind) = self.alarm {
             let alarm = Command::Alarm { raise: true, member: NodeId(0), kind };
-            state.apply(2, 1, &alarm).expect("a store").expect("an alarm");
+            state.apply(2, 1, &alarm).unwrap().unwrap();
         }
-        state.commit().expect("a store");
+        state.commit().unwrap();
         let cells = vec![CellHeader { name: "main".into(), number: FIRST_CELL }];
         let header = serde_json::to_vec(&StateHeader { cluster: self.id.to_string(), cells });
-        let mut stream = frame(&header.expect("JSON")).to_vec();
+        let mut stream = frame(&header.unwrap()).to_vec();
         let writer = SnapshotWriter::new(state.reader().published(), 64 << 10);
         let mut cursor = SnapshotCursor::default();
-        while let Some((chunk, next)) = writer.chunk(&cursor).expect("a store") {
+        while let Some((chunk, next)) = writer.chunk(&cursor).unwrap() {
             stream.extend_from_slice(&frame(&chunk));
             cursor = next;
         }
@@ -139,58 +137,64 @@ impl Cluster {
         self.clock += 1;
         self.read_bytes = 0;
         let began = UNIX_EPOCH + Duration::from_secs(self.clock);
-        create(repository, self, began, &quiet)
+        create(repository, self, began, &no_progress)
     }
 }
 
-fn quiet(_: &'static str, _: u64, _: Option<u64>) {}
+fn no_progress(_: &'static str, _: u64, _: Option<u64>) {}
 
 fn open(dir: &Path, key: u8) -> Result<Repository> {
     Repository::open(Target::Directory(dir.join("target")), BackupKey::derive(&[key; 32])?)
 }
 
 fn files(dir: &Path) -> Vec<PathBuf> {
-    let paths = std::fs::read_dir(dir).expect("a directory").flatten().map(|entry| entry.path());
+    let paths = std::fs::read_dir(dir).unwrap().flatten().map(|entry| entry.path());
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
 fn restore_into(repository: &Repository, dir: &Path) -> Result<i64> {
     let member = NewMember { data_dir: dir.into(), name: "a".into(), members: vec!["a".into()] };
     let members = [("a".to_owned(), "http://127.0.0.1:1".to_owned())];
-    let begin = || {
+    let create_target = || {
         RestoreTarget::create(dir, "a", &members, "t", Protocol::Raft).map_err(|e| e.to_string())
     };
-    restore(repository, &repository.select(Selection::Latest)?, &member, begin, &quiet)
+    restore(
+        repository,
+        &repository.select(Selection::Latest)?,
+        &member,
+        create_target,
+        &no_progress,
+    )
 }
 
 #[test]
 fn second_backup_reads_and_sends_only_what_changed() {
-    let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::filled());
-    let repository = open(dir.path(), 1).expect("a target");
-    let first = cluster.back_up(&repository).expect("a backup");
+    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::populated_cluster());
+    let repository = open(dir.path(), 1).unwrap();
+    let first = cluster.back_up(&repository).unwrap();
     assert_eq!((first.catalog.count, first.blob_bytes), (301, cluster.read_bytes));
     [7, 150, 299].into_iter().for_each(|name| cluster.put(name, 10_000));
-    let second = cluster.back_up(&repository).expect("a backup");
+    let second = cluster.back_up(&repository).unwrap();
     assert_eq!(cluster.read_bytes, 30_000);
     assert!(second.added_bytes * 100 < first.added_bytes * 3, "{}", second.added_bytes);
-    assert_eq!(repository.list().expect("a list"), [first.id.clone(), second.id]);
-    verify(&repository, &first, &quiet).expect("the first is intact");
+    assert_eq!(repository.list().unwrap(), [first.id.clone(), second.id]);
+    verify(&repository, &first, &no_progress).expect("the first is intact");
 
-    restore_into(&repository, &dir.path().join("a")).expect("a restore");
+    restore_into(&repository, &dir.path().join("a")).unwrap();
     let restored = files(&dir.path().join("a/objects"));
     assert_eq!(restored.len(), 301);
     for (blob, data) in cluster.objects.values().filter(|(_, data)| data.len() == 10_000) {
-        let path = restored.iter().find(|path| path.ends_with(blob.to_string())).expect("a file");
+        let path = restored.iter().find(|path| path.ends_with(blob.to_string())).unwrap();
         // A checksum and the footer follow the only frame.
-        let file = std::fs::read(path).expect("a read");
+        let file = std::fs::read(path).unwrap();
         assert!(file[..file.len() - 20].ends_with(data), "{blob}");
     }
 }
 
 #[test]
 fn failed_backup_names_the_object_and_is_resumed() {
-    let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::filled());
-    let repository = open(dir.path(), 1).expect("a target");
+    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::populated_cluster());
+    let repository = open(dir.path(), 1).unwrap();
     cluster.broken_streams = 5;
     assert!(matches!(cluster.back_up(&repository), Err(BackupError::Cluster(_))));
     // The next run succeeds in reading the cells at its third attempt.
@@ -198,85 +202,85 @@ fn failed_backup_names_the_object_and_is_resumed() {
     cluster.lost = Some(cluster.objects[&42].0);
     let error = cluster.back_up(&repository).expect_err("an object is lost").to_string();
     assert!(error.contains("b/42 ") && !error.contains("b/43 "), "{error}");
-    assert!(repository.list().expect("a list").is_empty());
+    assert!(repository.list().unwrap().is_empty());
     cluster.lost = None;
-    let resumed = cluster.back_up(&repository).expect("a backup");
+    let resumed = cluster.back_up(&repository).unwrap();
     assert!(resumed.added_bytes < resumed.blob_bytes / 2, "{}", resumed.added_bytes);
-    verify(&repository, &resumed, &quiet).expect("the backup is intact");
+    verify(&repository, &resumed, &no_progress).expect("the backup is intact");
 }
 
 #[test]
 fn damage_or_a_wrong_key_is_refused_before_anything_is_written() {
-    let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::default());
+    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::default());
     (0..3).for_each(|name| cluster.put(name, 100));
-    let repository = open(dir.path(), 1).expect("a target");
-    cluster.back_up(&repository).expect("a backup");
+    let repository = open(dir.path(), 1).unwrap();
+    cluster.back_up(&repository).unwrap();
     assert!(matches!(open(dir.path(), 2), Err(BackupError::WrongKey)));
     let (data_dir, chunks) = (dir.path().join("a"), files(&dir.path().join("target/chunks")));
     assert!(chunks.len() >= 3, "keys, data and the catalog");
     for path in &chunks {
-        let mut bytes = std::fs::read(path).expect("a read");
+        let mut bytes = std::fs::read(path).unwrap();
         bytes[30] ^= 1;
-        std::fs::write(path, bytes).expect("a write");
+        std::fs::write(path, bytes).unwrap();
         assert!(matches!(restore_into(&repository, &data_dir), Err(BackupError::Damaged { .. })));
-        std::fs::remove_file(path).expect("a file");
+        std::fs::remove_file(path).unwrap();
         assert!(matches!(restore_into(&repository, &data_dir), Err(BackupError::Damaged { .. })));
         assert!(!data_dir.exists());
-        let next = cluster.back_up(&repository).expect("a backup");
-        verify(&repository, &next, &quiet).expect("the missing chunk is written again");
+        let next = cluster.back_up(&repository).unwrap();
+        verify(&repository, &next, &no_progress).expect("the missing chunk is written again");
     }
 }
 
 #[test]
 fn alarm_that_names_no_member_does_not_prevent_a_restore() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster { alarm: Some(AlarmKind::NoSpace), ..Cluster::default() };
     cluster.put(0, 100);
-    let repository = open(dir.path(), 1).expect("a target");
-    cluster.back_up(&repository).expect("a backup");
-    restore_into(&repository, &dir.path().join("a")).expect("a restore");
+    let repository = open(dir.path(), 1).unwrap();
+    cluster.back_up(&repository).unwrap();
+    restore_into(&repository, &dir.path().join("a")).unwrap();
     assert_eq!(files(&dir.path().join("a/objects")).len(), 1);
 }
 
 fn damaged_files(repository: &Repository, manifest: &Manifest, dir: &Path) -> Vec<PathBuf> {
-    let damage = check(repository, manifest, &quiet).expect("a check");
+    let damage = check(repository, manifest, &no_progress).unwrap();
     damage.iter().map(|damage| dir.join("target").join(&damage.name)).collect()
 }
 
 fn flip_bit(path: &Path) {
-    let mut bytes = std::fs::read(path).expect("a read");
+    let mut bytes = std::fs::read(path).unwrap();
     bytes[30] ^= 1;
-    std::fs::write(path, bytes).expect("a write");
+    std::fs::write(path, bytes).unwrap();
 }
 
 #[test]
 fn chunk_of_the_wrong_length_is_replaced_by_the_next_backup() {
-    let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::default());
+    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::default());
     cluster.put(0, 100);
     cluster.put(1, 1 << 20);
-    let repository = open(dir.path(), 1).expect("a target");
-    let first = cluster.back_up(&repository).expect("a backup");
+    let repository = open(dir.path(), 1).unwrap();
+    let first = cluster.back_up(&repository).unwrap();
     let chunks = files(&dir.path().join("target/chunks"));
     assert!(chunks.len() >= 4, "keys, two blobs and the catalog");
     for path in &chunks {
         for length in [0, 40, target::FILE_BYTES_MAX + 1] {
-            let file = std::fs::File::options().write(true).open(path).expect("a file");
-            file.set_len(length).expect("a new length");
+            let file = std::fs::File::options().write(true).open(path).unwrap();
+            file.set_len(length).unwrap();
             assert_eq!(damaged_files(&repository, &first, dir.path()), std::slice::from_ref(path));
             let before = repository.replaced_chunks();
-            let next = cluster.back_up(&repository).expect("a backup");
+            let next = cluster.back_up(&repository).unwrap();
             assert_eq!(repository.replaced_chunks(), before + 1);
-            verify(&repository, &next, &quiet).expect("the new backup is intact");
-            verify(&repository, &first, &quiet).expect("the first is repaired");
+            verify(&repository, &next, &no_progress).expect("the new backup is intact");
+            verify(&repository, &first, &no_progress).expect("the first is repaired");
         }
     }
 }
 
 #[test]
 fn check_names_every_damaged_chunk_and_deleting_them_recovers() {
-    let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::filled());
-    let repository = open(dir.path(), 1).expect("a target");
-    let first = cluster.back_up(&repository).expect("a backup");
+    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::populated_cluster());
+    let repository = open(dir.path(), 1).unwrap();
+    let first = cluster.back_up(&repository).unwrap();
     assert!(damaged_files(&repository, &first, dir.path()).is_empty());
     let mut chunks = files(&dir.path().join("target/chunks"));
     chunks.retain(|path| !first.catalog.chunks.iter().any(|id| path.ends_with(id.file_name())));
@@ -287,63 +291,63 @@ fn check_names_every_damaged_chunk_and_deleting_them_recovers() {
     assert_eq!(damaged_files(&repository, &first, dir.path()), chunks);
 
     // A backup replaces the chunks of keys, but does not read those of unchanged objects.
-    let second = cluster.back_up(&repository).expect("a backup");
+    let second = cluster.back_up(&repository).unwrap();
     let left = damaged_files(&repository, &second, dir.path());
     assert_eq!(left.len(), chunks.len() - first.cells[0].state.chunks.len());
     for path in &left {
-        std::fs::remove_file(path).expect("a file");
+        std::fs::remove_file(path).unwrap();
     }
-    let third = cluster.back_up(&repository).expect("a backup");
+    let third = cluster.back_up(&repository).unwrap();
     assert!(damaged_files(&repository, &third, dir.path()).is_empty());
-    restore_into(&repository, &dir.path().join("a")).expect("a restore");
+    restore_into(&repository, &dir.path().join("a")).unwrap();
 }
 
 #[test]
 fn target_of_several_clusters_needs_a_choice_and_stays_incremental() {
-    let (dir, mut old) = (tempfile::tempdir().expect("a directory"), Cluster::default());
+    let (dir, mut old) = (tempfile::tempdir().unwrap(), Cluster::default());
     old.put(0, 100);
-    let repository = open(dir.path(), 1).expect("a target");
+    let repository = open(dir.path(), 1).unwrap();
     assert!(matches!(repository.select(Selection::Latest), Err(BackupError::NotFound(_))));
-    let first = old.back_up(&repository).expect("a backup");
-    assert_eq!(repository.select(Selection::Latest).expect("one cluster"), first);
+    let first = old.back_up(&repository).unwrap();
+    assert_eq!(repository.select(Selection::Latest).unwrap(), first);
 
     // A restored cluster has a new ID and the old blobs.
     let objects = old.objects.clone();
     let mut restored = Cluster { id: 1, objects, clock: 100, ..Cluster::default() };
-    restored.back_up(&repository).expect("a backup");
+    restored.back_up(&repository).unwrap();
     assert_eq!(restored.read_bytes, 0);
     let mut other = Cluster { id: 2, clock: 200, ..Cluster::default() };
     other.put(0, 100);
-    let foreign = other.back_up(&repository).expect("a backup");
+    let foreign_backup = other.back_up(&repository).unwrap();
     restored.clock = 300;
-    let latest = restored.back_up(&repository).expect("a backup");
+    let latest = restored.back_up(&repository).unwrap();
     assert_eq!(restored.read_bytes, 0);
-    verify(&repository, &latest, &quiet).expect("the backup is intact");
+    verify(&repository, &latest, &no_progress).expect("the backup is intact");
 
     let error = repository.select(Selection::Latest).expect_err("three clusters").to_string();
-    for manifest in [first, latest, foreign] {
+    for manifest in [first, latest, foreign_backup] {
         let Manifest { id, cluster, .. } = &manifest;
         assert!(error.contains(&format!("cluster {cluster}: latest backup {id}")), "{error}");
-        assert_eq!(repository.select(Selection::LatestOf(cluster)).expect("a backup"), manifest);
-        assert_eq!(repository.select(Selection::Backup(id)).expect("a backup"), manifest);
+        assert_eq!(repository.select(Selection::LatestOf(cluster)).unwrap(), manifest);
+        assert_eq!(repository.select(Selection::Backup(id)).unwrap(), manifest);
     }
     assert!(matches!(repository.select(Selection::LatestOf("3")), Err(BackupError::NotFound(_))));
 }
 
 #[test]
 fn damaged_manifest_is_never_skipped_in_silence() {
-    let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::default());
+    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::default());
     cluster.put(0, 100);
-    let repository = open(dir.path(), 1).expect("a target");
-    let [first, second] = [(); 2].map(|()| cluster.back_up(&repository).expect("a backup"));
+    let repository = open(dir.path(), 1).unwrap();
+    let [first, second] = [(); 2].map(|()| cluster.back_up(&repository).unwrap());
     let path = dir.path().join("target/backups").join(&second.id);
     flip_bit(&path);
     for selection in [Selection::Latest, Selection::LatestOf("0")] {
         let error = repository.select(selection).expect_err("it is damaged").to_string();
         assert!(error.contains(&second.id) && error.contains("--backup"), "{error}");
     }
-    assert_eq!(repository.select(Selection::Backup(&first.id)).expect("a backup"), first);
-    let third = cluster.back_up(&repository).expect("a backup");
-    std::fs::remove_file(path).expect("a file");
-    assert_eq!(repository.select(Selection::Latest).expect("a backup"), third);
+    assert_eq!(repository.select(Selection::Backup(&first.id)).unwrap(), first);
+    let third = cluster.back_up(&repository).unwrap();
+    std::fs::remove_file(path).unwrap();
+    assert_eq!(repository.select(Selection::Latest).unwrap(), third);
 }

@@ -9,7 +9,8 @@ use std::thread::JoinHandle;
 /// The number of chunks in flight: enough to keep the cores busy while some wait for the target.
 /// Each needs about twice its length in memory.
 const UPLOADS_MAX: usize = 8;
-/// Compression yields to a node on the same machine.
+/// The nice value of upload threads, so that compression yields the CPU to a node on the same
+/// machine.
 const UPLOAD_NICE: i32 = 5;
 
 /// A chunk that was handed to an [`Uploader`].

@@ -9,14 +9,14 @@ use std::fmt;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DecodeError {
     /// The name of the item being read.
-    pub what: &'static str,
+    pub item: &'static str,
     /// Offset from the start of the buffer.
-    pub at: usize,
+    pub offset: usize,
 }
 
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "malformed bytes: no valid {} at offset {}", self.what, self.at)
+        write!(f, "malformed bytes: no valid {} at offset {}", self.item, self.offset)
     }
 }
 
@@ -51,8 +51,8 @@ impl Reader {
         Reader { rest: bytes, total }
     }
 
-    fn fail<T>(&self, what: &'static str) -> Result<T, DecodeError> {
-        Err(DecodeError { what, at: self.total - self.rest.len() })
+    fn fail<T>(&self, item: &'static str) -> Result<T, DecodeError> {
+        Err(DecodeError { item, offset: self.total - self.rest.len() })
     }
 
     /// Returns the number of unread bytes.
@@ -66,35 +66,35 @@ impl Reader {
     }
 
     /// Reads one byte.
-    pub fn u8(&mut self, what: &'static str) -> Result<u8, DecodeError> {
+    pub fn u8(&mut self, item: &'static str) -> Result<u8, DecodeError> {
         if self.rest.is_empty() {
-            return self.fail(what);
+            return self.fail(item);
         }
         Ok(self.rest.get_u8())
     }
 
     /// Reads a little-endian `u32`.
-    pub fn u32(&mut self, what: &'static str) -> Result<u32, DecodeError> {
+    pub fn u32(&mut self, item: &'static str) -> Result<u32, DecodeError> {
         if self.rest.len() < 4 {
-            return self.fail(what);
+            return self.fail(item);
         }
         Ok(self.rest.get_u32_le())
     }
 
     /// Reads a little-endian `u64`.
-    pub fn u64(&mut self, what: &'static str) -> Result<u64, DecodeError> {
+    pub fn u64(&mut self, item: &'static str) -> Result<u64, DecodeError> {
         if self.rest.len() < 8 {
-            return self.fail(what);
+            return self.fail(item);
         }
         Ok(self.rest.get_u64_le())
     }
 
     /// Reads a varint. Fails if it overflows 64 bits.
-    pub fn varint(&mut self, what: &'static str) -> Result<u64, DecodeError> {
+    pub fn varint(&mut self, item: &'static str) -> Result<u64, DecodeError> {
         let mut v = 0u64;
         for (i, &b) in self.rest.iter().take(10).enumerate() {
             if i == 9 && b > 1 {
-                return self.fail(what);
+                return self.fail(item);
             }
             v |= u64::from(b & 0x7f) << (7 * i);
             if b < 0x80 {
@@ -102,30 +102,30 @@ impl Reader {
                 return Ok(v);
             }
         }
-        self.fail(what)
+        self.fail(item)
     }
 
     /// Reads a length-prefixed byte string without copying.
-    pub fn bytes(&mut self, what: &'static str) -> Result<Bytes, DecodeError> {
-        let len = self.varint(what)?;
+    pub fn bytes(&mut self, item: &'static str) -> Result<Bytes, DecodeError> {
+        let len = self.varint(item)?;
         if len > self.rest.len() as u64 {
-            return self.fail(what);
+            return self.fail(item);
         }
         Ok(self.rest.split_to(len as usize))
     }
 
     /// Reads a length-prefixed UTF-8 string.
-    pub fn string(&mut self, what: &'static str) -> Result<String, DecodeError> {
-        let b = self.bytes(what)?;
-        String::from_utf8(b.to_vec()).or_else(|_| self.fail(what))
+    pub fn string(&mut self, item: &'static str) -> Result<String, DecodeError> {
+        let b = self.bytes(item)?;
+        String::from_utf8(b.to_vec()).or_else(|_| self.fail(item))
     }
 
     /// Reads a count of items of at least one byte each. Fails if it exceeds the remaining bytes,
     /// so it is safe for sizing an allocation.
-    pub fn count(&mut self, what: &'static str) -> Result<usize, DecodeError> {
-        let n = self.varint(what)?;
+    pub fn count(&mut self, item: &'static str) -> Result<usize, DecodeError> {
+        let n = self.varint(item)?;
         if n > self.rest.len() as u64 {
-            return self.fail(what);
+            return self.fail(item);
         }
         Ok(n as usize)
     }
@@ -136,8 +136,8 @@ impl Reader {
     }
 
     /// Fails if any bytes are unread.
-    pub fn end(self, what: &'static str) -> Result<(), DecodeError> {
-        if self.rest.is_empty() { Ok(()) } else { self.fail(what) }
+    pub fn end(self, item: &'static str) -> Result<(), DecodeError> {
+        if self.rest.is_empty() { Ok(()) } else { self.fail(item) }
     }
 }
 
@@ -148,7 +148,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_put_is_read(v: u64, b: Vec<u8>) {
+        fn values_round_trip(v: u64, b: Vec<u8>) {
             let mut out = Vec::new();
             put_varint(&mut out, v);
             put_bytes(&mut out, &b);

@@ -17,8 +17,8 @@ mod text;
 
 pub use checksum::{crc32c, crc32c_concat, hash64};
 pub use id::{CellId, NodeId, Tick};
+pub use planted_bugs::is_planted;
 #[cfg(feature = "planted")]
 pub use planted_bugs::plant;
-pub use planted_bugs::planted;
 pub use rng::Rng;
 pub use text::{EncodingError, decode_text, describe_type, explain_serde_error};

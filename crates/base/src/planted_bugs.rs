@@ -15,17 +15,17 @@ mod on {
     }
 
     /// Returns whether the named bug is enabled on this thread.
-    pub fn planted(bug: &str) -> bool {
+    pub fn is_planted(bug: &str) -> bool {
         BUG.get() == bug
     }
 }
 
 #[cfg(feature = "planted")]
-pub use on::{plant, planted};
+pub use on::{is_planted, plant};
 
 /// Always returns false, because the `planted` feature is disabled.
 #[cfg(not(feature = "planted"))]
 #[inline(always)]
-pub const fn planted(_bug: &str) -> bool {
+pub const fn is_planted(_bug: &str) -> bool {
     false
 }

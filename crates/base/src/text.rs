@@ -17,10 +17,10 @@ impl fmt::Display for EncodingError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             EncodingError::InvalidUtf16 => f.write_str(
-                "it has a UTF-16 byte order mark but is not valid UTF-16: save it as UTF-8",
+                "the file has a UTF-16 byte order mark but is not valid UTF-16: save it as UTF-8",
             ),
             EncodingError::ZeroBytes => f.write_str(
-                "it contains zero bytes, like UTF-16 without a byte order mark: save it as UTF-8",
+                "the file contains NUL bytes and may be UTF-16 without a byte order mark: save it as UTF-8",
             ),
             EncodingError::InvalidUtf8(line) => {
                 write!(f, "line {line} is not UTF-8: save the file as UTF-8")
@@ -77,7 +77,7 @@ pub fn explain_serde_error(message: &str) -> Option<String> {
 
 /// Translates a parser's name for a type into plain language.
 pub fn describe_type(name: &str) -> String {
-    let plain = match name {
+    let description = match name {
         "u8" => "a whole number from 0 to 255",
         "u16" => "a whole number from 0 to 65535",
         "u32" => "a whole number from 0 to 4294967295",
@@ -94,7 +94,7 @@ pub fn describe_type(name: &str) -> String {
         _ => name,
     };
     // serde quotes a number or boolean in backticks after its type. Show that value instead.
-    name.split('`').nth(1).filter(|_| !name.starts_with("string")).unwrap_or(plain).to_owned()
+    name.split('`').nth(1).filter(|_| !name.starts_with("string")).unwrap_or(description).to_owned()
 }
 
 /// Returns the closest known name within an edit distance of two.
@@ -135,8 +135,8 @@ mod tests {
         ] {
             assert_eq!(decode_text(&bytes).as_deref(), Ok("a: ä\n"));
         }
-        let why = decode_text(b"a\nb: \xe4\n").map_err(|e| e.to_string());
-        assert_eq!(why, Err("line 2 is not UTF-8: save the file as UTF-8".into()));
+        let reason = decode_text(b"a\nb: \xe4\n").map_err(|e| e.to_string());
+        assert_eq!(reason, Err("line 2 is not UTF-8: save the file as UTF-8".into()));
         let unmarked = &decode_utf16("a: b\n", u16::to_le_bytes)[2..];
         assert_eq!(decode_text(unmarked), Err(EncodingError::ZeroBytes));
     }

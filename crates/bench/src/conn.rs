@@ -19,7 +19,7 @@ pub struct Conn {
     send: SendRequest<Bytes>,
     scheme: Scheme,
     authority: Authority,
-    /// The token of a login, which every request carries.
+    /// The auth token, which is sent with every request.
     token: Option<HeaderValue>,
     /// The task that drives the connection.
     task: Arc<JoinHandle<()>>,

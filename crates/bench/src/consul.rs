@@ -1,7 +1,7 @@
 //! Workloads for the keys of Consul's HTTP API, with one connection per client.
 
 use super::{BenchReport, CommonArgs, histogram, show_progress};
-use crate::Outcome;
+use crate::CliResult;
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use http::{Method, Request};
@@ -31,7 +31,7 @@ struct Connection {
 }
 
 impl Connection {
-    async fn open(args: &CommonArgs, number: usize) -> Outcome<Connection> {
+    async fn open(args: &CommonArgs, number: usize) -> CliResult<Connection> {
         let host = args.endpoints[number % args.endpoints.len()].clone();
         let stream = TcpStream::connect(&host).await.map_err(|e| format!("{host}: {e}"))?;
         stream.set_nodelay(true).map_err(|e| e.to_string())?;
@@ -41,7 +41,7 @@ impl Connection {
     }
 
     /// Sends a request for a key below `bench/`, and returns the `X-Consul-Index` or 0.
-    async fn call(&mut self, method: Method, key: &str, body: Vec<u8>) -> Outcome<u64> {
+    async fn call(&mut self, method: Method, key: &str, body: Vec<u8>) -> CliResult<u64> {
         let request = Request::builder().method(method).uri(format!("/v1/kv/bench/{key}"));
         let request = request.header("host", &self.host).body(Full::from(body));
         let request = request.map_err(|e| e.to_string())?;
@@ -58,7 +58,7 @@ impl Connection {
 }
 
 /// Writes the keys `PREFIX0`, `PREFIX1` and so on.
-async fn fill(args: &CommonArgs, prefix: &'static str, keys: usize) -> Outcome {
+async fn fill(args: &CommonArgs, prefix: &'static str, keys: usize) -> CliResult {
     const WRITERS: usize = 32;
     let mut writers = JoinSet::new();
     for first in 0..WRITERS.min(keys) {
@@ -68,7 +68,7 @@ async fn fill(args: &CommonArgs, prefix: &'static str, keys: usize) -> Outcome {
             for key in (first..keys).step_by(WRITERS) {
                 connection.call(Method::PUT, &format!("{prefix}{key}"), value.clone()).await?;
             }
-            Outcome::Ok(())
+            CliResult::Ok(())
         });
     }
     writers.join_all().await.into_iter().collect()
@@ -76,7 +76,7 @@ async fn fill(args: &CommonArgs, prefix: &'static str, keys: usize) -> Outcome {
 
 /// Keeps a blocking query open on each of `count` keys that the load does not write. A task ends
 /// only with an error.
-async fn start_waiting(args: &CommonArgs, count: usize) -> Outcome<JoinSet<Outcome>> {
+async fn start_blocking_queries(args: &CommonArgs, count: usize) -> CliResult<JoinSet<CliResult>> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // If this fails, connecting reports the limit.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
@@ -98,12 +98,12 @@ async fn start_waiting(args: &CommonArgs, count: usize) -> Outcome<JoinSet<Outco
 struct Load {
     kind: ConsulOperation,
     args: CommonArgs,
-    count_from: Instant,
+    warmup_end: Instant,
     end: Instant,
     latencies: RefCell<Histogram<u64>>,
 }
 
-async fn client(load: Rc<Load>, number: usize, mut connection: Connection) -> Outcome {
+async fn client(load: Rc<Load>, number: usize, mut connection: Connection) -> CliResult {
     // Servers skip a write of an equal value, so the values differ between runs too.
     let mut rng = Rng::new((u64::from(std::process::id()) << 32) + number as u64);
     loop {
@@ -121,14 +121,14 @@ async fn client(load: Rc<Load>, number: usize, mut connection: Connection) -> Ou
                 connection.call(Method::GET, &format!("{key}?consistent"), Vec::new()).await?
             }
         };
-        if begun >= load.count_from {
+        if begun >= load.warmup_end {
             load.latencies.borrow_mut().saturating_record(begun.elapsed().as_micros() as u64);
         }
     }
 }
 
 /// Runs `synod bench consul`.
-pub async fn run(kind: ConsulOperation, waiting: usize, args: CommonArgs) -> Outcome {
+pub async fn run(kind: ConsulOperation, waiting: usize, args: CommonArgs) -> CliResult {
     if args.rate > 0.0 || args.requests > 0 || args.fill || args.serializable {
         return Err(
             "bench consul does not take --rate, --requests, --fill or --serializable".into()
@@ -137,19 +137,25 @@ pub async fn run(kind: ConsulOperation, waiting: usize, args: CommonArgs) -> Out
     LocalSet::new().run_until(measure(kind, waiting, args)).await
 }
 
-async fn measure(kind: ConsulOperation, waiting: usize, args: CommonArgs) -> Outcome {
+async fn measure(kind: ConsulOperation, waiting: usize, args: CommonArgs) -> CliResult {
     let name = if kind == ConsulOperation::Put { "consul-put" } else { "consul-get" };
     if kind == ConsulOperation::Get && !args.filled {
         fill(&args, "", args.keys as usize).await?;
     }
-    let mut queries = start_waiting(&args, waiting).await?;
+    let mut queries = start_blocking_queries(&args, waiting).await?;
     let mut connections = Vec::new();
     for number in 0..args.clients {
         connections.push(Connection::open(&args, number).await?);
     }
     let count_from = Instant::now() + Duration::from_secs_f64(args.warmup);
     let end = count_from + Duration::from_secs_f64(args.seconds);
-    let load = Rc::new(Load { kind, args, count_from, end, latencies: RefCell::new(histogram()) });
+    let load = Rc::new(Load {
+        kind,
+        args,
+        warmup_end: count_from,
+        end,
+        latencies: RefCell::new(histogram()),
+    });
     let mut clients = JoinSet::new();
     for (number, connection) in connections.into_iter().enumerate() {
         clients.spawn_local(client(load.clone(), number, connection));

@@ -2,7 +2,7 @@
 //! cluster on an idle machine, on a busy one, and with occasional pauses. The benchmark measures
 //! the false suspicion rate and the time to detect a real failure.
 
-use crate::{NodesArgs, Outcome};
+use crate::{CliResult, NodesArgs};
 use clap::Args;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -39,12 +39,12 @@ pub struct ReporterArgs {
 const INSTANCE: &str = "a";
 
 /// Sends reports until the process is killed.
-pub async fn report(args: ReporterArgs) -> Outcome {
+pub async fn report(args: ReporterArgs) -> CliResult {
     let client = Client::connect(&args.endpoints).await.map_err(|e| e.to_string())?;
-    let mut rounds = tokio::time::interval(Duration::from_millis(args.every.max(1)));
-    rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticker = tokio::time::interval(Duration::from_millis(args.every.max(1)));
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        rounds.tick().await;
+        ticker.tick().await;
         let done = client.report(&args.service, INSTANCE, Ok(())).await;
         done.map_err(|e| e.to_string())?;
     }
@@ -66,7 +66,7 @@ enum Detector {
     Fixed(u64),
 }
 
-fn detectors(every: u64) -> Vec<(String, Detector)> {
+fn detectors(interval_ms: u64) -> Vec<(String, Detector)> {
     let mut results = Vec::new();
     for acceptable_pause_ms in [0.0, 200.0, 500.0] {
         for threshold in [1.0, 3.0, 8.0, 12.0] {
@@ -76,38 +76,41 @@ fn detectors(every: u64) -> Vec<(String, Detector)> {
         }
     }
     for times in [3, 5, 10] {
-        results.push((format!("fixed, {} ms", every * times), Detector::Fixed(every * times)));
+        results.push((
+            format!("fixed, {} ms", interval_ms * times),
+            Detector::Fixed(interval_ms * times),
+        ));
     }
     results
 }
 
 /// Returns the number of false suspicions and the mean detection time in milliseconds.
-fn evaluate(judge: &Detector, arrivals: &[u64]) -> (u64, f64) {
+fn evaluate(detector: &Detector, arrivals: &[u64]) -> (u64, f64) {
     let (mut wrong, mut sum, mut count) = (0, 0, 0u64);
-    let mut phi = match judge {
+    let mut phi = match detector {
         Detector::Phi(options) => Some(PhiDetector::new(*options)),
         Detector::Fixed(_) => None,
     };
-    for (i, at) in arrivals.iter().enumerate() {
+    for (i, arrival) in arrivals.iter().enumerate() {
         let Some(phi) = &mut phi else { break };
         // The first heartbeats only train the detector.
         if i > 10 {
-            wrong += u64::from(phi.is_suspect(*at));
+            wrong += u64::from(phi.is_suspect(*arrival));
         }
-        phi.record_heartbeat(*at);
+        phi.record_heartbeat(*arrival);
         if i > 10 && i % 10 == 0 {
-            sum += phi.suspect_at_ms().map_or(0, |s| s - at);
+            sum += phi.suspect_at_ms().map_or(0, |s| s - arrival);
             count += 1;
         }
     }
-    if let Detector::Fixed(ms) = judge {
+    if let Detector::Fixed(ms) = detector {
         wrong = arrivals.windows(2).skip(10).filter(|w| w[1] - w[0] > *ms).count() as u64;
         (sum, count) = (*ms, 1);
     }
     (wrong, sum as f64 / count.max(1) as f64)
 }
 
-pub async fn run(args: DetectorArgs) -> Outcome {
+pub async fn run(args: DetectorArgs) -> CliResult {
     println!(
         "An instance that reports every {} ms, {} s a condition. False suspicions per \
          hour; and ms until a real failure is detected.\n",
@@ -119,9 +122,9 @@ pub async fn run(args: DetectorArgs) -> Outcome {
         columns.push(record_arrivals(&args, condition).await?);
     }
     let hours = args.seconds / 3_600.0;
-    for (name, by) in detectors(args.every) {
+    for (name, detector) in detectors(args.every) {
         let cell = |arrivals: &Vec<u64>| {
-            let (wrong, after) = evaluate(&by, arrivals);
+            let (wrong, after) = evaluate(&detector, arrivals);
             format!("{:.0} an hour, {after:.0} ms", wrong as f64 / hours)
         };
         let cells: Vec<String> = columns.iter().map(cell).collect();
@@ -134,7 +137,7 @@ pub async fn run(args: DetectorArgs) -> Outcome {
 }
 
 /// Returns the reports' arrival times in milliseconds.
-async fn record_arrivals(args: &DetectorArgs, condition: Condition) -> Outcome<Vec<u64>> {
+async fn record_arrivals(args: &DetectorArgs, condition: Condition) -> CliResult<Vec<u64>> {
     let client = Client::connect(&args.cluster.endpoints).await.map_err(|e| e.to_string())?;
     let session = client.open_session(SessionOptions::named("bench")).await;
     let session = session.map_err(|e| e.to_string())?;
@@ -187,8 +190,8 @@ async fn pause(pid: Option<rustix::process::Pid>) {
 struct Busy(Arc<AtomicBool>, Vec<std::thread::JoinHandle<()>>);
 
 impl Busy {
-    /// Starts `times` threads per core.
-    fn spawn(times: usize) -> Busy {
+    /// Starts `threads_per_core` threads for each core.
+    fn spawn(threads_per_core: usize) -> Busy {
         let stop = Arc::new(AtomicBool::new(false));
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let spin = |_| {
@@ -199,7 +202,7 @@ impl Busy {
                 }
             })
         };
-        let threads = (0..cores * times).map(spin).collect();
+        let threads = (0..cores * threads_per_core).map(spin).collect();
         Busy(stop, threads)
     }
 }

@@ -4,7 +4,7 @@
 use super::conn::{Conn, frame};
 use super::kv::key;
 use super::{NodesArgs, OutputFormat};
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use serde::Serialize;
 use std::cell::{Cell, RefCell};
@@ -43,19 +43,19 @@ struct Gap {
 
 struct GapStats {
     started: Instant,
-    last: Cell<Instant>,
-    longest: Cell<(Duration, Instant)>,
+    last_success: Cell<Instant>,
+    longest_gap: Cell<(Duration, Instant)>,
     ok: Cell<u64>,
     failed: Cell<u64>,
     error: RefCell<Option<String>>,
 }
 
-pub async fn run(args: FailoverArgs) -> Outcome {
+pub async fn run(args: FailoverArgs) -> CliResult {
     let now = Instant::now();
     let stats = Rc::new(GapStats {
         started: now,
-        last: Cell::new(now),
-        longest: Cell::new((Duration::ZERO, now)),
+        last_success: Cell::new(now),
+        longest_gap: Cell::new((Duration::ZERO, now)),
         ok: Cell::new(0),
         failed: Cell::new(0),
         error: RefCell::new(None),
@@ -70,14 +70,15 @@ pub async fn run(args: FailoverArgs) -> Outcome {
         return Err(stats.error.borrow().clone().unwrap_or_else(|| "no write succeeded".into()));
     }
     // An outage that lasts until the end has no later success to measure it.
-    let unfinished = (end.saturating_duration_since(stats.last.get()), stats.last.get());
-    let (gap, at) = stats.longest.get().max(unfinished);
+    let unfinished =
+        (end.saturating_duration_since(stats.last_success.get()), stats.last_success.get());
+    let (gap, gap_time) = stats.longest_gap.get().max(unfinished);
     let gap = Gap {
         load: "failover",
         ok: stats.ok.get(),
         failed: stats.failed.get(),
         longest_gap_ms: gap.as_secs_f64() * 1e3,
-        at_s: at.duration_since(stats.started).as_secs_f64(),
+        at_s: gap_time.duration_since(stats.started).as_secs_f64(),
     };
     match args.output {
         OutputFormat::Json => println!("{}", serde_json::to_string(&gap).unwrap_or_default()),
@@ -126,10 +127,10 @@ async fn client(
 
 fn record_success(stats: &GapStats) {
     let now = Instant::now();
-    let before = stats.last.replace(now);
+    let before = stats.last_success.replace(now);
     let gap = now.duration_since(before);
-    if gap > stats.longest.get().0 {
-        stats.longest.set((gap, before));
+    if gap > stats.longest_gap.get().0 {
+        stats.longest_gap.set((gap, before));
     }
     stats.ok.set(stats.ok.get() + 1);
 }

@@ -2,7 +2,7 @@
 
 use super::conn::{Conn, frame};
 use super::{BenchReport, CommonArgs, KvArgs, histogram, show_progress};
-use crate::Outcome;
+use crate::CliResult;
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use std::cell::{Cell, RefCell};
@@ -59,7 +59,7 @@ struct LoadState {
     kind: KvOperation,
     value: Bytes,
     started: Instant,
-    count_from: Instant,
+    warmup_end: Instant,
     end: Instant,
     /// Number of requests started by all clients.
     started_count: Cell<u64>,
@@ -74,7 +74,7 @@ pub(crate) fn key(n: u64) -> Bytes {
 }
 
 /// Opens connections to all endpoints, round-robin. They share one login.
-async fn connect(args: &CommonArgs) -> Outcome<Vec<Conn>> {
+async fn connect(args: &CommonArgs) -> CliResult<Vec<Conn>> {
     let mut conns = Vec::new();
     for _ in 0..args.connections {
         for endpoint in &args.endpoints {
@@ -93,7 +93,7 @@ async fn connect(args: &CommonArgs) -> Outcome<Vec<Conn>> {
     Ok(conns)
 }
 
-pub async fn run(name: &'static str, args: KvArgs, kind: KvOperation) -> Outcome {
+pub async fn run(name: &'static str, args: KvArgs, kind: KvOperation) -> CliResult {
     let args = args.common;
     let conns = connect(&args).await?;
     if matches!(kind, KvOperation::Get | KvOperation::Range) && !args.filled {
@@ -114,17 +114,17 @@ async fn drive(
     args: CommonArgs,
     kind: KvOperation,
     conns: &[Conn],
-) -> Outcome<BenchReport> {
+) -> CliResult<BenchReport> {
     let started = Instant::now();
     // Skip the warmup if the request count is fixed, or it would use up those requests.
-    let counted = args.fill || args.requests > 0;
-    let warmup = Duration::from_secs_f64(if counted { 0.0 } else { args.warmup });
+    let has_fixed_count = args.fill || args.requests > 0;
+    let warmup = Duration::from_secs_f64(if has_fixed_count { 0.0 } else { args.warmup });
     let seconds = if args.fill { 3_600.0 } else { args.seconds };
     let clients = args.clients;
     let shared = Rc::new(LoadState {
         value: (0..args.value_bytes).map(|i| b'a' + (i % 26) as u8).collect(),
         started,
-        count_from: started + warmup,
+        warmup_end: started + warmup,
         end: started + warmup + Duration::from_secs_f64(seconds),
         args,
         kind,
@@ -145,14 +145,14 @@ async fn drive(
         () = local => {}
         () = show_progress(name, total, move || progress.done.get()) => {}
     }
-    let counted = Instant::now().min(shared.end).saturating_duration_since(shared.count_from);
+    let measured_time = Instant::now().min(shared.end).saturating_duration_since(shared.warmup_end);
     let latencies = shared.latencies.borrow();
     Ok(BenchReport::new(
         name,
         clients,
         &latencies,
         shared.failed.get(),
-        counted.as_secs_f64(),
+        measured_time.as_secs_f64(),
         shared.error.borrow().clone(),
     ))
 }
@@ -183,8 +183,8 @@ async fn client(shared: Rc<LoadState>, conn: Conn, number: u64) {
         if intended >= shared.end {
             return;
         }
-        let which = if shared.args.fill { n } else { rng.below(shared.args.keys) };
-        match send_one(&shared, &conn, which, holder).await {
+        let key_index = if shared.args.fill { n } else { rng.below(shared.args.keys) };
+        match send_one(&shared, &conn, key_index, holder).await {
             Ok(()) => shared.record_success(intended),
             Err(e) => {
                 shared.failed.set(shared.failed.get() + 1);
@@ -202,7 +202,7 @@ impl LoadState {
     fn record_success(&self, intended: Instant) {
         self.done.set(self.done.get() + 1);
         let now = Instant::now();
-        if intended >= self.count_from && now <= self.end {
+        if intended >= self.warmup_end && now <= self.end {
             let us = now.duration_since(intended).as_micros() as u64;
             // Recording fails only above ten minutes, which no request reaches.
             let _ = self.latencies.borrow_mut().record(us.max(1));
@@ -226,11 +226,19 @@ async fn create_holder(kind: KvOperation, conn: &Conn) -> Result<i64, String> {
     }
 }
 
-async fn send_one(shared: &LoadState, conn: &Conn, which: u64, holder: i64) -> Result<(), String> {
-    let put =
-        || pb::PutRequest { key: key(which), value: shared.value.clone(), ..Default::default() };
+async fn send_one(
+    shared: &LoadState,
+    conn: &Conn,
+    key_index: u64,
+    holder: i64,
+) -> Result<(), String> {
+    let put = || pb::PutRequest {
+        key: key(key_index),
+        value: shared.value.clone(),
+        ..Default::default()
+    };
     let get = || pb::RangeRequest {
-        key: key(which),
+        key: key(key_index),
         serializable: shared.args.serializable,
         ..Default::default()
     };
@@ -238,10 +246,10 @@ async fn send_one(shared: &LoadState, conn: &Conn, which: u64, holder: i64) -> R
         KvOperation::Put => conn.unary::<pb::PutResponse>(PUT, frame(&put())).await.map(drop),
         KvOperation::Get => {
             let r = conn.unary::<pb::RangeResponse>(RANGE, frame(&get())).await?;
-            if r.count == 1 { Ok(()) } else { Err(format!("key {which} is not there")) }
+            if r.count == 1 { Ok(()) } else { Err(format!("key {key_index} is not there")) }
         }
         KvOperation::Range => {
-            let from = which.min(shared.args.keys.saturating_sub(shared.args.limit as u64));
+            let from = key_index.min(shared.args.keys.saturating_sub(shared.args.limit as u64));
             let range = pb::RangeRequest {
                 key: key(from),
                 range_end: key(from + shared.args.limit as u64),
@@ -255,13 +263,13 @@ async fn send_one(shared: &LoadState, conn: &Conn, which: u64, holder: i64) -> R
             conn.unary::<pb::TxnResponse>(TXN, frame(&txn)).await.map(drop)
         }
         KvOperation::Batch => {
-            let keys = which * BATCH..(which + 1) * BATCH;
+            let keys = key_index * BATCH..(key_index + 1) * BATCH;
             let success = keys.map(|n| put_op(pb::PutRequest { key: key(n), ..put() })).collect();
             let txn = pb::TxnRequest { success, ..Default::default() };
             conn.unary::<pb::TxnResponse>(TXN, frame(&txn)).await.map(drop)
         }
         KvOperation::Transfer => {
-            let second_key = Bytes::from(format!("bench-too/{which:012}"));
+            let second_key = Bytes::from(format!("bench-too/{key_index:012}"));
             let puts = [put(), pb::PutRequest { key: second_key, ..put() }].map(put_op);
             let txn = pb::TxnRequest { success: puts.into(), ..Default::default() };
             let run = frame(&v1::TransactionRequest { txn: Some(txn) });
@@ -274,16 +282,16 @@ async fn send_one(shared: &LoadState, conn: &Conn, which: u64, holder: i64) -> R
             conn.unary::<pb::LeaseRevokeResponse>(REVOKE, frame(&revoke)).await.map(drop)
         }
         KvOperation::Lock => {
-            let lock = v3lockpb::LockRequest { name: key(which), lease: holder };
-            let held = conn.unary::<v3lockpb::LockResponse>(LOCK, frame(&lock)).await?;
-            let unlock = v3lockpb::UnlockRequest { key: held.key };
+            let lock = v3lockpb::LockRequest { name: key(key_index), lease: holder };
+            let acquired = conn.unary::<v3lockpb::LockResponse>(LOCK, frame(&lock)).await?;
+            let unlock = v3lockpb::UnlockRequest { key: acquired.key };
             conn.unary::<v3lockpb::UnlockResponse>(UNLOCK, frame(&unlock)).await.map(drop)
         }
         KvOperation::FencedLock => {
-            let (name, session) = (key(which), holder);
+            let (name, session) = (key(key_index), holder);
             let acquire = v1::LockAcquireRequest { name, session, ..Default::default() };
-            let held = conn.unary::<v1::LockAcquireResponse>(ACQUIRE, frame(&acquire)).await?;
-            let release = v1::LockReleaseRequest { sequencer: held.sequencer };
+            let acquired = conn.unary::<v1::LockAcquireResponse>(ACQUIRE, frame(&acquire)).await?;
+            let release = v1::LockReleaseRequest { sequencer: acquired.sequencer };
             conn.unary::<v1::LockReleaseResponse>(RELEASE, frame(&release)).await.map(drop)
         }
     }

@@ -1,7 +1,7 @@
 //! Measures the latency that light clients see while a heavy client runs.
 
 use super::conn::{Conn, frame};
-use crate::Outcome;
+use crate::CliResult;
 use prost::Message;
 use serde::Serialize;
 use std::sync::Arc;
@@ -30,29 +30,29 @@ pub struct MaxLatencies {
 /// computation does not delay them.
 pub struct LatencyProbes {
     stopping: Arc<AtomicBool>,
-    thread: JoinHandle<Outcome<MaxLatencies>>,
+    thread: JoinHandle<CliResult<MaxLatencies>>,
 }
 
 impl LatencyProbes {
     /// Starts the clients.
     pub fn start(endpoints: &[String]) -> LatencyProbes {
-        let ending = Arc::new(AtomicBool::new(false));
-        let (endpoints, stopping) = (endpoints.to_vec(), ending.clone());
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let (endpoints, stopping) = (endpoints.to_vec(), stop_flag.clone());
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.map_err(|e| e.to_string())?.block_on(run_probes(endpoints, stopping))
         });
-        LatencyProbes { stopping: ending, thread }
+        LatencyProbes { stopping: stop_flag, thread }
     }
 
     /// Stops the clients and returns their maximum latencies.
-    pub fn stop(self) -> Outcome<MaxLatencies> {
+    pub fn stop(self) -> CliResult<MaxLatencies> {
         self.stopping.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| "a client panicked".to_owned())?
     }
 }
 
-async fn run_probes(endpoints: Vec<String>, stopping: Arc<AtomicBool>) -> Outcome<MaxLatencies> {
+async fn run_probes(endpoints: Vec<String>, stopping: Arc<AtomicBool>) -> CliResult<MaxLatencies> {
     let key = || "others/key".into();
     let read = pb::RangeRequest { key: key(), serializable: true, ..Default::default() };
     let write = pb::PutRequest { key: key(), value: "value".into(), ..Default::default() };
@@ -63,30 +63,30 @@ async fn run_probes(endpoints: Vec<String>, stopping: Arc<AtomicBool>) -> Outcom
         let lease: pb::LeaseGrantResponse =
             conn.unary("/etcdserverpb.Lease/LeaseGrant", grant).await?;
         let renew = pb::LeaseKeepAliveRequest { id: lease.id };
-        let asking = |path, message| {
+        let spawn_probe = |path, message| {
             tokio::spawn(max_latency(conn.clone(), path, message, stopping.clone()))
         };
-        reads.push(asking("/etcdserverpb.KV/Range", frame(&read)));
-        writes.push(asking("/etcdserverpb.KV/Put", frame(&write)));
-        renewals.push(asking("/etcdserverpb.Lease/LeaseKeepAlive", frame(&renew)));
+        reads.push(spawn_probe("/etcdserverpb.KV/Range", frame(&read)));
+        writes.push(spawn_probe("/etcdserverpb.KV/Put", frame(&write)));
+        renewals.push(spawn_probe("/etcdserverpb.Lease/LeaseKeepAlive", frame(&renew)));
     }
-    let mut waits = MaxLatencies::default();
+    let mut latencies = MaxLatencies::default();
     for (request, longest) in [
-        (reads, &mut waits.read_ms),
-        (writes, &mut waits.write_ms),
-        (renewals, &mut waits.renewal_ms),
+        (reads, &mut latencies.read_ms),
+        (writes, &mut latencies.write_ms),
+        (renewals, &mut latencies.renewal_ms),
     ] {
         for client in request {
             *longest = longest.max(client.await.map_err(|e| e.to_string())?);
         }
     }
-    Ok(waits)
+    Ok(latencies)
 }
 
 /// Timeout for requests still in flight at the end.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An empty message, as which any response decodes.
+/// An empty message type. Any response decodes into it.
 #[derive(Clone, PartialEq, Message)]
 struct AnyMessage {}
 
@@ -99,7 +99,7 @@ async fn max_latency(
 ) -> f64 {
     let mut longest = Duration::ZERO;
     while !stopping.load(Ordering::Relaxed) {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let request = async {
             while conn.unary::<AnyMessage>(path, message.clone()).await.is_err()
                 && !stopping.load(Ordering::Relaxed)
@@ -107,7 +107,7 @@ async fn max_latency(
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        let late = async {
+        let drain_deadline = async {
             while !stopping.load(Ordering::Relaxed) {
                 tokio::time::sleep(PAUSE).await;
             }
@@ -115,9 +115,9 @@ async fn max_latency(
         };
         tokio::select! {
             () = request => {}
-            () = late => {}
+            () = drain_deadline => {}
         }
-        longest = longest.max(begun.elapsed());
+        longest = longest.max(started_at.elapsed());
         tokio::time::sleep(PAUSE).await;
     }
     longest.as_secs_f64() * 1e3

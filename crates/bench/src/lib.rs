@@ -26,7 +26,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
-use synod_supervisor::Outcome;
+use synod_supervisor::CliResult;
 use synod_supervisor::access::AccessArgs;
 
 /// Arguments of `synod bench`.
@@ -226,7 +226,7 @@ pub struct BenchReport {
 }
 
 /// Runs `synod bench`.
-pub fn run(args: BenchArgs) -> Outcome {
+pub fn run(args: BenchArgs) -> CliResult {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -265,31 +265,31 @@ pub fn run(args: BenchArgs) -> Outcome {
 /// Creates a histogram for latencies in microseconds.
 pub(crate) fn histogram() -> Histogram<u64> {
     // One microsecond to ten minutes with three significant digits is always valid.
-    Histogram::new_with_bounds(1, 600_000_000, 3).expect("valid bounds")
+    Histogram::new_with_bounds(1, 600_000_000, 3).expect("invalid histogram bounds")
 }
 
 impl BenchReport {
     pub(crate) fn new(
         load: &'static str,
         clients: usize,
-        h: &Histogram<u64>,
+        latencies: &Histogram<u64>,
         failed: u64,
         seconds: f64,
         error: Option<String>,
     ) -> BenchReport {
-        let quantile_ms = |q: f64| h.value_at_quantile(q) as f64 / 1e3;
+        let quantile_ms = |q: f64| latencies.value_at_quantile(q) as f64 / 1e3;
         BenchReport {
             load,
             clients,
-            ok: h.len(),
+            ok: latencies.len(),
             failed,
             seconds,
-            per_second: h.len() as f64 / seconds,
+            per_second: latencies.len() as f64 / seconds,
             p50_ms: quantile_ms(0.5),
             p90_ms: quantile_ms(0.9),
             p99_ms: quantile_ms(0.99),
             p999_ms: quantile_ms(0.999),
-            max_ms: h.max() as f64 / 1e3,
+            max_ms: latencies.max() as f64 / 1e3,
             error,
         }
     }
@@ -315,17 +315,20 @@ impl BenchReport {
 }
 
 /// Shows a workload's progress on the terminal. Never returns.
-pub(crate) async fn show_progress(unit: &'static str, total: Duration, count: impl Fn() -> u64) {
+pub(crate) async fn show_progress(label: &'static str, total: Duration, count: impl Fn() -> u64) {
     if !std::io::stderr().is_terminal() {
         return std::future::pending().await;
     }
-    let begun = Instant::now();
-    let mut before = 0;
+    let started_at = Instant::now();
+    let mut previous_count = 0;
     loop {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let (now, done) = (count(), begun.elapsed().as_secs_f64());
+        let (now, done) = (count(), started_at.elapsed().as_secs_f64());
         let total = total.as_secs_f64();
-        eprint!("\r{unit}: {done:.0} of {total:.0} s, {now} done, {}/s  ", (now - before) * 2);
-        before = now;
+        eprint!(
+            "\r{label}: {done:.0} of {total:.0} s, {now} done, {}/s  ",
+            (now - previous_count) * 2
+        );
+        previous_count = now;
     }
 }

@@ -1,7 +1,7 @@
 //! A no-op tonic server that decodes each request and returns a fixed value. Its throughput is an
 //! upper bound for any tonic server under the same load.
 
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use std::net::SocketAddr;
 use synod_api_proto::etcdserverpb as pb;
@@ -69,7 +69,7 @@ impl Kv for NoopKv {
 }
 
 /// Serves until the process is killed.
-pub async fn run(args: NoopArgs) -> Outcome {
+pub async fn run(args: NoopArgs) -> CliResult {
     let kv = KeyValue {
         key: super::kv::key(0),
         value: vec![b'a'; 256].into(),

@@ -2,7 +2,7 @@
 //! bodies, to keep the client cheap.
 
 use super::{BenchReport, OutputFormat, histogram, show_progress};
-use crate::Outcome;
+use crate::CliResult;
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use hdrhistogram::Histogram;
@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 const PRESIGN_TTL_SECS: u64 = 86_400;
 /// Number of objects per common prefix, for listings with a delimiter.
 const OBJECTS_PER_PREFIX: u64 = 1_000;
-/// Bytes of an error response after which the rest is dropped.
+/// Number of bytes of an error response to keep. The rest is dropped.
 const MAX_ERROR_BYTES: usize = 300;
 
 /// Operation to benchmark.
@@ -76,8 +76,8 @@ pub struct ObjectArgs {
 /// A connection that reconnects when it breaks.
 struct S3Connection {
     host: String,
-    access: KeyPair,
-    open: Option<SendRequest<Full<Bytes>>>,
+    key_pair: KeyPair,
+    sender: Option<SendRequest<Full<Bytes>>>,
 }
 
 impl S3Connection {
@@ -86,7 +86,7 @@ impl S3Connection {
         let host = host.trim_start_matches("http://").to_owned();
         let access =
             KeyPair { access_key: args.access_key.clone(), secret_key: args.secret_key.clone() };
-        S3Connection { host, access, open: None }
+        S3Connection { host, key_pair: access, sender: None }
     }
 
     /// Sends a request, and returns the body length of a successful response.
@@ -96,9 +96,9 @@ impl S3Connection {
         path: &str,
         query: &[(&str, &str)],
         body: &Bytes,
-    ) -> Outcome<u64> {
+    ) -> CliResult<u64> {
         let path = presign(
-            &self.access,
+            &self.key_pair,
             &method,
             &self.host,
             path,
@@ -106,7 +106,7 @@ impl S3Connection {
             now() / 1_000,
             PRESIGN_TTL_SECS,
         );
-        let mut sender = match self.open.take() {
+        let mut sender = match self.sender.take() {
             Some(open) => open,
             None => {
                 let stream = TcpStream::connect(&self.host).await;
@@ -131,7 +131,7 @@ impl S3Connection {
                 error_body.extend_from_slice(data);
             }
         }
-        self.open = sender.is_ready().then_some(sender);
+        self.sender = sender.is_ready().then_some(sender);
         match status {
             StatusCode::OK => Ok(length),
             _ => Err(format!("{status}: {}", String::from_utf8_lossy(&error_body))),
@@ -144,7 +144,7 @@ struct LoadState {
     data: Bytes,
     /// The deadline, or `None` to write each object once, in order.
     end: Option<Instant>,
-    started: Cell<u64>,
+    started_count: Cell<u64>,
     done: Cell<u64>,
     failed: Cell<u64>,
     latencies: RefCell<Histogram<u64>>,
@@ -159,14 +159,14 @@ async fn client(shared: Rc<LoadState>, number: usize) {
     let args = &shared.args;
     let (mut caller, mut rng) = (S3Connection::new(args, number), Rng::new(number as u64 + 1));
     loop {
-        let begun = Instant::now();
-        let at = match shared.end {
-            None if shared.started.get() == args.keys => return,
-            None => shared.started.replace(shared.started.get() + 1),
-            Some(end) if begun > end => return,
+        let started_at = Instant::now();
+        let key_index = match shared.end {
+            None if shared.started_count.get() == args.keys => return,
+            None => shared.started_count.replace(shared.started_count.get() + 1),
+            Some(end) if started_at > end => return,
             Some(_) => rng.below(args.keys),
         };
-        let (key, none) = (key(at), Bytes::new());
+        let (key, none) = (key(key_index), Bytes::new());
         let (bucket, object) = (format!("/{}", args.bucket), format!("/{}/{key}", args.bucket));
         let page = [("list-type", "2"), ("start-after", &*key)];
         let dirs = [page[0], page[1], ("delimiter", "/")];
@@ -186,7 +186,7 @@ async fn client(shared: Rc<LoadState>, number: usize) {
         match done {
             Ok(()) => {
                 shared.done.set(shared.done.get() + 1);
-                let micros = begun.elapsed().as_micros() as u64;
+                let micros = started_at.elapsed().as_micros() as u64;
                 shared.latencies.borrow_mut().saturating_record(micros);
             }
             Err(e) => {
@@ -200,13 +200,13 @@ async fn client(shared: Rc<LoadState>, number: usize) {
 }
 
 async fn drive(name: &'static str, args: &ObjectArgs, fill: bool) -> BenchReport {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let total = Duration::from_secs_f64(if fill { 3_600.0 } else { args.seconds });
     let shared = Rc::new(LoadState {
-        data: (0..args.bytes).map(|at| ((at * 31) >> 3) as u8).collect(),
+        data: (0..args.bytes).map(|i| ((i * 31) >> 3) as u8).collect(),
         args: args.clone(),
-        end: (!fill).then(|| begun + total),
-        started: Cell::new(0),
+        end: (!fill).then(|| started_at + total),
+        started_count: Cell::new(0),
         done: Cell::new(0),
         failed: Cell::new(0),
         latencies: RefCell::new(histogram()),
@@ -222,11 +222,11 @@ async fn drive(name: &'static str, args: &ObjectArgs, fill: bool) -> BenchReport
         () = show_progress(name, total, move || progress.done.get()) => {}
     }
     let (latencies, error) = (shared.latencies.borrow(), shared.error.borrow().clone());
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
     BenchReport::new(name, args.clients, &latencies, shared.failed.get(), seconds, error)
 }
 
-pub async fn run(args: ObjectArgs) -> Outcome {
+pub async fn run(args: ObjectArgs) -> CliResult {
     let name = match args.what {
         ObjectOperation::Put => "put",
         ObjectOperation::Get => "get",

@@ -10,7 +10,7 @@ const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 pub struct ServerProcesses(BTreeSet<u32>);
 
 impl ServerProcesses {
-    /// Finds the local processes that listen on the ports of the `HOST::PORT` endpoints.
+    /// Finds the local processes that listen on the ports of the `HOST:PORT` endpoints.
     pub fn find(endpoints: &[String]) -> ServerProcesses {
         let port = |e: &String| e.trim_end_matches('/').rsplit(':').next()?.parse().ok();
         let ports: BTreeSet<u16> = endpoints.iter().filter_map(port).collect();
@@ -27,21 +27,22 @@ impl ServerProcesses {
 
     /// Returns their total CPU time in seconds.
     pub fn cpu_s(&self) -> f64 {
-        self.0.iter().map(|pid| cpu_of(*pid)).sum()
+        self.0.iter().map(|pid| cpu_seconds(*pid)).sum()
     }
 
     /// Returns their total anonymous memory in MiB, which excludes mapped files.
     pub fn memory_mib(&self) -> f64 {
-        self.0.iter().map(|pid| memory_of(*pid)).sum()
+        self.0.iter().map(|pid| anon_memory_mib(*pid)).sum()
     }
 
-    /// Runs `work`, and returns its result with the most that one process's anonymous memory grew
-    /// meanwhile, in MiB.
+    /// Runs `work`, and returns its result with the peak growth of any one process's anonymous
+    /// memory, in MiB.
     pub async fn peak_growth_mib<T>(&self, work: impl Future<Output = T>) -> (T, f64) {
-        let before: Vec<f64> = self.0.iter().map(|pid| memory_of(*pid)).collect();
+        let before: Vec<f64> = self.0.iter().map(|pid| anon_memory_mib(*pid)).collect();
         let growth = || {
-            let grown = self.0.iter().zip(&before).map(|(pid, before)| memory_of(*pid) - before);
-            grown.fold(0.0, f64::max)
+            let deltas =
+                self.0.iter().zip(&before).map(|(pid, before)| anon_memory_mib(*pid) - before);
+            deltas.fold(0.0, f64::max)
         };
         let (mut work, mut peak) = (std::pin::pin!(work), 0f64);
         loop {
@@ -77,7 +78,7 @@ fn owns_any_socket(pid: u32, sockets: &BTreeSet<String>) -> bool {
     links.any(|l| l.to_str().is_some_and(|l| sockets.contains(l)))
 }
 
-fn cpu_of(pid: u32) -> f64 {
+fn cpu_seconds(pid: u32) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |s| s.1).split_whitespace().collect();
     let ticks = |i: usize| fields.get(i).and_then(|f| f.parse::<f64>().ok()).unwrap_or(0.0);
@@ -85,7 +86,7 @@ fn cpu_of(pid: u32) -> f64 {
     (ticks(11) + ticks(12)) / 100.0
 }
 
-fn memory_of(pid: u32) -> f64 {
+fn anon_memory_mib(pid: u32) -> f64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|l| l.strip_prefix("RssAnon:")).unwrap_or("0");
     line.split_whitespace().next().and_then(|n| n.parse::<f64>().ok()).unwrap_or(0.0) / 1024.0
@@ -97,9 +98,9 @@ mod tests {
 
     #[test]
     fn listening_process_is_found_and_measured() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let at = listener.local_addr().expect("an address").to_string();
-        let found = ServerProcesses::find(&[at, "127.0.0.1:1".into()]);
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let found = ServerProcesses::find(&[address, "127.0.0.1:1".into()]);
         assert!(found.0.contains(&std::process::id()), "{:?}", found.0);
         assert!(found.memory_mib() > 0.0 && found.cpu_s() >= 0.0);
         assert_eq!(ServerProcesses::find(&["nowhere".into()]).count(), 0);

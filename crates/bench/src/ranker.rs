@@ -1,7 +1,7 @@
 //! Measures one round of the root cause ranker, without a cluster.
 
 use super::OutputFormat;
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use std::time::Instant;
 use synod_base::Rng;
@@ -10,7 +10,7 @@ use synod_diagnose_ranker::{
 };
 
 const SERIES_PER_SERVICE: usize = 100;
-/// The measured rounds. They follow a full past.
+/// Number of measured rounds. They run after `PAST_ROUNDS` rounds have filled the history.
 const ROUNDS: usize = 5;
 
 #[derive(Args)]
@@ -39,7 +39,7 @@ fn signal(name: &'static str, kind: Kind) -> Signal {
 
 /// Ranks services that call each other as a binary tree. In the measured rounds the last service
 /// and its callers are slow.
-pub fn run(args: &RankerArgs) -> Outcome {
+pub fn run(args: &RankerArgs) -> CliResult {
     if !(SERIES_PER_SERVICE..=SERIES_MAX).contains(&args.series) {
         return Err(format!("--series must be between {SERIES_PER_SERVICE} and {SERIES_MAX}"));
     }

@@ -1,7 +1,7 @@
 //! `synod bench series` pushes the series of a synthetic fleet to any remote-write receiver. `synod
 //! bench page` serves the same fleet as one scrape target.
 
-use crate::Outcome;
+use crate::CliResult;
 use bytes::Bytes;
 use clap::Args;
 use http::{Request, Uri};
@@ -101,7 +101,7 @@ fn name(series: usize) -> String {
 }
 
 impl SeriesArgs {
-    pub async fn run(self) -> Outcome {
+    pub async fn run(self) -> CliResult {
         if self.fleet.hosts == 0 || self.fleet.series == 0 || self.connections == 0 {
             return Err("--hosts, --series and --connections must be at least 1".into());
         }
@@ -110,7 +110,7 @@ impl SeriesArgs {
         let done = Arc::new(AtomicU64::new(0));
         let page = self.cluster.as_ref().map(std::fs::read_to_string).transpose();
         let page = page.map_err(|e| format!("--cluster: {e}"))?.unwrap_or_default();
-        let cluster = Arc::new(self.cluster(&page)?);
+        let cluster = Arc::new(self.cluster_series(&page)?);
         let total = ((self.fleet.hosts * self.fleet.series + cluster.len()) * self.samples) as u64;
         let barrier = Arc::new(Barrier::new(self.connections));
         let args = Arc::new(self);
@@ -138,14 +138,15 @@ impl SeriesArgs {
     }
 
     /// Replicates a metrics page's series for three nodes. Counters grow; the rest fluctuate.
-    fn cluster(&self, page: &str) -> Outcome<Vec<FleetSeries>> {
+    fn cluster_series(&self, page: &str) -> CliResult<Vec<FleetSeries>> {
         let mut series_labels = Vec::new();
         let lines = page.lines().filter(|l| !l.starts_with('#')).enumerate();
         for (i, (series, _)) in lines.filter_map(|(i, l)| Some((i, l.rsplit_once(' ')?))) {
             let matchers = parse_selector(series).map_err(|e| format!("{series}: {e}"))?;
             let exact_labels = Labels::new(matchers.iter().map(|m| (&*m.name, &*m.value)));
-            let counts = ["_total", "_bucket", "_count", "_sum"];
-            let kind = if counts.iter().any(|c| exact_labels.get("__name__").ends_with(c)) {
+            let counter_suffixes = ["_total", "_bucket", "_count", "_sum"];
+            let kind = if counter_suffixes.iter().any(|c| exact_labels.get("__name__").ends_with(c))
+            {
                 0
             } else {
                 5
@@ -161,7 +162,7 @@ impl SeriesArgs {
 
     /// Returns the series of the given hosts, in order.
     fn host_series(&self, hosts: &[usize]) -> Vec<FleetSeries> {
-        let of = |host: usize| {
+        let host_series = |host: usize| {
             (0..self.fleet.series).map(move |series| {
                 let labels = Labels::new([
                     ("__name__", name(series)),
@@ -172,7 +173,7 @@ impl SeriesArgs {
                 (host, series, labels)
             })
         };
-        hosts.iter().flat_map(|host| of(*host)).collect()
+        hosts.iter().flat_map(|host| host_series(*host)).collect()
     }
 }
 
@@ -187,10 +188,10 @@ async fn push(
     now: i64,
     barrier: Arc<Barrier>,
     done: Arc<AtomicU64>,
-) -> Outcome {
+) -> CliResult {
     let hosts: Vec<usize> = (number..args.fleet.hosts).step_by(args.connections).collect();
-    let mut names = args.host_series(&hosts);
-    names.extend(extra.iter().cloned());
+    let mut all_series = args.host_series(&hosts);
+    all_series.extend(extra.iter().cloned());
     let address = args.url.authority().ok_or("--url names no host")?.to_string();
     let stream = TcpStream::connect(&address).await.map_err(|e| format!("{address}: {e}"))?;
     stream.set_nodelay(true).map_err(|e| e.to_string())?;
@@ -201,10 +202,10 @@ async fn push(
         if step % SYNC_STEPS == 0 {
             barrier.wait().await;
         }
-        let at = now - (args.samples - 1 - step) as i64 * args.step * 1_000;
-        for batch in names.chunks(REQUEST_SAMPLES) {
+        let timestamp_ms = now - (args.samples - 1 - step) as i64 * args.step * 1_000;
+        for batch in all_series.chunks(REQUEST_SAMPLES) {
             let series = batch.iter().map(|(host, series, labels)| {
-                (labels.clone(), vec![(at, value(*host, *series, step))])
+                (labels.clone(), vec![(timestamp_ms, value(*host, *series, step))])
             });
             let body = synod_monitor::encode_write_request(series);
             let path = args.url.path_and_query().map_or("/", |p| p.as_str());
@@ -233,7 +234,7 @@ async fn push(
 }
 
 impl PageArgs {
-    pub async fn run(self) -> Outcome {
+    pub async fn run(self) -> CliResult {
         let pages: Arc<Vec<Bytes>> = Arc::new((0..PAGES).map(|step| self.page(step)).collect());
         let listener = TcpListener::bind(self.listen).await.map_err(|e| e.to_string())?;
         let scrapes = Arc::new(AtomicUsize::new(0));
@@ -249,8 +250,8 @@ impl PageArgs {
                     Ok::<_, Infallible>(response.unwrap_or_default())
                 }
             });
-            let serving = hyper::server::conn::http1::Builder::new();
-            tokio::spawn(serving.serve_connection(TokioIo::new(stream), service));
+            let builder = hyper::server::conn::http1::Builder::new();
+            tokio::spawn(builder.serve_connection(TokioIo::new(stream), service));
         }
     }
 

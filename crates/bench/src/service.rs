@@ -3,7 +3,7 @@
 //! two are ever active at once.
 
 use super::{NodesArgs, OutputFormat, histogram};
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::fs::{File, OpenOptions};
@@ -85,13 +85,17 @@ fn monotonic_ms() -> f64 {
 }
 
 /// Runs as the active instance. Logs its start, and whether it got an exclusive file lock.
-pub async fn work(args: WorkerArgs) -> Outcome {
+pub async fn work(args: WorkerArgs) -> CliResult {
     let to_message = |e: &dyn std::fmt::Display| format!("{}: {e}", args.log.display());
     let lock = File::create(args.log.with_extension("lock")).map_err(|e| to_message(&e))?;
     let is_exclusive = lock.try_lock().is_ok();
     let now_ms = monotonic_ms();
-    let of = |name: &str| std::env::var(name).unwrap_or_default();
-    let line = format!("{now_ms} {} {} {is_exclusive}\n", of("SYNOD_INSTANCE"), of("SYNOD_TOKEN"));
+    let env_var = |name: &str| std::env::var(name).unwrap_or_default();
+    let line = format!(
+        "{now_ms} {} {} {is_exclusive}\n",
+        env_var("SYNOD_INSTANCE"),
+        env_var("SYNOD_TOKEN")
+    );
     let mut log = OpenOptions::new().append(true).create(true).open(&args.log);
     let log = log.as_mut().map_err(|e| to_message(&e))?;
     log.write_all(line.as_bytes()).map_err(|e| to_message(&e))?;
@@ -129,7 +133,7 @@ struct HealthListener {
 
 impl HealthListener {
     /// Listens on `port`, or on any free port if it is 0.
-    async fn bind(port: u16) -> Outcome<HealthListener> {
+    async fn bind(port: u16) -> CliResult<HealthListener> {
         let to_message = |e: std::io::Error| format!("cannot listen: {e}");
         let listener = TcpListener::bind(("127.0.0.1", port)).await.map_err(to_message)?;
         let port = listener.local_addr().map_err(to_message)?.port();
@@ -160,7 +164,7 @@ impl Agents {
         self.dir.join("log")
     }
 
-    fn start(&self, instance: usize) -> Outcome<Child> {
+    fn start(&self, instance: usize) -> CliResult<Child> {
         let executable =
             std::env::current_exe().map_err(|e| format!("cannot find this executable: {e}"))?;
         let check =
@@ -181,8 +185,13 @@ impl Agents {
     }
 
     /// Waits until all instances are healthy again and one is active.
-    async fn settle(&self, client: &Client, count: usize, activations: usize) -> Outcome {
-        let begun = Instant::now();
+    async fn wait_until_ready(
+        &self,
+        client: &Client,
+        count: usize,
+        activations: usize,
+    ) -> CliResult {
+        let started_at = Instant::now();
         loop {
             let found = client.instances(Some(&self.service)).await.map_err(|e| e.to_string())?;
             if found.iter().filter(|i| i.is_healthy()).count() == count
@@ -190,7 +199,7 @@ impl Agents {
             {
                 return Ok(());
             }
-            if begun.elapsed() > STEP_TIMEOUT {
+            if started_at.elapsed() > STEP_TIMEOUT {
                 return Err(format!("the instances are not ready: {} are known", found.len()));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -204,7 +213,7 @@ impl Drop for Agents {
     }
 }
 
-pub async fn run(args: ServiceArgs) -> Outcome {
+pub async fn run(args: ServiceArgs) -> CliResult {
     if args.instances < 2 {
         return Err("a service that can fail over needs at least two instances".into());
     }
@@ -225,7 +234,7 @@ pub async fn run(args: ServiceArgs) -> Outcome {
     let mut latencies = histogram();
     let mut rng = Rng::new(1);
     for kill in 1..=args.kills {
-        agents.settle(&client, args.instances, kill).await?;
+        agents.wait_until_ready(&client, args.instances, kill).await?;
         // Fail at a random point between two renewals.
         tokio::time::sleep(Duration::from_millis(rng.between(100, 1_100))).await;
         latencies.saturating_record(fail_over(&mut agents).await?);
@@ -238,11 +247,11 @@ pub async fn run(args: ServiceArgs) -> Outcome {
 }
 
 /// Fails the active instance, and returns the microseconds until another is active.
-async fn fail_over(agents: &mut Agents) -> Outcome<u64> {
+async fn fail_over(agents: &mut Agents) -> CliResult<u64> {
     let log = read_log(&agents.log());
     let (active, activations) =
         (log.last().map(|b| b.instance).ok_or("no instance is active")?, log.len());
-    let killed = monotonic_ms();
+    let killed_at_ms = monotonic_ms();
     match agents.listeners.get_mut(active) {
         Some(listening) => listening.stop().await,
         None => {
@@ -250,13 +259,13 @@ async fn fail_over(agents: &mut Agents) -> Outcome<u64> {
             child.kill().await.map_err(|e| format!("cannot kill an agent: {e}"))?;
         }
     }
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let next = loop {
         let log = read_log(&agents.log());
         if let Some(next) = log.get(activations) {
             break next.at_ms;
         }
-        if begun.elapsed() > STEP_TIMEOUT {
+        if started_at.elapsed() > STEP_TIMEOUT {
             return Err(format!("no instance took over from instance {active}"));
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -265,7 +274,7 @@ async fn fail_over(agents: &mut Agents) -> Outcome<u64> {
         Some(port) => agents.listeners[active] = HealthListener::bind(port).await?,
         None => agents.children[active] = agents.start(active)?,
     }
-    Ok(((next - killed).max(0.0) * 1e3) as u64)
+    Ok(((next - killed_at_ms).max(0.0) * 1e3) as u64)
 }
 
 fn report(
@@ -274,10 +283,10 @@ fn report(
     log: &[Activation],
 ) -> FailoverReport {
     let quantile_ms = |q: f64| latencies.value_at_quantile(q) as f64 / 1e3;
-    let steps = [400, 500, 600, 700, 800, 900, 1_000, 1_100, 1_200, 1_300, 1_400, 1_500];
+    let bucket_bounds_ms = [400, 500, 600, 700, 800, 900, 1_000, 1_100, 1_200, 1_300, 1_400, 1_500];
     let mut by_ms: Vec<(u64, u64)> = Vec::new();
     let mut counted = 0;
-    for ms in steps {
+    for ms in bucket_bounds_ms {
         let upto = latencies.count_between(0, ms * 1_000);
         by_ms.push((ms, upto - counted));
         counted = upto;
@@ -298,28 +307,28 @@ fn report(
     }
 }
 
-fn print(s: &FailoverReport, output: OutputFormat) {
+fn print(report: &FailoverReport, output: OutputFormat) {
     match output {
-        OutputFormat::Json => println!("{}", serde_json::to_string(s).unwrap_or_default()),
+        OutputFormat::Json => println!("{}", serde_json::to_string(report).unwrap_or_default()),
         OutputFormat::Text => {
             println!(
                 "{} failures ({}) of the active one of {}: {} times two were active, {} tokens did not increase, \
                  {} switches without a failure",
-                s.kills,
-                match s.kill {
+                report.kills,
+                match report.kill {
                     FailureMode::Agent => "agent killed",
                     FailureMode::Check => "check refused",
                 },
-                s.instances,
-                s.double_activations,
-                s.stale_tokens,
-                s.spurious_failovers
+                report.instances,
+                report.double_activations,
+                report.stale_tokens,
+                report.spurious_failovers
             );
             println!(
                 "  until the next was active, ms: p50 {:.0}  p90 {:.0}  p99 {:.0}  max {:.0}",
-                s.p50_ms, s.p90_ms, s.p99_ms, s.max_ms
+                report.p50_ms, report.p90_ms, report.p99_ms, report.max_ms
             );
-            let steps = s.by_ms.iter().filter(|(_, count)| *count > 0);
+            let steps = report.by_ms.iter().filter(|(_, count)| *count > 0);
             let steps: Vec<_> = steps.map(|(ms, count)| format!("to {ms} ms {count}")).collect();
             println!("  {}", steps.join(", "));
         }

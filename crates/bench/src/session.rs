@@ -2,7 +2,7 @@
 
 use super::process_stats::ServerProcesses;
 use super::{NodesArgs, OutputFormat};
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use serde::Serialize;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 /// Number of sessions opened concurrently.
 const CONCURRENT_OPENS: usize = 64;
 /// Time for the servers to settle before the baseline is measured.
-const SETTLE: Duration = Duration::from_secs(3);
+const SETTLE_DURATION: Duration = Duration::from_secs(3);
 
 /// Arguments of `synod bench session`.
 #[derive(Args, Clone)]
@@ -57,7 +57,7 @@ struct SessionCost {
     unsafe_sessions: usize,
 }
 
-pub async fn run(args: SessionArgs) -> Outcome {
+pub async fn run(args: SessionArgs) -> CliResult {
     let servers = ServerProcesses::find(&args.cluster.endpoints);
     if servers.count() == 0 {
         return Err(format!(
@@ -67,15 +67,15 @@ pub async fn run(args: SessionArgs) -> Outcome {
     }
     // Open one session per server first, to exclude one-time initialization.
     let mut clients = connect(&args.cluster.endpoints).await?;
-    let warm = open(&clients, clients.len(), &args).await?;
-    tokio::time::sleep(SETTLE).await;
+    let warmup_sessions = open(&clients, clients.len(), &args).await?;
+    tokio::time::sleep(SETTLE_DURATION).await;
     let (idle_cpu_percent, idle_memory_mib) = measure_usage(&servers, args.seconds).await;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     for _ in 1..args.connections {
         clients.extend(connect(&args.cluster.endpoints).await?);
     }
     let sessions = open(&clients, args.sessions, &args).await?;
-    let opened_s = begun.elapsed().as_secs_f64();
+    let opened_s = started_at.elapsed().as_secs_f64();
     // Exclude each session's first renewal, which opens its stream.
     tokio::time::sleep(Duration::from_secs(args.ttl)).await;
     let (cpu, memory) = measure_usage(&servers, args.seconds).await;
@@ -94,12 +94,12 @@ pub async fn run(args: SessionArgs) -> Outcome {
     };
     print(&cost, args.output);
     // The sessions expire once they are no longer renewed.
-    drop((warm, sessions));
+    drop((warmup_sessions, sessions));
     Ok(())
 }
 
 /// Opens one connection to each endpoint.
-async fn connect(endpoints: &[String]) -> Outcome<Vec<Client>> {
+async fn connect(endpoints: &[String]) -> CliResult<Vec<Client>> {
     let mut clients = Vec::with_capacity(endpoints.len());
     for endpoint in endpoints {
         clients.push(Client::connect([endpoint]).await.map_err(|e| e.to_string())?);
@@ -107,7 +107,7 @@ async fn connect(endpoints: &[String]) -> Outcome<Vec<Client>> {
     Ok(clients)
 }
 
-async fn open(clients: &[Client], count: usize, args: &SessionArgs) -> Outcome<Vec<Session>> {
+async fn open(clients: &[Client], count: usize, args: &SessionArgs) -> CliResult<Vec<Session>> {
     let (mut opening, mut sessions) = (JoinSet::new(), Vec::with_capacity(count));
     for number in 0..count {
         if opening.len() >= CONCURRENT_OPENS {
@@ -126,8 +126,8 @@ async fn open(clients: &[Client], count: usize, args: &SessionArgs) -> Outcome<V
 
 type Opened = Option<Result<Result<Session, synod_client::Error>, tokio::task::JoinError>>;
 
-fn into_session(done: Opened) -> Outcome<Option<Session>> {
-    match done {
+fn into_session(joined: Opened) -> CliResult<Option<Session>> {
+    match joined {
         None => Ok(None),
         Some(Ok(Ok(session))) => Ok(Some(session)),
         Some(Ok(Err(e))) => Err(e.to_string()),

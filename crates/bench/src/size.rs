@@ -4,7 +4,7 @@ use super::conn::{Conn, frame};
 use super::latency_probe::{LatencyProbes, MaxLatencies};
 use super::process_stats::ServerProcesses;
 use super::{NodesArgs, OutputFormat};
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::any::Any;
@@ -82,11 +82,12 @@ struct WorkloadCost {
     /// Number of leases that expired despite renewals, or were never granted.
     lost: u64,
     /// Maximum latencies of the other clients.
-    others: MaxLatencies,
+    #[serde(rename = "others")]
+    probe_latencies: MaxLatencies,
 }
 
 const PREFIX: &str = "size/";
-const PUTS: u64 = 100;
+const PUTS_PER_TXN: u64 = 100;
 /// Number of repetitions of a repeated request.
 const REPEATS: u64 = 300;
 /// Number of watchers per stream.
@@ -110,16 +111,16 @@ const HOLDER_TTL_S: i64 = 3_600;
 const LOCK_NAME: &str = "size-lock";
 /// Idle period for measuring the servers' baseline CPU usage.
 const BASELINE_DURATION: Duration = Duration::from_secs(3);
-/// Additional idle period before a deletion. A server keeps the memory that writing the keys has
-/// freed for some seconds, and reusing that would hide what the deletion needs.
+/// Additional idle period before a deletion. For some seconds, a server retains the memory that it
+/// freed after writing the keys. Reusing that memory would hide the deletion's memory use.
 const SETTLE_DURATION: Duration = Duration::from_secs(12);
-/// Time after a deletion for which memory and latencies are still observed.
-const AFTERMATH_DURATION: Duration = Duration::from_secs(3);
+/// Time after a deletion during which memory and latencies are still measured.
+const POST_DELETE_DURATION: Duration = Duration::from_secs(3);
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 
-pub async fn run(args: SizeArgs) -> Outcome {
+pub async fn run(args: SizeArgs) -> CliResult {
     let servers = ServerProcesses::find(&args.cluster.endpoints);
     if servers.count() == 0 {
         let endpoints = args.cluster.endpoints.join(",");
@@ -130,45 +131,47 @@ pub async fn run(args: SizeArgs) -> Outcome {
         let grant = frame(&pb::LeaseGrantRequest { ttl: HOLDER_TTL_S, id: 0 });
         load.lease = load.conns[0].unary::<pb::LeaseGrantResponse>(GRANT, grant).await?.id;
     }
-    let deletes = matches!(args.what, SizeWorkload::Delete | SizeWorkload::Revoke);
-    if deletes || matches!(args.what, SizeWorkload::Page | SizeWorkload::Count | SizeWorkload::Read)
+    let is_deletion = matches!(args.what, SizeWorkload::Delete | SizeWorkload::Revoke);
+    if is_deletion
+        || matches!(args.what, SizeWorkload::Page | SizeWorkload::Count | SizeWorkload::Read)
     {
         load.fill().await?;
     }
-    let others = LatencyProbes::start(&args.cluster.endpoints);
-    if deletes {
+    let probes = LatencyProbes::start(&args.cluster.endpoints);
+    if is_deletion {
         tokio::time::sleep(SETTLE_DURATION).await;
     }
     tokio::time::sleep(BASELINE_DURATION).await;
     let (cpu, memory) = (servers.cpu_s(), servers.memory_mib());
     tokio::time::sleep(BASELINE_DURATION).await;
-    let idle = (servers.cpu_s() - cpu) / BASELINE_DURATION.as_secs_f64();
+    let idle_cpu_rate = (servers.cpu_s() - cpu) / BASELINE_DURATION.as_secs_f64();
     let (cpu, begun) = (servers.cpu_s(), Instant::now());
     let work = async {
         let (done, lost) = load.run(args.what).await?;
         let seconds = begun.elapsed().as_secs_f64();
-        if deletes {
+        if is_deletion {
             // The other nodes may finish later than the one that answered.
             for conn in &load.conns {
                 wait_empty(conn, "a node has not deleted the keys".into()).await?;
             }
-            tokio::time::sleep(AFTERMATH_DURATION).await;
+            tokio::time::sleep(POST_DELETE_DURATION).await;
         }
         Ok::<_, String>((done, lost, seconds))
     };
     let (result, node_peak_mib) = servers.peak_growth_mib(work).await;
     let (done, lost, seconds) = result?;
-    let used = (servers.cpu_s() - cpu - idle * begun.elapsed().as_secs_f64()).max(0.0);
+    let cpu_used_s =
+        (servers.cpu_s() - cpu - idle_cpu_rate * begun.elapsed().as_secs_f64()).max(0.0);
     let cost = WorkloadCost {
         load: args.what,
         size: args.size,
         done,
         seconds,
-        cpu_ms: used * 1e3 / done.max(1) as f64,
+        cpu_ms: cpu_used_s * 1e3 / done.max(1) as f64,
         memory_mib: servers.memory_mib() - memory,
         node_peak_mib,
         lost,
-        others: others.stop()?,
+        probe_latencies: probes.stop()?,
     };
     print(&cost, args.output);
     Ok(())
@@ -179,7 +182,9 @@ fn print(cost: &WorkloadCost, output: OutputFormat) {
         println!("{}", serde_json::to_string(cost).unwrap_or_default());
         return;
     }
-    let WorkloadCost { size, done, seconds, cpu_ms, memory_mib, lost, others, .. } = cost;
+    let WorkloadCost {
+        size, done, seconds, cpu_ms, memory_mib, lost, probe_latencies: others, ..
+    } = cost;
     let name = format!("{:?}", cost.load).to_lowercase();
     println!("{name}, size {size}: {done} in {seconds:.2} s, {lost} lost");
     println!("  servers: {cpu_ms:.3} ms of CPU for each, {memory_mib:.0} MiB more");
@@ -192,9 +197,13 @@ fn print(cost: &WorkloadCost, output: OutputFormat) {
 }
 
 /// Runs `call` for each number in `0..count`, with at most `concurrency` in flight.
-async fn for_each_concurrent<F>(count: u64, concurrency: usize, call: impl Fn(u64) -> F) -> Outcome
+async fn for_each_concurrent<F>(
+    count: u64,
+    concurrency: usize,
+    call: impl Fn(u64) -> F,
+) -> CliResult
 where
-    F: Future<Output = Outcome> + Send + 'static,
+    F: Future<Output = CliResult> + Send + 'static,
 {
     let mut calls = JoinSet::new();
     for number in 0..count {
@@ -219,11 +228,11 @@ struct SizeLoad {
     /// The lease of the keys, or 0.
     lease: i64,
     /// Values kept alive until the servers' memory has been measured.
-    kept: Mutex<Vec<Box<dyn Any>>>,
+    retained: Mutex<Vec<Box<dyn Any>>>,
 }
 
 impl SizeLoad {
-    async fn new(args: &SizeArgs) -> Outcome<SizeLoad> {
+    async fn new(args: &SizeArgs) -> CliResult<SizeLoad> {
         let endpoints = &args.cluster.endpoints;
         let streams = if args.what == SizeWorkload::Waiters { args.size } else { 0 };
         let mut conns = Vec::new();
@@ -234,11 +243,18 @@ impl SizeLoad {
         let endpoint = Endpoint::from_shared(url).map_err(|e| e.to_string())?.tcp_nodelay(true);
         let channel = endpoint.connect().await.map_err(|e| format!("cannot connect: {e}"))?;
         let value = vec![b'v'; args.value_bytes].into();
-        Ok(SizeLoad { conns, channel, size: args.size, value, lease: 0, kept: Mutex::default() })
+        Ok(SizeLoad {
+            conns,
+            channel,
+            size: args.size,
+            value,
+            lease: 0,
+            retained: Mutex::default(),
+        })
     }
 
-    fn keep(&self, value: impl Any) {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(value));
+    fn retain(&self, value: impl Any) {
+        self.retained.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(value));
     }
 
     fn conn(&self, number: u64) -> Conn {
@@ -246,16 +262,16 @@ impl SizeLoad {
     }
 
     /// Writes all keys.
-    async fn fill(&self) -> Outcome {
-        for_each_concurrent(self.size.div_ceil(PUTS), 16, |number| {
-            let end = self.size.min((number + 1) * PUTS);
+    async fn fill(&self) -> CliResult {
+        for_each_concurrent(self.size.div_ceil(PUTS_PER_TXN), 16, |number| {
+            let end = self.size.min((number + 1) * PUTS_PER_TXN);
             let put = |n: u64| pb::PutRequest {
                 key: key(n),
                 value: self.value.clone(),
                 lease: self.lease,
                 ..Default::default()
             };
-            let success = (number * PUTS..end).map(put).map(super::kv::put_op).collect();
+            let success = (number * PUTS_PER_TXN..end).map(put).map(super::kv::put_op).collect();
             let txn = frame(&pb::TxnRequest { success, ..Default::default() });
             let conn = self.conn(number);
             async move { conn.unary::<pb::TxnResponse>("/etcdserverpb.KV/Txn", txn).await.map(drop) }
@@ -264,7 +280,7 @@ impl SizeLoad {
     }
 
     /// Runs the workload, and returns the numbers of completed items and lost leases.
-    async fn run(&self, workload: SizeWorkload) -> Outcome<(u64, u64)> {
+    async fn run(&self, workload: SizeWorkload) -> CliResult<(u64, u64)> {
         let key_range = all_keys();
         let done = match workload {
             SizeWorkload::Keys => self.fill().await.map(|()| self.size),
@@ -302,7 +318,7 @@ impl SizeLoad {
         done.map(|done| (done, 0))
     }
 
-    async fn repeat_range(&self, range: pb::RangeRequest, repeats: u64) -> Outcome<u64> {
+    async fn repeat_range(&self, range: pb::RangeRequest, repeats: u64) -> CliResult<u64> {
         let range = frame(&range);
         for _ in 0..repeats {
             let response: pb::RangeResponse = self.conns[0].unary(RANGE, range.clone()).await?;
@@ -312,7 +328,7 @@ impl SizeLoad {
     }
 
     /// Watches the keys, and returns the number of watchers once all are confirmed.
-    async fn watch(&self) -> Outcome<u64> {
+    async fn watch(&self) -> CliResult<u64> {
         let (mut streams, mut next) = (Vec::new(), 0);
         while next < self.size {
             let end = self.size.min(next + WATCHERS_PER_STREAM);
@@ -338,20 +354,20 @@ impl SizeLoad {
             streams.push((sender.await, responses));
             next = end;
         }
-        self.keep(streams);
+        self.retain(streams);
         Ok(self.size)
     }
 
     /// Grants leases while one stream renews them all. Returns the numbers of renewals and lost
     /// leases.
-    async fn renew(&self) -> Outcome<(u64, u64)> {
+    async fn renew(&self) -> CliResult<(u64, u64)> {
         let leases = Arc::new(Mutex::new(Vec::new()));
         let (to, requests) = tokio::sync::mpsc::channel(1_024);
         let shared_leases = leases.clone();
-        let sends = tokio::spawn(async move {
-            let mut rounds = tokio::time::interval(LEASE_TTL / 3);
+        let send_task = tokio::spawn(async move {
+            let mut ticker = tokio::time::interval(LEASE_TTL / 3);
             loop {
-                rounds.tick().await;
+                ticker.tick().await;
                 let ids: Vec<i64> =
                     shared_leases.lock().unwrap_or_else(PoisonError::into_inner).clone();
                 for id in ids {
@@ -363,7 +379,7 @@ impl SizeLoad {
         });
         let mut client = LeaseClient::new(self.channel.clone());
         let (end, mut ended) = tokio::sync::oneshot::channel::<()>();
-        let renewed = tokio::spawn(async move {
+        let receive_task = tokio::spawn(async move {
             // etcd sends headers only at the first renewal, so grants must run concurrently.
             let responses = client.lease_keep_alive(ReceiverStream::new(requests)).await;
             let mut responses = responses.map_err(|e| e.to_string())?.into_inner();
@@ -396,16 +412,16 @@ impl SizeLoad {
         }
         let granted = leases.lock().unwrap_or_else(PoisonError::into_inner).len() as u64;
         tokio::time::sleep(RENEW_DURATION).await;
-        sends.abort();
+        send_task.abort();
         // Do not wait for a server that is minutes behind.
         tokio::time::sleep(DRAIN_TIMEOUT).await;
         drop(end);
-        let (renewed, lost) = renewed.await.map_err(|e| e.to_string())??;
-        Ok((renewed, lost + self.size - granted))
+        let (receive_task, lost) = receive_task.await.map_err(|e| e.to_string())??;
+        Ok((receive_task, lost + self.size - granted))
     }
 
     /// Queues all clients on one lock, then hands it over a few times.
-    async fn contend_lock(&self) -> Outcome<u64> {
+    async fn contend_lock(&self) -> CliResult<u64> {
         let (to, mut held) = tokio::sync::mpsc::channel(1);
         let mut waiters = JoinSet::new();
         for number in 0..self.size {
@@ -440,12 +456,12 @@ impl SizeLoad {
                 .unary::<v3lockpb::UnlockResponse>("/v3lockpb.Lock/Unlock", unlock)
                 .await?;
         }
-        self.keep(waiters);
+        self.retain(waiters);
         Ok(self.size)
     }
 
     /// Registers the instances, each with its own session.
-    async fn register(&self) -> Outcome<u64> {
+    async fn register(&self) -> CliResult<u64> {
         for_each_concurrent(self.size, 16, |number| {
             let conn = self.conn(number);
             async move {
@@ -476,10 +492,10 @@ fn all_keys() -> pb::RangeRequest {
 }
 
 /// Waits until a node has none of the keys. Fails with `reason` on timeout.
-async fn wait_empty(conn: &Conn, reason: String) -> Outcome {
+async fn wait_empty(conn: &Conn, reason: String) -> CliResult {
     let count = frame(&pb::RangeRequest { count_only: true, ..all_keys() });
-    let begun = Instant::now();
-    while begun.elapsed() < DELETE_TIMEOUT {
+    let started_at = Instant::now();
+    while started_at.elapsed() < DELETE_TIMEOUT {
         let left = conn.unary::<pb::RangeResponse>(RANGE, count.clone()).await;
         if left.is_ok_and(|left| left.count == 0) {
             return Ok(());
@@ -503,6 +519,10 @@ fn prefix_end(prefix: &str) -> bytes::Bytes {
     end.into()
 }
 
-fn expect_count(found: i64, wanted: u64) -> Outcome {
-    if found as u64 == wanted { Ok(()) } else { Err(format!("{found} keys instead of {wanted}")) }
+fn expect_count(found: i64, expected: u64) -> CliResult {
+    if found as u64 == expected {
+        Ok(())
+    } else {
+        Err(format!("{found} keys instead of {expected}"))
+    }
 }

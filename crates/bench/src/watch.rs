@@ -2,7 +2,7 @@
 
 use super::conn::{Conn, frame};
 use super::{BenchReport, OutputFormat, histogram};
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -53,7 +53,7 @@ struct WatchStats {
 
 const KEY: &[u8] = b"bench/watched";
 
-pub async fn run(args: WatchArgs) -> Outcome {
+pub async fn run(args: WatchArgs) -> CliResult {
     let stats = Rc::new(WatchStats {
         started: Instant::now(),
         events: Cell::new(0),
@@ -71,7 +71,7 @@ pub async fn run(args: WatchArgs) -> Outcome {
     Ok(())
 }
 
-async fn drive(args: WatchArgs, stats: Rc<WatchStats>) -> Outcome<BenchReport> {
+async fn drive(args: WatchArgs, stats: Rc<WatchStats>) -> CliResult<BenchReport> {
     let mut channels = Vec::new();
     for _ in 0..args.connections {
         for e in &args.endpoints {
@@ -107,14 +107,14 @@ async fn drive(args: WatchArgs, stats: Rc<WatchStats>) -> Outcome<BenchReport> {
         w.await.map_err(|e| e.to_string())?;
     }
     // Wait for events in flight; they count, and so does their delivery time.
-    let want = stats.writes.get() * args.watchers as u64;
+    let expected = stats.writes.get() * args.watchers as u64;
     let deadline = Instant::now() + Duration::from_secs(20);
-    while stats.events.get() < want && Instant::now() < deadline {
+    while stats.events.get() < expected && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let seconds = started.elapsed().as_secs_f64();
     let latencies = stats.latencies.borrow();
-    let missing = want - stats.events.get().min(want);
+    let missing = expected - stats.events.get().min(expected);
     let error = stats.error.borrow().clone();
     Ok(BenchReport::new("watch", args.watchers, &latencies, missing, seconds, error))
 }
@@ -147,14 +147,14 @@ async fn watcher(
     let (tx, rx) = tokio::sync::mpsc::channel(1);
     let _ = tx.send(request).await;
     let stream = tokio_stream::wrappers::ReceiverStream::new(rx);
-    let answer = match client.watch(stream).await {
+    let stream_response = match client.watch(stream).await {
         Ok(answer) => answer,
         Err(e) => {
             *stats.error.borrow_mut() = Some(e.to_string());
             return;
         }
     };
-    let mut responses = answer.into_inner();
+    let mut responses = stream_response.into_inner();
     let mut created = Some(created);
     while let Ok(Some(response)) = responses.message().await {
         if response.created

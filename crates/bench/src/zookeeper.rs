@@ -2,7 +2,7 @@
 //! and the lock recipe (sequential create, list, watch the predecessor, delete).
 
 use super::{BenchReport, CommonArgs, histogram, show_progress};
-use crate::Outcome;
+use crate::CliResult;
 use bytes::{Buf, BufMut, Bytes};
 use hdrhistogram::Histogram;
 use std::cell::{Cell, RefCell};
@@ -50,7 +50,7 @@ struct LoadState {
     kind: ZkOperation,
     value: Vec<u8>,
     args: CommonArgs,
-    count_from: Instant,
+    warmup_end: Instant,
     end: Instant,
     done: Cell<u64>,
     failed: Cell<u64>,
@@ -59,7 +59,7 @@ struct LoadState {
 }
 
 /// Runs `synod bench zookeeper`. All sessions are opened before the load starts.
-pub async fn run(kind: ZkOperation, args: CommonArgs) -> Outcome {
+pub async fn run(kind: ZkOperation, args: CommonArgs) -> CliResult {
     let name = match kind {
         ZkOperation::Create => "zookeeper-create",
         ZkOperation::Get => "zookeeper-get",
@@ -74,7 +74,7 @@ pub async fn run(kind: ZkOperation, args: CommonArgs) -> Outcome {
     let shared = Rc::new(LoadState {
         kind,
         value,
-        count_from,
+        warmup_end: count_from,
         end: count_from + Duration::from_secs_f64(args.seconds),
         args,
         done: Cell::new(0),
@@ -97,13 +97,13 @@ pub async fn run(kind: ZkOperation, args: CommonArgs) -> Outcome {
         () = local => {}
         () = show_progress(name, total, move || progress.done.get()) => {}
     }
-    let counted = Instant::now().min(shared.end).saturating_duration_since(count_from);
+    let measured_time = Instant::now().min(shared.end).saturating_duration_since(count_from);
     let report = BenchReport::new(
         name,
         clients,
         &shared.latencies.borrow(),
         shared.failed.get(),
-        counted.as_secs_f64(),
+        measured_time.as_secs_f64(),
         shared.error.borrow().clone(),
     );
     report.print(output);
@@ -118,7 +118,7 @@ async fn prepare(
     kind: ZkOperation,
     args: &CommonArgs,
     value: &[u8],
-) -> Outcome<Vec<(Session, String)>> {
+) -> CliResult<Vec<(Session, String)>> {
     let endpoint = |number: usize| &args.endpoints[number % args.endpoints.len()];
     let mut first = Session::open(endpoint(0)).await?;
     first.ensure_znode("/bench").await?;
@@ -141,12 +141,12 @@ async fn client(
     number: usize,
     mut session: Session,
     own_path: &str,
-) -> Outcome {
+) -> CliResult {
     let mut rng = Rng::new(number as u64 + 1);
     let (value, child) = (&shared.value[..], format!("{own_path}/"));
     loop {
-        let begun = Instant::now();
-        if begun >= shared.end {
+        let started_at = Instant::now();
+        if started_at >= shared.end {
             return Ok(());
         }
         match shared.kind {
@@ -156,7 +156,7 @@ async fn client(
             }
             ZkOperation::Get => {
                 session
-                    .call(GET_DATA, |out| put_text_and(out, own_path, |out| out.put_u8(0)))
+                    .call(GET_DATA, |out| put_text_then(out, own_path, |out| out.put_u8(0)))
                     .await?
             }
             ZkOperation::Set => {
@@ -164,19 +164,19 @@ async fn client(
                     put_bytes(out, value);
                     out.put_i32(ANY_VERSION);
                 };
-                session.call(SET_DATA, |out| put_text_and(out, own_path, rest)).await?
+                session.call(SET_DATA, |out| put_text_then(out, own_path, rest)).await?
             }
             ZkOperation::Lock => {
                 let node =
                     session.acquire(&format!("/bench/{}", rng.below(shared.args.keys))).await?;
                 let rest = |out: &mut Vec<u8>| out.put_i32(ANY_VERSION);
-                session.call(DELETE, |out| put_text_and(out, &node, rest)).await?
+                session.call(DELETE, |out| put_text_then(out, &node, rest)).await?
             }
         };
         shared.done.set(shared.done.get() + 1);
         let now = Instant::now();
-        if begun >= shared.count_from && now <= shared.end {
-            let us = now.duration_since(begun).as_micros() as u64;
+        if started_at >= shared.warmup_end && now <= shared.end {
+            let us = now.duration_since(started_at).as_micros() as u64;
             // Recording fails only above ten minutes, which no request reaches.
             let _ = shared.latencies.borrow_mut().record(us.max(1));
         }
@@ -191,35 +191,35 @@ struct Session {
 }
 
 impl Session {
-    async fn open(endpoint: &str) -> Outcome<Session> {
-        let at = endpoint.trim_start_matches("http://");
-        let to_message = |e: std::io::Error| format!("{at}: {e}");
-        let stream = TcpStream::connect(at).await.map_err(to_message)?;
+    async fn open(endpoint: &str) -> CliResult<Session> {
+        let address = endpoint.trim_start_matches("http://");
+        let to_message = |e: std::io::Error| format!("{address}: {e}");
+        let stream = TcpStream::connect(address).await.map_err(to_message)?;
         stream.set_nodelay(true).map_err(to_message)?;
         let mut session =
             Session { stream: BufReader::new(stream), xid: 0, fired: BTreeSet::new() };
-        let mut hello = Vec::new();
-        hello.put_i32(0); // The protocol's version.
-        hello.put_i64(0); // Nothing was seen yet.
-        hello.put_i32(SESSION_MS);
-        hello.put_i64(0); // A new session,
-        put_bytes(&mut hello, &[0; 16]); // without a password,
-        hello.put_u8(0); // that writes.
-        session.send(&hello).await?;
-        let mut welcome = session.packet().await?;
-        if welcome.remaining() < 16 || welcome.get_i64() as i32 <= 0 {
-            return Err(format!("{at}: the session was refused"));
+        let mut connect_request = Vec::new();
+        connect_request.put_i32(0); // The protocol's version.
+        connect_request.put_i64(0); // Nothing was seen yet.
+        connect_request.put_i32(SESSION_MS);
+        connect_request.put_i64(0); // A new session,
+        put_bytes(&mut connect_request, &[0; 16]); // without a password,
+        connect_request.put_u8(0); // that writes.
+        session.send(&connect_request).await?;
+        let mut connect_response = session.read_packet().await?;
+        if connect_response.remaining() < 16 || connect_response.get_i64() as i32 <= 0 {
+            return Err(format!("{address}: the session was refused"));
         }
         Ok(session)
     }
 
-    async fn send(&mut self, packet: &[u8]) -> Outcome {
+    async fn send(&mut self, packet: &[u8]) -> CliResult {
         let mut out = Vec::with_capacity(packet.len() + 4);
         put_bytes(&mut out, packet);
         self.stream.write_all(&out).await.map_err(|e| e.to_string())
     }
 
-    async fn packet(&mut self) -> Outcome<Bytes> {
+    async fn read_packet(&mut self) -> CliResult<Bytes> {
         let length = self.stream.read_i32().await.map_err(|e| e.to_string())?;
         let length = usize::try_from(length).ok().filter(|l| *l <= PACKET_MAX);
         let mut packet = vec![0; length.ok_or("invalid packet length")?];
@@ -228,8 +228,8 @@ impl Session {
     }
 
     /// Reads the next response or watch notification as (xid, error code, body).
-    async fn read_response(&mut self) -> Outcome<(i32, i32, Bytes)> {
-        let mut packet = self.packet().await?;
+    async fn read_response(&mut self) -> CliResult<(i32, i32, Bytes)> {
+        let mut packet = self.read_packet().await?;
         if packet.remaining() < 16 {
             return Err("a response without a header".into());
         }
@@ -244,13 +244,13 @@ impl Session {
     /// Sends one request. The inner error is the server's error code.
     async fn try_call(
         &mut self,
-        kind: i32,
+        opcode: i32,
         fill: impl FnOnce(&mut Vec<u8>),
-    ) -> Outcome<Result<Bytes, i32>> {
+    ) -> CliResult<Result<Bytes, i32>> {
         self.xid += 1;
         let mut request = Vec::new();
         request.put_i32(self.xid);
-        request.put_i32(kind);
+        request.put_i32(opcode);
         fill(&mut request);
         self.send(&request).await?;
         loop {
@@ -261,11 +261,16 @@ impl Session {
         }
     }
 
-    async fn call(&mut self, kind: i32, fill: impl FnOnce(&mut Vec<u8>)) -> Outcome<Bytes> {
+    async fn call(&mut self, kind: i32, fill: impl FnOnce(&mut Vec<u8>)) -> CliResult<Bytes> {
         self.try_call(kind, fill).await?.map_err(|e| format!("request of kind {kind}: error {e}"))
     }
 
-    async fn create(&mut self, path: &str, data: &[u8], flags: i32) -> Outcome<Result<Bytes, i32>> {
+    async fn create(
+        &mut self,
+        path: &str,
+        data: &[u8],
+        flags: i32,
+    ) -> CliResult<Result<Bytes, i32>> {
         let fill = |out: &mut Vec<u8>| {
             put_bytes(out, path.as_bytes());
             put_bytes(out, data);
@@ -279,7 +284,7 @@ impl Session {
     }
 
     /// Creates a persistent znode if it does not exist.
-    async fn ensure_znode(&mut self, path: &str) -> Outcome {
+    async fn ensure_znode(&mut self, path: &str) -> CliResult {
         match self.create(path, b"", PERSISTENT).await? {
             Ok(_) | Err(NODE_EXISTS) => Ok(()),
             Err(e) => Err(format!("cannot create {path}: error {e}")),
@@ -287,27 +292,29 @@ impl Session {
     }
 
     /// Acquires a lock by ZooKeeper's recipe: join the queue, then watch the predecessor.
-    async fn acquire(&mut self, lock: &str) -> Outcome<String> {
+    async fn acquire(&mut self, lock: &str) -> CliResult<String> {
         let created = self.create(&format!("{lock}/lock-"), b"", EPHEMERAL_SEQUENTIAL).await?;
         let mut created = created.map_err(|e| format!("cannot queue at {lock}: error {e}"))?;
         let node = take_text(&mut created)?;
         let own_name = node.rsplit_once('/').map_or("", |(_, name)| name).to_owned();
         loop {
-            let list =
-                self.call(GET_CHILDREN, |out| put_text_and(out, lock, |out| out.put_u8(0))).await?;
+            let list = self
+                .call(GET_CHILDREN, |out| put_text_then(out, lock, |out| out.put_u8(0)))
+                .await?;
             let queue = take_list(list)?;
             let Some(before) = queue.range(..own_name.clone()).next_back() else { return Ok(node) };
-            let before = format!("{lock}/{before}");
+            let predecessor_path = format!("{lock}/{before}");
             self.fired.clear();
-            let watch = |out: &mut Vec<u8>| put_text_and(out, &before, |out| out.put_u8(1));
+            let watch =
+                |out: &mut Vec<u8>| put_text_then(out, &predecessor_path, |out| out.put_u8(1));
             match self.try_call(GET_DATA, watch).await? {
                 Ok(_) => {
-                    while !self.fired.contains(&before) {
+                    while !self.fired.contains(&predecessor_path) {
                         self.read_response().await?;
                     }
                 }
                 Err(NO_NODE) => {}
-                Err(e) => return Err(format!("cannot watch {before}: error {e}")),
+                Err(e) => return Err(format!("cannot watch {predecessor_path}: error {e}")),
             }
         }
     }
@@ -318,24 +325,24 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-fn put_text_and(out: &mut Vec<u8>, text: &str, rest: impl FnOnce(&mut Vec<u8>)) {
+fn put_text_then(out: &mut Vec<u8>, text: &str, rest: impl FnOnce(&mut Vec<u8>)) {
     put_bytes(out, text.as_bytes());
     rest(out);
 }
 
-fn take_text(packet: &mut Bytes) -> Outcome<String> {
-    let short = || "a truncated response".to_owned();
+fn take_text(packet: &mut Bytes) -> CliResult<String> {
+    let truncated = || "a truncated response".to_owned();
     if packet.remaining() < 4 {
-        return Err(short());
+        return Err(truncated());
     }
-    let length = usize::try_from(packet.get_i32()).map_err(|_| short())?;
+    let length = usize::try_from(packet.get_i32()).map_err(|_| truncated())?;
     if packet.remaining() < length {
-        return Err(short());
+        return Err(truncated());
     }
     String::from_utf8(packet.split_to(length).to_vec()).map_err(|e| e.to_string())
 }
 
-fn take_list(mut packet: Bytes) -> Outcome<BTreeSet<String>> {
+fn take_list(mut packet: Bytes) -> CliResult<BTreeSet<String>> {
     if packet.remaining() < 4 {
         return Err("a truncated response".into());
     }

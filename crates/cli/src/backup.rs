@@ -6,7 +6,7 @@ mod recover;
 mod verify;
 mod volumes;
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::{ConnectArgs, OutputFormat, table};
 use crate::snapshot::NewNodeArgs;
 use clap::{Args, Subcommand};
@@ -27,7 +27,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Args)]
 pub struct BackupArgs {
     #[command(subcommand)]
-    what: BackupCommand,
+    command: BackupCommand,
 }
 
 #[derive(Subcommand)]
@@ -138,8 +138,8 @@ impl SelectionArgs {
 }
 
 /// Runs `synod backup`.
-pub fn run(args: BackupArgs) -> Outcome {
-    match args.what {
+pub fn run(args: BackupArgs) -> CliResult {
+    match args.command {
         BackupCommand::Key { file, output } => generate_key(&file, output),
         BackupCommand::Create { to, key, connect } => create::run(&to, &key.key_file, &connect),
         BackupCommand::List(source) => list(&source),
@@ -157,7 +157,7 @@ pub fn run(args: BackupArgs) -> Outcome {
     }
 }
 
-fn generate_key(file: &Path, output: OutputFormat) -> Outcome {
+fn generate_key(file: &Path, output: OutputFormat) -> CliResult {
     BackupKey::generate(file).map_err(|e| e.to_string())?;
     match output {
         OutputFormat::Json => println!("{}", serde_json::json!({ "file": file.to_string_lossy() })),
@@ -170,13 +170,14 @@ fn generate_key(file: &Path, output: OutputFormat) -> Outcome {
     Ok(())
 }
 
-fn open(target: &str, key_file: &Path) -> Outcome<Repository> {
+fn open(target: &str, key_file: &Path) -> CliResult<Repository> {
     let key = BackupKey::read(key_file).map_err(|e| e.to_string())?;
     let target = Target::parse(target, |name| std::env::var(name).ok())?;
     Repository::open(target, key).map_err(|e| e.to_string())
 }
 
-/// Returns a callback that prints whole lines, which also suit the log of a nightly job.
+/// Returns a progress callback that prints whole lines, so the output also suits a nightly job's
+/// log.
 fn progress_printer() -> impl Fn(&'static str, u64, Option<u64>) {
     let last = Cell::new(Instant::now());
     move |phase, done, total| {
@@ -202,7 +203,7 @@ fn to_json(manifest: &Manifest) -> serde_json::Value {
         };
         serde_json::json!({
             "service": volumes.service, "instance": volumes.instance, "names": volumes.names,
-            "dump_bytes": bytes, "left_out": volumes.left_out(),
+            "dump_bytes": bytes, "left_out": volumes.omission_reason(),
         })
     });
     let volumes: Vec<serde_json::Value> = volumes.collect();
@@ -221,43 +222,43 @@ fn to_json(manifest: &Manifest) -> serde_json::Value {
     })
 }
 
-/// Names every volume that a backup does not hold.
+/// Prints a warning for each volume that is missing from the backup.
 fn report_left_out(manifest: &Manifest) {
     manifest.volumes.iter().for_each(warn_if_left_out);
 }
 
 fn warn_if_left_out(volumes: &synod_backup::InstanceVolumes) {
-    if let Some(reason) = volumes.left_out() {
+    if let Some(reason) = volumes.omission_reason() {
         let names = volumes.labels().join(", ");
         note(&printable(&format!("warning: volume {names} is not in the backup: {reason}")));
     }
 }
 
-fn new_runtime() -> Outcome<tokio::runtime::Runtime> {
+fn new_runtime() -> CliResult<tokio::runtime::Runtime> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|e| format!("cannot start a runtime: {e}"))
 }
 
-fn prune(source: &SourceArgs, keep: &Retention, cluster: Option<&str>, dry_run: bool) -> Outcome {
+fn prune(source: &SourceArgs, keep: &Retention, cluster: Option<&str>, dry_run: bool) -> CliResult {
     let repository = open(&source.from, &source.key.key_file)?;
     let report = synod_backup::prune(&repository, keep, cluster, dry_run);
     let report = report.map_err(|e| e.to_string())?;
     if source.output == OutputFormat::Json {
         println!("{}", serde_json::json!(report));
     } else if report.deferred {
-        println!("deleted nothing, because a backup is running: prune again when it has ended");
+        println!("nothing was deleted, because a backup is running: prune again after it finishes");
     } else {
         let verb = if dry_run { "would delete" } else { "deleted" };
         for id in &report.removed {
             println!("{verb} backup {id}");
         }
         let freed = format_bytes(report.freed_bytes);
-        println!("{verb} {freed} of data; backups kept: {}", report.kept.len());
+        println!("{verb} {freed} of data; backups kept: {}", report.retained.len());
     }
     Ok(())
 }
 
-fn list(source: &SourceArgs) -> Outcome {
+fn list(source: &SourceArgs) -> CliResult {
     let repository = open(&source.from, &source.key.key_file)?;
     let ids = repository.list().map_err(|e| e.to_string())?;
     if ids.is_empty() {
@@ -294,7 +295,7 @@ fn describe(manifest: &Manifest) -> String {
     format!("backup {} of cluster {}, created {}", manifest.id, manifest.cluster, manifest.created)
 }
 
-fn check(source: &SourceArgs, selection: Selection<'_>) -> Outcome {
+fn check(source: &SourceArgs, selection: Selection<'_>) -> CliResult {
     let repository = open(&source.from, &source.key.key_file)?;
     let (backup, damage) = match repository.select(selection) {
         Ok(manifest) => {
@@ -327,7 +328,7 @@ fn check(source: &SourceArgs, selection: Selection<'_>) -> Outcome {
         .into())
 }
 
-fn restore(source: &SourceArgs, selection: Selection<'_>, node: &NewNodeArgs) -> Outcome {
+fn restore(source: &SourceArgs, selection: Selection<'_>, node: &NewNodeArgs) -> CliResult {
     let settings = node.settings();
     let members = synod_server::settings::parse_initial_cluster(&settings.initial_cluster)?;
     let member = NewMember {
@@ -347,11 +348,12 @@ fn restore(source: &SourceArgs, selection: Selection<'_>, node: &NewNodeArgs) ->
     let manifest = repository.select(selection).map_err(|e| e.to_string())?;
     note(&format!("restoring {}", describe(&manifest)));
     let progress = progress_printer();
-    let done = synod_backup::restore(&repository, &manifest, &member, || node.begin(), &progress);
-    let revision = done.map_err(|e| e.to_string())?;
+    let result =
+        synod_backup::restore(&repository, &manifest, &member, || node.create_target(), &progress);
+    let revision = result.map_err(|e| e.to_string())?;
     if manifest.sealed {
         note(
-            "the secrets are sealed: start the node with the old cluster-file or sealing-key-file",
+            "the secrets in this backup are sealed: start the node with the original cluster's cluster-file or sealing-key-file",
         );
     }
     if manifest.catalog.count > 0 {
@@ -360,8 +362,8 @@ fn restore(source: &SourceArgs, selection: Selection<'_>, node: &NewNodeArgs) ->
     report_left_out(&manifest);
     if manifest.dumps().next().is_some() {
         note(&format!(
-            "the backup has volumes: when the cluster and its workers run, load them with `synod \
-             backup recover --volumes --backup {}`",
+            "the backup has volumes: once the cluster and its workers are running, \
+             load the volumes with `synod backup recover --volumes --backup {}`",
             manifest.id
         ));
     }

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-type Outcome<T = ()> = Result<T, String>;
+type CliResult<T = ()> = Result<T, String>;
 
 /// Magic number of a meta page.
 pub const MAGIC: u32 = 0xED0C_DAED;
@@ -28,7 +28,7 @@ const PAGE_BYTES_MAX: u64 = 256 << 20;
 pub struct Bbolt {
     file: File,
     page_bytes: u64,
-    pages: u64,
+    page_count: u64,
     root: u64,
 }
 
@@ -44,20 +44,20 @@ fn corrupt_error(reason: &str) -> String {
     format!("the database is damaged: {reason}")
 }
 
-fn array_at<const N: usize>(bytes: &[u8], offset: usize) -> Outcome<[u8; N]> {
+fn array_at<const N: usize>(bytes: &[u8], offset: usize) -> CliResult<[u8; N]> {
     let found = bytes.get(offset..).and_then(|rest| rest.first_chunk::<N>());
     found.copied().ok_or_else(|| corrupt_error("a page is truncated"))
 }
 
-fn u16_at(bytes: &[u8], offset: usize) -> Outcome<u16> {
+fn u16_at(bytes: &[u8], offset: usize) -> CliResult<u16> {
     array_at(bytes, offset).map(u16::from_le_bytes)
 }
 
-fn u32_at(bytes: &[u8], offset: usize) -> Outcome<u32> {
+fn u32_at(bytes: &[u8], offset: usize) -> CliResult<u32> {
     array_at(bytes, offset).map(u32::from_le_bytes)
 }
 
-fn u64_at(bytes: &[u8], offset: usize) -> Outcome<u64> {
+fn u64_at(bytes: &[u8], offset: usize) -> CliResult<u64> {
     array_at(bytes, offset).map(u64::from_le_bytes)
 }
 
@@ -69,26 +69,26 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 
 /// Parses a meta page into transaction ID, page size, page count and root page.
 fn parse_meta(bytes: &[u8]) -> Option<(u64, u64, u64, u64)> {
-    let about = bytes.get(PAGE_HEADER_BYTES..PAGE_HEADER_BYTES + META_BYTES)?;
-    let is_good = u32_at(about, 0).ok()? == MAGIC
-        && u32_at(about, 4).ok()? == VERSION
-        && u64_at(bytes, PAGE_HEADER_BYTES + META_BYTES).ok()? == fnv1a(about);
-    let page_bytes = u64::from(u32_at(about, 8).ok()?);
-    let (root, pages) = (u64_at(about, 16).ok()?, u64_at(about, 40).ok()?);
-    let is_valid = is_good && PAGE_SIZES.contains(&page_bytes);
-    is_valid.then_some((u64_at(about, 48).ok()?, page_bytes, pages, root))
+    let meta = bytes.get(PAGE_HEADER_BYTES..PAGE_HEADER_BYTES + META_BYTES)?;
+    let is_header_valid = u32_at(meta, 0).ok()? == MAGIC
+        && u32_at(meta, 4).ok()? == VERSION
+        && u64_at(bytes, PAGE_HEADER_BYTES + META_BYTES).ok()? == fnv1a(meta);
+    let page_bytes = u64::from(u32_at(meta, 8).ok()?);
+    let (root, pages) = (u64_at(meta, 16).ok()?, u64_at(meta, 40).ok()?);
+    let is_valid = is_header_valid && PAGE_SIZES.contains(&page_bytes);
+    is_valid.then_some((u64_at(meta, 48).ok()?, page_bytes, pages, root))
 }
 
 impl Bbolt {
     /// Opens a database at its last committed transaction.
-    pub fn open(path: &Path) -> Outcome<Bbolt> {
+    pub fn open(path: &Path) -> CliResult<Bbolt> {
         let file = File::open(path).map_err(|e| e.to_string())?;
         // The two meta pages are written alternately, so one is always valid.
         let offsets = [0].into_iter().chain(PAGE_SIZES);
         let found = offsets.filter_map(|place| {
-            let mut begin = [0; PAGE_HEADER_BYTES + META_BYTES + 8];
-            file.read_exact_at(&mut begin, place).ok()?;
-            parse_meta(&begin)
+            let mut header = [0; PAGE_HEADER_BYTES + META_BYTES + 8];
+            file.read_exact_at(&mut header, place).ok()?;
+            parse_meta(&header)
         });
         let (_, page_bytes, pages, root) =
             found.max().ok_or_else(|| corrupt_error("both meta pages are invalid"))?;
@@ -96,16 +96,16 @@ impl Bbolt {
         let length = file.metadata().map_err(|e| e.to_string())?.len();
         if pages > length / page_bytes {
             return Err(corrupt_error(&format!(
-                "it declares {pages} pages of {page_bytes} bytes, but the file has {length} bytes"
+                "the header declares {pages} pages of {page_bytes} bytes, but the file has {length} bytes"
             )));
         }
-        Ok(Bbolt { file, page_bytes, pages, root })
+        Ok(Bbolt { file, page_bytes, page_count: pages, root })
     }
 
-    fn page(&self, id: u64) -> Outcome<Vec<u8>> {
+    fn page(&self, id: u64) -> CliResult<Vec<u8>> {
         let read = |count: u64| {
-            if id.checked_add(count).is_none_or(|end| end > self.pages) {
-                return Err(corrupt_error("it refers to a page beyond the end of the file"));
+            if id.checked_add(count).is_none_or(|end| end > self.page_count) {
+                return Err(corrupt_error("a page reference points beyond the end of the file"));
             }
             if count * self.page_bytes > PAGE_BYTES_MAX {
                 let max_mib = PAGE_BYTES_MAX >> 20;
@@ -127,7 +127,7 @@ impl Bbolt {
     }
 
     /// Looks up a top-level bucket.
-    pub fn bucket(&self, name: &str) -> Outcome<Option<Bucket>> {
+    pub fn bucket(&self, name: &str) -> CliResult<Option<Bucket>> {
         let mut found = None;
         self.for_each(&Bucket::Tree(self.root), |key, value| {
             if key == name.as_bytes() {
@@ -145,45 +145,48 @@ impl Bbolt {
     pub fn for_each(
         &self,
         bucket: &Bucket,
-        mut visit: impl FnMut(&[u8], &[u8]) -> Outcome,
-    ) -> Outcome {
+        mut visit: impl FnMut(&[u8], &[u8]) -> CliResult,
+    ) -> CliResult {
         // Stack of pages to visit.
-        let mut left = match bucket {
+        let mut stack = match bucket {
             Bucket::Inline(page) => return visit_page(page, &mut visit).map(drop),
             Bucket::Tree(root) => vec![*root],
         };
         let mut seen = HashSet::new();
-        while let Some(id) = left.pop() {
+        while let Some(id) = stack.pop() {
             let page = self.page(id)?;
             let end = id + page.len() as u64 / self.page_bytes;
             if !(id..end).all(|part| seen.insert(part)) {
                 return Err(corrupt_error("a tree uses a page twice"));
             }
-            let below = visit_page(&page, &mut visit)?;
-            left.extend(below.into_iter().rev());
+            let children = visit_page(&page, &mut visit)?;
+            stack.extend(children.into_iter().rev());
         }
         Ok(())
     }
 }
 
 /// Calls `visit` for each pair of a leaf page, or returns the children of a branch page.
-fn visit_page(page: &[u8], visit: &mut impl FnMut(&[u8], &[u8]) -> Outcome) -> Outcome<Vec<u64>> {
+fn visit_page(
+    page: &[u8],
+    visit: &mut impl FnMut(&[u8], &[u8]) -> CliResult,
+) -> CliResult<Vec<u64>> {
     let (kind, count) = (u16_at(page, 8)?, usize::from(u16_at(page, 10)?));
-    let room = page.len().checked_sub(PAGE_HEADER_BYTES + count * ENTRY_BYTES);
-    let mut room =
-        room.ok_or_else(|| corrupt_error("a page declares more entries than it holds"))?;
-    let mut below = Vec::new();
+    let remaining = page.len().checked_sub(PAGE_HEADER_BYTES + count * ENTRY_BYTES);
+    let mut remaining =
+        remaining.ok_or_else(|| corrupt_error("a page declares more entries than it holds"))?;
+    let mut children = Vec::new();
     for entry in (0..count).map(|n| PAGE_HEADER_BYTES + n * ENTRY_BYTES) {
         match kind {
-            BRANCH => below.push(u64_at(page, entry + 8)?),
+            BRANCH => children.push(u64_at(page, entry + 8)?),
             LEAF => {
-                let [at, key, value] =
+                let [offset, key, value] =
                     [4, 8, 12].map(|field| u32_at(page, entry + field).map(|n| n as usize));
-                let (from, key, value) = (entry + at?, key?, value?);
+                let (from, key, value) = (entry + offset?, key?, value?);
                 let pair_bytes = page.get(from..from + key + value);
                 let pair_bytes = pair_bytes
                     .ok_or_else(|| corrupt_error("a key-value pair extends beyond its page"))?;
-                room = room
+                remaining = remaining
                     .checked_sub(pair_bytes.len())
                     .ok_or_else(|| corrupt_error("pairs overlap"))?;
                 visit(&pair_bytes[..key], &pair_bytes[key..])?;
@@ -193,7 +196,7 @@ fn visit_page(page: &[u8], visit: &mut impl FnMut(&[u8], &[u8]) -> Outcome) -> O
             }
         }
     }
-    Ok(below)
+    Ok(children)
 }
 
 #[cfg(test)]
@@ -214,15 +217,14 @@ mod tests {
 
     /// Counts the key-value pairs in a file with the given declared and actual page counts. The
     /// tree starts at page 1.
-    fn count(pages: u64, length: u64, tree: &[u8]) -> Outcome<usize> {
+    fn count(pages: u64, length: u64, tree: &[u8]) -> CliResult<usize> {
         let mut meta = [MAGIC, VERSION, PAGE as u32, 0].map(u32::to_le_bytes).concat();
         meta.extend([1, 0, 0, pages, 0].map(u64::to_le_bytes).concat());
         let checksum = fnv1a(&meta);
         meta.extend(checksum.to_le_bytes());
-        let file = tempfile::NamedTempFile::new().expect("a file");
-        std::fs::write(file.path(), [&page(0, 4, 0, 0, &meta)[..], tree].concat())
-            .expect("written");
-        file.as_file().set_len(length * PAGE as u64).expect("resized");
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), [&page(0, 4, 0, 0, &meta)[..], tree].concat()).unwrap();
+        file.as_file().set_len(length * PAGE as u64).unwrap();
         let mut pairs = 0;
         Bbolt::open(file.path())?.for_each(&Bucket::Tree(1), |_, _| {
             pairs += 1;

@@ -1,6 +1,6 @@
 //! `synod certificate`: issues a certificate, or revokes one.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::ConnectArgs;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use serde_json::json;
@@ -71,7 +71,7 @@ impl Args for CertificateCommand {
 
 impl CertificateCommand {
     /// Runs the command.
-    pub fn run(self) -> Outcome {
+    pub fn run(self) -> CliResult {
         match self {
             Self::Issue(args) => args.run(),
             Self::Revoke(args) => tokio::runtime::Builder::new_current_thread()
@@ -92,7 +92,7 @@ fn parse_serial(text: &str) -> Result<String, String> {
 }
 
 impl RevokeArgs {
-    async fn run(&self) -> Outcome {
+    async fn run(&self) -> CliResult {
         let Some(file) = &self.file else {
             return match self.serial.as_deref().filter(|_| !self.list) {
                 Some(serial) => revoke(&self.connect, serial).await,
@@ -101,7 +101,9 @@ impl RevokeArgs {
         };
         let certificate = PeerCertificate::open(file)?;
         if certificate.name.as_deref() == Some(MEMBER_COMMON_NAME) {
-            return Err("this is a node's certificate: replace the cluster file instead".into());
+            return Err(
+                "a node's certificate cannot be revoked: replace the cluster file instead".into()
+            );
         }
         let damaged = || format!("{}: the certificate is damaged", file.display());
         let serial = certificate.serial().ok_or_else(damaged)?;
@@ -109,7 +111,7 @@ impl RevokeArgs {
     }
 }
 
-async fn revoke(connect: &ConnectArgs, serial: &str) -> Outcome {
+async fn revoke(connect: &ConnectArgs, serial: &str) -> CliResult {
     let mut auth = AuthClient::new(connect.open().await?);
     if !connect.call(auth.auth_status(pb::AuthStatusRequest {})).await?.enabled {
         let reason = "authentication is disabled, so the revocation would have no effect: enable it, or \
@@ -130,7 +132,7 @@ async fn revoke(connect: &ConnectArgs, serial: &str) -> Outcome {
     Ok(())
 }
 
-async fn list(connect: &ConnectArgs) -> Outcome {
+async fn list(connect: &ConnectArgs) -> CliResult {
     let mut auth = AuthClient::new(connect.open().await?);
     let mut request = tonic::Request::new(pb::AuthRoleListRequest {});
     request.metadata_mut().insert(RECORDS_HEADER, MetadataValue::from_static("1"));

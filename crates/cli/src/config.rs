@@ -1,6 +1,6 @@
 //! `synod config`: validates or translates other programs' configuration files offline.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::up::shell_quote;
 use crate::zookeeper::zoo_cfg;
 use clap::{Args, Subcommand};
@@ -34,7 +34,7 @@ enum ConfigCommand {
 }
 
 /// Runs the command.
-pub fn run(args: &ConfigArgs) -> Outcome {
+pub fn run(args: &ConfigArgs) -> CliResult {
     let files = match &args.command {
         ConfigCommand::Check { files } => files,
         ConfigCommand::Zookeeper { file, id } => return translate(file, id.clone()),
@@ -46,12 +46,13 @@ pub fn run(args: &ConfigArgs) -> Outcome {
     }
 }
 
-fn translate(file: &Path, id: Option<String>) -> Outcome {
+fn translate(file: &Path, id: Option<String>) -> CliResult {
     let display_path = file.display();
     let bytes = std::fs::read(file).map_err(|e| format!("cannot read {display_path}: {e}"))?;
     let text = String::from_utf8_lossy(&bytes);
-    let stored = || std::fs::read_to_string(Path::new(zoo_cfg::data_dir(&text)?).join("myid")).ok();
-    let id = id.or_else(stored);
+    let read_myid =
+        || std::fs::read_to_string(Path::new(zoo_cfg::data_dir(&text)?).join("myid")).ok();
+    let id = id.or_else(read_myid);
     let settings = zoo_cfg::translate(&text, id.as_deref().map(str::trim));
     print!("{}", settings.map_err(|error| format!("{display_path}: {error}"))?);
     Ok(())

@@ -11,7 +11,7 @@ use synod_kv_state::{
     StateImporter, User,
 };
 
-type Outcome<T = ()> = Result<T, String>;
+type CliResult<T = ()> = Result<T, String>;
 
 /// Number of records per batch.
 const BATCH_SIZE: usize = 1_000;
@@ -25,7 +25,7 @@ struct Lease {
     ttl: i64,
     /// Remaining TTL at the last checkpoint; 0 means the full TTL.
     #[prost(int64, tag = "3")]
-    left: i64,
+    remaining_ttl: i64,
 }
 
 fn decode_error<E: std::fmt::Display>(subject: &str) -> impl FnOnce(E) -> String {
@@ -34,62 +34,66 @@ fn decode_error<E: std::fmt::Display>(subject: &str) -> impl FnOnce(E) -> String
 }
 
 /// Decodes an etcd revision key into main revision, sub-revision and tombstone flag.
-fn decode_revision(key: &[u8]) -> Outcome<(i64, u32, bool)> {
-    let number = |at: usize| {
-        let bytes = key.get(at..at + 8)?;
+fn decode_revision(key: &[u8]) -> CliResult<(i64, u32, bool)> {
+    let number = |offset: usize| {
+        let bytes = key.get(offset..offset + 8)?;
         Some(u64::from_be_bytes(bytes.try_into().ok()?))
     };
     let sub = number(9).and_then(|sub| u32::try_from(sub).ok());
-    let found = number(0).zip(sub).filter(|_| key.get(8) == Some(&b'_'));
-    let (main, sub) = found.ok_or("a revision in etcd's history is malformed")?;
+    let revision = number(0).zip(sub).filter(|_| key.get(8) == Some(&b'_'));
+    let (main, sub) = revision.ok_or("a revision in etcd's history is malformed")?;
     Ok((main as i64, sub, key.get(17) == Some(&b't')))
 }
 
 /// Converts an etcd key-value pair. Fails if the key is too long for Synod.
-pub fn convert_pair(kv: mvccpb::KeyValue) -> Outcome<KeyValue> {
+pub fn convert_pair(kv: mvccpb::KeyValue) -> CliResult<KeyValue> {
     let mvccpb::KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
     if key.len() > KEY_BYTES_MAX {
-        let begin = crate::client::display_inline(&key[..60]);
-        return Err(format!("a key has more than {KEY_BYTES_MAX} bytes: delete {begin}… first"));
+        let key_prefix = crate::client::display_inline(&key[..60]);
+        return Err(format!(
+            "a key has more than {KEY_BYTES_MAX} bytes: delete {key_prefix}… first"
+        ));
     }
     Ok(KeyValue { key, create_revision, mod_revision, version, value, lease })
 }
 
-/// Passes all records to `take`, and returns the snapshot header and the number of pairs.
+/// Passes all records to `on_batch`, and returns the snapshot header and the number of pairs.
 pub fn read(
     file: &Bbolt,
-    mut take: impl FnMut(StagedPairs) -> Outcome,
-) -> Outcome<(SnapshotHeader, u64)> {
-    let mut import = StateImporter::default();
-    let head = read_pairs(file, &mut import, &mut take)?;
+    mut on_batch: impl FnMut(StagedPairs) -> CliResult,
+) -> CliResult<(SnapshotHeader, u64)> {
+    let mut importer = StateImporter::default();
+    let header = read_pairs(file, &mut importer, &mut on_batch)?;
     let mut batch = StagedPairs::new();
     if let Some(leases) = file.bucket("lease")? {
         file.for_each(&leases, |_, value| {
-            let Lease { id, ttl, left } = Lease::decode(value).map_err(decode_error("a lease"))?;
-            batch.extend(import.lease(id, ttl, if left > 0 { left } else { ttl }));
+            let Lease { id, ttl, remaining_ttl: left } =
+                Lease::decode(value).map_err(decode_error("a lease"))?;
+            batch.extend(importer.lease(id, ttl, if left > 0 { left } else { ttl }));
             Ok(())
         })?;
     }
-    take(batch)?;
-    let count = import.pairs();
-    take(import.finish(head.revision, &read_users(file)?))?;
-    Ok((head, count))
+    on_batch(batch)?;
+    let count = importer.pairs();
+    on_batch(importer.finish(header.revision, &read_users(file)?))?;
+    Ok((header, count))
 }
 
-/// Passes the live pairs to `take`, and returns the snapshot header.
+/// Passes the live pairs to `on_batch`, and returns the snapshot header.
 pub fn read_pairs(
     file: &Bbolt,
-    import: &mut StateImporter,
-    mut take: impl FnMut(StagedPairs) -> Outcome,
-) -> Outcome<SnapshotHeader> {
-    let history =
-        file.bucket("key")?.ok_or("this bbolt file is not an etcd database: no bucket `key`")?;
-    let mut head = read_header(file)?;
+    importer: &mut StateImporter,
+    mut on_batch: impl FnMut(StagedPairs) -> CliResult,
+) -> CliResult<SnapshotHeader> {
+    let history = file
+        .bucket("key")?
+        .ok_or("this bbolt file is not an etcd database: bucket `key` not found")?;
+    let mut header = read_header(file)?;
     // Find each key's latest revision, omitting deleted keys.
     let mut live: HashMap<Bytes, (i64, u32)> = HashMap::new();
-    file.for_each(&history, |at, value| {
-        let (main, sub, deleted) = decode_revision(at)?;
-        head.revision = head.revision.max(main);
+    file.for_each(&history, |revision_key, value| {
+        let (main, sub, deleted) = decode_revision(revision_key)?;
+        header.revision = header.revision.max(main);
         let key = mvccpb::KeyValue::decode(value).map_err(decode_error("a pair"))?.key;
         // A restore that bumps the revision leaves a record with an empty key.
         if deleted || key.is_empty() {
@@ -100,45 +104,46 @@ pub fn read_pairs(
         Ok(())
     })?;
     let mut batch = StagedPairs::new();
-    file.for_each(&history, |at, value| {
-        let (main, sub, deleted) = decode_revision(at)?;
+    file.for_each(&history, |revision_key, value| {
+        let (main, sub, deleted) = decode_revision(revision_key)?;
         let kv = mvccpb::KeyValue::decode(value).map_err(decode_error("a pair"))?;
         if deleted || live.get(&kv.key) != Some(&(main, sub)) {
             return Ok(());
         }
-        batch.extend(import.pair(convert_pair(kv)?, sub));
-        if batch.len() >= BATCH_SIZE { take(std::mem::take(&mut batch)) } else { Ok(()) }
+        batch.extend(importer.pair(convert_pair(kv)?, sub));
+        if batch.len() >= BATCH_SIZE { on_batch(std::mem::take(&mut batch)) } else { Ok(()) }
     })?;
-    take(batch)?;
-    Ok(head)
+    on_batch(batch)?;
+    Ok(header)
 }
 
 /// Reads etcd's `meta` bucket.
-fn read_header(file: &Bbolt) -> Outcome<SnapshotHeader> {
-    let mut head = SnapshotHeader { applied: 0, term: 0, revision: 1, compacted: 0 };
+fn read_header(file: &Bbolt) -> CliResult<SnapshotHeader> {
+    let mut header = SnapshotHeader { applied: 0, term: 0, revision: 1, compacted: 0 };
     let number = |value: &[u8]| value.first_chunk().map_or(0, |n| u64::from_be_bytes(*n));
     if let Some(about) = file.bucket("meta")? {
         file.for_each(&about, |key, value| {
             match key {
-                b"consistent_index" => head.applied = number(value),
-                b"term" => head.term = number(value),
-                b"finishedCompactRev" => head.compacted = number(value) as i64,
+                b"consistent_index" => header.applied = number(value),
+                b"term" => header.term = number(value),
+                b"finishedCompactRev" => header.compacted = number(value) as i64,
                 _ => {}
             }
             Ok(())
         })?;
     }
-    head.revision = head.revision.max(head.compacted);
-    Ok(head)
+    header.revision = header.revision.max(header.compacted);
+    Ok(header)
 }
 
 /// Reads the users and roles. The token signing key is established at the first start.
-pub fn read_users(file: &Bbolt) -> Outcome<AuthStore> {
+pub fn read_users(file: &Bbolt) -> CliResult<AuthStore> {
     let mut auth = AuthStore::default();
-    let for_each_pair = |name: &str, take: &mut dyn FnMut(&[u8], &[u8]) -> Outcome| -> Outcome {
-        let bucket: Option<Bucket> = file.bucket(name)?;
-        bucket.map_or(Ok(()), |bucket| file.for_each(&bucket, take))
-    };
+    let for_each_pair =
+        |name: &str, take: &mut dyn FnMut(&[u8], &[u8]) -> CliResult| -> CliResult {
+            let bucket: Option<Bucket> = file.bucket(name)?;
+            bucket.map_or(Ok(()), |bucket| file.for_each(&bucket, take))
+        };
     for_each_pair("auth", &mut |key, value| {
         match key {
             b"authEnabled" => auth.enabled = value == [1],

@@ -1,6 +1,6 @@
 //! `synod journal`: inspects a node's journal read-only.
 
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Subcommand};
 use std::path::{Path, PathBuf};
 use synod_consensus::RecordView;
@@ -10,7 +10,7 @@ use synod_wal::{JournalError, MARK_FILE, SegmentMark, SegmentTail, scan_segment}
 #[derive(Args)]
 pub struct JournalArgs {
     #[command(subcommand)]
-    what: JournalCommand,
+    command: JournalCommand,
 }
 
 #[derive(Subcommand)]
@@ -28,14 +28,14 @@ enum JournalCommand {
 }
 
 /// Runs `synod journal`.
-pub fn run(args: &JournalArgs) -> Outcome {
-    match &args.what {
-        JournalCommand::Dump { data_dir } => walk(data_dir, true),
-        JournalCommand::Verify { data_dir } => walk(data_dir, false),
+pub fn run(args: &JournalArgs) -> CliResult {
+    match &args.command {
+        JournalCommand::Dump { data_dir } => scan_journal(data_dir, true),
+        JournalCommand::Verify { data_dir } => scan_journal(data_dir, false),
     }
 }
 
-fn walk(data_dir: &Path, dump: bool) -> Outcome {
+fn scan_journal(data_dir: &Path, dump: bool) -> CliResult {
     let dir = data_dir.join("journal");
     let entries = std::fs::read_dir(&dir).map_err(|e| {
         format!("cannot read {}: {e}; is it a node's data directory?", dir.display())
@@ -46,21 +46,22 @@ fn walk(data_dir: &Path, dump: bool) -> Outcome {
         .collect();
     files.sort();
     let (mut batches, mut records, mut bad) = (0, 0, Vec::new());
-    let number = |file: &PathBuf| u64::from_str_radix(file.file_stem()?.to_str()?, 16).ok();
+    let segment_number = |file: &PathBuf| u64::from_str_radix(file.file_stem()?.to_str()?, 16).ok();
     let mark = read_mark(&dir).unwrap_or_else(|reason| {
         bad.push(reason);
         None
     });
-    let segments: Vec<u64> = files.iter().filter_map(number).collect();
+    let segments: Vec<u64> = files.iter().filter_map(segment_number).collect();
     bad.extend(mark.and_then(|mark| mark.check(&segments).err()).map(|e| without_remedy(&e)));
     for (i, file) in files.iter().enumerate() {
         let bytes = std::fs::read(file).map_err(|e| format!("{}: {e}", file.display()))?;
         let scan =
             scan_segment(&bytes).map_err(|unknown| format!("{} is {unknown}", file.display()))?;
         let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let last = i + 1 == files.len();
-        let acknowledged = mark.zip(number(file)).is_some_and(|(mark, n)| mark.has_reached(n));
-        if scan.owner.is_none() && (!last || acknowledged) {
+        let is_last = i + 1 == files.len();
+        let acknowledged =
+            mark.zip(segment_number(file)).is_some_and(|(mark, n)| mark.has_reached(n));
+        if scan.owner.is_none() && (!is_last || acknowledged) {
             bad.push(format!("{name}: the header cannot be read"));
         }
         if let Some((version, writer)) = scan.format().filter(|_| dump) {
@@ -77,7 +78,7 @@ fn walk(data_dir: &Path, dump: bool) -> Outcome {
         }
         match scan.tail {
             SegmentTail::Clean => {}
-            SegmentTail::Torn { offset } if last => println!(
+            SegmentTail::Torn { offset } if is_last => println!(
                 "{name}: a torn write at byte {offset}; it was never acknowledged and will be \
                  truncated at the next start"
             ),
@@ -96,8 +97,8 @@ fn walk(data_dir: &Path, dump: bool) -> Outcome {
         return Ok(());
     }
     Err(format!(
-        "the journal is damaged:\n  {}\nIf the cluster has a quorum without this node, start it with \
-         --rebuild to fetch everything from its peers; else restore from a snapshot",
+        "the journal is damaged:\n  {}\nIf the cluster has a quorum without this node, start the \
+         node with --rebuild to fetch everything from its peers; otherwise restore from a snapshot",
         bad.join("\n  ")
     ))
 }

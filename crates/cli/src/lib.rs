@@ -22,4 +22,4 @@ pub mod takeover;
 pub mod up;
 mod zookeeper;
 
-use synod_supervisor::Outcome;
+use synod_supervisor::CliResult;

@@ -1,7 +1,7 @@
 //! `synod completion` and `synod manual`: generate shell completions and man pages from the same
 //! definitions as `--help`.
 
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Command};
 use std::io::Write;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ pub struct ManualArgs {
 
 impl CompletionArgs {
     /// Prints the completion script.
-    pub fn run(&self, mut commands: Command) -> Outcome {
+    pub fn run(&self, mut commands: Command) -> CliResult {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut commands, "synod", &mut script);
         std::io::stdout().write_all(&script).map_err(|e| format!("cannot print the script: {e}"))
@@ -31,7 +31,7 @@ impl CompletionArgs {
 
 impl ManualArgs {
     /// Writes the man pages.
-    pub fn run(&self, commands: Command) -> Outcome {
+    pub fn run(&self, commands: Command) -> CliResult {
         let dir = self.dir.display();
         std::fs::create_dir_all(&self.dir).map_err(|e| format!("cannot create {dir}: {e}"))?;
         clap_mangen::generate_to(commands, &self.dir)

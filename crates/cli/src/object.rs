@@ -5,7 +5,7 @@ mod workers;
 
 pub(crate) use key::confirm_rotation;
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::node_http::{get_hedged, rejection_message};
 use crate::client::table::print;
 use crate::client::{ConnectArgs, OutputFormat};
@@ -36,7 +36,7 @@ pub struct ObjectArgs {
     #[command(flatten)]
     connect: ConnectArgs,
     #[command(subcommand)]
-    what: ObjectCommand,
+    command: ObjectCommand,
 }
 
 #[derive(Subcommand)]
@@ -77,72 +77,75 @@ enum ObjectCommand {
         /// Show this user's permissions on the object and the rule that decides them. If omitted,
         /// show those of anonymous (unsigned) requests
         #[arg(long = "as", value_name = "USER")]
-        who: Option<String>,
+        caller: Option<String>,
     },
 }
 
 /// Runs `synod object`.
-pub fn run(args: ObjectArgs) -> Outcome {
+pub fn run(args: ObjectArgs) -> CliResult {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|e| format!("cannot start a runtime: {e}"))?;
     runtime.block_on(async {
-        if let ObjectCommand::Status = args.what {
+        if let ObjectCommand::Status = args.command {
             return status(&args.connect).await;
         }
         let client = synod_supervisor::access::connect(&args.connect.endpoints).await?;
-        let within = Duration::from_secs(args.connect.timeout);
-        let access = tokio::time::timeout(within, key::credentials(&args.connect, &client)).await;
-        let access = access.map_err(|_| format!("no answer within {} s", within.as_secs()))??;
-        match args.what {
+        let timeout = Duration::from_secs(args.connect.timeout);
+        let lookup = tokio::time::timeout(timeout, key::credentials(&args.connect, &client)).await;
+        let key_pair =
+            lookup.map_err(|_| format!("no answer within {} s", timeout.as_secs()))??;
+        match args.command {
             ObjectCommand::Key { name, rotate, env_file } => {
-                key::run(&args.connect, &client, access, name.as_deref(), rotate, env_file).await
+                key::run(&args.connect, &client, key_pair, name.as_deref(), rotate, env_file).await
             }
             ObjectCommand::Status => status(&args.connect).await,
-            ObjectCommand::Scrub => scrub(&args.connect, &client, &access).await,
-            ObjectCommand::Drain(drain) => drain.run(&args.connect, &client, &access).await,
+            ObjectCommand::Scrub => scrub(&args.connect, &client, &key_pair).await,
+            ObjectCommand::Drain(drain) => drain.run(&args.connect, &client, &key_pair).await,
             ObjectCommand::Forget { worker } => {
-                workers::forget(&args.connect, &client, &access, &worker).await
+                workers::forget(&args.connect, &client, &key_pair, &worker).await
             }
             ObjectCommand::Quarantine(command) => {
-                command.run(&args.connect, &client, &access).await
+                command.run(&args.connect, &client, &key_pair).await
             }
-            ObjectCommand::Explain { object, who: caller } => {
-                print_explanation(&args.connect, &client, &access, &object, caller.as_deref()).await
+            ObjectCommand::Explain { object, caller } => {
+                print_explanation(&args.connect, &client, &key_pair, &object, caller.as_deref())
+                    .await
             }
         }
     })
 }
 
 /// Runs `synod object status`.
-async fn status(connect: &ConnectArgs) -> Outcome {
-    let take =
+async fn status(connect: &ConnectArgs) -> CliResult {
+    let accept =
         |status: u16, text: String| match status {
             200 => serde_json::from_str::<Vec<NodeStatus>>(&text).map_err(|e| e.to_string()),
             _ => Err(rejection_message(status, &text, "synod/api/metrics")
                 .unwrap_or(text.trim_end().into())),
         };
-    let found = get_hedged(connect, "/synod/objects", take).await;
-    let (_, nodes) = found.map_err(|failed| failed.reasons.join("\n"))?;
+    let result = get_hedged(connect, "/synod/objects", accept).await;
+    let (_, nodes) = result.map_err(|failed| failed.reasons.join("\n"))?;
     if connect.output == OutputFormat::Json {
         println!("{}", serde_json::json!(nodes));
         return Ok(());
     }
     let rows: Vec<[String; 6]> = nodes.iter().map(row).collect();
     if nodes.iter().any(|node| node.worker || !node.zone.is_empty() || !node.rack.is_empty()) {
-        let widen =
+        let add_topology_columns =
             |([name, state, copies, bytes, free, url], node): ([String; 6], &NodeStatus)| {
                 let role = if node.worker { "worker" } else { "member" }.to_owned();
                 [name, role, node.zone.clone(), node.rack.clone(), state, copies, bytes, free, url]
             };
-        let rows: Vec<[String; 9]> = rows.into_iter().zip(&nodes).map(widen).collect();
+        let rows: Vec<[String; 9]> =
+            rows.into_iter().zip(&nodes).map(add_topology_columns).collect();
         print(
-            ["NODE", "ROLE", "ZONE", "RACK", "STATE", "COPIES", "BYTES", "FREE", "ADDRESS"],
+            ["NODE", "ROLE", "ZONE", "RACK", "STATE", "REPLICAS", "BYTES", "FREE", "ADDRESS"],
             &rows,
         );
     } else {
-        print(["NODE", "STATE", "COPIES", "BYTES", "FREE", "ADDRESS"], &rows);
+        print(["NODE", "STATE", "REPLICAS", "BYTES", "FREE", "ADDRESS"], &rows);
     }
     let statuses = || nodes.iter().flat_map(|node| &node.status);
     let lost: BTreeSet<&String> =
@@ -163,16 +166,19 @@ async fn status(connect: &ConnectArgs) -> Outcome {
 }
 
 /// Runs `synod object scrub`: starts a scrub on all nodes and waits for it to finish.
-async fn scrub(connect: &ConnectArgs, client: &Client, access: &KeyPair) -> Outcome {
+async fn scrub(connect: &ConnectArgs, client: &Client, key_pair: &KeyPair) -> CliResult {
     let query = ("synod-scrub", "");
-    let mut nodes: Vec<NodeStatus> = call(client, access, &Method::POST, "/", query).await?;
-    let progress = Progress::new("copies read");
-    let of = |node: &NodeStatus| node.status.clone().unwrap_or_default();
-    while nodes.iter().any(|node| of(node).scrub.is_running()) {
-        let done = nodes.iter().map(|node| of(node).scrub.checked).sum();
-        progress.show_count(done, nodes.iter().map(|node| of(node).copies).sum::<u64>().max(done));
+    let mut nodes: Vec<NodeStatus> = call(client, key_pair, &Method::POST, "/", query).await?;
+    let progress = Progress::new("replicas checked");
+    let storage_status = |node: &NodeStatus| node.status.clone().unwrap_or_default();
+    while nodes.iter().any(|node| storage_status(node).scrub.is_running()) {
+        let done = nodes.iter().map(|node| storage_status(node).scrub.checked).sum();
+        progress.show_count(
+            done,
+            nodes.iter().map(|node| storage_status(node).copies).sum::<u64>().max(done),
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
-        nodes = call(client, access, &Method::GET, "/", query).await?;
+        nodes = call(client, key_pair, &Method::GET, "/", query).await?;
     }
     progress.finish();
     nodes.retain(|node| !node.lost);
@@ -180,40 +186,43 @@ async fn scrub(connect: &ConnectArgs, client: &Client, access: &KeyPair) -> Outc
         OutputFormat::Json => println!("{}", serde_json::json!(nodes)),
         OutputFormat::Text => {
             let row = |node: &NodeStatus| {
-                let ScrubProgress { checked, made, failed, .. } = of(node).scrub;
-                [node.name.clone(), checked.to_string(), made.to_string(), failed.to_string()]
+                let ScrubProgress { checked, repaired, failed, .. } = storage_status(node).scrub;
+                [node.name.clone(), checked.to_string(), repaired.to_string(), failed.to_string()]
             };
             let rows: Vec<[String; 4]> = nodes.iter().map(row).collect();
-            print(["NODE", "READ", "MADE AGAIN", "NOT MADE"], &rows);
+            print(["NODE", "CHECKED", "REPAIRED", "FAILED"], &rows);
         }
     }
-    let wrong: Vec<String> = nodes.iter().flat_map(unresolved_problems).collect();
-    if wrong.is_empty() { Ok(()) } else { Err(wrong.join("\n")) }
+    let problems: Vec<String> = nodes.iter().flat_map(unresolved_problems).collect();
+    if problems.is_empty() { Ok(()) } else { Err(problems.join("\n")) }
 }
 
 /// Returns the problems that a scrub left unresolved on a node.
 fn unresolved_problems(node: &NodeStatus) -> Vec<String> {
     let name = printable(&node.name);
     match &node.status {
-        None => vec![format!("{name} does not answer: {}", printable(&node.why))],
+        None => vec![format!("{name} does not answer: {}", printable(&node.error))],
         // The node has no record of the scrub request.
-        Some(status) if status.scrub.asked == 0 => {
-            vec![format!("{name} was restarted in the meantime, or runs an older version")]
+        Some(status) if status.scrub.requested_ms == 0 => {
+            vec![format!(
+                "{name} has no record of the scrub request: the node has restarted, or runs an older version"
+            )]
         }
         Some(StorageStatus { scrub, .. }) => {
-            let omitted = scrub.failed.saturating_sub(scrub.why.len() as u64);
-            let reasons = scrub.why.iter().map(|reason| format!("{name}: {}", printable(reason)));
+            let omitted = scrub.failed.saturating_sub(scrub.errors.len() as u64);
+            let reasons =
+                scrub.errors.iter().map(|reason| format!("{name}: {}", printable(reason)));
             reasons.chain((omitted > 0).then(|| format!("{name}: and {omitted} more"))).collect()
         }
     }
 }
 
 fn row(node: &NodeStatus) -> [String; 6] {
-    let of =
+    let column =
         |value: fn(&StorageStatus) -> String| node.status.as_ref().map(value).unwrap_or_default();
     let state = match &node.status {
         _ if node.lost => "lost: other nodes recreate its replicas".into(),
-        None => format!("does not answer: {}", node.why),
+        None => format!("does not answer: {}", node.error),
         Some(StorageStatus { unreadable: count @ 1.., .. }) => {
             format!("{count} objects cannot be read")
         }
@@ -225,13 +234,13 @@ fn row(node: &NodeStatus) -> [String; 6] {
             format!("{missing} copies are missing; {lost} could not be restored yet")
         }
     };
-    let replicas = of(|status| status.copies.to_string());
-    let (bytes, free) = (of(|s| format_bytes(s.bytes)), of(|s| format_bytes(s.free)));
+    let replicas = column(|status| status.copies.to_string());
+    let (bytes, free) = (column(|s| format_bytes(s.bytes)), column(|s| format_bytes(s.free)));
     [node.name.clone(), state, replicas, bytes, free, node.url.clone()]
 }
 
 /// Runs `synod explain object`.
-pub(crate) async fn explain(connect: &ConnectArgs, object: &str) -> Outcome {
+pub(crate) async fn explain(connect: &ConnectArgs, object: &str) -> CliResult {
     let client = synod_supervisor::access::connect(&connect.endpoints).await?;
     let access = key::credentials(connect, &client).await?;
     print_explanation(connect, &client, &access, object, None).await
@@ -243,25 +252,25 @@ async fn print_explanation(
     access: &KeyPair,
     object: &str,
     user: Option<&str>,
-) -> Outcome {
-    let explained = fetch_explanation(client, access, object, user.unwrap_or_default()).await?;
+) -> CliResult {
+    let report = fetch_explanation(client, access, object, user.unwrap_or_default()).await?;
     match connect.output {
-        OutputFormat::Json => println!("{}", serde_json::json!(explained)),
+        OutputFormat::Json => println!("{}", serde_json::json!(report)),
         OutputFormat::Text => {
-            print!("{}", format_explanation(object, user.unwrap_or("everybody"), &explained))
+            print!("{}", format_explanation(object, user.unwrap_or("everybody"), &report))
         }
     }
     Ok(())
 }
 
 /// Returns the cluster's S3 key pair.
-pub async fn access(client: &Client) -> Outcome<KeyPair> {
+pub async fn cluster_key_pair(client: &Client) -> CliResult<KeyPair> {
     let found = client.get(KEY_PAIR_KEY).await.map_err(|e| e.to_string())?;
     let found = found.ok_or(
         "the cluster has no object store: start its nodes with --listen-s3-urls, such as \
          http://HOST:9000",
     )?;
-    from_slice(&found).map_err(|e| format!("the key {KEY_PAIR_KEY}: {e}"))
+    from_slice(&found).map_err(|e| format!("cannot parse key {KEY_PAIR_KEY}: {e}"))
 }
 
 /// Formats a key pair as shell variable assignments.
@@ -275,7 +284,7 @@ async fn fetch_explanation(
     access: &KeyPair,
     object: &str,
     user: &str,
-) -> Outcome<ObjectReport> {
+) -> CliResult<ObjectReport> {
     // Accept the `s3://` form that S3 clients use.
     let object = object.strip_prefix("s3://").unwrap_or(object);
     if object.split_once('/').is_none_or(|(bucket, key)| bucket.is_empty() || key.is_empty()) {
@@ -285,7 +294,7 @@ async fn fetch_explanation(
 }
 
 /// Fetches a cluster user's key pair.
-async fn user_key_pair(client: &Client, access: &KeyPair, user: &str) -> Outcome<KeyPair> {
+async fn user_key_pair(client: &Client, access: &KeyPair, user: &str) -> CliResult<KeyPair> {
     call(client, access, &Method::GET, "/", ("synod-key", user)).await
 }
 
@@ -296,7 +305,7 @@ async fn call<T: DeserializeOwned>(
     method: &Method,
     path: &str,
     query: (&str, &str),
-) -> Outcome<T> {
+) -> CliResult<T> {
     call_with_body(client, access, (method, path), query, &[]).await
 }
 
@@ -307,11 +316,12 @@ pub(crate) async fn call_with_body<T: DeserializeOwned>(
     (method, path): (&Method, &str),
     query: (&str, &str),
     body: &[u8],
-) -> Outcome<T> {
-    let mut refused = Vec::new();
+) -> CliResult<T> {
+    let mut errors = Vec::new();
     for (key, node) in client.list(NODES).await.map_err(|e| e.to_string())? {
         let name = String::from_utf8_lossy(&key[NODES.len()..]).into_owned();
-        let node: NodeRecord = from_slice(&node).map_err(|e| format!("the node {name}: {e}"))?;
+        let node: NodeRecord = from_slice(&node)
+            .map_err(|e| format!("cannot parse the record of node {name}: {e}"))?;
         match call_node(access, &node.url, method, path, query, body).await {
             Ok((200, text)) => return from_slice(&text).map_err(|e| format!("{name}: {e}")),
             Ok((status, text)) => {
@@ -320,13 +330,13 @@ pub(crate) async fn call_with_body<T: DeserializeOwned>(
                 let reason = inner.unwrap_or(&text).replace("&quot;", "\"");
                 match status {
                     404 | 409 => return Err(reason),
-                    _ => refused.push(format!("  {name}: HTTP status {status}: {reason}")),
+                    _ => errors.push(format!("  {name}: HTTP status {status}: {reason}")),
                 }
             }
-            Err(e) => refused.push(format!("  {name} at {}: {e}", node.url)),
+            Err(e) => errors.push(format!("  {name} at {}: {e}", node.url)),
         }
     }
-    Err(format!("no storage node responded:\n{}", refused.join("\n")))
+    Err(format!("no storage node responded:\n{}", errors.join("\n")))
 }
 
 /// Sends a signed request to one storage node, and returns the status and body.
@@ -337,7 +347,7 @@ pub(crate) async fn call_node(
     path: &str,
     query: (&str, &str),
     body: &[u8],
-) -> Outcome<(u16, Vec<u8>)> {
+) -> CliResult<(u16, Vec<u8>)> {
     let host = address_of(url);
     let path = presign(access, method, host, path, &[query], now() / 1_000, PRESIGN_TTL_SECS);
     let dialled = synod_supervisor::access::access().dial(url, "http/1.1").await;
@@ -355,29 +365,29 @@ pub(crate) async fn call_node(
 }
 
 /// Formats an object's details as text.
-fn format_explanation(object: &str, caller: &str, found: &ObjectReport) -> String {
+fn format_explanation(object: &str, caller: &str, report: &ObjectReport) -> String {
     let mut out = format!(
         "{}: {} bytes, written {}, ETag {}\n",
         printable(object),
-        found.size,
-        found.modified,
-        found.etag
+        report.size,
+        report.modified,
+        report.etag
     );
-    if found.count == 0 {
+    if report.count == 0 {
         out += "the object is empty, so it has no replicas\n";
     }
-    for (number, piece) in found.pieces.iter().enumerate() {
+    for (number, piece) in report.pieces.iter().enumerate() {
         let verdict = &piece.verdict;
         out +=
-            &format!("piece {} of {}, {} bytes: {verdict}\n", number + 1, found.count, piece.size);
+            &format!("piece {} of {}, {} bytes: {verdict}\n", number + 1, report.count, piece.size);
         for copy in &piece.copies {
             let reason =
-                if copy.why.is_empty() { String::new() } else { format!(": {}", copy.why) };
+                if copy.reason.is_empty() { String::new() } else { format!(": {}", copy.reason) };
             out +=
                 &format!("  {:<8} {}{}\n", printable(&copy.node), copy.state, printable(&reason));
         }
     }
-    for ActionDecision { action, allowed, rule } in &found.rights {
+    for ActionDecision { action, allowed, rule } in &report.permissions {
         let decision = if *allowed { "allowed" } else { "refused" };
         out += &format!("{}: {action} is {decision}: {}\n", printable(caller), printable(rule));
     }

@@ -1,6 +1,6 @@
 //! `synod object quarantine`: lists, recovers and discards orphaned blob files.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::table::print;
 use crate::client::{ConnectArgs, OutputFormat};
 use crate::object::call_with_body;
@@ -68,41 +68,43 @@ struct Cluster<'a> {
 }
 
 impl Cluster<'_> {
-    async fn call<T: DeserializeOwned>(&self, request: &QuarantineRequest) -> Outcome<T> {
+    async fn call<T: DeserializeOwned>(&self, request: &QuarantineRequest) -> CliResult<T> {
         let body = serde_json::to_vec(request).map_err(|e| e.to_string())?;
         let operation = ("synod-quarantine", "");
         call_with_body(self.client, self.access, (&Method::POST, "/"), operation, &body).await
     }
 
     /// Lists blobs by key and age. The second value is an error if the list may be incomplete.
-    async fn list(&self, prefix: Option<&str>) -> Outcome<(Vec<QuarantinedBlob>, Outcome)> {
+    async fn list(&self, prefix: Option<&str>) -> CliResult<(Vec<QuarantinedBlob>, CliResult)> {
         let prefix = prefix.unwrap_or_default();
         let prefix = prefix.strip_prefix("s3://").unwrap_or(prefix);
         let (mut blobs, mut silent, mut next) = (Vec::new(), BTreeMap::new(), Some(0));
         while let Some(from) = next {
             let page: QuarantinePage = self.call(&QuarantineRequest::List { from }).await?;
-            blobs.extend(page.blobs.into_iter().filter(|blob| name(blob).starts_with(prefix)));
-            silent.extend(page.silent);
+            blobs.extend(
+                page.blobs.into_iter().filter(|blob| object_name(blob).starts_with(prefix)),
+            );
+            silent.extend(page.unreachable);
             next = page.next;
         }
-        blobs.sort_by_cached_key(|blob| (name(blob), blob.blob));
+        blobs.sort_by_cached_key(|blob| (object_name(blob), blob.blob));
         let reason =
             |(node, reason)| printable(&format!("the files of {node} are not listed: {reason}"));
         Ok((blobs, combine_failures(&silent.into_iter().map(reason).collect::<Vec<_>>())))
     }
 }
 
-fn combine_failures(failures: &[String]) -> Outcome {
+fn combine_failures(failures: &[String]) -> CliResult {
     if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
 }
 
-fn name(blob: &QuarantinedBlob) -> String {
+fn object_name(blob: &QuarantinedBlob) -> String {
     format!("{}/{}", blob.bucket, blob.key)
 }
 
 impl QuarantineCommand {
     /// Runs the command.
-    pub async fn run(self, connect: &ConnectArgs, client: &Client, access: &KeyPair) -> Outcome {
+    pub async fn run(self, connect: &ConnectArgs, client: &Client, access: &KeyPair) -> CliResult {
         let cluster = Cluster { client, access };
         match self {
             QuarantineCommand::List { prefix } => {
@@ -112,7 +114,7 @@ impl QuarantineCommand {
             }
             QuarantineCommand::Recover { selection, into, replace } => {
                 let request =
-                    |blobs| QuarantineRequest::Recover { blobs, into: into.clone(), replace };
+                    |blobs| QuarantineRequest::Recover { blobs, bucket: into.clone(), replace };
                 recover(&cluster, selection, request, connect.output).await
             }
             QuarantineCommand::Discard { selection } => {
@@ -126,7 +128,7 @@ fn show(blobs: &[QuarantinedBlob], output: OutputFormat) {
     let row = |blob: &QuarantinedBlob| {
         let size = blob.size.map_or("incomplete".into(), format_bytes);
         let part = blob.upload.as_ref().map_or("-".into(), |(_, number)| number.to_string());
-        let object = if blob.bucket.is_empty() { "unknown".into() } else { name(blob) };
+        let object = if blob.bucket.is_empty() { "unknown".into() } else { object_name(blob) };
         [blob.blob.to_string(), blob.written.clone(), size, part, blob.nodes.join(","), object]
     };
     match output {
@@ -139,7 +141,7 @@ fn show(blobs: &[QuarantinedBlob], output: OutputFormat) {
     }
 }
 
-async fn discard(cluster: &Cluster<'_>, selection: &Selection, output: OutputFormat) -> Outcome {
+async fn discard(cluster: &Cluster<'_>, selection: &Selection, output: OutputFormat) -> CliResult {
     let (listed, complete) = cluster.list(selection.prefix.as_deref()).await?;
     complete?;
     let mut blobs: Vec<BlobId> = listed.iter().map(|blob| blob.blob).collect();
@@ -163,7 +165,7 @@ async fn recover(
     selection: Selection,
     request: impl Fn(Vec<BlobId>) -> QuarantineRequest,
     output: OutputFormat,
-) -> Outcome {
+) -> CliResult {
     let (listed, complete) = cluster.list(selection.prefix.as_deref()).await?;
     // A node that does not answer may have a newer version, or the last parts of an upload.
     let plans = match selection.blobs.first() {
@@ -200,7 +202,7 @@ async fn recover(
 }
 
 /// An object's name, and its blobs in order or the reason why they are unknown.
-type Plan = (String, Outcome<Vec<BlobId>>);
+type Plan = (String, CliResult<Vec<BlobId>>);
 
 /// Selects the blobs of each object's newest version. `listed` is sorted by key and age.
 fn plan(listed: &[QuarantinedBlob]) -> Vec<Plan> {
@@ -209,12 +211,12 @@ fn plan(listed: &[QuarantinedBlob]) -> Vec<Plan> {
         // All layers of an image are uploaded under one key.
         let is_layer = blob.bucket == IMAGES && blob.key.starts_with("uploads/");
         let upload = blob.upload.as_ref().map_or(blob.blob.to_string(), |(id, _)| id.clone());
-        objects.entry((name(blob), is_layer.then_some(upload))).or_default().push(blob);
+        objects.entry((object_name(blob), is_layer.then_some(upload))).or_default().push(blob);
     }
     objects.into_iter().map(|((name, _), blobs)| (name, newest_version(&blobs))).collect()
 }
 
-fn newest_version(blobs: &[&QuarantinedBlob]) -> Outcome<Vec<BlobId>> {
+fn newest_version(blobs: &[&QuarantinedBlob]) -> CliResult<Vec<BlobId>> {
     let Some((newest, older)) = blobs.split_last() else { return Ok(Vec::new()) };
     let Some((upload, _)) = &newest.upload else {
         // Not every part has its number in the header: older releases and UploadPartCopy leave it out.
@@ -247,7 +249,7 @@ mod tests {
     type Found<'a> = (u64, Option<(&'a str, u32)>);
 
     /// Plans blobs of one key, oldest first; returns their positions in each object.
-    fn planned(name: (&str, &str), blobs: &[Found]) -> Vec<Option<Vec<u8>>> {
+    fn plan_positions(name: (&str, &str), blobs: &[Found]) -> Vec<Option<Vec<u8>>> {
         let blob = |(id, (size, upload)): (u8, &Found)| QuarantinedBlob {
             blob: BlobId([id; 16]),
             bucket: name.0.into(),
@@ -265,13 +267,13 @@ mod tests {
     #[test]
     fn recovery_picks_the_newest_version_and_never_guesses() {
         let (key, part) = (("b", "k"), |id, number| (PART_MIN, Some((id, number))));
-        assert_eq!(planned(key, &[(1, None), (2, None)]), [Some(vec![1])]);
-        assert_eq!(planned(key, &[(PART_MIN, None)]), [Some(vec![0])]);
-        assert_eq!(planned(key, &[(PART_MIN, None), (2, None)]), [None]);
+        assert_eq!(plan_positions(key, &[(1, None), (2, None)]), [Some(vec![1])]);
+        assert_eq!(plan_positions(key, &[(PART_MIN, None)]), [Some(vec![0])]);
+        assert_eq!(plan_positions(key, &[(PART_MIN, None), (2, None)]), [None]);
         let resent = [part("old", 3), part("u", 2), part("u", 1), part("u", 2)];
-        assert_eq!(planned(key, &resent), [Some(vec![2, 3])]);
-        assert_eq!(planned(key, &[part("u", 1), part("u", 3)]), [None]);
-        let layers = planned((IMAGES, "uploads/shop"), &[part("u", 1), part("v", 1)]);
+        assert_eq!(plan_positions(key, &resent), [Some(vec![2, 3])]);
+        assert_eq!(plan_positions(key, &[part("u", 1), part("u", 3)]), [None]);
+        let layers = plan_positions((IMAGES, "uploads/shop"), &[part("u", 1), part("v", 1)]);
         assert_eq!(layers, [Some(vec![0]), Some(vec![1])]);
     }
 }

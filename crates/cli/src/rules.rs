@@ -1,6 +1,6 @@
 //! Checks local rule files and runs their unit tests.
 
-use crate::Outcome;
+use crate::CliResult;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use synod_base::decode_text;
@@ -11,7 +11,7 @@ use synod_supervisor::progress::Progress;
 /// promtool's exit code for lint warnings.
 const EXIT_LINT: i32 = 3;
 
-fn read(path: &Path) -> Outcome<String> {
+fn read(path: &Path) -> CliResult<String> {
     let display_path = path.display();
     let mut bytes = Vec::new();
     let read = if path.as_os_str() == "-" {
@@ -31,7 +31,7 @@ fn load_rule_file(path: &Path) -> Result<RuleFile, Vec<String>> {
 }
 
 /// Runs `synod rules check`.
-pub fn check(paths: &[PathBuf], lint_fatal: bool) -> Outcome {
+pub fn check(paths: &[PathBuf], lint_fatal: bool) -> CliResult {
     let (mut invalid, mut lint_warnings) = (0, 0);
     for path in paths {
         println!("Checking {}", path.display());
@@ -67,7 +67,7 @@ pub fn check(paths: &[PathBuf], lint_fatal: bool) -> Outcome {
 }
 
 /// Runs `synod rules test`.
-pub fn test(paths: &[PathBuf]) -> Outcome {
+pub fn test(paths: &[PathBuf]) -> CliResult {
     let mut failed = 0;
     for path in paths {
         println!("Unit Testing:  {}", path.display());

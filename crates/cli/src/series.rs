@@ -1,6 +1,6 @@
 //! `synod series`: offline access to a node's time series blocks.
 
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Subcommand};
 use std::fs;
 use std::io::ErrorKind;
@@ -11,7 +11,7 @@ use synod_tsdb::{BlockError, BlockId, unpack};
 #[derive(Args)]
 pub struct SeriesArgs {
     #[command(subcommand)]
-    what: SeriesCommand,
+    command: SeriesCommand,
 }
 
 #[derive(Subcommand)]
@@ -28,13 +28,13 @@ enum SeriesCommand {
 }
 
 /// Runs `synod series`.
-pub fn run(args: &SeriesArgs) -> Outcome {
-    match &args.what {
+pub fn run(args: &SeriesArgs) -> CliResult {
+    match &args.command {
         SeriesCommand::Unpack { dir, to } => unpack_all(dir, to),
     }
 }
 
-fn unpack_all(dir: &Path, to: &Path) -> Outcome {
+fn unpack_all(dir: &Path, to: &Path) -> CliResult {
     let blocks = block_dirs(dir)?;
     // Prometheus's tools expect a `wal` directory next to the blocks, even if it is empty.
     fs::create_dir_all(to.join("wal"))
@@ -54,20 +54,20 @@ fn unpack_all(dir: &Path, to: &Path) -> Outcome {
     match vanished {
         0 => Ok(()),
         _ => Err(format!(
-            "{vanished} blocks were deleted or compacted by the running node in the meantime: run it again"
+            "{vanished} blocks were deleted or compacted by the running node in the meantime: run this command again"
         )),
     }
 }
 
 /// Returns the block directories that `dir` refers to, oldest first.
-fn block_dirs(dir: &Path) -> Outcome<Vec<PathBuf>> {
+fn block_dirs(dir: &Path) -> CliResult<Vec<PathBuf>> {
     if dir.join("meta.json").exists() {
         // The directory's real name matters, even if it was given as `.`.
         let absolute_dir = dir.canonicalize().map_err(|e| format!("{}: {e}", dir.display()))?;
         return Ok(vec![absolute_dir]);
     }
-    let below = dir.join("series/blocks");
-    let blocks_dir = if below.exists() { &below } else { dir };
+    let nested_dir = dir.join("series/blocks");
+    let blocks_dir = if nested_dir.exists() { &nested_dir } else { dir };
     let entries = fs::read_dir(blocks_dir).map_err(|e| {
         format!("cannot read {}: {e}; is it a directory of blocks?", blocks_dir.display())
     })?;

@@ -1,6 +1,6 @@
 //! `synod sim`: a whole cluster on a simulated network, disk and clock.
 
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use std::path::PathBuf;
 use std::time::Instant;
@@ -74,7 +74,7 @@ impl SimArgs {
     }
 
     /// Runs the command.
-    pub fn run(self) -> Outcome {
+    pub fn run(self) -> CliResult {
         if !(1..=9).contains(&self.nodes) || self.clients == 0 {
             return Err("--nodes must be from 1 to 9, --clients at least 1".into());
         }
@@ -98,7 +98,7 @@ impl SimArgs {
         }
     }
 
-    fn run_one(&self) -> Outcome {
+    fn run_one(&self) -> CliResult {
         let started = Instant::now();
         let scenario = self.scenario(self.seed);
         let to = self.to.unwrap_or(self.from.saturating_add(500));
@@ -113,7 +113,7 @@ impl SimArgs {
         report_verdict(&report, &scenario)
     }
 
-    fn sweep(&self, count: u64) -> Outcome {
+    fn sweep(&self, count: u64) -> CliResult {
         let progress = synod_supervisor::progress::Progress::new("seeds");
         let started = Instant::now();
         let mut sum: Option<Report> = None;
@@ -123,8 +123,8 @@ impl SimArgs {
             if report.violation.is_some() {
                 progress.finish();
                 eprintln!("seed {seed} fails; looking for a smaller failing run");
-                let small = shrink(&scenario, SHRINK_RUNS).map_or(scenario, |(s, _)| s);
-                return report_verdict(&run(&small), &small);
+                let shrunk = shrink(&scenario, SHRINK_RUNS).map_or(scenario, |(s, _)| s);
+                return report_verdict(&run(&shrunk), &shrunk);
             }
             progress.show_count(seed - self.seed + 1, count);
             let sum = sum.get_or_insert(Report { violation: None, ..Report::default() });
@@ -164,7 +164,7 @@ fn print_summary(r: &Report, seeds: u64, started: Instant) {
     );
 }
 
-fn report_verdict(report: &Report, scenario: &Scenario) -> Outcome {
+fn report_verdict(report: &Report, scenario: &Scenario) -> CliResult {
     match &report.violation {
         None => {
             println!("no invariant was violated");

@@ -5,7 +5,7 @@
 //! everything before it. A restore never rewinds what clients have seen: the revision is bumped and
 //! the history is marked compacted. etcd snapshots can be read too.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::bbolt::Bbolt;
 use crate::client::{CellFlag, ConnectArgs, OutputFormat};
 use crate::up::shell_quote;
@@ -36,7 +36,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Args)]
 pub struct SnapshotArgs {
     #[command(subcommand)]
-    what: SnapshotCommand,
+    command: SnapshotCommand,
 }
 
 #[derive(Subcommand)]
@@ -124,7 +124,7 @@ pub(crate) struct NewNodeArgs {
 
 /// Summary of a snapshot file.
 struct SnapshotSummary {
-    head: SnapshotHeader,
+    header: SnapshotHeader,
     keys: u64,
     bytes: u64,
     /// The checksum at the end of the file, in hex.
@@ -134,10 +134,10 @@ struct SnapshotSummary {
 impl SnapshotSummary {
     fn json(&self) -> serde_json::Value {
         serde_json::json!({
-            "revision": self.head.revision,
-            "compacted": self.head.compacted,
-            "applied_index": self.head.applied,
-            "term": self.head.term,
+            "revision": self.header.revision,
+            "compacted": self.header.compacted,
+            "applied_index": self.header.applied,
+            "term": self.header.term,
             "keys": self.keys,
             "bytes": self.bytes,
             "sha256": self.sha256,
@@ -146,8 +146,8 @@ impl SnapshotSummary {
 }
 
 /// Runs `synod snapshot`.
-pub fn run(args: SnapshotArgs) -> Outcome {
-    match args.what {
+pub fn run(args: SnapshotArgs) -> CliResult {
+    match args.command {
         SnapshotCommand::Save { file, cell, connect } => {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
@@ -166,26 +166,26 @@ pub fn run(args: SnapshotArgs) -> Outcome {
     }
 }
 
-fn from_zookeeper(server: &str, path: &Path, auth: &[String], map_acl: &[String]) -> Outcome {
+fn from_zookeeper(server: &str, path: &Path, auth: &[String], map_acl: &[String]) -> CliResult {
     let tree = crate::zookeeper::read(server, auth, map_acl)?;
     let temp = TempFile::next_to(path)?;
-    let io = |e: std::io::Error| format!("{}: {e}", path.display());
-    let mut file = BufWriter::new(File::options().write(true).open(&temp.0).map_err(io)?);
+    let io_error = |e: std::io::Error| format!("{}: {e}", path.display());
+    let mut file = BufWriter::new(File::options().write(true).open(&temp.0).map_err(io_error)?);
     let mut written = Ok(());
-    let done = synod_kv_services::snapshot::write(tree.state, |piece, _| {
+    let result = synod_kv_services::snapshot::write(tree.state, |piece, _| {
         written = file.write_all(&piece);
         written.as_ref().map(drop).map_err(|e| Refusal::Unavailable(e.to_string()))
     });
-    written.map_err(io)?;
-    done.map_err(|reason| reason.to_string())?;
-    file.into_inner().map_err(|e| io(e.into_error()))?.sync_all().map_err(io)?;
+    written.map_err(io_error)?;
+    result.map_err(|reason| reason.to_string())?;
+    file.into_inner().map_err(|e| io_error(e.into_error()))?.sync_all().map_err(io_error)?;
     let summary = read(&temp.0, |_| Ok(())).map_err(|reason| with_path(path, &reason))?;
-    std::fs::rename(&temp.0, path).map_err(io)?;
+    std::fs::rename(&temp.0, path).map_err(io_error)?;
     println!(
         "saved {} nodes in {}, as of transaction {:#x}",
         tree.nodes,
         path.display(),
-        summary.head.revision
+        summary.header.revision
     );
     if tree.skipped > 0 {
         note(&format!(
@@ -197,7 +197,7 @@ fn from_zookeeper(server: &str, path: &Path, auth: &[String], map_acl: &[String]
 }
 
 fn status(summary: &SnapshotSummary, output: OutputFormat) {
-    let SnapshotSummary { head, keys, bytes, sha256 } = summary;
+    let SnapshotSummary { header: head, keys, bytes, sha256 } = summary;
     match output {
         OutputFormat::Json => println!("{}", summary.json()),
         OutputFormat::Text => println!(
@@ -216,7 +216,7 @@ impl TempFile {
         &self.0
     }
 
-    pub(crate) fn next_to(path: &Path) -> Outcome<TempFile> {
+    pub(crate) fn next_to(path: &Path) -> CliResult<TempFile> {
         let name = path.file_name().ok_or_else(|| format!("{}: no file", path.display()))?;
         // Use a random suffix, because PIDs are not unique across containers.
         let nonce = RandomState::new().hash_one(name);
@@ -239,10 +239,10 @@ pub(crate) async fn download(
     request: tonic::Request<pb::SnapshotRequest>,
     temp: &TempFile,
     path: &Path,
-) -> Outcome<u64> {
+) -> CliResult<u64> {
     let mut client = MaintenanceClient::new(server.clone()).max_decoding_message_size(usize::MAX);
-    let io = |e: std::io::Error| format!("{}: {e}", path.display());
-    let mut file = File::options().write(true).open(&temp.0).map_err(io)?;
+    let io_error = |e: std::io::Error| format!("{}: {e}", path.display());
+    let mut file = File::options().write(true).open(&temp.0).map_err(io_error)?;
     let response = client.snapshot(request).await.map_err(|e| match e.code() {
         tonic::Code::PermissionDenied => {
             format!(
@@ -253,25 +253,25 @@ pub(crate) async fn download(
         _ => words(&e),
     })?;
     let mut pieces = response.into_inner();
-    let mut done = 0u64;
+    let mut bytes_written = 0u64;
     let bar = synod_supervisor::progress::Progress::new("saving");
     while let Some(piece) = pieces.message().await.map_err(|e| words(&e))? {
-        file.write_all(&piece.blob).map_err(io)?;
-        done += piece.blob.len() as u64;
-        bar.show_bytes(done, done + piece.remaining_bytes);
+        file.write_all(&piece.blob).map_err(io_error)?;
+        bytes_written += piece.blob.len() as u64;
+        bar.show_bytes(bytes_written, bytes_written + piece.remaining_bytes);
     }
     bar.finish();
-    Ok(done)
+    Ok(bytes_written)
 }
 
-async fn save(path: &Path, cell: &CellFlag, connect: &ConnectArgs) -> Outcome {
+async fn save(path: &Path, cell: &CellFlag, connect: &ConnectArgs) -> CliResult {
     let (temp, channel) = (TempFile::next_to(path)?, connect.open().await?);
     let request = cell.wrap_request(connect, &channel, pb::SnapshotRequest {}).await?;
-    let done = download(&channel, request, &temp, path).await?;
-    let io = |e: std::io::Error| format!("{}: {e}", path.display());
-    File::open(&temp.0).and_then(|file| file.sync_all()).map_err(io)?;
+    let size = download(&channel, request, &temp, path).await?;
+    let io_error = |e: std::io::Error| format!("{}: {e}", path.display());
+    File::open(&temp.0).and_then(|file| file.sync_all()).map_err(io_error)?;
     let summary = read(&temp.0, |_| Ok(())).map_err(|reason| with_path(path, &reason))?;
-    std::fs::rename(&temp.0, path).map_err(io)?;
+    std::fs::rename(&temp.0, path).map_err(io_error)?;
     let mut cells = CellsClient::new(channel);
     // Listing cells needs a quorum, so it may time out.
     let listed = tokio::time::timeout(LIST_TIMEOUT, cells.list(v1::CellListRequest {}));
@@ -287,7 +287,7 @@ async fn save(path: &Path, cell: &CellFlag, connect: &ConnectArgs) -> Outcome {
         json["file"] = path.display().to_string().into();
         println!("{json}");
     } else {
-        println!("saved {} ({done} bytes)", path.display());
+        println!("saved {} ({size} bytes)", path.display());
     }
     Ok(())
 }
@@ -302,44 +302,44 @@ fn invalid_snapshot(reason: &str) -> String {
     format!("incomplete snapshot: {reason}")
 }
 
-/// Verifies the file and passes its records to `take`. Errors omit the path, which may be that of a
-/// temporary file.
-fn read(path: &Path, mut take: impl FnMut(Pairs) -> Outcome) -> Outcome<SnapshotSummary> {
-    let io = |e: std::io::Error| e.to_string();
-    let bytes = std::fs::metadata(path).map_err(io)?.len();
-    if is_etcd_snapshot(path).map_err(io)? {
+/// Verifies the file and passes its records to `on_batch`. Errors omit the path, which may be that
+/// of a temporary file.
+fn read(path: &Path, mut on_batch: impl FnMut(Pairs) -> CliResult) -> CliResult<SnapshotSummary> {
+    let io_error = |e: std::io::Error| e.to_string();
+    let bytes = std::fs::metadata(path).map_err(io_error)?.len();
+    if is_etcd_snapshot(path).map_err(io_error)? {
         // A raw copy of the database has no trailing checksum.
         let sha256 =
             if bytes % 512 == 32 { verify_checksum(path, bytes)?.1 } else { String::new() };
-        let (head, keys) = crate::etcd_snapshot::read(&Bbolt::open(path)?, take)?;
-        return Ok(SnapshotSummary { head, keys, bytes, sha256 });
+        let (head, keys) = crate::etcd_snapshot::read(&Bbolt::open(path)?, on_batch)?;
+        return Ok(SnapshotSummary { header: head, keys, bytes, sha256 });
     }
     if bytes < 512 + 32 || bytes % 512 != 32 {
-        return Err(invalid_snapshot("its size is invalid for a Synod snapshot"));
+        return Err(invalid_snapshot("invalid file size for a Synod snapshot"));
     }
     let (mut left, sha256) = verify_checksum(path, bytes)?;
-    let mut file = File::open(path).map_err(io)?;
+    let mut file = File::open(path).map_err(io_error)?;
     let (mut reader, mut keys) = (SnapshotReader::new(), 0);
     let mut buffer = vec![0; 1 << 20];
     while left > 0 {
-        let n = file.read(&mut buffer[..(1usize << 20).min(left as usize)]).map_err(io)?;
+        let n = file.read(&mut buffer[..(1usize << 20).min(left as usize)]).map_err(io_error)?;
         if n == 0 {
-            return Err(invalid_snapshot("its stated length exceeds the file size"));
+            return Err(invalid_snapshot("the declared length exceeds the file size"));
         }
         let pairs = reader.feed(&buffer[..n]).map_err(|e| invalid_snapshot(&e.to_string()))?;
         keys += pairs.iter().filter(|(space, _, _)| *space == Space::Latest).count() as u64;
-        take(pairs)?;
+        on_batch(pairs)?;
         left -= n as u64;
     }
     let head = reader.finish().map_err(|e| invalid_snapshot(&e.to_string()))?;
-    Ok(SnapshotSummary { head, keys, bytes, sha256 })
+    Ok(SnapshotSummary { header: head, keys, bytes, sha256 })
 }
 
 /// Opens a snapshot downloaded from etcd, after verifying its checksum.
-pub(crate) fn open_etcd_snapshot(path: &Path) -> Outcome<Bbolt> {
+pub(crate) fn open_etcd_snapshot(path: &Path) -> CliResult<Bbolt> {
     let bytes = std::fs::metadata(path).map_err(|e| e.to_string())?.len();
     if bytes % 512 != 32 {
-        return Err(invalid_snapshot("it ends early"));
+        return Err(invalid_snapshot("the file is truncated"));
     }
     verify_checksum(path, bytes)?;
     Bbolt::open(path)
@@ -348,22 +348,22 @@ pub(crate) fn open_etcd_snapshot(path: &Path) -> Outcome<Bbolt> {
 /// Returns whether the file is a bbolt (etcd) database, by checking the magic number after the
 /// first page's 16-byte header.
 fn is_etcd_snapshot(path: &Path) -> std::io::Result<bool> {
-    let mut begin = Vec::new();
-    File::open(path)?.take(20).read_to_end(&mut begin)?;
-    Ok(begin.get(16..) == Some(&crate::bbolt::MAGIC.to_le_bytes()[..]))
+    let mut header = Vec::new();
+    File::open(path)?.take(20).read_to_end(&mut header)?;
+    Ok(header.get(16..) == Some(&crate::bbolt::MAGIC.to_le_bytes()[..]))
 }
 
 /// Verifies the trailing checksum. Returns the data length stored before it, and the checksum.
-fn verify_checksum(path: &Path, bytes: u64) -> Outcome<(u64, String)> {
-    let io = |e: std::io::Error| e.to_string();
-    let mut file = File::open(path).map_err(io)?;
+fn verify_checksum(path: &Path, bytes: u64) -> CliResult<(u64, String)> {
+    let io_error = |e: std::io::Error| e.to_string();
+    let mut file = File::open(path).map_err(io_error)?;
     let (mut hash, mut left) = (Sha256::new(), bytes - 32);
     let mut buffer = vec![0; 1 << 20];
     let mut tail = [0u8; 8];
     while left > 0 {
-        let n = file.read(&mut buffer[..(1usize << 20).min(left as usize)]).map_err(io)?;
+        let n = file.read(&mut buffer[..(1usize << 20).min(left as usize)]).map_err(io_error)?;
         if n == 0 {
-            return Err(invalid_snapshot("it ends early"));
+            return Err(invalid_snapshot("the file is truncated"));
         }
         hash.update(&buffer[..n]);
         left -= n as u64;
@@ -372,19 +372,19 @@ fn verify_checksum(path: &Path, bytes: u64) -> Outcome<(u64, String)> {
         tail[8 - keep..].copy_from_slice(&buffer[n - keep..n]);
     }
     let mut stored = [0u8; 32];
-    file.read_exact(&mut stored).map_err(io)?;
+    file.read_exact(&mut stored).map_err(io_error)?;
     if hash.finalize()[..] != stored {
-        return Err(invalid_snapshot("its SHA-256 does not match"));
+        return Err(invalid_snapshot("SHA-256 checksum mismatch"));
     }
     let digits = stored.iter().map(|b| format!("{b:02x}")).collect();
     Ok((u64::from_le_bytes(tail), digits))
 }
 
-fn restore(args: &RestoreArgs) -> Outcome {
-    let wrong = |reason: String| with_path(&args.file, &reason);
+fn restore(args: &RestoreArgs) -> CliResult {
+    let file_error = |reason: String| with_path(&args.file, &reason);
     // Validate before creating anything. Other errors surface before the directory is finalized.
-    if !is_etcd_snapshot(&args.file).map_err(|e| wrong(e.to_string()))? {
-        read(&args.file, |_| Ok(())).map_err(wrong)?;
+    if !is_etcd_snapshot(&args.file).map_err(|e| file_error(e.to_string()))? {
+        read(&args.file, |_| Ok(())).map_err(file_error)?;
     }
     let mut files = BTreeMap::new();
     for (name, file) in &args.cells {
@@ -393,20 +393,20 @@ fn restore(args: &RestoreArgs) -> Outcome {
             return Err(format!("--cell {name} is given twice"));
         }
     }
-    let mut target = args.node.begin()?;
+    let mut target = args.node.create_target()?;
     let summary = read(&args.file, |pairs| target.put(pairs).map_err(|e| e.to_string()));
-    let keys = summary.map_err(wrong)?.keys;
+    let keys = summary.map_err(file_error)?.keys;
     let fill = |name: &str, cell: &mut RestoreTarget| {
         let summary = read(files[name], |pairs| cell.put(pairs).map_err(|e| e.to_string()));
         let summary = summary.map_err(|reason| StartError(with_path(files[name], &reason)))?;
         // Members restored from different files must not form one cell.
-        let mark = summary.sha256.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
-        cell.salt_token(mark.unwrap_or(summary.bytes));
+        let salt = summary.sha256.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
+        cell.salt_token(salt.unwrap_or(summary.bytes));
         Ok(())
     };
     let saved: Vec<&str> = files.keys().copied().collect();
-    let done = target.finish_with_cells(args.bump_revision, &saved, fill);
-    args.node.report(done.map_err(|e| e.to_string())?, keys, args.output);
+    let result = target.finish_with_cells(args.bump_revision, &saved, fill);
+    args.node.report(result.map_err(|e| e.to_string())?, keys, args.output);
     Ok(())
 }
 
@@ -421,7 +421,7 @@ impl NewNodeArgs {
     }
 
     /// Starts creating the data directory.
-    pub(crate) fn begin(&self) -> Outcome<RestoreTarget> {
+    pub(crate) fn create_target(&self) -> CliResult<RestoreTarget> {
         let Settings { name, data_dir, initial_cluster, .. } = &self.settings();
         let members = synod_server::settings::parse_initial_cluster(initial_cluster)?;
         RestoreTarget::create(data_dir, name, &members, &self.initial_cluster_token, self.protocol)
@@ -435,7 +435,7 @@ impl NewNodeArgs {
         bump: i64,
         keys: u64,
         output: OutputFormat,
-    ) -> Outcome {
+    ) -> CliResult {
         self.report(target.finish(bump).map_err(|e| e.to_string())?, keys, output);
         Ok(())
     }
@@ -443,12 +443,12 @@ impl NewNodeArgs {
     /// Prints the new revision, the cells that start empty, and how to start the node.
     pub(crate) fn report(
         &self,
-        done: (i64, Vec<(String, bytes::Bytes)>),
+        outcome: (i64, Vec<(String, bytes::Bytes)>),
         keys: u64,
         output: OutputFormat,
     ) {
         let Settings { name, data_dir, initial_cluster: cluster, .. } = &self.settings();
-        let (revision, empty) = done;
+        let (revision, empty) = outcome;
         for (cell, prefix) in &empty {
             let prefix = crate::client::display_inline(prefix);
             note(&format!(
@@ -470,8 +470,8 @@ impl NewNodeArgs {
                 })
             ),
             OutputFormat::Text => println!(
-                "restored into {dir} at revision {revision}; start it with --data-dir {} --name {} \
-             --initial-cluster {}",
+                "restored into {dir} at revision {revision}; start the \
+             node with --data-dir {} --name {} --initial-cluster {}",
                 shell_quote(&dir.to_string()),
                 shell_quote(name),
                 shell_quote(cluster)

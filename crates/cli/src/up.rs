@@ -2,7 +2,7 @@
 
 mod banner;
 
-use crate::Outcome;
+use crate::CliResult;
 use banner::{print_banner, s3_banner_lines};
 use clap::Args;
 use std::fs::File;
@@ -63,9 +63,9 @@ pub struct UpArgs {
 
 struct Node {
     name: String,
-    client: u16,
-    peer: u16,
-    http: u16,
+    client_port: u16,
+    peer_port: u16,
+    http_port: u16,
     /// The S3 port, if object storage is enabled.
     s3: Option<u16>,
     /// The ZooKeeper client port, if it is free.
@@ -76,7 +76,7 @@ struct Node {
 }
 
 impl UpArgs {
-    /// Returns the arguments for three nodes that run jobs, and start without data.
+    /// Returns the arguments for a fresh three-node cluster with jobs enabled.
     pub(crate) fn scratch(data_dir: &str, port_offset: Option<u16>) -> UpArgs {
         UpArgs {
             nodes: 3,
@@ -103,13 +103,14 @@ pub(crate) struct LocalCluster {
 
 impl LocalCluster {
     fn new(nodes: &[Node], proxy_plan: &ProxyPlan) -> LocalCluster {
-        let endpoints: Vec<_> = nodes.iter().map(|n| format!("127.0.0.1:{}", n.client)).collect();
+        let endpoints: Vec<_> =
+            nodes.iter().map(|n| format!("127.0.0.1:{}", n.client_port)).collect();
         let endpoints = endpoints.join(",");
         let export = format!("export SYNOD_ENDPOINTS={endpoints}");
         LocalCluster {
             endpoints,
-            export: (nodes[0].client != CLIENT_PORT).then_some(export),
-            console: format!("http://127.0.0.1:{}/console", nodes[0].client),
+            export: (nodes[0].client_port != CLIENT_PORT).then_some(export),
+            console: format!("http://127.0.0.1:{}/console", nodes[0].client_port),
             proxy: match proxy_plan {
                 ProxyPlan::Enabled(ports) => Some(ports.listen.clone()),
                 ProxyPlan::Unavailable(_) | ProxyPlan::Disabled => None,
@@ -118,16 +119,16 @@ impl LocalCluster {
     }
 }
 
-/// Work that runs on a local cluster. The cluster stops when it ends.
-pub(crate) type Workload = Pin<Box<dyn Future<Output = Outcome>>>;
+/// A future that runs against a local cluster. The cluster stops when the future completes.
+pub(crate) type Workload = Pin<Box<dyn Future<Output = CliResult>>>;
 
 /// Runs `synod up`.
-pub fn run(args: UpArgs) -> Outcome {
+pub fn run(args: UpArgs) -> CliResult {
     run_with(args, None)
 }
 
 /// Runs a local cluster. A `workload` replaces the banner.
-pub(crate) fn run_with(args: UpArgs, workload: Option<fn(LocalCluster) -> Workload>) -> Outcome {
+pub(crate) fn run_with(args: UpArgs, workload: Option<fn(LocalCluster) -> Workload>) -> CliResult {
     if args.nodes == 0 || args.nodes > NODES_MAX {
         return Err(format!("--nodes must be from 1 to {NODES_MAX}"));
     }
@@ -193,23 +194,23 @@ fn keep_free_ports<'a>(
 }
 
 /// Returns the port offset from the flag, or the one the data directory was created with.
-fn port_offset(args: &UpArgs) -> Outcome<u16> {
-    let kept = std::fs::read_to_string(args.data_dir.join(OFFSET_FILE)).unwrap_or_default();
-    let kept = kept.trim().parse().unwrap_or(0);
-    let is_new = args.fresh || !dir(0, &args.data_dir).join("member.json").exists();
+fn port_offset(args: &UpArgs) -> CliResult<u16> {
+    let saved_offset = std::fs::read_to_string(args.data_dir.join(OFFSET_FILE)).unwrap_or_default();
+    let saved_offset = saved_offset.trim().parse().unwrap_or(0);
+    let is_new = args.fresh || !node_dir(0, &args.data_dir).join("member.json").exists();
     match args.port_offset {
-        Some(wanted) if is_new || wanted == kept => Ok(wanted),
+        Some(wanted) if is_new || wanted == saved_offset => Ok(wanted),
         None if is_new => Ok(0),
-        None => Ok(kept),
+        None => Ok(saved_offset),
         Some(_) => Err(format!(
-            "{} holds a cluster with --port-offset {kept}: start it with that offset, or start over with --fresh",
+            "{} holds a cluster with --port-offset {saved_offset}: start it with that offset, or start over with --fresh",
             args.data_dir.display()
         )),
     }
 }
 
 /// Returns a node's data directory.
-fn dir(i: usize, data_dir: &Path) -> PathBuf {
+fn node_dir(i: usize, data_dir: &Path) -> PathBuf {
     data_dir.join(format!("n{}", i + 1))
 }
 
@@ -219,21 +220,22 @@ fn node(i: usize, data_dir: &Path, offset: u16) -> Node {
     let (row, column) = ((i / 3) as u16 * 100 + offset, (i % 3) as u16);
     let step = if column == 0 { 0 } else { PORT_STEP + (column - 1) * 10_000 };
     Node {
-        client: CLIENT_PORT + row + step,
-        peer: CLIENT_PORT + 1 + row + step,
-        http: HTTP_PORT + row + step,
+        client_port: CLIENT_PORT + row + step,
+        peer_port: CLIENT_PORT + 1 + row + step,
+        http_port: HTTP_PORT + row + step,
         s3: Some(S3_PORT + row + step),
         zookeeper: Some(ZOOKEEPER_PORT + row + step),
         // The fourth node's port would be that of the proxy's DNS, 8600.
         consul: (i != 3).then_some(CONSUL_PORT + row + step),
-        dir: dir(i, data_dir),
+        dir: node_dir(i, data_dir),
         name,
     }
 }
 
-fn check_ports(nodes: &[Node]) -> Outcome {
+fn check_ports(nodes: &[Node]) -> CliResult {
     for node in nodes {
-        for (purpose, port) in [("clients", node.client), ("peers", node.peer), ("http", node.http)]
+        for (purpose, port) in
+            [("clients", node.client_port), ("peers", node.peer_port), ("http", node.http_port)]
         {
             if let Err(e) = TcpListener::bind(("127.0.0.1", port)) {
                 return Err(format!(
@@ -274,9 +276,9 @@ fn offset_address(address: &str, offset: u16) -> String {
 }
 
 /// Chooses the proxy's addresses. A busy port is an error only if `--proxy` was given.
-fn plan_proxy(wanted: Option<&str>, offset: u16) -> Outcome<ProxyPlan> {
+fn plan_proxy(requested: Option<&str>, offset: u16) -> CliResult<ProxyPlan> {
     let address =
-        wanted.map_or_else(|| offset_address(synod_server::PROXY_LISTEN, offset), str::to_owned);
+        requested.map_or_else(|| offset_address(synod_server::PROXY_LISTEN, offset), str::to_owned);
     if address == "off" {
         return Ok(ProxyPlan::Disabled);
     }
@@ -285,7 +287,7 @@ fn plan_proxy(wanted: Option<&str>, offset: u16) -> Outcome<ProxyPlan> {
         let free = TcpListener::bind(&address).is_ok() && UdpSocket::bind(&address).is_ok();
         free.then_some(address)
     };
-    match (TcpListener::bind(&address), wanted) {
+    match (TcpListener::bind(&address), requested) {
         (Ok(_), _) => Ok(ProxyPlan::Enabled(ProxyPorts {
             listen: address,
             pages: free(synod_server::PROXY_PAGES),
@@ -298,18 +300,18 @@ fn plan_proxy(wanted: Option<&str>, offset: u16) -> Outcome<ProxyPlan> {
     }
 }
 
-fn prepare_dirs(args: &UpArgs, nodes: &[Node]) -> Outcome {
+fn prepare_dirs(args: &UpArgs, nodes: &[Node]) -> CliResult {
     if args.fresh && args.data_dir.exists() {
         // Remove only node directories, in case `--data-dir` was mistyped.
         for i in 0..NODES_MAX {
-            let dir = dir(i, &args.data_dir);
+            let dir = node_dir(i, &args.data_dir);
             if dir.join("LOCK").exists() {
                 std::fs::remove_dir_all(&dir)
                     .map_err(|e| format!("cannot remove {}: {e}", dir.display()))?;
             }
         }
     }
-    let extra = dir(nodes.len(), &args.data_dir);
+    let extra = node_dir(nodes.len(), &args.data_dir);
     if extra.join("member.json").exists() {
         return Err(format!(
             "{} holds a cluster with more than {} nodes: start it with its original --nodes, or \
@@ -336,40 +338,40 @@ fn prepare_dirs(args: &UpArgs, nodes: &[Node]) -> Outcome {
 /// Returns the arguments for starting a node.
 fn server_args(node: &Node, nodes: &[Node], args: &UpArgs) -> Vec<String> {
     let members: Vec<_> =
-        nodes.iter().map(|n| format!("{}=http://127.0.0.1:{}", n.name, n.peer)).collect();
+        nodes.iter().map(|n| format!("{}=http://127.0.0.1:{}", n.name, n.peer_port)).collect();
     let mut arguments = vec!["server".to_owned()];
-    let mut give = |name: &str, value: String| arguments.extend([format!("--{name}"), value]);
-    give("name", node.name.clone());
-    give("data-dir", node.dir.display().to_string());
-    give("listen-client-urls", format!("http://127.0.0.1:{}", node.client));
-    give("listen-peer-urls", format!("http://127.0.0.1:{}", node.peer));
-    give("listen-http-urls", format!("http://127.0.0.1:{}", node.http));
+    let mut add_flag = |name: &str, value: String| arguments.extend([format!("--{name}"), value]);
+    add_flag("name", node.name.clone());
+    add_flag("data-dir", node.dir.display().to_string());
+    add_flag("listen-client-urls", format!("http://127.0.0.1:{}", node.client_port));
+    add_flag("listen-peer-urls", format!("http://127.0.0.1:{}", node.peer_port));
+    add_flag("listen-http-urls", format!("http://127.0.0.1:{}", node.http_port));
     if let Some(port) = node.s3 {
-        give("listen-s3-urls", format!("http://127.0.0.1:{port}"));
+        add_flag("listen-s3-urls", format!("http://127.0.0.1:{port}"));
     }
     if let Some(port) = node.zookeeper {
-        give("listen-zookeeper-urls", format!("http://127.0.0.1:{port}"));
+        add_flag("listen-zookeeper-urls", format!("http://127.0.0.1:{port}"));
     }
     if let Some(port) = node.consul {
-        give("listen-consul-urls", format!("http://127.0.0.1:{port}"));
+        add_flag("listen-consul-urls", format!("http://127.0.0.1:{port}"));
     }
-    give("initial-cluster", members.join(","));
+    add_flag("initial-cluster", members.join(","));
     if let Some(protocol) = args.protocol {
-        give("protocol", protocol.to_string());
+        add_flag("protocol", protocol.to_string());
     }
     arguments.extend(args.jobs.then(|| "--jobs".to_owned()));
     arguments.extend(args.settings.iter().cloned());
     arguments
 }
 
-fn start(node: &Node, nodes: &[Node], args: &UpArgs) -> Outcome<Child> {
+fn start(node: &Node, nodes: &[Node], args: &UpArgs) -> CliResult<Child> {
     spawn(&server_args(node, nodes, args), &node.dir.join("log"))
         .map_err(|e| format!("cannot start {}: {e}", node.name))
 }
 
 /// Returns the arguments for starting the proxy.
 fn proxy_args(args: &UpArgs, ports: &ProxyPorts, nodes: &[Node]) -> Vec<String> {
-    let members: Vec<_> = nodes.iter().map(|n| format!("127.0.0.1:{}", n.client)).collect();
+    let members: Vec<_> = nodes.iter().map(|n| format!("127.0.0.1:{}", n.client_port)).collect();
     let registered = args.data_dir.join("registered").display().to_string();
     let (listen, members) = (&ports.listen, members.join(","));
     let mut arguments =
@@ -385,7 +387,7 @@ fn proxy_log(args: &UpArgs) -> PathBuf {
 }
 
 /// Spawns this binary as a child that exits when this process does.
-fn spawn(args: &[String], log: &Path) -> Outcome<Child> {
+fn spawn(args: &[String], log: &Path) -> CliResult<Child> {
     let program = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
     let log = File::options()
         .create(true)
@@ -412,7 +414,7 @@ async fn supervise(
     s3_disabled: Option<String>,
     apis: &[(&str, String)],
     workload: Option<fn(LocalCluster) -> Workload>,
-) -> Outcome {
+) -> CliResult {
     let started = Instant::now();
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
@@ -423,13 +425,13 @@ async fn supervise(
         children.push(start(node, nodes, args)?);
     }
     let mut reported = vec![false; nodes.len()];
-    let ended = tokio::select! {
+    let abort_reason = tokio::select! {
         ready = wait_ready(nodes, &mut children) => ready.err(),
         _ = interrupt.recv() => Some(String::new()),
         _ = terminate.recv() => Some(String::new()),
         _ = hangup.recv() => Some(String::new()),
     };
-    if let Some(reason) = ended {
+    if let Some(reason) = abort_reason {
         stop(&mut children).await;
         return if reason.is_empty() { Ok(()) } else { Err(reason) };
     }
@@ -442,12 +444,12 @@ async fn supervise(
     let mut workload = if let Some(workload) = workload {
         workload(LocalCluster::new(nodes, &proxy_plan))
     } else {
-        let after = started.elapsed();
-        let objects = match s3_disabled {
+        let startup_time = started.elapsed();
+        let s3_lines = match s3_disabled {
             Some(reason) => vec![reason],
             None => s3_banner_lines(nodes).await,
         };
-        print_banner(args, nodes, &mut children, &proxy_plan, (&objects, apis), after);
+        print_banner(args, nodes, &mut children, &proxy_plan, (&s3_lines, apis), startup_time);
         Box::pin(std::future::pending())
     };
     let outcome = loop {
@@ -506,36 +508,36 @@ fn exit_message(name: &str, log: &Path, status: &std::process::ExitStatus) -> St
 /// Returns the log lines that explain an exit: from the last error on, or else the last lines.
 fn exit_log_lines(log: &str, count: usize) -> String {
     let lines: Vec<&str> = log.lines().filter(|l| !l.trim().is_empty()).collect();
-    let names =
+    let is_error_line =
         |l: &&str| l.starts_with("error:") || l.starts_with("synod:") || l.contains(" ERROR ");
-    let from = lines.iter().rposition(names).unwrap_or(lines.len().saturating_sub(count));
+    let from = lines.iter().rposition(is_error_line).unwrap_or(lines.len().saturating_sub(count));
     lines[from..].iter().take(count).map(|l| format!("  {l}\n")).collect()
 }
 
 /// Waits until every running node knows a leader. A minority may have exited, so that one damaged
 /// member does not block the rest.
-async fn wait_ready(nodes: &[Node], children: &mut [Child]) -> Outcome {
+async fn wait_ready(nodes: &[Node], children: &mut [Child]) -> CliResult {
     let started = Instant::now();
     let mut ready = vec![false; nodes.len()];
     loop {
-        let mut ended = Vec::new();
+        let mut exit_messages = Vec::new();
         for ((node, child), ready) in nodes.iter().zip(children.iter_mut()).zip(&mut ready) {
             if let Ok(Some(status)) = child.try_wait() {
-                ended.push(exit_message(&node.name, &node.dir.join("log"), &status));
+                exit_messages.push(exit_message(&node.name, &node.dir.join("log"), &status));
                 *ready = true;
             } else if !*ready {
                 *ready = knows_leader(node).await;
             }
         }
-        if ended.len() * 2 >= nodes.len() {
-            return Err(ended.remove(0));
+        if exit_messages.len() * 2 >= nodes.len() {
+            return Err(exit_messages.remove(0));
         }
         if ready.iter().all(|ready| *ready) {
             return Ok(());
         }
         if started.elapsed() > READY_TIMEOUT {
-            let late = nodes.iter().zip(&ready).filter(|(_, ready)| !**ready);
-            let names: Vec<_> = late.map(|(node, _)| &*node.name).collect();
+            let unready = nodes.iter().zip(&ready).filter(|(_, ready)| !**ready);
+            let names: Vec<_> = unready.map(|(node, _)| &*node.name).collect();
             return Err(format!("{} not ready after {READY_TIMEOUT:?}", names.join(", ")));
         }
         tokio::time::sleep(Duration::from_millis(30)).await;
@@ -544,7 +546,7 @@ async fn wait_ready(nodes: &[Node], children: &mut [Child]) -> Outcome {
 
 async fn knows_leader(node: &Node) -> bool {
     let Ok(mut client) =
-        MaintenanceClient::connect(format!("http://127.0.0.1:{}", node.client)).await
+        MaintenanceClient::connect(format!("http://127.0.0.1:{}", node.client_port)).await
     else {
         return false;
     };
@@ -571,8 +573,8 @@ pub(crate) fn this_program() -> String {
 
 /// Quotes a string as one shell word.
 pub(crate) fn shell_quote(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
+    let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
+    if !word.is_empty() && word.chars().all(is_shell_safe) {
         word.into()
     } else {
         format!("'{}'", word.replace('\'', "'\\''"))
@@ -586,8 +588,8 @@ async fn stop(children: &mut [Child]) {
         }
     }
     for child in children {
-        let ended = tokio::time::timeout(Duration::from_secs(10), child.wait()).await;
-        if ended.is_err() {
+        let wait_result = tokio::time::timeout(Duration::from_secs(10), child.wait()).await;
+        if wait_result.is_err() {
             let _ = child.kill().await;
         }
     }

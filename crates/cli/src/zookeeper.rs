@@ -19,14 +19,15 @@ use synod_supervisor::note;
 use synod_supervisor::progress::Progress;
 use unwritable::AclMap;
 
-type Outcome<T = ()> = Result<T, String>;
+type CliResult<T = ()> = Result<T, String>;
 
 /// Number of znodes requested per batch.
 const BATCH_SIZE: usize = 200;
 /// Maximum response size in bytes.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
-/// The znode that lists ZooKeeper's servers. It is emptied so that clients do not go back.
+/// The znode that lists ZooKeeper's servers. It is emptied so that clients do not reconnect to
+/// those servers.
 const CONFIG_PATH: &str = "/zookeeper/config";
 
 const EXISTS: i32 = 3;
@@ -53,15 +54,15 @@ struct SourceZnode {
     acl: Acl,
 }
 
-fn malformed(_: Malformed) -> String {
-    "ZooKeeper's answer is malformed".into()
+fn malformed_response(_: Malformed) -> String {
+    "malformed response from ZooKeeper".into()
 }
 
 fn connection_error(e: std::io::Error) -> String {
-    format!("ZooKeeper's connection was lost: {e}")
+    format!("lost the connection to ZooKeeper: {e}")
 }
 
-fn stat(r: &mut JuteReader) -> Result<ZnodeStat, Malformed> {
+fn read_stat(r: &mut JuteReader) -> Result<ZnodeStat, Malformed> {
     Ok(ZnodeStat {
         czxid: r.long()?,
         mzxid: r.long()?,
@@ -77,7 +78,7 @@ fn stat(r: &mut JuteReader) -> Result<ZnodeStat, Malformed> {
     })
 }
 
-fn acl(r: &mut JuteReader) -> Result<Acl, Malformed> {
+fn read_acl(r: &mut JuteReader) -> Result<Acl, Malformed> {
     let entry = |r: &mut JuteReader| {
         let (perms, scheme, id) = (r.int()?, r.string()?, r.string()?);
         Ok(AclEntry { perms, grantee: AuthId { scheme, id } })
@@ -88,7 +89,7 @@ fn acl(r: &mut JuteReader) -> Result<Acl, Malformed> {
 }
 
 impl SourceSession {
-    fn open(address: &str, auth: &[String]) -> Outcome<SourceSession> {
+    fn open(address: &str, auth: &[String]) -> CliResult<SourceSession> {
         let stream = TcpStream::connect(address).map_err(|e| format!("{address}: {e}"))?;
         stream.set_read_timeout(Some(IO_TIMEOUT)).map_err(connection_error)?;
         let mut source = SourceSession { stream, last_zxid: 0 };
@@ -101,8 +102,10 @@ impl SourceSession {
         hello.put_u8(0);
         source.send(&hello)?;
         let mut welcome = JuteReader(source.receive()?);
-        let (_version, timeout) =
-            (welcome.int().map_err(malformed)?, welcome.int().map_err(malformed)?);
+        let (_version, timeout) = (
+            welcome.int().map_err(malformed_response)?,
+            welcome.int().map_err(malformed_response)?,
+        );
         if timeout <= 0 {
             return Err(format!("{address} refused to open a session"));
         }
@@ -117,24 +120,24 @@ impl SourceSession {
         Ok(source)
     }
 
-    fn send(&mut self, message: &[u8]) -> Outcome {
+    fn send(&mut self, message: &[u8]) -> CliResult {
         let length = (message.len() as i32).to_be_bytes();
         self.stream.write_all(&[&length, message].concat()).map_err(connection_error)
     }
 
-    fn receive(&mut self) -> Outcome<Bytes> {
+    fn receive(&mut self) -> CliResult<Bytes> {
         let mut length = [0; 4];
         self.stream.read_exact(&mut length).map_err(connection_error)?;
         let length = u32::from_be_bytes(length) as usize;
         if length > MAX_RESPONSE_BYTES {
-            return Err(malformed(Malformed));
+            return Err(malformed_response(Malformed));
         }
         let mut message = vec![0; length];
         self.stream.read_exact(&mut message).map_err(connection_error)?;
         Ok(message.into())
     }
 
-    fn send_request(&mut self, kind: i32, fill: impl FnOnce(&mut BytesMut)) -> Outcome {
+    fn send_request(&mut self, kind: i32, fill: impl FnOnce(&mut BytesMut)) -> CliResult {
         let mut request = BytesMut::new();
         request.put_i32(1);
         request.put_i32(kind);
@@ -143,46 +146,50 @@ impl SourceSession {
     }
 
     /// Reads the next response. Responses arrive in request order.
-    fn read_response(&mut self) -> Outcome<Result<JuteReader, i32>> {
+    fn read_response(&mut self) -> CliResult<Result<JuteReader, i32>> {
         let mut r = JuteReader(self.receive()?);
         let mut head = || Ok((r.int()?, r.long()?, r.int()?));
-        let (_, newest, error) = head().map_err(malformed)?;
+        let (_, newest, error) = head().map_err(malformed_response)?;
         self.last_zxid = self.last_zxid.max(newest);
         Ok(if error == 0 { Ok(r) } else { Err(error) })
     }
 
     /// Reads a znode and its children's names. Returns `None` if it has been deleted.
-    fn read_znode(&mut self, path: &Bytes) -> Outcome<Option<(SourceZnode, Vec<Bytes>)>> {
+    fn read_znode(&mut self, path: &Bytes) -> CliResult<Option<(SourceZnode, Vec<Bytes>)>> {
         let responses = [self.read_response()?, self.read_response()?, self.read_response()?];
-        let shown = String::from_utf8_lossy(path);
-        let closed = || {
+        let display_path = String::from_utf8_lossy(path);
+        let access_denied = || {
             format!(
-                "{shown}: its ACL denies access: pass --auth NAME:PASSWORD for a user with admin \
-                 permission on it"
+                "{display_path}: access denied by the znode's ACL: pass --auth \
+                 NAME:PASSWORD for a user with admin permission on the znode"
             )
         };
         let [Ok(mut data), Ok(mut about), Ok(mut names)] = responses else {
             let errors: Vec<i32> = responses.into_iter().filter_map(Result::err).collect();
             return match errors[..] {
-                [NO_AUTH, ..] => Err(closed()),
+                [NO_AUTH, ..] => Err(access_denied()),
                 [NO_NODE, ..] => Ok(None),
-                _ => Err(format!("{shown}: ZooKeeper returned errors: {errors:?}")),
+                _ => Err(format!("{display_path}: ZooKeeper returned errors: {errors:?}")),
             };
         };
-        let mut read = || {
-            let (data, stat) = (data.buffer()?, stat(&mut data)?);
-            let (acl, names) = (acl(&mut about)?, names.list(JuteReader::string)?);
+        let mut decode = || {
+            let (data, stat) = (data.buffer()?, read_stat(&mut data)?);
+            let (acl, names) = (read_acl(&mut about)?, names.list(JuteReader::string)?);
             Ok((SourceZnode { path: path.clone(), data, stat, acl }, names))
         };
-        let (found, names) = read().map_err(malformed)?;
+        let (found, names) = decode().map_err(malformed_response)?;
         // ZooKeeper masks digest hashes for clients without admin permission.
         let is_hidden = |entry: &AclEntry| {
             entry.grantee.scheme == "digest" && entry.grantee.id.ends_with(b":x")
         };
-        if found.acl.0.iter().any(is_hidden) { Err(closed()) } else { Ok(Some((found, names))) }
+        if found.acl.0.iter().any(is_hidden) {
+            Err(access_denied())
+        } else {
+            Ok(Some((found, names)))
+        }
     }
 
-    fn tree(&mut self) -> Outcome<Vec<SourceZnode>> {
+    fn read_tree(&mut self) -> CliResult<Vec<SourceZnode>> {
         let (mut znodes, mut left) = (Vec::new(), VecDeque::from([Bytes::from_static(b"/")]));
         let bar = Progress::new("reading");
         while !left.is_empty() {
@@ -204,14 +211,14 @@ impl SourceSession {
     }
 
     /// Checks that no znode has changed, which proves that the tree is a consistent snapshot.
-    fn verify_unchanged(&mut self, znodes: &[SourceZnode]) -> Outcome {
+    fn verify_unchanged(&mut self, znodes: &[SourceZnode]) -> CliResult {
         for batch in znodes.chunks(BATCH_SIZE) {
             for found in batch {
                 self.send_request(EXISTS, |out| put_path(out, &found.path))?;
             }
             for found in batch {
-                let current = self.read_response()?.map(|mut r| stat(&mut r)).ok().transpose();
-                if current.map_err(malformed)? != Some(found.stat) {
+                let current = self.read_response()?.map(|mut r| read_stat(&mut r)).ok().transpose();
+                if current.map_err(malformed_response)? != Some(found.stat) {
                     let path = String::from_utf8_lossy(&found.path);
                     return Err(format!(
                         "{path} changed during the copy: stop ZooKeeper's clients first"
@@ -238,34 +245,34 @@ pub struct ImportedTree {
     pub skipped: usize,
 }
 
-/// Reads the tree of the ZooKeeper at `address`. `auth` holds `NAME::PASSWORD_VARIABLE` pairs, and `map_acl`
+/// Reads the tree of the ZooKeeper at `address`. `auth` holds `NAME:PASSWORD` pairs, and `map_acl`
 /// the values of `--map-acl`. Warns about znodes that clients could not write in Synod.
-pub fn read(address: &str, auth: &[String], map_acl: &[String]) -> Outcome<ImportedTree> {
+pub fn read(address: &str, auth: &[String], map_acl: &[String]) -> CliResult<ImportedTree> {
     let acl_map = AclMap::parse(map_acl)?;
     let mut source = SourceSession::open(address, auth)?;
-    let mut znodes = source.tree()?;
+    let mut znodes = source.read_tree()?;
     source.verify_unchanged(&znodes)?;
     // If this fails, the session expires.
     let _ = source.send_request(CLOSE, |_| {});
-    let mut ephemeral: HashMap<Bytes, i32> = HashMap::new();
-    let found = znodes.len();
+    let mut ephemeral_counts: HashMap<Bytes, i32> = HashMap::new();
+    let total_count = znodes.len();
     znodes.retain(|node| {
         if node.stat.owner != 0
             && let Some((parent, _)) = split_path(&node.path)
         {
-            *ephemeral.entry(Bytes::copy_from_slice(parent)).or_default() += 1;
+            *ephemeral_counts.entry(Bytes::copy_from_slice(parent)).or_default() += 1;
         }
         node.stat.owner == 0
     });
-    let store = |e: synod_kv_state::StoreError| e.to_string();
+    let store_error = |e: synod_kv_state::StoreError| e.to_string();
     let (mut import, mut kept) = (StateImporter::default(), MemStore::new());
     // Sub-revision counters, to distinguish writes within one revision.
-    let mut written: HashMap<i64, u32> = HashMap::new();
-    kept.stage_begin().map_err(store)?;
+    let mut sub_revisions: HashMap<i64, u32> = HashMap::new();
+    kept.stage_begin().map_err(store_error)?;
     let nodes = znodes.len();
     for SourceZnode { path, data, mut stat, acl } in znodes {
         // Adjust the stat as if the ephemeral children had been deleted.
-        let ephemeral_count = ephemeral.get(&path).copied().unwrap_or_default();
+        let ephemeral_count = ephemeral_counts.get(&path).copied().unwrap_or_default();
         stat.children -= ephemeral_count;
         stat.cversion = stat.cversion.wrapping_add(ephemeral_count);
         let data = if path == CONFIG_PATH { Some(Bytes::new()) } else { data };
@@ -274,13 +281,13 @@ pub fn read(address: &str, auth: &[String], map_acl: &[String]) -> Outcome<Impor
             note(&format!("warning: {warning}"));
         }
         for pair in znode_pairs(&path, data, &stat, acl) {
-            let sub = written.entry(pair.mod_revision).or_default();
-            kept.stage_put(import.pair(pair, *sub)).map_err(store)?;
+            let sub = sub_revisions.entry(pair.mod_revision).or_default();
+            kept.stage_put(import.pair(pair, *sub)).map_err(store_error)?;
             *sub += 1;
         }
     }
-    kept.stage_put(import.finish(source.last_zxid, &AuthStore::default())).map_err(store)?;
-    kept.stage_swap().map_err(store)?;
-    let state = StateMachine::open(kept, StateLimits::default()).map_err(store)?;
-    Ok(ImportedTree { state: state.reader().published(), nodes, skipped: found - nodes })
+    kept.stage_put(import.finish(source.last_zxid, &AuthStore::default())).map_err(store_error)?;
+    kept.stage_swap().map_err(store_error)?;
+    let state = StateMachine::open(kept, StateLimits::default()).map_err(store_error)?;
+    Ok(ImportedTree { state: state.reader().published(), nodes, skipped: total_count - nodes })
 }

@@ -25,7 +25,7 @@ pub struct Access {
     tls: Option<ClientTls>,
     credentials: Credentials,
     user: Option<(String, String)>,
-    inside: Option<Arc<dyn Fn() -> DuplexStream + Send + Sync>>,
+    in_process_connector: Option<Arc<dyn Fn() -> DuplexStream + Send + Sync>>,
 }
 
 /// Optional request credentials, generated for each request because tokens expire.
@@ -64,11 +64,11 @@ impl Interceptor for Credentials {
     }
 }
 
-/// A parsed endpoint: `host::port` with an optional scheme and credentials.
+/// A parsed endpoint: `host:port` with an optional scheme and credentials.
 struct ParsedEndpoint<'a> {
-    /// `host::port`
+    /// `host:port`
     address: &'a str,
-    /// `name::password`
+    /// `name:password`
     user: Option<&'a str>,
     /// Whether the scheme selects TLS; `None` without a scheme.
     tls: Option<bool>,
@@ -87,7 +87,7 @@ impl ParsedEndpoint<'_> {
     }
 }
 
-/// Returns the `host::port` part of an endpoint.
+/// Returns the `host:port` part of an endpoint.
 pub fn address_of(endpoint: &str) -> &str {
     ParsedEndpoint::parse(endpoint).address
 }
@@ -97,10 +97,10 @@ fn basic_auth(user: &str) -> String {
 }
 
 impl Access {
-    /// Enables TLS, trusting the CA in `ca` and presenting `own` (client certificate and key). All
+    /// Enables TLS, trusting the CA in `ca` and presenting `identity` (client certificate and key). All
     /// files are PEM.
-    pub fn with_tls(self, ca: &Path, own: Option<(&Path, &Path)>) -> Result<Access, Error> {
-        let tls = ClientTls::open(ca, own).map_err(Error::BadEndpoint)?;
+    pub fn with_tls(self, ca: &Path, identity: Option<(&Path, &Path)>) -> Result<Access, Error> {
+        let tls = ClientTls::open(ca, identity).map_err(Error::BadEndpoint)?;
         Ok(Access { tls: Some(tls), ..self })
     }
 
@@ -137,7 +137,7 @@ impl Access {
         Access { credentials: Credentials(Some(Arc::new(provider))), ..self }
     }
 
-    /// Authenticates as `user` with the cluster file that secures the cluster.
+    /// Authenticates as `user` with a client certificate issued by the CA in the cluster file.
     pub fn with_cluster_file(self, file: &Path, user: &str) -> Result<Access, Error> {
         let tls = ClusterCa::client_tls(file, user).map_err(Error::BadEndpoint)?;
         Ok(Access { tls: Some(tls), ..self })
@@ -145,7 +145,7 @@ impl Access {
 
     /// Connects to an in-process server through `connect`, ignoring the endpoints.
     pub fn with_inside(self, connect: impl Fn() -> DuplexStream + Send + Sync + 'static) -> Access {
-        Access { inside: Some(Arc::new(connect)), ..self }
+        Access { in_process_connector: Some(Arc::new(connect)), ..self }
     }
 
     /// Returns the `authorization` header for HTTP requests.
@@ -167,10 +167,10 @@ impl Access {
 
     /// Connects to the in-process node, if there is one.
     pub(crate) fn connect_in_process(&self) -> Option<DuplexStream> {
-        self.inside.as_ref().map(|connect| connect())
+        self.in_process_connector.as_ref().map(|connect| connect())
     }
 
-    /// Connects to `host::port`, `http://host:port` or `https://host:port`. Without a scheme, uses
+    /// Connects to `host:port`, `http://host:port` or `https://host:port`. Without a scheme, uses
     /// TLS if certificates are configured.
     pub async fn dial(&self, endpoint: &str, protocol: &str) -> io::Result<Stream> {
         let ParsedEndpoint { address, tls: wants_tls, .. } = ParsedEndpoint::parse(endpoint);
@@ -178,7 +178,9 @@ impl Access {
             (Some(false), _) | (None, None) => None,
             (_, Some(tls)) => Some(tls),
             (Some(true), None) => {
-                return Err(io::Error::other("it requires TLS: specify a trusted CA certificate"));
+                return Err(io::Error::other(
+                    "the endpoint requires TLS: specify a trusted CA certificate",
+                ));
             }
         };
         let stream = TcpStream::connect(address).await?;
@@ -203,14 +205,15 @@ impl Access {
                 format!("the endpoint {address} contains a user name: pass it with --user instead");
             return Err(Error::BadEndpoint(reason));
         }
-        let bad = |_| {
+        let invalid_endpoint = |_| {
             Error::BadEndpoint(format!(
                 "endpoint {endpoint:?} is not an address: expected HOST:PORT"
             ))
         };
-        let transport = Endpoint::from_shared(format!("http://{address}")).map_err(bad)?;
+        let transport =
+            Endpoint::from_shared(format!("http://{address}")).map_err(invalid_endpoint)?;
         let transport = settings(transport);
-        if let Some(connect) = self.inside.clone() {
+        if let Some(connect) = self.in_process_connector.clone() {
             let connect = tower::service_fn(move |_: Uri| {
                 let stream = TokioIo::new(connect());
                 async move { Ok::<_, io::Error>(stream) }
@@ -218,8 +221,9 @@ impl Access {
             let channel = transport.connect_with_connector_lazy(connect);
             return Ok(InterceptedService::new(channel, self.credentials.clone()));
         }
-        let plain = wants_tls != Some(true) && (wants_tls == Some(false) || self.tls.is_none());
-        let channel = match plain {
+        let is_plaintext =
+            wants_tls != Some(true) && (wants_tls == Some(false) || self.tls.is_none());
+        let channel = match is_plaintext {
             // The transport's default connector applies the TCP keepalive settings.
             true => transport.connect_lazy(),
             false => {
@@ -256,10 +260,10 @@ mod tests {
         assert!(!format!("{access:?}{:?}", access.credentials.value()).contains("YW5u"));
         assert_eq!(access.header_at("http://a:1"), access.header());
         assert_eq!(access.header_at("http://b:c@a:1").as_deref(), Some("Basic Yjpj"));
-        let file = tempfile::NamedTempFile::new().expect("a file");
+        let file = tempfile::NamedTempFile::new().unwrap();
         let pair = synod_tls::self_signed(vec!["a".into()], std::time::Duration::from_secs(60));
-        std::fs::write(file.path(), pair.expect("a certificate").cert).expect("written");
-        let access = access.with_tls(file.path(), None).expect("a certificate");
+        std::fs::write(file.path(), pair.unwrap().cert).unwrap();
+        let access = access.with_tls(file.path(), None).unwrap();
         assert_eq!(access.header_at("http://a:1"), None);
         assert_eq!(access.header_at("a:1"), access.header());
     }

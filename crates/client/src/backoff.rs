@@ -18,8 +18,8 @@ pub(crate) fn jittered(mean: Duration) -> Duration {
 /// over all `endpoints`, as long as one pass fits into `round`.
 pub(crate) fn mean_delay(failures: u32, endpoints: usize, round: Duration) -> Duration {
     let endpoints = u32::try_from(endpoints).unwrap_or(u32::MAX).max(1);
-    let longest = (round / endpoints).clamp(INITIAL_DELAY, MAX_DELAY);
-    INITIAL_DELAY.saturating_mul(2_u32.saturating_pow(failures / endpoints)).min(longest)
+    let max_delay = (round / endpoints).clamp(INITIAL_DELAY, MAX_DELAY);
+    INITIAL_DELAY.saturating_mul(2_u32.saturating_pow(failures / endpoints)).min(max_delay)
 }
 
 #[cfg(test)]

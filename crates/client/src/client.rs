@@ -37,7 +37,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client from member addresses (`http://host:port` or `host::port`). A subset is
+    /// Creates a client from member addresses (`http://host:port` or `host:port`). A subset is
     /// enough; with all members, the client survives the failure of any minority. It connects
     /// lazily, on the current runtime.
     pub async fn connect<S: AsRef<str>>(
@@ -68,8 +68,9 @@ impl Client {
         Session::resume(self.clone(), left, options).await
     }
 
-    /// Opens a session for a program that the owner of session `within` waits for, which enables
-    /// deadlock detection. `synod lock` passes that ID to its child in `SYNOD_SESSION`.
+    /// Opens a child session of session `within`, whose owner is waiting for this program. The link
+    /// enables deadlock detection. `synod lock` passes the parent's ID to its child in
+    /// `SYNOD_SESSION`.
     pub async fn open_session_within(
         &self,
         options: SessionOptions,
@@ -189,7 +190,7 @@ impl Client {
 
     /// Watches a key for future writes.
     pub fn follow(&self, key: &str) -> Follower {
-        Follower { client: self.clone(), key: key.into(), seen: None, open: None }
+        Follower { client: self.clone(), key: key.into(), last_revision: None, stream: None }
     }
 
     /// Returns a key's value.
@@ -213,7 +214,7 @@ impl Client {
         let mut tries = 0;
         loop {
             tries += 1;
-            match self.hedged(&call).await {
+            match self.call_hedged(&call).await {
                 Err(Error::Unavailable(_)) if tries < 2 * self.endpoints.count() => {}
                 done => return done.map(tonic::Response::into_inner),
             }
@@ -230,18 +231,18 @@ impl Client {
         loop {
             tries += 1;
             let (number, channel) = self.endpoints.current();
-            let done = call(channel).await;
-            let elsewhere = done.as_ref().is_err_and(is_learner_rejection);
-            let done = self.record_outcome(number, done);
-            if !elsewhere || tries >= self.endpoints.count() {
-                return done.map(tonic::Response::into_inner);
+            let result = call(channel).await;
+            let is_learner = result.as_ref().is_err_and(is_learner_rejection);
+            let result = self.record_outcome(number, result);
+            if !is_learner || tries >= self.endpoints.count() {
+                return result.map(tonic::Response::into_inner);
             }
         }
     }
 
     /// Calls the current endpoint and, if it is slow, the next one too. A process may be stalled
     /// behind a healthy connection.
-    async fn hedged<T, F>(
+    async fn call_hedged<T, F>(
         &self,
         call: &impl Fn(Connection) -> F,
     ) -> Result<tonic::Response<T>, Error>
@@ -255,7 +256,7 @@ impl Client {
             if let Ok(done) = tokio::time::timeout(HEDGE_AFTER, &mut first).await {
                 return self.record_outcome(number, done);
             }
-            let (other, channel) = self.endpoints.after(number);
+            let (other, channel) = self.endpoints.next_after(number);
             let second = call(channel);
             tokio::select! {
                 done = &mut first => return self.record_outcome(number, done),
@@ -277,30 +278,30 @@ impl Client {
     /// receives no updates even though our connection to it may be healthy.
     pub(crate) async fn await_or_failover<T>(
         &self,
-        number: usize,
+        endpoint: usize,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Error> {
-        let done = tokio::select! {
+        let result = tokio::select! {
             biased;
             done = call => done,
-            () = wait_for_failover(self, number) => Err(failed_over_status()),
+            () = wait_for_failover(self, endpoint) => Err(failed_over_status()),
         };
-        self.record_outcome(number, done)
+        self.record_outcome(endpoint, result)
     }
 
     /// Records the call's outcome for the endpoint, failing over if it did not respond.
     pub(crate) fn record_outcome<T>(
         &self,
-        number: usize,
-        done: Result<T, Status>,
+        endpoint: usize,
+        result: Result<T, Status>,
     ) -> Result<T, Error> {
-        done.inspect(|_| self.endpoints.mark_responded(number)).map_err(|status| {
+        result.inspect(|_| self.endpoints.mark_responded(endpoint)).map_err(|status| {
             if is_unanswered(&status) {
-                self.endpoints.mark_failed(number);
-                let name = self.endpoints.name(number);
+                self.endpoints.mark_failed(endpoint);
+                let name = self.endpoints.name(endpoint);
                 let message = match reason(&status) {
                     // This endpoint has never responded, so it may not be a gRPC server.
-                    message if message == WENT_AWAY && !self.endpoints.has_responded(number) => {
+                    message if message == WENT_AWAY && !self.endpoints.has_responded(endpoint) => {
                         NO_GRPC.to_owned()
                     }
                     message => message,
@@ -314,7 +315,7 @@ impl Client {
 
 /// Returns the status for a call abandoned because the client failed over.
 pub(crate) fn failed_over_status() -> Status {
-    Status::unavailable("it was recently unreachable")
+    Status::unavailable("the endpoint was recently unreachable")
 }
 
 /// A watch on the writes to one key.
@@ -322,8 +323,8 @@ pub struct Follower {
     client: Client,
     key: String,
     /// Revision of the last write seen, or the revision at which the watch began.
-    seen: Option<i64>,
-    open: Option<WatchStream>,
+    last_revision: Option<i64>,
+    stream: Option<WatchStream>,
 }
 
 /// A watch stream to one member.
@@ -342,16 +343,16 @@ impl Follower {
     /// and reports only the latest of any missed writes.
     pub async fn next(&mut self) -> Result<Bytes, Error> {
         // Restored only on success.
-        let mut open = match self.open.take() {
+        let mut open = match self.stream.take() {
             Some(open) => open,
             None => self.watch().await?,
         };
         loop {
             while let Some(kv) = open.pending.pop_front() {
                 // The watch may repeat the value read when it was opened.
-                if self.seen.is_none_or(|seen| kv.mod_revision > seen) {
-                    self.seen = Some(kv.mod_revision);
-                    self.open = Some(open);
+                if self.last_revision.is_none_or(|seen| kv.mod_revision > seen) {
+                    self.last_revision = Some(kv.mod_revision);
+                    self.stream = Some(open);
                     return Ok(kv.value);
                 }
             }
@@ -386,7 +387,7 @@ impl Follower {
             return Err(Error::Unavailable("the watch was refused".into()));
         }
         let mut pending = VecDeque::new();
-        match self.seen {
+        match self.last_revision {
             // Read only after the watch exists, so that no write falls in between.
             Some(_) => {
                 let get = pb::RangeRequest { key, ..Default::default() };
@@ -396,7 +397,7 @@ impl Follower {
                     .await?;
                 pending.extend(found.into_inner().kvs);
             }
-            None => self.seen = created.header.map(|h| h.revision),
+            None => self.last_revision = created.header.map(|h| h.revision),
         }
         Ok(WatchStream { endpoint, _requests: requests, responses, pending })
     }

@@ -117,17 +117,17 @@ impl<'a> Candidate<'a> {
                 ..Default::default()
             },
         );
-        let won = tokio::select! {
+        let outcome = tokio::select! {
             won = campaign_with_retry(client, acquisitions, request) => won,
             () = session.over() => Err(Error::SessionOver),
         };
         guard.disarm();
-        let bad = |e| Error::Refused(Status::internal(format!("{e}")));
-        let sequencer = won?.parse::<Sequencer>().map_err(bad)?;
+        let invalid_sequencer = |e| Error::Refused(Status::internal(format!("{e}")));
+        let sequencer = outcome?.parse::<Sequencer>().map_err(invalid_sequencer)?;
         let (name, runtime) = (self.name.clone(), self.runtime.clone());
-        let leadership = Leadership { session, name, sequencer, leads: true, runtime };
+        let leadership = Leadership { session, name, sequencer, is_leader: true, runtime };
         // On failure, dropping `leadership` resigns in the background.
-        session.relied_on().await.then_some(leadership).ok_or(Error::SessionOver)
+        session.wait_until_safe().await.then_some(leadership).ok_or(Error::SessionOver)
     }
 
     /// Withdraws the candidacy. A dropped candidate withdraws in the background instead, so its
@@ -150,8 +150,8 @@ impl Drop for Candidate<'_> {
     }
 }
 
-/// Retries until a server decides, and returns the sequencer. The attempt number lets a retry find
-/// its own queue entry.
+/// Retries until a server gives a definite answer, and returns the sequencer. The attempt number
+/// lets a retry find its own queue entry.
 async fn campaign_with_retry(
     client: &Client,
     acquisitions: &Acquisitions,
@@ -159,14 +159,14 @@ async fn campaign_with_retry(
 ) -> Result<String, Error> {
     loop {
         let (number, channel) = client.endpoints.current();
-        let cleaned = acquisitions.cleaned();
+        let cleanups_before = acquisitions.cleanup_count();
         let mut elections = ElectionClient::new(channel);
         match client.await_or_failover(number, elections.campaign(request.clone())).await {
             Ok(response) => return Ok(response.into_inner().sequencer),
             Err(Error::Unavailable(_)) => tokio::time::sleep(jittered(RETRY_DELAY)).await,
             // The entry may belong to a call that was just cancelled.
             Err(Error::Refused(s)) if s.code() == Code::AlreadyExists => {
-                if !acquisitions.left(cleaned).await {
+                if !acquisitions.wait_for_cleanups(cleanups_before).await {
                     return Err(Error::Refused(s));
                 }
             }
@@ -189,7 +189,7 @@ pub struct Leadership<'a> {
     session: &'a Session,
     name: String,
     sequencer: Sequencer,
-    leads: bool,
+    is_leader: bool,
     runtime: Handle,
 }
 
@@ -221,14 +221,14 @@ impl Leadership<'_> {
         tokio::select! {
             () = self.session.closer_than(margin) => Stop::Deadline,
             () = self.session.client().lost(&self.sequencer) => Stop::Deposed,
-            owner = self.outranked() => Stop::Outranked(owner),
+            owner = self.wait_outranked() => Stop::Outranked(owner),
         }
     }
 
-    async fn outranked(&self) -> String {
+    async fn wait_outranked(&self) -> String {
         loop {
-            let mut seen = self.session.client().observe(&self.name);
-            while let Ok(leadership) = seen.next().await {
+            let mut observer = self.session.client().observe(&self.name);
+            while let Ok(leadership) = observer.next().await {
                 let candidates: Vec<_> = leadership.candidates.into_iter().map(candidate).collect();
                 if let Some(better) = preempting_candidate(&candidates, self.session.id()) {
                     return better.record.owner.clone();
@@ -243,7 +243,7 @@ impl Leadership<'_> {
     pub async fn resign(mut self) -> Result<(), Error> {
         let resigned = resign(self.session.client(), &self.sequencer).await;
         // If unavailable, `Drop` retries in the background.
-        self.leads = matches!(resigned, Err(Error::Unavailable(_)));
+        self.is_leader = matches!(resigned, Err(Error::Unavailable(_)));
         resigned
     }
 }
@@ -262,7 +262,7 @@ fn candidate(c: v1::ElectionCandidate) -> synod_kv_coordination::Candidate {
 
 impl Drop for Leadership<'_> {
     fn drop(&mut self) {
-        if self.leads {
+        if self.is_leader {
             let (client, s) = (self.session.client().clone(), self.sequencer.clone());
             // If this fails, leadership ends with the session.
             self.runtime.spawn(async move { resign(&client, &s).await });

@@ -27,7 +27,7 @@ pub(crate) struct Endpoints {
 }
 
 impl Endpoints {
-    /// Creates lazy channels. `access` decides whether a bare `host::port` uses TLS.
+    /// Creates lazy channels. `access` decides whether a bare `host:port` uses TLS.
     pub fn new<S: AsRef<str>>(
         endpoints: impl IntoIterator<Item = S>,
         access: &Access,
@@ -47,7 +47,7 @@ impl Endpoints {
         let channel = |text: &String| access.lazily(text, settings);
         let channels = names.iter().map(channel).collect::<Result<Vec<_>, Error>>()?;
         if channels.is_empty() {
-            return Err(Error::BadEndpoint("no endpoint is given".into()));
+            return Err(Error::BadEndpoint("no endpoint was given".into()));
         }
         let responded = names.iter().map(|_| AtomicBool::new(false)).collect();
         let (current, access) = (AtomicUsize::new(0), access.clone());
@@ -55,18 +55,18 @@ impl Endpoints {
     }
 
     /// Returns the endpoint as configured.
-    pub fn name(&self, number: usize) -> &str {
-        &self.names[number]
+    pub fn name(&self, index: usize) -> &str {
+        &self.names[index]
     }
 
     /// Records a response, which proves that the endpoint is a Synod server.
-    pub fn mark_responded(&self, number: usize) {
-        self.responded[number].store(true, Ordering::Relaxed);
+    pub fn mark_responded(&self, index: usize) {
+        self.responded[index].store(true, Ordering::Relaxed);
     }
 
     /// Returns whether the endpoint has ever responded.
-    pub fn has_responded(&self, number: usize) -> bool {
-        self.responded[number].load(Ordering::Relaxed)
+    pub fn has_responded(&self, index: usize) -> bool {
+        self.responded[index].load(Ordering::Relaxed)
     }
 
     /// Returns the number of endpoints.
@@ -76,19 +76,19 @@ impl Endpoints {
 
     /// Returns the current endpoint and its index for [`Endpoints::mark_failed`].
     pub fn current(&self) -> (usize, Connection) {
-        let number = self.current.load(Ordering::Relaxed);
-        (number, self.channels[number].clone())
+        let index = self.current.load(Ordering::Relaxed);
+        (index, self.channels[index].clone())
     }
 
-    /// Returns the failover target for endpoint `number`.
-    pub fn after(&self, number: usize) -> (usize, Connection) {
-        let next = (number + 1) % self.channels.len();
+    /// Returns the failover target for endpoint `index`.
+    pub fn next_after(&self, index: usize) -> (usize, Connection) {
+        let next = (index + 1) % self.channels.len();
         (next, self.channels[next].clone())
     }
 
-    /// Fails over from endpoint `number`, unless another call already has.
-    pub fn mark_failed(&self, number: usize) {
-        let next = (number + 1) % self.channels.len();
-        let _ = self.current.compare_exchange(number, next, Ordering::Relaxed, Ordering::Relaxed);
+    /// Fails over from endpoint `index`, unless another call already has.
+    pub fn mark_failed(&self, index: usize) {
+        let next = (index + 1) % self.channels.len();
+        let _ = self.current.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 }

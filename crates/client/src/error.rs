@@ -124,8 +124,8 @@ pub fn reason(status: &Status) -> String {
     }
 }
 
-/// Returns whether no server decided the call: none was reachable, the connection broke, or the
-/// cell had no leader in time.
+/// Returns whether the call got no definite answer: no server was reachable, the connection broke,
+/// or the cell had no leader in time.
 pub(crate) fn is_unanswered(status: &Status) -> bool {
     // Transport errors have a source; server errors do not.
     status.code() == Code::Unavailable
@@ -156,11 +156,11 @@ mod tests {
     /// Returns the client's error for a server that sends these bytes and closes the connection,
     /// immediately or after a short delay.
     async fn error_text(response: Vec<u8>, at_once: bool, has_answered: bool) -> String {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let at = listener.local_addr().expect("an address").to_string();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
             loop {
-                let (mut stream, _) = listener.accept().await.expect("a client");
+                let (mut stream, _) = listener.accept().await.unwrap();
                 let mut buffer = [0; 4096];
                 let _ = stream.read(&mut buffer).await;
                 let _ = stream.write_all(&response).await;
@@ -169,7 +169,7 @@ mod tests {
                 }
             }
         });
-        let client = Client::connect([at]).await.expect("a client");
+        let client = Client::connect([address]).await.unwrap();
         if has_answered {
             client.endpoints.mark_responded(0);
         }
@@ -190,8 +190,8 @@ mod tests {
                 let closed = error_text(stops.clone(), at_once, true).await;
                 assert!(closed.contains(super::WENT_AWAY), "{stops:?}: {closed}");
                 // A TLS server may close a plaintext connection silently.
-                let never = error_text(stops.clone(), at_once, false).await;
-                assert!(never.contains(super::NO_GRPC), "{stops:?}: {never}");
+                let no_grpc_error = error_text(stops.clone(), at_once, false).await;
+                assert!(no_grpc_error.contains(super::NO_GRPC), "{stops:?}: {no_grpc_error}");
             }
         }
     }

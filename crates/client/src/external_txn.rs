@@ -58,8 +58,8 @@ pub fn outside_part(name: &str) -> Option<(&str, &str)> {
 }
 
 fn is_valid_name(text: &str) -> bool {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b == b'_' || b == b'-';
-    (1..=NAME_MAX).contains(&text.len()) && text.bytes().all(plain)
+    let is_name_byte = |b: u8| b.is_ascii_alphanumeric() || b == b'_' || b == b'-';
+    (1..=NAME_MAX).contains(&text.len()) && text.bytes().all(is_name_byte)
 }
 
 impl Session {
@@ -79,9 +79,9 @@ impl Session {
                     (mark.to_owned(), entry.modified)
                 }
                 None => {
-                    let drawn = getrandom::u64();
+                    let random = getrandom::u64();
                     let no_entropy = |e| Error::Unavailable(format!("no entropy: {e}"));
-                    (format!("{:0MARK_DIGITS$x}", drawn.map_err(no_entropy)?), 0)
+                    (format!("{:0MARK_DIGITS$x}", random.map_err(no_entropy)?), 0)
                 }
             };
             let id = format!("{:x}{:016x}{mark}", self.id(), self.acquisitions().next());
@@ -90,9 +90,9 @@ impl Session {
             if marked == 0 {
                 changes.push(Change::Put(mark_key.clone(), mark.into(), 0));
             }
-            let as_read =
+            let conditions =
                 vec![Condition::Created(key, 0), Condition::Modified(mark_key.clone(), marked)];
-            if let Some(created) = self.client().write_if(as_read, changes, None).await? {
+            if let Some(created) = self.client().write_if(conditions, changes, None).await? {
                 let (prefix, databases) = (prefix.to_owned(), Vec::new());
                 return Ok(Outside { session: self, prefix, id, created, databases });
             }
@@ -106,8 +106,9 @@ impl Outside<'_> {
     /// match `synod txn resolve --name`: letters, digits, `_` and `-`.
     pub fn part(&mut self, database: &str) -> Result<String, Error> {
         if !is_valid_name(database) {
-            let reason =
-                format!("{database:?} must consist of at most {NAME_MAX} letters, digits, _ and -");
+            let reason = format!(
+                "invalid database name {database:?}: expected at most {NAME_MAX} letters, digits, _ and -"
+            );
             return Err(Error::Refused(Status::invalid_argument(reason)));
         }
         self.databases.push(database.to_owned());
@@ -118,13 +119,13 @@ impl Outside<'_> {
     /// prepared its part. `false` means it was too late: roll back. After an error the outcome is
     /// unknown: leave the parts to `synod txn resolve`.
     pub async fn commit(&self, mut changes: Vec<Change>) -> Result<bool, Error> {
-        let open = outside_key(&self.prefix, &self.id, None);
-        changes.push(Change::Delete(open.clone()));
+        let txn_key = outside_key(&self.prefix, &self.id, None);
+        changes.push(Change::Delete(txn_key.clone()));
         changes.extend(self.databases.iter().map(|database| {
             Change::Put(outside_key(&self.prefix, &self.id, Some(database)), "commit".into(), 0)
         }));
-        let open = vec![Condition::Created(open, self.created)];
-        Ok(self.session.client().write_if(open, changes, None).await?.is_some())
+        let conditions = vec![Condition::Created(txn_key, self.created)];
+        Ok(self.session.client().write_if(conditions, changes, None).await?.is_some())
     }
 
     /// Deletes the decision record for a database that has committed its part.

@@ -16,7 +16,7 @@ use synod_kv_coordination::file::{
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-/// The phrase with which a cluster that is not sealed refuses a secret file.
+/// Text in the error that a cluster returns for a secret file if the cluster is not sealed.
 const NOT_SEALED: &str = "needs a sealed cluster";
 /// Delay before reopening a stream.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -60,12 +60,12 @@ struct Shared {
 struct FillGuard<'a> {
     shared: &'a Shared,
     fill: FillId,
-    object: CacheKey,
+    key: CacheKey,
 }
 
 impl Drop for FillGuard<'_> {
     fn drop(&mut self) {
-        self.shared.cache().finish_fill(self.fill, self.object.clone(), None, true);
+        self.shared.cache().finish_fill(self.fill, self.key.clone(), None, true);
     }
 }
 
@@ -123,10 +123,10 @@ impl Shared {
         let client = &self.client;
         let request = v1::FileInvalidationsRequest { session: self.session };
         let opened = FileClient::new(channel).invalidations(request).await;
-        let mut invalidation = client.record_outcome(number, opened)?.into_inner();
+        let mut invalidations = client.record_outcome(number, opened)?.into_inner();
         loop {
             tokio::select! {
-                notice = invalidation.message() => match client.record_outcome(number, notice)? {
+                notice = invalidations.message() => match client.record_outcome(number, notice)? {
                     Some(notice) => self.invalidate(notice),
                     None => return Ok(()),
                 },
@@ -164,7 +164,7 @@ impl Shared {
             return Ok(self.fetch(&object, 0).await?.0);
         }
         let fill = self.cache().begin_fill(object.clone());
-        let filling = FillGuard { shared: self, fill, object: object.clone() };
+        let fill_guard = FillGuard { shared: self, fill, key: object.clone() };
         let (seen, registered) = match self.fetch(&object, self.session).await {
             Err(Error::SessionOver) => self.fetch(&object, 0).await?,
             response => response?,
@@ -172,7 +172,7 @@ impl Shared {
         let response = (registered > 0).then(|| (registered, seen.clone()));
         let released =
             self.cache().finish_fill(fill, object, response, self.session_state.is_safe());
-        drop(filling);
+        drop(fill_guard);
         if !released.is_empty() {
             let shared = self.clone();
             tokio::spawn(async move { shared.release(released).await });
@@ -184,17 +184,17 @@ impl Shared {
     async fn evict_own(&self, path: &FilePath) {
         let parent = path.parent().map(CacheKey::children);
         let objects = std::iter::once(CacheKey::contents(path.clone())).chain(parent);
-        let own: Vec<_> = {
+        let registrations: Vec<_> = {
             let mut cache = self.cache();
             objects.filter_map(|o| cache.forget(&o)).collect()
         };
-        self.release(own).await;
+        self.release(registrations).await;
     }
 }
 
-/// Waits until the client fails over from endpoint `number`.
-pub(crate) async fn wait_for_failover(client: &Client, number: usize) {
-    while client.endpoints.current().0 == number {
+/// Waits until the client fails over from `endpoint`.
+pub(crate) async fn wait_for_failover(client: &Client, endpoint: usize) {
+    while client.endpoints.current().0 == endpoint {
         tokio::time::sleep(FAILOVER_POLL_INTERVAL).await;
     }
 }
@@ -211,9 +211,9 @@ fn node(n: v1::FileNode) -> Node {
     }
 }
 
-fn path(text: &str) -> Result<FilePath, Error> {
-    let bad = |e| Error::Refused(Status::invalid_argument(format!("{text:?} is {e}")));
-    text.parse().map_err(bad)
+fn parse_path(text: &str) -> Result<FilePath, Error> {
+    let invalid_path = |e| Error::Refused(Status::invalid_argument(format!("{text:?} is {e}")));
+    text.parse().map_err(invalid_path)
 }
 
 impl Files {
@@ -231,16 +231,16 @@ impl Files {
     }
 
     /// Returns a node, or `None` if it does not exist.
-    pub async fn get(&self, at: &str) -> Result<Option<Node>, Error> {
-        match self.shared.read(CacheKey::contents(path(at)?)).await? {
+    pub async fn get(&self, path: &str) -> Result<Option<Node>, Error> {
+        match self.shared.read(CacheKey::contents(parse_path(path)?)).await? {
             CachedValue::Node(node) => Ok(node),
             CachedValue::Children(_) => Ok(None),
         }
     }
 
     /// Lists a node's children by name. The empty path is the root.
-    pub async fn list(&self, at: &str) -> Result<Vec<Child>, Error> {
-        match self.shared.read(CacheKey::children(path(at)?)).await? {
+    pub async fn list(&self, path: &str) -> Result<Vec<Child>, Error> {
+        match self.shared.read(CacheKey::children(parse_path(path)?)).await? {
             CachedValue::Children(children) => Ok(children),
             CachedValue::Node(_) => Ok(Vec::new()),
         }
@@ -248,10 +248,10 @@ impl Files {
 
     /// Returns the fencing token of the node's lock holder (0 if unlocked), or `None` if the node
     /// does not exist. Always queries a server, because lock changes do not invalidate caches.
-    pub async fn lock_generation(&self, at: &str) -> Result<Option<i64>, Error> {
-        let at = path(at)?.to_string();
+    pub async fn lock_generation(&self, path: &str) -> Result<Option<i64>, Error> {
+        let path = parse_path(path)?.to_string();
         let get = |channel| {
-            let get = v1::FileGetRequest { path: at.clone(), cache_for: 0, lock: true };
+            let get = v1::FileGetRequest { path: path.clone(), cache_for: 0, lock: true };
             async move { FileClient::new(channel).get(get).await }
         };
         let response = self.shared.client.call_with_retry(get).await?;
@@ -259,33 +259,33 @@ impl Files {
     }
 
     /// Writes a node, creating it if needed, and returns its generation.
-    pub async fn set(&self, at: &str, contents: impl Into<Bytes>) -> Result<i64, Error> {
-        self.set_with(at, contents, SetOptions::default()).await
+    pub async fn set(&self, path: &str, contents: impl Into<Bytes>) -> Result<i64, Error> {
+        self.set_with(path, contents, SetOptions::default()).await
     }
 
     /// Like [`Files::set`], with options. The write is not retried: if no server responds, its
     /// outcome is unknown.
     pub async fn set_with(
         &self,
-        at: &str,
+        path: &str,
         contents: impl Into<Bytes>,
         options: SetOptions,
     ) -> Result<i64, Error> {
-        self.write(at, contents.into(), options, false).await
+        self.write(path, contents.into(), options, false).await
     }
 
     /// Writes a secret file, with its parents. A cluster that is not sealed stores it in clear text.
     /// Returns its generation, and whether it is sealed.
     pub async fn set_secret(
         &self,
-        at: &str,
+        path: &str,
         contents: impl Into<Bytes>,
     ) -> Result<(i64, bool), Error> {
         let (contents, options) =
             (contents.into(), SetOptions { parents: true, ..SetOptions::default() });
-        match self.write(at, contents.clone(), options.clone(), true).await {
+        match self.write(path, contents.clone(), options.clone(), true).await {
             Err(Error::Refused(status)) if status.message().contains(NOT_SEALED) => {
-                Ok((self.write(at, contents, options, false).await?, false))
+                Ok((self.write(path, contents, options, false).await?, false))
             }
             written => Ok((written?, true)),
         }
@@ -293,19 +293,19 @@ impl Files {
 
     async fn write(
         &self,
-        at: &str,
+        path: &str,
         contents: Bytes,
         options: SetOptions,
         is_secret: bool,
     ) -> Result<i64, Error> {
-        self.shared.evict_own(&path(at)?).await;
+        self.shared.evict_own(&parse_path(path)?).await;
         let (absent, generation) = match options.expect {
             Expect::Anything => (false, 0),
             Expect::Absent => (true, 0),
             Expect::Generation(generation) => (false, generation),
         };
         let set = v1::FileSetRequest {
-            path: at.into(),
+            path: path.into(),
             contents,
             absent,
             generation,
@@ -325,9 +325,9 @@ impl Files {
     }
 
     /// Deletes a childless node if its contents have this generation (0 matches any). Not retried.
-    pub async fn delete(&self, at: &str, generation: i64) -> Result<(), Error> {
-        self.shared.evict_own(&path(at)?).await;
-        let delete = v1::FileDeleteRequest { path: at.into(), generation, ..Default::default() };
+    pub async fn delete(&self, path: &str, generation: i64) -> Result<(), Error> {
+        self.shared.evict_own(&parse_path(path)?).await;
+        let delete = v1::FileDeleteRequest { path: path.into(), generation, ..Default::default() };
         let delete = |channel| {
             let delete = delete.clone();
             async move { FileClient::new(channel).delete(delete).await }
@@ -336,8 +336,8 @@ impl Files {
     }
 
     /// Watches a node, its children and its lock.
-    pub fn events(&self, at: &str) -> Events {
-        self.shared.client.file_events(at)
+    pub fn events(&self, path: &str) -> Events {
+        self.shared.client.file_events(path)
     }
 
     /// Returns cache statistics.
@@ -356,8 +356,8 @@ impl Drop for Files {
 
 impl Client {
     /// Watches a file, its children and its lock.
-    pub fn file_events(&self, at: &str) -> Events {
-        Events { client: self.clone(), path: at.into(), stream: None, term: 0, next: None }
+    pub fn file_events(&self, path: &str) -> Events {
+        Events { client: self.clone(), path: path.into(), stream: None, term: 0, next: None }
     }
 }
 
@@ -401,9 +401,9 @@ impl Events {
     /// report itself.
     fn mark_failover(&mut self, event: v1::FileEvent) -> v1::FileEvent {
         let term = event.header.map_or(0, |h| h.raft_term);
-        let before = self.term;
-        self.term = before.max(term);
-        if event.kind() != EventKind::Begun || before == 0 || term <= before {
+        let previous_term = self.term;
+        self.term = previous_term.max(term);
+        if event.kind() != EventKind::Begun || previous_term == 0 || term <= previous_term {
             return event;
         }
         let header = event.header;

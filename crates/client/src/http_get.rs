@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 /// An HTTP response: status, head and body.
 pub type Page = (u16, String, Vec<u8>);
 
-/// The time that [`Client::fetch`] gives each endpoint.
+/// Per-endpoint timeout of [`Client::fetch`].
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Client {
@@ -91,22 +91,25 @@ async fn exchange(
     );
     stream.write_all(request.as_bytes()).await?;
     stream.write_all(body.unwrap_or_default()).await?;
-    // TLS may still hold the end of a large body.
+    // The TLS layer may still buffer the end of a large body.
     stream.flush().await?;
     let mut response = Vec::new();
     stream.read_to_end(&mut response).await?;
-    let end = response.windows(4).position(|four| four == b"\r\n\r\n").unwrap_or(response.len());
-    let head = String::from_utf8_lossy(&response[..end]).into_owned();
+    let head_end =
+        response.windows(4).position(|four| four == b"\r\n\r\n").unwrap_or(response.len());
+    let head = String::from_utf8_lossy(&response[..head_end]).into_owned();
     let status = head.split_ascii_whitespace().nth(1).and_then(|s| s.parse().ok());
     let length = head.lines().find_map(|line| {
         let (name, value) = line.split_once(':')?;
         name.eq_ignore_ascii_case("content-length").then(|| value.trim().parse::<usize>().ok())?
     });
-    if response.is_empty() || length.is_some_and(|length| response.len() < end + 4 + length) {
+    if response.is_empty() || length.is_some_and(|length| response.len() < head_end + 4 + length) {
         return Err(Error::other(WENT_AWAY));
     }
     match status {
-        Some(status) if end < response.len() => Ok((status, head, response.split_off(end + 4))),
-        _ => Err(Error::other("it does not speak plaintext HTTP: it may require TLS")),
+        Some(status) if head_end < response.len() => {
+            Ok((status, head, response.split_off(head_end + 4)))
+        }
+        _ => Err(Error::other("the endpoint does not speak plaintext HTTP and may require TLS")),
     }
 }

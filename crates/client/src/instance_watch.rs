@@ -30,7 +30,7 @@ const MAX_RESPONSE_BYTES: usize = 256 << 20;
 /// A watch on the instances of all services.
 pub struct InstanceFollower {
     client: Client,
-    open: Option<WatchStream>,
+    stream: Option<WatchStream>,
 }
 
 /// A watch stream to one member.
@@ -47,7 +47,7 @@ struct WatchStream {
 impl Client {
     /// Watches the instances of all services.
     pub fn follow_instances(&self) -> InstanceFollower {
-        InstanceFollower { client: self.clone(), open: None }
+        InstanceFollower { client: self.clone(), stream: None }
     }
 }
 
@@ -56,9 +56,9 @@ impl InstanceFollower {
     /// next change. An error means the last result may be stale; call this again.
     pub async fn next(&mut self) -> Result<Vec<Instance>, Error> {
         // Restored only on success.
-        let Some(mut open) = self.open.take() else {
+        let Some(mut open) = self.stream.take() else {
             let open = self.open().await?;
-            return Ok(self.open.insert(open).instances());
+            return Ok(self.stream.insert(open).instances());
         };
         loop {
             let response =
@@ -74,7 +74,7 @@ impl InstanceFollower {
         {
             open.apply(next_response?)?;
         }
-        Ok(self.open.insert(open).instances())
+        Ok(self.stream.insert(open).instances())
     }
 
     async fn open(&self) -> Result<WatchStream, Error> {
@@ -130,7 +130,7 @@ impl WatchStream {
             // The member has no leader, or the start revision was compacted.
             return Err(Error::Unavailable(format!("the watch ended: {}", response.cancel_reason)));
         }
-        let changes = !response.events.is_empty();
+        let has_events = !response.events.is_empty();
         for event in response.events {
             let is_put = event.r#type() == mvccpb::event::EventType::Put;
             let Some(kv) = event.kv else { continue };
@@ -140,14 +140,14 @@ impl WatchStream {
                 self.pairs.remove(&kv.key)
             };
         }
-        Ok(changes)
+        Ok(has_events)
     }
 
     fn instances(&self) -> Vec<Instance> {
         let [records, silences, offices] = PREFIXES.map(|prefix| {
             let from = self.pairs.range(Bytes::from_static(prefix.as_bytes())..);
-            let below = from.take_while(|(key, _)| key.starts_with(prefix.as_bytes()));
-            below.map(|(_, kv)| kv.clone()).collect::<Vec<_>>()
+            let under_prefix = from.take_while(|(key, _)| key.starts_with(prefix.as_bytes()));
+            under_prefix.map(|(_, kv)| kv.clone()).collect::<Vec<_>>()
         });
         read_instances(&records, &silences, &offices)
     }

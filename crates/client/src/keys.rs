@@ -112,7 +112,7 @@ impl Client {
         changes: Vec<Change>,
         sequencer: Option<&Sequencer>,
     ) -> Result<Option<i64>, Error> {
-        let of_jobs = changes.iter().any(|change| match change {
+        let writes_jobs = changes.iter().any(|change| match change {
             Change::Put(key, ..) | Change::Delete(key) | Change::DeleteAll(key) => {
                 key.starts_with(JOBS)
             }
@@ -127,25 +127,25 @@ impl Client {
                 Some(sequencer) => fenced(txn.clone(), sequencer),
                 None => Request::new(txn.clone()),
             };
-            if of_jobs {
+            if writes_jobs {
                 request.metadata_mut().insert(JOBS_HEADER, MetadataValue::from_static("write"));
             }
             async move { KvClient::new(channel).txn(request).await }
         };
-        let done = self.call_once(write).await?;
-        Ok(done.succeeded.then(|| done.header.map_or(0, |h| h.revision)))
+        let response = self.call_once(write).await?;
+        Ok(response.succeeded.then(|| response.header.map_or(0, |h| h.revision)))
     }
 
     /// Reads all keys under a prefix at one revision, and returns that revision too.
     pub async fn read_all(&self, prefix: &str) -> Result<(i64, BTreeMap<Bytes, Entry>), Error> {
-        let (mut at, mut pairs) = (0, BTreeMap::new());
+        let (mut revision, mut pairs) = (0, BTreeMap::new());
         let (mut key, end) = (Bytes::copy_from_slice(prefix.as_bytes()), range_end(prefix));
         loop {
             let get = pb::RangeRequest {
                 key: key.clone(),
                 range_end: end.clone(),
                 limit: KEYS_PAGE_SIZE,
-                revision: at,
+                revision,
                 ..Default::default()
             };
             let get = |channel| {
@@ -154,15 +154,15 @@ impl Client {
                 async move { { client }.range(get).await }
             };
             let found = self.call_with_retry(get).await?;
-            if at == 0 {
-                at = found.header.map_or(0, |h| h.revision);
+            if revision == 0 {
+                revision = found.header.map_or(0, |h| h.revision);
             }
             // The next possible key is the last key plus a zero byte.
             let last = found.kvs.last().map(|kv| [&kv.key[..], &[0]].concat());
             pairs.extend(found.kvs.into_iter().map(Entry::from_kv));
             match last {
                 Some(last) if found.more => key = last.into(),
-                _ => return Ok((at, pairs)),
+                _ => return Ok((revision, pairs)),
             }
         }
     }
@@ -170,7 +170,7 @@ impl Client {
     /// Creates a local copy of the keys under a prefix, kept current by a watch.
     pub fn mirror(&self, prefix: &str) -> Mirror {
         let (client, prefix) = (self.clone(), prefix.to_owned());
-        Mirror { client, prefix, entries: BTreeMap::new(), revision: 0, open: None }
+        Mirror { client, prefix, entries: BTreeMap::new(), revision: 0, stream: None }
     }
 }
 
@@ -181,7 +181,7 @@ pub struct Mirror {
     entries: BTreeMap<Bytes, Entry>,
     /// The copy includes all writes up to this revision.
     revision: i64,
-    open: Option<WatchStream>,
+    stream: Option<WatchStream>,
 }
 
 /// A change to a [`Mirror`].
@@ -219,26 +219,26 @@ impl Mirror {
         self.next_update().await.map(drop)
     }
 
-    /// Waits as [`Mirror::changed`] does, and returns what has changed. Cancel-safe.
+    /// Like [`Mirror::changed`], but also returns the change. Cancel-safe.
     pub async fn next_update(&mut self) -> Result<MirrorUpdate, Error> {
-        if self.open.is_none() {
+        if self.stream.is_none() {
             let (revision, entries) = self.client.read_all(&self.prefix).await?;
-            let open = self.follow(revision + 1).await?;
-            (self.revision, self.entries, self.open) = (revision, entries, Some(open));
+            let open = self.open_watch(revision + 1).await?;
+            (self.revision, self.entries, self.stream) = (revision, entries, Some(open));
             return Ok(MirrorUpdate::Reloaded);
         }
-        let Some(open) = &mut self.open else { return Ok(MirrorUpdate::Keys(Vec::new())) };
+        let Some(open) = &mut self.stream else { return Ok(MirrorUpdate::Keys(Vec::new())) };
         let response =
             match self.client.next_watch_response(open.endpoint, &mut open.responses).await {
                 Ok(response) if response.canceled => {
-                    Err(Error::Unavailable(format!("the watch ended {}", response.cancel_reason)))
+                    Err(Error::Unavailable(format!("the watch ended: {}", response.cancel_reason)))
                 }
                 response => response,
             };
         match response {
             Ok(response) => Ok(MirrorUpdate::Keys(self.apply(response))),
             Err(e) => {
-                self.open = None;
+                self.stream = None;
                 Err(e)
             }
         }
@@ -261,7 +261,7 @@ impl Mirror {
         keys
     }
 
-    async fn follow(&self, start_revision: i64) -> Result<WatchStream, Error> {
+    async fn open_watch(&self, start_revision: i64) -> Result<WatchStream, Error> {
         let (endpoint, channel) = self.client.endpoints.current();
         let create = pb::WatchCreateRequest {
             key: self.prefix.clone().into(),

@@ -78,13 +78,17 @@ mod tests {
 
     #[tokio::test]
     async fn calls_can_be_spawned() {
-        let client = Client::connect(["127.0.0.1:1"]).await.expect("an endpoint");
+        let client = Client::connect(["127.0.0.1:1"]).await.unwrap();
         is_send(client.open_session(SessionOptions::default()));
         is_send(client.describe("x"));
         let lock = async |session: Session| session.lock("x").await.map(drop);
         let _ = |session: Session| is_send(lock(session));
-        let none: [&str; 0] = [];
-        assert!(Client::connect(none).await.is_err_and(|e| e.to_string().contains("no endpoint")));
+        let no_endpoints: [&str; 0] = [];
+        assert!(
+            Client::connect(no_endpoints)
+                .await
+                .is_err_and(|e| e.to_string().contains("no endpoint"))
+        );
         let failed = client.describe("x").await.expect_err("describe fails");
         assert!(matches!(failed, Error::Unavailable(_)), "{failed:?}");
     }

@@ -44,8 +44,8 @@ impl Wait {
         }
     }
 
-    /// Returns the hard deadline. It falls just after that of the acquire call, whose error message
-    /// is more useful.
+    /// Returns the hard deadline. It falls just after the acquire call's own deadline, because that
+    /// call's error message is more useful.
     pub(crate) fn hard_deadline(self) -> Option<Instant> {
         self.deadline()?.checked_add(TIMEOUT_SLACK + RETRY_DELAY)
     }
@@ -78,7 +78,7 @@ pub(crate) struct Acquisitions {
 pub struct Lock {
     client: Client,
     sequencer: Sequencer,
-    held: bool,
+    is_held: bool,
     runtime: Handle,
 }
 
@@ -108,27 +108,27 @@ impl Acquisitions {
         self.latest.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Returns a guard that cleans up the call unless it is marked as answered.
+    /// Returns a guard that cleans up the call unless it is disarmed.
     pub fn guard(&self, client: &Client, request: v1::LockAcquireRequest) -> AcquireGuard {
         let (client, cleanups) = (client.clone(), self.cleanups.clone());
         AcquireGuard { client, request: Some(request), cleanups, runtime: Handle::current() }
     }
 
     /// Returns the number of completed cleanups.
-    pub fn cleaned(&self) -> u64 {
+    pub fn cleanup_count(&self) -> u64 {
         self.cleanups.borrow().done
     }
 
     /// Waits for pending cleanups. Returns `false` if none is pending and the completed count still
-    /// equals `cleaned`. (A cleanup may have finished while a response was in flight.)
-    pub async fn left(&self, cleaned: u64) -> bool {
-        let mut leaving = self.cleanups.subscribe();
-        let now = *leaving.borrow();
-        if now.pending == 0 {
-            return now.done != cleaned;
+    /// equals `cleanups_before`. (A cleanup may have finished while a response was in flight.)
+    pub async fn wait_for_cleanups(&self, cleanups_before: u64) -> bool {
+        let mut cleanups = self.cleanups.subscribe();
+        let counts = *cleanups.borrow();
+        if counts.pending == 0 {
+            return counts.done != cleanups_before;
         }
         // Cannot fail: `self` owns the sender.
-        let _ = leaving.wait_for(|l| l.pending == 0).await;
+        let _ = cleanups.wait_for(|l| l.pending == 0).await;
         true
     }
 
@@ -153,26 +153,31 @@ impl Acquisitions {
             owner: options.owner,
             value: options.value,
         };
-        let until = options.wait.deadline();
-        let mut unanswered = self.guard(client, request.clone());
-        let acquiring = self.acquire_with_retry(client, request, until);
-        let done = match until.and_then(|until| until.checked_add(TIMEOUT_SLACK)) {
+        let deadline = options.wait.deadline();
+        let mut guard = self.guard(client, request.clone());
+        let acquiring = self.acquire_with_retry(client, request, deadline);
+        let result = match deadline.and_then(|deadline| deadline.checked_add(TIMEOUT_SLACK)) {
             None => acquiring.await,
             Some(end) => tokio::time::timeout_at(end, acquiring).await.unwrap_or_else(|_| {
                 Err(Error::Unavailable("timed out joining the lock's queue".into()))
             }),
         };
-        // A call that a server decided needs no cleanup.
-        if !matches!(done, Err(Error::Unavailable(_))) {
-            unanswered.disarm();
+        // A call that got a definite answer needs no cleanup.
+        if !matches!(result, Err(Error::Unavailable(_))) {
+            guard.disarm();
         }
-        let sequencer = done?.parse::<Sequencer>();
-        let bad = |e| Error::Refused(Status::internal(format!("{e}")));
+        let sequencer = result?.parse::<Sequencer>();
+        let invalid_sequencer = |e| Error::Refused(Status::internal(format!("{e}")));
         let (client, runtime) = (client.clone(), Handle::current());
-        Ok(Lock { client, sequencer: sequencer.map_err(bad)?, held: true, runtime })
+        Ok(Lock {
+            client,
+            sequencer: sequencer.map_err(invalid_sequencer)?,
+            is_held: true,
+            runtime,
+        })
     }
 
-    /// Retries until a server decides, and returns the sequencer.
+    /// Retries until a server gives a definite answer, and returns the sequencer.
     async fn acquire_with_retry(
         &self,
         client: &Client,
@@ -180,14 +185,14 @@ impl Acquisitions {
         until: Option<Instant>,
     ) -> Result<String, Error> {
         let mut rounds = 0;
-        let mut earlier = Vec::new();
+        let mut pending_calls = Vec::new();
         loop {
             if let Some(until) = until {
                 let left = until.saturating_duration_since(Instant::now());
                 request.wait_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1);
             }
             let (number, channel) = client.endpoints.current();
-            let cleaned = self.cleaned();
+            let cleanups_before = self.cleanup_count();
             let attempt_request = request.clone();
             let mut call =
                 Box::pin(async move { LockClient::new(channel).acquire(attempt_request).await });
@@ -197,8 +202,8 @@ impl Acquisitions {
                 () = wait_for_failover(client, number) => {
                     // Dropping the call could give up our position in the queue, so keep it until a
                     // retry takes the position over.
-                    earlier.truncate(MAX_PENDING_CALLS - 1);
-                    earlier.push(call);
+                    pending_calls.truncate(MAX_PENDING_CALLS - 1);
+                    pending_calls.push(call);
                     Err(failed_over_status())
                 }
             };
@@ -206,15 +211,15 @@ impl Acquisitions {
                 Ok(response) => return Ok(response.into_inner().sequencer),
                 Err(Error::Unavailable(e)) => {
                     rounds += 1;
-                    let over = until.is_some_and(|until| Instant::now() >= until);
-                    if over && rounds >= client.endpoints.count() {
+                    let timed_out = until.is_some_and(|until| Instant::now() >= until);
+                    if timed_out && rounds >= client.endpoints.count() {
                         return Err(Error::Unavailable(e));
                     }
                     tokio::time::sleep(jittered(RETRY_DELAY)).await;
                 }
                 // The entry may belong to a call that was just cancelled.
                 Err(Error::Refused(s)) if s.code() == Code::AlreadyExists => {
-                    if !self.left(cleaned).await {
+                    if !self.wait_for_cleanups(cleanups_before).await {
                         return Err(Error::Refused(s));
                     }
                 }
@@ -254,15 +259,16 @@ impl Drop for AcquireGuard {
 }
 
 /// Takes over the call's queue entry (or creates one) in order to remove it, releasing the lock if
-/// it was granted. Retries until a server decides, because nothing else would free the lock.
+/// it was granted. Retries until a server gives a definite answer, because nothing else would free
+/// the lock.
 async fn abandon(client: &Client, request: v1::LockAcquireRequest) {
     let acquiring = |channel| {
         let request = request.clone();
         async move { LockClient::new(channel).acquire(request).await }
     };
-    let mut pause = RETRY_DELAY;
+    let mut backoff = RETRY_DELAY;
     loop {
-        let left =
+        let result =
             match tokio::time::timeout(TIMEOUT_SLACK, client.call_with_retry(acquiring)).await {
                 Ok(Ok(held)) => match held.sequencer.parse() {
                     Ok(sequencer) => release(client, &sequencer).await,
@@ -271,11 +277,11 @@ async fn abandon(client: &Client, request: v1::LockAcquireRequest) {
                 Ok(Err(e)) => Err(e),
                 Err(_) => Err(Error::Unavailable("no answer in time".into())),
             };
-        if !matches!(left, Err(Error::Unavailable(_))) {
+        if !matches!(result, Err(Error::Unavailable(_))) {
             return;
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(TIMEOUT_SLACK);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(TIMEOUT_SLACK);
     }
 }
 
@@ -301,14 +307,14 @@ impl Lock {
     pub async fn release(mut self) -> Result<(), Error> {
         let released = release(&self.client, &self.sequencer).await;
         // If unavailable, `Drop` retries in the background.
-        self.held = matches!(released, Err(Error::Unavailable(_)));
+        self.is_held = matches!(released, Err(Error::Unavailable(_)));
         released
     }
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        if self.held {
+        if self.is_held {
             let (client, sequencer) = (self.client.clone(), self.sequencer.clone());
             // If this fails, the lock is released when the session ends.
             self.runtime.spawn(async move { release(&client, &sequencer).await });
@@ -343,12 +349,15 @@ mod tests {
 
     #[tokio::test]
     async fn response_older_than_last_cleanup_is_retried() {
-        let all = Acquisitions::default();
-        let before = all.cleaned();
-        assert!(!all.left(before).await, "none was given up");
-        all.cleanups.send_modify(|l| l.pending += 1);
-        all.cleanups.send_modify(|l| *l = CleanupCounts { pending: 0, done: 1 });
-        assert!(all.left(before).await, "one was, meanwhile");
-        assert!(!all.left(all.cleaned()).await, "not since then");
+        let acquisitions = Acquisitions::default();
+        let before = acquisitions.cleanup_count();
+        assert!(!acquisitions.wait_for_cleanups(before).await, "none was given up");
+        acquisitions.cleanups.send_modify(|l| l.pending += 1);
+        acquisitions.cleanups.send_modify(|l| *l = CleanupCounts { pending: 0, done: 1 });
+        assert!(acquisitions.wait_for_cleanups(before).await, "one was, meanwhile");
+        assert!(
+            !acquisitions.wait_for_cleanups(acquisitions.cleanup_count()).await,
+            "not since then"
+        );
     }
 }

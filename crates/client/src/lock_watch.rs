@@ -49,18 +49,18 @@ impl Client {
         let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
         let found =
             self.record_outcome(number, KvClient::new(channel).range(get).await)?.into_inner();
-        let holds = |kv: &KeyValue| kv.create_revision == token && kv.lease == session;
-        if !found.kvs.first().is_some_and(holds) {
+        let is_holder = |kv: &KeyValue| kv.create_revision == token && kv.lease == session;
+        if !found.kvs.first().is_some_and(is_holder) {
             return Ok(true);
         }
         loop {
             let update = self.next_watch_response(number, &mut responses).await?;
-            let is_delete = |e: &synod_api_proto::mvccpb::Event| {
+            let is_loss = |e: &synod_api_proto::mvccpb::Event| {
                 let kv = e.kv.as_ref();
                 // Events older than the key's creation concern a previous holder.
-                kv.is_some_and(|kv| kv.mod_revision > token && !holds(kv))
+                kv.is_some_and(|kv| kv.mod_revision > token && !is_holder(kv))
             };
-            if update.events.iter().any(is_delete) {
+            if update.events.iter().any(is_loss) {
                 return Ok(true);
             }
             if update.canceled {
@@ -72,10 +72,10 @@ impl Client {
     /// Returns the next watch response from one member.
     pub(crate) async fn next_watch_response(
         &self,
-        number: usize,
+        endpoint: usize,
         responses: &mut Streaming<pb::WatchResponse>,
     ) -> Result<pb::WatchResponse, Error> {
-        let response = self.await_or_failover(number, responses.message()).await?;
+        let response = self.await_or_failover(endpoint, responses.message()).await?;
         response.ok_or_else(|| Error::Unavailable("the watch ended".into()))
     }
 }

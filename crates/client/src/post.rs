@@ -46,7 +46,7 @@ async fn post(connection: Connection, path: &str, json: &str) -> Result<Response
 }
 
 impl Client {
-    /// Sends a request that may be repeated, and tries other endpoints until one responds.
+    /// Sends an idempotent request, retrying across endpoints until one responds.
     pub async fn post_with_retry(&self, path: &str, json: &str) -> Result<Reply, Error> {
         self.call_with_retry(|connection| post(connection, path, json)).await
     }

@@ -49,12 +49,12 @@ struct GrantGuard {
     session: i64,
     attempt: u64,
     runtime: Handle,
-    open: bool,
+    armed: bool,
 }
 
 impl Drop for GrantGuard {
     fn drop(&mut self) {
-        if self.open {
+        if self.armed {
             let (client, session, attempt) = (self.client.clone(), self.session, self.attempt);
             // If this fails, the request ends with the session.
             self.runtime.spawn(async move { release(&client, session, attempt).await });
@@ -76,14 +76,14 @@ impl Session {
     /// Acquires resources on one machine once capacity is available. Returns [`Error::Held`] on
     /// timeout. Dropping the future cancels the request.
     pub async fn acquire_resources(&self, options: ResourceOptions) -> Result<Grant, Error> {
-        let taking = async {
+        let acquire = async {
             let grant = self.request_grant(options).await?;
             // On failure, dropping `grant` releases it in the background.
-            self.relied_on().await.then_some(grant).ok_or(Error::SessionOver)
+            self.wait_until_safe().await.then_some(grant).ok_or(Error::SessionOver)
         };
         tokio::select! {
             biased;
-            grant = taking => grant,
+            grant = acquire => grant,
             () = self.over() => Err(Error::SessionOver),
         }
     }
@@ -95,7 +95,7 @@ impl Session {
             session: self.id(),
             attempt,
             runtime: Handle::current(),
-            open: true,
+            armed: true,
         };
         let until = options.wait.and_then(|wait| Instant::now().checked_add(wait));
         let mut request = v1::ResourceAcquireRequest {
@@ -108,7 +108,7 @@ impl Session {
             owner: options.owner,
         };
         let mut rounds = 0;
-        let got = loop {
+        let granted = loop {
             if let Some(until) = until {
                 let left = until.saturating_duration_since(Instant::now());
                 request.wait_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1);
@@ -119,20 +119,20 @@ impl Session {
                 Ok(response) => break response.into_inner(),
                 Err(Error::Unavailable(e)) => {
                     rounds += 1;
-                    let over = until.is_some_and(|until| Instant::now() >= until);
-                    if over && rounds >= client.endpoints.count() {
+                    let timed_out = until.is_some_and(|until| Instant::now() >= until);
+                    if timed_out && rounds >= client.endpoints.count() {
                         return Err(Error::Unavailable(e));
                     }
                     tokio::time::sleep(jittered(RETRY_DELAY)).await;
                 }
                 Err(e) => {
                     // A server rejected the request, so there is nothing to release.
-                    guard.open = false;
+                    guard.armed = false;
                     return Err(e);
                 }
             }
         };
-        let v1::ResourceAcquireResponse { node, gpus, ports, token, key, .. } = got;
+        let v1::ResourceAcquireResponse { node, gpus, ports, token, key, .. } = granted;
         Ok(Grant { node, gpus, ports, token, key, guard })
     }
 }
@@ -157,7 +157,7 @@ impl Grant {
     pub async fn release(mut self) -> Result<(), Error> {
         let done = release(&self.guard.client, self.guard.session, self.guard.attempt).await;
         // On error, `Drop` retries in the background.
-        self.guard.open = done.is_err();
+        self.guard.armed = done.is_err();
         done
     }
 }

@@ -100,8 +100,8 @@ impl Client {
         self.service_health(service).await?;
         let (number, channel) = self.endpoints.current();
         let done = ServiceClient::new(channel).failover(failover).await;
-        let after = self.record_outcome(number, done)?.into_inner();
-        Ok((after.instance, after.token))
+        let successor = self.record_outcome(number, done)?.into_inner();
+        Ok((successor.instance, successor.token))
     }
 }
 
@@ -141,7 +141,7 @@ fn instance(i: v1::ServiceInstance) -> Instance {
         needs: i.needs,
     };
     let is_leader = i.active && mode == ServiceMode::ActivePassive;
-    let silent = Some(i.silent).filter(|why| !why.is_empty());
+    let silence_reason = Some(i.silent).filter(|reason| !reason.is_empty());
     let (service, instance) = (i.service, i.instance);
     Instance {
         service,
@@ -149,7 +149,7 @@ fn instance(i: v1::ServiceInstance) -> Instance {
         session: i.session,
         ends_ms: i.ends_ms,
         record,
-        silent,
+        silent: silence_reason,
         in_office: is_leader,
     }
 }

@@ -21,7 +21,7 @@ const FOREVER: Duration = Duration::from_secs(10 * 365 * 86_400);
 const MAX_SLEEP: Duration = Duration::from_secs(1);
 /// Polling interval for renewals that do not change the session's state.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-const NO_RESPONSE: &str = "the stream ended without an answer";
+const NO_RESPONSE: &str = "the stream ended without a response";
 
 /// Options for opening a session.
 #[derive(Clone, Debug)]
@@ -82,7 +82,7 @@ pub struct Session {
     files: OnceLock<Files>,
 }
 
-fn clock_of(options: &SessionOptions, sent_ms: u64, ttl_s: i64) -> SessionClock {
+fn new_clock(options: &SessionOptions, sent_ms: u64, ttl_s: i64) -> SessionClock {
     let grace_ms = options.grace.min(FOREVER).as_millis() as u64;
     let clock = SessionClock::new(sent_ms, ttl_s as u64 * 1_000, grace_ms);
     match options.heartbeat {
@@ -145,8 +145,8 @@ impl SessionShared {
         let mut state = self.state.subscribe();
         loop {
             let stop = self.clock().deadline_ms().saturating_sub(margin_ms);
-            let over = stop <= self.now_ms();
-            if over || *state.borrow_and_update() != SessionState::Safe {
+            let is_due = stop <= self.now_ms();
+            if is_due || *state.borrow_and_update() != SessionState::Safe {
                 return;
             }
             tokio::select! {
@@ -164,7 +164,7 @@ impl SessionShared {
 
     /// Waits until the session is safe with enough margin to start work. Returns `false` if it
     /// expires.
-    pub async fn relied_on(&self) -> bool {
+    pub async fn wait_until_safe(&self) -> bool {
         let mut state = self.state.subscribe();
         let margin = self.kill_margin_ms();
         while !self.is_safe() || self.now_ms() + margin >= self.clock().deadline_ms() {
@@ -188,13 +188,13 @@ impl Session {
     pub(crate) async fn open(
         client: Client,
         options: SessionOptions,
-        within: i64,
+        parent_session: i64,
     ) -> Result<Session, Error> {
         let open = v1::SessionOpenRequest {
             ttl_s: options.ttl.as_secs_f64().ceil() as i64,
             lock_delay_s: options.lock_delay.as_secs_f64().ceil() as i64,
             name: options.name.clone(),
-            within,
+            within: parent_session,
         };
         let started = since_boot();
         // Safe to retry: an orphaned session simply expires.
@@ -208,9 +208,9 @@ impl Session {
             }
         };
         let (sent_ms, opened) = client.call_with_retry(opening).await?;
-        let clock = clock_of(&options, sent_ms, opened.ttl_s);
+        let clock = new_clock(&options, sent_ms, opened.ttl_s);
         let left = LeftSession { id: opened.session, acquisitions: 0 };
-        Ok(Session::begin(client, left, started, clock, options.cache))
+        Ok(Session::start(client, left, started, clock, options.cache))
     }
 
     /// Resumes a session that another process detached.
@@ -233,11 +233,11 @@ impl Session {
         if ttl_s == 0 {
             return Err(Error::SessionOver);
         }
-        let clock = clock_of(&options, sent_ms, ttl_s);
-        Ok(Session::begin(client, left, started, clock, options.cache))
+        let clock = new_clock(&options, sent_ms, ttl_s);
+        Ok(Session::start(client, left, started, clock, options.cache))
     }
 
-    fn begin(
+    fn start(
         client: Client,
         LeftSession { id, acquisitions }: LeftSession,
         started: Duration,
@@ -336,12 +336,12 @@ impl Session {
     /// the call then waits until the session is renewed or ends.
     pub async fn lock_with(&self, name: &str, options: LockOptions) -> Result<Lock, Error> {
         let end = options.wait.hard_deadline();
-        let taking = async {
+        let acquire = async {
             let lock = self.acquisitions.acquire(&self.client, self.id, name, options).await?;
             // On failure, dropping `lock` releases it in the background.
-            self.relied_on().await.then_some(lock).ok_or(Error::SessionOver)
+            self.wait_until_safe().await.then_some(lock).ok_or(Error::SessionOver)
         };
-        let late = async {
+        let timeout = async {
             match end {
                 Some(end) => tokio::time::sleep_until(end).await,
                 None => std::future::pending().await,
@@ -349,9 +349,9 @@ impl Session {
         };
         tokio::select! {
             biased;
-            lock = taking => lock,
+            lock = acquire => lock,
             () = self.over() => Err(Error::SessionOver),
-            () = late => Err(Error::Unavailable("the session could not be renewed in time".into())),
+            () = timeout => Err(Error::Unavailable("the session could not be renewed in time".into())),
         }
     }
 
@@ -361,9 +361,9 @@ impl Session {
         Candidate::stand(self, name, candidacy).await
     }
 
-    /// See [`SessionShared::relied_on`].
-    pub(crate) async fn relied_on(&self) -> bool {
-        self.shared.relied_on().await
+    /// See [`SessionShared::wait_until_safe`].
+    pub(crate) async fn wait_until_safe(&self) -> bool {
+        self.shared.wait_until_safe().await
     }
 
     pub(crate) fn client(&self) -> &Client {
@@ -452,14 +452,14 @@ async fn keep_alive(client: Client, session: i64, shared: Arc<SessionShared>) {
     }
 }
 
-/// Backs off after a failed renewal, but not past `ends`, the next state change.
-async fn back_off(client: &Client, shared: &SessionShared, failures: u32, ends: u64) {
+/// Backs off after a failed renewal, but not past `next_tick_ms`, the next state change.
+async fn back_off(client: &Client, shared: &SessionShared, failures: u32, next_tick_ms: u64) {
     // While the session is safe, any attempt may save its locks, so delays stay short. Afterwards,
     // all endpoints are still tried well within the time that a recovered cluster gives the
     // session.
     let round_ms = if shared.is_safe() { 0 } else { shared.clock().attempt_timeout_ms() };
     let mean = mean_delay(failures, client.endpoints.count(), Duration::from_millis(round_ms));
-    let _ = tokio::time::timeout(jittered(mean), shared.sleep_until(ends)).await;
+    let _ = tokio::time::timeout(jittered(mean), shared.sleep_until(next_tick_ms)).await;
 }
 
 fn tick(shared: &SessionShared) {
@@ -476,20 +476,21 @@ async fn renew(
     stream: &mut Option<KeepAliveStream>,
 ) -> Result<(), Error> {
     let sent = shared.now_ms();
-    let within = Duration::from_millis(shared.clock().attempt_timeout_ms());
+    let attempt_timeout = Duration::from_millis(shared.clock().attempt_timeout_ms());
     // Restored only on success: a late response must not count for a later request.
-    let before = stream.take();
-    let number = before.as_ref().map_or(client.endpoints.current().0, |open| open.endpoint);
+    let previous_stream = stream.take();
+    let number =
+        previous_stream.as_ref().map_or(client.endpoints.current().0, |open| open.endpoint);
     let renewal = async {
         let request = v1::SessionKeepAliveRequest { session };
-        let mut open = match before {
+        let mut open = match previous_stream {
             Some(open) if open.requests.try_send(request).is_ok() => open,
             _ => KeepAliveStream::open(client, request).await?,
         };
         let response = client.record_outcome(open.endpoint, open.next_response().await)?;
         Ok::<_, Error>((open, response))
     };
-    let (open, response) = match tokio::time::timeout(within, renewal).await {
+    let (open, response) = match tokio::time::timeout(attempt_timeout, renewal).await {
         Ok(done) => done?,
         Err(_) => client.record_outcome(number, Err(Status::unavailable("no answer in time")))?,
     };
@@ -516,14 +517,14 @@ mod tests {
             clock: Mutex::new(SessionClock::new(0, ttl_ms, 3_600_000)),
             state: watch::Sender::new(SessionState::Safe),
         };
-        assert!(shared(60_000).relied_on().await, "it is safe");
+        assert!(shared(60_000).wait_until_safe().await, "it is safe");
         for renewed in [true, false] {
             // The deadline has passed, but the state has not been updated yet.
             let shared = shared(0);
             let pause = Duration::from_millis(300);
-            assert!(tokio::time::timeout(pause, shared.relied_on()).await.is_err());
+            assert!(tokio::time::timeout(pause, shared.wait_until_safe()).await.is_err());
             tick(&shared);
-            assert!(tokio::time::timeout(pause, shared.relied_on()).await.is_err());
+            assert!(tokio::time::timeout(pause, shared.wait_until_safe()).await.is_err());
             let transition = if renewed {
                 *shared.clock() = SessionClock::new(shared.now_ms(), 60_000, 0);
                 Some(SessionState::Safe)
@@ -531,7 +532,7 @@ mod tests {
                 shared.clock().on_not_found()
             };
             shared.publish(transition);
-            assert_eq!(shared.relied_on().await, renewed);
+            assert_eq!(shared.wait_until_safe().await, renewed);
         }
     }
 
@@ -542,13 +543,13 @@ mod tests {
             clock: Mutex::new(SessionClock::new(0, 60_000, 0)),
             state: watch::Sender::new(SessionState::Safe),
         };
-        let waits = tokio::time::timeout(Duration::from_secs(10), shared.closer_than(500));
-        let ends = async {
+        let waiter = tokio::time::timeout(Duration::from_secs(10), shared.closer_than(500));
+        let expire = async {
             tokio::time::sleep(Duration::from_millis(20)).await;
             let transition = shared.clock().on_not_found();
             shared.publish(transition);
         };
-        let (notified, ()) = tokio::join!(waits, ends);
+        let (notified, ()) = tokio::join!(waiter, expire);
         notified.expect("a minute before the deadline");
     }
 }

@@ -51,20 +51,20 @@ impl Client {
             if changes.is_empty() {
                 return Ok(found);
             }
-            let as_read = |key: &&str| {
+            let is_unchanged = |key: &&str| {
                 let modified = found.get(*key).map_or(0, |entry| entry.modified);
                 compare(Condition::Modified((*key).to_owned(), modified))
             };
             let txn = pb::TxnRequest {
-                compare: keys.iter().map(as_read).collect(),
+                compare: keys.iter().map(is_unchanged).collect(),
                 success: changes.into_iter().map(operation).collect(),
                 failure: gets.clone(),
             };
-            let done = self.run(txn).await?;
-            if done.succeeded {
+            let response = self.run(txn).await?;
+            if response.succeeded {
                 return Ok(found);
             }
-            found = entries(done);
+            found = entries(response);
         }
         Err(Error::Unavailable(format!("the keys were modified concurrently {TRIES_MAX} times")))
     }
@@ -78,11 +78,11 @@ impl Client {
     }
 }
 
-fn entries(done: v1::TransactionResponse) -> BTreeMap<String, Entry> {
-    let responses = done.responses.into_iter().filter_map(|op| match op.response {
+fn entries(response: v1::TransactionResponse) -> BTreeMap<String, Entry> {
+    let responses = response.responses.into_iter().filter_map(|op| match op.response {
         Some(Response::ResponseRange(found)) => found.kvs.into_iter().next(),
         _ => None,
     });
-    let named = responses.map(Entry::from_kv);
-    named.map(|(key, entry)| (String::from_utf8_lossy(&key).into_owned(), entry)).collect()
+    let entries = responses.map(Entry::from_kv);
+    entries.map(|(key, entry)| (String::from_utf8_lossy(&key).into_owned(), entry)).collect()
 }

@@ -1,4 +1,5 @@
-//! Bind mounts. The nodes do not have the user's files, so these become content or volumes.
+//! Bind mounts. The nodes do not have the user's files, so bind mounts become uploaded content or
+//! volumes.
 
 use crate::canonical::RELATIVE;
 use crate::findings::Section;
@@ -10,7 +11,7 @@ use synod_oci::{Content, Mount, MountSource, VolumeSeed};
 /// Files outside the project that are often mounted, and that mean the same on every machine.
 const PORTABLE: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
-/// A bind mount, as the file has it.
+/// A bind mount as declared in the Compose file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Bind {
     /// The absolute local path.
@@ -31,7 +32,7 @@ pub(crate) fn mount(
     options.take("create_host_path");
     options.take("selinux");
     options.finish(&["propagation"], findings);
-    let (at, source, path) = (entry.path.clone(), bind.source.clone(), bind.target.clone());
+    let (yaml_path, source, path) = (entry.path.clone(), bind.source.clone(), bind.target.clone());
     let is_relative = entry.take(RELATIVE).is_some();
     if !is_relative
         && !Path::new(&source).starts_with(input.directory)
@@ -41,11 +42,11 @@ pub(crate) fn mount(
             "{source}: host paths cannot be mounted; use a named volume, or a path \
              relative to the Compose file"
         );
-        return findings.refuse(&at, message);
+        return findings.refuse(&yaml_path, message);
     }
     let content = match ((input.path_kind)(&source), bind.read_only) {
         (PathKind::Empty, true) => {
-            return findings.refuse(&at, format!("{source} does not exist or is empty"));
+            return findings.refuse(&yaml_path, format!("{source} does not exist or is empty"));
         }
         (PathKind::Empty, false) => MountSource::Volume(VolumeSeed::Empty),
         (PathKind::Directory, false) => {
@@ -53,7 +54,8 @@ pub(crate) fn mount(
         }
         (PathKind::File, false) => {
             // A copy that could be written would lose its changes at each restart.
-            findings.ignore(&at, format!("{path} is read-only, because it is a single file"));
+            findings
+                .ignore(&yaml_path, format!("{path} is read-only, because it is a single file"));
             bind.read_only = true;
             MountSource::Content(Content::default())
         }
@@ -74,8 +76,8 @@ pub(crate) fn mount(
     service.binds.push(bind);
 }
 
-/// Decides what becomes of writable directories, once it is known which services run once.
-pub(crate) fn settle(services: &mut [Service], findings: &mut Findings) {
+/// Resolves writable bind mounts. Runs after it is known which services are one-off jobs.
+pub(crate) fn resolve_writable(services: &mut [Service], findings: &mut Findings) {
     let long_running = services.iter().filter(|service| service.job.is_service);
     let users: Vec<(String, String)> = long_running
         .flat_map(|service| {
@@ -83,14 +85,14 @@ pub(crate) fn settle(services: &mut [Service], findings: &mut Findings) {
         })
         .collect();
     for service in services {
-        let at = format!("{}.volumes", service.path());
+        let volumes_path = format!("{}.volumes", service.path());
         for Bind { source, target, .. } in
             service.binds.clone().iter().filter(|bind| !bind.read_only)
         {
             let other = users.iter().find(|(name, path)| *name != service.name && path == source);
             if !service.job.is_service {
                 if copy_instead_of_volume(service, target) {
-                    findings.ignore(&at, format!("writes to {target} are not persisted"));
+                    findings.ignore(&volumes_path, format!("writes to {target} are not persisted"));
                 }
             } else if other.is_some() || service.job.count > 1 {
                 let other = other.map_or("its replicas", |(name, _)| name.as_str());
@@ -98,20 +100,21 @@ pub(crate) fn settle(services: &mut [Service], findings: &mut Findings) {
                     "{source} is writable, and cannot be shared with {other}; add `:ro` if nothing \
                      writes to it"
                 );
-                findings.refuse(&at, message);
+                findings.refuse(&volumes_path, message);
             } else {
                 let volume = anonymous(&service.job.name, target).name;
                 let message = format!(
-                    "{source} is writable, so it becomes the volume {volume}, and is copied only \
-                     when that volume is empty; add `:ro` to update it on every deployment"
+                    "{source} is writable, so it becomes the volume {volume}. The files are copied \
+                     only when the volume is empty; add `:ro` to update them on every deployment"
                 );
-                findings.ignore(&at, message);
+                findings.ignore(&volumes_path, message);
             }
         }
     }
 }
 
-/// Gives a one-off job a writable copy of a directory with files. Returns whether it has files.
+/// Replaces a one-off job's volume at `path` with a writable copy of the directory, if the
+/// directory has files. Returns whether it has files.
 fn copy_instead_of_volume(service: &mut Service, path: &str) -> bool {
     let mounts = &mut service.isolation().container.mounts;
     let found = mounts.iter_mut().find(|mount| mount.path == path && mount.content().is_some());

@@ -14,15 +14,15 @@ pub struct Build {
     pub context: String,
     /// The Dockerfile's path, if it is not the default.
     pub dockerfile: Option<String>,
-    /// The Dockerfile's text, if the Compose file has it.
+    /// The Dockerfile's text, if it is inlined in the Compose file.
     pub dockerfile_inline: Option<String>,
     /// The build arguments.
     pub args: Variables,
-    /// Further options, which `docker build` and `podman build` both know.
+    /// Additional options that both `docker build` and `podman build` accept.
     pub options: Vec<String>,
 }
 
-/// Reads `build`. `platform` is the service's, and `directory` the project's.
+/// Reads `build`. `platform` is the service's platform, and `directory` is the project directory.
 pub(crate) fn read(
     service: &mut Section,
     platform: Option<String>,
@@ -33,9 +33,9 @@ pub(crate) fn read(
     let context = build.parse("context", findings, scalar).unwrap_or_else(|| directory.into());
     let dockerfile =
         build.parse("dockerfile", findings, scalar).filter(|name| name != "Dockerfile");
-    let is_complete = |path: &str| path.starts_with('/') || is_remote(&context);
-    let dockerfile =
-        dockerfile.map(|path| if is_complete(&path) { path } else { format!("{context}/{path}") });
+    let needs_no_prefix = |path: &str| path.starts_with('/') || is_remote(&context);
+    let dockerfile = dockerfile
+        .map(|path| if needs_no_prefix(&path) { path } else { format!("{context}/{path}") });
     let args = build.parse("args", findings, assignments).unwrap_or_default();
     let args = args.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
     let mut options = Vec::from_iter(platform.map(|platform| format!("--platform={platform}")));

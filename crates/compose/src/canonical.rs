@@ -11,7 +11,7 @@ pub(crate) const RELATIVE: &str = "x-relative";
 /// Options of the short syntax for volumes that make no difference here.
 const NEUTRAL_OPTIONS: [&str; 7] = ["", "rw", "z", "Z", "cached", "consistent", "delegated"];
 
-/// Where a file is, and the variables with which it is read.
+/// A file's base directory, and the variables used to interpolate it.
 #[derive(Clone, Copy)]
 pub(crate) struct Origin<'a> {
     /// The absolute path of the directory that relative paths start from.
@@ -107,7 +107,8 @@ impl Origin<'_> {
         }
     }
 
-    /// A variable without a value takes that of the shell, if it is set there.
+    /// Rewrites variables as a mapping. A variable without a value inherits the shell's value, if
+    /// there is one.
     fn rewrite_variables(&self, value: &mut Value) {
         assignments_to_mapping(value);
         for (name, value) in value.as_object_mut().into_iter().flatten() {
@@ -140,7 +141,7 @@ fn values_of<'a>(root: &'a mut Value, key: &str) -> Vec<&'a mut Value> {
     entries.into_iter().flat_map(Map::values_mut).collect()
 }
 
-/// Makes a list of a single value, and returns the items.
+/// Wraps a single value in a list, and returns the items.
 fn as_list(value: &mut Value) -> &mut [Value] {
     if !value.is_array() {
         *value = Value::Array(vec![value.take()]);

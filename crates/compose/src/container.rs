@@ -38,7 +38,9 @@ pub(crate) fn options(service: &mut Section, findings: &mut Findings) -> Contain
         match option.split_once([':', '=']).unwrap_or((&option, "true")) {
             ("no-new-privileges", value) => options.no_new_privileges = value != "false",
             ("apparmor", "unconfined") | ("label", "disable") => {}
-            ("seccomp", "unconfined") => findings.ignore(&path, "the seccomp filter stays on"),
+            ("seccomp", "unconfined") => {
+                findings.ignore(&path, "the seccomp filter cannot be disabled")
+            }
             _ => findings.refuse(&path, format!("{option} is not supported")),
         }
     }

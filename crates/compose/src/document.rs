@@ -31,7 +31,8 @@ pub(crate) struct Document {
     pub unset: BTreeSet<String>,
 }
 
-/// Returns `None`, with a refusal in `findings`, if the files cannot be read any further.
+/// Loads and merges the project's files. Returns `None`, with a refusal in `findings`, on an error
+/// that prevents further processing.
 pub(crate) fn load(input: &Input<'_>, findings: &mut Findings) -> Option<Document> {
     let mut layers = Vec::new();
     for (name, text) in input.files {
@@ -48,12 +49,13 @@ pub(crate) fn load(input: &Input<'_>, findings: &mut Findings) -> Option<Documen
     let name = findings.check("name", project_name(input, in_file, &mut scope))?;
     variables.insert(PROJECT_NAME.into(), name.clone());
 
-    let mut loader = Loader { input, findings, unset, total: 0, files: 0 };
+    let mut loader = Loader { input, findings, unset, total_bytes: 0, files_read: 0 };
     let root =
         loader.combine(layers, Origin { directory: input.directory, variables: &variables }, 0);
-    let Loader { findings, unset, total, .. } = loader;
+    let Loader { findings, unset, total_bytes: total, .. } = loader;
     if total > TOTAL_BYTES_MAX {
-        let message = format!("the total size of its values exceeds {TOTAL_BYTES_MAX} bytes");
+        let message =
+            format!("the total size of the project's values exceeds {TOTAL_BYTES_MAX} bytes");
         findings.refuse(input.files.first().map_or("", |(name, _)| name.as_str()), message);
     }
     findings.refused.is_empty().then_some(Document { name, root, variables, unset })
@@ -71,16 +73,16 @@ struct Loader<'a, 'b> {
     findings: &'a mut Findings,
     unset: BTreeSet<String>,
     /// The size of all interpolated values, bytes.
-    total: usize,
-    /// The number of further files that were read.
-    files: usize,
+    total_bytes: usize,
+    /// The number of additional files read so far.
+    files_read: usize,
 }
 
 impl Loader<'_, '_> {
     fn read(&mut self, path: &str) -> Result<Option<String>, String> {
-        self.files += 1;
-        if self.files > FILES_MAX {
-            return Err(format!("a project includes or extends at most {FILES_MAX} files"));
+        self.files_read += 1;
+        if self.files_read > FILES_MAX {
+            return Err(format!("a project can include or extend at most {FILES_MAX} files"));
         }
         (self.input.read_file)(path).map_err(|error| format!("{path}: {error}"))
     }
@@ -92,7 +94,7 @@ impl Loader<'_, '_> {
 
     fn prepare(&mut self, layer: &mut Layer, origin: Origin<'_>) {
         let mut scope = Scope { sets: &[origin.variables], unset: &mut self.unset };
-        interpolate_all("", &mut layer.root, &mut scope, &mut self.total, self.findings);
+        interpolate_all("", &mut layer.root, &mut scope, &mut self.total_bytes, self.findings);
         origin.rewrite(&mut layer.root);
     }
 
@@ -152,7 +154,7 @@ impl Loader<'_, '_> {
             return Ok(definition);
         };
         if depth == DEPTH_MAX {
-            return Err(format!("it forms a cycle, or a chain longer than {DEPTH_MAX}"));
+            return Err(format!("`extends` forms a cycle, or a chain longer than {DEPTH_MAX}"));
         }
         let service = extends["service"].as_str().ok_or("expected the name of a `service`")?;
         let mut base = match extends["file"].as_str() {
@@ -178,7 +180,7 @@ impl Loader<'_, '_> {
     /// Reads an entry of `include` as a project with its own directory and `.env`.
     fn include(&mut self, entry: Value, origin: Origin<'_>, depth: usize) -> Result<Value, String> {
         if depth > DEPTH_MAX {
-            return Err(format!("it forms a cycle, or a chain longer than {DEPTH_MAX}"));
+            return Err(format!("`include` forms a cycle, or a chain longer than {DEPTH_MAX}"));
         }
         let entry = if entry.is_string() { json!({ "path": entry }) } else { entry };
         let mut entry = Section::new("include".into(), entry, self.findings);

@@ -8,7 +8,8 @@ pub(crate) fn normalize(text: &str) -> String {
     text.strip_prefix('\u{feff}').unwrap_or(text).replace("\r\n", "\n")
 }
 
-/// Adds a file's variables to `into`. In references, `outer` takes precedence over `into`.
+/// Adds a file's variables to `into`. When a value references a variable, `outer` takes precedence
+/// over `into`.
 pub(crate) fn parse(
     text: &str,
     outer: &Variables,
@@ -25,7 +26,9 @@ pub(crate) fn parse(
         })?;
         total += variable.as_ref().map_or(0, |(_, value)| value.len());
         if total > TOTAL_BYTES_MAX {
-            return Err(format!("the total size of its values exceeds {TOTAL_BYTES_MAX} bytes"));
+            return Err(format!(
+                "the total size of the file's values exceeds {TOTAL_BYTES_MAX} bytes"
+            ));
         }
         into.extend(variable);
         rest = after.trim_start();
@@ -120,10 +123,10 @@ M="l1
 l2"
 BARE
 "#;
-        let variables = read(text).expect("a valid file");
+        let variables = read(text).unwrap();
         let values: Vec<&str> = variables.values().map(String::as_str).collect();
-        let wanted = "1|two words|x\ny 1 $A \" \\q|$A \\n it's|1-d#x||yaml|shell|a$b|l1\nl2|file";
-        assert_eq!(values.join("|"), wanted);
+        let expected = "1|two words|x\ny 1 $A \" \\q|$A \\n it's|1-d#x||yaml|shell|a$b|l1\nl2|file";
+        assert_eq!(values.join("|"), expected);
         assert_eq!(read(&format!("\u{feff}{}", text.replace('\n', "\r\n"))), Ok(variables));
     }
 

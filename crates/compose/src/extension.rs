@@ -11,7 +11,9 @@ const HTTP_PORT: &str = "http";
 pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut Findings) {
     service.routes = section.strings("hosts", findings);
     let certificate = section.parse("certificate", findings, |value| match value.as_str() {
-        Some("auto") if service.routes.is_empty() => Err("it needs `hosts`".into()),
+        Some("auto") if service.routes.is_empty() => {
+            Err("an automatic certificate requires `hosts`".into())
+        }
         Some("auto") => Ok(true),
         _ => Err("expected `auto`".into()),
     });
@@ -29,7 +31,7 @@ pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut 
         service.job.schedule = Some(Schedule { time_zone, ..Schedule::new(&cron) });
     }
     if let Some(value) = section.take("scaling") {
-        scaling(service, Section::new(section.path_of("scaling"), value, findings), findings);
+        apply_scaling(service, Section::new(section.path_of("scaling"), value, findings), findings);
     }
     let port = section.parse("port", findings, |value| Ok(*port_range(&scalar(value)?)?.start()));
     let job = &service.job;
@@ -43,7 +45,7 @@ pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut 
     section.finish(&[], findings);
 }
 
-fn scaling(service: &mut Service, mut section: Section, findings: &mut Findings) {
+fn apply_scaling(service: &mut Service, mut section: Section, findings: &mut Findings) {
     let min = section.parse("min", findings, count).unwrap_or(1);
     let max = section.parse("max", findings, count).unwrap_or(min);
     let requests = section.parse("requests", findings, count).unwrap_or(DEFAULT_TARGET_REQUESTS);
@@ -60,20 +62,20 @@ fn scaling(service: &mut Service, mut section: Section, findings: &mut Findings)
 fn put_served_port_first(service: &mut Service, target: Option<u16>) {
     let ports = &mut service.job.extras.ports;
     let isolation = service.job.isolation.get_or_insert_default();
-    let fits = |port: &Port| {
+    let is_match = |port: &Port| {
         let published_port = isolation.published.get(&port.name);
         !isolation.addresses.contains_key(&port.name)
             && published_port
                 .is_some_and(|published_port| target.is_none_or(|target| target == *published_port))
     };
-    match ports.iter().position(fits) {
+    match ports.iter().position(is_match) {
         Some(index) => ports[..=index].rotate_right(1),
         None => {
-            let private =
+            let first_target =
                 ports.first().and_then(|port| isolation.published.get(&port.name)).copied();
             isolation
                 .published
-                .extend(target.or(private).map(|target| (HTTP_PORT.to_owned(), target)));
+                .extend(target.or(first_target).map(|target| (HTTP_PORT.to_owned(), target)));
             ports.insert(0, Port { name: HTTP_PORT.into(), number: None });
         }
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use synod_oci::{Content, FileAccess, Mount, MountSource};
 
 const KINDS: [&str; 2] = ["secrets", "configs"];
-/// The specification's default: everybody in the container may read the file.
+/// The specification's default: world-readable inside the container.
 const DEFAULT_MODE: u32 = 0o444;
 
 /// The top-level declarations, by kind and name. They are checked only when a service uses them.
@@ -19,13 +19,15 @@ pub(crate) fn parse_declared(root: &mut Section, findings: &mut Findings) -> Dec
     let mut declared = Declared::new();
     for kind in KINDS {
         declared.extend(
-            root.named(kind, findings).into_iter().map(|(name, entry)| ((kind, name), entry)),
+            root.named_sections(kind, findings)
+                .into_iter()
+                .map(|(name, entry)| ((kind, name), entry)),
         );
     }
     declared
 }
 
-/// Where the bytes of a secret or config are.
+/// The source of a secret's or config's content.
 enum Origin {
     Local(Source),
     /// In the cluster's file with this name.
@@ -56,7 +58,7 @@ fn origin(
             None => Err(format!("the variable {variable} is not set")),
         },
         (.., Some(content)) => Ok(Origin::Local(Source::Text(content))),
-        _ => Err("it needs `file`, `environment`, `content` or `external`".into()),
+        _ => Err("one of `file`, `environment`, `content` or `external` is required".into()),
     };
     let origin = findings.check(&declaration.path, origin);
     declaration.finish(&["labels"], findings);

@@ -1,13 +1,13 @@
-//! Tracks which settings were read, so that every other one is reported.
+//! Tracks which settings were read, so that all unread settings are reported.
 
 use serde::Serialize;
 use serde_json::{Map, Value};
 use std::fmt;
 
-/// A setting that is not obeyed as written.
+/// A setting that is not applied as written.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Finding {
-    /// Where it is, such as `services.db.privileged`.
+    /// The setting's path, such as `services.db.privileged`.
     pub path: String,
     /// The behaviour that the user gets instead, or the change to make.
     pub message: String,
@@ -19,7 +19,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Everything in a file that is not obeyed as written.
+/// All settings in a file that are not applied as written.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Findings {
     /// Invalid settings, and unsupported ones that affect data or exposure. Nothing may be deployed
@@ -35,7 +35,7 @@ impl Findings {
         push_once(&mut self.refused, path, message.into());
     }
 
-    /// Records a setting that is not obeyed.
+    /// Records a setting that is ignored.
     pub fn ignore(&mut self, path: &str, message: impl Into<String>) {
         push_once(&mut self.ignored, path, message.into());
     }
@@ -53,7 +53,7 @@ fn push_once(list: &mut Vec<Finding>, path: &str, message: String) {
     }
 }
 
-/// A mapping of the file. Reading a key removes it.
+/// A YAML mapping in the Compose file. Reading a key removes it.
 #[derive(Clone)]
 pub(crate) struct Section {
     pub path: String,
@@ -117,7 +117,7 @@ impl Section {
     }
 
     /// Takes a list of names, or a mapping from names to their settings.
-    pub fn named(&mut self, key: &str, findings: &mut Findings) -> Vec<(String, Section)> {
+    pub fn named_sections(&mut self, key: &str, findings: &mut Findings) -> Vec<(String, Section)> {
         let path = self.path_of(key);
         let entries: Vec<(String, Value)> = match self.take(key) {
             Some(Value::Array(names)) => (names.iter())

@@ -1,4 +1,4 @@
-//! Variable substitution: `$NAME`, `${NAME}`, and `${NAME:-default}` with its relatives.
+//! Variable substitution: `$NAME`, `${NAME}`, and `${NAME:-default}` and its variants.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -123,12 +123,12 @@ fn split_name(text: &str) -> (&str, &str) {
 
 /// Finds the brace that closes an expression, or the last one if the braces are unbalanced.
 fn closing_brace(text: &str) -> Option<usize> {
-    let mut open = 0_usize;
-    for (at, byte) in text.bytes().enumerate() {
+    let mut depth = 0_usize;
+    for (pos, byte) in text.bytes().enumerate() {
         match byte {
-            b'{' => open += 1,
-            b'}' if open == 0 => return Some(at),
-            b'}' => open -= 1,
+            b'{' => depth += 1,
+            b'}' if depth == 0 => return Some(pos),
+            b'}' => depth -= 1,
             _ => {}
         }
     }
@@ -158,7 +158,7 @@ mod tests {
         }
         let error = interpolate("${F:?set it}").expect_err("interpolate fails");
         assert_eq!(error.to_string(), "required variable F has no value: set it");
-        let deep = "${NO:-".repeat(40) + &"}".repeat(40);
-        assert_eq!(interpolate(&deep), Err(InterpolationError::TooDeep));
+        let too_deep = "${NO:-".repeat(40) + &"}".repeat(40);
+        assert_eq!(interpolate(&too_deep), Err(InterpolationError::TooDeep));
     }
 }

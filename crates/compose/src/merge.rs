@@ -8,13 +8,13 @@ use serde_json::Value;
 pub(crate) const SECRETS_DIR: &str = "/run/secrets";
 
 /// Merges a later file into an earlier one.
-pub(crate) fn merge_file(base: &mut Value, over: Value) {
-    merge(base, over, &[]);
+pub(crate) fn merge_file(base: &mut Value, overlay: Value) {
+    merge(base, overlay, &[]);
 }
 
 /// Merges a service's own settings into those that it inherits.
-pub(crate) fn merge_service(base: &mut Value, over: Value) {
-    merge(base, over, &["services", ""]);
+pub(crate) fn merge_service(base: &mut Value, overlay: Value) {
+    merge(base, overlay, &["services", ""]);
 }
 
 fn merge(base: &mut Value, over: Value, path: &[&str]) {
@@ -59,7 +59,7 @@ pub(crate) fn file_target(kind: &str, source: &str, target: Option<&str>) -> Str
     }
 }
 
-/// Returns what tells the items of a list apart. A later item replaces one with the same identity.
+/// Returns the merge key of a list item. A later item replaces one with the same key.
 fn identity(setting: &[&str], item: &Value) -> String {
     let text = |key: &str| scalar(&item[key]).unwrap_or_default();
     match setting {

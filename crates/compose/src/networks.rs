@@ -14,7 +14,7 @@ const PORTS_MAX: usize = 15;
 /// An entry of the top-level `networks`.
 #[derive(Default)]
 pub(crate) struct Declared {
-    /// The name under which other applications can join it, if they can.
+    /// The name under which other applications can join the network, if it is shared.
     shared_name: Option<String>,
     is_internal: bool,
 }
@@ -26,7 +26,7 @@ pub(crate) fn parse_declared(
     findings: &mut Findings,
 ) -> BTreeMap<String, Declared> {
     let mut networks = BTreeMap::from([(DEFAULT_NETWORK.to_owned(), Declared::default())]);
-    for (key, mut network) in root.named("networks", findings) {
+    for (key, mut network) in root.named_sections("networks", findings) {
         let driver = network.parse("driver", findings, scalar);
         if !matches!(driver.as_deref(), None | Some("bridge" | "overlay")) {
             findings.refuse(&network.path_of("driver"), "only bridge and overlay are supported");
@@ -52,7 +52,7 @@ pub(crate) fn join(
     findings: &mut Findings,
 ) {
     let mut joined = BTreeMap::new();
-    for (key, mut network) in service.named("networks", findings) {
+    for (key, mut network) in service.named_sections("networks", findings) {
         if !declared.contains_key(&key) {
             findings.refuse(&network.path, "not declared under `networks`");
         }
@@ -93,7 +93,7 @@ pub(crate) fn join(
     isolation.extra_hosts.sort();
 }
 
-/// Gives each service the aliases by which the `links` of others call it.
+/// Adds to each service the aliases that other services' `links` use for it.
 pub(crate) fn add_link_aliases(services: &mut [Service]) {
     let links: Vec<_> = services.iter().flat_map(|service| service.link_aliases.clone()).collect();
     for (name, alias) in links {
@@ -151,9 +151,9 @@ pub(crate) fn publish(section: &mut Section, service: &mut Service, findings: &m
     }
 }
 
-/// One port of the machine.
+/// A published host port.
 struct Published {
-    /// `None` for any free one.
+    /// The host port, or `None` for any free port.
     number: Option<u16>,
     target: u16,
     is_udp: bool,
@@ -165,12 +165,14 @@ fn add_port(service: &mut Service, port: Published) -> Result<(), String> {
     let (ports, isolation) =
         (&mut service.job.extras.ports, service.job.isolation.get_or_insert_default());
     // One port of the job serves both protocols.
-    let same = ports.iter().find(|port| number.is_some() && port.number == number);
-    let name = match same.map(|port| port.name.clone()) {
+    let existing = ports.iter().find(|port| number.is_some() && port.number == number);
+    let name = match existing.map(|port| port.name.clone()) {
         Some(name) if isolation.addresses.get(&name) == address.as_ref() => name,
-        Some(_) => return Err(format!("{target}: its port is published on two addresses")),
+        Some(_) => {
+            return Err(format!("{target}: the same port cannot be published on two addresses"));
+        }
         None if ports.len() == PORTS_MAX => {
-            return Err(format!("a service publishes at most {PORTS_MAX} ports"));
+            return Err(format!("a service can publish at most {PORTS_MAX} ports"));
         }
         None => {
             let mut name = format!("p{target}");

@@ -7,7 +7,7 @@ use synod_jobs::{Job, JobRecord, JobSnapshot};
 /// The action that a deployment takes for a service.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// It does not run, and is started.
+    /// The service is not running, and is started.
     Start,
     /// Its specification has changed.
     Update,
@@ -29,7 +29,7 @@ impl Action {
     }
 }
 
-/// A service, and what happens to it.
+/// A service, and the action planned for it.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Step<'a> {
     /// The service.
@@ -45,8 +45,8 @@ fn belongs_to(job: &Job, application: &str) -> bool {
 }
 
 /// Returns a step for each service, in start order. Images should be resolved to digests first.
-/// Fails if jobs or volumes of the application's names belong to something else, or if an active
-/// job would change between a service and a one-off job.
+/// Fails if one of the application's job or volume names is in use by something else, or if an
+/// active job would change between a service and a one-off job.
 pub fn plan<'a>(
     project: &'a Project,
     view: &JobSnapshot,
@@ -87,15 +87,15 @@ pub fn plan<'a>(
             Some(record) => compare(&service.job, record, view, now_ms),
             None => (Action::Start, Vec::new()),
         };
-        // A dependency that starts may have an empty volume, which needs its migration again.
-        let starts = |dependency: &Dependency| {
+        // A newly started dependency may have an empty volume, so its migration must run again.
+        let is_starting = |dependency: &Dependency| {
             let mut steps = steps.iter();
             steps
                 .any(|step| step.service.name == dependency.service && step.action == Action::Start)
         };
         if action == Action::Unchanged
             && active.is_none()
-            && service.dependencies.iter().any(starts)
+            && service.dependencies.iter().any(is_starting)
         {
             action = Action::Start;
         }

@@ -13,7 +13,7 @@ pub(crate) const SERVICES_MAX: usize = 200;
 /// The kind of file at a local path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PathKind {
-    /// Nothing, or a directory without entries.
+    /// A missing path, or an empty directory.
     Empty,
     /// A directory with entries.
     Directory,
@@ -21,7 +21,7 @@ pub enum PathKind {
     File,
 }
 
-/// A project's Compose files and their surroundings.
+/// A project's Compose files, variables and file system access.
 pub struct Input<'a> {
     /// The name and content of each file. Later ones override earlier ones.
     pub files: &'a [(String, String)],
@@ -37,14 +37,14 @@ pub struct Input<'a> {
     pub env_files: &'a [(String, String)],
     /// Reads a file by its absolute path. Returns `None` if it does not exist.
     pub read_file: &'a dyn Fn(&str) -> Result<Option<String>, String>,
-    /// Looks at an absolute path.
+    /// Returns the kind of file at an absolute path.
     pub path_kind: &'a dyn Fn(&str) -> PathKind,
 }
 
 /// An application, as its Compose file describes it.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Project {
-    /// The application's name. It is empty if the file could not be read that far.
+    /// The application's name. Empty if loading failed before the name was determined.
     pub name: String,
     /// The enabled services, each after its dependencies.
     pub services: Vec<Service>,
@@ -52,11 +52,11 @@ pub struct Project {
     pub disabled_jobs: BTreeSet<String>,
     /// The cluster's files that the services mount, by name. One without a source is external.
     pub secrets: BTreeMap<String, Option<Source>>,
-    /// Everything that is not obeyed.
+    /// All settings that are not applied as written.
     pub findings: Findings,
 }
 
-/// Reads a Compose file. The result may be deployed only if its findings refuse nothing.
+/// Reads a Compose file. The result may be deployed only if `findings.refused` is empty.
 pub fn read(input: &Input<'_>) -> Project {
     let mut findings = Findings::default();
     let document = document::load(input, &mut findings);
@@ -84,10 +84,10 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         Some(list) if input.profiles.is_empty() => list.split(',').map(str::trim).collect(),
         _ => input.profiles.iter().map(String::as_str).collect(),
     };
-    let mut sections = root.named("services", findings);
+    let mut sections = root.named_sections("services", findings);
     root.finish(&[], findings);
     if sections.len() > SERVICES_MAX {
-        findings.refuse("services", format!("a file has at most {SERVICES_MAX} services"));
+        findings.refuse("services", format!("a file can have at most {SERVICES_MAX} services"));
         sections.clear();
     }
     let (mut services, mut disabled_jobs) = (Vec::new(), BTreeSet::new());
@@ -110,7 +110,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     let secrets = context.secrets;
     resolve_dependencies(&mut services, findings);
     networks::add_link_aliases(&mut services);
-    bind_mounts::settle(&mut services, findings);
+    bind_mounts::resolve_writable(&mut services, findings);
     volumes::check_sharing(&services, findings);
     networks::check_ports(&services, findings);
     for service in &services {
@@ -120,7 +120,8 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     Project { name, services, disabled_jobs, secrets, findings: Findings::default() }
 }
 
-/// Drops dependencies on absent services, and makes batch jobs of those that others wait to finish.
+/// Drops dependencies on absent services, and turns a service into a batch job if another service
+/// waits for it to complete.
 fn resolve_dependencies(services: &mut [Service], findings: &mut Findings) {
     let names: BTreeSet<String> = services.iter().map(|service| service.name.clone()).collect();
     let mut one_off = BTreeSet::new();
@@ -129,7 +130,8 @@ fn resolve_dependencies(services: &mut [Service], findings: &mut Findings) {
         for dependency in &service.dependencies {
             let name = &dependency.service;
             if dependency.is_required && !names.contains(name) {
-                findings.refuse(&path, format!("{name} is not defined, or its profile is off"));
+                findings
+                    .refuse(&path, format!("{name} is not defined, or its profile is not active"));
             }
             if dependency.must_finish {
                 one_off.insert(name.clone());

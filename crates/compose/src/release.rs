@@ -1,11 +1,11 @@
-//! Completes the jobs with what the deployment uploads, and with what the cluster already has.
+//! Fills in the jobs with uploaded content and with existing cluster state.
 
 use crate::{Project, Service};
 use serde::Serialize;
 use synod_jobs::JobSnapshot;
 use synod_oci::{Content, FileAccess, Mount, MountSource};
 
-/// Where local bytes are.
+/// The source of local content.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Source {
@@ -38,7 +38,8 @@ impl Service {
     }
 
     /// Sets the content of the mount at `path`, and returns whether it has to be uploaded. If the
-    /// cluster's job has the same files there, it keeps its archive, and so does not change.
+    /// deployed job has the same files there, the stored archive is reused, so the job does not
+    /// change.
     pub fn set_content(&mut self, path: &str, content: &Content, view: &JobSnapshot) -> bool {
         let stored = stored_mount(view, &self.job.name, path).and_then(Mount::content);
         let stored = stored.filter(|stored| stored.fingerprint == content.fingerprint);
@@ -49,7 +50,8 @@ impl Service {
         stored.is_none()
     }
 
-    /// Keeps the stored seed of each volume that exists, since new files would not reach it.
+    /// Keeps the stored seed of each existing volume, because new files would not be copied into
+    /// it.
     fn keep_seeds(&mut self, view: &JobSnapshot) {
         let job = &mut self.job;
         for mount in &mut job.isolation.get_or_insert_default().container.mounts {
@@ -67,8 +69,8 @@ impl Service {
 }
 
 impl Project {
-    /// Takes over from the cluster what a deployment must not change: the number of instances of a
-    /// service that scales, and the seeds of volumes that exist.
+    /// Copies from the cluster the values that a deployment must not change: the instance count of
+    /// an autoscaled service, and the seeds of existing volumes.
     pub fn carry_over(&mut self, view: &JobSnapshot) {
         for service in &mut self.services {
             service.keep_seeds(view);

@@ -11,7 +11,7 @@ use synod_jobs::{CommandCheck, Isolation, Job, JobConstraint, PinnedImage};
 /// The default reservation of a service.
 const DEFAULT_CORES_MILLI: u64 = 100;
 const DEFAULT_MEMORY: u64 = 256 << 20;
-/// Docker sets no memory limit by default. A job always has one, so this one is out of reach.
+/// Docker sets no memory limit by default. A job always has one, so this is effectively unlimited.
 const UNLIMITED_MEMORY: u64 = 1 << 40;
 /// Docker's default for `stop_grace_period`.
 const DEFAULT_GRACE_MS: u64 = 10_000;
@@ -72,12 +72,12 @@ pub struct Service {
     pub routes: Vec<String>,
     /// Whether the balancers obtain a certificate for the host of each route.
     pub wants_certificates: bool,
-    /// It starts when all services of lower stages are ready.
+    /// Its start stage. The service starts when all services of lower stages are ready.
     pub stage: usize,
     pub(crate) dependencies: Vec<Dependency>,
     /// Its bind mounts.
     pub(crate) binds: Vec<crate::bind_mounts::Bind>,
-    /// The other names by which its `links` call services, as (service, alias).
+    /// The aliases that its `links` define, as (service, alias).
     pub(crate) link_aliases: Vec<(String, String)>,
     pub(crate) restart: Option<String>,
 }
@@ -99,7 +99,7 @@ pub(crate) struct Context<'a> {
     pub networks: BTreeMap<String, networks::Declared>,
     /// The declarations of secrets and configs.
     pub files: files::Declared,
-    /// The cluster's files that the services read so far mount.
+    /// The cluster files mounted by the services translated so far.
     pub secrets: BTreeMap<String, Option<Source>>,
     pub input: &'a Input<'a>,
 }
@@ -118,18 +118,21 @@ impl Service {
         self.job.isolation.get_or_insert_default()
     }
 
-    /// Makes the job run to completion or stay up, and reports a `restart` that says otherwise.
+    /// Makes the job a one-off job or a long-running service, and reports a `restart` that
+    /// conflicts with that.
     pub(crate) fn set_lifetime(&mut self, is_one_off: bool, findings: &mut Findings) {
         let path = format!("{}.restart", self.path());
         match (is_one_off, self.restart.as_deref()) {
             (_, None) | (true, Some("no" | "false")) => {}
             (false, Some("always" | "unless-stopped")) => {}
-            (true, _) => findings.ignore(&path, "it runs to completion, and is not restarted"),
+            (true, _) => {
+                findings.ignore(&path, "the service runs to completion and is not restarted")
+            }
             (false, _) => findings.ignore(&path, "the service is restarted whenever it exits"),
         }
-        // A published port may be a database's, whose connections never drain. Docker does not wait
-        // for connections either. A service without ports is marked when it is stored. One with
-        // routes speaks HTTP.
+        // A published port may belong to a database, whose connections never drain. Docker does not
+        // wait for connections either. A service without ports is marked as TCP when it is stored.
+        // A service with routes speaks HTTP.
         self.job.tcp = !is_one_off && self.routes.is_empty() && !self.job.extras.ports.is_empty();
         if is_one_off {
             self.job.is_service = false;
@@ -156,7 +159,7 @@ pub(crate) fn translate(
         ..Job::default()
     };
     let mut service = Service { name: name.to_owned(), job, ..Service::default() };
-    image(&mut service, &mut section, context, findings);
+    apply_image(&mut service, &mut section, context, findings);
     service.job.stop.signal = section.parse("stop_signal", findings, scalar);
     service.job.stop.grace_ms =
         section.parse("stop_grace_period", findings, duration_ms).or(Some(DEFAULT_GRACE_MS));
@@ -178,9 +181,9 @@ pub(crate) fn translate(
     networks::publish(&mut section, &mut service, findings);
     volumes::mount(&mut service, &mut section, context, findings);
     files::mount(&mut service, &mut section, context, findings);
-    deployment(&mut section, &mut service.job, findings);
+    apply_deploy(&mut section, &mut service.job, findings);
     extension::apply(&mut service, section.section("x-synod", findings), findings);
-    dependencies(&mut service, &mut section, findings);
+    add_dependencies(&mut service, &mut section, findings);
     service.restart = section.parse("restart", findings, scalar);
     if section.flag("privileged", findings) {
         findings.refuse(&section.path_of("privileged"), "not supported");
@@ -189,7 +192,7 @@ pub(crate) fn translate(
     service
 }
 
-fn image(
+fn apply_image(
     service: &mut Service,
     section: &mut Section,
     context: &Context<'_>,
@@ -203,7 +206,7 @@ fn image(
     }
     service.build = build::read(section, platform, context.input.directory, findings);
     if image.is_none() && service.build.is_none() {
-        findings.refuse(&section.path, "it needs `image` or `build`");
+        findings.refuse(&section.path, "`image` or `build` is required");
     }
     // `docker compose build` chooses the same default.
     let name = image.unwrap_or_else(|| service.job.name.to_ascii_lowercase());
@@ -313,13 +316,13 @@ fn health_check(mut section: Section, findings: &mut Findings) -> CommandCheck {
     CommandCheck { test, interval_ms, timeout_ms, start_period_ms, start_interval_ms, retries }
 }
 
-/// Applies `deploy`, and the older settings that mean the same.
-fn deployment(service: &mut Section, job: &mut Job, findings: &mut Findings) {
+/// Applies `deploy`, and its legacy equivalents.
+fn apply_deploy(service: &mut Section, job: &mut Job, findings: &mut Findings) {
     let mut deploy = service.section("deploy", findings);
     let scale = service.parse("scale", findings, count);
     let replicas = deploy.parse("replicas", findings, count);
     if scale.zip(replicas).is_some_and(|(scale, replicas)| scale != replicas) {
-        findings.refuse(&service.path_of("scale"), conflict(&deploy.path_of("replicas")));
+        findings.refuse(&service.path_of("scale"), conflict_message(&deploy.path_of("replicas")));
     }
     job.count = replicas.or(scale).unwrap_or(1);
     match deploy.parse("mode", findings, scalar).as_deref() {
@@ -345,7 +348,10 @@ fn deployment(service: &mut Section, job: &mut Job, findings: &mut Findings) {
     for text in placement.strings("constraints", findings) {
         match findings.check(&placement.path_of("constraints"), parse_constraint(&text)) {
             Some(Some(constraint)) => job.constraints.push(constraint),
-            Some(None) => findings.ignore(&placement.path_of("constraints"), "nodes have no roles"),
+            Some(None) => findings.ignore(
+                &placement.path_of("constraints"),
+                "role constraints are not supported, because nodes have no roles",
+            ),
             None => {}
         }
     }
@@ -385,12 +391,12 @@ fn parse_constraint(text: &str) -> Result<Option<JobConstraint>, String> {
     }))
 }
 
-fn conflict(other: &str) -> String {
-    format!("it differs from {other}; set only that, or give both the same value")
+fn conflict_message(other: &str) -> String {
+    format!("conflicts with {other}; set only that field, or give both the same value")
 }
 
-/// Reads a size that is the service's `key`, or `memory` in a `group` of `deploy.resources`.
-/// Returns it, and the rest of the group.
+/// Reads a memory size from the service's `key`, or from `memory` in a `group` of
+/// `deploy.resources`. Returns the size and the rest of the group.
 fn memory(
     service: &mut Section,
     key: &str,
@@ -405,14 +411,14 @@ fn memory(
     let direct = service.parse(key, findings, bytes).filter(|size| *size > 0);
     // For Docker Compose, a group without `memory` conflicts too.
     if has_group && direct.is_some() && direct != nested {
-        findings.refuse(&service.path_of(key), conflict(&group.path_of("memory")));
+        findings.refuse(&service.path_of(key), conflict_message(&group.path_of("memory")));
     }
     (nested.or(direct), group)
 }
 
-fn dependencies(service: &mut Service, section: &mut Section, findings: &mut Findings) {
+fn add_dependencies(service: &mut Service, section: &mut Section, findings: &mut Findings) {
     let dependencies = &mut service.dependencies;
-    for (name, mut entry) in section.named("depends_on", findings) {
+    for (name, mut entry) in section.named_sections("depends_on", findings) {
         let must_finish = entry.parse("condition", findings, |value| match value.as_str() {
             Some("service_started" | "service_healthy") => Ok(false),
             Some("service_completed_successfully") => Ok(true),

@@ -89,7 +89,7 @@ fn services_become_jobs_in_dependency_order() {
     let mounts = [mount("myshop_data", "/var/lib/db"), mount("myshop-db_cache", "/cache")];
     assert_eq!(db.job.volumes, mounts);
     assert_eq!((db.job.user.as_deref(), db.job.stop.grace_ms), (Some("70:70"), Some(60_000)));
-    let isolation = db.job.isolation.as_ref().expect("isolation");
+    let isolation = db.job.isolation.as_ref().unwrap();
     assert_eq!(isolation.names, ["db", "postgres"]);
     assert_eq!(isolation.networks[0].aliases, ["sql"]);
     assert_eq!(isolation.health_check.test, ["CMD-SHELL", "echo $HOME"]);
@@ -101,7 +101,7 @@ fn services_become_jobs_in_dependency_order() {
     let env: Vec<String> = web.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
     assert_eq!(env.join(" "), "FLAG=no FROM_SHELL=yes MODE=8 OVERRIDDEN=own RATIO=1.1 VERSION=v1");
     assert_eq!((web.cores_milli, web.memory, web.memory_max), (500, 128 << 20, Some(128 << 20)));
-    let published = &web.isolation.as_ref().expect("isolation").published;
+    let published = &web.isolation.as_ref().unwrap().published;
     let ports: Vec<_> = web.extras.ports.iter().map(|p| (p.number, published[&p.name])).collect();
     assert_eq!(ports, [(Some(8_080), 80), (None, 443), (Some(8_081), 80)]);
 }
@@ -248,8 +248,8 @@ fn an_image_volume_overrides_start_first() {
     let project = read_service("deploy: { update_config: { order: start-first } }");
     let project = with_image_volumes(project, &["/db"]);
     assert!(project.services[0].job.stop_first);
-    let wanted = ["services.a", "services.a.deploy.update_config.order"];
-    assert_eq!(paths(&project.findings.ignored), wanted);
+    let expected = ["services.a", "services.a.deploy.update_config.order"];
+    assert_eq!(paths(&project.findings.ignored), expected);
 }
 
 #[test]
@@ -312,8 +312,8 @@ fn an_ipv4_wildcard_reports_that_ipv6_is_open() {
     assert!(findings.refused.is_empty(), "{findings:?}");
     let messages: Vec<&str> =
         findings.ignored.iter().map(|finding| finding.message.as_str()).collect();
-    let wanted = [80, 82].map(|port| format!("{port}: 0.0.0.0 also opens the port on IPv6"));
-    assert_eq!(messages, wanted);
+    let expected = [80, 82].map(|port| format!("{port}: 0.0.0.0 also opens the port on IPv6"));
+    assert_eq!(messages, expected);
 }
 
 #[test]
@@ -335,7 +335,7 @@ fn an_active_job_cannot_change_between_service_and_one_off() {
         let conflicts = plan(after, &view, 0).expect_err("a conflict");
         assert_eq!(paths(&conflicts), ["services.a"]);
         assert!(conflicts[0].message.contains("`synod job stop myshop-a`"), "{conflicts:?}");
-        view.jobs.get_mut("myshop-a").expect("the job").record.stopped = true;
+        view.jobs.get_mut("myshop-a").unwrap().record.stopped = true;
         assert_eq!(plan(after, &view, 0).expect("no conflict")[0].action, Action::Start);
     }
 }
@@ -354,8 +354,8 @@ fn conflicting_settings_are_refused_as_by_docker_compose() {
         (resources("mem_reservation: 1g", "reservations: { memory: 2g }"), Some("mem_reservation")),
     ] {
         let findings = read_service(&settings).findings;
-        let wanted: Vec<String> = refused.iter().map(|key| format!("services.a.{key}")).collect();
-        assert_eq!(paths(&findings.refused), wanted, "{settings}");
+        let expected: Vec<String> = refused.iter().map(|key| format!("services.a.{key}")).collect();
+        assert_eq!(paths(&findings.refused), expected, "{settings}");
     }
 }
 
@@ -382,8 +382,7 @@ fn bind_mounts_become_content_or_volumes() {
     let project = read_service("volumes: ['./src:/a:ro', './src:/b', './new:/c', './app.conf:/d']");
     assert!(project.findings.refused.is_empty(), "{:?}", project.findings);
     assert_eq!(mounts(&project), ["myshop-a_b:/b", "myshop-a_c:/c"]);
-    let container =
-        &project.services[0].job.isolation.as_ref().expect("isolation").container.mounts;
+    let container = &project.services[0].job.isolation.as_ref().unwrap().container.mounts;
     let found: Vec<_> =
         container.iter().map(|mount| (mount.source.clone(), mount.read_only)).collect();
     let content = || MountSource::Content(Content::default());

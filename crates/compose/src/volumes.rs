@@ -16,19 +16,19 @@ const NAME_KEPT: usize = NAME_MAX - 9;
 /// The finding for `order: start-first` on a service with a volume.
 pub(crate) const STOPS_FIRST: &str = "a service with a volume is always updated stop-first";
 
-/// Reads the top-level `volumes`, and returns the name of each in the cluster.
+/// Reads the top-level `volumes`, and returns each volume's name in the cluster.
 pub(crate) fn parse_declared(
     application: &str,
     root: &mut Section,
     findings: &mut Findings,
 ) -> BTreeMap<String, String> {
     let mut volumes = BTreeMap::new();
-    for (key, mut volume) in root.named("volumes", findings) {
+    for (key, mut volume) in root.named_sections("volumes", findings) {
         if volume.parse("driver", findings, scalar).is_some_and(|driver| driver != "local") {
             findings.refuse(&volume.path_of("driver"), "only `local` is supported");
         }
         if volume.take("external").is_some_and(|external| boolean(&external) != Ok(false)) {
-            let message = "not supported; `name` selects a volume, and creates it if it is missing";
+            let message = "not supported; use `name` to select a volume, which is created if it does not exist";
             findings.refuse(&volume.path_of("external"), message);
         }
         let name = volume.parse("name", findings, scalar);
@@ -97,7 +97,8 @@ pub(crate) fn mount(
     }
 }
 
-/// Docker Compose keeps an anonymous volume across updates, so it needs a stable name.
+/// Returns the mount of an anonymous volume. Docker Compose keeps such volumes across updates, so
+/// the name must be stable.
 pub(crate) fn anonymous(job_name: &str, path: &str) -> VolumeMount {
     let mut name = job_name.to_owned() + &path.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
     if name.len() > NAME_MAX {
@@ -110,9 +111,9 @@ fn is_anonymous(job: &Job, mount: &VolumeMount) -> bool {
     *mount == anonymous(&job.name, &mount.path)
 }
 
-/// Gives an anonymous volume to each `VOLUME` of an image that the file does not cover. `declared`
-/// has the paths by image name. A service whose image is not listed keeps the anonymous volumes
-/// that it has in `view`. The project may be deployed only if its findings still refuse nothing.
+/// Adds an anonymous volume for each image `VOLUME` that the file does not cover. `declared` maps
+/// image names to these paths. A service whose image is not listed keeps its anonymous volumes from
+/// `view`. The project may be deployed only if `findings.refused` is still empty afterwards.
 pub fn add_image_volumes(
     project: &mut Project,
     declared: &BTreeMap<String, Vec<String>>,
@@ -129,7 +130,8 @@ pub fn add_image_volumes(
                 mounts.filter(|m| is_anonymous(job, m)).map(|m| m.path.clone()).collect()
             }
         };
-        // A volume above the path is enough, because nothing else is mounted there.
+        // A volume mounted at a parent directory already covers the path, because nothing else is
+        // mounted there.
         paths.retain(|path| {
             !job.volumes.iter().any(|volume| Path::new(path).starts_with(&volume.path))
         });
@@ -144,19 +146,20 @@ pub fn add_image_volumes(
 }
 
 fn add_image_volume(service: &mut Service, path: &str, findings: &mut Findings) {
-    let (at, subject) = (service.path(), format!("the image's VOLUME {path}"));
+    let (yaml_path, subject) = (service.path(), format!("the image's VOLUME {path}"));
     let job = &mut service.job;
     if !job.is_service {
-        findings.ignore(&at, format!("{subject} is not kept, because the service runs once"));
+        findings
+            .ignore(&yaml_path, format!("{subject} is not kept, because the service runs once"));
         return;
     }
-    // Replicas with volumes need a machine each, which should not come as a surprise.
+    // Each replica with a volume needs its own machine, so the user must ask for that explicitly.
     if job.count > 1 {
         let message = format!(
-            "{subject} would be lost at each update; add `{path}` to the service's `volumes`, \
-             which needs a machine for each replica, or run one replica"
+            "{subject} would be lost at each update; add `{path}` to the service's \
+             `volumes` (each replica then needs its own machine), or run one replica"
         );
-        findings.refuse(&at, message);
+        findings.refuse(&yaml_path, message);
         return;
     }
     let mount = anonymous(&job.name, path);
@@ -168,14 +171,14 @@ fn add_image_volume(service: &mut Service, path: &str, findings: &mut Findings) 
             "{subject} cannot get a volume ({error}); mount a named volume at or above it, as in \
              `volumes: [data:{path}]`"
         );
-        findings.refuse(&at, message);
+        findings.refuse(&yaml_path, message);
         return;
     }
     let message = format!("{subject} is kept on one node, in volume {name}");
-    findings.ignore(&at, message);
+    findings.ignore(&yaml_path, message);
     if !job.stop_first {
         job.stop_first = true;
-        findings.ignore(&format!("{at}.deploy.update_config.order"), STOPS_FIRST);
+        findings.ignore(&format!("{yaml_path}.deploy.update_config.order"), STOPS_FIRST);
     }
 }
 

@@ -22,7 +22,7 @@ pub(crate) type KeyPath = Vec<String>;
 pub(crate) struct Layer {
     /// Its content, without the values that are tagged `!reset`.
     pub root: Value,
-    /// The values that it replaces or removes, instead of merging with them.
+    /// The paths of values that this file replaces or removes instead of merging.
     pub cleared: Vec<KeyPath>,
 }
 
@@ -50,7 +50,8 @@ pub(crate) fn remove(root: &mut Value, path: &[String]) {
 }
 
 fn deserialize<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    // Docker Compose reads `no` as a string and `010` as 8. A snippet could show a password.
+    // Docker Compose reads `no` as a string and `010` as 8. Error snippets are disabled because
+    // they could reveal a password.
     let options = serde_saphyr::options! {
         with_snippet: false,
         strict_booleans: true,
@@ -66,7 +67,7 @@ fn deserialize<T: DeserializeOwned>(text: &str) -> Result<T, String> {
         .map_err(|error| format!("invalid YAML: {error}"))
 }
 
-/// The values of nested mappings that have one of the two tags.
+/// The path and tag of each value in nested mappings that is tagged `!reset` or `!override`.
 #[derive(Default)]
 struct Tags(Vec<(KeyPath, String)>);
 

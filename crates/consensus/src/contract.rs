@@ -1,9 +1,9 @@
 //! The interface between a protocol and its driver.
 
+use crate::durable_state::DurableState;
 use crate::entries::Entries;
 use crate::event::Event;
 use crate::membership::{Change, Membership};
-use crate::pledge::Pledge;
 use crate::protocol::{Message, Record};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -190,7 +190,7 @@ pub enum Output {
         /// The driver's request ID.
         ticket: u64,
         /// The reason.
-        why: Refusal,
+        reason: Refusal,
         /// The leader hint.
         leader: Option<NodeId>,
     },
@@ -331,8 +331,8 @@ pub struct Limits {
     pub uncommitted_bytes_max: usize,
     /// Maximum reads waiting for a read index. Further reads get `Overloaded`.
     pub reads_waiting_max: usize,
-    /// Applied and durable entries kept in memory for slow peers, in bytes. A peer that gets a
-    /// snapshot is served older ones from the journal.
+    /// Maximum bytes of applied and durable entries kept in memory for slow peers. After a
+    /// snapshot, a peer gets older entries from the journal.
     pub retained_bytes_max: usize,
     /// Maximum number of applied and durable entries kept in memory for slow peers.
     pub retained_entries_max: usize,
@@ -366,7 +366,7 @@ pub trait Consensus: Send + std::fmt::Debug {
     fn status(&self) -> Status;
 
     /// Returns this member's ballot, vote stage and last log index.
-    fn pledge(&self) -> Pledge;
+    fn durable_state(&self) -> DurableState;
 
     /// Returns the snapshot metadata (membership and ballot) at an applied index, or `None` if the
     /// index has been compacted.

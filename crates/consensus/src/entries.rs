@@ -13,7 +13,7 @@ pub(crate) fn cost(data_len: usize) -> u64 {
     data_len as u64 + ENTRY_COST
 }
 
-fn sum(entries: &[Entry]) -> u64 {
+fn total_cost(entries: &[Entry]) -> u64 {
     entries.iter().map(|e| cost(e.data.len())).sum()
 }
 
@@ -21,11 +21,11 @@ fn sum(entries: &[Entry]) -> u64 {
 /// memory, so a proposed batch passes through the cell without copying. The total size is cached.
 #[derive(Clone, Default)]
 pub struct Entries {
-    all: Arc<[Entry]>,
+    buffer: Arc<[Entry]>,
     from: u32,
     to: u32,
     cost: u64,
-    /// Whether `all` contains a configuration entry.
+    /// Whether `buffer` contains a configuration entry.
     configs: bool,
 }
 
@@ -34,7 +34,13 @@ impl Entries {
     pub fn subrange(&self, positions: Range<usize>) -> Entries {
         let cost = self.cost_of(positions.clone());
         let from = self.from + positions.start as u32;
-        Entries { all: self.all.clone(), from, to: from + positions.len() as u32, cost, ..*self }
+        Entries {
+            buffer: self.buffer.clone(),
+            from,
+            to: from + positions.len() as u32,
+            cost,
+            ..*self
+        }
     }
 
     /// Returns the total accounted size.
@@ -47,12 +53,12 @@ impl Entries {
     pub(crate) fn cost_of(&self, positions: Range<usize>) -> u64 {
         assert!(
             positions.start <= positions.end && positions.end <= self.len(),
-            "the range lies within the entries"
+            "range out of bounds"
         );
         if 2 * positions.len() <= self.len() {
-            return sum(&self[positions]);
+            return total_cost(&self[positions]);
         }
-        self.cost - sum(&self[..positions.start]) - sum(&self[positions.end..])
+        self.cost - total_cost(&self[..positions.start]) - total_cost(&self[positions.end..])
     }
 
     /// Returns the configuration entries.
@@ -61,9 +67,9 @@ impl Entries {
         entries.iter().filter(|e| e.kind == EntryKind::Config)
     }
 
-    /// Returns all but the first `positions` entries.
-    pub fn skip(&self, positions: usize) -> Entries {
-        self.subrange(positions.min(self.len())..self.len())
+    /// Returns all but the first `count` entries.
+    pub fn skip(&self, count: usize) -> Entries {
+        self.subrange(count.min(self.len())..self.len())
     }
 
     /// Converts proposals into their tickets and entries starting at index `first`.
@@ -83,15 +89,15 @@ impl Deref for Entries {
     type Target = [Entry];
 
     fn deref(&self) -> &[Entry] {
-        &self.all[self.from as usize..self.to as usize]
+        &self.buffer[self.from as usize..self.to as usize]
     }
 }
 
 impl From<Arc<[Entry]>> for Entries {
-    fn from(all: Arc<[Entry]>) -> Entries {
-        assert!(u32::try_from(all.len()).is_ok(), "the entries fit in memory");
-        let configs = all.iter().any(|e| e.kind == EntryKind::Config);
-        Entries { from: 0, to: all.len() as u32, cost: sum(&all), configs, all }
+    fn from(buffer: Arc<[Entry]>) -> Entries {
+        assert!(u32::try_from(buffer.len()).is_ok(), "entry count exceeds u32::MAX");
+        let configs = buffer.iter().any(|e| e.kind == EntryKind::Config);
+        Entries { from: 0, to: buffer.len() as u32, cost: total_cost(&buffer), configs, buffer }
     }
 }
 

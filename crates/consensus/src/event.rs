@@ -59,7 +59,7 @@ pub enum StandDownReason {
     RecoveryStuck {
         /// The first slot that is not known to be chosen.
         slot: u64,
-        /// Voters whose promise, or acceptance of that slot, has not come.
+        /// Voters that have not yet promised, or not yet accepted that slot.
         missing: Vec<NodeId>,
     },
     /// A snapshot replaced the prospective leader's history (Zab).
@@ -113,7 +113,7 @@ pub enum Event {
         /// Whether this is a pre-vote, which changes no state.
         pre: bool,
         /// The reason.
-        why: CampaignReason,
+        reason: CampaignReason,
     },
     /// A campaign can no longer win.
     CampaignLost {
@@ -140,7 +140,7 @@ pub enum Event {
         /// Whether it was a pre-vote.
         pre: bool,
         /// The reason.
-        why: VoteRefusal,
+        reason: VoteRefusal,
     },
     /// This node became the leader.
     BecameLeader {
@@ -161,7 +161,7 @@ pub enum Event {
         /// The term it had.
         term: u64,
         /// The reason.
-        why: StandDownReason,
+        reason: StandDownReason,
     },
     /// A follower timed out waiting for the leader.
     LeaderLost {
@@ -192,7 +192,7 @@ pub enum Event {
         /// The target.
         to: NodeId,
         /// The reason.
-        why: TransferReason,
+        reason: TransferReason,
     },
     /// The transfer target became the leader.
     TransferDone {
@@ -204,14 +204,14 @@ pub enum Event {
         /// The target.
         to: NodeId,
         /// The target's lag, in entries.
-        behind: u64,
+        lag: u64,
     },
     /// A peer needs a snapshot.
     SnapshotNeeded {
         /// The peer.
         to: NodeId,
         /// The reason.
-        why: SnapshotReason,
+        reason: SnapshotReason,
     },
     /// An installed snapshot became the start of the log.
     SnapshotAdopted {
@@ -225,7 +225,7 @@ pub enum Event {
         /// Its last index.
         index: u64,
         /// The last index already passed to the state machine.
-        held: u64,
+        emitted: u64,
     },
     /// Entries that conflict with the leader's log were truncated.
     LogTruncated {
@@ -291,7 +291,7 @@ pub enum Event {
         /// The number of reads.
         count: usize,
         /// The reason.
-        why: crate::Refusal,
+        reason: crate::Refusal,
     },
     /// Values of earlier ballots were proposed again (Multi-Paxos).
     Recovered {
@@ -318,7 +318,7 @@ pub enum Event {
         /// The peer.
         from: NodeId,
         /// A description of the problem.
-        what: &'static str,
+        problem: &'static str,
     },
 }
 
@@ -375,22 +375,24 @@ impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = |pre: &bool| if *pre { "pre-vote" } else { "vote" };
         match self {
-            Event::Campaigned { term, pre, why } => {
-                write!(f, "asks for a {} of term {term}: {why}", kind(pre))
+            Event::Campaigned { term, pre, reason } => {
+                write!(f, "asks for a {} of term {term}: {reason}", kind(pre))
             }
             Event::CampaignLost { term, pre, refused } => {
                 write!(f, "lost the {} of term {term}:", kind(pre))?;
-                refused.iter().try_for_each(|(id, why)| write!(f, " {id:?} says {why};"))
+                refused.iter().try_for_each(|(id, reason)| write!(f, " {id:?} says {reason};"))
             }
             Event::VoteGranted { to, term } => write!(f, "votes for {to:?} in term {term}"),
-            Event::VoteRefused { to, term, pre, why } => {
-                write!(f, "refuses {to:?} a {} of term {term}: {why}", kind(pre))
+            Event::VoteRefused { to, term, pre, reason } => {
+                write!(f, "refuses {to:?} a {} of term {term}: {reason}", kind(pre))
             }
             Event::BecameLeader { term, index } => {
                 write!(f, "leads term {term} from index {index}")
             }
             Event::FollowsLeader { leader, term } => write!(f, "follows {leader:?} in term {term}"),
-            Event::StoodDown { term, why } => write!(f, "stands down in term {term}: {why}"),
+            Event::StoodDown { term, reason } => {
+                write!(f, "stands down in term {term}: {reason}")
+            }
             Event::LeaderLost { leader, silent_ms } => {
                 write!(f, "holds {leader:?} for lost after {silent_ms} ms of silence")
             }
@@ -402,25 +404,25 @@ impl fmt::Display for Event {
                 write!(f, "the {owner}oldest journal write is {age_ms} ms old")
             }
             Event::DiskRecovered => f.write_str("the journal finishes its writes again"),
-            Event::TransferStarted { to, why } => {
-                let why = match why {
+            Event::TransferStarted { to, reason } => {
+                let reason = match reason {
                     TransferReason::Asked => "asked for",
                     TransferReason::DiskStalled => "the own disk is stalled",
                 };
-                write!(f, "hands leadership to {to:?}: {why}")
+                write!(f, "hands leadership to {to:?}: {reason}")
             }
             Event::TransferDone { to } => write!(f, "{to:?} has taken over"),
-            Event::TransferAborted { to, behind } => {
+            Event::TransferAborted { to, lag: behind } => {
                 write!(f, "{to:?} did not take over in time ({behind} entries behind)")
             }
-            Event::SnapshotNeeded { to, why: SnapshotReason::BelowLog { next, first } } => {
+            Event::SnapshotNeeded { to, reason: SnapshotReason::BelowLog { next, first } } => {
                 write!(f, "{to:?} needs a snapshot: wants {next}, the log starts at {first}")
             }
             Event::SnapshotAdopted { index, kept_log } => {
                 let log = if *kept_log { "the log beyond it kept" } else { "the log replaced" };
                 write!(f, "starts from the snapshot at {index}, {log}")
             }
-            Event::SnapshotStale { index, held } => {
+            Event::SnapshotStale { index, emitted: held } => {
                 write!(f, "ignores a snapshot at {index}: holds {held} already")
             }
             Event::LogTruncated { from, to, leader } => {
@@ -451,8 +453,12 @@ impl fmt::Display for Event {
             Event::Overloaded { uncommitted_bytes } => {
                 write!(f, "refuses proposals: {uncommitted_bytes} bytes are uncommitted")
             }
-            Event::ReadsRefused { count, why } => write!(f, "refuses {count} reads: {why:?}"),
-            Event::BadMessage { from, what } => write!(f, "drops a message of {from:?}: {what}"),
+            Event::ReadsRefused { count, reason } => {
+                write!(f, "refuses {count} reads: {reason:?}")
+            }
+            Event::BadMessage { from, problem } => {
+                write!(f, "drops a message of {from:?}: {problem}")
+            }
         }
     }
 }
@@ -462,8 +468,8 @@ impl Event {
         let Event::MembersChanged { index, voters, outgoing, learners, fell_back } = self else {
             return Ok(());
         };
-        let back = if *fell_back { "fell back to" } else { "took" };
-        write!(f, "{back} the membership of {index}: voters {voters:?}")?;
+        let verb = if *fell_back { "fell back to" } else { "took" };
+        write!(f, "{verb} the membership of {index}: voters {voters:?}")?;
         if !outgoing.is_empty() {
             write!(f, " outgoing {outgoing:?}")?;
         }

@@ -1,4 +1,4 @@
-//! Interprets journal records for a driver that keeps old ones for a peer's backlog
+//! Interprets journal records for a driver that retains old records for a peer's backlog
 //! (`parts/backlog.rs`).
 
 use crate::entries::Entries;
@@ -11,7 +11,7 @@ fn span(indexes: impl Iterator<Item = u64> + Clone) -> Option<(u64, u64)> {
     indexes.clone().min().zip(indexes.max())
 }
 
-fn ends(entries: &Entries) -> Option<(u64, u64)> {
+fn index_bounds(entries: &Entries) -> Option<(u64, u64)> {
     Some((entries.first()?.index, entries.last()?.index))
 }
 
@@ -19,10 +19,10 @@ impl Record {
     /// Returns the lowest and highest index of the record's entries, if it has any.
     pub fn span(&self) -> Option<(u64, u64)> {
         match self {
-            Record::Raft(record) => ends(&record.entries),
-            Record::Zab(record) => ends(&record.entries),
+            Record::Raft(record) => index_bounds(&record.entries),
+            Record::Zab(record) => index_bounds(&record.entries),
             Record::Paxos(record) => {
-                let rows = record.accepted.iter().filter_map(|(_, row)| ends(row));
+                let rows = record.accepted.iter().filter_map(|(_, row)| index_bounds(row));
                 rows.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))
             }
         }
@@ -53,7 +53,7 @@ pub fn committed_entries(
 /// so that a journal retained for a backlog costs no memory at restart.
 #[derive(Debug, Default)]
 pub struct LiveRecords {
-    /// Segment, last index concerned, and the record; oldest first.
+    /// (segment, last affected index, record), oldest first.
     records: VecDeque<(u64, u64, Bytes)>,
 }
 
@@ -61,7 +61,7 @@ impl LiveRecords {
     /// Adds the next journal record and returns its [`Record::span`].
     pub fn push(&mut self, segment: u64, bytes: Bytes) -> Option<(u64, u64)> {
         let Ok(view) = RecordView::decode(bytes.clone()) else {
-            // Recovery reports it.
+            // Keep the malformed record, so that recovery reports the error.
             self.records.push_back((segment, u64::MAX, bytes));
             return None;
         };
@@ -113,7 +113,7 @@ mod tests {
             assert_eq!(new.span(), Some((4, 7)));
             let read = |from, upto| {
                 let entries = committed_entries([old.to_bytes(), new.to_bytes()], from, upto);
-                entries.expect("valid").iter().map(|e| (e.index, e.term)).collect::<Vec<_>>()
+                entries.unwrap().iter().map(|e| (e.index, e.term)).collect::<Vec<_>>()
             };
             assert_eq!(read(3, 5), [(3, 1), (4, 2), (5, 2)]);
             assert_eq!(read(7, 99), [(7, 2)]);

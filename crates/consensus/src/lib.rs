@@ -18,6 +18,7 @@
 //! threads. The protocols do not depend on each other.
 
 mod contract;
+mod durable_state;
 mod entries;
 mod event;
 mod journal;
@@ -25,7 +26,6 @@ mod member;
 mod membership;
 mod parts;
 pub mod paxos;
-mod pledge;
 mod protocol;
 pub mod raft;
 pub mod zab;
@@ -34,11 +34,11 @@ pub use contract::{
     Consensus, Entry, EntryKind, Input, Limits, Output, Outputs, Proposal, Recovered, Refusal,
     Role, SnapshotMeta, Status, WriteSeq,
 };
+pub use durable_state::DurableState;
 pub use entries::Entries;
 pub use event::{
     CampaignReason, Event, SnapshotReason, StandDownReason, SyncMethod, TransferReason, VoteRefusal,
 };
 pub use journal::{LiveRecords, committed_entries};
 pub use membership::{Change, Membership};
-pub use pledge::Pledge;
 pub use protocol::{Message, Protocol, Record, RecordView};

@@ -154,10 +154,10 @@ mod tests {
         };
         for m in memberships() {
             for has in (0..32).map(ids) {
-                let wanted =
+                let expected =
                     !m.voters.is_empty() && half(&m.voters, &has) && half(&m.outgoing, &has);
                 let learner = NodeId(9);
-                assert_eq!(m.is_quorum(|id| id == learner || has.contains(&id)), wanted, "{m:?}");
+                assert_eq!(m.is_quorum(|id| id == learner || has.contains(&id)), expected, "{m:?}");
             }
         }
     }

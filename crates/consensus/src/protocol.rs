@@ -62,7 +62,7 @@ impl std::str::FromStr for Protocol {
 
     fn from_str(s: &str) -> Result<Protocol, String> {
         let found = Protocol::ALL.into_iter().find(|p| p.to_string() == s);
-        found.ok_or_else(|| format!("no protocol {s:?}: raft, paxos or zab"))
+        found.ok_or_else(|| format!("unknown protocol {s:?}: expected raft, paxos or zab"))
     }
 }
 
@@ -120,7 +120,7 @@ impl Message {
             Some(b'R') => Ok(Message::Raft(raft::Message::decode(bytes.slice(1..))?)),
             Some(b'P') => Ok(Message::Paxos(paxos::Message::decode(bytes.slice(1..))?)),
             Some(b'Z') => Ok(Message::Zab(zab::Message::decode(bytes.slice(1..))?)),
-            _ => Err(DecodeError { what: "protocol byte", at: 0 }),
+            _ => Err(DecodeError { item: "protocol byte", offset: 0 }),
         }
     }
 }
@@ -188,7 +188,7 @@ pub struct RecordView {
     pub commit: u64,
     /// A new start of the log.
     pub boundary: Option<SnapshotMeta>,
-    /// Everything written before at or above this index is void.
+    /// Discards all previously written entries at or above this index.
     pub void_from: Option<u64>,
     /// Entries, each with the ballot in which it was accepted.
     pub entries: Vec<(u64, Entry)>,
@@ -201,7 +201,7 @@ impl RecordView {
             Some(0) => Ok(raft::Record::decode(bytes)?.view()),
             Some(1) => Ok(paxos::Record::decode(bytes)?.view()),
             Some(0b10) => Ok(zab::Record::decode(bytes)?.view()),
-            _ => Err(DecodeError { what: "record flags", at: 0 }),
+            _ => Err(DecodeError { item: "record flags", offset: 0 }),
         }
     }
 

@@ -13,7 +13,7 @@ use synod_consensus::Protocol;
 fn explore_all(protocol: Protocol) {
     let deeper = std::env::var("SYNOD_DEPTH").ok().and_then(|d| d.parse().ok()).unwrap_or(0);
     let mut unknown = Vec::new();
-    for mut scenario in scenarios::of(protocol) {
+    for mut scenario in scenarios::for_protocol(protocol) {
         scenario.depth += deeper;
         let name = scenario.name;
         let row = format!("| {protocol} | {name} | {} |", scenario.depth);
@@ -24,7 +24,7 @@ fn explore_all(protocol: Protocol) {
             }
             Err(path) => panic!("{protocol}, {name}: a rule is broken by {path:?}"),
         }
-        if deeper == 0 && !explorer::documented(&row) {
+        if deeper == 0 && !explorer::is_documented(&row) {
             unknown.push(row);
         }
     }

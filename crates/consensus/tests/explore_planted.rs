@@ -25,7 +25,7 @@ const BUGS: &[(&str, Protocol)] = &[
 /// Returns the scenario that exposes the bug and the number of events needed. Tries scripted
 /// scenarios first.
 fn look_for(bug: &'static str, protocol: Protocol) -> Option<(&'static str, usize)> {
-    scenarios::of(protocol).into_iter().rev().find_map(|scenario| {
+    scenarios::for_protocol(protocol).into_iter().rev().find_map(|scenario| {
         synod_base::plant(bug);
         let found = explore(&scenario);
         synod_base::plant("");
@@ -44,7 +44,7 @@ fn every_planted_bug_is_found() {
         };
         let row = format!("| {bug} | {scenario} | {events} |");
         println!("{row}");
-        if !explorer::documented(&row) {
+        if !explorer::is_documented(&row) {
             unknown.push(row);
         }
     }

@@ -28,7 +28,7 @@ struct Stage {
     logs: BTreeMap<NodeId, BTreeMap<u64, u64>>,
     queue: Vec<(NodeId, NodeId, Message)>,
     cut: BTreeSet<(NodeId, NodeId)>,
-    held: BTreeSet<(NodeId, NodeId)>,
+    held_links: BTreeSet<(NodeId, NodeId)>,
     tickets: u64,
     /// Whether messages are shown.
     talk: bool,
@@ -49,12 +49,12 @@ fn number(word: &str) -> u64 {
 }
 
 fn show_entry(e: &Entry) -> String {
-    let what = match e.kind {
+    let payload = match e.kind {
         EntryKind::Command => String::from_utf8_lossy(&e.data).into_owned(),
         EntryKind::Noop => "-".to_owned(),
         EntryKind::Config => "members".to_owned(),
     };
-    format!("{}:{}={what}", e.index, e.term)
+    format!("{}:{}={payload}", e.index, e.term)
 }
 
 /// Formats entries, abbreviating long runs of no-ops.
@@ -106,7 +106,7 @@ impl Stage {
                 Effect::Accepted { ticket, index, term } => {
                     format!("{id:?} takes #{ticket} at {index}:{term}")
                 }
-                Effect::Refused { ticket, why, leader } => {
+                Effect::Refused { ticket, reason: why, leader } => {
                     format!("{id:?} refuses #{ticket}: {why:?}, leader {leader:?}")
                 }
                 Effect::ReadReady { tickets, index } => {
@@ -141,13 +141,13 @@ impl Stage {
     fn deliver_once(&mut self, only: Option<(NodeId, NodeId)>) -> bool {
         let mut moved = false;
         for (from, to, message) in std::mem::take(&mut self.queue) {
-            if only.is_some_and(|l| l != (from, to)) || self.held.contains(&(from, to)) {
+            if only.is_some_and(|l| l != (from, to)) || self.held_links.contains(&(from, to)) {
                 self.queue.push((from, to, message));
                 continue;
             }
             moved = true;
-            let up = self.nodes.get(&to).is_some_and(Node::up);
-            if up && !self.cut.contains(&(from, to)) {
+            let is_up = self.nodes.get(&to).is_some_and(Node::is_up);
+            if is_up && !self.cut.contains(&(from, to)) {
                 self.step(to, Input::Receive { from, message });
             }
         }
@@ -211,15 +211,15 @@ impl Stage {
     /// Zab, `term` is the accepted epoch, `vote` is its leader, and `current=6` sets the current
     /// epoch (default: the accepted one). `applied=2` marks the first two entries as applied.
     fn plant(&mut self, id: NodeId, words: &[&str]) {
-        let mut hard = HardState::default();
+        let mut hard_state = HardState::default();
         let (mut current, mut applied) = (None, 0);
         let mut accepted = Vec::new();
         for word in words {
             match word.split_once('=').expect("name=value") {
-                ("term", v) => hard.term = number(v),
-                ("vote", v) => hard.vote = Some(node(v)),
+                ("term", v) => hard_state.term = number(v),
+                ("vote", v) => hard_state.vote = Some(node(v)),
                 ("current", v) => current = Some(number(v)),
-                ("commit", v) => hard.commit = number(v),
+                ("commit", v) => hard_state.commit = number(v),
                 ("applied", v) => applied = number(v) as usize,
                 ("terms", v) => {
                     let terms = (1..).zip(v.split(',')).filter(|(_, word)| *word != "-");
@@ -238,20 +238,27 @@ impl Stage {
         let bytes = match self.protocol {
             Protocol::Raft => {
                 let entries: Vec<Entry> = accepted.into_iter().map(|(_, e)| e).collect();
-                Record { hard, boundary: None, first: 1, entries: entries.into() }.to_bytes()
+                Record { hard: hard_state, boundary: None, first: 1, entries: entries.into() }
+                    .to_bytes()
             }
             Protocol::Paxos => {
-                let HardState { term: round, vote: promised, commit } = hard;
+                let HardState { term: round, vote: promised, commit } = hard_state;
                 let accepted = accepted.into_iter().map(|(b, e)| (b, e.into())).collect();
                 paxos::Record { round, promised, commit, boundary: None, accepted }.to_bytes()
             }
             Protocol::Zab => {
                 let entries: Vec<Entry> = accepted.into_iter().map(|(_, e)| e).collect();
-                let HardState { term: accepted, vote: leader, commit } = hard;
+                let HardState { term: accepted, vote: leader, commit } = hard_state;
                 let current = current.unwrap_or(accepted);
-                let hard = zab::HardState { accepted, leader, current, commit };
-                zab::Record { hard, boundary: None, cut: None, first: 1, entries: entries.into() }
-                    .to_bytes()
+                let hard_state = zab::HardState { accepted, leader, current, commit };
+                zab::Record {
+                    hard: hard_state,
+                    boundary: None,
+                    cut: None,
+                    first: 1,
+                    entries: entries.into(),
+                }
+                .to_bytes()
             }
         };
         self.note_record(id, &RecordView::decode(bytes.clone()).unwrap());
@@ -279,7 +286,7 @@ impl Stage {
     }
 
     fn snapshot(&mut self, from: NodeId, to: NodeId, word: Option<&str>) {
-        let state = self.nodes[&from].snapshot().expect("a snapshot");
+        let state = self.nodes[&from].snapshot().unwrap();
         let index = state.snapshot.index;
         if word == Some("fails") {
             return self.step(from, Input::SnapshotSent { to, installed: None });
@@ -346,10 +353,10 @@ impl Stage {
                 self.queue.push((from, to, m.clone()));
             }
             ["hold", l] => {
-                self.held.insert(link(l));
+                self.held_links.insert(link(l));
             }
             ["release", l] => {
-                self.held.remove(&link(l));
+                self.held_links.remove(&link(l));
             }
             ["cut", a, b] => {
                 self.cut.extend([(node(a), node(b)), (node(b), node(a))]);
@@ -419,7 +426,7 @@ fn transcripts(protocol: Protocol) {
     let mut files: Vec<_> = std::fs::read_dir(dir).unwrap().map(|f| f.unwrap().path()).collect();
     files.sort();
     assert!(!files.is_empty());
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     for file in files {
         let want = std::fs::read_to_string(&file).unwrap();
         println!("{}", file.display());
@@ -427,19 +434,23 @@ fn transcripts(protocol: Protocol) {
         if std::env::var_os("SYNOD_REWRITE").is_some() {
             std::fs::write(&file, &got).unwrap();
         } else if got != want {
-            let at = got.lines().zip(want.lines()).position(|(a, b)| a != b);
-            let at = at.unwrap_or(got.lines().count().min(want.lines().count()));
-            let line = |t: &str| t.lines().nth(at).unwrap_or("(end)").to_owned();
-            wrong.push(format!(
+            let diff_line = got.lines().zip(want.lines()).position(|(a, b)| a != b);
+            let diff_line = diff_line.unwrap_or(got.lines().count().min(want.lines().count()));
+            let line = |t: &str| t.lines().nth(diff_line).unwrap_or("(end)").to_owned();
+            mismatches.push(format!(
                 "{}:{}\n  want {}\n  got  {}",
                 file.display(),
-                at + 1,
+                diff_line + 1,
                 line(&want),
                 line(&got)
             ));
         }
     }
-    assert!(wrong.is_empty(), "transcripts differ (SYNOD_REWRITE=1):\n{}", wrong.join("\n"));
+    assert!(
+        mismatches.is_empty(),
+        "transcripts differ (SYNOD_REWRITE=1):\n{}",
+        mismatches.join("\n")
+    );
 }
 
 #[test]

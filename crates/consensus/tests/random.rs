@@ -86,9 +86,9 @@ impl World {
 
     fn transmit(&mut self, from: NodeId, to: NodeId, packet: Packet) {
         let slow = if self.faulty && self.rng.one_in(20) { self.rng.below(300) } else { 0 };
-        let at = self.now + 1 + self.rng.below(3) + slow;
+        let deliver_at = self.now + 1 + self.rng.below(3) + slow;
         self.sent += 1;
-        self.network.insert((at, self.sent), (from, to, packet));
+        self.network.insert((deliver_at, self.sent), (from, to, packet));
     }
 
     fn take(&mut self, from: NodeId, effects: Vec<Effect>) {
@@ -123,8 +123,11 @@ impl World {
                     if let Event::BecameLeader { term, index } = e {
                         let other = self.leaders.insert(term, from);
                         assert!(other.is_none(), "{other:?} and {from:?} lead term {term}");
-                        let held = self.committed.len() as u64;
-                        assert!(index > held, "{from:?} leads from {index}, {held} are committed");
+                        let committed_count = self.committed.len() as u64;
+                        assert!(
+                            index > committed_count,
+                            "{from:?} leads from {index}, {committed_count} are committed"
+                        );
                     }
                     self.history.push(format!("{:6} {from:?} {e}", self.now));
                 }
@@ -185,13 +188,13 @@ impl World {
     fn deliver(&mut self) {
         while let Some(entry) = self.network.first_entry().filter(|e| e.key().0 <= self.now) {
             let (from, to, packet) = entry.remove();
-            let gone = self.cut.contains(&(from, to)) || !self.nodes[&to].up();
+            let is_lost = self.cut.contains(&(from, to)) || !self.nodes[&to].is_up();
             match packet {
-                Packet::Message(message) if !gone => {
+                Packet::Message(message) if !is_lost => {
                     self.step(to, Input::Receive { from, message });
                 }
                 Packet::Message(_) => {}
-                Packet::Snapshot(_) if gone => self.snapshot_sent(from, to, None),
+                Packet::Snapshot(_) if is_lost => self.snapshot_sent(from, to, None),
                 Packet::Snapshot(state) => {
                     let index = state.snapshot.index;
                     let effects = self.nodes.get_mut(&to).unwrap().install(*state);
@@ -210,8 +213,8 @@ impl World {
         self.nodes.get_mut(&id).unwrap().crash(survive);
         self.history.push(format!("{:6} {id:?} crashes", self.now));
         if self.rng.one_in(2) {
-            let others: Vec<NodeId> = self.nodes.keys().copied().collect();
-            others.into_iter().for_each(|o| self.step(o, Input::Disconnected(id)));
+            let node_ids: Vec<NodeId> = self.nodes.keys().copied().collect();
+            node_ids.into_iter().for_each(|o| self.step(o, Input::Disconnected(id)));
         }
     }
 
@@ -229,7 +232,7 @@ impl World {
         self.deliver();
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in ids {
-            if !self.nodes[&id].up() {
+            if !self.nodes[&id].is_up() {
                 continue;
             }
             if (self.now + id.0).is_multiple_of(5) {
@@ -249,7 +252,7 @@ impl World {
         }
     }
 
-    fn any(&mut self) -> NodeId {
+    fn random_node(&mut self) -> NodeId {
         let n = self.nodes.len() as u64;
         NodeId(1 + self.rng.below(n))
     }
@@ -262,7 +265,7 @@ impl World {
 
     fn request(&mut self) {
         self.ticket += 1;
-        let (ticket, id) = (self.ticket, self.any());
+        let (ticket, id) = (self.ticket, self.random_node());
         let id = if self.rng.one_in(2) { self.leader().unwrap_or(id) } else { id };
         match self.rng.below(10) {
             0..5 => {
@@ -284,7 +287,7 @@ impl World {
         let Some(leader) = leader else { return };
         let mut change = Change::default();
         for _ in 0..=self.rng.below(3) {
-            let id = self.any();
+            let id = self.random_node();
             match self.rng.below(4) {
                 0 => change.add_learners.insert(id),
                 1 => change.promote.insert(id),
@@ -297,12 +300,12 @@ impl World {
     }
 
     fn fault(&mut self) {
-        let id = self.any();
+        let id = self.random_node();
         match self.rng.below(9) {
-            0 | 1 if self.nodes[&id].up() => self.crash(id),
-            0..4 if !self.nodes[&id].up() => self.restart(id),
+            0 | 1 if self.nodes[&id].is_up() => self.crash(id),
+            0..4 if !self.nodes[&id].is_up() => self.restart(id),
             2 => {
-                let other = self.any();
+                let other = self.random_node();
                 self.cut.insert((id, other));
                 if self.rng.one_in(2) {
                     self.cut.insert((other, id));
@@ -318,8 +321,10 @@ impl World {
             4 | 5 => self.cut.clear(),
             6 => {
                 self.ticket += 1;
-                let (ticket, to) =
-                    (self.ticket, Some(self.any()).filter(|_| self.ticket.is_multiple_of(2)));
+                let (ticket, to) = (
+                    self.ticket,
+                    Some(self.random_node()).filter(|_| self.ticket.is_multiple_of(2)),
+                );
                 self.step(id, Input::Transfer { ticket, to });
             }
             7 => self.change_members(),
@@ -339,7 +344,7 @@ impl World {
         self.cut.clear();
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in ids {
-            if !self.nodes[&id].up() {
+            if !self.nodes[&id].is_up() {
                 self.restart(id);
             }
         }
@@ -354,15 +359,16 @@ impl World {
                 self.reads.insert(self.ticket, self.committed.len() as u64);
                 self.step(leader, Input::Read { ticket: self.ticket });
             }
-            if i > 800 && i % 40 == 39 && self.agreed(before) {
+            if i > 800 && i % 40 == 39 && self.has_converged(before) {
                 return;
             }
         }
-        let all: Vec<_> = self.nodes.values().map(|n| n.core.as_ref().unwrap().status()).collect();
-        panic!("no progress after the faults stopped: {all:#?}");
+        let statuses: Vec<_> =
+            self.nodes.values().map(|n| n.core.as_ref().unwrap().status()).collect();
+        panic!("no progress after the faults stopped: {statuses:#?}");
     }
 
-    fn agreed(&self, before: usize) -> bool {
+    fn has_converged(&self, before: usize) -> bool {
         let Some(leader) = self.leader() else { return false };
         let status = self.nodes[&leader].core.as_ref().unwrap().status();
         let members = status.membership.all();
@@ -445,16 +451,16 @@ fn gap_after_kill(protocol: Protocol, seed: u64) -> Option<u64> {
         w.advance();
     }
     (0..100).for_each(|_| w.advance());
-    let leader = w.leader().expect("a leader");
+    let leader = w.leader().unwrap();
     if w.nodes[&leader].core.as_ref()?.status().membership.voters.len() < 3 {
         return None;
     }
     w.nodes.get_mut(&leader).unwrap().crash(0);
     let (killed, before) = (w.now, w.committed.len());
-    let others: Vec<NodeId> = w.nodes.keys().copied().filter(|&id| id != leader).collect();
+    let followers: Vec<NodeId> = w.nodes.keys().copied().filter(|&id| id != leader).collect();
     // Messages in flight arrive before the connection closes.
     (0..4).for_each(|_| w.advance());
-    for id in others {
+    for id in followers {
         (0..w.rng.below(3)).for_each(|_| w.advance());
         w.step(id, Input::Disconnected(leader));
     }
@@ -467,9 +473,14 @@ fn gap_after_kill(protocol: Protocol, seed: u64) -> Option<u64> {
 fn a_killed_leader_is_replaced_in_time(protocol: Protocol) {
     let mut gaps: Vec<u64> = (0..300).filter_map(|s| gap_after_kill(protocol, s)).collect();
     gaps.sort_unstable();
-    let at = |percent: usize| gaps[(gaps.len() - 1) * percent / 100];
-    println!("{protocol}: ms without commits: p50 {} p99 {} most {}", at(50), at(99), at(100));
-    assert!(at(99) < 200, "p99 {} ms", at(99));
+    let percentile = |percent: usize| gaps[(gaps.len() - 1) * percent / 100];
+    println!(
+        "{protocol}: ms without commits: p50 {} p99 {} most {}",
+        percentile(50),
+        percentile(99),
+        percentile(100)
+    );
+    assert!(percentile(99) < 200, "p99 {} ms", percentile(99));
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Grafana's dashboard format, as far as storing and extending a dashboard needs it. The pages
-//! interpret the panels.
+//! The parts of Grafana's dashboard format needed to store and extend a dashboard. The console's
+//! pages interpret the panels.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -32,13 +32,13 @@ pub enum DashboardError {
     Syntax(String),
     /// The JSON has neither panels nor rows.
     NoPanels,
-    /// It has this many bytes.
+    /// The dashboard exceeds the size limit. Holds its size in bytes.
     TooLarge(usize),
-    /// It has this many panels.
+    /// The dashboard exceeds the panel limit. Holds its panel count.
     TooManyPanels(usize),
     /// The name is not allowed.
     InvalidName(String),
-    /// The name is that of one of Synod's own dashboards.
+    /// The name belongs to a built-in dashboard.
     Builtin(String),
 }
 
@@ -99,7 +99,7 @@ pub struct DashboardSummary {
     pub title: String,
     /// The number of panels, without rows.
     pub panels: usize,
-    /// Whether it is one of Synod's own.
+    /// Whether the dashboard is built in.
     pub builtin: bool,
 }
 
@@ -147,7 +147,7 @@ impl Dashboard {
         top.iter().chain(nested).collect()
     }
 
-    /// Returns its entry in a list.
+    /// Returns the dashboard's list entry.
     pub fn summary(&self, name: &str) -> DashboardSummary {
         let title = self.0["title"].as_str().unwrap_or(name);
         DashboardSummary {
@@ -204,7 +204,7 @@ impl Dashboard {
         }
     }
 
-    /// Returns the form in which it is stored, if it is within the limits.
+    /// Serializes the dashboard for storage. Fails if it exceeds the limits.
     pub fn encode(&self) -> Result<String, DashboardError> {
         let (text, panels) = (self.0.to_string(), self.summary("").panels);
         if text.len() > DASHBOARD_BYTES_MAX {
@@ -233,7 +233,7 @@ mod tests {
     #[test]
     fn every_dashboard_file_is_built_in() {
         let dir = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../dashboards"));
-        let files = dir.expect("the dashboards directory").flatten();
+        let files = dir.unwrap().flatten();
         let count = files.filter(|file| file.path().is_file()).count();
         assert_eq!(builtin_summaries().len(), count);
     }
@@ -246,7 +246,7 @@ mod tests {
             (json!({"rows": [{"panels": [{}]}, 7]}), 1),
             (json!({"dashboard": {"panels": []}, "meta": {}}), 0),
         ] {
-            let mut dashboard = parse(json).expect("a dashboard");
+            let mut dashboard = parse(json).unwrap();
             assert_eq!(dashboard.summary("a").panels, count);
             dashboard.add_panel("Up", "up", "short");
             assert_eq!(dashboard.summary("a").panels, count + 1);
@@ -265,11 +265,11 @@ mod tests {
     #[test]
     fn invalid_and_oversized_dashboards_are_refused() {
         assert_eq!(parse(json!([1])), Err(DashboardError::NoPanels));
-        let encode = |json| parse(json).expect("a dashboard").encode();
+        let encode = |json| parse(json).unwrap().encode();
         let oversized = json!({"panels": vec![json!({}); PANELS_MAX + 1]});
         assert_eq!(encode(oversized), Err(DashboardError::TooManyPanels(PANELS_MAX + 1)));
-        let large = json!({"panels": [], "title": "x".repeat(DASHBOARD_BYTES_MAX)});
-        assert!(matches!(encode(large), Err(DashboardError::TooLarge(_))));
+        let long_title = json!({"panels": [], "title": "x".repeat(DASHBOARD_BYTES_MAX)});
+        assert!(matches!(encode(long_title), Err(DashboardError::TooLarge(_))));
         assert_eq!(Dashboard::new("Node Exporter / Full!").default_name(), "node-exporter-full");
         for name in ["", "a/b", "A", "synod-host"] {
             assert!(check_dashboard_name(name).is_err(), "{name}");

@@ -34,10 +34,10 @@ pub fn add_routes(router: &mut Router, recording: &Recording) {
     let members = recording.members().clone();
     let shared_members = members.clone();
     router.route(SIGNALS_PATH, node_permission, move |request: Request, _: Caller| {
-        let (shared_members, of) = (shared_members.clone(), query_param(&request, "of"));
+        let (shared_members, member) = (shared_members.clone(), query_param(&request, "of"));
         let bytes = query_param(&request, "bytes").and_then(|bytes| bytes.parse::<usize>().ok());
         async move {
-            match (of, bytes) {
+            match (member, bytes) {
                 (Some(id), _) => shared_members
                     .signals_of(&id)
                     .await
@@ -65,14 +65,14 @@ pub fn add_routes(router: &mut Router, recording: &Recording) {
             members.events(&name).await.map_or_else(member_unreachable, |text| page(TEXT, text))
         }
     });
-    let record = recording.clone();
+    let shared_recording = recording.clone();
     router.route("/synod/diagnosis", node_permission, move |request: Request, _: Caller| {
-        let (record, at) = (record.clone(), query_param(&request, "at"));
+        let (shared_recording, time) = (shared_recording.clone(), query_param(&request, "at"));
         async move {
-            let Some(at) = at else { return json(&record.diagnose_now().await) };
-            let found = match at.parse() {
-                Ok(at) => record.diagnose_at(at).await,
-                Err(_) => Err(format!("at={at} is not a number of milliseconds since 1970")),
+            let Some(time) = time else { return json(&shared_recording.diagnose_now().await) };
+            let found = match time.parse() {
+                Ok(time) => shared_recording.diagnose_at(time).await,
+                Err(_) => Err(format!("at={time} is not a number of milliseconds since 1970")),
             };
             match found {
                 Ok(diagnosis) => json(&diagnosis),
@@ -81,22 +81,26 @@ pub fn add_routes(router: &mut Router, recording: &Recording) {
         }
     });
     let mut add_get = |path, handler: fn(&Recording, &Request) -> Response<Body>| {
-        let record = recording.clone();
+        let shared_recording = recording.clone();
         router.route(path, node_permission, move |request: Request, _: Caller| {
-            std::future::ready(handler(&record, &request))
+            std::future::ready(handler(&shared_recording, &request))
         });
     };
-    add_get("/synod/incidents", |record, _| json(&record.incidents()));
-    add_get("/synod/checks", |record, request| {
-        json(&record.check_transitions(&query_param(request, "service").unwrap_or_default()))
+    add_get("/synod/incidents", |shared_recording, _| json(&shared_recording.incidents()));
+    add_get("/synod/checks", |shared_recording, request| {
+        json(
+            &shared_recording
+                .check_transitions(&query_param(request, "service").unwrap_or_default()),
+        )
     });
-    let record = recording.clone();
+    let shared_recording = recording.clone();
     router.route("/synod/changes", node_permission, move |_: Request, caller: Caller| {
-        std::future::ready(json(&record.changes(&caller.identity)))
+        std::future::ready(json(&shared_recording.changes(&caller.identity)))
     });
-    let record = recording.clone();
-    let writes =
-        move |_: Request, _: Caller| std::future::ready(json(&record.members().local_writes()));
+    let shared_recording = recording.clone();
+    let writes = move |_: Request, _: Caller| {
+        std::future::ready(json(&shared_recording.members().local_writes()))
+    };
     router.route(WRITES_PATH, |_| RequiredAccess::Root, writes);
     router.route(pages::CONSOLE_PATH, |_| RequiredAccess::Public, pages::serve);
 }
@@ -108,7 +112,7 @@ pub fn query_param(request: &Request, name: &str) -> Option<String> {
 }
 
 fn member_unreachable() -> Response<Body> {
-    error_response(StatusCode::NOT_FOUND, "that member is unreachable from this node")
+    error_response(StatusCode::NOT_FOUND, "the requested member is unreachable from this node")
 }
 
 fn error_response(status: StatusCode, reason: &str) -> Response<Body> {
@@ -124,10 +128,10 @@ fn json(value: &impl serde::Serialize) -> Response<Body> {
     }
 }
 
-fn page(kind: &'static str, text: Bytes) -> Response<Body> {
-    let mut response = Response::new(Body::from(text));
+fn page(content_type: &'static str, body: Bytes) -> Response<Body> {
+    let mut response = Response::new(Body::from(body));
     for (name, value) in [
-        (header::CONTENT_TYPE, kind),
+        (header::CONTENT_TYPE, content_type),
         (header::CACHE_CONTROL, "no-cache"),
         (header::CONTENT_SECURITY_POLICY, CSP),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),

@@ -35,13 +35,13 @@ fn static_file(path: &str) -> Response<Body> {
     {
         return page("application/json", Bytes::from_static(text.as_bytes()));
     }
-    let kind = match name.rsplit('.').next() {
+    let content_type = match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         _ => "text/javascript; charset=utf-8",
     };
     match FILES.iter().find(|(known, _)| *known == name) {
-        Some((_, text)) => page(kind, Bytes::from_static(text)),
+        Some((_, text)) => page(content_type, Bytes::from_static(text)),
         None => error_response(StatusCode::NOT_FOUND, "404 page not found"),
     }
 }
@@ -87,8 +87,8 @@ mod tests {
         for comparison in ["cause === \"", "cause !== \""] {
             names.extend(code.split(comparison).skip(1).filter_map(|rest| rest.split('"').next()));
         }
-        for (at, call) in code.match_indices(".includes(") {
-            let (before, after) = (&code[..at], &code[at + call.len()..]);
+        for (pos, call) in code.match_indices(".includes(") {
+            let (before, after) = (&code[..pos], &code[pos + call.len()..]);
             if !after.split(')').next().is_some_and(|argument| argument.ends_with("cause")) {
                 continue;
             }
@@ -96,10 +96,10 @@ mod tests {
                 before.rsplit('[').next()
             } else {
                 let mut words = before.rsplit(|c: char| !c.is_alphanumeric() && c != '_');
-                let definition = format!("const {} = [", words.next().expect("a constant"));
+                let definition = format!("const {} = [", words.next().unwrap());
                 code.split(definition.as_str()).nth(1)
             };
-            let items = array.and_then(|array| array.split(']').next()).expect("an array");
+            let items = array.and_then(|array| array.split(']').next()).unwrap();
             names.extend(items.split('"').skip(1).step_by(2));
         }
         names
@@ -123,14 +123,14 @@ mod tests {
         for cause in known_causes.chain([ReportedCause::Unknown("solar flare".into())]) {
             let json = serde_json::json!(cause);
             assert_eq!(json, cause.as_str());
-            assert_eq!(serde_json::from_value::<ReportedCause>(json).expect("a cause"), cause);
+            assert_eq!(serde_json::from_value::<ReportedCause>(json).unwrap(), cause);
         }
     }
 
     #[test]
     fn every_file_is_served() {
         let dir = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/pages"));
-        for file in dir.expect("the pages directory").flatten() {
+        for file in dir.unwrap().flatten() {
             let path = format!("/console/{}", file.file_name().display());
             assert_eq!(super::static_file(&path).status(), 200, "{path}");
         }

@@ -24,9 +24,9 @@ fn load<T: DeserializeOwned>(file: &Path) -> Option<T> {
 }
 
 fn store(file: &Path, value: &impl Serialize) -> std::io::Result<()> {
-    let new = file.with_extension("new");
-    std::fs::write(&new, serde_json::to_vec(value)?)?;
-    std::fs::rename(new, file)
+    let temp_file = file.with_extension("new");
+    std::fs::write(&temp_file, serde_json::to_vec(value)?)?;
+    std::fs::rename(temp_file, file)
 }
 
 /// Loads the timeline from a node's recording directory.
@@ -107,8 +107,8 @@ pub(crate) fn tracked_objects(
     let (published, status) = (handle.published(), handle.status());
     let members = published.members().values().filter(|member| !member.name.is_empty());
     let members = members.map(|member| {
-        let votes = status.consensus.membership.voters.contains(&member.id);
-        let role = if votes { "voter" } else { "learner" };
+        let is_voter = status.consensus.membership.voters.contains(&member.id);
+        let role = if is_voter { "voter" } else { "learner" };
         (member.name.clone(), format!("{role} at {}", member.peer_urls.join(", ")))
     });
     let cells = published.cells().iter().map(|cell| match cell.quota_bytes {
@@ -116,9 +116,11 @@ pub(crate) fn tracked_objects(
         bytes => (cell.name.clone(), format!("a quota of {bytes} bytes")),
     });
     let users = published.users();
-    let on = if users.enabled { "on" } else { "off" };
-    let users =
-        vec![(String::new(), format!("{on}, with permissions at revision {}", users.revision))];
+    let auth_state = if users.enabled { "on" } else { "off" };
+    let users = vec![(
+        String::new(),
+        format!("{auth_state}, with permissions at revision {}", users.revision),
+    )];
     let releases = services.iter().map(|service| {
         let mut versions: Vec<&str> =
             service.releases.iter().map(|release| &*release.version).collect();
@@ -145,7 +147,7 @@ mod tests {
 
     #[test]
     fn changed_settings_are_reported_without_leaking_secrets() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().unwrap();
         let start = |ms: u64, hook: &str| {
             let settings = [("election-ms", json!(ms)), ("monitor-webhooks", json!(hook))];
             changed_settings(
@@ -157,7 +159,7 @@ mod tests {
         assert_eq!(start(1_000, "http://a:secret@b"), [""; 0]);
         let reports = start(100, "http://a:secret2@b");
         assert_eq!(reports, ["election-ms 100 (before: 1000)", "another monitor-webhooks"]);
-        let kept = std::fs::read_to_string(dir.path().join(SETTINGS_FILE)).expect("a file");
-        assert!(!kept.contains("secret"), "{kept}");
+        let saved = std::fs::read_to_string(dir.path().join(SETTINGS_FILE)).unwrap();
+        assert!(!saved.contains("secret"), "{saved}");
     }
 }

@@ -104,21 +104,26 @@ impl SignalCollector {
             peers.into_iter().any(|p| p.id == other.id && p.connected && !p.suspected)
         };
         for i in 0..nodes.len() {
-            let ago = Duration::from_millis(nodes[i].ended.as_ref().map_or(0, |end| end.ago_ms));
-            if ago > SHUTDOWN_GRACE && nodes.iter().any(|by| reaches(by, &nodes[i])) {
-                nodes[i].ended = None;
-                if ago > SHUTDOWN_TTL {
+            let since_exit =
+                Duration::from_millis(nodes[i].exit.as_ref().map_or(0, |end| end.ago_ms));
+            if since_exit > SHUTDOWN_GRACE
+                && nodes.iter().any(|observer| reaches(observer, &nodes[i]))
+            {
+                nodes[i].exit = None;
+                if since_exit > SHUTDOWN_TTL {
                     self.shutdowns().remove(&nodes[i].id);
                 }
             }
         }
         let relays: BTreeMap<String, (String, String)> = nodes
             .iter()
-            .filter(|node| node.signals.is_none() && node.ended.is_none())
+            .filter(|node| node.signals.is_none() && node.exit.is_none())
             .filter_map(|node| {
-                let by = nodes.iter().find(|by| !self.is_local(by) && reaches(by, node))?;
-                let url = format!("{}{SIGNALS_PATH}?of={}", by.url, node.id);
-                Some((node.id.clone(), (by.name.clone(), url)))
+                let relay = nodes
+                    .iter()
+                    .find(|observer| !self.is_local(observer) && reaches(observer, node))?;
+                let url = format!("{}{SIGNALS_PATH}?of={}", relay.url, node.id);
+                Some((node.id.clone(), (relay.name.clone(), url)))
             })
             .collect();
         if !relays.is_empty() {
@@ -127,13 +132,13 @@ impl SignalCollector {
             let (silent, others) = nodes.into_iter().partition(|n| relays.contains_key(&n.id));
             let relayed = self.poll_all(silent, |node| relays[&node.id].1.clone()).await;
             let relayed = relayed.into_iter().map(|node| {
-                let by =
+                let relayed_by =
                     node.signals.as_ref().map_or(String::new(), |_| relays[&node.id].0.clone());
                 let answered_by = direct.get(&node.id).cloned().unwrap_or_default();
                 // Peers hear from this member, so an old shutdown reason no longer applies.
                 let is_recent =
                     |end: &NodeExit| Duration::from_millis(end.ago_ms) <= SHUTDOWN_GRACE;
-                Node { by, answered_by, ended: node.ended.clone().filter(is_recent), ..node }
+                Node { relayed_by, answered_by, exit: node.exit.clone().filter(is_recent), ..node }
             });
             nodes = relayed.chain(others).collect();
             nodes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -144,10 +149,10 @@ impl SignalCollector {
             if node.signals.is_some() {
                 last.insert(node.id.clone(), (node.clone(), Instant::now()));
             } else if relays.contains_key(&node.id)
-                && node.starts_ms.is_none()
+                && node.starting_for_ms.is_none()
                 && node.answered_by.is_empty()
-                && let Some((before, at)) = last.get(&node.id)
-                && at.elapsed() < SIGNALS_TTL
+                && let Some((before, time)) = last.get(&node.id)
+                && time.elapsed() < SIGNALS_TTL
             {
                 node.clone_from(before);
             }
@@ -162,21 +167,21 @@ impl SignalCollector {
             nodes.iter().find(|node| self.is_local(node)).and_then(|node| node.signals.as_ref());
         let peers =
             local_signals.map(|local_signals| local_signals.peers.clone()).unwrap_or_default();
-        let mut starts = Vec::new();
+        let mut starting_ids = Vec::new();
         for node in nodes.iter().filter(|node| node.signals.is_none()) {
             let Some(peer) = peers.iter().find(|peer| peer.id == node.id) else { continue };
             // A stopping node also has only its peer port open, since it closes the ports in
             // reverse order.
-            let stops = node.ended.is_some() && !peer.unresponsive;
-            if !peer.refused && !peer.wrong_member && !stops && is_closed(&node.url).await {
-                starts.push(node.id.clone());
+            let is_stopping = node.exit.is_some() && !peer.unresponsive;
+            if !peer.refused && !peer.wrong_member && !is_stopping && is_closed(&node.url).await {
+                starting_ids.push(node.id.clone());
             }
         }
         let mut starting = self.starting.lock().unwrap_or_else(PoisonError::into_inner);
-        starting.retain(|id, _| starts.contains(id));
-        for node in nodes.iter_mut().filter(|node| starts.contains(&node.id)) {
+        starting.retain(|id, _| starting_ids.contains(id));
+        for node in nodes.iter_mut().filter(|node| starting_ids.contains(&node.id)) {
             let since = starting.entry(node.id.clone()).or_insert_with(Instant::now);
-            node.starts_ms = Some(since.elapsed().as_millis() as u64);
+            node.starting_for_ms = Some(since.elapsed().as_millis() as u64);
         }
     }
 
@@ -190,8 +195,8 @@ impl SignalCollector {
         self.sampler.config.rare_writes.recent()
     }
 
-    /// Fetches the rare writes that are newer than those `seen`, which has the time of each
-    /// member's latest one and is updated.
+    /// Fetches each member's new rare writes. `seen` maps each member to the time of its latest
+    /// fetched write, and is updated.
     pub(crate) async fn new_writes(
         &self,
         nodes: &[Node],
@@ -202,8 +207,9 @@ impl SignalCollector {
         for node in nodes {
             let latest_ms = node.signals.as_ref().map_or(0, |signals| signals.rare_write_ms);
             let seen_ms = seen.get(&node.id).copied().unwrap_or(0);
-            // A member that is reached only through another would delay every round.
-            if latest_ms == 0 || latest_ms == seen_ms || !node.by.is_empty() {
+            // Skip members that are reachable only through a relay, because they would delay every
+            // round.
+            if latest_ms == 0 || latest_ms == seen_ms || !node.relayed_by.is_empty() {
                 continue;
             }
             let writes: Vec<RareWrite> = if self.is_local(node) {
@@ -264,23 +270,23 @@ impl SignalCollector {
         let answered_by = answered_by.unwrap_or_default();
         let signals = signals.filter(|_| answered_by.is_empty());
         // Assume that the member read its clock halfway through the round trip.
-        let middle = sent_ms.midpoint(unix_ms(SystemTime::now())) as i64;
+        let midpoint_ms = sent_ms.midpoint(unix_ms(SystemTime::now())) as i64;
         let reported = signals.as_ref().map_or(0, |signals| signals.clock_ms) as i64;
-        let ahead_ms = if reported > 0 { reported - middle } else { 0 };
-        let mut ended = self.shutdowns();
+        let ahead_ms = if reported > 0 { reported - midpoint_ms } else { 0 };
+        let mut shutdowns = self.shutdowns();
         match &signals {
-            Some(signals) if !signals.ends.is_empty() => {
-                ended.insert(node.id.clone(), (signals.ends.clone(), Instant::now()));
+            Some(signals) if !signals.exit_reason.is_empty() => {
+                shutdowns.insert(node.id.clone(), (signals.exit_reason.clone(), Instant::now()));
             }
-            Some(_) => drop(ended.remove(&node.id)),
+            Some(_) => drop(shutdowns.remove(&node.id)),
             None => {}
         }
-        let end = ended.get(&node.id).map(|(reason, at)| NodeExit {
-            why: reason.clone(),
-            ago_ms: at.elapsed().as_millis() as u64,
+        let exit = shutdowns.get(&node.id).map(|(reason, time)| NodeExit {
+            reason: reason.clone(),
+            ago_ms: time.elapsed().as_millis() as u64,
         });
-        let signals = signals.filter(|_| end.is_none());
-        Node { signals, ahead_ms, ended: end, answered_by, ..node }
+        let signals = signals.filter(|_| exit.is_none());
+        Node { signals, ahead_ms, exit, answered_by, ..node }
     }
 
     /// Fetches one member's signals. The caller is either a node that cannot reach the member, or
@@ -297,8 +303,8 @@ impl SignalCollector {
     pub(crate) async fn announce_shutdown(&self, reason: &str) {
         self.sampler.set_exit_reason(reason);
         let own_id = format_id(Some(self.handle.id()));
-        let others = self.list().into_iter().filter(|node| node.id != own_id);
-        let requests = others.map(|node| {
+        let peers = self.list().into_iter().filter(|node| node.id != own_id);
+        let requests = peers.map(|node| {
             tokio::spawn((self.fetch)(format!("{}{SIGNALS_PATH}?of={own_id}", node.url)))
         });
         let requests: Vec<_> = requests.collect();

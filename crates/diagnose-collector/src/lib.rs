@@ -76,8 +76,8 @@ pub struct CollectorConfig {
 /// which it spawns tasks.
 pub fn start(handle: &MemberHandle, fetch: FetchFn, config: &CollectorConfig) -> Recording {
     let sampler = sampler::start_sampler(handle.clone(), config.clone());
-    let members = SignalCollector::new(handle.clone(), sampler, fetch);
-    let recording = Recording::start(&members, config);
-    tokio::spawn(mtu_probe::probe_links(members));
+    let collector = SignalCollector::new(handle.clone(), sampler, fetch);
+    let recording = Recording::start(&collector, config);
+    tokio::spawn(mtu_probe::probe_links(collector));
     recording
 }

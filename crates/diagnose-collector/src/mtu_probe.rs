@@ -12,21 +12,23 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 const FAILURES_MIN: usize = 3;
 
 /// Periodically probes every other member for a large response.
-pub(crate) async fn probe_links(members: SignalCollector) {
+pub(crate) async fn probe_links(collector: SignalCollector) {
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;
         let mut probes = JoinSet::new();
-        for node in members.list().into_iter().filter(|node| !members.is_local(node)) {
-            let members = members.clone();
-            probes.spawn(async move { drops_large(&members, &node.url).await.then_some(node.id) });
+        for node in collector.list().into_iter().filter(|node| !collector.is_local(node)) {
+            let collector = collector.clone();
+            probes.spawn(async move {
+                drops_large_packets(&collector, &node.url).await.then_some(node.id)
+            });
         }
-        members.sampler.set_large_lost(probes.join_all().await.into_iter().flatten().collect());
+        collector.sampler.set_large_lost(probes.join_all().await.into_iter().flatten().collect());
     }
 }
 
-async fn drops_large(members: &SignalCollector, url: &str) -> bool {
+async fn drops_large_packets(collector: &SignalCollector, url: &str) -> bool {
     let arrives = async |bytes: usize| {
-        (members.fetch)(format!("{url}{SIGNALS_PATH}?bytes={bytes}")).await.is_some()
+        (collector.fetch)(format!("{url}{SIGNALS_PATH}?bytes={bytes}")).await.is_some()
     };
     for _ in 0..FAILURES_MIN {
         if arrives(MTU_PROBE_BYTES).await || !arrives(1).await {

@@ -24,7 +24,7 @@ use synod_kv_services::WriteTarget;
 use synod_kv_services::access::{AuthAction, Principal, RequiredAccess, authorize_caller};
 
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time, in seconds, between a record and the later moment it is used for.
+/// Maximum age, in seconds, of the record used to diagnose a past time.
 const GAP_MAX_S: u64 = 10;
 /// Capacity of the write queue. If the disk hangs, later records are dropped instead of blocking.
 const QUEUE_MAX: usize = 8;
@@ -36,7 +36,7 @@ const INCIDENT_SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for writing the final record at shutdown.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The recording uses at most the disk size divided by this value. It is created only if
-/// `FREE_SPACE_FACTOR` its size is free.
+/// `FREE_SPACE_FACTOR` times its size is free.
 const DISK_SHARE_DIVISOR: u64 = 100;
 const FREE_SPACE_FACTOR: u64 = 10;
 
@@ -86,20 +86,20 @@ impl ScanPacer {
     }
 
     /// Starts a scan if one is due, and returns its start time.
-    fn begin(&mut self, handle: &MemberHandle) -> Option<Instant> {
+    fn start_if_due(&mut self, handle: &MemberHandle) -> Option<Instant> {
         let (now, applied) = (Instant::now(), Some(handle.published().applied()));
         (now >= self.next && std::mem::replace(&mut self.applied, applied) != applied)
             .then_some(now)
     }
 
-    fn end(&mut self, opened: Instant) {
-        self.next = opened + (opened.elapsed() * SCAN_DELAY_FACTOR).min(SCAN_DELAY_MAX);
+    fn finish(&mut self, started_at: Instant) {
+        self.next = started_at + (started_at.elapsed() * SCAN_DELAY_FACTOR).min(SCAN_DELAY_MAX);
     }
 }
 
 impl Recording {
-    pub(crate) fn start(members: &SignalCollector, config: &CollectorConfig) -> Recording {
-        let handle = &members.handle;
+    pub(crate) fn start(collector: &SignalCollector, config: &CollectorConfig) -> Recording {
+        let handle = &collector.handle;
         let dir = handle.data_dir().join("recorder");
         let (total, free) = synod_kv_runtime::machine::disk(handle.data_dir()).unwrap_or_default();
         let mut bytes = config.record_bytes.min(total / DISK_SHARE_DIVISOR);
@@ -115,10 +115,12 @@ impl Recording {
         let writer = (bytes > 0).then(|| {
             // The writer thread logs an error if the directory cannot be created.
             let _ = std::fs::create_dir_all(&dir);
-            let _ =
-                members.sampler.new_settings.set(changes::changed_settings(&dir, &config.settings));
+            let _ = collector
+                .sampler
+                .new_settings
+                .set(changes::changed_settings(&dir, &config.settings));
             let (to, records) = sync_channel(QUEUE_MAX);
-            let (dir, before) = (dir.clone(), members.sampler.previous_exit.clone());
+            let (dir, before) = (dir.clone(), collector.sampler.previous_exit.clone());
             let write = move || {
                 synod_kv_runtime::contain_panics();
                 write_loop(&dir, bytes, &records, |end| drop(before.set(end)));
@@ -132,7 +134,7 @@ impl Recording {
             }
         });
         let history = Mutex::default();
-        let (name, members) = (name.unwrap_or_default(), members.clone());
+        let (name, collector) = (name.unwrap_or_default(), collector.clone());
         let writer = writer.flatten();
         let timeline = Mutex::new(changes::load_timeline(&dir));
         let registry = ServiceView::new(handle.clone());
@@ -140,7 +142,7 @@ impl Recording {
         let findings = config.findings.clone();
         let shared = Shared {
             name,
-            members,
+            members: collector,
             dir,
             history,
             prior_incidents,
@@ -157,7 +159,7 @@ impl Recording {
     async fn record_loop(self, heal: bool, objects: fn(&MemberHandle) -> TrackedObjects) {
         let handle = &self.0.members.handle;
         let mut transferred_at: Option<Instant> = None;
-        let (mut since, mut saved_at) = (handle.started(), Instant::now());
+        let (mut since, mut saved_at) = (handle.started_at(), Instant::now());
         let mut all_services: Vec<ServiceSummary> = Vec::new();
         let (mut service_scan, mut object_scan, mut applied) =
             (ScanPacer::new(), ScanPacer::new(), None);
@@ -168,29 +170,29 @@ impl Recording {
             if all_services.iter().any(|service| !service.flapping.is_empty()) {
                 service_scan.applied = None;
             }
-            if let Some(opened) = service_scan.begin(handle) {
+            if let Some(opened) = service_scan.start_if_due(handle) {
                 all_services = self.0.registry.services();
-                service_scan.end(opened);
+                service_scan.finish(opened);
             }
             let nodes = self.0.members.nodes().await;
             let now = SystemTime::now();
             self.timeline().observe_nodes(unix_ms(now), &nodes);
-            let mut seen = TrackedObjects::new();
+            let mut tracked = TrackedObjects::new();
             if changes::is_caught_up(handle, &nodes, &mut applied) {
-                seen = changes::tracked_objects(handle, &all_services);
-                if let Some(opened) = object_scan.begin(handle) {
+                tracked = changes::tracked_objects(handle, &all_services);
+                if let Some(opened) = object_scan.start_if_due(handle) {
                     let handle = handle.clone();
-                    seen.extend(
+                    tracked.extend(
                         tokio::task::spawn_blocking(move || objects(&handle))
                             .await
                             .unwrap_or_default(),
                     );
-                    object_scan.end(opened);
+                    object_scan.finish(opened);
                 }
             }
             self.track_writes(&nodes, &mut seen_writes).await;
             let findings = (self.0.findings)();
-            self.track_changes(unix_ms(now), seen, &findings);
+            self.track_changes(unix_ms(now), tracked, &findings);
             let diagnosis = analyze_with(nodes, &all_services, &findings);
             let (opened, ended) = self.history().observe(unix_ms(now), &diagnosis);
             let is_due =
@@ -201,23 +203,24 @@ impl Recording {
             }
             log_incidents(&opened, &ended);
             let events = handle.events_after(since);
-            since = events.last().map_or(since, |event| event.at);
+            since = events.last().map_or(since, |event| event.time);
             let describe = |event: String| replace_ids(event, &diagnosis.nodes);
-            let events = events.into_iter().map(|e| (unix_ms(e.at), describe(e.event.to_string())));
+            let events =
+                events.into_iter().map(|e| (unix_ms(e.time), describe(e.event.to_string())));
             let mut events: Vec<(u64, String)> = events.collect();
-            if heal && transferred_at.is_none_or(|at| at.elapsed() > TRANSFER_COOLDOWN) {
-                let done = self.transfer_if_unhealthy(handle, &diagnosis).await;
-                transferred_at = done.as_ref().map(|_| Instant::now()).or(transferred_at);
-                events.extend(done.map(|description| (unix_ms(now), description)));
+            if heal && transferred_at.is_none_or(|time| time.elapsed() > TRANSFER_COOLDOWN) {
+                let transfer = self.transfer_if_unhealthy(handle, &diagnosis).await;
+                transferred_at = transfer.as_ref().map(|_| Instant::now()).or(transferred_at);
+                events.extend(transfer.map(|description| (unix_ms(now), description)));
             }
             let record = ClusterRecord {
                 at_ms: unix_ms(now),
-                by: self.0.name.clone(),
+                recorded_by: self.0.name.clone(),
                 nodes: diagnosis.nodes,
                 services: all_services.clone(),
                 findings,
                 events,
-                end: String::new(),
+                exit_reason: String::new(),
             };
             self.enqueue(|| WriterMessage::Record(record, None));
         }
@@ -273,9 +276,10 @@ impl Recording {
             .since(incident)
             .filter(|since| unix_ms(SystemTime::now()) > since + UNHEALTHY_MIN_MS)?;
         let id = u64::from_str_radix(&to.id, 16).ok()?;
-        let done = tokio::time::timeout(TRANSFER_TIMEOUT, handle.transfer(Some(NodeId(id)))).await;
+        let result =
+            tokio::time::timeout(TRANSFER_TIMEOUT, handle.transfer(Some(NodeId(id)))).await;
         let (cause, to) = (incident.cause.as_str(), &to.name);
-        match done {
+        match result {
             Ok(Ok(())) => {
                 tracing::warn!(
                     cause,
@@ -318,13 +322,19 @@ impl Recording {
     pub async fn record_shutdown(&self, reason: &str) {
         // The OS returns the same error for running out of space and out of inodes.
         let inodes = synod_kv_runtime::machine::inodes(self.0.members.handle.data_dir());
-        let lacks = reason.contains("No space left") && inodes.is_some_and(|(_, free)| free == 0);
-        let reason = &if lacks { format!("{reason}; {NO_INODES}") } else { reason.to_owned() };
+        let out_of_inodes =
+            reason.contains("No space left") && inodes.is_some_and(|(_, free)| free == 0);
+        let reason =
+            &if out_of_inodes { format!("{reason}; {NO_INODES}") } else { reason.to_owned() };
         self.0.members.announce_shutdown(reason).await;
         let Some(writer) = &self.0.writer else { return };
-        let (at_ms, by) = (unix_ms(SystemTime::now()), self.0.name.clone());
-        let record =
-            ClusterRecord { at_ms, by, end: reason.to_owned(), ..ClusterRecord::default() };
+        let (at_ms, recorded_by) = (unix_ms(SystemTime::now()), self.0.name.clone());
+        let record = ClusterRecord {
+            at_ms,
+            recorded_by,
+            exit_reason: reason.to_owned(),
+            ..ClusterRecord::default()
+        };
         let (done, written) = sync_channel(1);
         if writer.try_send(WriterMessage::Record(record, Some(done))).is_ok() {
             let _ = written.recv_timeout(FINAL_WRITE_TIMEOUT);
@@ -339,8 +349,8 @@ impl Recording {
             let began_ms = past.incident.since_ms.unwrap_or(past.from_ms);
             past.incident.change = timeline.find_suspect(&past.incident, began_ms);
         }
-        let config = incidents.iter().map(|past| serde_json::json!(past));
-        let (mut incidents, over): (Vec<Value>, Vec<Value>) = config
+        let current_run = incidents.iter().map(|past| serde_json::json!(past));
+        let (mut incidents, over): (Vec<Value>, Vec<Value>) = current_run
             .chain(self.0.prior_incidents.iter().cloned())
             .partition(|past| past["until_ms"].is_null());
         incidents.extend(trim_history(over, |past| past["cause"].as_str().unwrap_or_default()));
@@ -354,7 +364,7 @@ impl Recording {
         let is_root =
             authorize_caller(published.users(), caller, None, None, AuthAction::Call(root)).is_ok();
         let mut changes = self.timeline().all();
-        changes.retain(|change| is_root || !change.kind.names_data());
+        changes.retain(|change| is_root || !change.kind.reveals_user_data());
         changes
     }
 
@@ -374,23 +384,23 @@ impl Recording {
     /// Diagnoses the cluster at a past time from the recording.
     pub async fn diagnose_at(&self, at_ms: u64) -> Result<Value, String> {
         let dir = self.0.dir.clone();
-        let diagnosis =
+        let joined =
             tokio::task::spawn_blocking(move || synod_diagnose_recorder::find(&dir, at_ms)).await;
-        let diagnosis = diagnosis.map_err(|e| e.to_string())?;
-        let diagnosis = diagnosis.map_err(|e| format!("cannot read this node's recording: {e}"))?;
-        let record = diagnosis.ok_or("this node has no record of that time")?;
+        let lookup = joined.map_err(|e| e.to_string())?;
+        let found = lookup.map_err(|e| format!("cannot read this node's recording: {e}"))?;
+        let record = found.ok_or("this node has no record of the requested time")?;
         let missing_s = at_ms.saturating_sub(record.at_ms) / 1_000;
         if missing_s > GAP_MAX_S {
             return Err(format!(
-                "this node has no record of that time; its last one is {missing_s} s earlier. Try another node"
+                "this node has no record of the requested time; its last record is {missing_s} s earlier. Try another node"
             ));
         }
         let record: ClusterRecord =
             serde_json::from_slice(&record.bytes).map_err(|e| e.to_string())?;
         let (at_ms, events) = (record.at_ms, record.events);
-        let mut diagnosis = analyze_with(record.nodes, &record.services, &record.findings);
-        self.timeline().attach_suspects(&mut diagnosis, at_ms);
-        let mut body = serde_json::to_value(&diagnosis).map_err(|e| e.to_string())?;
+        let mut found = analyze_with(record.nodes, &record.services, &record.findings);
+        self.timeline().attach_suspects(&mut found, at_ms);
+        let mut body = serde_json::to_value(&found).map_err(|e| e.to_string())?;
         body["at_ms"] = at_ms.into();
         body["events"] = serde_json::json!(events);
         Ok(body)
@@ -407,12 +417,12 @@ fn log_incidents(opened: &[IncidentRecord], ended: &[IncidentRecord]) {
 }
 
 /// Writes records until the channel closes. First passes the previous run's shutdown reason to
-/// `before`.
+/// `on_previous_exit`.
 fn write_loop(
     dir: &std::path::Path,
     bytes: u64,
     records: &Receiver<WriterMessage>,
-    before: impl FnOnce(String),
+    on_previous_exit: impl FnOnce(String),
 ) {
     let mut recorder = match Recorder::open(dir, bytes) {
         Ok(recorder) => recorder,
@@ -425,7 +435,11 @@ fn write_loop(
     if let Some(last) =
         last.and_then(|last| serde_json::from_slice::<ClusterRecord>(&last.bytes).ok())
     {
-        before(if last.end.is_empty() { "it was killed, or lost power".into() } else { last.end });
+        on_previous_exit(if last.exit_reason.is_empty() {
+            "it was killed, or lost power".into()
+        } else {
+            last.exit_reason
+        });
     }
     let (mut failed, mut end) = (false, String::new());
     while let Ok(next) = records.recv() {
@@ -437,8 +451,8 @@ fn write_loop(
             WriterMessage::Record(mut record, done) => {
                 // Recording continues while clients drain, so repeat the shutdown reason to keep it
                 // in the last record.
-                end = if record.end.is_empty() { end } else { record.end };
-                record.end = end.clone();
+                end = if record.exit_reason.is_empty() { end } else { record.exit_reason };
+                record.exit_reason = end.clone();
                 let Ok(text) = serde_json::to_vec(&record) else { continue };
                 (recorder.write(record.at_ms, &text), done)
             }

@@ -60,12 +60,12 @@ impl ServiceView {
                 service.flapping.push((instance.instance.clone(), failures));
                 service.flapping_healthy += healthy;
             }
-            let is_new = |need: &&String| !service.needs.contains(need);
+            let is_new = |need: &&String| !service.dependencies.contains(need);
             let new: Vec<String> = instance.record.needs.iter().filter(is_new).cloned().collect();
-            service.needs.extend(new);
+            service.dependencies.extend(new);
             count_release(&mut service.releases, &instance.record.version, healthy);
-            if healthy == 0 && service.why.is_empty() {
-                service.why = instance.silent.unwrap_or(instance.record.why);
+            if healthy == 0 && service.failure_message.is_empty() {
+                service.failure_message = instance.silent.unwrap_or(instance.record.why);
             }
         }
         summaries

@@ -39,7 +39,7 @@ const CLOCK_JUMP_TTL: Duration = Duration::from_secs(3_600);
 
 /// One sample of the cumulative counters.
 struct CounterSample {
-    at: Instant,
+    taken_at: Instant,
     writes: u64,
     write_s: f64,
     io_s: f64,
@@ -54,9 +54,9 @@ struct CounterSample {
 /// Cumulative counters of one peer.
 #[derive(Clone, Copy, Default)]
 struct PeerCounters {
-    trips: u64,
+    round_trips: u64,
     /// Total round-trip time in seconds.
-    trips_s: f64,
+    round_trip_total_s: f64,
     /// TCP segment counters of the current connection.
     segments: TcpStats,
 }
@@ -94,8 +94,8 @@ pub(crate) struct SignalSampler {
 }
 
 /// Formats a node ID as hex, or `None` as an empty string.
-pub(crate) fn format_id(of: Option<NodeId>) -> String {
-    of.map_or(String::new(), |id| format!("{:x}", id.0))
+pub(crate) fn format_id(node_id: Option<NodeId>) -> String {
+    node_id.map_or(String::new(), |id| format!("{:x}", id.0))
 }
 
 /// Starts sampling, which continues until every clone of the result is dropped.
@@ -123,15 +123,15 @@ pub(crate) fn start_sampler(handle: MemberHandle, config: CollectorConfig) -> Si
 }
 
 async fn find_deadlocks(handle: MemberHandle, history: Weak<Mutex<SampleHistory>>) {
-    let mut seen = None;
+    let mut last_revision = None;
     while history.strong_count() > 0 {
         let revision = handle.is_leader().then(|| handle.published().revision());
-        if std::mem::replace(&mut seen, revision) != revision {
+        if std::mem::replace(&mut last_revision, revision) != revision {
             let (handle, leads) = (handle.clone(), revision.is_some());
             let find = move || if leads { deadlock::find_local(&handle) } else { Ok(Vec::new()) };
             let found = tokio::task::spawn_blocking(find).await.ok().and_then(Result::ok);
             let found = found.unwrap_or_default().into_iter().map(|waits| LockWait {
-                who: waits.waiter,
+                waiter: waits.waiter,
                 lock: waits.lock.map(|name| String::from_utf8_lossy(&name).into_owned()),
                 awaited: waits.awaited,
             });
@@ -155,31 +155,34 @@ fn take_sample(handle: &MemberHandle, history: &Mutex<SampleHistory>) {
     let (_, writes, write_s) = handle.metrics().journal_sync.snapshot();
     let machine = synod_kv_runtime::machine::read(handle.data_dir());
     let waited = |resource: &str| {
-        let of = machine.pressures.iter().find(|p| p.resource == resource && p.kind == "some");
-        of.map_or(0.0, |p| p.seconds)
+        let entry = machine.pressures.iter().find(|p| p.resource == resource && p.kind == "some");
+        entry.map_or(0.0, |p| p.seconds)
     };
     let (io_s, cpu_s, memory_s) = (waited("io"), waited("cpu"), waited("memory"));
     let late_s = handle.metrics().tick_late_us.get() as f64 / 1e6;
     let leases_expired = handle.published().counts().leases_expired;
     let peer_metrics: Vec<_> =
         handle.metrics().peers().iter().map(|(id, p)| (*id, p.clone())).collect();
-    let sums = peer_metrics.into_iter().map(|(id, peer)| {
+    let counters = peer_metrics.into_iter().map(|(id, peer)| {
         let (_, trips, trips_s) = peer.round_trip.snapshot();
-        let ends = *peer.endpoints.lock().unwrap_or_else(|e| e.into_inner());
+        let endpoints = *peer.endpoints.lock().unwrap_or_else(|e| e.into_inner());
         let segments =
-            ends.and_then(|(config, other)| tcp_stats(config, other)).unwrap_or_default();
-        (id, PeerCounters { trips, trips_s, segments })
+            endpoints.and_then(|(config, other)| tcp_stats(config, other)).unwrap_or_default();
+        (id, PeerCounters { round_trips: trips, round_trip_total_s: trips_s, segments })
     });
-    let peers = sums.collect();
+    let peers = counters.collect();
     let mut history = history.lock().unwrap_or_else(|e| e.into_inner());
-    let at = Instant::now();
+    let sampled_at = Instant::now();
     history.memory = machine.memory;
     let now_ms = unix_ms(SystemTime::now());
-    if history.max_clock.is_none_or(|(ms, seen_at)| now_ms >= ms || at - seen_at > CLOCK_JUMP_TTL) {
-        history.max_clock = Some((now_ms, at));
+    if history
+        .max_clock
+        .is_none_or(|(ms, seen_at)| now_ms >= ms || sampled_at - seen_at > CLOCK_JUMP_TTL)
+    {
+        history.max_clock = Some((now_ms, sampled_at));
     }
     history.samples.push_back(CounterSample {
-        at,
+        taken_at: sampled_at,
         writes,
         write_s,
         io_s,
@@ -196,7 +199,7 @@ fn take_sample(handle: &MemberHandle, history: &Mutex<SampleHistory>) {
     let cells = handle.all_cells();
     let leaderless = cells.iter().filter(|cell| cell.leader().is_none()).map(MemberHandle::cell);
     let leaderless =
-        leaderless.map(|cell| (cell, history.leaderless.get(&cell).copied().unwrap_or(at)));
+        leaderless.map(|cell| (cell, history.leaderless.get(&cell).copied().unwrap_or(sampled_at)));
     history.leaderless = leaderless.collect();
     let leader = format_id(handle.leader());
     if history.leaders.back().is_none_or(|(last, _)| *last != leader) {
@@ -249,7 +252,7 @@ fn exposed_proxies(handle: &MemberHandle) -> Vec<String> {
     if !handle.is_leader() {
         return Vec::new();
     }
-    // `0` follows `/`.
+    // `0` is the byte after `/`, so this range covers the whole prefix.
     let end = format!("{}0", EXPOSED_PROXIES.trim_end_matches('/'));
     let range = KeyRange { key: EXPOSED_PROXIES.into(), end: end.into() };
     let pairs = handle.published().page(&range, PROXIES_MAX, PROXIES_BYTES_MAX).unwrap_or_default();
@@ -276,7 +279,7 @@ fn certificate_problems(handle: &MemberHandle) -> Vec<String> {
 
 /// Converts a client's request statistics to the signal type.
 fn to_pattern(ClientLoad { client, call, keys, rate, in_flight }: ClientLoad) -> ClientPattern {
-    ClientPattern { client, call, keys, rate, open: in_flight }
+    ClientPattern { client, call, keys, rate, in_flight }
 }
 
 impl SignalSampler {
@@ -303,7 +306,7 @@ impl SignalSampler {
 
     fn client_errors(&self) -> ClientErrors {
         let clients = &self.config.clients;
-        let of = |which| {
+        let top_errors = |which| {
             clients
                 .client_errors(which)
                 .heaviest(TOP_REQUESTS)
@@ -316,9 +319,9 @@ impl SignalSampler {
         let busiest =
             clients.busiest_address().filter(|(_, open)| open * 2 > clients.max_per_address());
         ClientErrors {
-            credentials: of(ClientError::Credentials),
-            compacted: of(ClientError::Compacted),
-            large_reads: of(ClientError::LargeRead),
+            credentials: top_errors(ClientError::Credentials),
+            compacted: top_errors(ClientError::Compacted),
+            large_reads: top_errors(ClientError::LargeRead),
             connections: busiest
                 .map(|(from, open)| (from.to_string(), open, clients.max_per_address())),
         }
@@ -337,18 +340,18 @@ impl SignalSampler {
     /// Returns the state of the link to each peer.
     fn peers(&self, history: &SampleHistory) -> Vec<PeerView> {
         let handle = &self.handle;
-        let (connected, silent) = (handle.connected(), handle.silent_peers());
-        let span = history.samples.front().zip(history.samples.back());
-        let sums = |peer: &NodeId| {
-            let (first, last) = span?;
+        let (connected, silent) = (handle.connected_peers(), handle.silent_peers());
+        let window = history.samples.front().zip(history.samples.back());
+        let counters_for = |peer: &NodeId| {
+            let (first, last) = window?;
             Some((first.peers.get(peer).copied().unwrap_or_default(), *last.peers.get(peer)?))
         };
         let peers = handle.suspicions().into_iter().map(|(peer, hearing)| {
-            let (from, to) = sums(&peer).unwrap_or_default();
-            let trips = to.trips.saturating_sub(from.trips);
+            let (from, to) = counters_for(&peer).unwrap_or_default();
+            let trips = to.round_trips.saturating_sub(from.round_trips);
             // A new connection's counters start at zero.
-            let is_same = to.segments.sent >= from.segments.sent;
-            let before = if is_same { from.segments } else { TcpStats::default() };
+            let is_same_connection = to.segments.sent >= from.segments.sent;
+            let before = if is_same_connection { from.segments } else { TcpStats::default() };
             let sent = to.segments.sent - before.sent;
             let retransmitted = to.segments.retransmitted.saturating_sub(before.retransmitted);
             PeerView {
@@ -358,10 +361,11 @@ impl SignalSampler {
                 unresponsive: silent.get(&peer) == Some(&DialFailure::Unresponsive),
                 wrong_member: silent.get(&peer) == Some(&DialFailure::WrongMember),
                 large_lost: history.large_lost.contains(&format_id(Some(peer))),
-                round_trip_ms: (to.trips_s - from.trips_s) * 1e3 / trips.max(1) as f64,
+                round_trip_ms: (to.round_trip_total_s - from.round_trip_total_s) * 1e3
+                    / trips.max(1) as f64,
                 wire_ms: f64::from(to.segments.rtt_us) / 1e3,
                 sent: sent.into(),
-                lost: f64::from(retransmitted) / f64::from(sent.max(1)),
+                loss_rate: f64::from(retransmitted) / f64::from(sent.max(1)),
                 suspected: hearing.suspected,
                 silence_ms: hearing.silence_ms,
                 rejoining: handle.is_rejoining(peer),
@@ -383,13 +387,13 @@ impl SignalSampler {
             files: synod_kv_runtime::machine::file_descriptors(),
             leader: format_id(handle.leader()),
             term: handle.term(),
-            votes: !handle.is_learner(),
+            is_voter: !handle.is_learner(),
             rebuild_reason: lost_state(handle),
             snapshots: snapshots(handle),
             rare_write_ms: self.config.rare_writes.latest_ms(),
             applied: published.applied(),
             revision: published.revision(),
-            writing_ms: handle.metrics().journal_writing.age().as_millis() as u64,
+            pending_write_ms: handle.metrics().journal_writing.age().as_millis() as u64,
             disk: synod_kv_runtime::machine::disk(handle.data_dir())
                 .map(|(total, free)| (free, total)),
             inodes: synod_kv_runtime::machine::inodes(handle.data_dir())
@@ -400,7 +404,7 @@ impl SignalSampler {
             memory: history.memory.map(|(total, free)| (free, total)),
             clock_ms: unix_ms(clock),
             clock_back_ms: history.max_clock.map_or(0, |(ms, _)| ms.saturating_sub(unix_ms(clock))),
-            started_ms: unix_ms(handle.started()),
+            started_ms: unix_ms(handle.started_at()),
             new_settings: self.new_settings.get().cloned().unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").into(),
             up_ms: up.as_millis() as u64,
@@ -409,7 +413,7 @@ impl SignalSampler {
             old_bytes: published.reclaimable_size(),
             quota_bytes: self.config.quota_bytes,
             requests,
-            open,
+            in_flight: open,
             top_requests: patterns.into_iter().map(to_pattern).collect(),
             futile_requests: futile.into_iter().map(to_pattern).collect(),
             stalled_watchers: slow_watchers
@@ -428,30 +432,33 @@ impl SignalSampler {
             exposed_proxies: exposed_proxies(handle),
             certificate_problems: certificate_problems(handle),
             deadlock: history.deadlock.clone(),
-            before: self.previous_exit.get().cloned().unwrap_or_default(),
-            ends: self.exit_reason.get().cloned().unwrap_or_default(),
+            previous_exit: self.previous_exit.get().cloned().unwrap_or_default(),
+            exit_reason: self.exit_reason.get().cloned().unwrap_or_default(),
             ..Signals::default()
         };
         if let Some((first, last)) = history.samples.front().zip(history.samples.back()) {
-            let seconds = (last.at - first.at).as_secs_f64().max(0.001);
+            let seconds = (last.taken_at - first.taken_at).as_secs_f64().max(0.001);
             let from = history.samples.iter().rev().nth(WRITE_WINDOW_SAMPLES).unwrap_or(first);
             signals.writes = last.writes - from.writes;
-            signals.writes_in_ms = (last.at - from.at).as_millis() as u64;
+            signals.writes_window_ms = (last.taken_at - from.taken_at).as_millis() as u64;
             signals.write_ms = (last.write_s - from.write_s) * 1e3 / (signals.writes.max(1)) as f64;
             signals.io_wait = (last.io_s - first.io_s) / seconds;
             signals.cpu_wait = (last.cpu_s - first.cpu_s) / seconds;
             signals.cpu_used =
                 last.cpu_time_s.zip(first.cpu_time_s).map(|(to, from)| (to - from) / seconds);
             signals.memory_wait = (last.memory_s - first.memory_s) / seconds;
-            signals.late = (last.late_s - first.late_s) / seconds;
+            signals.tick_lateness = (last.late_s - first.late_s) / seconds;
             signals.leases_expired = last.leases_expired.saturating_sub(first.leases_expired);
             let gaps = history.samples.iter().zip(history.samples.iter().skip(1));
-            let longest = gaps.map(|(sample, next)| next.at - sample.at).max().unwrap_or_default();
+            let longest = gaps
+                .map(|(sample, next)| next.taken_at - sample.taken_at)
+                .max()
+                .unwrap_or_default();
             signals.stall_ms = longest.saturating_sub(SAMPLE_INTERVAL).as_millis() as u64;
         }
-        let change = |(to, at): &(String, Instant)| LeaderChange {
+        let change = |(to, time): &(String, Instant)| LeaderChange {
             to: to.clone(),
-            ago_ms: at.elapsed().as_millis() as u64,
+            ago_ms: time.elapsed().as_millis() as u64,
         };
         signals.leaders = history.leaders.iter().map(change).collect();
         signals

@@ -1,4 +1,4 @@
-//! Which service calls which.
+//! The call graph between services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,21 +34,21 @@ impl<'a> CallGraph<'a> {
         graph
     }
 
-    pub(crate) fn callees(&self, of: &str) -> Vec<&'a str> {
-        self.callees.get(of).into_iter().flatten().copied().collect()
+    pub(crate) fn callees(&self, service: &str) -> Vec<&'a str> {
+        self.callees.get(service).into_iter().flatten().copied().collect()
     }
 
-    pub(crate) fn callers(&self, of: &str) -> Vec<&'a str> {
-        self.callers.get(of).into_iter().flatten().copied().collect()
+    pub(crate) fn callers(&self, service: &str) -> Vec<&'a str> {
+        self.callers.get(service).into_iter().flatten().copied().collect()
     }
 
-    /// Returns the services that `of` calls, directly or not.
-    pub(crate) fn below(&self, of: &str) -> BTreeSet<&'a str> {
-        reachable(&self.callees, of)
+    /// Returns the services that `service` calls, directly or indirectly.
+    pub(crate) fn downstream(&self, service: &str) -> BTreeSet<&'a str> {
+        reachable(&self.callees, service)
     }
 
-    /// Returns the services that call `of`, directly or not.
-    pub(crate) fn above(&self, of: &str) -> BTreeSet<&'a str> {
-        reachable(&self.callers, of)
+    /// Returns the services that call `service`, directly or indirectly.
+    pub(crate) fn upstream(&self, service: &str) -> BTreeSet<&'a str> {
+        reachable(&self.callers, service)
     }
 }

@@ -1,13 +1,13 @@
 //! Detects steady growth, such as a leak or a queue that is never drained.
 //!
-//! The comparison with the recent past cannot see it, because each step is small. The minimum of
-//! each period is used, so that peaks and the sawtooth of a garbage collector do not count.
+//! Comparing with the recent baseline misses such growth, because each step is small. This detector
+//! uses the minimum of each period, which ignores peaks and a garbage collector's sawtooth.
 
-/// The rounds in a period.
+/// Number of rounds in a period.
 pub(crate) const PERIOD_ROUNDS: usize = 30;
-/// The consecutive periods whose minima must rise.
+/// Number of consecutive periods whose minima must rise.
 pub(crate) const PERIODS: usize = 5;
-/// The least growth from one period to the next, and over all of them, as ratios.
+/// Minimum growth ratios: from one period to the next, and over all periods.
 const STEP_MIN: f64 = 1.02;
 const TOTAL_MIN: f64 = 1.5;
 

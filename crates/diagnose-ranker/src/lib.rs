@@ -6,8 +6,8 @@
 //!
 //! **Invariants**
 //! - The ranker knows kinds of signals, never faults or metric names.
-//! - Only harm to clients makes an incident. Any other deviation is merely unusual.
-//! - A value at or above its signal's ceiling never becomes usual, and needs no past to count.
+//! - Only client impact counts as an incident. Any other deviation is merely unusual.
+//! - A value at or above its signal's ceiling never enters the baseline, and needs no history.
 //!
 //! **Must not know**: clocks, the query language, and where samples are stored.
 

@@ -9,32 +9,34 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) const ALARM_POINTS: f64 = 3.0;
 /// The weights of a service's strongest pieces of evidence.
 const EVIDENCE_WEIGHTS: [f64; 3] = [1.0, 0.25, 0.0625];
-/// The share of a symptom that is discounted if a service below has it too.
+/// The fraction of a symptom that is discounted if a downstream service shows it too.
 const VICTIM_DISCOUNT: f64 = 0.75;
 /// The share of its callers' unexplained symptoms that counts against a service. A fault on the way
 /// to a service shows only in its callers.
 const CALLEE_SHARE: f64 = 0.75;
-/// Callers decide a service's traffic. A move in it counts against them with this weight, and is
-/// partly discounted if their own traffic moved too.
+/// Callers drive a service's traffic. A change in that traffic counts against the callers with
+/// `DEMAND_WEIGHT`, and is discounted for the service by `TRAFFIC_DISCOUNT` if the callers' own
+/// traffic changed too.
 const DEMAND_WEIGHT: f64 = 1.25;
 const TRAFFIC_DISCOUNT: f64 = 0.5;
-/// The weight of a service's details. It falls to zero as its symptoms are explained from below.
+/// The weight of a service's `Detail` signals. It falls to zero as downstream services explain the
+/// service's symptoms.
 const DETAIL_WEIGHT: f64 = 0.5;
-/// The weight of a service that the entry is not known to depend on.
+/// The weight of a service that the entry service is not known to depend on.
 const UNREACHED_WEIGHT: f64 = 0.5;
 
-/// How much attention a ranking deserves.
+/// The severity of a ranking.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Level {
     /// Nothing stands out.
     Quiet,
-    /// Something stands out, but clients do not suffer.
+    /// Something stands out, but clients are not affected.
     Unusual,
-    /// Clients suffer.
+    /// Clients are affected.
     Incident,
 }
 
-/// A service at which the trouble may have begun.
+/// A service at which the incident may have begun.
 #[derive(Clone, Debug)]
 pub struct Candidate<'a> {
     /// The service.
@@ -45,35 +47,35 @@ pub struct Candidate<'a> {
     pub evidence: Vec<Deviation>,
     /// The log statements that have become more frequent, strongest first.
     pub new_statements: Vec<Deviation>,
-    /// The strongest deviation that its own clients suffer from.
-    pub harm: Option<Deviation>,
+    /// The strongest deviation that affects the service's clients.
+    pub impact: Option<Deviation>,
 }
 
 /// The result of [`rank`].
 #[derive(Clone, Debug)]
 pub struct Ranking<'a> {
-    /// How much attention it deserves.
+    /// The severity.
     pub level: Level,
-    /// The likeliest origin first.
+    /// The candidates, likeliest origin first.
     pub candidates: Vec<Candidate<'a>>,
 }
 
-/// A service's strongest points of each kind.
+/// The highest points for each service and signal kind.
 #[derive(Default)]
 struct Points<'a>(BTreeMap<(&'a str, Kind), f64>);
 
 impl<'a> Points<'a> {
-    fn of(&self, owner: &'a str, kind: Kind) -> f64 {
+    fn get(&self, owner: &'a str, kind: Kind) -> f64 {
         self.0.get(&(owner, kind)).copied().unwrap_or(0.0)
     }
 
     fn max(&self, owners: impl IntoIterator<Item = &'a str>, kind: Kind) -> f64 {
-        owners.into_iter().map(|owner| self.of(owner, kind)).fold(0.0, f64::max)
+        owners.into_iter().map(|owner| self.get(owner, kind)).fold(0.0, f64::max)
     }
 
     /// Returns the points of the strongest symptom that `owner` shares with one of `others`.
     fn shared_symptom(&self, owner: &'a str, others: &BTreeSet<&'a str>) -> f64 {
-        let shared = |kind| self.of(owner, kind).min(self.max(others.iter().copied(), kind));
+        let shared = |kind| self.get(owner, kind).min(self.max(others.iter().copied(), kind));
         shared(Kind::Latency).max(shared(Kind::Errors))
     }
 }
@@ -87,7 +89,7 @@ fn candidates<'a>(series: &[Series<'a>]) -> (BTreeMap<&'a str, Candidate<'a>>, P
             score: 0.0,
             evidence: vec![],
             new_statements: vec![],
-            harm: None,
+            impact: None,
         });
     }
     let mut found = deviations(series);
@@ -100,11 +102,11 @@ fn candidates<'a>(series: &[Series<'a>]) -> (BTreeMap<&'a str, Candidate<'a>>, P
         if families.insert((owner, family)) {
             candidate.evidence.push(deviation);
         }
-        if kind == Kind::Log && deviation.now > deviation.usual.unwrap_or(0.0) {
+        if kind == Kind::Log && deviation.now > deviation.baseline.unwrap_or(0.0) {
             candidate.new_statements.push(deviation);
         }
-        if deviation.harms {
-            candidate.harm.get_or_insert(deviation);
+        if deviation.affects_clients {
+            candidate.impact.get_or_insert(deviation);
         }
     }
     (candidates, points)
@@ -114,24 +116,24 @@ fn candidates<'a>(series: &[Series<'a>]) -> (BTreeMap<&'a str, Candidate<'a>>, P
 /// of every service count.
 pub fn rank<'a>(series: &[Series<'a>], graph: &CallGraph<'a>, entry: Option<&str>) -> Ranking<'a> {
     let (by_owner, points) = candidates(series);
-    let suffers =
-        |item: &Candidate<'_>| item.harm.is_some() && entry.is_none_or(|e| e == item.owner);
-    let clients_suffer = by_owner.values().any(suffers);
+    let has_client_impact =
+        |item: &Candidate<'_>| item.impact.is_some() && entry.is_none_or(|e| e == item.owner);
+    let clients_affected = by_owner.values().any(has_client_impact);
     let (mut unexplained, mut explained) = (Points::default(), BTreeMap::new());
     for &owner in by_owner.keys() {
-        let below = graph.below(owner);
+        let downstream = graph.downstream(owner);
         for kind in [Kind::Latency, Kind::Errors] {
-            let rest = points.of(owner, kind) - points.max(below.iter().copied(), kind);
-            unexplained.0.insert((owner, kind), rest.max(0.0));
+            let excess = points.get(owner, kind) - points.max(downstream.iter().copied(), kind);
+            unexplained.0.insert((owner, kind), excess.max(0.0));
         }
-        explained.insert(owner, VICTIM_DISCOUNT * points.shared_symptom(owner, &below));
+        explained.insert(owner, VICTIM_DISCOUNT * points.shared_symptom(owner, &downstream));
     }
     let score = |candidate: &Candidate<'a>| {
         let owner = candidate.owner;
-        let (mut callers, above) = (graph.callers(owner), graph.above(owner));
+        let (mut callers, above) = (graph.callers(owner), graph.upstream(owner));
         callers.retain(|caller| by_owner.contains_key(caller));
         let callers_traffic = points.max(callers.iter().copied(), Kind::Traffic);
-        let symptom = points.of(owner, Kind::Latency).max(points.of(owner, Kind::Errors));
+        let symptom = points.get(owner, Kind::Latency).max(points.get(owner, Kind::Errors));
         let victim_share =
             (explained[owner] / VICTIM_DISCOUNT / symptom.max(ALARM_POINTS)).min(1.0);
         let own_points = candidate.evidence.iter().map(|item| match series[item.series].kind {
@@ -140,7 +142,7 @@ pub fn rank<'a>(series: &[Series<'a>], graph: &CallGraph<'a>, entry: Option<&str
             _ => item.points,
         });
         let inherited = |kind| {
-            let sum: f64 = callers.iter().map(|caller| unexplained.of(caller, kind)).sum();
+            let sum: f64 = callers.iter().map(|caller| unexplained.get(caller, kind)).sum();
             CALLEE_SHARE * sum / callers.len().max(1) as f64
         };
         let demand = DEMAND_WEIGHT * points.max(graph.callees(owner), Kind::Traffic);
@@ -154,21 +156,23 @@ pub fn rank<'a>(series: &[Series<'a>], graph: &CallGraph<'a>, entry: Option<&str
     };
     let scores: BTreeMap<&str, f64> =
         by_owner.values().map(|item| (item.owner, score(item))).collect();
-    // A service that asks much more of the others than it used to goes before those that it overloads.
+    // A service whose demand on its dependencies has risen sharply ranks above the services that it
+    // overloads.
     let with_demand = |owner: &'a str| {
-        let demand = points.of(owner, Kind::Demand);
+        let demand = points.get(owner, Kind::Demand);
         if demand <= ALARM_POINTS {
             return scores[owner];
         }
-        let below = graph.below(owner).into_iter().filter_map(|other| scores.get(other).copied());
-        below.fold(scores[owner], f64::max) + demand
+        let downstream =
+            graph.downstream(owner).into_iter().filter_map(|other| scores.get(other).copied());
+        downstream.fold(scores[owner], f64::max) + demand
     };
     let scored =
         by_owner.values().map(|item| Candidate { score: with_demand(item.owner), ..item.clone() });
     let mut candidates: Vec<Candidate<'a>> = scored.filter(|item| item.score > 0.0).collect();
     candidates.sort_by(|a, b| b.score.total_cmp(&a.score));
     let level = match candidates.first().is_some_and(|first| first.score > ALARM_POINTS) {
-        true if clients_suffer => Level::Incident,
+        true if clients_affected => Level::Incident,
         true => Level::Unusual,
         false => Level::Quiet,
     };

@@ -1,23 +1,23 @@
-//! Scores how far each series has moved.
+//! Scores how far each series deviates from its baseline.
 //!
-//! Values are compared as logarithms, so a move is a ratio. Each point doubles the move relative to
-//! the series' usual spread.
+//! Values are compared as logarithms, so a change is a ratio. Each additional point means twice the
+//! change relative to the series' usual spread.
 
 use crate::signal::{Kind, Thresholds};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Minimum samples for a past to count.
-const PAST_MIN: usize = 3;
-/// The spread of a series that never moved.
+/// Minimum number of past samples needed for a baseline.
+const BASELINE_SAMPLES_MIN: usize = 3;
+/// The spread assumed for a constant series.
 const SPREAD_MIN: f64 = 0.05;
 /// The spread assumed between the instances of a service.
 const SIBLING_SPREAD: f64 = 0.25;
-/// Minimum series of one name from which their typical spread is taken.
+/// Minimum number of series with the same name needed to pool their spread.
 const POOL_MIN: usize = 5;
 /// The weight of traffic, and of a fall in a resource. Both are more often effects than causes.
 const WEAK_WEIGHT: f64 = 0.5;
-/// The points of a symptom above which clients suffer.
-const HARM_POINTS: f64 = 1.0;
+/// The points above which a symptom counts as client impact.
+const IMPACT_POINTS: f64 = 1.0;
 
 /// The samples of one measurement. A sample that is not finite is a gap.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,8 @@ pub struct Series<'a> {
     pub instance: Option<&'a str>,
     /// The metric.
     pub name: &'a str,
-    /// Series of one owner and family say the same, such as two percentiles, and count once.
+    /// Series with the same owner and family, such as two percentiles, are redundant and count
+    /// once.
     pub family: &'a str,
     /// The kind of measurement.
     pub kind: Kind,
@@ -42,21 +43,21 @@ pub struct Series<'a> {
     pub now: &'a [f64],
 }
 
-/// A series that has moved.
+/// A series that deviates from its baseline or its siblings.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Deviation {
     /// The index of the series.
     pub series: usize,
-    /// The strength of the move.
+    /// The strength of the deviation.
     pub points: f64,
     /// The current value.
     pub now: f64,
-    /// The usual value, if the series has a past.
-    pub usual: Option<f64>,
+    /// The usual value, if the series has enough history.
+    pub baseline: Option<f64>,
     /// The typical current value among the service's instances, if it has several.
     pub siblings: Option<f64>,
-    /// Whether the service's clients suffer from it.
-    pub harms: bool,
+    /// Whether the deviation affects the service's clients.
+    pub affects_clients: bool,
 }
 
 fn sort_finite(samples: &[f64]) -> Vec<f64> {
@@ -68,19 +69,19 @@ fn sort_finite(samples: &[f64]) -> Vec<f64> {
 
 fn quantile(sorted: &[f64], q: f64) -> Option<f64> {
     let last = sorted.len().checked_sub(1)?;
-    let at = q * last as f64;
-    let (low, high) = (sorted[at as usize], sorted[last.min(at as usize + 1)]);
-    Some(low + (high - low) * at.fract())
+    let position = q * last as f64;
+    let (low, high) = (sorted[position as usize], sorted[last.min(position as usize + 1)]);
+    Some(low + (high - low) * position.fract())
 }
 
 /// The medians of a series' windows.
 struct Summary {
     now: f64,
     before: Option<f64>,
-    usual: Option<f64>,
+    baseline: Option<f64>,
     /// Added before taking logarithms, so that changes near zero are not huge ratios.
     offset: f64,
-    /// The distance from `usual` that the past rarely exceeded.
+    /// The distance from `baseline` that past samples rarely exceeded.
     distance: f64,
     /// The share of the latest samples that are not gaps.
     coverage: f64,
@@ -91,41 +92,41 @@ impl Summary {
         let (past, before, latest) =
             (sort_finite(series.past), sort_finite(series.before), sort_finite(series.now));
         let current = quantile(&latest, 0.5)?;
-        let usual = quantile(&past, 0.5).filter(|_| past.len() >= PAST_MIN);
+        let baseline = quantile(&past, 0.5).filter(|_| past.len() >= BASELINE_SAMPLES_MIN);
         let offset = match series.kind {
             Kind::Latency => 0.001,
             Kind::Errors => 0.01,
-            Kind::Log => (usual.unwrap_or(0.0) / 10.0).max(0.02),
+            Kind::Log => (baseline.unwrap_or(0.0) / 10.0).max(0.02),
             Kind::Traffic | Kind::Demand | Kind::Detail | Kind::Other => {
                 let mean = past.iter().sum::<f64>() / past.len().max(1) as f64;
-                let sizes = [usual.unwrap_or(0.0), mean, current];
+                let sizes = [baseline.unwrap_or(0.0), mean, current];
                 sizes.into_iter().find(|size| *size > 0.0).unwrap_or(1.0) / 10.0
             }
         };
         let offset = offset.max(series.thresholds.resolution);
-        let center = usual.unwrap_or(current) + offset;
+        let center = baseline.unwrap_or(current) + offset;
         let distances: Vec<f64> = past.iter().map(|x| ((x + offset) / center).ln().abs()).collect();
         // Rare log statements come in bursts, which must not widen the spread.
         let q = if series.kind == Kind::Log { 0.9 } else { 0.95 };
         Some(Summary {
             now: current,
             before: quantile(&before, 0.5),
-            usual,
+            baseline,
             offset,
             distance: quantile(&sort_finite(&distances), q).unwrap_or(0.0),
             coverage: latest.len() as f64 / series.now.len() as f64,
         })
     }
 
-    fn move_from(&self, value: f64) -> f64 {
+    fn log_ratio_to(&self, value: f64) -> f64 {
         ((self.now + self.offset) / (value + self.offset)).ln()
     }
 
-    /// Returns the smaller of the moves from `usual` and from just before, so that old trouble does
-    /// not hide new.
-    fn recent_move(&self, usual: f64) -> f64 {
-        let long_term = self.move_from(usual);
-        match self.before.map(|before| self.move_from(before)) {
+    /// Returns the smaller of the changes from `baseline` and from the preceding window, so that an
+    /// old problem does not mask a new one.
+    fn recent_change(&self, baseline: f64) -> f64 {
+        let long_term = self.log_ratio_to(baseline);
+        match self.before.map(|before| self.log_ratio_to(before)) {
             Some(short) if short * long_term <= 0.0 => 0.0,
             Some(short) if short.abs() < long_term.abs() => short,
             _ => long_term,
@@ -137,46 +138,50 @@ impl Summary {
 fn medians<K: Ord>(values: impl Iterator<Item = (K, f64)>, min: usize) -> BTreeMap<K, f64> {
     let mut groups: BTreeMap<K, Vec<f64>> = BTreeMap::new();
     values.for_each(|(key, value)| groups.entry(key).or_default().push(value));
-    let large = groups.into_iter().filter(|(_, members)| members.len() >= min);
-    large.map(|(key, members)| (key, sort_finite(&members)[(members.len() - 1) / 2])).collect()
+    let large_groups = groups.into_iter().filter(|(_, members)| members.len() >= min);
+    large_groups
+        .map(|(key, members)| (key, sort_finite(&members)[(members.len() - 1) / 2]))
+        .collect()
 }
 
-/// Returns the series that have moved in a direction that matters.
+/// Returns the series that have changed in a direction that matters.
 pub(crate) fn deviations(all_series: &[Series<'_>]) -> Vec<Deviation> {
     let summaries = all_series
         .iter()
         .enumerate()
         .filter_map(|(i, source)| Some((i, source, Summary::new(source)?)));
     let summaries: Vec<(usize, &Series<'_>, Summary)> = summaries.collect();
-    // A short past may be calm by chance, so no series counts as calmer than most of its name.
+    // A short history may be calm by chance, so a series' spread is at least the median of all
+    // series with the same name.
     let with_past =
-        summaries.iter().filter(|(_, source, s)| s.usual.is_some() && source.kind != Kind::Log);
+        summaries.iter().filter(|(_, source, s)| s.baseline.is_some() && source.kind != Kind::Log);
     let pooled = medians(with_past.map(|(_, source, s)| (source.name, s.distance)), POOL_MIN);
     let instances = summaries
         .iter()
-        .filter(|(_, source, _)| source.instance.is_some() && !source.kind.is_assorted());
-    let with_baseline = summaries.iter().filter(|(_, _, s)| s.usual.is_some());
+        .filter(|(_, source, _)| source.instance.is_some() && !source.kind.is_heterogeneous());
+    let with_baseline = summaries.iter().filter(|(_, _, s)| s.baseline.is_some());
     let with_baseline: BTreeSet<(&str, bool)> =
         with_baseline.map(|(_, source, _)| (source.owner, source.kind == Kind::Detail)).collect();
     let typical = medians(instances.map(|(_, source, s)| ((source.owner, source.name), s.now)), 2);
     let score = |(index, series, summary): &(usize, &Series<'_>, Summary)| {
-        let Summary { now, usual, .. } = *summary;
+        let Summary { now, baseline: usual, .. } = *summary;
         let siblings = series.instance.and(typical.get(&(series.owner, series.name)).copied());
-        let is_over = now >= series.thresholds.ceiling;
+        let exceeds_ceiling = now >= series.thresholds.ceiling;
         let (moved, spread) = match (usual, siblings) {
-            _ if is_over => (summary.move_from(0.0), SPREAD_MIN),
+            _ if exceeds_ceiling => (summary.log_ratio_to(0.0), SPREAD_MIN),
             (Some(usual), _) => {
                 let distance = summary.distance.max(*pooled.get(series.name).unwrap_or(&0.0));
-                (summary.recent_move(usual), SPREAD_MIN + distance / 2.0)
+                (summary.recent_change(usual), SPREAD_MIN + distance / 2.0)
             }
-            (None, Some(siblings)) => (summary.move_from(siblings).max(0.0), SIBLING_SPREAD),
-            // A statement or a metric that is new for a service with a past used to be absent.
+            (None, Some(siblings)) => (summary.log_ratio_to(siblings).max(0.0), SIBLING_SPREAD),
+            // If the service has history but this log statement or metric does not, treat it as
+            // previously absent.
             (None, None)
-                if series.kind.is_assorted()
+                if series.kind.is_heterogeneous()
                     && series.instance.is_some()
                     && with_baseline.contains(&(series.owner, series.kind == Kind::Detail)) =>
             {
-                (summary.move_from(0.0), SIBLING_SPREAD)
+                (summary.log_ratio_to(0.0), SIBLING_SPREAD)
             }
             (None, None) => return None,
         };
@@ -186,13 +191,21 @@ pub(crate) fn deviations(all_series: &[Series<'_>]) -> Vec<Deviation> {
             Kind::Detail | Kind::Other if moved < 0.0 => WEAK_WEIGHT,
             _ => 1.0,
         };
-        // Unlike a cut at zero, the hypotenuse keeps weak moves in order.
+        // Unlike clamping at zero, `hypot` preserves the order of weak deviations.
         let points = (moved / spread).hypot(1.0).log2() * weight * summary.coverage;
         let harms = series.kind.is_symptom()
             && series.instance.is_none()
-            && points > HARM_POINTS
-            && (is_over || now - usual.unwrap_or(0.0) >= series.thresholds.harm);
-        (points > 0.0).then_some(Deviation { series: *index, points, now, usual, siblings, harms })
+            && points > IMPACT_POINTS
+            && (exceeds_ceiling
+                || now - usual.unwrap_or(0.0) >= series.thresholds.impact_threshold);
+        (points > 0.0).then_some(Deviation {
+            series: *index,
+            points,
+            now,
+            baseline: usual,
+            siblings,
+            affects_clients: harms,
+        })
     };
     summaries.iter().filter_map(score).collect()
 }

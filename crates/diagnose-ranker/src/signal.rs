@@ -13,21 +13,22 @@ pub enum Kind {
     Log,
     /// Successful calls to another service per request served. Retries of failed calls do not count.
     Demand,
-    /// A figure of the service's own work, such as a metric that it exports. It explains more than
-    /// it accuses, because a victim's queues and retries move too.
+    /// An internal measurement of the service, such as a metric that it exports. It is weak
+    /// evidence of the origin, because a victim's queues and retries change too.
     Detail,
     /// Anything else, such as the use of a resource.
     Other,
 }
 
 impl Kind {
-    /// Returns whether clients feel a rise, which then spreads from a service to its callers.
+    /// Returns whether a rise is visible to clients, and so propagates from a service to its
+    /// callers.
     pub fn is_symptom(self) -> bool {
         matches!(self, Kind::Latency | Kind::Errors)
     }
 
     /// Returns whether the "instances" of a signal are different things, which are not comparable.
-    pub(crate) fn is_assorted(self) -> bool {
+    pub(crate) fn is_heterogeneous(self) -> bool {
         matches!(self, Kind::Log | Kind::Demand | Kind::Detail)
     }
 }
@@ -37,15 +38,16 @@ impl Kind {
 pub struct Thresholds {
     /// Differences much smaller than this are noise, even if the usual value is zero.
     pub resolution: f64,
-    /// The smallest rise of a symptom that harms clients.
-    pub harm: f64,
-    /// The value from which a symptom harms clients whatever its past.
+    /// The smallest rise of a symptom that affects clients.
+    pub impact_threshold: f64,
+    /// The value at or above which a symptom affects clients, regardless of its history.
     pub ceiling: f64,
 }
 
 impl Thresholds {
-    /// No bounds: only the past decides.
-    pub const NONE: Thresholds = Thresholds { resolution: 0.0, harm: 0.0, ceiling: f64::INFINITY };
+    /// No absolute bounds: values are compared only with their history.
+    pub const NONE: Thresholds =
+        Thresholds { resolution: 0.0, impact_threshold: 0.0, ceiling: f64::INFINITY };
 }
 
 /// How values are printed.
@@ -71,7 +73,7 @@ impl Unit {
             Unit::Number(suffix) => (value, suffix),
         };
         let scale = match value {
-            // A program's own figure may be a few milliseconds in seconds.
+            // An application's unitless metric may be a few milliseconds expressed in seconds.
             ..1.0 if self == Unit::Number("") => 1_000.0,
             ..1.0 => 100.0,
             1.0..10.0 => 10.0,
@@ -84,7 +86,8 @@ impl Unit {
 /// A source of series.
 #[derive(Clone, Debug)]
 pub struct Signal {
-    /// The name in verdicts, such as "CPU use". Signals of one name say the same and count once.
+    /// The name in verdicts, such as "CPU use". Signals with the same name are redundant and count
+    /// once.
     pub name: &'static str,
     /// The query that yields the current values; empty if the caller derives them.
     pub query: String,

@@ -1,4 +1,4 @@
-//! Keeps the past of live signals, and turns each round of samples into verdicts.
+//! Keeps the history of live signals, and turns each round of samples into verdicts.
 
 use crate::graph::CallGraph;
 use crate::growth::{Growth, PERIOD_ROUNDS, PERIODS};
@@ -10,21 +10,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The time between rounds, ms.
 pub const ROUND_MS: u64 = 10_000;
-/// The rounds in a series' past. A series that has had no sample for as long is forgotten.
+/// Number of rounds in a series' history. A series that has no sample for this many rounds is
+/// dropped.
 pub const PAST_ROUNDS: usize = 60;
 /// Maximum series, and maximum calls, that are tracked.
 pub const SERIES_MAX: usize = 50_000;
-/// The rounds that a past needs before it counts.
+/// Minimum rounds of history needed for a baseline.
 const PAST_ROUNDS_MIN: usize = 6;
-/// The rounds that make up the present.
+/// Number of rounds in the current window.
 const NOW_ROUNDS: usize = 3;
-/// The rounds between the present and the window just before it.
+/// Number of rounds between the current window and the preceding one.
 const BEFORE_GAP_ROUNDS: usize = 2;
-/// After this long in an incident, a service's values become its usual ones, ms.
+/// After this long in an incident, a service's samples enter its baseline again, ms.
 const HOLD_MS_MAX: u64 = 3_600_000;
 /// The time for which a call is remembered, since a failing service may stop making it, ms.
 const CALL_TTL_MS: u64 = 3_600_000;
-/// Services whose clients begin to suffer within this time share an incident, ms.
+/// Services whose client impact begins within this time share an incident, ms.
 const SAME_ONSET_MS: u64 = 60_000;
 /// The advantage of the previous origin, so that a close race does not flip the verdict.
 const INCUMBENT_FACTOR: f64 = 1.1;
@@ -49,11 +50,11 @@ pub struct Observation {
 pub struct Report {
     /// The incidents, strongest first.
     pub verdicts: Vec<Verdict>,
-    /// The strongest figure of each service that stands out without harming clients.
-    pub unusual: Vec<String>,
-    /// The known calls from services that suffer, as pairs of caller and callee.
+    /// The strongest deviation of each service that stands out without affecting clients.
+    pub anomalies: Vec<String>,
+    /// The known calls from affected services, as pairs of caller and callee.
     pub calls: Vec<(String, String)>,
-    /// The series that were ignored because of [`SERIES_MAX`].
+    /// The number of series ignored because of [`SERIES_MAX`].
     pub dropped: usize,
 }
 
@@ -64,7 +65,7 @@ struct Track {
     growth: Growth,
 }
 
-/// The time during which a service's samples are kept out of its past.
+/// The period during which a service's samples are excluded from its history.
 struct Hold {
     from_ms: u64,
     until_ms: u64,
@@ -77,14 +78,14 @@ pub struct Tracker {
     tracks: BTreeMap<(usize, String, Option<String>), Track>,
     /// The time each call was last seen.
     calls: BTreeMap<(String, String), u64>,
-    /// The time since which each service's clients have suffered.
+    /// The time at which each service's clients were first affected.
     onsets: BTreeMap<String, u64>,
     holds: BTreeMap<String, Hold>,
     origins: BTreeSet<String>,
 }
 
 impl Tracker {
-    /// Creates a tracker without a past.
+    /// Creates a tracker with no history.
     pub fn new(signals: Vec<Signal>) -> Tracker {
         let (tracks, calls, onsets, holds, origins) = Default::default();
         Tracker { signals, tracks, calls, onsets, holds, origins }
@@ -131,7 +132,7 @@ impl Tracker {
             (track.now[NOW_ROUNDS - 1], track.silent_rounds) = (value, 0);
         }
         let mut report = Report { dropped, ..self.evaluate(at_ms) };
-        report.unusual.extend(self.growing().take(REPORTED_MAX - report.unusual.len()));
+        report.anomalies.extend(self.growing().take(REPORTED_MAX - report.anomalies.len()));
         report
     }
 
@@ -154,14 +155,15 @@ impl Tracker {
             })
     }
 
-    /// Moves each series' oldest current sample into its past, unless it belongs to an incident.
+    /// Moves the oldest sample of each series' current window into its history, unless the sample
+    /// belongs to an incident.
     fn advance(&mut self, at_ms: u64) {
         self.holds.retain(|_, hold| at_ms <= hold.until_ms);
         self.tracks.retain(|(signal, owner, _), track| {
             let oldest = std::mem::replace(&mut track.now[0], f64::NAN);
             track.now.rotate_left(1);
             let is_held = self.holds.get(owner).is_some_and(|h| at_ms < h.from_ms + HOLD_MS_MAX);
-            // A gap is not below the ceiling either.
+            // A gap is NaN, so this comparison excludes it too.
             if !is_held && oldest < self.signals[*signal].thresholds.ceiling {
                 if track.past.len() == PAST_ROUNDS {
                     track.past.remove(0);
@@ -177,8 +179,9 @@ impl Tracker {
         let signals: Vec<&Signal> = self.tracks.keys().map(|key| &self.signals[key.0]).collect();
         let tracks = self.tracks.iter().zip(&signals);
         let series = tracks.map(|(((_, owner, instance), track), signal)| {
-            let past = if track.past.len() < PAST_ROUNDS_MIN { &[][..] } else { &track.past[..] };
-            let before_end = past.len().saturating_sub(BEFORE_GAP_ROUNDS);
+            let history =
+                if track.past.len() < PAST_ROUNDS_MIN { &[][..] } else { &track.past[..] };
+            let before_end = history.len().saturating_sub(BEFORE_GAP_ROUNDS);
             Series {
                 owner,
                 instance: instance.as_deref(),
@@ -189,31 +192,31 @@ impl Tracker {
                 },
                 kind: signal.kind,
                 thresholds: signal.thresholds,
-                past,
-                before: &past[before_end.saturating_sub(NOW_ROUNDS)..before_end],
+                past: history,
+                before: &history[before_end.saturating_sub(NOW_ROUNDS)..before_end],
                 now: &track.now,
             }
         });
         let series: Vec<Series<'_>> = series.collect();
         let graph = CallGraph::new(self.calls.keys().map(|(from, to)| (&from[..], &to[..])));
         let mut candidates = rank(&series, &graph, None).candidates;
-        let standing = |candidate: &Candidate<'_>| {
+        let adjusted_score = |candidate: &Candidate<'_>| {
             if self.origins.contains(candidate.owner) {
                 candidate.score * INCUMBENT_FACTOR
             } else {
                 candidate.score
             }
         };
-        candidates.sort_by(|a, b| standing(b).total_cmp(&standing(a)));
-        let harmed = candidates
+        candidates.sort_by(|a, b| adjusted_score(b).total_cmp(&adjusted_score(a)));
+        let affected = candidates
             .iter()
-            .filter(|candidate| candidate.harm.is_some())
+            .filter(|candidate| candidate.impact.is_some())
             .map(|candidate| candidate.owner);
         let onsets: BTreeMap<&str, u64> =
-            harmed.map(|owner| (owner, *self.onsets.get(owner).unwrap_or(&at_ms))).collect();
+            affected.map(|owner| (owner, *self.onsets.get(owner).unwrap_or(&at_ms))).collect();
         let context = Context { series: &series, signals: &signals, graph: &graph };
         let (mut report, mut involved) = (Report::default(), BTreeSet::new());
-        for seed in candidates.iter().filter(|candidate| candidate.harm.is_some()) {
+        for seed in candidates.iter().filter(|candidate| candidate.impact.is_some()) {
             if involved.contains(seed.owner) || report.verdicts.len() == REPORTED_MAX {
                 continue;
             }
@@ -222,24 +225,24 @@ impl Tracker {
                 related.contains(candidate.owner) && !involved.contains(candidate.owner)
             };
             let members: Vec<&Candidate<'_>> = candidates.iter().filter(is_member).collect();
-            if members.first().is_some_and(|first| standing(first) > ALARM_POINTS) {
+            if members.first().is_some_and(|first| adjusted_score(first) > ALARM_POINTS) {
                 report.verdicts.extend(context.verdict(&members, since_ms));
-                let named = members.iter().enumerate();
-                let named =
-                    named.filter(|(i, candidate)| *i <= RUNNERS_UP_MAX || candidate.harm.is_some());
-                involved.extend(named.map(|(_, candidate)| candidate.owner));
+                let reported = members.iter().enumerate();
+                let reported = reported
+                    .filter(|(i, candidate)| *i <= RUNNERS_UP_MAX || candidate.impact.is_some());
+                involved.extend(reported.map(|(_, candidate)| candidate.owner));
             }
         }
         let rest = candidates.iter().filter(|candidate| !involved.contains(candidate.owner));
         let strongest = rest.filter_map(|candidate| candidate.evidence.first());
         let unusual = strongest.filter(|deviation| deviation.points > ALARM_POINTS);
-        report.unusual =
-            unusual.take(REPORTED_MAX).map(|candidate| context.figure(candidate)).collect();
+        report.anomalies =
+            unusual.take(REPORTED_MAX).map(|candidate| context.describe(candidate)).collect();
         let calls = self.calls.keys().filter(|(caller, _)| onsets.contains_key(&caller[..]));
         report.calls = calls.cloned().collect();
         for owner in involved {
             let hold = Hold { from_ms: at_ms, until_ms: at_ms };
-            // The current samples reach the past only after further rounds.
+            // Extend the hold, because the current samples enter the history only in later rounds.
             self.holds.entry(owner.into()).or_insert(hold).until_ms =
                 at_ms + (NOW_ROUNDS as u64 + 1) * ROUND_MS;
         }
@@ -249,8 +252,9 @@ impl Tracker {
     }
 }
 
-/// Returns the services that may share an incident with `seed`, and the time at which it began:
-/// those that suffer and are linked to it by calls or by their onset, and their callers and callees.
+/// Returns the services that may share an incident with `seed`, and the incident's start time.
+/// These are the affected services linked to `seed` by calls or by onset time, plus their callers
+/// and callees.
 fn find_related<'a>(
     seed: &'a str,
     onsets: &BTreeMap<&'a str, u64>,
@@ -263,7 +267,7 @@ fn find_related<'a>(
         let onset_ms = onsets[owner];
         since_ms = since_ms.min(onset_ms);
         related.insert(owner);
-        related.extend(graph.below(owner).into_iter().chain(graph.above(owner)));
+        related.extend(graph.downstream(owner).into_iter().chain(graph.upstream(owner)));
         let joins = |other: &&str, ms: &mut u64| {
             related.contains(*other) || ms.abs_diff(onset_ms) <= SAME_ONSET_MS
         };

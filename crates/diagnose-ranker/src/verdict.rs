@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 const PROBABLE_RATIO: f64 = 1.5;
 /// Deviations with fewer points are not worth showing.
 const SHOWN_POINTS_MIN: f64 = 1.5;
-/// The relative difference from which an instance is contrasted with its siblings.
+/// Minimum relative difference at which an instance is contrasted with its siblings.
 const SIBLING_GAP_MIN: f64 = 0.25;
-/// Maximum figures, and maximum services, in each part of a verdict.
+/// Maximum deviations, and maximum services, in each part of a verdict.
 const SHOWN_MAX: usize = 3;
-/// Maximum figures about the origin.
+/// Maximum deviations listed for the origin.
 const EVIDENCE_MAX: usize = 9;
 /// Maximum deviations of each candidate in a fingerprint.
 const FINGERPRINT_MAX: usize = 5;
@@ -28,17 +28,17 @@ pub struct Verdict {
     pub origin: String,
     /// Whether the origin is well ahead of the other candidates.
     pub is_probable: bool,
-    /// The services whose clients suffer, outermost first.
-    pub suffering: Vec<String>,
-    /// The time at which harm was first seen; Unix time, ms.
+    /// The services whose clients are affected, outermost first.
+    pub affected: Vec<String>,
+    /// The time at which the impact was first seen; Unix time, ms.
     pub since_ms: u64,
-    /// One sentence that names the harm and the origin.
+    /// One sentence that names the impact and the origin.
     pub summary: String,
     /// The symptoms that clients see, with their baselines.
-    pub harm: String,
+    pub impact: String,
     /// The observations that point to the origin.
     pub evidence: Vec<String>,
-    /// The next candidates, each with its strongest figure.
+    /// The next candidates, each with its strongest deviation.
     pub runners_up: Vec<String>,
     /// The blind spots of the ranking.
     pub blind_spots: Vec<String>,
@@ -57,30 +57,30 @@ pub(crate) struct Context<'a> {
 
 impl Context<'_> {
     /// Describes a deviation, with the values that it was compared with.
-    pub fn figure(&self, deviation: &Deviation) -> String {
+    pub fn describe(&self, deviation: &Deviation) -> String {
         let (series, signal) = (&self.series[deviation.series], self.signals[deviation.series]);
         let format = |value| signal.unit.format(value);
         let (subject, current) =
             (signal.subject(series.owner, series.instance), format(deviation.now));
-        let usual = match deviation.usual {
+        let baseline_note = match deviation.baseline {
             Some(usual) => format!(", usually {}", format(usual)),
-            None if series.kind.is_assorted() => ", usually absent".into(),
+            None if series.kind.is_heterogeneous() => ", usually absent".into(),
             None => String::new(),
         };
         // A similar value would read as evidence that the instance is healthy.
-        let differs = |typical: &f64| {
+        let is_different = |typical: &f64| {
             (typical - deviation.now).abs()
                 > SIBLING_GAP_MIN * typical.abs().max(deviation.now.abs())
         };
-        let siblings = deviation.siblings.filter(differs).map(format);
+        let siblings = deviation.siblings.filter(is_different).map(format);
         let siblings = siblings.map_or(String::new(), |s| format!("; a typical instance has {s}"));
-        format!("{subject} is {current}{usual}{siblings}")
+        format!("{subject} is {current}{baseline_note}{siblings}")
     }
 
     /// Describes a candidate's strongest deviations. Each kind has its own quota, so that symptoms
     /// do not crowd out what explains them.
-    fn figures(&self, candidate: &Candidate<'_>) -> Vec<String> {
-        let mut shown = BTreeMap::<Kind, usize>::new();
+    fn describe_strongest(&self, candidate: &Candidate<'_>) -> Vec<String> {
+        let mut shown_counts = BTreeMap::<Kind, usize>::new();
         // A new error message says more than the routine one that it displaces.
         let statements = candidate
             .new_statements
@@ -94,12 +94,12 @@ impl Context<'_> {
         deviations.sort_by(|a, b| b.points.total_cmp(&a.points));
         let strong = deviations.into_iter().filter(|deviation| {
             let kind = self.series[deviation.series].kind;
-            let count = shown.entry(kind).or_default();
+            let count = shown_counts.entry(kind).or_default();
             *count += 1;
             deviation.points >= SHOWN_POINTS_MIN
                 && *count <= if kind == Kind::Detail { SHOWN_MAX } else { 2 }
         });
-        strong.take(EVIDENCE_MAX).map(|deviation| self.figure(deviation)).collect()
+        strong.take(EVIDENCE_MAX).map(|deviation| self.describe(deviation)).collect()
     }
 
     /// Describes the incident of `candidates`, which are in rank order. Returns `None` if no
@@ -107,46 +107,47 @@ impl Context<'_> {
     pub fn verdict(&self, candidates: &[&Candidate<'_>], since_ms: u64) -> Option<Verdict> {
         let (first, others) = candidates.split_first()?;
         let origin = first.owner;
-        let mut harmed: Vec<(&str, Deviation)> = candidates
+        let mut affected: Vec<(&str, Deviation)> = candidates
             .iter()
-            .filter_map(|candidate| Some((candidate.owner, candidate.harm?)))
+            .filter_map(|candidate| Some((candidate.owner, candidate.impact?)))
             .collect();
-        harmed.sort_by_cached_key(|(owner, _)| (self.graph.above(owner).len(), *owner));
-        let (outermost, worst) = harmed.first()?;
-        let (above, below) = (self.graph.above(origin), self.graph.below(origin));
-        let victims = || harmed.iter().map(|(owner, _)| *owner).filter(|owner| *owner != origin);
+        affected.sort_by_cached_key(|(owner, _)| (self.graph.upstream(owner).len(), *owner));
+        let (outermost, worst) = affected.first()?;
+        let (above, below) = (self.graph.upstream(origin), self.graph.downstream(origin));
+        let victims = || affected.iter().map(|(owner, _)| *owner).filter(|owner| *owner != origin);
         let is_unlinked = victims().any(|owner| !above.contains(owner) && !below.contains(owner));
-        let is_probable = first.harm.is_some()
+        let is_probable = first.impact.is_some()
             && !is_unlinked
             && others.first().is_none_or(|next| first.score >= PROBABLE_RATIO * next.score);
         let symptom = match self.series[worst.series].kind {
             Kind::Latency => "are slow",
             _ => "fail",
         };
-        let begins = if is_probable { "probably begins" } else { "may begin" };
-        let mut evidence = self.figures(first);
+        let verb = if is_probable { "probably begins" } else { "may begin" };
+        let mut evidence = self.describe_strongest(first);
         let callers: Vec<&str> = victims().filter(|owner| above.contains(owner)).collect();
-        if first.harm.is_some() && !callers.is_empty() && !victims().any(|v| below.contains(v)) {
+        if first.impact.is_some() && !callers.is_empty() && !victims().any(|v| below.contains(v)) {
             evidence.push(format!("{origin} is the last affected service in the chain of calls"));
         }
         let depends = |owner| format!("{owner} depends on {origin}, and is affected");
         evidence.extend(callers.into_iter().take(SHOWN_MAX).map(depends));
-        let harms = harmed.iter().take(SHOWN_MAX).map(|(_, harm)| self.figure(harm));
-        let mut harm: Vec<String> = harms.collect();
-        if harmed.len() > SHOWN_MAX {
-            harm.push(format!("and {} more", harmed.len() - SHOWN_MAX));
+        let symptoms = affected.iter().take(SHOWN_MAX).map(|(_, harm)| self.describe(harm));
+        let mut impact: Vec<String> = symptoms.collect();
+        if affected.len() > SHOWN_MAX {
+            impact.push(format!("and {} more", affected.len() - SHOWN_MAX));
         }
-        let runner_up = |candidate: &&Candidate<'_>| match self.figures(candidate).first() {
-            Some(figure) => format!("{}: {figure}", candidate.owner),
-            None => format!("{}: its own signals look normal", candidate.owner),
-        };
+        let runner_up =
+            |candidate: &&Candidate<'_>| match self.describe_strongest(candidate).first() {
+                Some(figure) => format!("{}: {figure}", candidate.owner),
+                None => format!("{}: its own signals look normal", candidate.owner),
+            };
         Some(Verdict {
             origin: origin.into(),
             is_probable,
-            suffering: harmed.iter().map(|(owner, _)| (*owner).into()).collect(),
+            affected: affected.iter().map(|(owner, _)| (*owner).into()).collect(),
             since_ms,
-            summary: format!("Requests to {outermost} {symptom}. It {begins} at {origin}"),
-            harm: harm.join("; "),
+            summary: format!("Requests to {outermost} {symptom}. The problem {verb} at {origin}"),
+            impact: impact.join("; "),
             evidence,
             runners_up: others.iter().take(RUNNERS_UP_MAX).map(runner_up).collect(),
             blind_spots: self.blind_spots(origin, is_unlinked),
@@ -160,7 +161,7 @@ impl Context<'_> {
             let strong =
                 candidate.evidence.iter().filter(|deviation| deviation.points >= SHOWN_POINTS_MIN);
             for deviation in strong.take(FINGERPRINT_MAX) {
-                let sign = if deviation.usual.is_some_and(|usual| deviation.now < usual) {
+                let sign = if deviation.baseline.is_some_and(|usual| deviation.now < usual) {
                     -1.0
                 } else {
                     1.0

@@ -134,8 +134,8 @@ pub fn find(dir: &Path, at_ms: u64) -> io::Result<Option<Record>> {
         // Scan only the headers, since the file is large.
         while file.read_exact_at(&mut header, offset).is_ok() {
             let header = Header::parse(&header);
-            let follows = before.is_none_or(|before| header.sequence == before + 1);
-            if header.magic != MAGIC || !follows || header.at_ms > at_ms {
+            let is_consecutive = before.is_none_or(|before| header.sequence == before + 1);
+            if header.magic != MAGIC || !is_consecutive || header.at_ms > at_ms {
                 break;
             }
             before = Some(header.sequence);
@@ -178,9 +178,9 @@ impl Recorder {
         let files = [open(FILES[0])?, open(FILES[1])?];
         let (mut active, mut end, mut next_sequence) = (0, 0, 1);
         for (i, file) in files.iter().enumerate() {
-            let (records, at) = read_file(file)?;
+            let (records, file_end) = read_file(file)?;
             if let Some(last) = records.last().filter(|last| last.sequence >= next_sequence) {
-                (active, end, next_sequence) = (i, at, last.sequence + 1);
+                (active, end, next_sequence) = (i, file_end, last.sequence + 1);
             }
         }
         Ok(Recorder { files, size, active, end, next_sequence })
@@ -225,25 +225,25 @@ mod tests {
 
     #[test]
     fn newest_records_survive_restarts() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().unwrap();
         let size = 4 << 20;
         for n in 0..100 {
             // Reopen each time, as a new process would.
-            let mut recorder = Recorder::open(dir.path(), size).expect("a record");
-            recorder.write(n * 1_000, &bytes(n)).expect("written");
+            let mut recorder = Recorder::open(dir.path(), size).unwrap();
+            recorder.write(n * 1_000, &bytes(n)).unwrap();
         }
-        let records = read(dir.path()).expect("a record");
+        let records = read(dir.path()).unwrap();
         assert!(records.len() >= 20 && records.len() <= 41, "{}", records.len());
         let first = 100 - records.len() as u64;
         for (n, record) in (first..).zip(&records) {
             assert_eq!((record.at_ms, &record.bytes), (n * 1_000, &bytes(n)));
         }
         let used: u64 = std::fs::read_dir(dir.path())
-            .expect("files")
-            .map(|file| file.expect("a file").metadata().expect("a size").len())
+            .unwrap()
+            .map(|file| file.unwrap().metadata().unwrap().len())
             .sum();
         assert_eq!(used, size);
-        let find_at = |ms| find(dir.path(), ms).expect("a record").map(|record| record.at_ms);
+        let find_at = |ms| find(dir.path(), ms).unwrap().map(|record| record.at_ms);
         assert_eq!(
             (find_at(98_500), find_at(u64::MAX), find_at(1)),
             (Some(98_000), Some(99_000), None)
@@ -252,17 +252,17 @@ mod tests {
 
     #[test]
     fn reading_stops_at_a_torn_record() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let mut recorder = Recorder::open(dir.path(), 0).expect("a record");
-        (0..3).for_each(|n| recorder.write(n, b"some words").expect("written"));
+        let dir = tempfile::tempdir().unwrap();
+        let mut recorder = Recorder::open(dir.path(), 0).unwrap();
+        (0..3).for_each(|n| recorder.write(n, b"some words").unwrap());
         let end = recorder.end;
-        recorder.files[0].write_all_at(&[7], end - 3).expect("write succeeds");
+        recorder.files[0].write_all_at(&[7], end - 3).unwrap();
         let times = |records: Vec<Record>| records.into_iter().map(|r| r.at_ms).collect::<Vec<_>>();
-        assert_eq!(times(read(dir.path()).expect("a record")), [0, 1]);
+        assert_eq!(times(read(dir.path()).unwrap()), [0, 1]);
         // The next record overwrites the torn one.
-        let mut recorder = Recorder::open(dir.path(), 0).expect("a record");
-        recorder.write(9, b"").expect("written");
-        assert_eq!(times(read(dir.path()).expect("a record")), [0, 1, 9]);
+        let mut recorder = Recorder::open(dir.path(), 0).unwrap();
+        recorder.write(9, b"").unwrap();
+        assert_eq!(times(read(dir.path()).unwrap()), [0, 1, 9]);
         assert!(read(&dir.path().join("none")).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Detects a member's address being answered by a different member.
+//! Detects when a different member answers at a member's address.
 
 use crate::cause::Cause;
 use crate::diagnosis::{Certainty, Incident, reporting};
@@ -15,21 +15,24 @@ fn evidence(node: &Node, nodes: &[Node]) -> Vec<String> {
     let other = nodes.iter().find(|other| other.id == node.answered_by && other.name != *name);
     let at_client_url = other
         .map(|other| format!("{} answers at {}, which is {name}'s address", other.name, node.url));
-    let dialed = reporting(nodes)
+    let at_peer_url = reporting(nodes)
         .filter(|(_, signals)| peer_view(signals, node).is_some_and(|peer| peer.wrong_member))
-        .map(|(by, _)| format!("{} finds another member at {name}'s peer address", by.name));
-    at_client_url.into_iter().chain(dialed).collect()
+        .map(|(observer, _)| {
+            format!("{} reaches a different member at {name}'s peer address", observer.name)
+        });
+    at_client_url.into_iter().chain(at_peer_url).collect()
 }
 
 /// Returns whether another member answers at one of this member's addresses.
-pub(crate) fn is_misplaced(node: &Node, nodes: &[Node]) -> bool {
+pub(crate) fn has_wrong_address(node: &Node, nodes: &[Node]) -> bool {
     !evidence(node, nodes).is_empty()
 }
 
 /// Reports all affected members as one incident, since usually two have swapped addresses.
 pub(crate) fn incident(nodes: &[Node]) -> Option<Incident> {
-    let wrong: Vec<&Node> = nodes.iter().filter(|node| is_misplaced(node, nodes)).collect();
-    let names: Vec<&str> = wrong.iter().map(|node| &*node.name).collect();
+    let misplaced: Vec<&Node> =
+        nodes.iter().filter(|node| has_wrong_address(node, nodes)).collect();
+    let names: Vec<&str> = misplaced.iter().map(|node| &*node.name).collect();
     let summary = match names[..] {
         [] => return None,
         [one] => format!("Another member answers at {one}'s address"),
@@ -38,10 +41,10 @@ pub(crate) fn incident(nodes: &[Node]) -> Option<Incident> {
     Some(Incident {
         cause: Cause::WrongAddress,
         node: names.join("-"),
-        what: summary,
+        summary,
         certainty: Certainty::Certain,
-        harm: "the other members cannot reach it, so its vote is missing".into(),
-        evidence: wrong.iter().flat_map(|node| evidence(node, nodes)).collect(),
+        impact: "an affected member cannot be reached by the others, so its vote is missing".into(),
+        evidence: misplaced.iter().flat_map(|node| evidence(node, nodes)).collect(),
         remedy: "start each node at the address that `synod member list` shows for it, and do not delete any data directory; with a quorum, you can change the address with `synod member update` instead"
             .into(),
         since_ms: None,
@@ -57,15 +60,18 @@ mod tests {
 
     #[test]
     fn wrong_node_at_address_is_not_node_down() {
-        let wrong = [(Cause::WrongAddress, "n2".to_owned(), Certainty::Certain)];
-        let silent = PeerView { suspected: true, ..PeerView::default() };
-        assert_eq!(causes(without_n2(PeerView { wrong_member: true, ..silent.clone() })), wrong);
-        let with = |answered_by: &str| {
-            let mut nodes = without_n2(silent.clone());
+        let expected = [(Cause::WrongAddress, "n2".to_owned(), Certainty::Certain)];
+        let silent_peer = PeerView { suspected: true, ..PeerView::default() };
+        assert_eq!(
+            causes(without_n2(PeerView { wrong_member: true, ..silent_peer.clone() })),
+            expected
+        );
+        let causes_with = |answered_by: &str| {
+            let mut nodes = without_n2(silent_peer.clone());
             nodes[1].answered_by = answered_by.into();
             causes(nodes)
         };
-        assert_eq!(with("n3"), wrong);
-        assert_eq!(with("its successor")[0].0, Cause::NodeDown);
+        assert_eq!(causes_with("n3"), expected);
+        assert_eq!(causes_with("its successor")[0].0, Cause::NodeDown);
     }
 }

@@ -31,18 +31,18 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         reporting(nodes).flat_map(|(_, signals)| &signals.backups).collect();
     let describe = |problem: &BackupProblem| match problem {
         BackupProblem::Missing => Warning {
-            what: "The cluster has no backup".into(),
+            summary: "The cluster has no backup".into(),
             remedy: "run `synod backup create`, or schedule it with the setting backup-to; \
                      backup-max-age-s = 0 turns this warning off"
                 .into(),
         },
         BackupProblem::TooOld { id } => Warning {
-            what: format!("The last good backup, {id}, is older than backup-max-age-s"),
+            summary: format!("The last good backup, {id}, is older than backup-max-age-s"),
             remedy: "run `synod backup create`, and check why the scheduled backup did not run"
                 .into(),
         },
         BackupProblem::Failed { step, node } => Warning {
-            what: format!("The scheduled `synod backup {step}` failed at {node}"),
+            summary: format!("The scheduled `synod backup {step}` failed at {node}"),
             remedy: format!("see the log of {node} for the reason"),
         },
     };

@@ -10,14 +10,14 @@ const LEADERLESS_MS: u64 = 5_000;
 
 /// Returns the incidents of the first cell, then those of the others.
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
-    let mut raised = alarms(nodes, None);
+    let mut found = alarms(nodes, None);
     let names =
         reporting(nodes).flat_map(|(_, signals)| signals.cells.iter().map(|cell| &cell.name[..]));
     for name in names.collect::<BTreeSet<_>>() {
-        raised.extend(alarms(nodes, Some(name)));
-        raised.extend(leaderless(nodes, name));
+        found.extend(alarms(nodes, Some(name)));
+        found.extend(leaderless(nodes, name));
     }
-    raised
+    found
 }
 
 fn find_cell<'a>(signals: &'a Signals, name: &str) -> Option<&'a CellSignals> {
@@ -26,7 +26,7 @@ fn find_cell<'a>(signals: &'a Signals, name: &str) -> Option<&'a CellSignals> {
 
 /// Reports the alarms of `cell`, or of the first cell if `None`.
 fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
-    let raised = |alarm: &str| {
+    let alarm_evidence = |alarm: &str| {
         let has_alarm = |signals: &Signals| {
             let alarms = match cell {
                 None => Some(&signals.alarms),
@@ -34,48 +34,48 @@ fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
             };
             alarms.is_some_and(|alarms| alarms.iter().any(|raised| raised == alarm))
         };
-        let by = reporting(nodes).filter(|(_, signals)| has_alarm(signals));
-        by.map(|(node, _)| format!("{} has the alarm {alarm}", node.name)).collect::<Vec<_>>()
+        let alarmed = reporting(nodes).filter(|(_, signals)| has_alarm(signals));
+        alarmed.map(|(node, _)| format!("{} has the alarm {alarm}", node.name)).collect::<Vec<_>>()
     };
     let incident = |cause, summary: String, harm: &str, evidence: Vec<String>, remedy: String| {
         (!evidence.is_empty()).then(|| Incident {
             cause,
             node: String::new(),
-            what: summary,
+            summary,
             certainty: Certainty::Certain,
-            harm: harm.into(),
+            impact: harm.into(),
             evidence,
             remedy,
             since_ms: None,
             change: None,
         })
     };
-    let of_cell = cell.map_or(String::new(), |name| format!(" of cell {name}"));
-    let option = cell.map_or(String::new(), |name| format!(" --cell {name}"));
+    let cell_suffix = cell.map_or(String::new(), |name| format!(" of cell {name}"));
+    let cell_flag = cell.map_or(String::new(), |name| format!(" --cell {name}"));
     let quota_advice = match cell {
         None => "start the nodes with a higher quota-bytes".to_owned(),
         Some(name) => format!("raise it with `synod cell change {name} --quota-bytes BYTES`"),
     };
-    let full = incident(
+    let quota_incident = incident(
         Cause::QuotaUsedUp,
-        format!("The keyspace{of_cell} has reached its quota"),
+        format!("The keyspace{cell_suffix} has reached its quota"),
         "writes that need space are refused, including service health updates; reads and deletes still work",
-        raised("NOSPACE"),
+        alarm_evidence("NOSPACE"),
         format!(
-            "`synod compact{option}` up to the current revision removes old versions and keeps all current values; if that is not enough, delete keys and compact again; or {quota_advice}"
+            "`synod compact{cell_flag}` up to the current revision removes old versions and keeps all current values; if that is not enough, delete keys and compact again; or {quota_advice}"
         ),
     );
-    let differs = incident(
+    let mismatch_incident = incident(
         Cause::DataDiffer,
-        format!("A member's data{of_cell} differs from that of the other members"),
+        format!("A member's data{cell_suffix} differs from that of the other members"),
         "all writes and linearizable reads are refused",
-        raised("CORRUPT"),
+        alarm_evidence("CORRUPT"),
         format!(
-            "see `synod alarm list{option}` for the member, stop it, and start it again with --rebuild; \
-             then `synod alarm disarm{option}`"
+            "see `synod alarm list{cell_flag}` for the member, stop it, and start it again with --rebuild; \
+             then `synod alarm disarm{cell_flag}`"
         ),
     );
-    differs.into_iter().chain(full).collect()
+    mismatch_incident.into_iter().chain(quota_incident).collect()
 }
 
 /// Reports a leaderless cell, unless the first cell has no leader either, which is reported
@@ -85,19 +85,19 @@ fn leaderless(nodes: &[Node], name: &str) -> Option<Incident> {
         reporting(nodes)
             .filter_map(|(node, signals)| Some((node, signals, find_cell(signals, name)?)))
     };
-    let alone = |(_, signals, cell): (&Node, &Signals, &CellSignals)| {
+    let is_only_leaderless = |(_, signals, cell): (&Node, &Signals, &CellSignals)| {
         cell.leaderless_ms >= LEADERLESS_MS && !signals.leader.is_empty()
     };
-    if !members().all(alone) {
+    if !members().all(is_only_leaderless) {
         return None;
     }
     let seconds = members().map(|(.., cell)| cell.leaderless_ms / 1_000).min()?;
     Some(Incident {
         cause: Cause::NoLeader,
         node: String::new(),
-        what: format!("Cell {name} has no leader"),
+        summary: format!("Cell {name} has no leader"),
         certainty: Certainty::Certain,
-        harm: "its keys cannot be written, and only serializable reads of them are answered".into(),
+        impact: "its keys cannot be written, and only serializable reads of them are answered".into(),
         evidence: vec![format!(
             "{} of {} nodes have a replica of it, and none has seen a leader for {seconds} s",
             members().count(),
@@ -134,7 +134,7 @@ mod tests {
         let found = incidents(&nodes(&cell));
         let causes: Vec<_> = found.iter().map(|incident| incident.cause).collect();
         assert_eq!(causes, [Cause::QuotaUsedUp, Cause::NoLeader]);
-        assert!(found[0].what.contains("of cell orders"), "{}", found[0].what);
+        assert!(found[0].summary.contains("of cell orders"), "{}", found[0].summary);
         assert!(found[0].remedy.contains("compact --cell orders"), "{}", found[0].remedy);
         // One replica that knows a leader is enough.
         let mut members = nodes(&cell);

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 /// The key prefix of [`CertificateRecord`]s; the host name follows.
 pub const CERTIFICATES: &str = "synod/acme/host/";
-/// The delay after the first failed order, and the most that doubling it leads to, s.
+/// The initial and maximum backoff after a failed order, s. It doubles with each failure.
 const RETRY_S: i64 = 60;
 const RETRY_S_MAX: i64 = 6 * 3_600;
-/// How long an order may be due before it counts as neglected, s.
+/// Grace period after which a due order counts as overdue, s.
 const OVERDUE_S: i64 = 300;
 const DAY_S: i64 = 86_400;
 
@@ -40,7 +40,7 @@ impl CertificateRecord {
     }
 
     /// Returns the record after an order has failed. The delay doubles, since CAs limit failures.
-    pub fn failed(&self, error: String, now: i64) -> CertificateRecord {
+    pub fn after_failure(&self, error: String, now: i64) -> CertificateRecord {
         let retry_at = now + (RETRY_S << self.failures.min(16)).min(RETRY_S_MAX);
         CertificateRecord {
             failures: self.failures.saturating_add(1),
@@ -60,7 +60,8 @@ impl CertificateRecord {
         }
     }
 
-    /// Returns why the certificate is not being obtained or renewed, if that is so.
+    /// Returns why the certificate is not being obtained or renewed, or `None` if there is no
+    /// problem.
     pub fn problem(&self, now: i64) -> Option<String> {
         if !self.error.is_empty() {
             Some(format!("the last order failed: {}", self.error))
@@ -85,7 +86,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
          once";
     reports
         .into_iter()
-        .map(|summary| Warning { what: summary.clone(), remedy: remedy.into() })
+        .map(|summary| Warning { summary: summary.clone(), remedy: remedy.into() })
         .collect()
 }
 
@@ -107,7 +108,7 @@ mod tests {
                 .report("a", due + DAY_S)
                 .is_some_and(|text| text.contains("29 days, and no balancer"))
         );
-        let fail = |record: CertificateRecord, _: u32| record.failed("refused".into(), due);
+        let fail = |record: CertificateRecord, _: u32| record.after_failure("refused".into(), due);
         let delay = |times: u32| (0..times).fold(issued.clone(), fail).due_at() - due;
         assert_eq!([1, 2, 3, 100].map(delay), [60, 120, 240, RETRY_S_MAX]);
     }

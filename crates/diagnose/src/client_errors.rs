@@ -22,7 +22,7 @@ const CONNECTIONS_MIN: u64 = 20;
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     let reads = top_pattern(nodes, |patterns| &patterns.large_reads);
     let reads =
-        reads.filter(|pattern| pattern.rate >= LARGE_RATE && pattern.open >= LARGE_IN_FLIGHT);
+        reads.filter(|pattern| pattern.rate >= LARGE_RATE && pattern.in_flight >= LARGE_IN_FLIGHT);
     let credentials =
         top_pattern(nodes, |patterns| &patterns.credentials).filter(|a| a.rate >= CREDENTIALS_RATE);
     let compacted =
@@ -40,23 +40,26 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
 /// Returns the most frequent request pattern with a mistake, summed over all nodes.
 fn top_pattern(
     nodes: &[Node],
-    of: fn(&ClientErrors) -> &Vec<ClientPattern>,
+    select: fn(&ClientErrors) -> &Vec<ClientPattern>,
 ) -> Option<ClientPattern> {
     let mut sums: BTreeMap<_, ClientPattern> = BTreeMap::new();
-    for pattern in reporting(nodes).flat_map(|(_, signals)| of(&signals.client_errors)) {
+    for pattern in reporting(nodes).flat_map(|(_, signals)| select(&signals.client_errors)) {
         let sum = sums.entry((&pattern.client, &pattern.call, &pattern.keys));
-        let sum = sum.or_insert_with(|| ClientPattern { rate: 0.0, open: 0.0, ..pattern.clone() });
-        (sum.rate, sum.open) = (sum.rate + pattern.rate, sum.open + pattern.open);
+        let sum =
+            sum.or_insert_with(|| ClientPattern { rate: 0.0, in_flight: 0.0, ..pattern.clone() });
+        (sum.rate, sum.in_flight) = (sum.rate + pattern.rate, sum.in_flight + pattern.in_flight);
     }
     sums.into_values().max_by(|a, b| a.rate.total_cmp(&b.rate))
 }
 
-fn large_reads(ClientPattern { client, keys, rate, open, .. }: ClientPattern) -> Incident {
+fn large_reads(
+    ClientPattern { client, keys, rate, in_flight: open, .. }: ClientPattern,
+) -> Incident {
     Incident {
         cause: Cause::LargeReads,
-        what: format!("{client} repeatedly reads all keys under \"{keys}\""),
+        summary: format!("{client} repeatedly reads all keys under \"{keys}\""),
         certainty: Certainty::Certain,
-        harm: "each response uses a node's memory and CPU, which delays other requests".into(),
+        impact: "each response uses a node's memory and CPU, which delays other requests".into(),
         evidence: vec![format!(
             "{rate:.1} reads per second return over 4 MiB each, with {open:.1} in flight on average"
         )],
@@ -70,9 +73,9 @@ fn large_reads(ClientPattern { client, keys, rate, open, .. }: ClientPattern) ->
 fn bad_credentials(ClientPattern { client, call, rate, .. }: ClientPattern) -> Incident {
     Incident {
         cause: Cause::BadCredentials,
-        what: format!("{client} keeps sending invalid credentials"),
+        summary: format!("{client} keeps sending invalid credentials"),
         certainty: Certainty::Certain,
-        harm: "these requests are refused".into(),
+        impact: "these requests are refused".into(),
         evidence: vec![format!("{rate:.0} requests per second for {call} fail authentication")],
         remedy: format!(
             "give {client} the current password or key pair; if it is not one of your clients, block it with a firewall"
@@ -86,9 +89,9 @@ fn bad_credentials(ClientPattern { client, call, rate, .. }: ClientPattern) -> I
 fn stale_watch(ClientPattern { client, keys, rate, .. }: ClientPattern) -> Incident {
     Incident {
         cause: Cause::WatchIsCompacted,
-        what: format!("{client} keeps watching \"{keys}\" from a revision that was compacted"),
+        summary: format!("{client} keeps watching \"{keys}\" from a revision that was compacted"),
         certainty: Certainty::Likely,
-        harm: "it receives no updates and keeps using stale values".into(),
+        impact: "the client receives no updates and keeps using stale values".into(),
         evidence: vec![format!(
             "{rate:.0} of its watches per second are cancelled because of compaction"
         )],
@@ -104,34 +107,38 @@ fn stale_watch(ClientPattern { client, keys, rate, .. }: ClientPattern) -> Incid
 fn connections((node, signals): (&Node, &Signals)) -> Option<Incident> {
     let (client, open, allowed) = signals.client_errors.connections.as_ref()?;
     let name = &node.name;
-    (*allowed >= CONNECTIONS_MIN && *open as f64 >= *allowed as f64 * CONNECTIONS_RATIO).then(|| Incident {
-        cause: Cause::TooManyConnections,
-        node: client.clone(),
-        what: format!("{client} is near the per-address connection limit of {name}"),
-        certainty: Certainty::Certain,
-        harm: format!("at the limit, {name} closes new connections from that address"),
-        evidence: vec![format!("{open} of {allowed} are open")],
-        remedy: format!(
-            "find the program on {client} that holds them (`ss -tnp`) and make it close or reuse them; if it \
-             is a proxy, raise max-connections-per-address"
-        ),
-        since_ms: None,
-        change: None,
-    })
+    (*allowed >= CONNECTIONS_MIN && *open as f64 >= *allowed as f64 * CONNECTIONS_RATIO).then(
+        || Incident {
+            cause: Cause::TooManyConnections,
+            node: client.clone(),
+            summary: format!("{client} is near the per-address connection limit of {name}"),
+            certainty: Certainty::Certain,
+            impact: format!("at the limit, {name} closes new connections from that address"),
+            evidence: vec![format!("{open} of {allowed} connections are open")],
+            remedy: format!(
+                "find the program on {client} that holds the connections (`ss -tnp`) and make it \
+             close or reuse them; if the program is a proxy, raise max-connections-per-address"
+            ),
+            since_ms: None,
+            change: None,
+        },
+    )
 }
 
 fn series_limit(name: &str, SeriesUsage { count, limit, metric, label }: &SeriesUsage) -> Incident {
     let ((metric, its), (label, values)) = (metric, label);
     let mut evidence =
-        vec![format!("it has {count} of {limit} series, of which {its} belong to {metric}")];
+        vec![format!("the node has {count} of {limit} series, of which {its} belong to {metric}")];
     let is_cause = *its * 2 > *count && *values > 1;
     evidence.extend(is_cause.then(|| format!("the label {label} of {metric} has {values} values")));
     Incident {
         cause: Cause::TooManySeries,
         node: name.into(),
-        what: format!("{name} is running into its series limit"),
+        summary: format!("{name} is at or near its series limit"),
         certainty: Certainty::Certain,
-        harm: "at the limit it refuses new series, so graphs and alerts miss them".into(),
+        impact:
+            "at the limit the node refuses new series, so they are missing from graphs and alerts"
+                .into(),
         evidence,
         remedy: if is_cause {
             format!("drop the label {label} at the source of {metric}, or by relabelling")
@@ -149,7 +156,7 @@ mod tests {
     use crate::diagnosis::tests::cluster;
 
     /// Returns the causes and culprits found when all three nodes report these client errors.
-    fn with(client_errors: ClientErrors) -> Vec<(Cause, String)> {
+    fn causes_with(client_errors: ClientErrors) -> Vec<(Cause, String)> {
         let mut nodes = cluster();
         for node in &mut nodes {
             node.signals.as_mut().expect("the node has signals").client_errors =
@@ -160,31 +167,36 @@ mod tests {
 
     #[test]
     fn client_error_rates_are_summed_across_nodes() {
-        let at = |rate: f64| {
+        let causes_at_rate = |rate: f64| {
             let pattern = vec![ClientPattern {
                 client: "a".into(),
                 rate,
-                open: 1.0,
+                in_flight: 1.0,
                 ..ClientPattern::default()
             }];
             let (credentials, compacted) = (pattern.clone(), pattern.clone());
-            with(ClientErrors { credentials, compacted, large_reads: pattern, connections: None })
+            causes_with(ClientErrors {
+                credentials,
+                compacted,
+                large_reads: pattern,
+                connections: None,
+            })
         };
-        assert_eq!(at(0.1), []);
+        assert_eq!(causes_at_rate(0.1), []);
         let expected = [Cause::LargeReads, Cause::BadCredentials, Cause::WatchIsCompacted];
-        assert_eq!(at(2.0), expected.map(|cause| (cause, "a".to_owned())));
+        assert_eq!(causes_at_rate(2.0), expected.map(|cause| (cause, "a".to_owned())));
     }
 
     #[test]
     fn connection_count_near_the_limit_is_reported() {
-        let of = |open, allowed| {
-            with(ClientErrors {
+        let causes_for = |open, allowed| {
+            causes_with(ClientErrors {
                 connections: Some(("a".into(), open, allowed)),
                 ..ClientErrors::default()
             })
         };
-        assert_eq!((of(100, 200), of(4, 4)), (vec![], vec![]));
-        assert_eq!(of(190, 200)[0], (Cause::TooManyConnections, "a".into()));
+        assert_eq!((causes_for(100, 200), causes_for(4, 4)), (vec![], vec![]));
+        assert_eq!(causes_for(190, 200)[0], (Cause::TooManyConnections, "a".into()));
     }
 
     #[test]

@@ -8,9 +8,10 @@ use crate::timeline::{ChangeEvent, ChangeKind, Timeline};
 
 /// The time a change remains a suspect, ms.
 const SUSPECT_WINDOW_MS: u64 = 15 * 60_000;
-/// The same for a service's first release, and for any change before harm to clients, ms. A service
-/// that has worked for longer since then is not failing because of it.
-const PROMPT_WINDOW_MS: u64 = 2 * 60_000;
+/// The shorter window for a service's first release, and for any change that precedes client
+/// impact, ms. If a service has worked for longer than this since the change, the change is not the
+/// cause.
+const SHORT_WINDOW_MS: u64 = 2 * 60_000;
 /// The maximum delay between a polled change's effect and its detection, ms.
 const DETECTION_LAG_MS: u64 = 6_000;
 /// A load that ended this long before an incident is not a suspect, ms.
@@ -36,7 +37,8 @@ fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind])
         Cause::DataDiffer => (&[], &[Version, Start]),
         Cause::CertificateEnded => (&[Certificate, Clock], &[]),
         Cause::ClockDiffers | Cause::ClocksWentBack => (&[Clock], &[]),
-        // Nothing ties a deployment to these: it may run elsewhere, or use next to nothing.
+        // Deployments are not suspects here: a deployment may run elsewhere, or use almost no
+        // resources.
         Cause::ShortOfCpu
         | Cause::ShortOfMemory
         | Cause::OpenFiles
@@ -68,15 +70,15 @@ fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind])
     }
 }
 
-/// Returns whether `location` is the changed object or one of its links. An empty place means the
-/// whole cluster.
-fn is_at(location: &str, change: &ChangeEvent) -> bool {
+/// Returns whether `location` is the changed object or one of its links. An empty location means
+/// the whole cluster.
+fn matches_location(location: &str, change: &ChangeEvent) -> bool {
     let object = &change.object;
-    let is_of_node =
+    let is_node_change =
         !matches!(change.kind, ChangeKind::Service | ChangeKind::Deployment | ChangeKind::Load);
-    let is_end =
+    let is_link_endpoint =
         location.starts_with(&format!("{object}-")) || location.ends_with(&format!("-{object}"));
-    location.is_empty() || location == object || is_of_node && is_end
+    location.is_empty() || location == object || is_node_change && is_link_endpoint
 }
 
 impl Timeline {
@@ -84,14 +86,14 @@ impl Timeline {
     pub fn attach_suspects(&self, diagnosis: &mut Diagnosis, at_ms: u64) {
         for incident in &mut diagnosis.incidents {
             let began_ms = incident.since_ms.unwrap_or(at_ms);
-            let is_its = |verdict: &&ServiceVerdict| {
+            let matches_incident = |verdict: &&ServiceVerdict| {
                 matches!(incident.cause, Cause::ClientsSuffer | Cause::ServiceDown)
                     && verdict.origin == incident.node
             };
             let write = diagnosis
                 .verdicts
                 .iter()
-                .find(is_its)
+                .find(matches_incident)
                 .and_then(|verdict| self.find_write(verdict, began_ms));
             let suspects = self.find_suspect(incident, began_ms).into_iter().chain(write);
             incident.change = suspects.max_by_key(|change| change.at_ms);
@@ -101,7 +103,7 @@ impl Timeline {
     /// Returns the latest write, shortly before `began_ms`, to a key or bucket that the origin uses.
     /// It names only the prefix or the bucket, because only root may see the full name.
     fn find_write(&self, verdict: &ServiceVerdict, began_ms: u64) -> Option<ChangeEvent> {
-        let window = began_ms.saturating_sub(PROMPT_WINDOW_MS)..=began_ms;
+        let window = began_ms.saturating_sub(SHORT_WINDOW_MS)..=began_ms;
         let recent = self.changes().iter().filter(|change| window.contains(&change.at_ms));
         let used = recent.filter_map(|change| {
             let (name, origin) = (&change.object, &verdict.origin);
@@ -123,7 +125,7 @@ impl Timeline {
                 _ => return None,
             };
             let summary = format!("{noun} {object}, which {origin} uses, was changed");
-            Some(ChangeEvent { object: object.clone(), what: summary, ..change.clone() })
+            Some(ChangeEvent { object: object.clone(), summary, ..change.clone() })
         });
         used.max_by_key(|change| change.at_ms)
     }
@@ -131,7 +133,7 @@ impl Timeline {
     /// Returns the latest change that fits an incident which began at `began_ms`.
     pub fn find_suspect(&self, incident: &Incident, began_ms: u64) -> Option<ChangeEvent> {
         let (local_kinds, anywhere) = suspect_kinds(incident.cause);
-        let fits = |change: &&ChangeEvent| {
+        let is_relevant = |change: &&ChangeEvent| {
             // Nodes report exact times, so a restart made in response to the incident is not
             // blamed.
             let is_exact = matches!(
@@ -139,14 +141,16 @@ impl Timeline {
                 ChangeKind::Start | ChangeKind::Stop | ChangeKind::Setting | ChangeKind::Version
             );
             let until_ms = began_ms + if is_exact { 0 } else { DETECTION_LAG_MS };
-            let is_prompt = incident.cause == Cause::ClientsSuffer || change.is_first_release();
-            let window_ms = if is_prompt { PROMPT_WINDOW_MS } else { SUSPECT_WINDOW_MS };
+            let use_short_window =
+                incident.cause == Cause::ClientsSuffer || change.is_first_release();
+            let window_ms = if use_short_window { SHORT_WINDOW_MS } else { SUSPECT_WINDOW_MS };
             (began_ms.saturating_sub(window_ms)..=until_ms).contains(&change.at_ms)
                 && (anywhere.contains(&change.kind)
-                    || local_kinds.contains(&change.kind) && is_at(&incident.node, change))
+                    || local_kinds.contains(&change.kind)
+                        && matches_location(&incident.node, change))
         };
-        // A stop is no suspect after the next start, nor a load after it ends.
-        let holds = |change: &&ChangeEvent| {
+        // A stop is no longer a suspect after the next start, nor is a load after it ends.
+        let is_in_effect = |change: &&ChangeEvent| {
             let undoes = |later: &ChangeEvent| {
                 (later.kind, &later.object) == (ChangeKind::Start, &change.object)
                     && (change.at_ms..=began_ms).contains(&later.at_ms)
@@ -157,7 +161,12 @@ impl Timeline {
                 _ => true,
             }
         };
-        self.changes().iter().filter(fits).filter(holds).max_by_key(|change| change.at_ms).cloned()
+        self.changes()
+            .iter()
+            .filter(is_relevant)
+            .filter(is_in_effect)
+            .max_by_key(|change| change.at_ms)
+            .cloned()
     }
 }
 
@@ -223,7 +232,8 @@ mod tests {
             buckets: vec!["models".into()],
             ..ServiceVerdict::default()
         };
-        let blamed = |began_ms| timeline.find_write(&verdict, began_ms).map(|change| change.what);
+        let blamed =
+            |began_ms| timeline.find_write(&verdict, began_ms).map(|change| change.summary);
         let expected = "A key with the prefix config/web/, which web uses, was changed";
         assert_eq!(blamed(9_000).as_deref(), Some(expected));
         assert_eq!([blamed(500), blamed(200_000)], [None, None]);
@@ -237,8 +247,8 @@ mod tests {
         [1_000, 100_000].into_iter().for_each(|at_ms| timeline.observe_nodes(at_ms, &nodes));
         let overload =
             Incident { cause: Cause::Overload, ..inode_incident("", String::new(), String::new()) };
-        let named =
+        let suspect_time =
             |began_ms| timeline.find_suspect(&overload, began_ms).map(|change| change.at_ms);
-        assert_eq!([named(99_000), named(200_000)], [Some(1_000), None]);
+        assert_eq!([suspect_time(99_000), suspect_time(200_000)], [Some(1_000), None]);
     }
 }

@@ -27,7 +27,7 @@ const FREE_RATIO_MIN: f64 = 0.03;
 const FREE_RATIO_WARN: f64 = 0.15;
 /// The exit reason of a node that was stopped gracefully.
 pub const GRACEFUL_STOP: &str = "it was told to stop";
-/// The time an unexpected exit is reported after the restart.
+/// How long an unexpected exit is reported after the restart.
 const WARNING_TTL_MS: u64 = 3_600_000;
 /// The warning period before a certificate expires.
 const CERT_WARNING_S: i64 = 30 * 86_400;
@@ -56,11 +56,13 @@ pub struct Incident {
     /// The affected node, link, service or client; empty for the whole cluster.
     pub node: String,
     /// A one-sentence description.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub summary: String,
     /// The confidence in the cause.
     pub certainty: Certainty,
     /// The impact on clients.
-    pub harm: String,
+    #[serde(rename = "harm")]
+    pub impact: String,
     /// The supporting observations.
     pub evidence: Vec<String>,
     /// The suggested fix.
@@ -77,7 +79,8 @@ pub struct Incident {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Warning {
     /// A one-sentence description.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub summary: String,
     /// The suggested fix.
     pub remedy: String,
 }
@@ -91,11 +94,12 @@ pub struct Diagnosis {
     pub incidents: Vec<Incident>,
     /// Conditions without impact so far.
     pub warnings: Vec<Warning>,
-    /// Figures of services that stand out without harming clients. They need no action.
-    pub unusual: Vec<String>,
-    /// The names of the alerts that fire.
+    /// Service metrics that stand out without affecting clients. They need no action.
+    #[serde(rename = "unusual")]
+    pub anomalies: Vec<String>,
+    /// The names of the firing alerts.
     pub alerts: Vec<String>,
-    /// The ranked verdicts behind the incidents in which clients suffer.
+    /// The ranked verdicts behind the incidents that affect clients.
     pub verdicts: Vec<ServiceVerdict>,
     /// The member reports that were evaluated.
     pub nodes: Vec<Node>,
@@ -110,9 +114,9 @@ pub fn analyze(nodes: Vec<Node>, services: &[ServiceSummary]) -> Diagnosis {
 pub fn analyze_with(
     nodes: Vec<Node>,
     services: &[ServiceSummary],
-    found: &MonitorFindings,
+    findings: &MonitorFindings,
 ) -> Diagnosis {
-    let linked = (!found.calls.is_empty()).then(|| suffering::with_calls(services, found));
+    let linked = (!findings.calls.is_empty()).then(|| suffering::with_calls(services, findings));
     let services = linked.as_deref().unwrap_or(services);
     let mut incidents = Vec::new();
     incidents.extend(exhaustion::certificates(&nodes));
@@ -141,33 +145,33 @@ pub fn analyze_with(
     incidents.extend(services::incidents(services));
     incidents.extend(jobs::service_incidents(&nodes, services));
     incidents.extend(jobs::incidents(&nodes));
-    let mut incidents = suffering::merge(incidents, found);
+    let mut incidents = suffering::merge(incidents, findings);
     let workers = crate::workers::incidents(&nodes, &incidents);
     incidents.extend(workers);
     incidents.extend(client_errors::incidents(&nodes));
     let responding = nodes.iter().filter(|node| node.signals.is_some()).count();
     let leader = leader(&nodes);
-    let leads = leader.map_or("no node leads".into(), |node| format!("{} leads", node.name));
-    let count = format!("{responding} of {} nodes answer, {leads}", nodes.len());
+    let leader_note = leader.map_or("no node leads".into(), |node| format!("{} leads", node.name));
+    let count = format!("{responding} of {} nodes answer, {leader_note}", nodes.len());
     let summary = match incidents.first() {
         None if responding < nodes.len() => format!("No fault is known, but only {count}."),
         None if leader.is_none() => format!("No fault is known yet: {count}."),
-        None => match suffering::reservation(found) {
+        None => match suffering::health_caveat(findings) {
             Some(reservation) => format!("No fault is known, but {reservation}: {count}."),
             None => format!("All is well: {count}."),
         },
         Some(worst) => {
             match incidents.iter().filter(|incident| incident.cause == worst.cause).count() {
                 alike @ SUMMARY_COUNT_MIN.. => {
-                    format!("{}, and {} more like it ({count}).", worst.what, alike - 1)
+                    format!("{}, and {} more like it ({count}).", worst.summary, alike - 1)
                 }
-                _ => format!("{} ({count}).", worst.what),
+                _ => format!("{} ({count}).", worst.summary),
             }
         }
     };
     let mut warnings = warnings(&nodes);
     warnings.extend(harmless.into_iter().map(|slow| Warning {
-        what: format!("{}'s disk is slow, although the node is nearly idle", slow.node),
+        summary: format!("{}'s disk is slow, although the node is nearly idle", slow.node),
         remedy: "check what else uses the device before the load increases".into(),
     }));
     warnings.extend(restarts::warnings(&nodes));
@@ -180,16 +184,16 @@ pub fn analyze_with(
     warnings.extend(jobs::warnings(&nodes));
     warnings.extend(crate::proxies::warnings(&nodes));
     warnings.extend(crate::certificates::warnings(&nodes));
-    warnings.extend(suffering::warning(found));
-    let (unusual, alerts) = (found.unusual.clone(), found.alerts.clone());
-    let verdicts = found.verdicts.clone();
-    Diagnosis { summary, incidents, warnings, unusual, alerts, verdicts, nodes }
+    warnings.extend(suffering::warning(findings));
+    let (unusual, alerts) = (findings.anomalies.clone(), findings.alerts.clone());
+    let verdicts = findings.verdicts.clone();
+    Diagnosis { summary, incidents, warnings, anomalies: unusual, alerts, verdicts, nodes }
 }
 
 fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let mut warnings = Vec::new();
     let mut warn = |summary: String, remedy: &str| {
-        warnings.push(Warning { what: summary, remedy: remedy.into() });
+        warnings.push(Warning { summary, remedy: remedy.into() });
     };
     let mut versions: Vec<&str> =
         reporting(nodes).map(|(_, signals)| &signals.version[..]).collect();
@@ -199,23 +203,23 @@ fn warnings(nodes: &[Node]) -> Vec<Warning> {
         let summary = format!("The nodes run different versions: {}", versions.join(", "));
         warn(summary, "upgrade the remaining nodes one at a time");
     }
-    let voters = reporting(nodes).filter(|(_, signals)| signals.votes).count();
+    let voters = reporting(nodes).filter(|(_, signals)| signals.is_voter).count();
     if reporting(nodes).count() == nodes.len() && voters > 0 && voters.is_multiple_of(2) {
         let summary =
             format!("The cluster has {voters} voters: an even number adds no fault tolerance");
         warn(summary, "add a member, or remove one");
     }
-    let timing = |(node, signals): (&Node, &Signals)| {
+    let election_timeout = |(node, signals): (&Node, &Signals)| {
         (signals.election_ms > 0).then(|| (signals.election_ms, node.name.clone()))
     };
-    let timings: Vec<(u64, String)> = reporting(nodes).filter_map(timing).collect();
+    let timings: Vec<(u64, String)> = reporting(nodes).filter_map(election_timeout).collect();
     if timings.iter().any(|(ms, _)| *ms != timings[0].0) {
         let timeouts: Vec<String> =
             timings.iter().map(|(ms, name)| format!("{name} {ms}")).collect();
         let summary = format!("The nodes have different election-ms: {}", timeouts.join(", "));
         warn(
             summary,
-            "use the same value on all nodes: a node with a lower one starts elections too early",
+            "use the same value on all nodes: a node with a lower value starts elections too early",
         );
     }
     for (node, signals) in reporting(nodes) {
@@ -235,22 +239,23 @@ fn warnings(nodes: &[Node]) -> Vec<Warning> {
                 "enable users and TLS, or set `allow-everybody = true` if this is intended; see \"TLS and users\" in the manual",
             );
         }
-        let was_unexpected = !signals.before.is_empty() && signals.before != GRACEFUL_STOP;
+        let was_unexpected =
+            !signals.previous_exit.is_empty() && signals.previous_exit != GRACEFUL_STOP;
         if was_unexpected && signals.up_ms < WARNING_TTL_MS {
             let minutes = signals.up_ms / 60_000;
             let summary = format!(
                 "{name} started {minutes} min ago after an unexpected exit: {}",
-                signals.before
+                signals.previous_exit
             );
-            warn(summary, "check its log before the restart, and the system log");
+            warn(summary, "check the node's log from before the restart, and the system log");
         }
         if let Some((free, size)) = signals.disk
             && (free as f64) < size as f64 * FREE_RATIO_WARN
             && full_disk(node).is_none()
         {
-            let part = free as f64 * 100.0 / size.max(1) as f64;
+            let free_percent = free as f64 * 100.0 / size.max(1) as f64;
             warn(
-                format!("{name}'s disk has {part:.0} % left"),
+                format!("{name}'s disk has {free_percent:.0} % free space"),
                 "free some space; the node stops when the disk is full",
             );
         }
@@ -272,8 +277,12 @@ fn leader(nodes: &[Node]) -> Option<&Node> {
         signals.leader == id
             && (node.id == id || peer.is_some_and(|peer| peer.connected && !peer.suspected))
     };
-    let named = |id: &str| reporting(nodes).filter(|reporter| follows(reporter, id)).count();
-    nodes.iter().max_by_key(|node| named(&node.id)).filter(|node| named(&node.id) > 0)
+    let follower_count =
+        |id: &str| reporting(nodes).filter(|reporter| follows(reporter, id)).count();
+    nodes
+        .iter()
+        .max_by_key(|node| follower_count(&node.id))
+        .filter(|node| follower_count(&node.id) > 0)
 }
 
 fn no_quorum(nodes: &[Node]) -> Option<Incident> {
@@ -311,9 +320,9 @@ fn no_quorum(nodes: &[Node]) -> Option<Incident> {
     Some(Incident {
         cause: if majority { Cause::NoLeader } else { Cause::NoQuorum },
         node: String::new(),
-        what: summary.into(),
+        summary: summary.into(),
         certainty: Certainty::Certain,
-        harm: "nothing can be written, and only serializable reads are answered".into(),
+        impact: "nothing can be written, and only serializable reads are answered".into(),
         evidence: vec![format!("{responding} of {} nodes answer", nodes.len())],
         remedy,
         since_ms: None,
@@ -331,11 +340,11 @@ fn full_disk(node: &Node) -> Option<Incident> {
     Some(Incident {
         cause: Cause::DiskNearlyFull,
         node: node.name.clone(),
-        what: format!("{}'s disk is nearly full", node.name),
+        summary: format!("{}'s disk is nearly full", node.name),
         certainty: Certainty::Certain,
-        harm: format!("{} stops when the disk is full", node.name),
+        impact: format!("{} stops when the disk is full", node.name),
         evidence: vec![format!("{:.1} of {:.1} GiB are free", gib(free), gib(total))],
-        remedy: "free space on the disk with its data directory, or move that to a larger one"
+        remedy: "free space on the disk that holds the data directory, or move the directory to a larger disk"
             .into(),
         since_ms: None,
         change: None,
@@ -345,38 +354,38 @@ fn full_disk(node: &Node) -> Option<Incident> {
 /// Returns whether a slow disk is no outlier and delays hardly any request, as when a build or
 /// backup runs next to an idle cluster.
 fn is_harmless(slow: &Incident, nodes: &[Node]) -> bool {
-    let ends = |s: &Signals| s.writing_ms.max(s.write_ms as u64) < IDLE_HUNG_MS;
+    let completes_writes = |s: &Signals| s.pending_write_ms.max(s.write_ms as u64) < IDLE_HUNG_MS;
     slow.certainty != Certainty::Certain
         && machine::is_idle(nodes)
-        && reporting(nodes).all(|(_, signals)| ends(signals))
+        && reporting(nodes).all(|(_, signals)| completes_writes(signals))
 }
 
 fn slow_disk(node: &Node, nodes: &[Node]) -> Option<Incident> {
     let node_signals = node.signals.as_ref()?;
-    let hangs = node_signals.writing_ms >= HUNG_WRITE_MS;
+    let hangs = node_signals.pending_write_ms >= HUNG_WRITE_MS;
     let slow = node_signals.writes >= WRITES_MIN && node_signals.write_ms >= SLOW_WRITE_MS;
     // CPU starvation also delays writes.
     if !hangs && !slow || machine::is_starved(node_signals) {
         return None;
     }
-    let others: Vec<(&Node, &Signals)> = reporting(nodes)
+    let peers: Vec<(&Node, &Signals)> = reporting(nodes)
         .filter(|(other, signals)| other.id != node.id && signals.writes >= WRITES_MIN)
         .collect();
-    let slower = |signals: &Signals| {
+    let is_much_faster = |signals: &Signals| {
         signals.write_ms * SLOW_FACTOR < node_signals.write_ms.max(SLOW_WRITE_MS)
     };
-    let alone = !others.is_empty() && others.iter().all(|(_, signals)| slower(signals));
+    let is_outlier = !peers.is_empty() && peers.iter().all(|(_, signals)| is_much_faster(signals));
     let mut evidence = Vec::new();
     if hangs {
         evidence.push(format!(
             "a write to its log has been pending for {} ms",
-            node_signals.writing_ms
+            node_signals.pending_write_ms
         ));
     }
     if slow {
         evidence.push(format!("a write to its log takes {:.0} ms", node_signals.write_ms));
     }
-    for (other, signals) in &others {
+    for (other, signals) in &peers {
         evidence.push(format!("on {} it takes {:.0} ms", other.name, signals.write_ms));
     }
     if node_signals.io_wait > 0.2 {
@@ -385,30 +394,31 @@ fn slow_disk(node: &Node, nodes: &[Node]) -> Option<Incident> {
             node_signals.io_wait * 100.0
         ));
     }
-    let leads = node_signals.leader == node.id;
-    let better = others.iter().min_by(|a, b| a.1.write_ms.total_cmp(&b.1.write_ms));
-    let first = better.filter(|_| leads).map_or(String::new(), |(better, _)| {
-        format!(
-            "{} is the leader: transfer leadership with `synod member lead {}`; then ",
-            node.name, better.name
-        )
-    });
+    let is_leader = node_signals.leader == node.id;
+    let fastest_peer = peers.iter().min_by(|a, b| a.1.write_ms.total_cmp(&b.1.write_ms));
+    let transfer_advice =
+        fastest_peer.filter(|_| is_leader).map_or(String::new(), |(fastest_peer, _)| {
+            format!(
+                "{} is the leader: transfer leadership with `synod member lead {}`; then ",
+                node.name, fastest_peer.name
+            )
+        });
     Some(Incident {
         cause: Cause::SlowDisk,
         node: node.name.clone(),
-        what: if alone {
+        summary: if is_outlier {
             format!("{}'s disk is slow", node.name)
         } else {
             format!("{}'s disk is slow, as are others", node.name)
         },
-        certainty: if alone { Certainty::Certain } else { Certainty::Possible },
-        harm: if leads {
-            "every write waits for it".into()
+        certainty: if is_outlier { Certainty::Certain } else { Certainty::Possible },
+        impact: if is_leader {
+            "every write waits for this disk".into()
         } else {
             format!("only writes sent through {} are delayed", node.name)
         },
         evidence,
-        remedy: format!("{first}check the device and what else uses it"),
+        remedy: format!("{transfer_advice}check the device and what else is using it"),
         since_ms: None,
         change: None,
     })

@@ -28,9 +28,9 @@ pub(crate) fn inode_incident(name: &str, summary: String, evidence: String) -> I
     Incident {
         cause: Cause::InodesUsedUp,
         node: name.into(),
-        what: summary,
+        summary,
         certainty: Certainty::Certain,
-        harm: format!("{name} cannot create files, even if there is free space"),
+        impact: format!("{name} cannot create files, even if there is free space"),
         evidence: vec![evidence],
         remedy: format!(
             "find the many small files on that disk (`du --inodes -x`), and move those that are not in \
@@ -43,20 +43,20 @@ pub(crate) fn inode_incident(name: &str, summary: String, evidence: String) -> I
 
 /// Reports expired certificates, which both clients and peers reject.
 pub(crate) fn certificates(nodes: &[Node]) -> Option<Incident> {
-    let has_ended = |(_, signals): &(&Node, &Signals)| {
+    let has_expired = |(_, signals): &(&Node, &Signals)| {
         let now_s = (signals.clock_ms / 1_000) as i64;
         signals.certificate_expiry_s > 0 && now_s > 0 && signals.certificate_expiry_s <= now_s
     };
-    let ended: Vec<&str> =
-        reporting(nodes).filter(has_ended).map(|(node, _)| &*node.name).collect();
-    (!ended.is_empty()).then(|| Incident {
+    let expired: Vec<&str> =
+        reporting(nodes).filter(has_expired).map(|(node, _)| &*node.name).collect();
+    (!expired.is_empty()).then(|| Incident {
         cause: Cause::CertificateEnded,
-        node: if ended.len() == 1 { ended[0].to_owned() } else { String::new() },
-        what: format!("The certificate of {} has expired", ended.join(", ")),
+        node: if expired.len() == 1 { expired[0].to_owned() } else { String::new() },
+        summary: format!("The certificate of {} has expired", expired.join(", ")),
         certainty: Certainty::Certain,
-        harm: "clients and other members reject it; writes stop if a majority is affected"
+        impact: "clients and other members reject it; writes stop if a majority is affected"
             .into(),
-        evidence: ended.iter().map(|name| format!("{name} presents an expired certificate")).collect(),
+        evidence: expired.iter().map(|name| format!("{name} presents an expired certificate")).collect(),
         remedy: "replace the files named by cert-file and peer-cert-file; nodes reload them automatically. With a cluster file, restart the node"
             .into(),
         since_ms: None,
@@ -75,9 +75,9 @@ pub(crate) fn lost_objects(nodes: &[Node]) -> Vec<Incident> {
         Incident {
             cause: Cause::ObjectsLost,
             node: node.name.clone(),
-            what: format!("{} could not restore its copy of {objects}", node.name),
+            summary: format!("{} could not restore its copy of {objects}", node.name),
             certainty: Certainty::Likely,
-            harm: "reads of these objects may fail".into(),
+            impact: "reads of these objects may fail".into(),
             evidence: vec!["no other node has provided an intact copy".into()],
             remedy: "`synod object scrub` lists the objects and the reasons; start the nodes that have other copies, or upload the objects again"
                 .into(),
@@ -92,17 +92,17 @@ pub(crate) fn lost_objects(nodes: &[Node]) -> Vec<Incident> {
 pub(crate) fn old_versions(nodes: &[Node]) -> Option<Warning> {
     let (_, signals) = reporting(nodes).max_by_key(|(_, signals)| signals.applied)?;
     let (used, quota, old) = (signals.used_bytes, signals.quota_bytes, signals.old_bytes);
-    let part = |of: u64, total: u64| of as f64 / total.max(1) as f64;
-    if quota == 0 || part(used, quota) < USED_RATIO || part(old, used) < OLD_RATIO {
+    let ratio = |part: u64, total: u64| part as f64 / total.max(1) as f64;
+    if quota == 0 || ratio(used, quota) < USED_RATIO || ratio(old, used) < OLD_RATIO {
         return None;
     }
     Some(Warning {
-        what: format!(
+        summary: format!(
             "The keyspace uses {:.0} % of its quota, and {:.0} % of that is old versions",
-            part(used, quota) * 100.0,
-            part(old, used) * 100.0
+            ratio(used, quota) * 100.0,
+            ratio(old, used) * 100.0
         ),
-        remedy: "`synod compact` up to the current revision removes them and keeps all current values; set auto-compaction-s to compact automatically"
+        remedy: "`synod compact` up to the current revision removes old versions and keeps all current values; set auto-compaction-s to compact automatically"
             .into(),
     })
 }
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn old_versions_cause_warning_before_quota_is_exhausted() {
-        let full = |used_bytes, old_bytes| {
+        let warning_for = |used_bytes, old_bytes| {
             old_versions(&[node(Signals {
                 used_bytes,
                 old_bytes,
@@ -148,12 +148,12 @@ mod tests {
                 ..Signals::default()
             })])
         };
-        let reports = full(93, 80).expect("a warning");
+        let reports = warning_for(93, 80).unwrap();
         assert_eq!(
-            reports.what,
+            reports.summary,
             "The keyspace uses 93 % of its quota, and 86 % of that is old versions"
         );
-        assert_eq!((full(93, 10), full(50, 49)), (None, None));
+        assert_eq!((warning_for(93, 10), warning_for(50, 49)), (None, None));
         assert_eq!(
             old_versions(&[node(Signals { used_bytes: 9, old_bytes: 9, ..Signals::default() })]),
             None

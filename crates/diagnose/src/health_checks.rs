@@ -36,7 +36,8 @@ pub struct HealthTransition {
     /// A value of [`CheckResult::state`], or `gone`.
     pub state: &'static str,
     /// The check's message at that time.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 /// The health transitions of all instances, by service and instance name.
@@ -53,7 +54,7 @@ fn push_transition(
         transitions.push_back(HealthTransition {
             at_ms,
             state,
-            why: reason[..reason.floor_char_boundary(MESSAGE_BYTES_MAX)].into(),
+            reason: reason[..reason.floor_char_boundary(MESSAGE_BYTES_MAX)].into(),
         });
         transitions.drain(..transitions.len().saturating_sub(TRANSITIONS_MAX));
     }
@@ -101,12 +102,12 @@ impl CheckHistory {
         let failures = pairs.filter(|(from, to)| (from.state, to.state) == ("healthy", "failing"));
         let failures = failures
             .map(|(_, to)| to.at_ms)
-            .filter(|at| at_ms.saturating_sub(*at) < FLAP_WINDOW_MS);
+            .filter(|time| at_ms.saturating_sub(*time) < FLAP_WINDOW_MS);
         let failures: Vec<u64> = failures.collect();
         let first = failures[failures.len().checked_sub(FLAP_FAILURES)?];
-        let round_ms = failures.last()?.saturating_sub(first) / (FLAP_FAILURES as u64 - 1);
+        let period_ms = failures.last()?.saturating_sub(first) / (FLAP_FAILURES as u64 - 1);
         let quiet_ms = at_ms.saturating_sub(transitions.back()?.at_ms);
-        (quiet_ms < SETTLED_MS.max(2 * round_ms)).then_some(failures.len() as u32)
+        (quiet_ms < SETTLED_MS.max(2 * period_ms)).then_some(failures.len() as u32)
     }
 }
 

@@ -27,7 +27,7 @@ pub struct IncidentRecord {
 
 struct OpenIncident {
     record: IncidentRecord,
-    seen: u32,
+    observations: u32,
 }
 
 /// An incident's identity: its cause's name and its location.
@@ -41,15 +41,17 @@ fn key(incident: &Incident) -> Key {
 /// hundreds of failed services cannot displace the failure of their node.
 pub fn trim_history<T>(records: Vec<T>, cause: impl Fn(&T) -> &str) -> Vec<T> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    let mut turn =
+    let mut rank_within_cause =
         |record| *counts.entry(cause(record)).and_modify(|count| *count += 1).or_default();
-    let mut ranks: Vec<(usize, usize)> = records.iter().map(&mut turn).zip(0..).collect();
+    let mut ranks: Vec<(usize, usize)> =
+        records.iter().map(&mut rank_within_cause).zip(0..).collect();
     ranks.sort_unstable();
-    let kept: BTreeSet<usize> = ranks.into_iter().take(RESOLVED_MAX).map(|(_, at)| at).collect();
+    let retained: BTreeSet<usize> =
+        ranks.into_iter().take(RESOLVED_MAX).map(|(_, index)| index).collect();
     records
         .into_iter()
         .zip(0..)
-        .filter(|(_, at)| kept.contains(at))
+        .filter(|(_, index)| retained.contains(index))
         .map(|(record, _)| record)
         .collect()
 }
@@ -75,17 +77,17 @@ impl IncidentHistory {
             let Entry::Vacant(slot) = self.open.entry(key(incident)) else { continue };
             let previous = before.remove(slot.key());
             let (from_ms, seen) = previous.map_or((at_ms, 1), |previous| {
-                (previous.record.from_ms, previous.seen.saturating_add(1))
+                (previous.record.from_ms, previous.observations.saturating_add(1))
             });
             let record = IncidentRecord { incident: incident.clone(), from_ms, until_ms: None };
             if seen == CONFIRMATIONS {
                 started.push(record.clone());
             }
-            slot.insert(OpenIncident { record, seen });
+            slot.insert(OpenIncident { record, observations: seen });
         }
-        let counted = before.into_values().filter(|open| open.seen >= CONFIRMATIONS);
+        let confirmed = before.into_values().filter(|open| open.observations >= CONFIRMATIONS);
         let ended: Vec<IncidentRecord> =
-            counted.map(|open| IncidentRecord { until_ms: Some(at_ms), ..open.record }).collect();
+            confirmed.map(|open| IncidentRecord { until_ms: Some(at_ms), ..open.record }).collect();
         if !ended.is_empty() {
             let resolved = ended.iter().cloned().chain(self.resolved.drain(..)).collect();
             self.resolved = trim_history(resolved, |record| record.incident.cause.as_str());
@@ -95,7 +97,7 @@ impl IncidentHistory {
 
     /// Returns all confirmed incidents, newest first.
     pub fn all(&self) -> Vec<IncidentRecord> {
-        let open = self.open.values().filter(|open| open.seen >= CONFIRMATIONS);
+        let open = self.open.values().filter(|open| open.observations >= CONFIRMATIONS);
         let mut records: Vec<IncidentRecord> =
             open.map(|open| open.record.clone()).chain(self.resolved.iter().cloned()).collect();
         records.sort_by_key(|record| std::cmp::Reverse(record.from_ms));
@@ -114,13 +116,13 @@ mod tests {
     use crate::cause::Cause;
     use crate::diagnosis::{Certainty, analyze};
 
-    fn found(nodes: &[&str]) -> Diagnosis {
+    fn diagnosis_for(nodes: &[&str]) -> Diagnosis {
         let incident = |node: &&str| Incident {
             cause: Cause::SlowDisk,
             node: (*node).into(),
-            what: String::new(),
+            summary: String::new(),
             certainty: Certainty::Certain,
-            harm: String::new(),
+            impact: String::new(),
             evidence: Vec::new(),
             remedy: String::new(),
             since_ms: None,
@@ -133,8 +135,8 @@ mod tests {
     #[test]
     fn persistent_incident_is_recorded_with_start_and_end() {
         let mut history = IncidentHistory::default();
-        let mut observe = |at, nodes: &[&str]| {
-            let (started, ended) = history.observe(at, &found(nodes));
+        let mut observe = |at_ms, nodes: &[&str]| {
+            let (started, ended) = history.observe(at_ms, &diagnosis_for(nodes));
             let names = |records: Vec<IncidentRecord>| {
                 records.into_iter().map(|p| p.incident.node).collect::<Vec<_>>()
             };
@@ -153,20 +155,21 @@ mod tests {
     #[test]
     fn duplicate_incidents_in_one_diagnosis_count_once() {
         let mut history = IncidentHistory::default();
-        let started = [1, 2, 3].map(|at| history.observe(at, &found(&["web", "web"])).0.len());
+        let started =
+            [1, 2, 3].map(|at_ms| history.observe(at_ms, &diagnosis_for(&["web", "web"])).0.len());
         assert_eq!(started, [0, 0, 1]);
     }
 
     #[test]
     fn flood_of_one_cause_does_not_evict_others() {
         let names: Vec<String> = (0..500).map(|i| format!("s{i}")).collect();
-        let mut services = found(&names.iter().map(String::as_str).collect::<Vec<_>>());
+        let mut services = diagnosis_for(&names.iter().map(String::as_str).collect::<Vec<_>>());
         services.incidents.iter_mut().for_each(|incident| incident.cause = Cause::ServiceDown);
         let mut history = IncidentHistory::default();
-        (0..3).for_each(|at| drop(history.observe(at, &found(&["n1"]))));
-        (3..6).for_each(|at| drop(history.observe(at, &services)));
+        (0..3).for_each(|at_ms| drop(history.observe(at_ms, &diagnosis_for(&["n1"]))));
+        (3..6).for_each(|at_ms| drop(history.observe(at_ms, &services)));
         assert_eq!(history.all().len(), 501, "an ongoing incident is never evicted");
-        history.observe(6, &found(&[]));
+        history.observe(6, &diagnosis_for(&[]));
         let records = history.all();
         assert_eq!(
             (records.len(), &records[RESOLVED_MAX - 1].incident.node[..]),

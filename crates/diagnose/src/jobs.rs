@@ -11,11 +11,11 @@ const LONG_PENDING_S: u64 = 3_600;
 
 /// Returns the leader's job signals, since followers may lag.
 pub(crate) fn leader_jobs(nodes: &[Node]) -> Option<&JobSignals> {
-    let leads = |node: &&Node| {
+    let is_leader = |node: &&Node| {
         let reports = node.signals.as_ref();
         reports.is_some_and(|signals| !signals.leader.is_empty() && signals.leader == node.id)
     };
-    nodes.iter().find(leads)?.signals.as_ref().map(|signals| &signals.jobs)
+    nodes.iter().find(is_leader)?.signals.as_ref().map(|signals| &signals.jobs)
 }
 
 fn tasks_waiting(count: u64) -> String {
@@ -32,9 +32,9 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     let incident = |cause, summary: &str, evidence: String, remedy: &str| Incident {
         cause,
         node: String::new(),
-        what: summary.into(),
+        summary: summary.into(),
         certainty: Certainty::Certain,
-        harm: "submitted jobs do not start".into(),
+        impact: "submitted jobs do not start".into(),
         evidence: vec![evidence],
         remedy: remedy.into(),
         since_ms: None,
@@ -71,9 +71,9 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
     let down = jobs.down.iter().filter(|name| find_service(name).is_none()).map(|name| Incident {
         cause: Cause::ServiceDown,
         node: name.clone(),
-        what: format!("The service {name} has no instance, because none can start"),
+        summary: format!("The service {name} has no instance, because none can start"),
         certainty: Certainty::Certain,
-        harm: "requests for it are refused".into(),
+        impact: "requests to the service are refused".into(),
         evidence: reasons.clone().filter(|entry| entry.0 == *name).map(|entry| entry.1.clone()).collect(),
         remedy: format!(
             "`synod job status {name}` shows the reason and its last output; deploy a version that can \
@@ -82,20 +82,20 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
         since_ms: None,
         change: None,
     });
-    let passes = |entry: &&FailingInstance| {
+    let passes_checks = |entry: &&FailingInstance| {
         find_service(&entry.service).is_some_and(|service| service.healthy > 0)
     };
-    let failing = jobs.failing.iter().filter(passes).map(|entry| {
+    let failing = jobs.failing.iter().filter(passes_checks).map(|entry| {
         let FailingInstance { service, instance, requests, failed } = entry;
         // Older balancers can report more failures than requests.
         let requests = requests.max(failed);
         Incident {
             cause: Cause::InstanceFailsRequests,
             node: service.clone(),
-            what: format!("The instance {instance} of {service} answers requests with errors"),
-            // It may only pass on the errors of a service that it calls.
+            summary: format!("The instance {instance} of {service} answers requests with errors"),
+            // The instance may only be propagating the errors of a service that it calls.
             certainty: Certainty::Possible,
-            harm: "some clients get these errors, though balancers avoid it for a while".into(),
+            impact: "some clients get these errors, although load balancers temporarily avoid the instance".into(),
             evidence: vec![format!(
                 "{failed} of {requests} requests got a 5xx status in the last 30 s"
             )],
@@ -117,18 +117,21 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let has_more =
         jobs.unschedulable.len() > 1 && jobs.unschedulable_tasks > jobs.unschedulable.len() as u64;
     let overflow = has_more.then(|| Warning {
-        what: format!("{} for resources that no node has", tasks_waiting(jobs.unschedulable_tasks)),
+        summary: format!(
+            "{} for resources that no node has",
+            tasks_waiting(jobs.unschedulable_tasks)
+        ),
         remedy: "`synod job list` shows the affected jobs".into(),
     });
     let unschedulable = jobs.unschedulable.iter().map(|(job, shortfall)| Warning {
-        what: format!("No node is able to run job {job}: {shortfall}"),
+        summary: format!("No node is able to run job {job}: {shortfall}"),
         remedy: format!(
             "request fewer resources, or add a node that has them; see `synod explain job {job}`"
         ),
     });
     let long_pending = (jobs.oldest_wait_s >= LONG_PENDING_S && jobs.unschedulable.is_empty())
         .then(|| Warning {
-            what: format!(
+            summary: format!(
                 "{} for free resources, the oldest for {} h",
                 tasks_waiting(jobs.waiting),
                 jobs.oldest_wait_s / 3_600
@@ -138,7 +141,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         });
     let crashing = jobs.crashing.iter().filter(|(job, _)| !jobs.down.contains(job));
     let crashing = crashing.map(|(job, detail)| Warning {
-        what: format!("Service {job} has an unhealthy instance: {detail}"),
+        summary: format!("Service {job} has an unhealthy instance: {detail}"),
         remedy: format!("`synod job status {job}` shows its last output"),
     });
     overflow.into_iter().chain(unschedulable).chain(long_pending).chain(crashing).collect()
@@ -191,11 +194,11 @@ mod tests {
         assert!(causes(&jobs).is_empty() && warnings(&node(jobs.clone())).is_empty());
         jobs.unschedulable = vec![("train".into(), "9 GPUs needed".into())];
         let reports = warnings(&node(jobs.clone()));
-        assert!(reports[0].what.contains("able to run job train: 9 GPUs needed"), "{reports:?}");
+        assert!(reports[0].summary.contains("able to run job train: 9 GPUs needed"), "{reports:?}");
         (jobs.unschedulable, jobs.oldest_wait_s) = (Vec::new(), 7_200);
         assert!(
             warnings(&node(jobs))[0]
-                .what
+                .summary
                 .contains("2 tasks wait for free resources, the oldest for 2 h")
         );
         let crashing = vec![("web".into(), "web/0 on n1: failed with exit code 7".into())];
@@ -206,7 +209,8 @@ mod tests {
             ..JobSignals::default()
         }));
         assert!(
-            reports.len() == 1 && reports[0].what.contains("Service web has an unhealthy instance"),
+            reports.len() == 1
+                && reports[0].summary.contains("Service web has an unhealthy instance"),
             "{reports:?}"
         );
         assert!(

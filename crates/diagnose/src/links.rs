@@ -14,7 +14,8 @@ const STALL_MS: u64 = 3_000;
 const STALL_LOSSLESS_MS: u64 = 1_000;
 /// A stopping node transfers leadership at most this long before it exits, ms.
 const HANDOVER_MS: u64 = 3_000;
-/// A link is slow if its round trip is at least `SLOW_MS` and `SLOW_FACTOR` that of the other links.
+/// A link is slow if its round trip is at least `SLOW_MS` and `SLOW_FACTOR` times that of the other
+/// links.
 const SLOW_MS: f64 = 50.0;
 const SLOW_FACTOR: f64 = 5.0;
 const BUSY_FACTOR: f64 = 3.0;
@@ -33,9 +34,9 @@ fn is_busy(peer: &PeerView) -> bool {
 
 /// Returns whether the peer's kernel accepts data while its process is stalled.
 fn is_stalled(peer: &PeerView) -> bool {
-    let lossless = peer.sent > 0 && peer.lost == 0.0;
-    let after = if lossless { STALL_LOSSLESS_MS } else { STALL_MS };
-    peer.unresponsive || peer.connected && peer.silence_ms >= after
+    let lossless = peer.sent > 0 && peer.loss_rate == 0.0;
+    let threshold_ms = if lossless { STALL_LOSSLESS_MS } else { STALL_MS };
+    peer.unresponsive || peer.connected && peer.silence_ms >= threshold_ms
 }
 
 fn is_silent(peer: &PeerView) -> bool {
@@ -50,21 +51,21 @@ pub(crate) fn is_rejoining(node: &Node, nodes: &[Node]) -> bool {
 }
 
 /// Builds the incident for a member that reported its exit reason.
-fn exit_incident(node: &Node, end: &NodeExit, led: Option<String>) -> Incident {
-    let (name, ago) = (&node.name, end.ago_ms / 1_000);
-    if end.why.ends_with(NO_INODES) {
+fn exit_incident(node: &Node, exit: &NodeExit, leadership_evidence: Option<String>) -> Incident {
+    let (name, ago) = (&node.name, exit.ago_ms / 1_000);
+    if exit.reason.ends_with(NO_INODES) {
         let summary = format!("{name} exited: its disk has no inodes left");
         return exhaustion::inode_incident(
             name,
             summary,
-            format!("it reported {ago} s ago: {}", end.why),
+            format!("it reported {ago} s ago: {}", exit.reason),
         );
     }
-    let graceful = end.why == GRACEFUL_STOP;
+    let graceful = exit.reason == GRACEFUL_STOP;
     let summary = if graceful {
         format!("{name} is not running: {GRACEFUL_STOP}")
     } else {
-        format!("{name} exited with an error: {}", end.why)
+        format!("{name} exited with an error: {}", exit.reason)
     };
     let remedy = if graceful {
         format!("start {name} again, or remove it from the cluster (`synod member remove {name}`)")
@@ -74,10 +75,13 @@ fn exit_incident(node: &Node, end: &NodeExit, led: Option<String>) -> Incident {
     Incident {
         cause: if graceful { Cause::NodeDown } else { Cause::NodeEnded },
         node: name.clone(),
-        what: summary,
+        summary,
         certainty: Certainty::Certain,
-        harm: "clients that were connected to it have to use another node".into(),
-        evidence: [format!("it reported this {ago} s ago")].into_iter().chain(led).collect(),
+        impact: "clients that were connected to this node must use another node".into(),
+        evidence: [format!("it reported this {ago} s ago")]
+            .into_iter()
+            .chain(leadership_evidence)
+            .collect(),
         remedy,
         since_ms: None,
         change: None,
@@ -90,10 +94,10 @@ fn rejoin_incident(node: &Node) -> Incident {
     Incident {
         cause: Cause::MemberReturns,
         node: name.clone(),
-        what: format!("{name} has lost its data and is waiting to rejoin the cluster"),
+        summary: format!("{name} has lost its data and is waiting to rejoin the cluster"),
         certainty: Certainty::Certain,
-        harm: "it does not vote or serve clients until then".into(),
-        evidence: vec!["it is asking the other members to rejoin".into()],
+        impact: "the node does not vote or serve clients until it has rejoined".into(),
+        evidence: vec!["the node is sending rejoin requests to the other members".into()],
         remedy: format!(
             "leave {name} running: it rejoins automatically as soon as the cluster has a quorum without it"
         ),
@@ -106,22 +110,22 @@ fn rejoin_incident(node: &Node) -> Incident {
 pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
     if node.signals.is_some()
         || restarts::is_restarting(node, nodes)
-        || addresses::is_misplaced(node, nodes)
+        || addresses::has_wrong_address(node, nodes)
     {
         return None;
     }
     if is_rejoining(node, nodes) {
         return Some(rejoin_incident(node));
     }
-    let led = reporting(nodes).find_map(|(_, signals)| leader_evidence(node, signals));
-    if let Some(end) = &node.ended {
-        return Some(exit_incident(node, end, led));
+    let leadership = reporting(nodes).find_map(|(_, signals)| leader_evidence(node, signals));
+    if let Some(end) = &node.exit {
+        return Some(exit_incident(node, end, leadership));
     }
     let views: Vec<(&Node, &PeerView)> = reporting(nodes)
         .filter_map(|(other, signals)| Some((other, peer_view(signals, node)?)))
         .collect();
     let mut evidence = silence_evidence(node, &views);
-    evidence.extend(led.clone());
+    evidence.extend(leadership.clone());
     let all_peers =
         |is: fn(&PeerView) -> bool| !views.is_empty() && views.iter().all(|(_, peer)| is(peer));
     let (cause, certainty, summary, remedy) = if all_peers(|peer| peer.refused && !peer.connected) {
@@ -132,7 +136,7 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
             node.name
         );
         (Cause::NodeDown, Certainty::Certain, "is not running", remedy)
-    } else if node.starts_ms.is_some() && all_peers(is_silent) {
+    } else if node.starting_for_ms.is_some() && all_peers(is_silent) {
         evidence.push("its peer port is open, but its client port is not yet".into());
         let remedy = format!(
             "check {}'s log to see what it is waiting for, and leave it running",
@@ -162,20 +166,26 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         (Cause::ShortOfCpu, Certainty::Likely, "responds slowly: it is short of CPU", remedy)
     } else if views.iter().any(|(_, peer)| is_silent(peer)) {
         let remedy = format!("check the links between {} and the others", node.name);
-        (Cause::NodeCutOff, Certainty::Possible, "is cut off from some of the others", remedy)
+        (
+            Cause::NodeCutOff,
+            Certainty::Possible,
+            "is cut off from some of the other members",
+            remedy,
+        )
     } else {
         let remedy = format!("check the link from here to {}", node.url);
         let summary = "is unreachable from here, but its peers can reach it";
         (Cause::NodeCutOff, Certainty::Possible, summary, remedy)
     };
-    let cause = if led.is_some() && cause == Cause::NodeDown { Cause::LeaderDown } else { cause };
-    let role = if led.is_some() { ", which led," } else { "" };
+    let cause =
+        if leadership.is_some() && cause == Cause::NodeDown { Cause::LeaderDown } else { cause };
+    let role = if leadership.is_some() { ", which led," } else { "" };
     Some(Incident {
         cause,
         node: node.name.clone(),
-        what: format!("{}{role} {summary}", node.name),
+        summary: format!("{}{role} {summary}", node.name),
         certainty,
-        harm: "clients that were connected to it have to use another node".into(),
+        impact: "clients that were connected to this node must use another node".into(),
         evidence,
         remedy,
         since_ms: None,
@@ -192,7 +202,7 @@ fn silence_evidence(node: &Node, views: &[(&Node, &PeerView)]) -> Vec<String> {
     }];
     for (other, peer) in views.iter().filter(|(_, peer)| is_silent(peer)) {
         let seconds = peer.silence_ms as f64 / 1e3;
-        evidence.push(format!("{} has not heard from it for {seconds:.1} s", other.name));
+        evidence.push(format!("{} has received nothing from it for {seconds:.1} s", other.name));
     }
     evidence
 }
@@ -200,26 +210,27 @@ fn silence_evidence(node: &Node, views: &[(&Node, &PeerView)]) -> Vec<String> {
 /// Returns a line of evidence if the node was the leader when last heard.
 fn leader_evidence(node: &Node, signals: &Signals) -> Option<String> {
     let silence_ms = peer_view(signals, node).map_or(0, |peer| peer.silence_ms);
-    let silence_ms = silence_ms.max(node.ended.as_ref().map_or(0, |end| end.ago_ms));
-    let mut past = signals.leaders.iter().rev().filter(|change| !change.to.is_empty());
-    let present = past.next()?;
-    if present.to == node.id {
+    let silence_ms = silence_ms.max(node.exit.as_ref().map_or(0, |end| end.ago_ms));
+    let mut history = signals.leaders.iter().rev().filter(|change| !change.to.is_empty());
+    let current = history.next()?;
+    if current.to == node.id {
         return Some("it was the leader, and no new one has been elected".into());
     }
-    let before = past.next()?;
-    (before.to == node.id && present.ago_ms <= silence_ms + HANDOVER_MS)
-        .then(|| format!("it was the leader until {:.1} s ago", present.ago_ms as f64 / 1e3))
+    let previous = history.next()?;
+    (previous.to == node.id && current.ago_ms <= silence_ms + HANDOVER_MS)
+        .then(|| format!("it was the leader until {:.1} s ago", current.ago_ms as f64 / 1e3))
 }
 
 /// Returns whether a link delivers small messages but drops large ones.
 fn is_mtu_black_hole(nodes: &[Node], a: &Node, b: &Node) -> bool {
-    let loses = |observer: &Node, of: &Node| {
-        let reports = observer.signals.as_ref().zip(of.signals.as_ref());
-        reports
-            .is_some_and(|(signals, _)| peer_view(signals, of).is_some_and(|peer| peer.large_lost))
+    let loses_large_packets = |observer: &Node, target: &Node| {
+        let reports = observer.signals.as_ref().zip(target.signals.as_ref());
+        reports.is_some_and(|(signals, _)| {
+            peer_view(signals, target).is_some_and(|peer| peer.large_lost)
+        })
     };
     // A starved process responds intermittently, whatever the message size.
-    (loses(a, b) || loses(b, a)) && !machine::any_starved(nodes)
+    (loses_large_packets(a, b) || loses_large_packets(b, a)) && !machine::any_starved(nodes)
 }
 
 /// Reports MTU black holes. Heartbeats are small, so such a link looks healthy.
@@ -231,9 +242,9 @@ pub(crate) fn mtu_black_holes(nodes: &[Node]) -> Vec<Incident> {
         Incident {
             cause: Cause::LargePacketsLost,
             node: format!("{a}-{b}"),
-            what: format!("Large messages do not arrive between {a} and {b}"),
+            summary: format!("Large messages do not arrive between {a} and {b}"),
             certainty: Certainty::Likely,
-            harm: "heartbeats pass, but a large write or a snapshot stalls the link".into(),
+            impact: "heartbeats pass, but a large write or a snapshot stalls the link".into(),
             evidence: vec![
                 "three large responses were lost, while small ones in between arrived".into(),
             ],
@@ -255,25 +266,28 @@ pub(crate) fn partitions(nodes: &[Node]) -> Vec<Incident> {
     for (i, (a, a_signals)) in reporters.iter().enumerate() {
         for (b, b_signals) in &reporters[i + 1..] {
             let (of_b, of_a) = (peer_view(a_signals, b), peer_view(b_signals, a));
-            let silent = |peer: Option<&PeerView>| peer.is_some_and(is_silent);
+            let is_peer_silent = |peer: Option<&PeerView>| peer.is_some_and(is_silent);
             let is_explained = is_mtu_black_hole(nodes, a, b)
-                || [a, b].iter().any(|node| addresses::is_misplaced(node, nodes))
+                || [a, b].iter().any(|node| addresses::has_wrong_address(node, nodes))
                 || [*a_signals, *b_signals].into_iter().any(restarts::has_just_started);
-            if !silent(of_b) && !silent(of_a) || is_explained {
+            if !is_peer_silent(of_b) && !is_peer_silent(of_a) || is_explained {
                 continue;
             }
             let describe = |observer: &Node, from: &Node, peer: Option<&PeerView>| match peer {
                 Some(peer) if is_silent(peer) => {
                     let seconds = peer.silence_ms as f64 / 1e3;
-                    format!("{} has not heard from {} for {seconds:.1} s", observer.name, from.name)
+                    format!(
+                        "{} has received nothing from {} for {seconds:.1} s",
+                        observer.name, from.name
+                    )
                 }
                 _ => format!("{} hears {}", observer.name, from.name),
             };
-            let is_mutual = silent(of_b) && silent(of_a);
+            let is_mutual = is_peer_silent(of_b) && is_peer_silent(of_a);
             let summary = if is_mutual {
                 format!("{} and {} cannot reach each other", a.name, b.name)
             } else {
-                let (receiver, other) = if silent(of_b) { (a, b) } else { (b, a) };
+                let (receiver, other) = if is_peer_silent(of_b) { (a, b) } else { (b, a) };
                 format!(
                     "{} receives nothing from {}, although the other direction works",
                     receiver.name, other.name
@@ -282,9 +296,9 @@ pub(crate) fn partitions(nodes: &[Node]) -> Vec<Incident> {
             found.push(Incident {
                 cause: Cause::LinkCut,
                 node: format!("{}-{}", a.name, b.name),
-                what: summary,
+                summary,
                 certainty: if is_mutual { Certainty::Certain } else { Certainty::Likely },
-                harm:
+                impact:
                     "if one of them is the leader, the other falls behind and may start elections"
                         .into(),
                 evidence: vec![describe(a, b, of_b), describe(b, a, of_a)],
@@ -305,11 +319,11 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
     let reporters: Vec<(&Node, &Signals)> = reporting(nodes).collect();
     // Retransmissions add latency, so a lossy link is not also reported as slow.
     let lossy = losses(nodes);
-    let loses = |a: &Node, b: &Node| {
-        let ends = |(c, d, _): &(&Node, &Node, f64)| {
+    let is_lossy = |a: &Node, b: &Node| {
+        let is_same_link = |(c, d, _): &(&Node, &Node, f64)| {
             (&c.id, &d.id) == (&a.id, &b.id) || (&c.id, &d.id) == (&b.id, &a.id)
         };
-        lossy.iter().any(ends)
+        lossy.iter().any(is_same_link)
     };
     let mut trips = Vec::new();
     for (a, a_signals) in &reporters {
@@ -323,15 +337,15 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
         trips.iter().filter(|(a, b, trip)| *trip >= SLOW_MS && (&a.name, &a.id) < (&b.name, &b.id))
     {
         // If all of a node's links are slow, the node is the cause.
-        let others = trips.iter().filter(|(c, d, _)| {
-            let ends = [&c.id, &d.id];
-            !(ends.contains(&&a.id) && ends.contains(&&b.id))
+        let other_trips = trips.iter().filter(|(c, d, _)| {
+            let endpoints = [&c.id, &d.id];
+            !(endpoints.contains(&&a.id) && endpoints.contains(&&b.id))
         });
-        let others: Vec<f64> = others.map(|(_, _, trip)| *trip).collect();
-        let baseline = others.iter().copied().fold(0.0, f64::max);
-        if others.is_empty()
+        let other_trips: Vec<f64> = other_trips.map(|(_, _, trip)| *trip).collect();
+        let baseline = other_trips.iter().copied().fold(0.0, f64::max);
+        if other_trips.is_empty()
             || baseline * SLOW_FACTOR > *trip
-            || loses(a, b)
+            || is_lossy(a, b)
             || is_mtu_black_hole(nodes, a, b)
         {
             continue;
@@ -339,13 +353,14 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
         found.push(Incident {
             cause: Cause::SlowLink,
             node: format!("{}-{}", a.name, b.name),
-            what: format!("The link between {} and {} is slow", a.name, b.name),
+            summary: format!("The link between {} and {} is slow", a.name, b.name),
             certainty: Certainty::Certain,
-            harm: "writes are delayed if one of them is the leader and the quorum needs the other"
-                .into(),
+            impact:
+                "writes are delayed if one of them is the leader and the quorum needs the other"
+                    .into(),
             evidence: vec![
                 format!("a round trip takes {trip:.0} ms"),
-                format!("on other links it takes {baseline:.0} ms at most"),
+                format!("on other links a round trip takes at most {baseline:.0} ms"),
             ],
             remedy: "check that route; if the latency is expected, raise election-ms on all nodes"
                 .into(),
@@ -360,9 +375,10 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
 fn losses(nodes: &[Node]) -> Vec<(&Node, &Node, f64)> {
     let reporters: Vec<(&Node, &Signals)> = reporting(nodes).collect();
     let lost = |from: &Signals, to: &Node| {
-        let is_certain =
-            |peer: &&PeerView| !is_silent(peer) && peer.lost * peer.sent as f64 >= LOST_PACKETS_MIN;
-        peer_view(from, to).filter(is_certain).map_or(0.0, |peer| peer.lost)
+        let is_significant = |peer: &&PeerView| {
+            !is_silent(peer) && peer.loss_rate * peer.sent as f64 >= LOST_PACKETS_MIN
+        };
+        peer_view(from, to).filter(is_significant).map_or(0.0, |peer| peer.loss_rate)
     };
     let mut links = Vec::new();
     for (i, (a, a_signals)) in reporters.iter().enumerate() {
@@ -372,9 +388,10 @@ fn losses(nodes: &[Node]) -> Vec<(&Node, &Node, f64)> {
                 continue;
             }
             // A retransmission means that the segment or its acknowledgement was lost.
-            let part = lost(a_signals, b).max(lost(b_signals, a));
+            let loss_rate = lost(a_signals, b).max(lost(b_signals, a));
             links.extend(
-                (part >= LOSS_RATE && !is_mtu_black_hole(nodes, a, b)).then_some((*a, *b, part)),
+                (loss_rate >= LOSS_RATE && !is_mtu_black_hole(nodes, a, b))
+                    .then_some((*a, *b, loss_rate)),
             );
         }
     }
@@ -386,11 +403,11 @@ pub(crate) fn lossy(nodes: &[Node]) -> Vec<Incident> {
     let (links, responding) = (losses(nodes), reporting(nodes).count());
     let count =
         |node: &Node| links.iter().filter(|(a, b, _)| a.id == node.id || b.id == node.id).count();
-    let all_of = |node: &&Node| {
+    let has_only_lossy_links = |node: &&Node| {
         let count = count(node);
         count > 1 && count + 1 == responding && count == links.len()
     };
-    let unhealthy = reporting(nodes).map(|(node, _)| node).find(all_of);
+    let unhealthy = reporting(nodes).map(|(node, _)| node).find(has_only_lossy_links);
     let describe = |(a, b, part): &(&Node, &Node, f64)| {
         format!("{:.0} % of the packets between {} and {} are lost", part * 100.0, a.name, b.name)
     };
@@ -398,9 +415,9 @@ pub(crate) fn lossy(nodes: &[Node]) -> Vec<Incident> {
         |node: String, summary: String, evidence: Vec<String>, remedy: String| Incident {
             cause: Cause::PacketsLost,
             node,
-            what: summary,
+            summary,
             certainty: Certainty::Likely,
-            harm: "messages are delayed: writes take longer, and the leader may change".into(),
+            impact: "messages are delayed: writes take longer, and the leader may change".into(),
             evidence,
             remedy,
             since_ms: None,
@@ -408,13 +425,13 @@ pub(crate) fn lossy(nodes: &[Node]) -> Vec<Incident> {
         };
     if let Some(node) = unhealthy {
         let name = &node.name;
-        let summary = format!("{name}'s network loses packets");
+        let summary = format!("{name}'s network is losing packets");
         let remedy = format!("check the cable, the port and the packet size (MTU) of {name}");
         return vec![incident(name.clone(), summary, links.iter().map(describe).collect(), remedy)];
     }
     let describe_link = |link: &(&Node, &Node, f64)| {
         let (a, b) = (&link.0.name, &link.1.name);
-        let summary = format!("The link between {a} and {b} loses packets");
+        let summary = format!("The link between {a} and {b} is losing packets");
         let remedy = format!("check the route between {a} and {b}, and its packet size (MTU)");
         incident(format!("{a}-{b}"), summary, vec![describe(link)], remedy)
     };

@@ -32,29 +32,29 @@ struct ClientTotals<'a> {
 
 /// Finds the client that dominates these nodes' load. Returns the evidence and a remedy.
 pub(crate) fn dominant_client(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String>, String)> {
-    let total = |of: fn(&Signals) -> f64| nodes.iter().map(|(_, s)| of(s)).sum::<f64>();
-    let (rate, open) = (total(|s| s.requests), total(|s| s.open));
+    let total = |metric: fn(&Signals) -> f64| nodes.iter().map(|(_, s)| metric(s)).sum::<f64>();
+    let (rate, open) = (total(|s| s.requests), total(|s| s.in_flight));
     let mut clients: BTreeMap<&str, ClientTotals> = BTreeMap::new();
     for pattern in nodes.iter().flat_map(|(_, signals)| &signals.top_requests) {
         let sum = clients.entry(&pattern.client).or_default();
         sum.rate += pattern.rate;
-        sum.in_flight += pattern.open;
-        if sum.heaviest.is_none_or(|most| most.open < pattern.open) {
+        sum.in_flight += pattern.in_flight;
+        if sum.heaviest.is_none_or(|most| most.in_flight < pattern.in_flight) {
             sum.heaviest = Some(pattern);
         }
     }
     // Rate and time often point to different clients: many short requests, or a few long ones.
-    let part = |of: f64, total: f64, min: f64| if total >= min { of / total } else { 0.0 };
-    let parts = clients.into_iter().map(|(client, sum)| {
-        let parts = (part(sum.rate, rate, RATE_MIN), part(sum.in_flight, open, IN_FLIGHT_MIN));
-        (client, sum, parts)
+    let share = |part: f64, total: f64, min: f64| if total >= min { part / total } else { 0.0 };
+    let client_shares = clients.into_iter().map(|(client, sum)| {
+        let shares = (share(sum.rate, rate, RATE_MIN), share(sum.in_flight, open, IN_FLIGHT_MIN));
+        (client, sum, shares)
     });
     let (client, sum, (of_rate, of_open)) =
-        parts.max_by(|(.., a), (.., b)| a.0.max(a.1).total_cmp(&b.0.max(b.1)))?;
+        client_shares.max_by(|(.., a), (.., b)| a.0.max(a.1).total_cmp(&b.0.max(b.1)))?;
     if of_rate.max(of_open) < DOMINANT_SHARE {
         return None;
     }
-    let percent = |part: f64| part * 100.0;
+    let percent = |share: f64| share * 100.0;
     let mut evidence = vec![format!(
         "{client} sends {:.0} % of all requests ({:.0} per second), which take {:.0} % of the \
          processing time",
@@ -63,8 +63,8 @@ pub(crate) fn dominant_client(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String
         percent(of_open)
     )];
     if let Some(ClientPattern { call, keys, .. }) = sum.heaviest {
-        let below = if keys.is_empty() { String::new() } else { format!(" for {keys}") };
-        evidence.push(format!("most of that is {call}{below}"));
+        let keys_suffix = if keys.is_empty() { String::new() } else { format!(" for {keys}") };
+        evidence.push(format!("most of that is {call}{keys_suffix}"));
     }
     let remedy =
         format!("make {client} limit its request rate, read in pages, or watch instead of polling");
@@ -78,9 +78,9 @@ pub(crate) fn slow_watchers(nodes: &[Node]) -> Vec<Incident> {
     let to_incident = |(node, (client, streams)): (&Node, &(String, u64))| Incident {
         cause: Cause::ClientDoesNotRead,
         node: node.name.clone(),
-        what: format!("{client} does not read what {} sends it", node.name),
+        summary: format!("{client} is not reading the responses that {} sends", node.name),
         certainty: Certainty::Certain,
-        harm: "it receives changes late; other clients are not affected".into(),
+        impact: "the client receives changes late; other clients are not affected".into(),
         evidence: vec![format!("{streams} of its watch streams are full")],
         remedy: format!("check whether {client} hangs, or make it watch fewer keys"),
         since_ms: None,
@@ -102,39 +102,39 @@ fn rates<'a>(
 
 /// Reports mass lease expiry, which deletes the attached keys.
 pub(crate) fn expired_leases(nodes: &[Node]) -> Option<Incident> {
-    let ended = reporting(nodes).map(|(_, signals)| signals.leases_expired).max()?;
+    let expired = reporting(nodes).map(|(_, signals)| signals.leases_expired).max()?;
     let futile = reporting(nodes).flat_map(|(_, signals)| &signals.futile_requests);
-    let late = rates(futile.filter(|pattern| pattern.call.ends_with("KeepAlive")));
-    let late = late.into_iter().max_by(|a, b| a.1.total_cmp(&b.1));
-    let harm =
+    let late_renewer = rates(futile.filter(|pattern| pattern.call.ends_with("KeepAlive")));
+    let late_renewer = late_renewer.into_iter().max_by(|a, b| a.1.total_cmp(&b.1));
+    let impact =
         "their keys were deleted, including locks, election entries and service registrations"
             .into();
     let (certainty, since_ms) = (Certainty::Certain, None);
-    match late.filter(|_| ended >= LATE_EXPIRIES_MIN) {
+    match late_renewer.filter(|_| expired >= LATE_EXPIRIES_MIN) {
         Some(((client, _), rate)) => Some(Incident {
             cause: Cause::LeasesRenewedLate,
             node: client.into(),
-            what: format!("{client} loses its leases: it renews them too late"),
+            summary: format!("{client} is losing its leases because it renews them too late"),
             evidence: vec![
-                format!("{ended} leases expired within seconds"),
+                format!("{expired} leases expired within seconds"),
                 format!("{rate:.0} renewals per second come from {client} for expired leases"),
             ],
             remedy: format!(
                 "make {client} renew after a third of the TTL, or use a longer TTL; check whether it pauses or is short of CPU"
             ),
-            harm,
+            impact,
             certainty,
             since_ms,
             change: None,
         }),
-        None => (ended >= EXPIRIES_MIN).then(|| Incident {
+        None => (expired >= EXPIRIES_MIN).then(|| Incident {
             cause: Cause::LeasesEnded,
             node: String::new(),
-            what: format!("{ended} leases expired within seconds"),
-            evidence: vec!["they were not renewed in time".into()],
+            summary: format!("{expired} leases expired within seconds"),
+            evidence: vec!["the leases were not renewed in time".into()],
             remedy: "look for a client that died, or was cut off; otherwise use a longer TTL"
                 .into(),
-            harm,
+            impact,
             certainty,
             since_ms,
             change: None,
@@ -145,7 +145,7 @@ pub(crate) fn expired_leases(nodes: &[Node]) -> Option<Incident> {
 /// Reports compare-and-swaps that mostly fail. Each costs a consensus round and a sync, yet changes
 /// nothing.
 pub(crate) fn txn_conflicts(nodes: &[Node]) -> Option<Incident> {
-    let of = |list: fn(&Signals) -> &[ClientPattern]| {
+    let rates_of = |list: fn(&Signals) -> &[ClientPattern]| {
         rates(
             reporting(nodes)
                 .flat_map(|(_, signals)| list(signals))
@@ -153,7 +153,7 @@ pub(crate) fn txn_conflicts(nodes: &[Node]) -> Option<Incident> {
         )
     };
     let (lost, total) =
-        (of(|signals| &signals.futile_requests), of(|signals| &signals.top_requests));
+        (rates_of(|signals| &signals.futile_requests), rates_of(|signals| &signals.top_requests));
     let mut by_keys: BTreeMap<&str, (f64, f64)> = BTreeMap::new();
     for (kind, rate) in &total {
         let sums = by_keys.entry(kind.1).or_default();
@@ -166,12 +166,15 @@ pub(crate) fn txn_conflicts(nodes: &[Node]) -> Option<Incident> {
     Some(Incident {
         cause: Cause::WritesCollide,
         node: keys.into(),
-        what: format!("Most transactions on {keys} fail their comparison"),
+        summary: format!("Most transactions on {keys} fail their comparison"),
         certainty: Certainty::Likely,
-        harm: "their clients keep retrying, and each attempt costs the cluster a write".into(),
+        impact: "their clients keep retrying, and each attempt costs the cluster a write".into(),
         evidence: vec![
-            format!("{rate:.0} of {of_all:.0} per second fail ({:.0} %)", rate / of_all * 100.0),
-            format!("{client} sends most of these"),
+            format!(
+                "{rate:.0} of {of_all:.0} transactions per second fail ({:.0} %)",
+                rate / of_all * 100.0
+            ),
+            format!("{client} sends most of these transactions"),
         ],
         remedy: "make the clients retry with random backoff, take a lock first, or \
                  spread their writes over several keys"
@@ -183,18 +186,18 @@ pub(crate) fn txn_conflicts(nodes: &[Node]) -> Option<Incident> {
 
 /// Reports lock holders that wait for each other in a cycle.
 pub(crate) fn deadlock(nodes: &[Node]) -> Option<Incident> {
-    let waits =
+    let lock_waits =
         reporting(nodes).map(|(_, signals)| &signals.deadlock).find(|cycle| !cycle.is_empty())?;
-    let wait_lines = waits.iter().map(|LockWait { who, lock, awaited }| match lock {
-        Some(lock) => format!("{who} waits for the lock {lock}, which {awaited} holds"),
-        None => format!("{who} waits for the session of {awaited} to end"),
+    let wait_lines = lock_waits.iter().map(|LockWait { waiter, lock, awaited }| match lock {
+        Some(lock) => format!("{waiter} waits for the lock {lock}, which {awaited} holds"),
+        None => format!("{waiter} waits for the session of {awaited} to end"),
     });
     Some(Incident {
         cause: Cause::Deadlock,
         node: String::new(),
-        what: "Lock holders are deadlocked".into(),
+        summary: "Lock holders are deadlocked".into(),
         certainty: Certainty::Certain,
-        harm: "none of them makes progress, and their locks stay held".into(),
+        impact: "none of them makes progress, and their locks stay held".into(),
         evidence: wait_lines.collect(),
         remedy: "stop one of them, and make all clients acquire these locks in the same order"
             .into(),
@@ -214,10 +217,10 @@ mod tests {
 
     fn pattern(client: &str, call: &str, rate: f64, open: f64) -> ClientPattern {
         let keys = "/jobs/".into();
-        ClientPattern { client: client.into(), call: call.into(), keys, rate, open }
+        ClientPattern { client: client.into(), call: call.into(), keys, rate, in_flight: open }
     }
 
-    fn found(signals: Signals) -> Option<String> {
+    fn dominant_summary(signals: Signals) -> Option<String> {
         let nodes = [node(signals)];
         dominant_client(&reporting(&nodes).collect::<Vec<_>>())
             .map(|(evidence, _)| evidence.join("; "))
@@ -227,44 +230,45 @@ mod tests {
     fn client_with_most_requests_or_time_is_blamed() {
         let busy = Signals {
             requests: 10_000.0,
-            open: 8.0,
+            in_flight: 8.0,
             top_requests: vec![
                 pattern("10.0.0.7", "KV/Put", 8_000.0, 6.0),
                 pattern("ann@10.0.0.8", "KV/Range", 9.0, 1.0),
             ],
             ..Signals::default()
         };
-        let wanted = "10.0.0.7 sends 80 % of all requests (8000 per second), which take 75 % of the \
+        let expected = "10.0.0.7 sends 80 % of all requests (8000 per second), which take 75 % of the \
              processing time; most of that is KV/Put for /jobs/";
-        assert_eq!(found(busy.clone()).as_deref(), Some(wanted));
+        assert_eq!(dominant_summary(busy.clone()).as_deref(), Some(expected));
         let large_reads = Signals {
             top_requests: vec![pattern("10.0.0.7", "KV/Range", 20.0, 7.0)],
             ..busy.clone()
         };
         assert!(
-            found(large_reads)
+            dominant_summary(large_reads)
                 .is_some_and(|text| text.contains("take 88 % of the processing time"))
         );
-        let none = Signals { top_requests: vec![pattern("10.0.0.7", "KV/Put", 80.0, 0.1)], ..busy };
-        assert_eq!(found(none), None);
+        let light_load =
+            Signals { top_requests: vec![pattern("10.0.0.7", "KV/Put", 80.0, 0.1)], ..busy };
+        assert_eq!(dominant_summary(light_load), None);
         let idle = Signals {
             requests: 5.0,
-            open: 0.01,
+            in_flight: 0.01,
             top_requests: vec![pattern("10.0.0.7", "KV/Put", 5.0, 0.01)],
             ..Signals::default()
         };
-        assert_eq!(found(idle), None);
+        assert_eq!(dominant_summary(idle), None);
     }
 
     #[test]
     fn deadlock_evidence_lists_each_wait() {
-        let waits = |waiter: &str, lock: Option<&str>, awaited: &str| LockWait {
-            who: waiter.into(),
+        let lock_wait = |waiter: &str, lock: Option<&str>, awaited: &str| LockWait {
+            waiter: waiter.into(),
             lock: lock.map(str::to_owned),
             awaited: awaited.into(),
         };
         assert_eq!(deadlock(&[node(Signals::default())]), None);
-        let cycle = vec![waits("db1:7", Some("a"), "db2:8"), waits("db2:8", None, "db1:7")];
+        let cycle = vec![lock_wait("db1:7", Some("a"), "db2:8"), lock_wait("db2:8", None, "db1:7")];
         let found = deadlock(&[node(Signals { deadlock: cycle, ..Signals::default() })]);
         let reason = [
             "db1:7 waits for the lock a, which db2:8 holds",
@@ -278,7 +282,7 @@ mod tests {
 
     #[test]
     fn client_renewing_expired_leases_is_reported() {
-        let with = |leases_expired| {
+        let cause_with = |leases_expired| {
             let futile = vec![
                 pattern("10.0.0.7", "KV/Txn", 90.0, 0.0),
                 pattern("ann@10.0.0.8", "Lease/LeaseKeepAlive", 3.0, 0.0),
@@ -290,14 +294,14 @@ mod tests {
             })])
             .map(|i| (i.cause, i.node))
         };
-        assert_eq!(with(30), Some((Cause::LeasesRenewedLate, "ann@10.0.0.8".into())));
+        assert_eq!(cause_with(30), Some((Cause::LeasesRenewedLate, "ann@10.0.0.8".into())));
         // No lease expired recently: the client is renewing one that it lost long ago.
-        assert_eq!(with(0), None);
+        assert_eq!(cause_with(0), None);
     }
 
     #[test]
     fn contention_requires_high_conflict_rate_and_ratio() {
-        let with = |lost: f64, total: f64| {
+        let evidence_with = |lost: f64, total: f64| {
             let from_client = |client| Signals {
                 top_requests: vec![
                     pattern(client, "KV/Txn", total, 1.0),
@@ -309,8 +313,11 @@ mod tests {
             txn_conflicts(&[node(from_client("10.0.0.7")), node(from_client("10.0.0.8"))])
                 .map(|i| i.evidence[0].clone())
         };
-        assert_eq!(with(490.0, 500.0).as_deref(), Some("980 of 1000 per second fail (98 %)"));
-        assert_eq!((with(200.0, 500.0), with(10.0, 10.0)), (None, None));
+        assert_eq!(
+            evidence_with(490.0, 500.0).as_deref(),
+            Some("980 of 1000 transactions per second fail (98 %)")
+        );
+        assert_eq!((evidence_with(200.0, 500.0), evidence_with(10.0, 10.0)), (None, None));
     }
 
     #[test]
@@ -321,8 +328,12 @@ mod tests {
         signals.stalled_watchers = vec![("10.0.0.8".into(), 2)];
         let nodes = [node(signals)];
         assert!(
-            expired_leases(&nodes).is_some_and(|i| i.what == "4100 leases expired within seconds")
+            expired_leases(&nodes)
+                .is_some_and(|i| i.summary == "4100 leases expired within seconds")
         );
-        assert_eq!(slow_watchers(&nodes)[0].what, "10.0.0.8 does not read what n1 sends it");
+        assert_eq!(
+            slow_watchers(&nodes)[0].summary,
+            "10.0.0.8 is not reading the responses that n1 sends"
+        );
     }
 }

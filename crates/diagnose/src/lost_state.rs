@@ -5,20 +5,20 @@ use crate::cause::Cause;
 use crate::diagnosis::{Certainty, Incident, Warning, reporting};
 use crate::signals::Node;
 
-/// The time the warning stays visible after the member starts.
+/// How long the warning stays visible after the member starts.
 const WARNING_TTL_MS: u64 = 3_600_000;
-const REMEDY: &str = "never restore an old copy of a member's data directory, since members catch up from each other; if none was restored, check the disk: it loses synced writes";
+const REMEDY: &str = "never restore an old copy of a member's data directory, since members catch up from each other; if no copy was restored, check the disk, because it is losing synced writes";
 
 /// Reports the members that are not voters yet.
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     let learners = reporting(nodes)
-        .filter(|(_, signals)| !signals.rebuild_reason.is_empty() && !signals.votes);
+        .filter(|(_, signals)| !signals.rebuild_reason.is_empty() && !signals.is_voter);
     let incident = |(node, signals): (&Node, &crate::Signals)| Incident {
         cause: Cause::PromisesForgotten,
         node: node.name.clone(),
-        what: format!("{} lost acknowledged consensus state and is being rebuilt", node.name),
+        summary: format!("{} lost acknowledged consensus state and is being rebuilt", node.name),
         certainty: Certainty::Certain,
-        harm: "it cannot vote until it has caught up, so the cluster tolerates one failure fewer"
+        impact: "it cannot vote until it has caught up, so the cluster tolerates one failure fewer"
             .into(),
         evidence: vec![signals.rebuild_reason.clone()],
         remedy: REMEDY.into(),
@@ -31,10 +31,10 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
 /// Warns about the members that are voters again.
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let recent = reporting(nodes).filter(|(_, signals)| {
-        !signals.rebuild_reason.is_empty() && signals.votes && signals.up_ms < WARNING_TTL_MS
+        !signals.rebuild_reason.is_empty() && signals.is_voter && signals.up_ms < WARNING_TTL_MS
     });
     let warning = |(node, signals): (&Node, &crate::Signals)| Warning {
-        what: format!("{} was rebuilt: {}", node.name, signals.rebuild_reason),
+        summary: format!("{} was rebuilt: {}", node.name, signals.rebuild_reason),
         remedy: REMEDY.into(),
     };
     recent.map(warning).collect()
@@ -51,7 +51,7 @@ mod tests {
         let node = |votes, up_ms| {
             let signals = Signals {
                 rebuild_reason: rebuild_reason.clone(),
-                votes,
+                is_voter: votes,
                 up_ms,
                 ..Signals::default()
             };
@@ -62,7 +62,7 @@ mod tests {
         assert_eq!(found[0].evidence, std::slice::from_ref(&rebuild_reason));
         assert_eq!(warnings(&node(false, 1_000)), []);
         assert_eq!(incidents(&node(true, 1_000)), []);
-        assert!(warnings(&node(true, 1_000))[0].what.contains(&rebuild_reason));
+        assert!(warnings(&node(true, 1_000))[0].summary.contains(&rebuild_reason));
         assert_eq!(warnings(&node(true, WARNING_TTL_MS)), []);
     }
 }

@@ -46,16 +46,16 @@ pub(crate) fn any_starved(nodes: &[Node]) -> bool {
 
 /// Returns whether a node is CPU-starved.
 pub(crate) fn is_starved(signals: &Signals) -> bool {
-    signals.late >= STARVED_RATIO
+    signals.tick_lateness >= STARVED_RATIO
 }
 
-fn incident(cause: Cause, node: &str, summary: String, harm: &str) -> Incident {
+fn incident(cause: Cause, node: &str, summary: String, impact: &str) -> Incident {
     Incident {
         cause,
         node: node.into(),
-        what: summary,
+        summary,
         certainty: Certainty::Certain,
-        harm: harm.into(),
+        impact: impact.into(),
         evidence: Vec::new(),
         remedy: String::new(),
         since_ms: None,
@@ -71,19 +71,19 @@ fn open_files((node, signals): (&Node, &Signals)) -> Option<Incident> {
     }
     let name = &node.name;
     let summary = format!("{name} is near its limit of open files");
-    let harm = "new clients are refused, and it exits if it cannot open its own files";
+    let impact = "new clients are refused, and the node exits if it cannot open its own files";
     Some(Incident {
         evidence: vec![format!("{open} of {allowed} files and connections are open")],
         remedy: format!(
-            "check on its machine which client holds the connections (`ss -tnp`), and give {name} a higher limit \
-             (LimitNOFILE in its unit, or `ulimit -n`)"
+            "check which client holds the connections (`ss -tnp` on the node's machine), \
+             and give {name} a higher limit (LimitNOFILE in its unit, or `ulimit -n`)"
         ),
-        ..incident(Cause::OpenFiles, name, summary, harm)
+        ..incident(Cause::OpenFiles, name, summary, impact)
     })
 }
 
-fn percent(part: f64) -> String {
-    format!("{:.0} %", part * 100.0)
+fn percent(fraction: f64) -> String {
+    format!("{:.0} %", fraction * 100.0)
 }
 
 /// Returns whether the process is known to use little CPU.
@@ -93,7 +93,8 @@ fn uses_little_cpu(signals: &Signals) -> bool {
 
 /// Returns whether the cluster is nearly idle, so that a busy machine has no impact yet.
 pub(crate) fn is_idle(nodes: &[Node]) -> bool {
-    let writes = |s: &Signals| s.writes * IDLE_WRITES_IN_MS / s.writes_in_ms.max(IDLE_WRITES_IN_MS);
+    let writes =
+        |s: &Signals| s.writes * IDLE_WRITES_IN_MS / s.writes_window_ms.max(IDLE_WRITES_IN_MS);
     reporting(nodes)
         .all(|(_, s)| uses_little_cpu(s) && writes(s) < IDLE_WRITES && s.requests < IDLE_REQUESTS)
 }
@@ -105,34 +106,35 @@ fn cpu(nodes: &[Node]) -> Vec<Incident> {
     }
     let starved: Vec<(&Node, &Signals)> = reporting(nodes).filter(|(_, s)| is_starved(s)).collect();
     let evidence = |(node, signals): &(&Node, &Signals)| {
-        let (starved, waits) = (percent(signals.late), percent(signals.cpu_wait));
+        let (starved, waits) = (percent(signals.tick_lateness), percent(signals.cpu_wait));
         format!(
             "{} waits for a CPU {starved} of the time; CPU pressure on its machine is {waits}",
             node.name
         )
     };
     if starved.len() > 1 && starved.len() * 2 > reporting(nodes).count() {
-        let by_others = starved.iter().all(|(_, signals)| uses_little_cpu(signals));
-        let summary = if by_others {
+        let caused_by_other_programs = starved.iter().all(|(_, signals)| uses_little_cpu(signals));
+        let summary = if caused_by_other_programs {
             "Other programs are using the nodes' CPUs"
         } else {
             "The load exceeds the nodes' CPU capacity"
         };
-        let harm = "all requests are slow, and the leader may change";
-        let (client_evidence, remedy) = load::dominant_client(&reporting(nodes).collect::<Vec<_>>()).filter(|_| !by_others).unwrap_or_else(|| {
+        let impact = "all requests are slow, and the leader may change";
+        let (client_evidence, remedy) = load::dominant_client(&reporting(nodes).collect::<Vec<_>>()).filter(|_| !caused_by_other_programs).unwrap_or_else(|| {
             let remedy = "check the requests with `synod top`, and what else runs on these machines; or add CPUs";
             (Vec::new(), remedy.into())
         });
         return vec![Incident {
             evidence: starved.iter().map(evidence).chain(client_evidence).collect(),
             remedy,
-            ..incident(Cause::Overload, "", summary.into(), harm)
+            ..incident(Cause::Overload, "", summary.into(), impact)
         }];
     }
     let to_incident = |reporter: &(&Node, &Signals)| {
         let name = &reporter.0.name;
         let summary = format!("{name} is short of CPU");
-        let harm = format!("requests through {name} are slow; if it is the leader, all writes are");
+        let impact =
+            format!("requests through {name} are slow; if it is the leader, all writes are");
         // On an idle node, any client would account for all of the request time.
         let client_evidence =
             load::dominant_client(&[*reporter]).filter(|_| reporter.1.requests >= load::RATE_MIN);
@@ -142,23 +144,24 @@ fn cpu(nodes: &[Node]) -> Vec<Incident> {
             remedy: format!(
                 "see what else runs on {name}'s machine, or raise the limit of its container"
             ),
-            ..incident(Cause::ShortOfCpu, name, summary, &harm)
+            ..incident(Cause::ShortOfCpu, name, summary, &impact)
         }
     };
     starved.iter().map(to_incident).collect()
 }
 
 fn memory((node, signals): (&Node, &Signals)) -> Option<Incident> {
-    let part = signals.memory.map_or(1.0, |(free, total)| free as f64 / total.max(1) as f64);
-    let swaps = signals.memory_wait >= MEMORY_WAIT && part < MEMORY_SCARCE;
-    if !swaps && part >= MEMORY_FREE_MIN {
+    let available_ratio =
+        signals.memory.map_or(1.0, |(free, total)| free as f64 / total.max(1) as f64);
+    let is_swapping = signals.memory_wait >= MEMORY_WAIT && available_ratio < MEMORY_SCARCE;
+    if !is_swapping && available_ratio >= MEMORY_FREE_MIN {
         return None;
     }
     let name = &node.name;
     Some(Incident {
-        certainty: if swaps { Certainty::Certain } else { Certainty::Likely },
+        certainty: if is_swapping { Certainty::Certain } else { Certainty::Likely },
         evidence: vec![
-            format!("{} of its memory is available", percent(part)),
+            format!("{} of its memory is available", percent(available_ratio)),
             format!("its processes wait for memory {} of the time", percent(signals.memory_wait)),
         ],
         remedy: format!(
@@ -168,7 +171,7 @@ fn memory((node, signals): (&Node, &Signals)) -> Option<Incident> {
             Cause::ShortOfMemory,
             name,
             format!("{name}'s machine is short of memory"),
-            "it swaps or kills processes, possibly including this node",
+            "the machine swaps or kills processes, possibly including this node",
         )
     })
 }
@@ -185,22 +188,26 @@ fn stall((node, signals): (&Node, &Signals)) -> Option<Incident> {
             Cause::NodeStoodStill,
             name,
             format!("{name} stalled a moment ago"),
-            "clients were delayed, and if it was the leader it lost leadership",
+            "clients were delayed, and if the node was the leader it lost leadership",
         )
     })
 }
 
 /// Reports clock skew. Wall clocks matter for people and monitoring; leases do not depend on them.
 fn clock_skew(nodes: &[Node]) -> Vec<Incident> {
-    let mut ahead: Vec<i64> = reporting(nodes).map(|(node, _)| node.ahead_ms).collect();
-    ahead.sort_unstable();
-    let Some(&median) = ahead.get(ahead.len().saturating_sub(1) / 2) else { return Vec::new() };
-    let to_warning = |(node, _): (&Node, &Signals)| {
-        let off = node.ahead_ms - median;
-        let (name, seconds) = (&node.name, off.abs() as f64 / 1e3);
-        let direction = if off > 0 { "ahead of" } else { "behind" };
-        (off.abs() >= CLOCK_SKEW_MS).then(|| Incident {
-            evidence: vec![format!("it is {seconds:.1} s {direction} the others'")],
+    let mut offsets_ms: Vec<i64> = reporting(nodes).map(|(node, _)| node.ahead_ms).collect();
+    offsets_ms.sort_unstable();
+    let Some(&median) = offsets_ms.get(offsets_ms.len().saturating_sub(1) / 2) else {
+        return Vec::new();
+    };
+    let to_incident = |(node, _): (&Node, &Signals)| {
+        let skew_ms = node.ahead_ms - median;
+        let (name, seconds) = (&node.name, skew_ms.abs() as f64 / 1e3);
+        let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
+        (skew_ms.abs() >= CLOCK_SKEW_MS).then(|| Incident {
+            evidence: vec![format!(
+                "its clock is {seconds:.1} s {direction} the other nodes' clocks"
+            )],
             remedy: format!("check the time service (NTP) on {name}"),
             ..incident(
                 Cause::ClockDiffers,
@@ -210,28 +217,28 @@ fn clock_skew(nodes: &[Node]) -> Vec<Incident> {
             )
         })
     };
-    reporting(nodes).filter_map(to_warning).collect()
+    reporting(nodes).filter_map(to_incident).collect()
 }
 
 /// Returns the nodes whose clocks went backwards, and by how many seconds.
 fn clocks_set_back(nodes: &[Node]) -> Vec<(&str, u64)> {
-    let back = reporting(nodes)
+    let set_back = reporting(nodes)
         .filter(|(_, signals)| signals.clock_back_ms >= CLOCK_SKEW_MS.unsigned_abs());
-    back.map(|(node, signals)| (&*node.name, signals.clock_back_ms / 1_000)).collect()
+    set_back.map(|(node, signals)| (&*node.name, signals.clock_back_ms / 1_000)).collect()
 }
 
-/// Reports most clocks going backwards together, which shows no skew.
+/// Reports when most clocks jump backwards together, which the skew check cannot detect.
 fn clocks_back(nodes: &[Node]) -> Option<Incident> {
-    let back = clocks_set_back(nodes);
-    let longest = back.iter().map(|(_, seconds)| *seconds).max()?;
+    let set_back = clocks_set_back(nodes);
+    let longest = set_back.iter().map(|(_, seconds)| *seconds).max()?;
     let describe = |(name, seconds): &(&str, u64)| {
-        format!("{name}'s is {seconds} s behind the latest time that it showed before")
+        format!("{name}'s clock is {seconds} s behind the latest time it has reported")
     };
-    (back.len() * 2 > reporting(nodes).count()).then(|| Incident {
-        evidence: back.iter().map(describe).collect(),
+    (set_back.len() * 2 > reporting(nodes).count()).then(|| Incident {
+        evidence: set_back.iter().map(describe).collect(),
         remedy: format!(
-            "check the time service (NTP) that they share. If the new time is right, wait {longest} s: \
-             samples are accepted again after that"
+            "check the time service (NTP) that the nodes share. If the new \
+             time is correct, wait {longest} s until samples are accepted again"
         ),
         ..incident(
             Cause::ClocksWentBack,
@@ -245,17 +252,19 @@ fn clocks_back(nodes: &[Node]) -> Option<Incident> {
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let starved = reporting(nodes).filter(|(_, signals)| is_starved(signals) && is_idle(nodes));
     let starved = starved.map(|(node, _)| Warning {
-        what: format!("{} is short of CPU, although it is nearly idle", node.name),
+        summary: format!("{} is short of CPU, although it is nearly idle", node.name),
         remedy: "check what else runs on its machine before the load increases".into(),
     });
     // A single clock that went backwards was probably corrected.
-    let back = clocks_set_back(nodes).into_iter().filter(|_| clocks_back(nodes).is_none());
-    let back = back.map(|(name, seconds)| Warning {
-        what: format!("{name}'s clock went back: it refuses new samples for {seconds} s more"),
+    let set_back = clocks_set_back(nodes).into_iter().filter(|_| clocks_back(nodes).is_none());
+    let set_back = set_back.map(|(name, seconds)| Warning {
+        summary: format!(
+            "{name}'s clock went back: the node refuses new samples for another {seconds} s"
+        ),
         remedy: "if its time is now correct, wait; the other nodes keep the series meanwhile"
             .into(),
     });
-    starved.chain(back).collect()
+    starved.chain(set_back).collect()
 }
 
 #[cfg(test)]
@@ -265,30 +274,31 @@ mod tests {
 
     #[test]
     fn write_rate_accounts_for_longer_sampling_window() {
-        let with = |writes_in_ms| {
+        let count_with = |writes_in_ms| {
             let mut nodes = cluster();
             for signals in nodes.iter_mut().filter_map(|node| node.signals.as_mut()) {
-                (signals.late, signals.cpu_used) = (0.9, Some(0.04));
-                (signals.writes, signals.writes_in_ms) = (15, writes_in_ms);
+                (signals.tick_lateness, signals.cpu_used) = (0.9, Some(0.04));
+                (signals.writes, signals.writes_window_ms) = (15, writes_in_ms);
             }
             analyze(nodes, &[]).incidents.len()
         };
-        assert_eq!([with(3_000), with(12_000)], [1, 0]);
+        assert_eq!([count_with(3_000), count_with(12_000)], [1, 0]);
     }
 
     #[test]
     fn busy_host_is_an_incident_only_under_load() {
-        let with = |writes, cpu_used| {
+        let diagnose_with = |writes, cpu_used| {
             let mut nodes = cluster();
             for signals in nodes.iter_mut().flat_map(|node| &mut node.signals) {
-                (signals.late, signals.writes, signals.cpu_used) = (0.6, writes, Some(cpu_used));
-                signals.peers.iter_mut().for_each(|peer| (peer.sent, peer.lost) = (100, 0.05));
+                (signals.tick_lateness, signals.writes, signals.cpu_used) =
+                    (0.6, writes, Some(cpu_used));
+                signals.peers.iter_mut().for_each(|peer| (peer.sent, peer.loss_rate) = (100, 0.05));
             }
             analyze(nodes, &[])
         };
-        let idle = with(0, 0.05);
+        let idle = diagnose_with(0, 0.05);
         assert_eq!((idle.incidents.len(), idle.warnings.len()), (0, 3));
-        assert!(with(100, 0.05).summary.starts_with("Other programs are using"));
-        assert!(with(0, 0.9).summary.starts_with("The load exceeds"));
+        assert!(diagnose_with(100, 0.05).summary.starts_with("Other programs are using"));
+        assert!(diagnose_with(0, 0.9).summary.starts_with("The load exceeds"));
     }
 }

@@ -11,13 +11,13 @@ pub const EXPOSED_PROXIES: &str = "synod/job/exposed-proxy/";
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let addresses: BTreeSet<&String> =
         reporting(nodes).flat_map(|(_, signals)| &signals.exposed_proxies).collect();
-    let warning = |address: &String| {
-        Warning {
-        what: format!("Anyone who can reach the proxy at {address} can reach every service, including those without a route"),
-        remedy: "give that address to `synod proxy --public-listen`, which serves routes only, and keep \
-                 `--listen` on loopback"
+    let warning = |address: &String| Warning {
+        summary: format!(
+            "Anyone who can reach the proxy at {address} can reach every service, including those without a route"
+        ),
+        remedy: "pass that address to `synod proxy --public-listen`, which serves \
+                 only services with a route, and keep `--listen` on loopback"
             .into(),
-    }
     };
     addresses.into_iter().map(warning).collect()
 }
@@ -35,6 +35,6 @@ mod tests {
         };
         assert!(warnings(&[node(Vec::new())]).is_empty());
         let found = warnings(&[node(vec!["0.0.0.0:80".into(); 2])]);
-        assert!(found.len() == 1 && found[0].what.contains("0.0.0.0:80"), "{found:?}");
+        assert!(found.len() == 1 && found[0].summary.contains("0.0.0.0:80"), "{found:?}");
     }
 }

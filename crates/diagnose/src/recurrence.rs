@@ -1,4 +1,4 @@
-//! Recognises incidents of services that have happened before.
+//! Recognises service incidents that have happened before.
 
 use crate::suffering::ServiceVerdict;
 use serde::{Deserialize, Serialize};
@@ -10,9 +10,9 @@ pub const INCIDENT_NOTES: &str = "synod/incident-note/";
 pub const NOTES_MAX: usize = 20;
 /// See [`NOTES_MAX`].
 pub const NOTE_BYTES_MAX: usize = 1_000;
-/// The cosine similarity from which two incidents count as alike.
+/// Minimum cosine similarity at which two incidents count as similar.
 const SIMILARITY_MIN: f64 = 0.8;
-/// Nodes notice one incident at slightly different times, ms.
+/// Tolerance for start times, since nodes notice an incident at slightly different times, ms.
 const SAME_INCIDENT_MS: u64 = 30_000;
 /// Maximum incidents that a node remembers without a note.
 const REMEMBERED_MAX: usize = 200;
@@ -20,7 +20,7 @@ const REMEMBERED_MAX: usize = 200;
 /// The strength and direction of an incident's strongest deviations, by service and signal.
 pub type Fingerprint = BTreeMap<String, i32>;
 
-/// An incident with which later ones are compared.
+/// A past incident that later ones are compared with.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KnownIncident {

@@ -71,14 +71,14 @@ pub fn pick_successor<'a>(
     if signals.leader != node.id {
         return None;
     }
-    let is_near = |other: &Node| {
+    let is_reachable = |other: &Node| {
         let peer = signals.peers.iter().find(|peer| peer.id == other.id);
         peer.is_some_and(|peer| peer.connected && !peer.suspected)
     };
-    let others = reporting(&diagnosis.nodes).filter(|(other, other_signals)| {
-        other_signals.votes && unhealthy(&other.name).is_none() && is_near(other)
+    let candidates = reporting(&diagnosis.nodes).filter(|(other, other_signals)| {
+        other_signals.is_voter && unhealthy(&other.name).is_none() && is_reachable(other)
     });
-    others
+    candidates
         .max_by_key(|(_, other_signals)| other_signals.applied)
         .map(|(other, _)| (incident, other))
 }
@@ -95,7 +95,7 @@ mod tests {
         let peers = (1..=3).filter(|id| *id != n).map(peer).collect();
         let signals = Signals {
             leader: leader.to_string(),
-            votes: true,
+            is_voter: true,
             writes: 100,
             write_ms,
             applied: n,
@@ -108,19 +108,20 @@ mod tests {
 
     #[test]
     fn leader_with_slow_disk_gets_healthy_successor() {
-        let to = |nodes: Vec<Node>, own: &str| {
+        let to = |nodes: Vec<Node>, local_name: &str| {
             let diagnosis = analyze(nodes, &[]);
-            pick_successor(&diagnosis, own).map(|(incident, to)| (incident.cause, to.name.clone()))
+            pick_successor(&diagnosis, local_name)
+                .map(|(incident, to)| (incident.cause, to.name.clone()))
         };
         let unhealthy = || vec![node(1, 1, 400.0), node(2, 1, 1.0), node(3, 1, 1.0)];
         assert_eq!(to(unhealthy(), "n1"), Some((Cause::SlowDisk, "n3".into())));
         assert_eq!(to(unhealthy(), "n2"), None, "it does not lead");
         let healthy = vec![node(1, 1, 1.0), node(2, 1, 1.0), node(3, 1, 1.0)];
         assert_eq!(to(healthy, "n1"), None);
-        let mut cut = unhealthy();
-        if let Some(signals) = &mut cut[0].signals {
+        let mut partitioned = unhealthy();
+        if let Some(signals) = &mut partitioned[0].signals {
             signals.peers.iter_mut().for_each(|peer| peer.connected = false);
         }
-        assert_eq!(to(cut, "n1"), None, "no peer is connected");
+        assert_eq!(to(partitioned, "n1"), None, "no peer is connected");
     }
 }

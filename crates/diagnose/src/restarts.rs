@@ -25,19 +25,19 @@ fn planned_absence(node: &Node, nodes: &[Node]) -> Option<(&'static str, u64)> {
     if node.signals.is_some() || is_rejoining(node, nodes) {
         return None;
     }
-    if let Some(starts_ms) = node.starts_ms {
+    if let Some(starts_ms) = node.starting_for_ms {
         return Some(("is starting", starts_ms));
     }
-    if let Some(end) = &node.ended {
-        return (end.why == GRACEFUL_STOP).then_some(("was stopped a moment ago", end.ago_ms));
+    if let Some(end) = &node.exit {
+        return (end.reason == GRACEFUL_STOP).then_some(("was stopped a moment ago", end.ago_ms));
     }
     // After a full shutdown, the first nodes to return know nothing about the others.
-    let waits = |(_, signals): (&Node, &Signals)| {
-        let never =
+    let wait_time = |(_, signals): (&Node, &Signals)| {
+        let never_seen =
             peer_view(signals, node).is_none_or(|peer| peer.silence_ms + STALE_MS >= signals.up_ms);
-        (signals.before == GRACEFUL_STOP && never).then_some(signals.up_ms)
+        (signals.previous_exit == GRACEFUL_STOP && never_seen).then_some(signals.up_ms)
     };
-    let wait_times: Option<Vec<u64>> = reporting(nodes).map(waits).collect();
+    let wait_times: Option<Vec<u64>> = reporting(nodes).map(wait_time).collect();
     let longest = wait_times?.into_iter().max()?;
     (longest < NO_QUORUM_GRACE_MS).then_some(("has not started yet", longest))
 }
@@ -52,20 +52,20 @@ pub(crate) fn explain_no_leader(nodes: &[Node]) -> bool {
     let missing: Vec<&Node> = nodes.iter().filter(|node| node.signals.is_none()).collect();
     let is_recent =
         |node: &&Node| planned_absence(node, nodes).is_some_and(|(_, ms)| ms < NO_QUORUM_GRACE_MS);
-    let elect =
+    let is_electing =
         missing.len() * 2 < nodes.len() && reporting(nodes).any(|(_, s)| has_just_started(s));
-    let stops = reporting(nodes).any(|(_, signals)| signals.ends == GRACEFUL_STOP);
+    let is_stopping = reporting(nodes).any(|(_, signals)| signals.exit_reason == GRACEFUL_STOP);
     let all_restarting = missing.iter().all(|node| is_restarting(node, nodes));
-    elect || all_restarting && (stops || missing.iter().any(is_recent))
+    is_electing || all_restarting && (is_stopping || missing.iter().any(is_recent))
 }
 
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let to_warning = |node: &Node| {
         let (reason, _) = planned_absence(node, nodes).filter(|(_, ms)| *ms < GRACE_MS)?;
-        let first = if node.starts_ms.is_some() { "wait for it" } else { "start it again" };
+        let action = if node.starting_for_ms.is_some() { "wait for it" } else { "start it again" };
         Some(Warning {
-            what: format!("{} {reason}", node.name),
-            remedy: format!("{first}; if it does not stay up, its log says why"),
+            summary: format!("{} {reason}", node.name),
+            remedy: format!("{action}; if it does not stay up, check its log for the reason"),
         })
     };
     nodes.iter().filter_map(to_warning).collect()
@@ -83,18 +83,18 @@ mod tests {
 
     #[test]
     fn starting_node_is_not_reported_as_stalled() {
-        let with = |starts_ms| {
+        let diagnose_with = |starts_ms| {
             let mut nodes = without_n2(PeerView { unresponsive: true, ..PeerView::default() });
-            nodes[1].starts_ms = starts_ms;
+            nodes[1].starting_for_ms = starts_ms;
             first(nodes)
         };
-        let results = [None, Some(4_000), Some(GRACE_MS)].map(with);
+        let results = [None, Some(4_000), Some(GRACE_MS)].map(diagnose_with);
         assert_eq!(results, ["node stands still", "", "node starts slowly"]);
     }
 
     /// Returns the first cause found when only n1 responds and its peers have been silent for the
     /// given time.
-    fn alone(
+    fn cause_when_alone(
         silence_ms: u64,
         change: impl Fn(&mut Signals),
         ended: Option<NodeExit>,
@@ -107,19 +107,24 @@ mod tests {
             .iter_mut()
             .for_each(|peer| (peer.connected, peer.silence_ms) = (false, silence_ms));
         change(signals);
-        nodes[1..].iter_mut().for_each(|node| (node.signals, node.ended) = (None, ended.clone()));
+        nodes[1..].iter_mut().for_each(|node| (node.signals, node.exit) = (None, ended.clone()));
         first(nodes)
     }
 
     #[test]
     fn full_cluster_restart_is_incident_only_if_prolonged() {
-        let stopped =
-            |ago_ms| alone(ago_ms, |_| (), Some(NodeExit { why: GRACEFUL_STOP.into(), ago_ms }));
+        let stopped = |ago_ms| {
+            cause_when_alone(
+                ago_ms,
+                |_| (),
+                Some(NodeExit { reason: GRACEFUL_STOP.into(), ago_ms }),
+            )
+        };
         assert_eq!([stopped(4_000), stopped(NO_QUORUM_GRACE_MS)], ["", "no quorum"]);
         let started = |silence_ms, up_ms, before: &str| {
-            alone(
+            cause_when_alone(
                 silence_ms,
-                |signals| (signals.up_ms, signals.before) = (up_ms, before.into()),
+                |signals| (signals.up_ms, signals.previous_exit) = (up_ms, before.into()),
                 None,
             )
         };

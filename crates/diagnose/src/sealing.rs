@@ -18,25 +18,24 @@ pub enum SealingProblem {
 
 /// Returns one warning for each problem, however many nodes have it.
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
-    let with = |problem: SealingProblem| {
+    let nodes_with = |problem: SealingProblem| {
         let affected = reporting(nodes).filter(|(_, signals)| signals.sealing == Some(problem));
         let names: Vec<&str> = affected.map(|(node, _)| node.name.as_str()).collect();
         (!names.is_empty()).then(|| names.join(", "))
     };
     let mut warnings = Vec::new();
-    let mut warn = |summary: String, remedy: &str| {
-        warnings.push(Warning { what: summary, remedy: remedy.into() })
-    };
-    if let Some(names) = with(SealingProblem::WrongKey) {
+    let mut warn =
+        |summary: String, remedy: &str| warnings.push(Warning { summary, remedy: remedy.into() });
+    if let Some(names) = nodes_with(SealingProblem::WrongKey) {
         warn(
             format!(
                 "Objects, secret files and login tokens fail at {names}: the sealing key is missing"
             ),
-            "restart with the cluster-file or sealing-key-file that sealed the secrets; if it is lost, \
-             run `synod secrets rotate --lost-key`",
+            "restart with the cluster-file or sealing-key-file that sealed the \
+             secrets; if the key is lost, run `synod secrets rotate --lost-key`",
         );
     }
-    if let Some(names) = with(SealingProblem::NoKey) {
+    if let Some(names) = nodes_with(SealingProblem::NoKey) {
         warn(
             format!(
                 "Secrets in data directories and snapshots are not sealed: there is no sealing \
@@ -44,7 +43,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
             ),
             "give all nodes the same sealing-key-file, then run `synod secrets rotate`",
         );
-    } else if with(SealingProblem::Unsealed).is_some() {
+    } else if nodes_with(SealingProblem::Unsealed).is_some() {
         warn(
             "Secrets in data directories and snapshots are not sealed yet".into(),
             "run `synod secrets rotate` when all nodes are upgraded; it replaces all S3 key pairs",

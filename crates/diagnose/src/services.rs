@@ -54,7 +54,7 @@ impl<'a> DependencyGraph<'a> {
         let (mut graph, mut needs) = (DependencyGraph::default(), Edges::new());
         for service in services {
             graph.by_name.insert(&service.name, service);
-            for need in &service.needs {
+            for need in &service.dependencies {
                 needs.entry(&service.name).or_default().push(need);
                 graph.dependents.entry(need).or_default().push(&service.name);
             }
@@ -69,10 +69,10 @@ impl<'a> DependencyGraph<'a> {
         graph
     }
 
-    /// Returns the failing services that depend on `of`, directly or indirectly.
-    fn failing_dependents(&self, of: &'a str) -> Vec<&'a str> {
-        let fails = |name: &&str| *name != of && self.by_name[name].is_failing();
-        reachable(&self.dependents, of).into_iter().filter(fails).collect()
+    /// Returns the failing services that depend on `service`, directly or indirectly.
+    fn failing_dependents(&self, service: &'a str) -> Vec<&'a str> {
+        let fails = |name: &&str| *name != service && self.by_name[name].is_failing();
+        reachable(&self.dependents, service).into_iter().filter(fails).collect()
     }
 
     /// Returns whether a service fails for a reason other than its dependencies.
@@ -83,7 +83,9 @@ impl<'a> DependencyGraph<'a> {
     /// Returns the dependencies that have no instances, each with its failing dependents.
     fn missing(&self) -> impl Iterator<Item = (&'a str, Vec<&'a str>)> {
         let missing = self.dependents.keys().filter(|name| !self.by_name.contains_key(*name));
-        missing.map(|name| (*name, self.failing_dependents(name))).filter(|(_, by)| !by.is_empty())
+        missing
+            .map(|name| (*name, self.failing_dependents(name)))
+            .filter(|(_, dependents)| !dependents.is_empty())
     }
 }
 
@@ -100,10 +102,12 @@ fn join_names(names: &[&str]) -> String {
 
 fn impact(dependents: &[&str]) -> String {
     match dependents {
-        [] => "requests for it are refused".into(),
-        [one] => format!("requests for it are refused, and {one}, which needs it, fails too"),
+        [] => "requests to the service are refused".into(),
+        [one] => format!(
+            "requests to the service are refused, and {one}, which depends on it, also fails"
+        ),
         more => format!(
-            "requests for it are refused, and {}, which need it, fail too",
+            "requests to the service are refused, and {}, which depend on it, also fail",
             join_names(more)
         ),
     }
@@ -111,11 +115,13 @@ fn impact(dependents: &[&str]) -> String {
 
 /// Returns the service incidents, those with the most failing dependents first.
 pub(crate) fn incidents(services: &[ServiceSummary]) -> Vec<Incident> {
-    let needs = DependencyGraph::new(services);
-    let mut found: Vec<_> =
-        needs.missing().map(|(name, by)| (by.len(), missing_incident(name, &by))).collect();
-    for service in services.iter().filter(|service| needs.is_root_cause(service)) {
-        let dependents = needs.failing_dependents(&service.name);
+    let graph = DependencyGraph::new(services);
+    let mut found: Vec<_> = graph
+        .missing()
+        .map(|(name, callers)| (callers.len(), missing_incident(name, &callers)))
+        .collect();
+    for service in services.iter().filter(|service| graph.is_root_cause(service)) {
+        let dependents = graph.failing_dependents(&service.name);
         let incident = match service.is_down() {
             true if !service.flapping.is_empty() => Some(flap_incident(service)),
             true => Some(down_incident(service, &dependents)),
@@ -127,13 +133,13 @@ pub(crate) fn incidents(services: &[ServiceSummary]) -> Vec<Incident> {
     found.into_iter().map(|(_, incident)| incident).collect()
 }
 
-fn incident(cause: Cause, service: &str, summary: String, harm: String) -> Incident {
+fn incident(cause: Cause, service: &str, summary: String, impact: String) -> Incident {
     Incident {
         cause,
         node: service.into(),
-        what: summary,
+        summary,
         certainty: Certainty::Certain,
-        harm,
+        impact,
         evidence: Vec::new(),
         remedy: format!("`synod service list {service}` shows why each instance is unhealthy"),
         since_ms: None,
@@ -141,17 +147,17 @@ fn incident(cause: Cause, service: &str, summary: String, harm: String) -> Incid
     }
 }
 
-fn missing_incident(name: &str, by: &[&str]) -> Incident {
+fn missing_incident(name: &str, dependents: &[&str]) -> Incident {
     let summary = format!("The service {name} has no instance");
     Incident {
         certainty: Certainty::Likely,
         evidence: vec![format!(
             "{} need{} it",
-            join_names(by),
-            if by.len() == 1 { "s" } else { "" }
+            join_names(dependents),
+            if dependents.len() == 1 { "s" } else { "" }
         )],
         remedy: format!("start {name} again, with its agent `synod service register {name}`"),
-        ..incident(Cause::ServiceDown, name, summary, impact(by))
+        ..incident(Cause::ServiceDown, name, summary, impact(dependents))
     }
 }
 
@@ -159,14 +165,14 @@ fn down_incident(service: &ServiceSummary, dependents: &[&str]) -> Incident {
     let name = &service.name;
     let summary = format!("The service {name} has no healthy instance");
     let mut evidence = vec![format!("none of {} is healthy", service.instances)];
-    if !service.why.is_empty() {
-        evidence.push(format!("one check reports: {}", service.why));
+    if !service.failure_message.is_empty() {
+        evidence.push(format!("one check reports: {}", service.failure_message));
     }
     Incident { evidence, ..incident(Cause::ServiceDown, name, summary, impact(dependents)) }
 }
 
 const FLAP_REMEDY: &str =
-    "run the check by hand to see why it fails; if it is only slow, give it more time";
+    "run the check manually to see why it fails; if it is only slow, give it more time";
 
 /// Builds the incident for a flapping service without a steady instance.
 fn flap_incident(service: &ServiceSummary) -> Incident {
@@ -174,7 +180,8 @@ fn flap_incident(service: &ServiceSummary) -> Incident {
     let describe = |(instance, times): &(String, u32)| {
         format!("the check of {instance} has failed {times} times recently, and passed in between")
     };
-    let message = (!service.why.is_empty()).then(|| format!("one check reports: {}", service.why));
+    let message = (!service.failure_message.is_empty())
+        .then(|| format!("one check reports: {}", service.failure_message));
     let summary = format!("The check of the service {name} is flapping");
     Incident {
         evidence: service.flapping.iter().take(NAMED_MAX).map(describe).chain(message).collect(),
@@ -183,7 +190,7 @@ fn flap_incident(service: &ServiceSummary) -> Incident {
             Cause::CheckFlaps,
             name,
             summary,
-            "requests for it are refused intermittently".into(),
+            "requests to the service are refused intermittently".into(),
         )
     }
 }
@@ -201,16 +208,19 @@ fn bad_release(service: &ServiceSummary) -> Option<Incident> {
     };
     let failing: u32 = bad.iter().map(|release| release.instances).sum();
     let (name, left) = (&service.name, service.instances - failing);
-    let counted = |release: &&ReleaseSummary| {
-        format!("{} of {} with {} are healthy", release.healthy, release.instances, release.version)
+    let describe = |release: &&ReleaseSummary| {
+        format!(
+            "{} of {} instances with version {} are healthy",
+            release.healthy, release.instances, release.version
+        )
     };
-    let mut evidence: Vec<String> = bad.iter().chain(&good).map(counted).collect();
-    if !service.why.is_empty() {
-        evidence.push(format!("one check reports: {}", service.why));
+    let mut evidence: Vec<String> = bad.iter().chain(&good).map(describe).collect();
+    if !service.failure_message.is_empty() {
+        evidence.push(format!("one check reports: {}", service.failure_message));
     }
     let summary =
-        format!("{name} fails with version {}, and not with {}", versions(&bad), versions(&good));
-    let harm = format!("{left} of {} instances serve its requests", service.instances);
+        format!("{name} fails with version {}, but not with {}", versions(&bad), versions(&good));
+    let impact = format!("{left} of {} instances serve its requests", service.instances);
     Some(Incident {
         // A single instance may fail for an unrelated reason.
         certainty: if failing > 1 { Certainty::Likely } else { Certainty::Possible },
@@ -219,7 +229,7 @@ fn bad_release(service: &ServiceSummary) -> Option<Incident> {
             "roll those instances back to {}, or see `synod service list {name}`",
             versions(&good)
         ),
-        ..incident(Cause::BadVersion, name, summary, harm)
+        ..incident(Cause::BadVersion, name, summary, impact)
     })
 }
 
@@ -230,29 +240,32 @@ pub(crate) fn warnings(services: &[ServiceSummary]) -> Vec<Warning> {
         let name = &service.name;
         if let Some((instance, _)) = service.flapping.first().filter(|_| !service.is_down()) {
             let summary = format!("The check of {instance} of {name} is flapping");
-            found.push(Warning { what: summary, remedy: FLAP_REMEDY.into() });
+            found.push(Warning { summary, remedy: FLAP_REMEDY.into() });
         } else if needs.is_root_cause(service)
             && !service.is_down()
             && bad_release(service).is_none()
         {
             let failing = service.instances - service.healthy;
-            let reason =
-                if service.why.is_empty() { String::new() } else { format!(": {}", service.why) };
+            let reason = if service.failure_message.is_empty() {
+                String::new()
+            } else {
+                format!(": {}", service.failure_message)
+            };
             let fail = if failing == 1 { "fails" } else { "fail" };
             found.push(Warning {
-                what: format!(
+                summary: format!(
                     "{failing} of {} instances of {name} {fail}{reason}",
                     service.instances
                 ),
                 remedy: format!("`synod service list {name}` shows the failing instances"),
             });
         }
-        let is_gone =
+        let is_missing =
             |need: &&String| !service.is_failing() && !needs.by_name.contains_key(&need[..]);
-        for need in service.needs.iter().filter(is_gone) {
+        for need in service.dependencies.iter().filter(is_missing) {
             found.push(Warning {
-                what: format!("{name} needs the service {need}, which has no instance"),
-                remedy: format!("start {need}, or register {name} without it"),
+                summary: format!("{name} depends on the service {need}, which has no instance"),
+                remedy: format!("start {need}, or register {name} without that dependency"),
             });
         }
     }
@@ -265,7 +278,13 @@ mod tests {
 
     fn service(name: &str, instances: u32, healthy: u32, needs: &[&str]) -> ServiceSummary {
         let needs = needs.iter().map(|need| (*need).to_owned()).collect();
-        ServiceSummary { name: name.into(), instances, healthy, needs, ..ServiceSummary::default() }
+        ServiceSummary {
+            name: name.into(),
+            instances,
+            healthy,
+            dependencies: needs,
+            ..ServiceSummary::default()
+        }
     }
 
     fn causes(services: &[ServiceSummary]) -> Vec<(Cause, String)> {
@@ -281,11 +300,13 @@ mod tests {
             service("wiki", 1, 1, &["db"]),
         ];
         assert_eq!(causes(&services), [(Cause::ServiceDown, "db".into())]);
-        assert!(incidents(&services)[0].harm.ends_with("api and web, which need it, fail too"));
+        assert!(
+            incidents(&services)[0].impact.ends_with("api and web, which depend on it, also fail")
+        );
         // A service without instances is not listed at all.
-        let without = [services[0].clone(), services[2].clone()];
-        assert_eq!(causes(&without), [(Cause::ServiceDown, "db".into())]);
-        assert_eq!(warnings(&without), []);
+        let without_db = [services[0].clone(), services[2].clone()];
+        assert_eq!(causes(&without_db), [(Cause::ServiceDown, "db".into())]);
+        assert_eq!(warnings(&without_db), []);
         // With a circular dependency, there is no way to know which service failed first.
         let ring = [service("a", 1, 0, &["b"]), service("b", 1, 0, &["a"])];
         assert_eq!(causes(&ring).len(), 2);
@@ -301,33 +322,39 @@ mod tests {
             found.iter().map(|incident| &incident.node).collect::<Vec<_>>(),
             ["db", "alone"]
         );
-        assert!(found[0].harm.ends_with("s003, s004 and 495 more, which need it, fail too"));
+        assert!(
+            found[0].impact.ends_with("s003, s004 and 495 more, which depend on it, also fail")
+        );
     }
 
     #[test]
     fn degraded_service_or_missing_dependency_is_a_warning() {
         let services = [service("db", 3, 2, &[]), service("web", 1, 1, &["cache"])];
         assert_eq!(causes(&services), []);
-        let reports: Vec<_> = warnings(&services).into_iter().map(|warning| warning.what).collect();
+        let reports: Vec<_> =
+            warnings(&services).into_iter().map(|warning| warning.summary).collect();
         assert_eq!(
             reports,
-            ["1 of 3 instances of db fails", "web needs the service cache, which has no instance"]
+            [
+                "1 of 3 instances of db fails",
+                "web depends on the service cache, which has no instance"
+            ]
         );
     }
 
     #[test]
     fn flapping_check_is_reported_regardless_of_current_state() {
         for healthy in [0, 1] {
-            let with = |steady| ServiceSummary {
+            let flapping_service = |steady| ServiceSummary {
                 flapping: vec![("w1".into(), 3)],
                 flapping_healthy: healthy,
                 ..service("web", 1 + steady, healthy + steady, &[])
             };
-            assert_eq!(causes(&[with(0)]), [(Cause::CheckFlaps, "web".into())]);
-            assert_eq!(causes(&[with(1)]), []);
-            let reports = warnings(&[with(1)]);
+            assert_eq!(causes(&[flapping_service(0)]), [(Cause::CheckFlaps, "web".into())]);
+            assert_eq!(causes(&[flapping_service(1)]), []);
+            let reports = warnings(&[flapping_service(1)]);
             assert!(
-                reports.len() == 1 && reports[0].what.starts_with("The check of w1"),
+                reports.len() == 1 && reports[0].summary.starts_with("The check of w1"),
                 "{reports:?}"
             );
         }
@@ -340,19 +367,26 @@ mod tests {
             instances,
             healthy,
         };
-        let with = |releases: Vec<ReleaseSummary>| {
-            let sum = |of: fn(&ReleaseSummary) -> u32| -> u32 { releases.iter().map(of).sum() };
+        let diagnose_releases = |releases: Vec<ReleaseSummary>| {
+            let sum =
+                |metric: fn(&ReleaseSummary) -> u32| -> u32 { releases.iter().map(metric).sum() };
             let (instances, healthy) = (sum(|r| r.instances), sum(|r| r.healthy));
-            let one = ServiceSummary { releases, ..service("web", instances, healthy, &[]) };
-            let found = incidents(&[one]).pop().map(|i| (i.what, i.certainty));
+            let web = ServiceSummary { releases, ..service("web", instances, healthy, &[]) };
+            let found = incidents(&[web]).pop().map(|i| (i.summary, i.certainty));
             found.unwrap_or_else(|| (String::new(), Certainty::Certain))
         };
-        let reports = "web fails with version 1.8, and not with 1.7";
-        let bad = || release("1.8", 2, 0);
-        assert_eq!(with(vec![release("1.7", 1, 1), bad()]), (reports.into(), Certainty::Likely));
-        let one = release("1.8", 1, 0);
-        assert_eq!(with(vec![release("1.7", 2, 2), one]), (reports.into(), Certainty::Possible));
+        let reports = "web fails with version 1.8, but not with 1.7";
+        let bad_release = || release("1.8", 2, 0);
+        assert_eq!(
+            diagnose_releases(vec![release("1.7", 1, 1), bad_release()]),
+            (reports.into(), Certainty::Likely)
+        );
+        let single_failure = release("1.8", 1, 0);
+        assert_eq!(
+            diagnose_releases(vec![release("1.7", 2, 2), single_failure]),
+            (reports.into(), Certainty::Possible)
+        );
         // If other versions fail too, the release is not the cause.
-        assert_eq!(with(vec![release("1.7", 2, 1), bad()]).0, "");
+        assert_eq!(diagnose_releases(vec![release("1.7", 2, 1), bad_release()]).0, "");
     }
 }

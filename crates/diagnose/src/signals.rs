@@ -13,8 +13,9 @@ pub struct Signals {
     /// The current term.
     pub term: u64,
     /// Whether it is a voter.
-    pub votes: bool,
-    /// A description of the promises it had lost at startup, which forced a rebuild.
+    #[serde(rename = "votes")]
+    pub is_voter: bool,
+    /// The consensus state that the node found missing at startup, which forced a rebuild.
     #[serde(rename = "forgot")]
     pub rebuild_reason: String,
     /// The last applied log index.
@@ -24,11 +25,13 @@ pub struct Signals {
     /// Log writes in the last three seconds, or in a longer window if the process was stalled.
     pub writes: u64,
     /// The window for `writes`, ms; 0 if not reported.
-    pub writes_in_ms: u64,
+    #[serde(rename = "writes_in_ms")]
+    pub writes_window_ms: u64,
     /// The mean latency of a log write including its sync, ms.
     pub write_ms: f64,
     /// The age of the outstanding log write, ms; 0 if there is none.
-    pub writing_ms: u64,
+    #[serde(rename = "writing_ms")]
+    pub pending_write_ms: u64,
     /// I/O pressure: the fraction of time some task on the machine waited for a disk, 0 to 1.
     pub io_wait: f64,
     /// CPU pressure, measured the same way.
@@ -36,7 +39,8 @@ pub struct Signals {
     /// The process's CPU usage as a fraction of one CPU, if reported.
     pub cpu_used: Option<f64>,
     /// The lateness of the core's ticks as a fraction of time, a measure of CPU starvation.
-    pub late: f64,
+    #[serde(rename = "late")]
+    pub tick_lateness: f64,
     /// The longest stall of the whole process, ms.
     #[serde(rename = "stood_ms")]
     pub stall_ms: u64,
@@ -57,9 +61,11 @@ pub struct Signals {
     /// The process's uptime, ms.
     pub up_ms: u64,
     /// The previous process's exit reason, if known.
-    pub before: String,
+    #[serde(rename = "before")]
+    pub previous_exit: String,
     /// The reason this process is about to exit; empty if it is not.
-    pub ends: String,
+    #[serde(rename = "ends")]
+    pub exit_reason: String,
     /// Free and total bytes of the data disk.
     pub disk: Option<(u64, u64)>,
     /// Free and total inodes of the data disk.
@@ -95,7 +101,8 @@ pub struct Signals {
     /// Client requests per second, and the mean number in flight.
     pub requests: f64,
     /// See `requests`.
-    pub open: f64,
+    #[serde(rename = "open")]
+    pub in_flight: f64,
     /// The heaviest request patterns.
     #[serde(rename = "asks")]
     pub top_requests: Vec<ClientPattern>,
@@ -208,14 +215,16 @@ pub struct ZooKeeperSignals {
     /// Their watches.
     pub watches: usize,
     /// The reason new sessions are refused; empty if they are not.
-    pub no_session: String,
+    #[serde(rename = "no_session")]
+    pub refusal_reason: String,
     /// Clients that reconnected to an expired session, with counts.
     pub expired: Vec<(String, u64)>,
     /// Clients that requested an unimplemented feature, with the feature.
     #[serde(rename = "not_built")]
     pub unsupported: Vec<(String, String)>,
     /// Clients that presented no user certificate.
-    pub unknown: Vec<String>,
+    #[serde(rename = "unknown")]
+    pub unauthenticated: Vec<String>,
 }
 
 /// An edge in the wait-for graph of sessions.
@@ -223,7 +232,8 @@ pub struct ZooKeeperSignals {
 #[serde(default)]
 pub struct LockWait {
     /// The owner name of the waiting session.
-    pub who: String,
+    #[serde(rename = "who")]
+    pub waiter: String,
     /// The awaited lock; `None` if it waits for the other session to end.
     pub lock: Option<String>,
     /// The session that holds the lock or must end first.
@@ -292,7 +302,8 @@ pub struct ClientPattern {
     /// Requests per second.
     pub rate: f64,
     /// The mean number in flight.
-    pub open: f64,
+    #[serde(rename = "open")]
+    pub in_flight: f64,
 }
 
 /// One member's view of a peer.
@@ -320,7 +331,8 @@ pub struct PeerView {
     /// TCP segments sent to it, and the fraction lost.
     pub sent: u64,
     /// See `sent`.
-    pub lost: f64,
+    #[serde(rename = "lost")]
+    pub loss_rate: f64,
     /// Whether it is suspected to have failed.
     pub suspected: bool,
     /// The time since it was last heard, ms.
@@ -356,24 +368,28 @@ pub struct Node {
     pub ahead_ms: i64,
     /// The node that relayed the signals; empty if the member was reached directly.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub by: String,
+    #[serde(rename = "by")]
+    pub relayed_by: String,
     /// Its exit reason, if it exited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ended: Option<NodeExit>,
+    #[serde(rename = "ended")]
+    pub exit: Option<NodeExit>,
     /// The ID of a different member that answered at its address.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[serde(rename = "instead")]
     pub answered_by: String,
-    /// The time its peer port has been open while its client port is not yet, ms.
+    /// How long the member has been starting (peer port open, client port still closed), ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub starts_ms: Option<u64>,
+    #[serde(rename = "starts_ms")]
+    pub starting_for_ms: Option<u64>,
 }
 
 /// A node's self-reported exit.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeExit {
     /// The exit reason.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// The time since the exit, ms.
     pub ago_ms: u64,
 }
@@ -388,10 +404,12 @@ pub struct ServiceSummary {
     /// The number of healthy instances.
     pub healthy: u32,
     /// The check message of the first failing instance.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub failure_message: String,
     /// The dependencies that its instances declare.
     #[serde(default)]
-    pub needs: Vec<String>,
+    #[serde(rename = "needs")]
+    pub dependencies: Vec<String>,
     /// The versions that its instances declare.
     #[serde(default)]
     pub releases: Vec<ReleaseSummary>,
@@ -421,7 +439,8 @@ pub struct ClusterRecord {
     /// Unix time, ms.
     pub at_ms: u64,
     /// The recording node's name.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub recorded_by: String,
     /// All members, including the recording node, with their responses.
     pub nodes: Vec<Node>,
     /// The registered services.
@@ -432,5 +451,6 @@ pub struct ClusterRecord {
     /// Decisions since the previous record: Unix time in ms, and a description.
     pub events: Vec<(u64, String)>,
     /// The process's exit reason; empty if it kept running.
-    pub end: String,
+    #[serde(rename = "end")]
+    pub exit_reason: String,
 }

@@ -19,7 +19,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
                 transfer.sent_bytes as f64 / MIB,
                 transfer.total_bytes.max(transfer.sent_bytes) as f64 / MIB,
             );
-            warnings.push(Warning { what: summary, remedy: REMEDY.into() });
+            warnings.push(Warning { summary, remedy: REMEDY.into() });
         }
     }
     warnings
@@ -39,7 +39,7 @@ mod tests {
             Node { name: "n1".into(), signals, ..Node::default() },
             Node { id: "b".into(), name: "n2".into(), ..Node::default() },
         ];
-        let found: Vec<String> = warnings(&nodes).into_iter().map(|w| w.what).collect();
+        let found: Vec<String> = warnings(&nodes).into_iter().map(|w| w.summary).collect();
         assert_eq!(found, ["n1 is sending a snapshot to n2: 1.5 of about 40.0 MiB"]);
     }
 }

@@ -1,7 +1,7 @@
-//! Combines the rules' incidents with what the monitor shows: ranked verdicts about services whose
-//! clients suffer, and firing alerts.
+//! Merges the rule-based incidents with the monitor's findings: ranked verdicts about services
+//! whose clients are affected, and firing alerts.
 //!
-//! **Invariant**: a ranked verdict is never certain, and follows the incidents found by rules.
+//! **Invariant**: a ranked verdict is never certain, and is listed after the rule-based incidents.
 
 use crate::cause::Cause;
 use crate::diagnosis::{Certainty, Incident, Warning};
@@ -18,13 +18,14 @@ const ALERTS_NAMED_MAX: usize = 3;
 pub struct MonitorFindings {
     /// The incidents of services, strongest first.
     pub verdicts: Vec<ServiceVerdict>,
-    /// Figures that stand out without harming clients.
-    pub unusual: Vec<String>,
-    /// The known calls from services that suffer, as pairs of caller and callee.
+    /// Metrics that stand out without affecting clients.
+    #[serde(rename = "unusual")]
+    pub anomalies: Vec<String>,
+    /// The known calls from affected services, as pairs of caller and callee.
     pub calls: Vec<(String, String)>,
-    /// The names of the alerts that fire.
+    /// The names of the firing alerts.
     pub alerts: Vec<String>,
-    /// The reason why some signals could not be judged, if any.
+    /// The reason why some signals could not be evaluated, if any.
     pub problem: Option<String>,
 }
 
@@ -35,7 +36,7 @@ impl MonitorFindings {
     }
 }
 
-/// An incident in which the clients of services suffer.
+/// An incident that affects the clients of one or more services.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceVerdict {
@@ -43,14 +44,16 @@ pub struct ServiceVerdict {
     pub origin: String,
     /// Whether the origin is well ahead of the other candidates.
     pub is_probable: bool,
-    /// The services whose clients suffer.
-    pub suffering: Vec<String>,
-    /// The time at which harm was first seen; Unix time, ms.
+    /// The services whose clients are affected.
+    #[serde(rename = "suffering")]
+    pub affected: Vec<String>,
+    /// The time at which the impact was first seen; Unix time, ms.
     pub since_ms: u64,
-    /// One sentence that names the harm and the origin.
+    /// One sentence that names the impact and the origin.
     pub summary: String,
     /// The symptoms that clients see, with their baselines.
-    pub harm: String,
+    #[serde(rename = "harm")]
+    pub impact: String,
     /// The observations that point to the origin.
     pub evidence: Vec<String>,
     /// The next candidates.
@@ -70,15 +73,15 @@ pub struct ServiceVerdict {
 }
 
 impl ServiceVerdict {
-    /// Returns whether a service is the origin or suffers.
+    /// Returns whether a service is the origin or is affected.
     pub fn involves(&self, service: &str) -> bool {
-        self.origin == service || self.suffering.iter().any(|name| name == service)
+        self.origin == service || self.affected.iter().any(|name| name == service)
     }
 
-    /// Returns the summary, the harm, the strongest evidence and any note in one line.
+    /// Returns the summary, the impact, the strongest evidence and any note in one line.
     pub fn one_line(&self) -> String {
-        let cause = self.evidence.iter().find(|line| !self.harm.contains(line.as_str()));
-        let details = [&self.harm].into_iter().chain(cause).cloned();
+        let cause = self.evidence.iter().find(|line| !self.impact.contains(line.as_str()));
+        let details = [&self.impact].into_iter().chain(cause).cloned();
         let details: Vec<String> = details.chain(recurrence::evidence(self)).collect();
         format!("{}: {}", self.summary, details.join("; "))
     }
@@ -87,22 +90,22 @@ impl ServiceVerdict {
 /// Returns the services with their observed calls added to the declared dependencies.
 pub(crate) fn with_calls(
     services: &[ServiceSummary],
-    found: &MonitorFindings,
+    findings: &MonitorFindings,
 ) -> Vec<ServiceSummary> {
     let mut services = services.to_vec();
-    for (caller, callee) in &found.calls {
+    for (caller, callee) in &findings.calls {
         if services.iter().any(|service| service.name == *callee)
             && let Some(service) = services.iter_mut().find(|service| service.name == *caller)
-            && !service.needs.contains(callee)
+            && !service.dependencies.contains(callee)
         {
-            service.needs.push(callee.clone());
+            service.dependencies.push(callee.clone());
         }
     }
     services
 }
 
 /// Returns whether a fault of this kind can make any service on the machine slow or unreachable.
-fn is_of_machine(cause: Cause) -> bool {
+fn is_machine_fault(cause: Cause) -> bool {
     matches!(
         cause,
         Cause::NodeDown
@@ -122,7 +125,7 @@ fn is_of_machine(cause: Cause) -> bool {
     )
 }
 
-fn incident(verdict: &ServiceVerdict, machine: Option<&Incident>) -> Incident {
+fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incident {
     let origin = &verdict.origin;
     let mut evidence = verdict.evidence.clone();
     evidence.extend(verdict.runners_up.iter().map(|other| format!("runner-up {other}")));
@@ -135,17 +138,17 @@ fn incident(verdict: &ServiceVerdict, machine: Option<&Incident>) -> Incident {
     Incident {
         cause: Cause::ClientsSuffer,
         node: origin.clone(),
-        what: verdict.summary.clone(),
-        certainty: if verdict.is_probable && machine.is_none() {
+        summary: verdict.summary.clone(),
+        certainty: if verdict.is_probable && machine_fault.is_none() {
             Certainty::Likely
         } else {
             Certainty::Possible
         },
-        harm: verdict.harm.clone(),
+        impact: verdict.impact.clone(),
         evidence,
-        remedy: match machine {
+        remedy: match machine_fault {
             Some(first) => {
-                format!("first fix \"{}\", which may be the cause; then {log_hint}", first.what)
+                format!("first fix \"{}\", which may be the cause; then {log_hint}", first.summary)
             }
             None => log_hint,
         },
@@ -154,33 +157,33 @@ fn incident(verdict: &ServiceVerdict, machine: Option<&Incident>) -> Incident {
     }
 }
 
-/// Adds the verdicts to the rules' incidents. Failing instances follow them, except those of
-/// services that only suffer from another one.
-pub(crate) fn merge(rules: Vec<Incident>, found: &MonitorFindings) -> Vec<Incident> {
+/// Appends the verdicts to the rule-based incidents. Failing instances come last, and are omitted
+/// if their service is only a victim of another one.
+pub(crate) fn merge(rule_incidents: Vec<Incident>, findings: &MonitorFindings) -> Vec<Incident> {
     let (instances, mut incidents): (Vec<Incident>, Vec<Incident>) =
-        rules.into_iter().partition(|other| other.cause == Cause::InstanceFailsRequests);
-    let machine = incidents.iter().find(|other| is_of_machine(other.cause)).cloned();
-    incidents.extend(found.verdicts.iter().map(|verdict| incident(verdict, machine.as_ref())));
+        rule_incidents.into_iter().partition(|other| other.cause == Cause::InstanceFailsRequests);
+    let machine = incidents.iter().find(|other| is_machine_fault(other.cause)).cloned();
+    incidents.extend(findings.verdicts.iter().map(|verdict| incident(verdict, machine.as_ref())));
     let is_victim = |name: &String| {
-        found.verdicts.iter().any(|other| other.origin != *name && other.suffering.contains(name))
+        findings.verdicts.iter().any(|other| other.origin != *name && other.affected.contains(name))
     };
     incidents.extend(instances.into_iter().filter(|other| !is_victim(&other.node)));
     incidents
 }
 
 /// Returns why the cluster cannot be declared healthy, although there is no incident.
-pub(crate) fn reservation(found: &MonitorFindings) -> Option<String> {
-    Some(match &found.alerts[..] {
-        [] => return found.problem.as_ref().map(|_| "not all services can be analyzed".into()),
+pub(crate) fn health_caveat(findings: &MonitorFindings) -> Option<String> {
+    Some(match &findings.alerts[..] {
+        [] => return findings.problem.as_ref().map(|_| "not all services can be analyzed".into()),
         [one] => format!("the alert {one} is firing"),
         all if all.len() <= ALERTS_NAMED_MAX => format!("the alerts {} are firing", all.join(", ")),
         all => format!("{} alerts are firing", all.len()),
     })
 }
 
-pub(crate) fn warning(found: &MonitorFindings) -> Option<Warning> {
-    found.problem.as_ref().map(|problem| Warning {
-        what: format!("Not all services can be analyzed: {problem}"),
+pub(crate) fn warning(findings: &MonitorFindings) -> Option<Warning> {
+    findings.problem.as_ref().map(|problem| Warning {
+        summary: format!("Not all services can be analyzed: {problem}"),
         remedy: "check the error rate and latency of your services in the console".into(),
     })
 }
@@ -196,7 +199,7 @@ mod tests {
         let verdict = ServiceVerdict {
             origin: "db".into(),
             is_probable: true,
-            suffering: vec!["web".into(), "db".into()],
+            affected: vec!["web".into(), "db".into()],
             summary: "Requests to web fail. It probably begins at db".into(),
             runners_up: vec!["web: errors".into()],
             blind_spots: vec!["the logs of db".into()],
@@ -220,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn verdict_leads_and_victims_are_not_blamed() {
+    fn verdict_is_listed_first_and_victims_are_not_blamed() {
         let mut nodes = cluster();
         let failing = ["db", "web"].map(|name| FailingInstance {
             service: name.into(),
@@ -251,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn machine_rules_speak_first() {
+    fn machine_incidents_precede_verdicts() {
         let mut nodes = cluster();
         nodes[1].signals.as_mut().expect("the node has signals").write_ms = 480.0;
         let incidents = analyze_with(nodes, &[], &web_suffers_from_db()).incidents;
@@ -261,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn all_is_not_well_while_alerts_fire_or_signals_are_missed() {
+    fn firing_alerts_or_missing_signals_prevent_healthy_summary() {
         let summary = |found: MonitorFindings| analyze_with(cluster(), &[], &found).summary;
         let alerts = vec!["A".into(), "B".into()];
         assert_eq!(
@@ -270,7 +273,7 @@ mod tests {
         );
         let blind = MonitorFindings { problem: Some("x".into()), ..MonitorFindings::default() };
         assert!(summary(blind).starts_with("No fault is known, but not all services"));
-        let unusual = MonitorFindings { unusual: vec!["x".into()], ..MonitorFindings::default() };
+        let unusual = MonitorFindings { anomalies: vec!["x".into()], ..MonitorFindings::default() };
         assert!(summary(unusual).starts_with("All is well"));
     }
 }

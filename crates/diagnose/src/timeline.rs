@@ -19,8 +19,8 @@ const LOAD_RATE: f64 = 20.0;
 const LOAD_TTL_MS: u64 = 3_600_000;
 /// The drift between wall clock and process uptime that counts as a clock jump, ms.
 const CLOCK_JUMP_MS: u64 = 2_000;
-/// A rollback is often faster than the ranking, so a verdict that comes this much later still
-/// belongs to it, ms.
+/// A rollback often happens before the ranker has a verdict, so a verdict up to this much later is
+/// still attached to the rollback, ms.
 const VERDICT_LAG_MS: u64 = 60_000;
 
 /// The kind of a change.
@@ -73,7 +73,7 @@ pub enum ChangeKind {
 
 impl ChangeKind {
     /// Returns whether changes of this kind name users' data, which only root may see in full.
-    pub fn names_data(self) -> bool {
+    pub fn reveals_user_data(self) -> bool {
         matches!(self, ChangeKind::Key | ChangeKind::File | ChangeKind::Object)
     }
 }
@@ -89,7 +89,8 @@ pub struct ChangeEvent {
     #[serde(rename = "thing")]
     pub object: String,
     /// A one-sentence description.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub summary: String,
     /// For a rollback, the ranked verdict about the service at that time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verdict: Option<String>,
@@ -99,7 +100,7 @@ impl ChangeEvent {
     /// Returns whether this is the first appearance of a service or deployment.
     pub(crate) fn is_first_release(&self) -> bool {
         matches!(self.kind, ChangeKind::Service | ChangeKind::Deployment)
-            && self.what.starts_with(&format!("{:?} {} is new", self.kind, self.object))
+            && self.summary.starts_with(&format!("{:?} {} is new", self.kind, self.object))
     }
 }
 
@@ -112,7 +113,8 @@ struct NodeBaseline {
     #[serde(rename = "certificate_ends_s")]
     certificate_expiry_s: i64,
     /// The wall clock minus the uptime.
-    zero_ms: u64,
+    #[serde(rename = "zero_ms")]
+    clock_base_ms: u64,
     stopped: bool,
 }
 
@@ -147,7 +149,7 @@ impl Timeline {
 
     /// Returns the time the load behind a change was last seen.
     pub(crate) fn load_seen_ms(&self, change: &ChangeEvent) -> u64 {
-        self.loads.get(&change.what).copied().unwrap_or_default()
+        self.loads.get(&change.summary).copied().unwrap_or_default()
     }
 
     /// Returns and clears the flag for unsaved state.
@@ -168,7 +170,7 @@ impl Timeline {
             at_ms,
             kind,
             object: object.into(),
-            what: summary,
+            summary,
             verdict: None,
         });
         self.unsaved = true;
@@ -208,9 +210,9 @@ impl Timeline {
         // A service that lost its instances is a fault, not a deliberate change. Jobs and
         // rollbacks are events, which merely leave the observed set.
         let removed = previous.keys().filter(|object| !current.contains_key(*object));
-        let is_silent =
+        let ignores_removals =
             matches!(kind, ChangeKind::Service | ChangeKind::Job | ChangeKind::Rollback);
-        for object in removed.filter(|_| is_complete && !is_silent) {
+        for object in removed.filter(|_| is_complete && !ignores_removals) {
             self.record(at_ms, kind, object, format!("{noun} {object} was removed"));
         }
     }
@@ -229,8 +231,9 @@ impl Timeline {
             event.at_ms == at_ms && event.kind == kind && event.object == name
         };
         if !self.changes.iter().any(is_same) {
-            let by = if author.is_empty() { String::new() } else { format!(" by {author}") };
-            self.record(at_ms, kind, name, format!("{kind:?} {name} was {verb}{by}"));
+            let author_suffix =
+                if author.is_empty() { String::new() } else { format!(" by {author}") };
+            self.record(at_ms, kind, name, format!("{kind:?} {name} was {verb}{author_suffix}"));
         }
     }
 
@@ -252,10 +255,10 @@ impl Timeline {
     /// Records the changes in the members' reports.
     pub fn observe_nodes(&mut self, at_ms: u64, nodes: &[Node]) {
         for node in nodes {
-            match (&node.signals, &node.ended, self.nodes.get_mut(&node.name)) {
+            match (&node.signals, &node.exit, self.nodes.get_mut(&node.name)) {
                 (Some(signals), ..) => self.observe_node(at_ms, node, signals),
                 (None, Some(end), Some(previous))
-                    if end.why == GRACEFUL_STOP && !previous.stopped =>
+                    if end.reason == GRACEFUL_STOP && !previous.stopped =>
                 {
                     previous.stopped = true;
                     let summary = format!("{} was stopped", node.name);
@@ -270,15 +273,15 @@ impl Timeline {
             }
         }
         self.nodes.retain(|name, _| nodes.is_empty() || nodes.iter().any(|n| n.name == *name));
-        let leads = reporting(nodes).filter(|(node, signals)| signals.leader == node.id);
-        if let Some((Node { name, .. }, _)) = leads.max_by_key(|(_, signals)| signals.term) {
+        let leaders = reporting(nodes).filter(|(node, signals)| signals.leader == node.id);
+        if let Some((Node { name, .. }, _)) = leaders.max_by_key(|(_, signals)| signals.term) {
             let before = std::mem::replace(&mut self.leader, name.clone());
             if !before.is_empty() && before != *name {
                 self.record(
                     at_ms,
                     ChangeKind::Leader,
                     name,
-                    format!("{name} leads instead of {before}"),
+                    format!("{name} replaced {before} as the leader"),
                 );
             }
         }
@@ -287,21 +290,21 @@ impl Timeline {
 
     fn observe_node(&mut self, at_ms: u64, node: &Node, signals: &Signals) {
         let name = &node.name;
-        let now = NodeBaseline {
+        let current = NodeBaseline {
             started_ms: signals.started_ms,
             version: signals.version.clone(),
             certificate_expiry_s: signals.certificate_expiry_s,
-            zero_ms: signals.clock_ms.saturating_sub(signals.up_ms),
+            clock_base_ms: signals.clock_ms.saturating_sub(signals.up_ms),
             stopped: false,
         };
-        let Some(previous) = self.nodes.insert(name.clone(), now.clone()) else {
+        let Some(previous) = self.nodes.insert(name.clone(), current.clone()) else {
             self.unsaved = true;
             return;
         };
-        let is_new = previous.started_ms != now.started_ms;
-        let at_ms = if is_new { at_ms.saturating_sub(signals.up_ms) } else { at_ms };
+        let has_restarted = previous.started_ms != current.started_ms;
+        let at_ms = if has_restarted { at_ms.saturating_sub(signals.up_ms) } else { at_ms };
         let mut note = |kind, summary: String| self.record(at_ms, kind, name, summary);
-        if is_new {
+        if has_restarted {
             note(ChangeKind::Start, format!("{name} started"));
             if !signals.new_settings.is_empty() {
                 note(
@@ -309,25 +312,26 @@ impl Timeline {
                     format!("{name} started with {}", signals.new_settings.join(", ")),
                 );
             }
-        } else if now.zero_ms.abs_diff(previous.zero_ms) >= CLOCK_JUMP_MS {
-            let direction = if now.zero_ms > previous.zero_ms { "forward" } else { "back" };
-            let seconds = (now.zero_ms.abs_diff(previous.zero_ms) + 500) / 1_000;
+        } else if current.clock_base_ms.abs_diff(previous.clock_base_ms) >= CLOCK_JUMP_MS {
+            let direction =
+                if current.clock_base_ms > previous.clock_base_ms { "forward" } else { "back" };
+            let seconds = (current.clock_base_ms.abs_diff(previous.clock_base_ms) + 500) / 1_000;
             note(ChangeKind::Clock, format!("{name}'s clock jumped {seconds} s {direction}"));
         }
-        if now.version != previous.version {
+        if current.version != previous.version {
             note(
                 ChangeKind::Version,
-                format!("{name} runs {} instead of {}", now.version, previous.version),
+                format!("{name} runs {} instead of {}", current.version, previous.version),
             );
         }
-        if now.certificate_expiry_s != previous.certificate_expiry_s {
-            let left_s = now.certificate_expiry_s - (signals.clock_ms / 1_000) as i64;
-            let which = match (now.certificate_expiry_s, left_s) {
+        if current.certificate_expiry_s != previous.certificate_expiry_s {
+            let left_s = current.certificate_expiry_s - (signals.clock_ms / 1_000) as i64;
+            let description = match (current.certificate_expiry_s, left_s) {
                 (0, _) => "no certificate".into(),
                 (_, ..=0) => "a new certificate, which has expired".into(),
                 _ => format!("a new certificate, valid for {} days", left_s / 86_400),
             };
-            note(ChangeKind::Certificate, format!("{name} presents {which}"));
+            note(ChangeKind::Certificate, format!("{name} presents {description}"));
         }
     }
 
@@ -342,8 +346,8 @@ impl Timeline {
                 format!(" for {}", pattern.keys)
             };
             let summary = format!("{} began to send many {}{keys}", pattern.client, pattern.call);
-            let has_room = self.loads.len() < OBJECTS_MAX || self.loads.contains_key(&summary);
-            if has_room && self.loads.insert(summary.clone(), at_ms).is_none() {
+            let has_capacity = self.loads.len() < OBJECTS_MAX || self.loads.contains_key(&summary);
+            if has_capacity && self.loads.insert(summary.clone(), at_ms).is_none() {
                 self.record(at_ms, ChangeKind::Load, &pattern.client, summary);
             }
         }
@@ -356,26 +360,26 @@ mod tests {
     use crate::diagnosis::tests::cluster;
     use crate::signals::{ClientPattern, NodeExit};
 
-    fn words(timeline: &Timeline) -> Vec<&str> {
-        timeline.changes.iter().map(|change| &*change.what).collect()
+    fn summaries(timeline: &Timeline) -> Vec<&str> {
+        timeline.changes.iter().map(|change| &*change.summary).collect()
     }
 
     #[test]
     fn timeline_records_added_changed_and_removed_objects() {
         let mut timeline = Timeline::default();
-        let mut observe = |at, all: &[(&str, &str)]| {
-            let all = all.iter().map(|(object, state)| ((*object).into(), (*state).into()));
-            timeline.observe_objects(at, ChangeKind::Deployment, all.collect());
+        let mut observe = |at_ms, all: &[(&str, &str)]| {
+            let objects = all.iter().map(|(object, state)| ((*object).into(), (*state).into()));
+            timeline.observe_objects(at_ms, ChangeKind::Deployment, objects.collect());
         };
         observe(1, &[("db", "version 1"), ("web", "version 1")]);
         observe(2, &[("db", "version 1"), ("web", "version 1")]);
         observe(3, &[("api", "version 1"), ("web", "version 2")]);
-        let all = [
+        let expected = [
             "Deployment api is new: version 1",
             "Deployment web: version 2 (before: version 1)",
             "Deployment db was removed",
         ];
-        assert_eq!(words(&timeline), all);
+        assert_eq!(summaries(&timeline), expected);
     }
 
     #[test]
@@ -383,7 +387,7 @@ mod tests {
         let (mut timeline, mut nodes) = (Timeline::default(), cluster());
         timeline.observe_nodes(1_000, &nodes);
         let before = nodes[1].signals.take().expect("the node has signals");
-        nodes[1].ended = Some(NodeExit { why: GRACEFUL_STOP.into(), ago_ms: 500 });
+        nodes[1].exit = Some(NodeExit { reason: GRACEFUL_STOP.into(), ago_ms: 500 });
         (2..4).for_each(|s| timeline.observe_nodes(s * 1_000, &nodes));
         nodes[1].signals = Some(Signals {
             started_ms: 7,
@@ -406,7 +410,7 @@ mod tests {
             "n3's clock jumped 37 s forward",
             "a began to send many KV/Put",
         ];
-        assert_eq!(words(&timeline), expected);
+        assert_eq!(summaries(&timeline), expected);
         assert_eq!((timeline.changes[0].at_ms, timeline.changes[1].at_ms), (1_500, 4_200));
     }
 
@@ -425,7 +429,7 @@ mod tests {
             "Deployment a was rolled back from version 2",
             "File f was written by ann",
         ];
-        assert_eq!(words(&timeline), expected);
+        assert_eq!(summaries(&timeline), expected);
         let verdicts = [ServiceVerdict { origin: "a".into(), ..ServiceVerdict::default() }];
         for (at_ms, count) in [(2 * VERDICT_LAG_MS, 0), (VERDICT_LAG_MS, 1)] {
             timeline.observe_verdicts(at_ms, &verdicts);

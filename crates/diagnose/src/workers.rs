@@ -6,7 +6,7 @@ use crate::jobs::leader_jobs;
 use crate::signals::Node;
 use serde::{Deserialize, Serialize};
 
-/// The time a member that answers has to register for jobs again, s.
+/// The grace period for a responsive member to register for jobs again, s.
 const MEMBER_GRACE_S: u64 = 30;
 /// A disk with this much free space is not full, even with the largest reserve.
 const FULL_FREE_BYTES_MAX: u64 = 2 << 30;
@@ -18,7 +18,8 @@ pub struct FaultyWorkers {
     /// Their number.
     pub count: u64,
     /// The most recent ones, each with the duration of its fault, s; 0 if unknown.
-    pub named: Vec<(String, u64)>,
+    #[serde(rename = "named")]
+    pub recent: Vec<(String, u64)>,
 }
 
 impl FaultyWorkers {
@@ -33,39 +34,41 @@ pub(crate) fn incidents(nodes: &[Node], known: &[Incident]) -> Vec<Incident> {
     let Some(jobs) = leader_jobs(nodes) else { return Vec::new() };
     let member = |name: &str| nodes.iter().find(|node| node.name == name);
     let mut incidents = Vec::new();
-    for (name, for_s) in &jobs.lost_workers.named {
-        // The rules for members know more about one that is silent, restarting or cut off.
+    for (name, for_s) in &jobs.lost_workers.recent {
+        // The member rules give a better diagnosis for a member that is silent, restarting or cut
+        // off.
         let is_unexplained = |node: &Node| {
             let up_s = node.signals.as_ref().map_or(0, |signals| signals.up_ms / 1_000);
             up_s.min(*for_s) >= MEMBER_GRACE_S
-                && !known.iter().any(|incident| hides_loss(incident, name))
+                && !known.iter().any(|incident| involves_member(incident, name))
         };
         if member(name).is_none_or(is_unexplained) {
-            incidents.push(lost(name, *for_s, jobs.lost_workers.count));
+            incidents.push(lost_worker_incident(name, *for_s, jobs.lost_workers.count));
         }
     }
-    for (name, for_s) in &jobs.full_workers.named {
+    for (name, for_s) in &jobs.full_workers.recent {
         let is_same =
             |incident: &Incident| incident.node == *name && incident.cause == Cause::DiskNearlyFull;
         // A member's own measurement is more recent than the leader's view.
-        let is_short = |node: &Node| {
+        let is_low_on_space = |node: &Node| {
             let disk = node.signals.as_ref().and_then(|signals| signals.disk);
             disk.is_some_and(|(free, _)| free < FULL_FREE_BYTES_MAX)
         };
-        if member(name).is_none_or(is_short) && !known.iter().any(is_same) {
-            incidents.push(full(name, *for_s, jobs.full_workers.count));
+        if member(name).is_none_or(is_low_on_space) && !known.iter().any(is_same) {
+            incidents.push(disk_full_incident(name, *for_s, jobs.full_workers.count));
         }
     }
     incidents
 }
 
 /// Returns whether the incident is about this member or one of its links.
-fn hides_loss(incident: &Incident, member: &str) -> bool {
+fn involves_member(incident: &Incident, member: &str) -> bool {
     format!("-{}-", incident.node).contains(&format!("-{member}-"))
 }
 
-fn lost(name: &str, for_s: u64, count: u64) -> Incident {
-    let mut evidence = vec![format!("its session ended{} without a clean stop", ago(for_s))];
+fn lost_worker_incident(name: &str, duration_s: u64, count: u64) -> Incident {
+    let mut evidence =
+        vec![format!("its session ended{} without a clean stop", format_since(duration_s))];
     if count > 1 {
         evidence.push(format!("{count} workers are lost: see whether they share a rack or a link"));
     }
@@ -75,9 +78,10 @@ fn lost(name: &str, for_s: u64, count: u64) -> Incident {
     Incident {
         cause: Cause::WorkerLost,
         node: name.to_owned(),
-        what: format!("The worker {name} is lost: it is dead or cut off"),
+        summary: format!("The worker {name} is lost: it is dead or cut off"),
         certainty: Certainty::Certain,
-        harm: "it gets no new tasks, and its tasks must be rescheduled on other nodes".into(),
+        impact: "the worker gets no new tasks, and its tasks must be rescheduled on other nodes"
+            .into(),
         evidence,
         remedy: format!(
             "check {name}'s machine, its log and its network, and start it again; if it is retired, run \
@@ -88,10 +92,10 @@ fn lost(name: &str, for_s: u64, count: u64) -> Incident {
     }
 }
 
-fn full(name: &str, for_s: u64, count: u64) -> Incident {
+fn disk_full_incident(name: &str, duration_s: u64, count: u64) -> Incident {
     let mut evidence = vec![format!(
         "its free space fell to the reserve{}, and it has no old output or images left to evict",
-        ago(for_s)
+        format_since(duration_s)
     )];
     if count > 1 {
         evidence.push(format!("{count} workers have a full disk"));
@@ -99,19 +103,19 @@ fn full(name: &str, for_s: u64, count: u64) -> Incident {
     Incident {
         cause: Cause::WorkerDiskFull,
         node: name.to_owned(),
-        what: format!("The worker {name} has a full disk"),
+        summary: format!("The worker {name} has a full disk"),
         certainty: Certainty::Certain,
-        harm: "it gets no new tasks, and the output of its running tasks is lost".into(),
+        impact: "the worker gets no new tasks, and the output of its running tasks is lost".into(),
         evidence,
         remedy: format!(
-            "free space on the disk with {name}'s data directory; it then accepts tasks again automatically"
+            "free space on the disk that holds {name}'s data directory; the worker then accepts tasks again automatically"
         ),
         since_ms: None,
         change: None,
     }
 }
 
-fn ago(seconds: u64) -> String {
+fn format_since(seconds: u64) -> String {
     match seconds {
         0 => String::new(),
         1..120 => format!(" {seconds} s ago"),
@@ -126,8 +130,8 @@ mod tests {
     use crate::{JobSignals, Signals, analyze};
 
     fn faulty(names: &[&str], for_s: u64) -> FaultyWorkers {
-        let named = names.iter().map(|name| ((*name).to_owned(), for_s)).collect();
-        FaultyWorkers { count: names.len() as u64, named }
+        let recent = names.iter().map(|name| ((*name).to_owned(), for_s)).collect();
+        FaultyWorkers { count: names.len() as u64, recent }
     }
 
     /// Returns the member `n1`, which leads and has run for an hour.
@@ -149,16 +153,16 @@ mod tests {
         let incident = &diagnosis.incidents[0];
         assert_eq!(incident.evidence, ["its session ended 5 min ago without a clean stop"]);
         assert!(incident.remedy.contains("`synod job forget-node w1`"), "{}", incident.remedy);
-        assert!(lost("a;b", 0, 1).remedy.contains("`synod job forget-node NAME`"));
+        assert!(lost_worker_incident("a;b", 0, 1).remedy.contains("`synod job forget-node NAME`"));
     }
 
     #[test]
     fn member_that_runs_jobs_is_reported_once() {
-        let silent = Node { id: "2".into(), name: "n2".into(), ..Node::default() };
-        let nodes = [leader(faulty(&["n2"], 300), faulty(&["n1"], 300)), silent];
-        let known = [Incident { cause: Cause::DiskNearlyFull, ..full("n1", 0, 1) }];
+        let silent_node = Node { id: "2".into(), name: "n2".into(), ..Node::default() };
+        let nodes = [leader(faulty(&["n2"], 300), faulty(&["n1"], 300)), silent_node];
+        let known = [Incident { cause: Cause::DiskNearlyFull, ..disk_full_incident("n1", 0, 1) }];
         assert!(incidents(&nodes, &known).is_empty());
-        assert_eq!(incidents(&nodes, &[]), [full("n1", 300, 1)]);
+        assert_eq!(incidents(&nodes, &[]), [disk_full_incident("n1", 300, 1)]);
     }
 
     #[test]
@@ -167,6 +171,12 @@ mod tests {
             incidents(&[leader(faulty(&["n1"], for_s), FaultyWorkers::default())], known).len()
         };
         assert_eq!([count(5, &[]), count(MEMBER_GRACE_S, &[])], [0, 1]);
-        assert_eq!(count(300, &[Incident { cause: Cause::LinkCut, ..lost("n1-n2", 0, 1) }]), 0);
+        assert_eq!(
+            count(
+                300,
+                &[Incident { cause: Cause::LinkCut, ..lost_worker_incident("n1-n2", 0, 1) }]
+            ),
+            0
+        );
     }
 }

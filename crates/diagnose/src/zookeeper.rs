@@ -24,15 +24,16 @@ fn session_remedy(client: &str) -> String {
 }
 
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
-    let refusing = reporting(nodes).filter(|(_, signals)| !signals.zookeeper.no_session.is_empty());
+    let refusing =
+        reporting(nodes).filter(|(_, signals)| !signals.zookeeper.refusal_reason.is_empty());
     let refused = refusing.map(|(node, signals)| Incident {
         cause: Cause::ZookeeperRefuses,
         node: node.name.clone(),
-        what: format!("ZooKeeper clients cannot open sessions on {}", node.name),
+        summary: format!("ZooKeeper clients cannot open sessions on {}", node.name),
         certainty: Certainty::Certain,
-        harm: "clients that need a new session cannot work".into(),
-        evidence: vec![signals.zookeeper.no_session.clone()],
-        remedy: "fix that cause; the clients retry automatically".into(),
+        impact: "clients that need a new session cannot work".into(),
+        evidence: vec![signals.zookeeper.refusal_reason.clone()],
+        remedy: "fix the reported error; the clients retry automatically".into(),
         since_ms: None,
         change: None,
     });
@@ -40,9 +41,9 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     let lost = losing.map(|(client, count)| Incident {
         cause: Cause::ZookeeperSessionsLost,
         node: client.into(),
-        what: format!("{client} repeatedly loses its ZooKeeper session"),
+        summary: format!("{client} repeatedly loses its ZooKeeper session"),
         certainty: Certainty::Certain,
-        harm: "its ephemeral nodes are deleted each time, so it loses its locks and leaderships"
+        impact: "its ephemeral nodes are deleted each time, so it loses its locks and leaderships"
             .into(),
         evidence: vec![format!("it reconnected {count} times after its session had expired")],
         remedy: session_remedy(client),
@@ -56,12 +57,12 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let reports = || reporting(nodes).map(|(_, signals)| &signals.zookeeper);
     let isolated = count_expiries(nodes).into_iter().filter(|(_, count)| *count < EXPIRIES_MIN);
     let isolated = isolated.map(|(client, _)| Warning {
-        what: format!("{client} has lost a ZooKeeper session"),
+        summary: format!("{client} has lost a ZooKeeper session"),
         remedy: session_remedy(client),
     });
-    let unsupported: BTreeSet<_> = reports().flat_map(|of| &of.unsupported).collect();
+    let unsupported: BTreeSet<_> = reports().flat_map(|report| &report.unsupported).collect();
     let unsupported = unsupported.into_iter().map(|(client, feature)| Warning {
-        what: format!(
+        summary: format!(
             "The ZooKeeper client at {client} requests an unsupported feature: {feature}"
         ),
         remedy:
@@ -69,9 +70,9 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
              features"
                 .into(),
     });
-    let unknown: BTreeSet<_> = reports().flat_map(|of| &of.unknown).collect();
+    let unknown: BTreeSet<_> = reports().flat_map(|report| &report.unauthenticated).collect();
     let unknown = unknown.into_iter().map(|client| Warning {
-        what: format!(
+        summary: format!(
             "The ZooKeeper client at {client} is refused: it presents no user certificate"
         ),
         remedy: "create one with `synod certificate`, and configure the client for TLS".into(),

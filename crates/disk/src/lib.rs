@@ -36,7 +36,8 @@ pub fn reserve(total: u64) -> u64 {
 pub enum WriteClass {
     /// Job output and the recorder. They leave the reserve.
     Logs,
-    /// Objects and unpacked images. They leave a quarter more, so that uploads do not silence jobs.
+    /// Objects and unpacked images. They leave 1.25 times the reserve, so that uploads cannot block
+    /// job output.
     Bulk,
 }
 
@@ -57,7 +58,7 @@ impl DiskSpace {
         Ok(DiskSpace { total: bytes(disk.f_blocks), free: bytes(disk.f_bavail) })
     }
 
-    fn floor(self, class: WriteClass) -> u64 {
+    fn min_free(self, class: WriteClass) -> u64 {
         match class {
             WriteClass::Logs => reserve(self.total),
             WriteClass::Bulk => reserve(self.total) / 4 * 5,
@@ -66,13 +67,15 @@ impl DiskSpace {
 
     /// Returns the bytes that writes of this class may still use without an eviction.
     pub fn available(self, class: WriteClass) -> u64 {
-        self.free.saturating_sub(self.floor(class))
+        self.free.saturating_sub(self.min_free(class))
     }
 
-    /// Returns whether job output cannot be written. A disk that was full stays so until it has a wider
-    /// margin, so that the answer does not flap. [`keep_headroom`] evicts for more than that margin.
+    /// Returns whether job output cannot be written. A full disk needs a wider margin to count as
+    /// not full again (hysteresis), so that the result does not flap. [`keep_headroom`] frees more
+    /// than that margin.
     pub fn is_full(self, was_full: bool) -> bool {
-        // Writes are refused whole, so refusals leave a little more than the reserve free.
+        // A write is refused as a whole, so a full disk still has slightly more than the reserve
+        // free.
         let margin = reserve(self.total) / if was_full { 16 } else { 128 };
         self.shortfall(WriteClass::Logs, margin) > 0
     }
@@ -80,7 +83,7 @@ impl DiskSpace {
     /// Returns how many more bytes must be free for this write. Some network file systems report no size;
     /// they have no budget.
     fn shortfall(self, class: WriteClass, bytes: u64) -> u64 {
-        let needed = self.floor(class).saturating_add(bytes.max(1));
+        let needed = self.min_free(class).saturating_add(bytes.max(1));
         if self.total == 0 { 0 } else { needed.saturating_sub(self.free) }
     }
 }
@@ -130,31 +133,31 @@ pub fn claim(dir: &Path, class: WriteClass, bytes: u64) -> io::Result<SpaceClaim
     // Concurrent writers must not all count on the same free bytes.
     let total_claimed = CLAIMED.fetch_add(bytes, Relaxed).saturating_add(bytes);
     let claim = SpaceClaim(bytes);
-    let space = make_room(dir, class, |_| total_claimed)?;
+    let space = evict_until_available(dir, class, |_| total_claimed)?;
     if space.shortfall(class, total_claimed) == 0 {
         return Ok(claim);
     }
     let message = format!(
         "the disk is full: {} MiB are free, and {} MiB are reserved for the keyspace",
         space.free >> 20,
-        space.floor(class) >> 20
+        space.min_free(class) >> 20
     );
     Err(io::Error::new(io::ErrorKind::StorageFull, message))
 }
 
-/// Evicts cached data ahead of need, for writers in other processes, which cannot evict it. Returns the
-/// space that is left. May block.
+/// Evicts cached data proactively, because writers in other processes cannot evict it. Returns the
+/// remaining space. May block.
 pub fn keep_headroom(dir: &Path) -> io::Result<DiskSpace> {
-    make_room(dir, WriteClass::Logs, |space| reserve(space.total) / 8)
+    evict_until_available(dir, WriteClass::Logs, |space| reserve(space.total) / 8)
 }
 
 /// Evicts entries on the file system of `dir` until there is enough space or none are left.
-fn make_room(
+fn evict_until_available(
     dir: &Path,
     class: WriteClass,
-    wanted: impl Fn(DiskSpace) -> u64,
+    required_bytes: impl Fn(DiskSpace) -> u64,
 ) -> io::Result<DiskSpace> {
-    let shortfall = |space: DiskSpace| space.shortfall(class, wanted(space));
+    let shortfall = |space: DiskSpace| space.shortfall(class, required_bytes(space));
     let space = DiskSpace::measure(dir)?;
     if shortfall(space) == 0 {
         return Ok(space);
@@ -194,7 +197,7 @@ fn evict_oldest(
         if missing == 0 {
             break;
         }
-        // Output is not given up for an upload that would be refused anyway.
+        // Do not evict job output for an upload that would be refused anyway.
         if class == WriteClass::Bulk && unique_bytes.is_some() && unique < missing {
             continue;
         }

@@ -28,7 +28,7 @@ impl AuthorityFilter {
     pub fn feed(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         self.0.extend_from_slice(bytes);
         let mut rest = &self.0[..];
-        let ended = loop {
+        let is_done = loop {
             let [a, b, c, kind, ..] = *rest else { break false };
             let length = usize::from(a) << 16 | usize::from(b) << 8 | usize::from(c);
             if length > FRAME_MAX {
@@ -50,10 +50,10 @@ impl AuthorityFilter {
         };
         let rest = rest.to_vec();
         self.0 = rest;
-        if ended {
+        if is_done {
             out.append(&mut self.0);
         }
-        ended
+        is_done
     }
 
     /// Returns the buffered incomplete frame.
@@ -66,10 +66,10 @@ impl AuthorityFilter {
 /// parsed.
 fn repair_frame(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = frame[4];
-    let mut at = FRAME_HEAD;
-    at += usize::from(flags & PADDED != 0);
-    at += if flags & PRIORITY != 0 { 5 } else { 0 };
-    let (from, to) = find_authority(frame, at)?;
+    let mut offset = FRAME_HEAD;
+    offset += usize::from(flags & PADDED != 0);
+    offset += if flags & PRIORITY != 0 { 5 } else { 0 };
+    let (from, to) = find_authority(frame, offset)?;
     let (length, text) = decode_integer(frame, from, 7)?;
     let text = frame.get(text..text + length)?;
     let name = if frame[from] & 0x80 == 0 { text.to_vec() } else { decode_huffman(text)? };
@@ -84,52 +84,52 @@ fn repair_frame(frame: &[u8]) -> Option<Vec<u8>> {
     Some([&length[1..], &frame[3..FRAME_HEAD], &repaired].concat())
 }
 
-/// Returns the byte range of the `find_authority` value in a header block.
-fn find_authority(block: &[u8], mut at: usize) -> Option<(usize, usize)> {
-    let string = |at: usize| {
-        let (length, text) = decode_integer(block, at, 7)?;
+/// Returns the byte range of the `authority` value in a header block.
+fn find_authority(block: &[u8], mut pos: usize) -> Option<(usize, usize)> {
+    let string_end = |pos: usize| {
+        let (length, text) = decode_integer(block, pos, 7)?;
         Some(text + length)
     };
-    while at < block.len() {
-        let bits = match block[at] {
+    while pos < block.len() {
+        let bits = match block[pos] {
             // Skip an indexed field or a table size update.
             0x80.. => {
-                at = decode_integer(block, at, 7)?.1;
+                pos = decode_integer(block, pos, 7)?.1;
                 continue;
             }
             0x20..=0x3f => {
-                at = decode_integer(block, at, 5)?.1;
+                pos = decode_integer(block, pos, 5)?.1;
                 continue;
             }
             0x40..=0x7f => 6,
             _ => 4,
         };
-        let (name, mut value) = decode_integer(block, at, bits)?;
+        let (name, mut value) = decode_integer(block, pos, bits)?;
         if name == 0 {
-            value = string(value)?;
+            value = string_end(value)?;
         }
-        at = string(value)?;
+        pos = string_end(value)?;
         if name == AUTHORITY {
-            return (at <= block.len()).then_some((value, at));
+            return (pos <= block.len()).then_some((value, pos));
         }
     }
     None
 }
 
 /// Decodes an HPACK integer with a `bits`-bit prefix, and returns it with its end offset.
-fn decode_integer(block: &[u8], mut at: usize, bits: u32) -> Option<(usize, usize)> {
+fn decode_integer(block: &[u8], mut pos: usize, bits: u32) -> Option<(usize, usize)> {
     let max = (1_usize << bits) - 1;
-    let mut number = usize::from(*block.get(at)?) & max;
-    at += 1;
+    let mut number = usize::from(*block.get(pos)?) & max;
+    pos += 1;
     if number < max {
-        return Some((number, at));
+        return Some((number, pos));
     }
     for shift in [0, 7, 14] {
-        let byte = usize::from(*block.get(at)?);
-        at += 1;
+        let byte = usize::from(*block.get(pos)?);
+        pos += 1;
         number += (byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
-            return Some((number, at));
+            return Some((number, pos));
         }
     }
     None
@@ -183,13 +183,13 @@ fn decode_huffman(encoded: &[u8]) -> Option<Vec<u8>> {
 /// Returns a valid authority of the same length, preserving the port.
 fn sanitize(name: &[u8]) -> Vec<u8> {
     let port = name.iter().rposition(|b| *b == b':');
-    let port = port.filter(|at| name[at + 1..].iter().all(u8::is_ascii_digit));
-    let plain = |(at, b): (usize, &u8)| match b {
-        b':' if Some(at) == port => b':',
+    let port = port.filter(|pos| name[pos + 1..].iter().all(u8::is_ascii_digit));
+    let sanitize = |(pos, b): (usize, &u8)| match b {
+        b':' if Some(pos) == port => b':',
         b if b.is_ascii_alphanumeric() || *b == b'.' => *b,
         _ => b'-',
     };
-    name.iter().enumerate().map(plain).collect()
+    name.iter().enumerate().map(sanitize).collect()
 }
 
 #[cfg(test)]
@@ -210,7 +210,7 @@ mod tests {
         [&[name.len() as u8][..], name.as_bytes()].concat()
     }
 
-    fn passed(sent: &[u8], piece: usize) -> Vec<u8> {
+    fn run_filter(sent: &[u8], piece: usize) -> Vec<u8> {
         let (mut beginning, mut out, mut ended) = (AuthorityFilter::default(), Vec::new(), false);
         for bytes in sent.chunks(piece) {
             match ended {
@@ -232,9 +232,9 @@ mod tests {
             ("a.example:80", "a.example:80"),
         ] {
             assert!(Authority::try_from(wanted).is_ok(), "{wanted}");
-            let whole = |name| [&settings[..], &request(&text(name)), &data].concat();
+            let full_stream = |name| [&settings[..], &request(&text(name)), &data].concat();
             for piece in [1, 7, 1_000] {
-                assert_eq!(passed(&whole(name), piece), whole(wanted), "{name}");
+                assert_eq!(run_filter(&full_stream(name), piece), full_stream(wanted), "{name}");
             }
         }
     }
@@ -250,17 +250,17 @@ mod tests {
                 let found = HUFFMAN_TABLE.iter().find_map(|(bits, first, all)| {
                     Some((*bits, first + all.iter().position(|b| b == c)? as u32))
                 });
-                let (bits, code) = found.expect("an exit code");
+                let (bits, code) = found.unwrap();
                 format!("{code:0width$b}", width = bits as usize)
             };
             text.as_bytes().iter().map(code).collect::<String>()
         };
-        let mut all = bits("http://127.0.0.1:2379");
-        all.extend(std::iter::repeat_n('1', (8 - all.len() % 8) % 8));
-        let byte = |at: usize| u8::from_str_radix(&all[at..at + 8], 2).expect("bits");
-        let encoded: Vec<u8> = (0..all.len()).step_by(8).map(byte).collect();
+        let mut bit_string = bits("http://127.0.0.1:2379");
+        bit_string.extend(std::iter::repeat_n('1', (8 - bit_string.len() % 8) % 8));
+        let byte = |pos: usize| u8::from_str_radix(&bit_string[pos..pos + 8], 2).unwrap();
+        let encoded: Vec<u8> = (0..bit_string.len()).step_by(8).map(byte).collect();
         let encoded = [&[0x80 | encoded.len() as u8][..], &encoded].concat();
-        assert_eq!(passed(&request(&encoded), 5), request(&text("http---127.0.0.1:2379")));
+        assert_eq!(run_filter(&request(&encoded), 5), request(&text("http---127.0.0.1:2379")));
     }
 
     #[test]
@@ -272,7 +272,7 @@ mod tests {
             b"\xff\xff\xff\x01\x00\x00\x00\x00\x01".to_vec(),
             b"\x00\x00".to_vec(),
         ] {
-            assert_eq!(passed(&sent, 3), sent);
+            assert_eq!(run_filter(&sent, 3), sent);
         }
     }
 }

@@ -127,7 +127,7 @@ impl fmt::Display for BodyError {
                     "timed out reading the request body: too little data arrived in {seconds} s"
                 )
             }
-            BodyError::Broken(e) => write!(f, "reading the request: {e}"),
+            BodyError::Broken(e) => write!(f, "cannot read the request: {e}"),
         }
     }
 }
@@ -159,8 +159,9 @@ impl Default for BodyProgress {
 impl BodyProgress {
     /// Returns the timeout for the next frame.
     fn next_timeout(&self) -> Duration {
-        let until = BODY_IDLE_TIMEOUT + Duration::from_secs(self.bytes / MIN_BYTES_PER_SECOND);
-        until.saturating_sub(self.started.elapsed()).min(BODY_IDLE_TIMEOUT)
+        let time_budget =
+            BODY_IDLE_TIMEOUT + Duration::from_secs(self.bytes / MIN_BYTES_PER_SECOND);
+        time_budget.saturating_sub(self.started.elapsed()).min(BODY_IDLE_TIMEOUT)
     }
 
     /// Returns the body's next frame, subject to the timeout.

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The most that is buffered for one connection.
+/// Maximum bytes buffered per connection.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 /// Writes of this size fill whole TCP segments, and are not copied.
 const DIRECT_WRITE_BYTES: usize = 16 << 10;
@@ -170,13 +170,13 @@ mod tests {
         let connection = async {
             for responses in [10, 1] {
                 for _ in 0..responses {
-                    stream.write_all(&[0; 300]).await.expect("buffered");
-                    stream.flush().await.expect("deferred");
+                    stream.write_all(&[0; 300]).await.unwrap();
+                    stream.flush().await.unwrap();
                 }
                 tokio::task::yield_now().await;
             }
         };
-        flusher.drive(connection).await.expect("flushed");
+        flusher.drive(connection).await.unwrap();
         assert_eq!(lock(&flusher.0).stream.0, [3_000, 300]);
     }
 
@@ -189,7 +189,7 @@ mod tests {
             let (mut rest, mut sizes) = (&sent[..], [7, 9_000, 300, 15_000, 40_000].iter().cycle());
             while let Some(&size) = sizes.next().filter(|_| !rest.is_empty()) {
                 let chunk = rest.split_off(..size.min(rest.len())).expect("in range");
-                stream.write_all(chunk).await.expect("written");
+                stream.write_all(chunk).await.unwrap();
                 assert!(lock(&flusher.0).buffer.len() <= BUFFER_BYTES_MAX);
             }
         };
@@ -202,7 +202,7 @@ mod tests {
     async fn failed_flush_ends_the_connection() {
         let (mut stream, flusher) = coalesce_writes(duplex(10).0);
         let connection = async {
-            stream.write_all(b"response").await.expect("buffered");
+            stream.write_all(b"response").await.unwrap();
             std::future::pending::<()>().await;
         };
         let error = flusher.drive(connection).await.expect_err("the peer is gone");

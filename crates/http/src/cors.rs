@@ -21,7 +21,7 @@ pub(crate) fn allowed_origin(origins: &[String], headers: &HeaderMap) -> Option<
 /// `CrossOriginProtection` in Go's net/http.
 pub(crate) fn is_cross_origin(origins: &[String], headers: &HeaderMap) -> bool {
     let text = |name: &HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
-    let foreign = match text(&SEC_FETCH_SITE) {
+    let is_cross_origin = match text(&SEC_FETCH_SITE) {
         Some("same-origin" | "none") => false,
         Some(_) => true,
         // Browsers send `Sec-Fetch-Site` only to trustworthy origins. Non-browser clients send no
@@ -31,7 +31,7 @@ pub(crate) fn is_cross_origin(origins: &[String], headers: &HeaderMap) -> bool {
             host.is_none() || host != text(&HOST)
         }),
     };
-    foreign && allowed_origin(origins, headers).is_none()
+    is_cross_origin && allowed_origin(origins, headers).is_none()
 }
 
 /// Sets the CORS response headers.
@@ -39,8 +39,8 @@ pub(crate) fn set_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-    let sent = HeaderValue::from_static("accept, content-type, authorization");
-    headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, sent);
+    let allowed_headers = HeaderValue::from_static("accept, content-type, authorization");
+    headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, allowed_headers);
 }
 
 #[cfg(test)]
@@ -70,20 +70,21 @@ mod tests {
 
     #[test]
     fn only_allowed_origins_get_cors_header() {
-        let of = |origin: &'static str| {
+        let origin_headers = |origin: &'static str| {
             HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(origin))])
         };
-        let one = ["http://a.example".to_owned()];
+        let allowlist = ["http://a.example".to_owned()];
         assert_eq!(
             allowed_origin(&["*".to_owned()], &HeaderMap::new()).expect("the origin is allowed"),
             "*"
         );
         assert_eq!(
-            allowed_origin(&one, &of("http://a.example")).expect("the origin is allowed"),
+            allowed_origin(&allowlist, &origin_headers("http://a.example"))
+                .expect("the origin is allowed"),
             "http://a.example"
         );
-        assert_eq!(allowed_origin(&one, &of("http://b.example")), None);
-        assert_eq!(allowed_origin(&one, &HeaderMap::new()), None);
-        assert_eq!(allowed_origin(&[], &of("http://a.example")), None);
+        assert_eq!(allowed_origin(&allowlist, &origin_headers("http://b.example")), None);
+        assert_eq!(allowed_origin(&allowlist, &HeaderMap::new()), None);
+        assert_eq!(allowed_origin(&[], &origin_headers("http://a.example")), None);
     }
 }

@@ -17,12 +17,14 @@ const COMPRESSIBLE_TYPES: [&str; 4] =
 
 /// Compresses a response if the client accepts gzip and the body benefits.
 pub(crate) async fn compress_response(
-    takes_gzip: bool,
+    client_accepts_gzip: bool,
     response: Response<Body>,
 ) -> Response<Body> {
-    let kind = response.headers().get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
-    let is_text =
-        kind.is_none_or(|kind| COMPRESSIBLE_TYPES.iter().any(|text| kind.starts_with(text)));
+    let content_type =
+        response.headers().get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+    let is_text = content_type.is_none_or(|content_type| {
+        COMPRESSIBLE_TYPES.iter().any(|text| content_type.starts_with(text))
+    });
     let is_encoded = response.headers().contains_key(header::CONTENT_ENCODING);
     let (mut head, body) = response.into_parts();
     let text = match body {
@@ -30,7 +32,7 @@ pub(crate) async fn compress_response(
         body => return Response::from_parts(head, body),
     };
     head.headers.insert(header::VARY, HeaderValue::from_static("accept-encoding"));
-    if !takes_gzip {
+    if !client_accepts_gzip {
         return Response::from_parts(head, text.into());
     }
     let original = text.clone();

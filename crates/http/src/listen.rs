@@ -23,7 +23,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::task::JoinHandle;
 
 /// The timeout for request headers, which is also the idle timeout between requests. It exceeds the
-/// one-minute interval of monitoring.
+/// one-minute interval at which monitoring polls.
 pub const HEADER_TIMEOUT: Duration = Duration::from_secs(75);
 /// The timeout for a stalled request body.
 pub const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -75,12 +75,12 @@ pub struct ListenConfig {
     /// The name of the setting with this address, for error messages.
     pub setting: &'static str,
     /// The paths to serve.
-    pub serves: ServedPaths,
+    pub served_paths: ServedPaths,
 }
 
 impl From<SocketAddr> for ListenConfig {
     fn from(address: SocketAddr) -> ListenConfig {
-        ListenConfig { address, tls: None, setting: "", serves: ServedPaths::All }
+        ListenConfig { address, tls: None, setting: "", served_paths: ServedPaths::All }
     }
 }
 
@@ -117,7 +117,7 @@ impl InProcess {
     }
 
     fn open(&self, caller: Caller) -> DuplexStream {
-        let (own, other) = tokio::io::duplex(IN_PROCESS_BUFFER_BYTES);
+        let (client_end, other) = tokio::io::duplex(IN_PROCESS_BUFFER_BYTES);
         let router = self.0.clone();
         let service = service_fn(move |request| {
             let (router, caller) = (router.clone(), caller.clone());
@@ -143,7 +143,7 @@ impl InProcess {
                 tracing::debug!(error = %e, "an in-process connection closed");
             }
         });
-        own
+        client_end
     }
 }
 
@@ -160,8 +160,13 @@ impl ServerHandle {
             std::fs::remove_file(path)?;
         }
         let (socket, router) = (UnixListener::bind(path)?, self.router.clone());
-        let listener =
-            Listener { router, tls: None, is_also_plain: false, streams, serves: ServedPaths::All };
+        let listener = Listener {
+            router,
+            tls: None,
+            accepts_plaintext: false,
+            streams,
+            served_paths: ServedPaths::All,
+        };
         self.spawn(accept(Socket::Unix(socket), listener));
         Ok(())
     }
@@ -209,16 +214,17 @@ impl Router {
     ) -> io::Result<ServerHandle> {
         self.stats.set_limits(limits.connections, limits.connections_per_address);
         let router = Arc::new(self);
-        let (stats, own) = (router.stats.clone(), router.clone());
+        let (stats, shared_router) = (router.stats.clone(), router.clone());
         let mut serving =
-            ServerHandle { tasks: Vec::new(), stats, router: own, addresses: Vec::new() };
-        for listen @ ListenConfig { address, tls, setting, serves } in addresses {
+            ServerHandle { tasks: Vec::new(), stats, router: shared_router, addresses: Vec::new() };
+        for listen @ ListenConfig { address, tls, setting, served_paths: serves } in addresses {
             // An address listed both with and without TLS gets one listener that accepts both.
-            let is_twin = |other: &ListenConfig| {
-                let is_same = (other.address, other.serves) == (listen.address, listen.serves);
+            let is_dual_counterpart = |other: &ListenConfig| {
+                let is_same =
+                    (other.address, other.served_paths) == (listen.address, listen.served_paths);
                 is_same && address.port() != 0 && other.tls.is_some() != tls.is_some()
             };
-            let is_also_plain = addresses.iter().any(is_twin);
+            let is_also_plain = addresses.iter().any(is_dual_counterpart);
             if is_also_plain && tls.is_none() {
                 serving.addresses.push(*address);
                 continue;
@@ -243,7 +249,13 @@ impl Router {
                 router.stats.set_tls(tls);
             }
             let (router, tls, streams) = (router.clone(), tls.clone(), limits.streams);
-            let settings = Listener { router, tls, is_also_plain, streams, serves: *serves };
+            let settings = Listener {
+                router,
+                tls,
+                accepts_plaintext: is_also_plain,
+                streams,
+                served_paths: *serves,
+            };
             serving.spawn(accept(Socket::Tcp(listener), settings));
         }
         Ok(serving)
@@ -255,9 +267,9 @@ impl Router {
 struct Listener {
     router: Arc<Router>,
     tls: Option<Arc<Tls>>,
-    is_also_plain: bool,
+    accepts_plaintext: bool,
     streams: u32,
-    serves: ServedPaths,
+    served_paths: ServedPaths,
 }
 
 /// A listening socket.
@@ -288,7 +300,7 @@ async fn accept(socket: Socket, listener: Listener) {
         let (stream, address) = match socket.accept().await {
             Ok(accepted) => accepted,
             Err(e) => {
-                tracing::warn!(error = %e, "accepting a client failed");
+                tracing::warn!(error = %e, "cannot accept a client connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }
@@ -349,7 +361,7 @@ async fn accept_tls(
     let Ok(Ok(1..)) = tokio::time::timeout(HEADER_TIMEOUT, stream.peek(&mut first)).await else {
         return None;
     };
-    listener.tls.take_if(|_| listener.is_also_plain && first != [HANDSHAKE_BYTE]);
+    listener.tls.take_if(|_| listener.accepts_plaintext && first != [HANDSHAKE_BYTE]);
     let Some(tls) = &listener.tls else {
         return Some((Stream::Plain(stream), PeerCertificate::default()));
     };
@@ -372,20 +384,20 @@ fn origin_of(stream: &Stream, client: SocketAddr) -> CallerSlot {
 async fn serve_connection(
     stream: Stream,
     address: SocketAddr,
-    open: ConnectionGuard,
+    guard: ConnectionGuard,
     mut listener: Listener,
 ) {
     let (stats, origin) = (listener.router.stats.clone(), Arc::new(origin_of(&stream, address)));
-    let too_late = async {
+    let drain_deadline = async {
         stats.on_drain().await;
         tokio::time::sleep(FIRST_REQUEST_GRACE).await;
     };
-    let started = tokio::select! {
-        started = establish(stream, address, open, &mut listener) => started,
-        () = too_late => None,
+    let established = tokio::select! {
+        started = establish(stream, address, guard, &mut listener) => started,
+        () = drain_deadline => None,
     };
-    let Some(Established { metered, http2, peer, tls_version }) = started else { return };
-    let Listener { router, streams, tls, serves, .. } = listener;
+    let Some(Established { metered, http2, peer, tls_version }) = established else { return };
+    let Listener { router, streams, tls, served_paths: serves, .. } = listener;
     let certificate = peer
         .serial()
         .map(|serial| Arc::new(ClientCertificate::new(peer.name.clone(), &serial, peer.issued_ms)));
@@ -440,9 +452,9 @@ async fn serve_connection(
     };
     let revoked = async {
         match (&tls, revocation) {
-            (Some(tls), None) => tls.revoked(&peer).await,
+            (Some(tls), None) => tls.wait_revoked(&peer).await,
             (Some(tls), Some(revocation)) => tokio::select! {
-                () = tls.revoked(&peer) => {}
+                () = tls.wait_revoked(&peer) => {}
                 () = revocation => {}
             },
             (None, _) => std::future::pending().await,

@@ -69,12 +69,12 @@ impl Sum {
 struct Window {
     started: Instant,
     kinds: HashMap<LoadKey, Sum>,
-    all: Sum,
+    total: Sum,
 }
 
 impl Default for Window {
     fn default() -> Window {
-        Window { started: Instant::now(), kinds: HashMap::new(), all: Sum::default() }
+        Window { started: Instant::now(), kinds: HashMap::new(), total: Sum::default() }
     }
 }
 
@@ -92,17 +92,22 @@ pub struct LoadTracker {
 /// it is shorter.
 fn leading_segments(path: &[u8], count: usize) -> &[u8] {
     let slashes = path.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');
-    let end = slashes.map(|(at, _)| at + 1).nth(count - 1).unwrap_or(path.len());
+    let end = slashes.map(|(pos, _)| pos + 1).nth(count - 1).unwrap_or(path.len());
     &path[..end.min(KEY_BYTES_MAX)]
 }
 
 /// Returns a key's grouping prefix: its directory up to two levels deep, or the key without a
 /// numeric suffix.
 pub(crate) fn key_prefix(key: &[u8]) -> &[u8] {
-    let two = leading_segments(key, 2);
-    match two.iter().rposition(|byte| *byte == b'/') {
-        Some(at @ 1..) => &two[..=at],
-        _ => &two[..two.iter().rposition(|byte| !byte.is_ascii_digit()).map_or(0, |at| at + 1)],
+    let two_segments = leading_segments(key, 2);
+    match two_segments.iter().rposition(|byte| *byte == b'/') {
+        Some(pos @ 1..) => &two_segments[..=pos],
+        _ => {
+            &two_segments[..two_segments
+                .iter()
+                .rposition(|byte| !byte.is_ascii_digit())
+                .map_or(0, |pos| pos + 1)]
+        }
     }
 }
 
@@ -136,11 +141,11 @@ impl LoadTracker {
 
     fn add(&self, kind: LoadKey, sum: Sum) {
         let mut windows = self.windows();
-        windows.0.all.add(sum);
-        let room = windows.0.kinds.len() < KINDS_MAX;
+        windows.0.total.add(sum);
+        let has_capacity = windows.0.kinds.len() < KINDS_MAX;
         match windows.0.kinds.get_mut(&kind) {
             Some(known) => known.add(sum),
-            None if room => drop(windows.0.kinds.insert(kind, sum)),
+            None if has_capacity => drop(windows.0.kinds.insert(kind, sum)),
             None => {}
         }
     }
@@ -152,14 +157,14 @@ impl LoadTracker {
         let (mut sums, mut total) = (HashMap::new(), Sum::default());
         let since = windows.1.as_ref().unwrap_or(&windows.0).started;
         for window in [Some(&windows.0), windows.1.as_ref()].into_iter().flatten() {
-            total.add(window.all);
+            total.add(window.total);
             for (kind, sum) in &window.kinds {
                 sums.entry(kind).or_insert(Sum::default()).add(*sum);
             }
         }
         let seconds = since.elapsed().as_secs_f64().max(1.0);
         let rates = |sum: Sum| (sum.requests as f64 / seconds, sum.us as f64 / 1e6 / seconds);
-        let load = |(kind, sum): (&LoadKey, Sum)| {
+        let to_client_load = |(kind, sum): (&LoadKey, Sum)| {
             let (rate, in_flight) = rates(sum);
             let client = match kind.user.as_deref().filter(|user| !user.is_empty()) {
                 Some(user) => format!("{user}@{}", kind.from),
@@ -168,14 +173,16 @@ impl LoadTracker {
             let keys = kind.keys.escape_ascii().to_string();
             ClientLoad { client, call: kind.call.clone(), keys, rate, in_flight }
         };
-        let mut found: Vec<ClientLoad> = sums.into_iter().map(load).collect();
+        let mut loads: Vec<ClientLoad> = sums.into_iter().map(to_client_load).collect();
         // Rank by share of request rate plus share of concurrency.
-        let part = |of: f64, total: f64| if total > 0.0 { of / total } else { 0.0 };
+        let share = |part: f64, total: f64| if total > 0.0 { part / total } else { 0.0 };
         let (rate, in_flight) = rates(total);
-        let weight = |load: &ClientLoad| part(load.rate, rate) + part(load.in_flight, in_flight);
-        found.sort_by(|a, b| weight(b).total_cmp(&weight(a)));
-        found.truncate(count);
-        (found, rate, in_flight)
+        let weight = |to_client_load: &ClientLoad| {
+            share(to_client_load.rate, rate) + share(to_client_load.in_flight, in_flight)
+        };
+        loads.sort_by(|a, b| weight(b).total_cmp(&weight(a)));
+        loads.truncate(count);
+        (loads, rate, in_flight)
     }
 
     /// Counts a stream as stalled by its client until the guard is dropped.

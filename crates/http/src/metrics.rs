@@ -17,11 +17,11 @@ pub const METRICS: &[Family] = &[
     ),
     counter(
         "synod_resource_requests_total",
-        "Requests of a service or user for a key prefix, lock or bucket.",
+        "Requests by a service or user for a key prefix, lock or bucket.",
     ),
     counter(
         "synod_resource_request_seconds_total",
-        "Total duration of those requests. For a lock, this is the time spent waiting for it.",
+        "Total duration of requests for a key prefix, lock or bucket. For a lock, this is the time spent waiting for it.",
     ),
     gauge("synod_client_connections", "Open client connections."),
     gauge(
@@ -54,16 +54,16 @@ impl ServerStats {
     /// Writes all metrics. `peers` is the TLS configuration for other members, if any.
     pub fn write_metrics(&self, page: &mut MetricsPage, peers: Option<&Arc<Tls>>) {
         page.describe(METRICS);
-        let calls = self.request_totals();
-        let mut family = |name: &str, value: fn(&RequestTotals) -> f64| {
+        let totals = self.request_totals();
+        let mut write_family = |name: &str, value: fn(&RequestTotals) -> f64| {
             let labels = |api: &str, status: u16| format!("api=\"{api}\",code=\"{status}\"");
             page.samples(
                 name,
-                calls.iter().map(|((api, status), c)| (labels(api, *status), value(c))),
+                totals.iter().map(|((api, status), c)| (labels(api, *status), value(c))),
             );
         };
-        family("synod_http_requests_total", |calls| calls.requests as f64);
-        family("synod_http_request_seconds_total", |calls| calls.us as f64 / 1e6);
+        write_family("synod_http_requests_total", |totals| totals.requests as f64);
+        write_family("synod_http_request_seconds_total", |totals| totals.us as f64 / 1e6);
         self.usage().write_metrics(page);
         page.scalar("synod_client_connections", self.open());
         page.scalar("synod_client_connections_max", self.max_connections());

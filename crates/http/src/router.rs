@@ -29,7 +29,7 @@ fn is_under(path: &str, prefix: &str) -> bool {
 pub type Request = http::Request<Incoming>;
 /// A boxed response future.
 pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
-/// A future that ends when a client has lost permission to stay connected.
+/// A future that resolves when a client's permission to stay connected is revoked.
 pub type RevocationFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The client of a request.
@@ -45,8 +45,7 @@ pub struct Caller {
     pub tls_version: Option<&'static str>,
     /// The identity that the guard authenticated.
     pub identity: Principal,
-    /// The job that has opened the connection, if it runs on this machine. It grants no
-    /// permissions.
+    /// The job that opened the connection, if it runs on this machine. This grants no permissions.
     pub job: Option<Arc<str>>,
 }
 
@@ -62,7 +61,7 @@ impl Rejection {
             ErrorCode::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
             _ => StatusCode::UNAUTHORIZED,
         };
-        let mut response = page(status, &format!("{}\n", self.1));
+        let mut response = text_response(status, &format!("{}\n", self.1));
         if status == StatusCode::UNAUTHORIZED {
             let challenge = HeaderValue::from_static("Basic realm=\"synod\"");
             response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
@@ -72,7 +71,7 @@ impl Rejection {
 }
 
 /// Builds a plain text response.
-fn page(status: StatusCode, text: &str) -> Response<Body> {
+fn text_response(status: StatusCode, text: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(text.to_owned()));
     *response.status_mut() = status;
     response
@@ -90,8 +89,9 @@ pub enum Admission {
 
 /// Returns whether a request is gRPC.
 pub fn is_grpc(headers: &HeaderMap) -> bool {
-    let kind = headers.get(CONTENT_TYPE);
-    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    let content_type = headers.get(CONTENT_TYPE);
+    content_type
+        .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// Requires exactly one `Host` in HTTP/1.1 (RFC 9112, section 3.2). Otherwise a proxy and this
@@ -146,8 +146,8 @@ pub trait Guard: Send + Sync + 'static {
     /// `need`.
     fn admit(&self, request: &Request, need: RequiredAccess, caller: &mut Caller) -> Admission;
 
-    /// Returns a future that ends when the connections with this certificate must be closed, or `None`
-    /// if they never must.
+    /// Returns a future that resolves when connections with this certificate must be closed, or
+    /// `None` if that never happens.
     fn revocation(&self, _certificate: &Arc<ClientCertificate>) -> Option<RevocationFuture> {
         None
     }
@@ -263,7 +263,7 @@ impl Router {
     ) -> Response<Body> {
         if let Err(reason) = check_host(&request) {
             drain_body(request.into_body()).await;
-            return page(StatusCode::BAD_REQUEST, reason);
+            return text_response(StatusCode::BAD_REQUEST, reason);
         }
         let is_grpc = is_grpc(request.headers());
         let lacks_date = !is_grpc && request.version() == Version::HTTP_2;
@@ -274,13 +274,13 @@ impl Router {
         let is_plain_http = !is_grpc && !self.passes_preflights;
         let route = route.filter(|_| serves.includes(path));
         let is_preflight = *request.method() == Method::OPTIONS;
-        let changes = is_plain_http && !is_preflight && !is_read_only(request.method());
+        let is_mutating = is_plain_http && !is_preflight && !is_read_only(request.method());
         // On a restricted listener, other paths get 404 rather than 403.
         let is_served = route.is_some() || serves == ServedPaths::All;
-        if changes && is_served && cors::is_cross_origin(&self.cors, request.headers()) {
+        if is_mutating && is_served && cors::is_cross_origin(&self.cors, request.headers()) {
             drain_body(request.into_body()).await;
             let reason = "cross-origin request denied: allow the origin with the `cors` setting\n";
-            return page(StatusCode::FORBIDDEN, reason);
+            return text_response(StatusCode::FORBIDDEN, reason);
         }
         let admission = if is_preflight || serves != ServedPaths::All {
             Admission::Admit
@@ -288,7 +288,7 @@ impl Router {
             let need = route.map_or(RequiredAccess::Root, |route| (route.permission)(&request));
             self.guard.admit(&request, need, &mut caller)
         };
-        let rejected = match admission {
+        let denial = match admission {
             Admission::Admit => None,
             Admission::Reject(rejection) => Some(rejection),
             Admission::Deferred(found) => found.await.map(|id| caller.identity = id).err(),
@@ -298,7 +298,7 @@ impl Router {
         let has_credentials =
             !is_grpc && request.headers().contains_key(http::header::AUTHORIZATION);
         let account = self.stats.usage().account(&caller);
-        let mut response = match (rejected, route) {
+        let mut response = match (denial, route) {
             (Some(reason), route) => {
                 let rejection = match route {
                     Some(route) => route.api.reject(&request, &reason),
@@ -327,7 +327,7 @@ impl Router {
                 if !is_grpc {
                     drain_body(request.into_body()).await;
                 }
-                page(StatusCode::NOT_FOUND, "404 page not found\n")
+                text_response(StatusCode::NOT_FOUND, "404 page not found\n")
             }
         };
         if has_credentials && response.status() == StatusCode::UNAUTHORIZED
@@ -355,7 +355,7 @@ impl Router {
         compress: bool,
     ) -> Response<Body> {
         let started = Instant::now();
-        let takes_gzip = compress && accepts_gzip(request.headers());
+        let gzip_accepted = compress && accepts_gzip(request.headers());
         let (from, user) = (caller.address.ip(), caller.identity.user().cloned());
         let path = request.uri().path().to_owned();
         let response = route.api.handle(request, caller).await;
@@ -368,6 +368,6 @@ impl Router {
             let (seconds, address) = (us as f64 / 1e6, from);
             tracing::info!(target: "synod::slow", api, seconds, %address, "slow request");
         }
-        if compress { compress_response(takes_gzip, response).await } else { response }
+        if compress { compress_response(gzip_accepted, response).await } else { response }
     }
 }

@@ -39,9 +39,9 @@ pub struct RequestId {
 #[derive(Clone, Debug)]
 pub struct SlowRequest {
     /// The completion time.
-    pub at: SystemTime,
+    pub finished_at: SystemTime,
     /// The duration.
-    pub took: Duration,
+    pub duration: Duration,
     /// The correlation ID.
     pub id: RequestId,
     method: String,
@@ -52,7 +52,7 @@ pub struct SlowRequest {
 
 impl std::fmt::Display for SlowRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (label, seconds) = (self.id.label, self.took.as_secs_f64());
+        let (label, seconds) = (self.id.label, self.duration.as_secs_f64());
         write!(f, "slow request: {} took {seconds:.3} s ({})", self.method, self.code)?;
         if !self.key.is_empty() {
             write!(f, ", key \"{}\"", self.key)?;
@@ -77,14 +77,14 @@ pub struct SlowLog {
 
 struct SlowState {
     recent: VecDeque<SlowRequest>,
-    rate: LogLimiter,
+    limiter: LogLimiter,
 }
 
 impl SlowLog {
     /// Creates a tracker with a threshold of `ms` milliseconds. 0 disables it.
     pub fn from_ms(ms: u64, load: Arc<LoadTracker>) -> SlowLog {
         let threshold_us = if ms == 0 { u64::MAX } else { ms.saturating_mul(1_000) };
-        let state = SlowState { recent: VecDeque::new(), rate: LogLimiter::new() };
+        let state = SlowState { recent: VecDeque::new(), limiter: LogLimiter::new() };
         SlowLog { threshold_us, total: Counter::default(), state: Mutex::new(state), load }
     }
 
@@ -113,11 +113,11 @@ impl SlowLog {
     ) {
         self.total.inc();
         let mut state = self.state();
-        let Some(left_out) = state.rate.admit() else { return };
+        let Some(left_out) = state.limiter.admit() else { return };
         let key = &about.key[..about.key.len().min(KEY_BYTES)];
         let request = SlowRequest {
-            at: SystemTime::now(),
-            took: Duration::from_micros(us),
+            finished_at: SystemTime::now(),
+            duration: Duration::from_micros(us),
             id: request_id(trace),
             method: method.to_owned(),
             code,
@@ -129,12 +129,12 @@ impl SlowLog {
         }
         state.recent.push_back(request.clone());
         drop(state);
-        let SlowRequest { at, id, key, revision, .. } = request;
-        let of = |label: &str| (id.label == label).then_some(&*id.id);
+        let SlowRequest { finished_at, id, key, revision, .. } = request;
+        let id_for = |label: &str| (id.label == label).then_some(&*id.id);
         tracing::warn!(
             target: "synod::slow",
-            trace_id = of("trace_id"),
-            request_id = of("request_id"),
+            trace_id = id_for("trace_id"),
+            request_id = id_for("request_id"),
             method,
             code,
             seconds = us as f64 / 1e6,
@@ -143,7 +143,7 @@ impl SlowLog {
             left_out = Some(left_out).filter(|count| *count > 0),
             "slow request"
         );
-        seconds.set_exemplar(Exemplar { label: id.label, id: id.id, us, at });
+        seconds.set_exemplar(Exemplar { label: id.label, id: id.id, us, time: finished_at });
     }
 }
 
@@ -186,20 +186,20 @@ mod tests {
     #[test]
     fn only_valid_traceparent_yields_trace_id() {
         let trace = |text: &str| trace_id(text.as_bytes());
-        let good = format!("00-{TRACE}-00f067aa0ba902b7-01");
-        assert_eq!(trace(&good).as_deref(), Some(TRACE));
-        assert_eq!(trace(&good.replacen("00", "cc", 1)).as_deref(), Some(TRACE));
-        assert_eq!(trace(&format!("cc{}-more", &good[2..])).as_deref(), Some(TRACE));
+        let valid_header = format!("00-{TRACE}-00f067aa0ba902b7-01");
+        assert_eq!(trace(&valid_header).as_deref(), Some(TRACE));
+        assert_eq!(trace(&valid_header.replacen("00", "cc", 1)).as_deref(), Some(TRACE));
+        assert_eq!(trace(&format!("cc{}-more", &valid_header[2..])).as_deref(), Some(TRACE));
         for bad in [
             "",
             "00",
-            &format!("{good}-more"),
-            &good.replacen("00", "ff", 1),
-            &good.to_uppercase(),
-            &good.replace(TRACE, &TRACE[1..]),
-            &good.replace(TRACE, &"0".repeat(32)),
-            &good.replace("00f067aa0ba902b7", "0000000000000000"),
-            &good.replace("-01", "-"),
+            &format!("{valid_header}-more"),
+            &valid_header.replacen("00", "ff", 1),
+            &valid_header.to_uppercase(),
+            &valid_header.replace(TRACE, &TRACE[1..]),
+            &valid_header.replace(TRACE, &"0".repeat(32)),
+            &valid_header.replace("00f067aa0ba902b7", "0000000000000000"),
+            &valid_header.replace("-01", "-"),
         ] {
             assert_eq!(trace(bad), None, "{bad}");
         }
@@ -235,7 +235,7 @@ mod tests {
         let first = "slow request: /etcdserverpb.KV/Range took 1.500 s (OutOfRange), key \"a\\xff\", \
                      revision 7, trace_id=4bf92f3577b34da6a3ce929d0e0e4736";
         assert_eq!(logged[0], first);
-        let id = logged[1].rsplit_once("request_id=").expect("an id").1;
+        let id = logged[1].rsplit_once("request_id=").unwrap().1;
         assert_eq!(id.len(), 16);
     }
 }

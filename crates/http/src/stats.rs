@@ -78,9 +78,9 @@ impl ServerStats {
     /// Resolves when the node starts draining clients for shutdown. Open-ended streams should end
     /// then.
     pub fn on_drain(&self) -> EventFuture {
-        let mut leaving = self.draining.subscribe();
+        let mut draining = self.draining.subscribe();
         Box::pin(async move {
-            let started = leaving.wait_for(|leaving| *leaving).await.is_ok();
+            let started = draining.wait_for(|draining| *draining).await.is_ok();
             if !started {
                 std::future::pending::<()>().await;
             }
@@ -155,9 +155,9 @@ impl ServerStats {
     }
 
     pub(crate) fn record_response(&self, api: &str, status: u16, us: u64) {
-        let mut calls = self.request_totals.lock().unwrap_or_else(|e| e.into_inner());
+        let mut by_api = self.request_totals.lock().unwrap_or_else(|e| e.into_inner());
         let key = (api.to_owned(), status);
-        let totals = calls.entry(key).or_default();
+        let totals = by_api.entry(key).or_default();
         totals.requests += 1;
         totals.us += us;
     }
@@ -174,8 +174,8 @@ impl ServerStats {
     }
 
     /// Returns the recent load of requests with this client error.
-    pub fn client_errors(&self, which: ClientError) -> &LoadTracker {
-        &self.client_errors[which as usize]
+    pub fn client_errors(&self, kind: ClientError) -> &LoadTracker {
+        &self.client_errors[kind as usize]
     }
 
     /// Returns the address with the most connections, and their number.
@@ -227,9 +227,9 @@ impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.open.fetch_sub(1, Ordering::Relaxed);
         let mut addresses = self.0.addresses();
-        if let Some(own) = addresses.get_mut(&self.1) {
-            *own -= 1;
-            if *own == 0 {
+        if let Some(count) = addresses.get_mut(&self.1) {
+            *count -= 1;
+            if *count == 0 {
                 addresses.remove(&self.1);
             }
         }
@@ -255,8 +255,8 @@ impl<S> Metered<S> {
             self.write_timer = None;
             return polled;
         }
-        let stuck = self.write_timer.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT)));
-        stuck.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        let timer = self.write_timer.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT)));
+        timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
@@ -326,9 +326,9 @@ mod tests {
         let guard = counts.admit([127, 0, 0, 1].into()).expect("the connection is admitted");
         let (near, _far) = duplex(1);
         let mut metered = Metered { stream: BufWriter::new(near), guard, write_timer: None };
-        metered.write_all(b"the end").await.expect("write succeeds");
+        metered.write_all(b"the end").await.unwrap();
         let ended = tokio::time::timeout(2 * WRITE_TIMEOUT, metered.flush()).await;
-        let ended = ended.expect("the call succeeds").expect_err("the call fails");
+        let ended = ended.unwrap().expect_err("the call fails");
         assert_eq!(ended.kind(), io::ErrorKind::TimedOut);
     }
 }

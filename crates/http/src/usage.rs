@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use synod_metrics::MetricsPage;
 use synod_process::{CallerSlot, Callers};
 
-/// Maximum counters of a node, and of one client. Further names are counted under [`OTHER`].
+/// The maximum number of counters per node and per client. Further names are counted under
+/// [`OTHER`].
 const COUNTERS_MAX: usize = 1_000;
 const CLIENT_COUNTERS_MAX: usize = 50;
 const OTHER: &str = "(other)";
@@ -22,7 +23,7 @@ const IDLE_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// prime because clients are periodic.
 const USER_SAMPLE_EVERY: u64 = 13;
 
-/// The kind of thing that a request touches.
+/// The kind of resource that a request accesses.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Resource {
     /// A key of the etcd or Consul API.
@@ -90,15 +91,15 @@ impl Counters {
     }
 
     fn drop_idle(&mut self) {
-        self.by_client.retain(|_, own| {
-            own.retain(|_, totals| totals.last_used.elapsed() < IDLE_MAX);
-            !own.is_empty()
+        self.by_client.retain(|_, by_target| {
+            by_target.retain(|_, totals| totals.last_used.elapsed() < IDLE_MAX);
+            !by_target.is_empty()
         });
         self.len = self.by_client.values().map(BTreeMap::len).sum();
     }
 }
 
-/// A node's counters of use.
+/// A node's resource usage counters.
 #[derive(Default)]
 pub struct Usage {
     callers: OnceLock<Callers>,
@@ -106,7 +107,7 @@ pub struct Usage {
     counters: Mutex<Counters>,
 }
 
-/// The client on whose account a request is counted.
+/// The client to which a request is attributed.
 pub(crate) struct Account {
     usage: Arc<Usage>,
     client: Client,
@@ -119,12 +120,12 @@ tokio::task_local! {
 }
 
 impl Usage {
-    /// Makes the node look for the job behind each connection from its own machine.
+    /// Enables looking up the job that opened each local connection.
     pub fn identify_jobs(&self) {
         self.callers.get_or_init(Callers::default);
     }
 
-    /// Returns the job that has opened a connection, if it is known.
+    /// Returns the job that opened a connection, if known.
     pub(crate) async fn job_of(&self, connection: &CallerSlot) -> Option<Arc<str>> {
         let job = self.callers.get()?.identify(connection).await;
         (!job.is_empty()).then(|| job.into())
@@ -151,8 +152,8 @@ impl Usage {
     pub(crate) fn write_metrics(&self, page: &mut MetricsPage) {
         let mut counters = self.counters();
         counters.drop_idle();
-        let rows = counters.by_client.iter().flat_map(|(client, own)| {
-            own.iter().map(move |(target, totals)| (labels(client, target), totals))
+        let rows = counters.by_client.iter().flat_map(|(client, by_target)| {
+            by_target.iter().map(move |(target, totals)| (labels(client, target), totals))
         });
         let rows: Vec<(String, &Totals)> = rows.collect();
         let requests = rows.iter().map(|(labels, totals)| (labels, totals.requests));
@@ -172,7 +173,7 @@ fn labels(client: &Client, Target { resource, name, operation }: &Target) -> Str
     format!(r#"{label}="{client}",resource="{resource}",name="{name}",operation="{operation}""#)
 }
 
-/// Runs a request on an account.
+/// Runs a request and attributes its resource usage to `account`.
 pub(crate) fn scope<F: Future>(
     account: Option<Account>,
     request: F,
@@ -180,8 +181,8 @@ pub(crate) fn scope<F: Future>(
     ACCOUNT.scope(account, request)
 }
 
-/// Counts the current request as a use of the key, lock or bucket `name` that took `took`.
-pub fn record_use(resource: Resource, name: &[u8], operation: &'static str, took: Duration) {
+/// Counts the current request as a use of the key, lock or bucket `name` that lasted `duration`.
+pub fn record_use(resource: Resource, name: &[u8], operation: &'static str, duration: Duration) {
     let _ = ACCOUNT.try_with(|account| {
         // Synod's own clients, such as workers, use the reserved keys.
         let Some(account) = account.as_ref().filter(|_| !name.starts_with(b"synod/")) else {
@@ -189,7 +190,7 @@ pub fn record_use(resource: Resource, name: &[u8], operation: &'static str, took
         };
         let name = if resource == Resource::Bucket { name } else { key_prefix(name) };
         let target = Target { resource, name: name.to_vec(), operation };
-        let us = took.as_micros();
+        let us = duration.as_micros();
         let Account { usage, client, weight } = account;
         usage.counters().add(client, target, *weight, us as u64 * weight);
     });
@@ -244,10 +245,14 @@ mod tests {
 
     #[test]
     fn random_names_and_clients_stay_within_the_limits() {
-        let one = page_after((0..500).map(|i| ("web".into(), format!("{i}/x"))));
-        assert_eq!(one.len(), 2 * (CLIENT_COUNTERS_MAX + 1));
-        assert!(one.iter().any(|line| line.contains(OTHER) && line.ends_with(" 450")), "{one:?}");
-        let many = page_after((0..9_000).map(|i| (format!("job{}", i % 2_000), format!("{i}/x"))));
-        assert_eq!(many.len(), 2 * COUNTERS_MAX);
+        let single_client = page_after((0..500).map(|i| ("web".into(), format!("{i}/x"))));
+        assert_eq!(single_client.len(), 2 * (CLIENT_COUNTERS_MAX + 1));
+        assert!(
+            single_client.iter().any(|line| line.contains(OTHER) && line.ends_with(" 450")),
+            "{single_client:?}"
+        );
+        let many_clients =
+            page_after((0..9_000).map(|i| (format!("job{}", i % 2_000), format!("{i}/x"))));
+        assert_eq!(many_clients.len(), 2 * COUNTERS_MAX);
     }
 }

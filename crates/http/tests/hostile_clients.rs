@@ -23,20 +23,19 @@ const AT_MOST: Duration = Duration::from_secs(5);
 /// Issues a certificate valid for `life` from the directory's CA. Returns the CA, certificate and
 /// key files.
 fn certify(dir: &Path, name: &str, life: Duration) -> [PathBuf; 3] {
-    std::fs::create_dir_all(dir).expect("the directory is created");
+    std::fs::create_dir_all(dir).unwrap();
     let files = ["ca.pem".into(), format!("{name}.pem"), format!("{name}.key")];
     let files = files.map(|file: String| dir.join(file));
     if !files[0].exists() {
         use std::os::unix::fs::PermissionsExt;
-        std::fs::write(&files[0], ClusterCa::generate().expect("an authority")).expect("a file");
-        let own = std::fs::Permissions::from_mode(0o600);
-        std::fs::set_permissions(&files[0], own).expect("the file mode is set");
+        std::fs::write(&files[0], ClusterCa::generate().unwrap()).unwrap();
+        let owner_only = std::fs::Permissions::from_mode(0o600);
+        std::fs::set_permissions(&files[0], owner_only).expect("the file mode is set");
     }
     let authority = ClusterCa::open(&files[0]).expect("the CA file is valid");
-    let CertPair { cert, key } =
-        authority.issue(name, vec!["127.0.0.1".into()], life).expect("a pair");
-    std::fs::write(&files[1], cert).expect("a file");
-    std::fs::write(&files[2], key).expect("a file");
+    let CertPair { cert, key } = authority.issue(name, vec!["127.0.0.1".into()], life).unwrap();
+    std::fs::write(&files[1], cert).unwrap();
+    std::fs::write(&files[2], key).unwrap();
     files
 }
 
@@ -47,9 +46,13 @@ async fn connect(from: [u8; 4], to: SocketAddr) -> std::io::Result<TcpStream> {
 }
 
 /// Sends one request on a new connection.
-async fn ask(by: &ClientTls, from: [u8; 4], to: SocketAddr) -> std::io::Result<String> {
+async fn send_request(
+    client_tls: &ClientTls,
+    from: [u8; 4],
+    to: SocketAddr,
+) -> std::io::Result<String> {
     let stream = connect(from, to).await?;
-    let mut stream: Stream = by.connect("127.0.0.1", "http/1.1", stream).await?;
+    let mut stream: Stream = client_tls.connect("127.0.0.1", "http/1.1", stream).await?;
     stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await?;
@@ -58,7 +61,7 @@ async fn ask(by: &ClientTls, from: [u8; 4], to: SocketAddr) -> std::io::Result<S
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_handshakes_do_not_block_other_clients() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let [ca, cert, key] = certify(&dir.path().join("ours"), MEMBER_COMMON_NAME, DAY);
     let options = TlsOptions {
         cert: cert.clone(),
@@ -67,17 +70,17 @@ async fn bad_handshakes_do_not_block_other_clients() {
         ..TlsOptions::default()
     };
     let tls = Tls::open(options).expect("the CA file is valid");
-    let good = ClientTls::open(&ca, Some((&cert, &key))).expect("a caller");
+    let valid_client = ClientTls::open(&ca, Some((&cert, &key))).unwrap();
     let [_, cert, key] = certify(&dir.path().join("ours"), "late", Duration::ZERO);
     // Certificate expiry has a granularity of one second.
     tokio::time::sleep(Duration::from_millis(1_100)).await;
-    let expired = ClientTls::open(&ca, Some((&cert, &key))).expect("a caller");
+    let expired = ClientTls::open(&ca, Some((&cert, &key))).unwrap();
     let [_, cert, key] = certify(&dir.path().join("others"), "ann", DAY);
-    let wrong = ClientTls::open(&ca, Some((&cert, &key))).expect("a caller");
+    let untrusted_client = ClientTls::open(&ca, Some((&cert, &key))).unwrap();
 
     let counts = Arc::new(ServerStats::default());
-    let mut front = Router::new(AllowAll, Vec::new(), counts.clone());
-    front.route(
+    let mut router = Router::new(AllowAll, Vec::new(), counts.clone());
+    router.route(
         "/",
         |_| RequiredAccess::Public,
         async |_: Request, _: Caller| http::Response::new(Body::from("here\n")),
@@ -86,32 +89,35 @@ async fn bad_handshakes_do_not_block_other_clients() {
     let listen = ListenConfig { tls: Some(tls.clone()), ..free.into() };
     let limits =
         ConnectionLimits { connections: 2 * OF_ONE, connections_per_address: OF_ONE, streams: 100 };
-    let at = front.serve(&[listen], limits).await.expect("the listener starts").addresses[0];
+    let address = router.serve(&[listen], limits).await.unwrap().addresses[0];
 
     let mut endless = Vec::new();
     for _ in 0..OF_ONE + TOO_MANY {
-        let mut stream = connect([127, 0, 0, 2], at).await.expect("connected");
+        let mut stream = connect([127, 0, 0, 2], address).await.unwrap();
         // A TLS handshake starts with this byte. Connections over the limit may already be closed.
         let _ = stream.write_all(&[0x16]).await;
         endless.push(stream);
     }
-    let bad = async |by: &ClientTls, from: [u8; 4]| {
+    let expect_rejected = async |by: &ClientTls, from: [u8; 4]| {
         for _ in 0..REQUESTS {
-            assert!(ask(by, from, at).await.is_err(), "{from:?} is let in");
+            assert!(send_request(by, from, address).await.is_err(), "{from:?} is let in");
         }
     };
-    let others = async {
+    let valid_requests = async {
         let mut longest = Duration::ZERO;
         for _ in 0..REQUESTS {
             let started = Instant::now();
-            let answer = ask(&good, [127, 0, 0, 1], at).await.expect("the server responds");
+            let answer = send_request(&valid_client, [127, 0, 0, 1], address).await.unwrap();
             assert!(answer.ends_with("here\n"), "{answer}");
             longest = longest.max(started.elapsed());
         }
         longest
     };
-    let ((), (), longest) =
-        tokio::join!(bad(&expired, [127, 0, 0, 3]), bad(&wrong, [127, 0, 0, 4]), others);
+    let ((), (), longest) = tokio::join!(
+        expect_rejected(&expired, [127, 0, 0, 3]),
+        expect_rejected(&untrusted_client, [127, 0, 0, 4]),
+        valid_requests
+    );
     assert!(longest < AT_MOST, "{longest:?}");
     assert_eq!(counts.rejected_per_address(), TOO_MANY as u64);
     let failures = tls.failures();

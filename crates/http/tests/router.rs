@@ -15,16 +15,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// Returns the stream size in bytes. `SYNOD_STREAM_MIB` overrides it.
-fn streamed() -> u64 {
+fn stream_bytes() -> u64 {
     let mib = std::env::var("SYNOD_STREAM_MIB").ok().and_then(|n| n.parse().ok());
     mib.unwrap_or(512_u64) << 20
 }
 
 async fn open(front: Router, connections: usize) -> ServerHandle {
-    let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
+    let bind_address: SocketAddr = "127.0.0.1:0".parse().unwrap();
     let limits =
         ConnectionLimits { connections, connections_per_address: connections, streams: 100 };
-    front.serve(&[any.into()], limits).await.expect("the listener starts")
+    front.serve(&[bind_address.into()], limits).await.unwrap()
 }
 
 /// Echoes the request body.
@@ -38,30 +38,30 @@ async fn mirror(request: Request, _: Caller) -> http::Response<Body> {
 }
 
 fn resident() -> u64 {
-    let statm = std::fs::read_to_string("/proc/self/statm").expect("statm");
-    statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).expect("pages") * 4096
+    let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
+    statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap() * 4096
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn api_streams_both_ways_in_constant_memory() {
-    let mut front = Router::new(AllowAll, Vec::new(), Arc::default());
-    front.route("/mirror", |_| RequiredAccess::Public, mirror);
-    let serving = open(front, 10).await;
-    let stream = TcpStream::connect(serving.addresses[0]).await.expect("connected");
+    let mut router = Router::new(AllowAll, Vec::new(), Arc::default());
+    router.route("/mirror", |_| RequiredAccess::Public, mirror);
+    let serving = open(router, 10).await;
+    let stream = TcpStream::connect(serving.addresses[0]).await.unwrap();
     let (mut from, mut to) = stream.into_split();
-    let (total, before) = (streamed(), resident());
+    let (total, before) = (stream_bytes(), resident());
     let sending = tokio::spawn(async move {
         let head = format!("POST /mirror HTTP/1.1\r\nhost: x\r\ncontent-length: {total}\r\n\r\n");
-        to.write_all(head.as_bytes()).await.expect("sent");
+        to.write_all(head.as_bytes()).await.unwrap();
         let piece = vec![7; 1 << 20];
         for _ in 0..total >> 20 {
-            to.write_all(&piece).await.expect("sent");
+            to.write_all(&piece).await.unwrap();
         }
         to
     });
     let (mut buffer, mut received, mut most) = (vec![0; 1 << 20], 0, 0);
     while received < total {
-        let n = from.read(&mut buffer).await.expect("read");
+        let n = from.read(&mut buffer).await.unwrap();
         assert!(n > 0, "it ended after {received} bytes");
         received += n as u64;
         most = most.max(resident());
@@ -72,8 +72,8 @@ async fn api_streams_both_ways_in_constant_memory() {
 
 /// Sends `text`, then returns everything received until the server disconnects.
 async fn send_raw(at: SocketAddr, text: &str) -> String {
-    let mut stream = TcpStream::connect(at).await.expect("connected");
-    stream.write_all(text.as_bytes()).await.expect("sent");
+    let mut stream = TcpStream::connect(at).await.unwrap();
+    stream.write_all(text.as_bytes()).await.unwrap();
     let mut answer = String::new();
     let _ = stream.read_to_string(&mut answer).await;
     answer
@@ -82,8 +82,8 @@ async fn send_raw(at: SocketAddr, text: &str) -> String {
 /// The paused clock advances whenever all tasks are idle.
 #[tokio::test(start_paused = true)]
 async fn silent_clients_are_disconnected() {
-    let mut front = Router::new(AllowAll, Vec::new(), Arc::default());
-    front.route(
+    let mut router = Router::new(AllowAll, Vec::new(), Arc::default());
+    router.route(
         "/whole",
         |_| RequiredAccess::Public,
         async |request: Request, _: Caller| match read_body(request.into_body(), 9).await {
@@ -91,26 +91,30 @@ async fn silent_clients_are_disconnected() {
             Err(why) => why.into(),
         },
     );
-    let serving = open(front, 10).await;
-    let at = serving.addresses[0];
-    assert_eq!(send_raw(at, "").await, "", "not a word");
+    let serving = open(router, 10).await;
+    let address = serving.addresses[0];
+    assert_eq!(send_raw(address, "").await, "", "not a word");
     // Prefixes of the HTTP/2 preface.
-    assert_eq!(send_raw(at, "P").await, "");
-    assert_eq!(send_raw(at, "PRI * HTTP/2.0").await, "");
-    let half = send_raw(at, "GET /whole HT").await;
+    assert_eq!(send_raw(address, "P").await, "");
+    assert_eq!(send_raw(address, "PRI * HTTP/2.0").await, "");
+    let half = send_raw(address, "GET /whole HT").await;
     assert!(half.is_empty() || half.starts_with("HTTP/1.1 408"), "half a head: {half}");
     let stopped =
-        send_raw(at, "POST /whole HTTP/1.1\r\nhost: x\r\ncontent-length: 5\r\n\r\nab").await;
+        send_raw(address, "POST /whole HTTP/1.1\r\nhost: x\r\ncontent-length: 5\r\n\r\nab").await;
     assert!(stopped.starts_with("HTTP/1.1 408"), "half a body: {stopped}");
-    let long = send_raw(at, "POST /whole HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\n\r\n").await;
-    assert!(long.starts_with("HTTP/1.1 413"), "more than allowed: {long}");
+    let oversized_response =
+        send_raw(address, "POST /whole HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\n\r\n").await;
+    assert!(
+        oversized_response.starts_with("HTTP/1.1 413"),
+        "more than allowed: {oversized_response}"
+    );
 }
 
 /// A trickle of bytes does not keep a request alive.
 #[tokio::test(start_paused = true)]
 async fn slow_request_body_times_out() {
-    let mut front = Router::new(AllowAll, Vec::new(), Arc::default());
-    front.route(
+    let mut router = Router::new(AllowAll, Vec::new(), Arc::default());
+    router.route(
         "/whole",
         |_| RequiredAccess::Public,
         async |request: Request, _: Caller| match read_body(request.into_body(), 1_000).await {
@@ -118,10 +122,10 @@ async fn slow_request_body_times_out() {
             Err(why) => why.into(),
         },
     );
-    let at = open(front, 10).await.addresses[0];
-    let mut stream = TcpStream::connect(at).await.expect("connected");
+    let address = open(router, 10).await.addresses[0];
+    let mut stream = TcpStream::connect(address).await.unwrap();
     let head = "POST /whole HTTP/1.1\r\nhost: x\r\ncontent-length: 900\r\n\r\n";
-    stream.write_all(head.as_bytes()).await.expect("sent");
+    stream.write_all(head.as_bytes()).await.unwrap();
     let mut answer = [0; 12];
     let started = tokio::time::Instant::now();
     loop {
@@ -139,28 +143,29 @@ async fn slow_request_body_times_out() {
 #[tokio::test]
 async fn cross_origin_posts_fail_and_responses_are_compressed() {
     let counts = Arc::new(ServerStats::default());
-    let mut front = Router::new(AllowAll, Vec::new(), counts.clone());
-    front.route(
+    let mut router = Router::new(AllowAll, Vec::new(), counts.clone());
+    router.route(
         "/long",
         |_| RequiredAccess::Public,
         async |_: Request, _: Caller| {
             http::Response::new(Body::from("all work and no play ".repeat(500)))
         },
     );
-    let at = open(front, 9).await.addresses[0];
-    let ask = |line: &'static str, more: &'static str| async move {
-        let mut stream = TcpStream::connect(at).await.expect("connected");
+    let address = open(router, 9).await.addresses[0];
+    let send_request = |line: &'static str, more: &'static str| async move {
+        let mut stream = TcpStream::connect(address).await.unwrap();
         let text = format!("{line} HTTP/1.1\r\nhost: node\r\nconnection: close\r\n{more}\r\n");
-        stream.write_all(text.as_bytes()).await.expect("sent");
+        stream.write_all(text.as_bytes()).await.unwrap();
         let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.expect("answered");
+        stream.read_to_end(&mut answer).await.unwrap();
         (String::from_utf8_lossy(&answer[..12]).into_owned(), answer.len())
     };
-    let foreign = "origin: http://evil.example\r\n";
-    assert_eq!(ask("POST /long", foreign).await.0, "HTTP/1.1 403");
-    let (status, plain) = ask("POST /long", "origin: http://node\r\n").await;
+    let foreign_origin = "origin: http://evil.example\r\n";
+    assert_eq!(send_request("POST /long", foreign_origin).await.0, "HTTP/1.1 403");
+    let (status, plain) = send_request("POST /long", "origin: http://node\r\n").await;
     assert_eq!(status, "HTTP/1.1 200");
-    let (status, packed) = ask("GET /long", "accept-encoding: gzip\r\norigin: http://a\r\n").await;
+    let (status, packed) =
+        send_request("GET /long", "accept-encoding: gzip\r\norigin: http://a\r\n").await;
     assert!(status == "HTTP/1.1 200" && packed * 10 < plain, "{packed} of {plain} bytes");
     let calls = counts.request_totals();
     assert_eq!(calls[&("/long".to_owned(), 200)].requests, 2);
@@ -171,15 +176,15 @@ async fn cross_origin_posts_fail_and_responses_are_compressed() {
 async fn connections_use_tcp_keepalive() {
     const KEEPALIVE_TIMER: &str = "02:";
     let serving = open(Router::new(AllowAll, Vec::new(), Arc::default()), 10).await;
-    let stream = TcpStream::connect(serving.addresses[0]).await.expect("connected");
-    let ends = [serving.addresses[0].port(), stream.local_addr().expect("an address").port()]
+    let stream = TcpStream::connect(serving.addresses[0]).await.unwrap();
+    let port_suffixes = [serving.addresses[0].port(), stream.local_addr().unwrap().port()]
         .map(|port| format!(":{port:04X}"));
     let is_watched = || {
         let table = std::fs::read_to_string("/proc/self/net/tcp").expect("the system's table");
         table.lines().any(|line| {
             let fields: Vec<&str> = line.split_whitespace().collect();
             matches!(&fields[..], [_, local, remote, _, _, timer, ..]
-                if local.ends_with(&ends[0]) && remote.ends_with(&ends[1])
+                if local.ends_with(&port_suffixes[0]) && remote.ends_with(&port_suffixes[1])
                     && timer.starts_with(KEEPALIVE_TIMER))
         })
     };
@@ -193,51 +198,54 @@ async fn connections_use_tcp_keepalive() {
 #[tokio::test]
 async fn connection_limit_refuses_only_new_connections() {
     let counts = Arc::new(ServerStats::default());
-    let mut front = Router::new(AllowAll, Vec::new(), counts.clone());
-    front.route(
+    let mut router = Router::new(AllowAll, Vec::new(), counts.clone());
+    router.route(
         "/",
         |_| RequiredAccess::Public,
         async |_: Request, _: Caller| http::Response::new(Body::from("here\n")),
     );
-    let serving = open(front, 2).await;
-    let ask = "GET / HTTP/1.1\r\nhost: x\r\n\r\n";
-    let mut first = TcpStream::connect(serving.addresses[0]).await.expect("connected");
-    let second = TcpStream::connect(serving.addresses[0]).await.expect("connected");
+    let serving = open(router, 2).await;
+    let request = "GET / HTTP/1.1\r\nhost: x\r\n\r\n";
+    let mut first = TcpStream::connect(serving.addresses[0]).await.unwrap();
+    let second = TcpStream::connect(serving.addresses[0]).await.unwrap();
     while counts.open() < 2 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let mut third = TcpStream::connect(serving.addresses[0]).await.expect("connected");
+    let mut third = TcpStream::connect(serving.addresses[0]).await.unwrap();
     let refused = third.read(&mut [0]).await;
     assert!(matches!(refused, Ok(0) | Err(_)), "{refused:?}");
     assert_eq!((counts.rejected(), counts.max_connections()), (1, 2));
-    first.write_all(ask.as_bytes()).await.expect("sent");
+    first.write_all(request.as_bytes()).await.unwrap();
     let mut answer = [0; 15];
-    first.read_exact(&mut answer).await.expect("answered");
+    first.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"HTTP/1.1 200 OK");
     drop(second);
     while counts.open() > 1 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let mut again = TcpStream::connect(serving.addresses[0]).await.expect("connected");
-    again.write_all(ask.as_bytes()).await.expect("sent");
-    again.read_exact(&mut answer).await.expect("read succeeds");
+    let mut new_stream = TcpStream::connect(serving.addresses[0]).await.unwrap();
+    new_stream.write_all(request.as_bytes()).await.unwrap();
+    new_stream.read_exact(&mut answer).await.unwrap();
 }
 
 #[tokio::test]
 async fn longest_matching_route_wins() {
-    let mut front = Router::new(AllowAll, vec!["http://a.example".into()], Arc::default());
+    let mut router = Router::new(AllowAll, vec!["http://a.example".into()], Arc::default());
     let expect_body = |text: &'static str| {
         async move |_: Request, _: Caller| {
             http::Response::new(Body::from(Bytes::from_static(text.as_bytes())))
         }
     };
-    front.route("/a/", |_| RequiredAccess::Public, expect_body("a"));
-    front.route("/a/b", |_| RequiredAccess::Public, expect_body("b"));
-    front.route("/ac", |_| RequiredAccess::Public, expect_body("c"));
-    let at = open(front, 9).await.addresses[0];
+    router.route("/a/", |_| RequiredAccess::Public, expect_body("a"));
+    router.route("/a/b", |_| RequiredAccess::Public, expect_body("b"));
+    router.route("/ac", |_| RequiredAccess::Public, expect_body("c"));
+    let address = open(router, 9).await.addresses[0];
     let get = |path: &'static str, more: &'static str| async move {
-        send_raw(at, &format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{more}\r\n"))
-            .await
+        send_raw(
+            address,
+            &format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{more}\r\n"),
+        )
+        .await
     };
     assert!(get("/a/c", "").await.ends_with("\r\n\r\na"));
     assert!(get("/a/b/c", "").await.ends_with("\r\n\r\nb"));

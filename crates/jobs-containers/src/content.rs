@@ -9,8 +9,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use synod_oci::{CONTENT_BYTES_MAX, CONTENT_ENTRY, Content, Digest, FileAccess};
 use tar::{Builder, EntryType, Header};
 
-/// A directory that is left out. It is large, and changes with every commit.
-const SKIPPED: &str = ".git";
+/// A directory that is excluded because it is large and changes with every commit.
+const EXCLUDED_DIR: &str = ".git";
 
 /// An archive in memory, and its description for a job.
 pub struct Archive {
@@ -27,14 +27,14 @@ struct Packer {
 
 impl Archive {
     /// Packs a file or directory with its owners, modes and times. Links in a directory stay links.
-    pub fn of_path(path: &Path) -> io::Result<Archive> {
+    pub fn from_path(path: &Path) -> io::Result<Archive> {
         let mut packer = Packer::new();
         packer.add_path(&path.canonicalize()?, Path::new(CONTENT_ENTRY))?;
         packer.finish()
     }
 
     /// Packs one file with these contents.
-    pub fn of_bytes(contents: &[u8], access: FileAccess) -> io::Result<Archive> {
+    pub fn from_bytes(contents: &[u8], access: FileAccess) -> io::Result<Archive> {
         let mut header = Header::new_gnu();
         header.set_entry_type(EntryType::Regular);
         header.set_uid(access.uid.into());
@@ -43,7 +43,8 @@ impl Archive {
         header
             .set_mtime(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
         let mut packer = Packer::new();
-        // These owners are settings, and not an accident of the checkout.
+        // The owner is configured, not inherited from the checkout, so it is part of the
+        // fingerprint.
         packer.fingerprint.update(format!("{}:{}", access.uid, access.gid).as_bytes());
         packer.add(header, Path::new(CONTENT_ENTRY), contents)?;
         packer.finish()
@@ -55,7 +56,7 @@ impl Packer {
         Packer { archive: Builder::new(Vec::new()), fingerprint: Context::new(&SHA256) }
     }
 
-    fn record(&mut self, header: &Header, name: &Path, data: &[u8]) -> io::Result<()> {
+    fn update_fingerprint(&mut self, header: &Header, name: &Path, data: &[u8]) -> io::Result<()> {
         let kind = header.entry_type().as_byte();
         let summary = format!("{name:?} {kind} {:o} {}\n", header.mode()? & 0o7777, data.len());
         self.fingerprint.update(summary.as_bytes());
@@ -64,7 +65,7 @@ impl Packer {
     }
 
     fn add(&mut self, mut header: Header, name: &Path, data: &[u8]) -> io::Result<()> {
-        self.record(&header, name, data)?;
+        self.update_fingerprint(&header, name, data)?;
         header.set_size(data.len() as u64);
         self.archive.append_data(&mut header, name, data)?;
         check_size(self.archive.get_ref())
@@ -77,7 +78,7 @@ impl Packer {
         header.set_metadata(&metadata);
         if metadata.is_symlink() {
             let target = fs::read_link(path).map_err(with_path)?;
-            self.record(&header, name, target.as_os_str().as_bytes())?;
+            self.update_fingerprint(&header, name, target.as_os_str().as_bytes())?;
             self.archive.append_link(&mut header, name, target)
         } else if metadata.is_file() {
             let mut data = Vec::new();
@@ -90,8 +91,8 @@ impl Packer {
                 fs::read_dir(path).map_err(with_path)?.map(|entry| Ok(entry?.file_name()));
             let mut children = entries.collect::<io::Result<Vec<_>>>().map_err(with_path)?;
             children.sort();
-            let mut kept = children.iter().filter(|child| *child != SKIPPED);
-            kept.try_for_each(|child| self.add_path(&path.join(child), &name.join(child)))
+            let mut included = children.iter().filter(|child| *child != EXCLUDED_DIR);
+            included.try_for_each(|child| self.add_path(&path.join(child), &name.join(child)))
         } else {
             Err(with_path(io::Error::other("a socket, pipe or device cannot be uploaded")))
         }
@@ -113,7 +114,7 @@ fn check_size(archive: &[u8]) -> io::Result<()> {
     if archive.len() as u64 > CONTENT_BYTES_MAX {
         let max = CONTENT_BYTES_MAX >> 20;
         return Err(io::Error::other(format!(
-            "it is larger than {max} MiB; put it into the image"
+            "the content is larger than {max} MiB; put it into the image"
         )));
     }
     Ok(())
@@ -124,18 +125,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fingerprint_follows_the_bytes_but_not_times_or_git() {
-        let dir = tempfile::tempdir().expect("a directory");
+    fn fingerprint_depends_on_contents_but_not_mtimes_or_git() {
+        let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("app.conf");
-        let pack = || Archive::of_path(dir.path()).expect("an archive").content;
-        fs::write(&file, "a").expect("a file");
-        std::os::unix::fs::symlink("/missing", dir.path().join("link")).expect("a link");
+        let pack = || Archive::from_path(dir.path()).unwrap().content;
+        fs::write(&file, "a").unwrap();
+        std::os::unix::fs::symlink("/missing", dir.path().join("link")).unwrap();
         let first = pack();
-        fs::create_dir(dir.path().join(SKIPPED)).expect("a directory");
-        File::open(&file).and_then(|file| file.set_modified(UNIX_EPOCH)).expect("a time");
+        fs::create_dir(dir.path().join(EXCLUDED_DIR)).unwrap();
+        File::open(&file).and_then(|file| file.set_modified(UNIX_EPOCH)).unwrap();
         let touched = pack();
         assert!(touched.fingerprint == first.fingerprint && touched.digest != first.digest);
-        fs::write(&file, "b").expect("a file");
+        fs::write(&file, "b").unwrap();
         assert_ne!(pack().fingerprint, first.fingerprint);
     }
 }

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 /// The file in the bundle that holds the PID of the running check.
 const PID_FILE: &str = "check-pid";
-/// How much of each output stream is kept, bytes.
+/// The maximum number of bytes kept from each output stream.
 const OUTPUT_MAX: u64 = 1 << 10;
 /// The time the runtime gets to reap a check that was killed.
 const REAP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,9 +29,10 @@ impl ContainerRuntime {
         let mut exec = self.exec(name, &pid_file, command);
         exec.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = exec.spawn().map_err(|e| format!("cannot run the health check: {e}"))?;
-        let (stdout, stderr) = (read_start(child.stdout.take()), read_start(child.stderr.take()));
-        let ended = timeout(limit, async { tokio::join!(child.wait(), stdout, stderr) }).await;
-        let Ok((status, stdout, stderr)) = ended else {
+        let (stdout, stderr) =
+            (read_truncated(child.stdout.take()), read_truncated(child.stderr.take()));
+        let result = timeout(limit, async { tokio::join!(child.wait(), stdout, stderr) }).await;
+        let Ok((status, stdout, stderr)) = result else {
             // The check leads a process group, and would outlive the runtime.
             if let Some(leader) = read_pid(&pid_file) {
                 let _ = kill_process_group(leader, Signal::KILL);
@@ -51,13 +52,13 @@ impl ContainerRuntime {
     }
 }
 
-/// Reads a pipe to its end, and returns the start.
-async fn read_start(pipe: Option<impl AsyncRead + Unpin>) -> String {
+/// Drains a pipe and returns its first `OUTPUT_MAX` bytes.
+async fn read_truncated(pipe: Option<impl AsyncRead + Unpin>) -> String {
     let Some(mut pipe) = pipe else { return String::new() };
-    let mut start = Vec::new();
-    let _ = (&mut pipe).take(OUTPUT_MAX).read_to_end(&mut start).await;
+    let mut head = Vec::new();
+    let _ = (&mut pipe).take(OUTPUT_MAX).read_to_end(&mut head).await;
     let _ = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await;
-    String::from_utf8_lossy(&start).into_owned()
+    String::from_utf8_lossy(&head).into_owned()
 }
 
 fn read_pid(file: &Path) -> Option<Pid> {

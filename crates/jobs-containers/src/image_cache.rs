@@ -194,32 +194,39 @@ mod tests {
 
     #[tokio::test]
     async fn cleanup_keeps_active_and_recently_used_images() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let digest = |number: u8| Digest::from_sha256(&[number; 32]);
-        let place = |number: u8| dir.path().join(digest(number).hex());
+        let image_dir = |number: u8| dir.path().join(digest(number).hex());
         let count = UNUSED_MAX as u8 + 3;
         for number in 0..count {
-            fs::create_dir_all(place(number).join(ROOT_DIR)).expect("a directory");
-            fs::write(place(number).join(CONFIG_FILE), "{}").expect("a file");
+            fs::create_dir_all(image_dir(number).join(ROOT_DIR)).unwrap();
+            fs::write(image_dir(number).join(CONFIG_FILE), "{}").unwrap();
             let used =
                 SystemTime::now() - std::time::Duration::from_secs(1_000 - u64::from(number));
-            fs::File::open(place(number)).and_then(|file| file.set_modified(used)).expect("a time");
+            fs::File::open(image_dir(number)).and_then(|file| file.set_modified(used)).unwrap();
         }
-        fs::create_dir_all(dir.path().join(format!("{PARTIAL_PREFIX}x"))).expect("a directory");
-        let images = Arc::new(ImageCache::open(dir.path()).expect("open succeeds"));
-        let none = || async { Err::<Registry, _>("nobody is asked for what is here".to_owned()) };
-        let held = images.get(&digest(0), none()).await.expect("the image is cached");
-        drop(images.get(&digest(1), none()).await.expect("the image is cached"));
-        assert!(images.get(&digest(99), none()).await.is_err_and(|error| error.contains("nobody")));
+        fs::create_dir_all(dir.path().join(format!("{PARTIAL_PREFIX}x"))).unwrap();
+        let images = Arc::new(ImageCache::open(dir.path()).unwrap());
+        let no_registry =
+            || async { Err::<Registry, _>("nobody is asked for what is here".to_owned()) };
+        let cached_image =
+            images.get(&digest(0), no_registry()).await.expect("the image is cached");
+        drop(images.get(&digest(1), no_registry()).await.expect("the image is cached"));
+        assert!(
+            images
+                .get(&digest(99), no_registry())
+                .await
+                .is_err_and(|error| error.contains("nobody"))
+        );
         images.evict_unused();
-        let budget: Vec<u8> = (0..count).filter(|number| place(*number).exists()).collect();
+        let budget: Vec<u8> = (0..count).filter(|number| image_dir(*number).exists()).collect();
         // The first image is in use and the second was just used, so the oldest of the rest were
         // evicted.
         assert_eq!(
             budget,
             (0..count).filter(|number| ![2, 3].contains(number)).collect::<Vec<_>>()
         );
-        assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), budget.len());
-        drop(held);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), budget.len());
+        drop(cached_image);
     }
 }

@@ -22,8 +22,8 @@ const MOUNTS_DIR: &str = "mounts";
 /// assembled.
 const STAGING: &str = "new";
 
-/// Held while a volume is filled. The attempt of a task that was stopped may still be running.
-static FILLING: Mutex<()> = Mutex::new(());
+/// Held while a volume is filled, because a stopped task's attempt to fill it may still be running.
+static FILL_LOCK: Mutex<()> = Mutex::new(());
 
 /// Creates the sources of all of a task's mounts. `image` is the image's root directory.
 pub(crate) fn prepare(
@@ -83,7 +83,7 @@ fn unpack_content(dir: &Path, content: &Content, task: &ContainerTask) -> io::Re
     let mut budget = CONTENT_BYTES_MAX;
     unpack::apply_layer(dir, &blob, registry.layer(&blob), &mut budget)?;
     let entry = dir.join(CONTENT_ENTRY);
-    // The runtime would follow a link to the machine's own files.
+    // Reject symlinks, which the runtime would follow to the host's files.
     let kind = fs::symlink_metadata(&entry)?.file_type();
     if !kind.is_dir() && !kind.is_file() {
         return Err(io::Error::other("its content is neither a file nor a directory"));
@@ -91,7 +91,7 @@ fn unpack_content(dir: &Path, content: &Content, task: &ContainerTask) -> io::Re
     Ok(entry)
 }
 
-/// Returns the machine's path of a directory of the image, whose links are resolved in the image.
+/// Returns the host path of a directory in the image. Symlinks are resolved inside the image.
 fn image_dir(image: &Path, path: &str) -> Option<PathBuf> {
     let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
     let root = File::open(image).ok()?;
@@ -103,8 +103,8 @@ fn is_empty(dir: &Path) -> io::Result<bool> {
     Ok(fs::read_dir(dir)?.next().is_none())
 }
 
-/// Gives an empty volume its first files and its owner. `in_image` is the image's directory at the
-/// volume's path.
+/// Seeds an empty volume with its initial files and sets its owner. `in_image` is the image's
+/// directory at the volume's path.
 fn fill_if_empty(
     volume: &Path,
     seed: &VolumeSeed,
@@ -115,7 +115,7 @@ fn fill_if_empty(
     if !is_empty(volume)? {
         return Ok(());
     }
-    let _filling = FILLING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _filling = FILL_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     if !is_empty(volume)? {
         return Ok(());
     }
@@ -125,10 +125,10 @@ fn fill_if_empty(
         (VolumeSeed::Content(content), _) => unpack_content(&staging, content, task)?,
         (VolumeSeed::Image, Some(source)) if !is_empty(source)? => {
             let copy = copy_tree(source, &staging)?;
-            adopt(&copy, in_image, user)?;
+            set_owner_and_mode(&copy, in_image, user)?;
             copy
         }
-        _ => return adopt(volume, in_image, user),
+        _ => return set_owner_and_mode(volume, in_image, user),
     };
     // After a crash, a volume that is not empty must have all its files.
     syncfs(File::open(&staging)?)?;
@@ -151,13 +151,14 @@ fn copy_tree(source: &Path, dir: &Path) -> io::Result<PathBuf> {
     Ok(copy)
 }
 
-/// Gives a volume the mode and owner of the image's directory. The container's user gets it if that
-/// directory is missing or belongs to root.
-fn adopt(volume: &Path, in_image: Option<&Path>, user: &User) -> io::Result<()> {
-    let inside = in_image.map(fs::metadata).transpose()?;
-    let owner = inside.as_ref().filter(|dir| dir.uid() != 0).map(|dir| (dir.uid(), dir.gid()));
+/// Gives a volume the mode and owner of the image's directory. If that directory is missing or
+/// belongs to root, the container's user becomes the owner.
+fn set_owner_and_mode(volume: &Path, in_image: Option<&Path>, user: &User) -> io::Result<()> {
+    let image_metadata = in_image.map(fs::metadata).transpose()?;
+    let owner =
+        image_metadata.as_ref().filter(|dir| dir.uid() != 0).map(|dir| (dir.uid(), dir.gid()));
     let (uid, gid) = owner.unwrap_or((user.uid, user.gid));
     chown(volume, Some(uid), Some(gid))?;
-    let mode = inside.map_or(Permissions::from_mode(0o755), |dir| dir.permissions());
+    let mode = image_metadata.map_or(Permissions::from_mode(0o755), |dir| dir.permissions());
     fs::set_permissions(volume, mode)
 }

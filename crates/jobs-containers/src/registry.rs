@@ -20,7 +20,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const CONFIG_MAX: u64 = 8 << 20;
 /// The maximum number of layers per image. Docker builds at most about 125.
 const LAYERS_MAX: usize = 500;
-/// The page at which a node gives a user their own key pair.
+/// The path at which a node serves a user's own key pair.
 const OWN_KEY_PAIR_PATH: &str = "/synod/objects/key";
 const REGION: &str = "us-east-1";
 
@@ -37,8 +37,8 @@ pub struct PinnedImage {
 /// A client for the cluster's image registry.
 #[derive(Clone)]
 pub struct Registry {
-    buckets: S3Client,
-    /// The `HOST::PORT` of each storage node.
+    s3: S3Client,
+    /// The `HOST:PORT` of each storage node.
     hosts: Vec<String>,
 }
 
@@ -53,7 +53,9 @@ fn is_key_of(key: &[u8], node: &str) -> bool {
 
 fn check_layer_count(count: usize) -> io::Result<()> {
     if count > LAYERS_MAX {
-        return Err(io::Error::other(format!("it has {count} layers; the limit is {LAYERS_MAX}")));
+        return Err(io::Error::other(format!(
+            "the image has {count} layers; the limit is {LAYERS_MAX}"
+        )));
     }
     Ok(())
 }
@@ -63,7 +65,7 @@ fn check_layer_count(count: usize) -> io::Result<()> {
 fn check_layers_are_local(layers: &[Descriptor]) -> io::Result<()> {
     match layers.iter().find(|layer| !layer.urls.is_empty()) {
         Some(Descriptor { digest, .. }) => {
-            Err(io::Error::other(format!("its layer {digest} is stored outside the registry")))
+            Err(io::Error::other(format!("layer {digest} is stored outside the registry")))
         }
         None => Ok(()),
     }
@@ -87,7 +89,7 @@ impl Registry {
         Registry::discover_with_ca(client, preferred_node, None).await
     }
 
-    /// Like [`Registry::discover`], and trusts the authority in `ca` unless `AWS_CA_BUNDLE` is set.
+    /// Like [`Registry::discover`], but trusts the CA in `ca` unless `AWS_CA_BUNDLE` is set.
     pub async fn discover_with_ca(
         client: &Client,
         preferred_node: &str,
@@ -118,7 +120,7 @@ impl Registry {
                     )
                 })?;
                 let hosts = vec![host_of(&account.endpoint).to_owned()];
-                return Ok(Registry { buckets: S3Client::open(account)?, hosts });
+                return Ok(Registry { s3: S3Client::open(account)?, hosts });
             }
         };
         let credentials = pair.and_then(|pair| serde_json::from_slice::<KeyPair>(&pair).ok());
@@ -144,7 +146,7 @@ impl Registry {
             variable("AWS_CA_BUNDLE").map(Into::into).or(ca.map(std::path::Path::to_path_buf));
         let account =
             S3Account { endpoint, region: REGION.into(), credentials, token: None, ca_bundle };
-        Ok(Registry { buckets: S3Client::open(account)?, hosts })
+        Ok(Registry { s3: S3Client::open(account)?, hosts })
     }
 
     fn object(key: String) -> S3Url {
@@ -156,7 +158,7 @@ impl Registry {
     }
 
     /// Returns whether `host` is an address of this registry.
-    fn is_own(&self, host: &str) -> bool {
+    fn is_own_host(&self, host: &str) -> bool {
         let port = |host: &str| host.rsplit_once(':').map(|(_, port)| port.to_owned());
         let is_loopback =
             ["localhost", "127.0.0.1"].iter().any(|known_host| host.starts_with(known_host));
@@ -169,28 +171,30 @@ impl Registry {
     pub fn resolve(&self, text: &str) -> Result<Digest, String> {
         let reference: ImageReference = text.parse()?;
         let own_host = &self.hosts[0];
-        let push = || {
+        let push_hint = || {
             format!(
-                "push it there:\n  docker pull {text}\n  docker tag {text} {own_host}/{reference}\n  docker push \
-                 {own_host}/{reference}"
+                "push the image to Synod's registry:\n  docker pull {text}\n  docker \
+                 tag {text} {own_host}/{reference}\n  docker push {own_host}/{reference}"
             )
         };
-        if reference.registry.as_ref().is_some_and(|host| !self.is_own(host)) {
+        if reference.registry.as_ref().is_some_and(|host| !self.is_own_host(host)) {
             return Err(format!(
                 "{text} is in another registry, but images can run only from Synod's registry: {}",
-                push()
+                push_hint()
             ));
         }
-        let missing = |e: io::Error| match e.kind() {
-            ErrorKind::NotFound => format!("Synod's registry has no image {reference}: {}", push()),
+        let describe_error = |e: io::Error| match e.kind() {
+            ErrorKind::NotFound => {
+                format!("Synod's registry has no image {reference}: {}", push_hint())
+            }
             _ => format!("image {reference}: {e}"),
         };
         if let Some(digest) = reference.digest.clone() {
-            let found = self.buckets.find(&Registry::blob(&digest)).map_err(missing)?;
-            return found.map(|_| digest).ok_or_else(|| missing(ErrorKind::NotFound.into()));
+            let found = self.s3.find(&Registry::blob(&digest)).map_err(describe_error)?;
+            return found.map(|_| digest).ok_or_else(|| describe_error(ErrorKind::NotFound.into()));
         }
         let tag = Registry::object(format!("tags/{}/{}", reference.name, reference.tag));
-        let digest = self.buckets.get(&tag).map_err(missing)?;
+        let digest = self.s3.get(&tag).map_err(describe_error)?;
         String::from_utf8_lossy(&digest).trim().parse()
     }
 
@@ -203,19 +207,19 @@ impl Registry {
 
     /// Returns a client for one repository.
     pub fn repository(&self, name: &str) -> Result<Repository, String> {
-        Repository::new(self.buckets.account(), name)
+        Repository::new(self.s3.account(), name)
     }
 
     /// Opens a layer for reading.
     pub fn layer(&self, layer: &Descriptor) -> impl Read + use<> {
-        self.buckets.read(&Registry::blob(&layer.digest), 0, layer.size, None).prefetch()
+        self.s3.read(&Registry::blob(&layer.digest), 0, layer.size, None).prefetch()
     }
 
     /// Reads a small blob and verifies its digest.
     fn read_small_blob(&self, digest: &Digest, max_bytes: u64) -> io::Result<Vec<u8>> {
         let mut content = Vec::new();
         let mut source =
-            self.buckets.read(&Registry::blob(digest), 0, max_bytes, None).take(max_bytes + 1);
+            self.s3.read(&Registry::blob(digest), 0, max_bytes, None).take(max_bytes + 1);
         source.read_to_end(&mut content)?;
         if content.len() as u64 > max_bytes {
             return Err(io::Error::other(format!("{digest} has more than {max_bytes} bytes")));
@@ -236,10 +240,10 @@ impl Registry {
         let manifest = match read(digest)? {
             Manifest::Index(manifests) => {
                 let arch = std::env::consts::ARCH;
-                let fit = Descriptor::select(&manifests, arch).ok_or_else(|| {
-                    io::Error::other(format!("it has no variant for linux/{arch}"))
+                let variant = Descriptor::select(&manifests, arch).ok_or_else(|| {
+                    io::Error::other(format!("the image has no variant for linux/{arch}"))
                 })?;
-                read(&fit.digest)?
+                read(&variant.digest)?
             }
             image => image,
         };
@@ -270,7 +274,7 @@ mod tests {
         let layer = |urls: &[&str]| -> Descriptor {
             let digest = Digest::from_sha256(&[1; 32]);
             let layer = serde_json::json!({ "digest": digest, "size": 1, "urls": urls });
-            serde_json::from_value(layer).expect("a descriptor")
+            serde_json::from_value(layer).unwrap()
         };
         assert!(check_layers_are_local(&[layer(&[])]).is_ok());
         assert!(check_layers_are_local(&[layer(&[]), layer(&["elsewhere"])]).is_err());
@@ -280,6 +284,6 @@ mod tests {
     fn too_many_layers_are_refused() {
         assert!(check_layer_count(LAYERS_MAX).is_ok());
         let error = check_layer_count(2_000).expect_err("too many").to_string();
-        assert_eq!(error, "it has 2000 layers; the limit is 500");
+        assert_eq!(error, "the image has 2000 layers; the limit is 500");
     }
 }

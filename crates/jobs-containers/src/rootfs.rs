@@ -25,7 +25,7 @@ pub fn exec_in_rootfs(image: &Path, bundle: &Path, command: &[String]) -> (i32, 
         return (NOT_RUNNABLE, format!("cannot mount the image's files: {e}"));
     }
     let Some((program, arguments)) = command.split_first() else {
-        return (NOT_RUNNABLE, "there is no command".into());
+        return (NOT_RUNNABLE, "no command specified".into());
     };
     let e = Command::new(program).args(arguments).exec();
     (NOT_RUNNABLE, format!("cannot run {program}: {e}"))

@@ -98,22 +98,22 @@ fn probe_executable() -> Option<Vec<u8>> {
 }
 
 impl ContainerRuntime {
-    /// Finds a working runtime by starting a probe container. `dir` holds the runtime's state.
-    /// The probe's cgroup is created under `groups`, relative to this process's cgroup. Containers
-    /// left by an earlier process are removed, except those in `adopted`.
+    /// Finds a working runtime by starting a probe container. `dir` holds the runtime's state. The
+    /// probe's cgroup is created under `parent_cgroup`, relative to this process's cgroup.
+    /// Containers left by an earlier process are removed, except those in `adopted`.
     pub async fn detect(
         dir: &Path,
-        groups: &str,
+        parent_cgroup: &str,
         adopted: &BTreeSet<String>,
     ) -> Result<ContainerRuntime, String> {
         let mut errors = Vec::new();
         for program in RUNTIMES {
             let runtime = ContainerRuntime { program, state_dir: dir.join(program) };
             runtime.delete_leftovers(adopted).await;
-            match runtime.probe(&dir.join(PROBE), &format!("{groups}/{PROBE}")).await {
+            match runtime.probe(&dir.join(PROBE), &format!("{parent_cgroup}/{PROBE}")).await {
                 Ok(()) => return Ok(runtime),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                Err(e) => errors.push(format!("{program} does not work here: {e}")),
+                Err(e) => errors.push(format!("{program} does not work on this machine: {e}")),
             }
         }
         if errors.is_empty() {
@@ -123,7 +123,7 @@ impl ContainerRuntime {
         }
     }
 
-    async fn probe(&self, bundle: &Path, group: &str) -> io::Result<()> {
+    async fn probe(&self, bundle: &Path, cgroup: &str) -> io::Result<()> {
         let version = self.run(&["--version"]).await?;
         let program =
             probe_executable().ok_or_else(|| io::Error::other("unsupported CPU architecture"))?;
@@ -139,18 +139,18 @@ impl ContainerRuntime {
             env: BTreeMap::new(),
             working_dir: "/".into(),
             user: User { uid: 0, gid: 0, groups: Vec::new(), home: "/".into() },
-            cgroup: self.joins_cgroup().then(|| group.into()),
+            cgroup: self.joins_cgroup().then(|| cgroup.into()),
             mounts: Vec::new(),
             options: ContainerOptions::default(),
         };
         fs::write(bundle.join("config.json"), spec.to_json().to_string())?;
         let args = self.args(PROBE, bundle);
-        let ran = self.run(&args.iter().map(String::as_str).collect::<Vec<_>>()[1..]).await;
+        let result = self.run(&args.iter().map(String::as_str).collect::<Vec<_>>()[1..]).await;
         self.delete(PROBE).await;
         let _ = fs::remove_dir_all(bundle);
-        ran?;
+        result?;
         let version = version.lines().next().unwrap_or_default();
-        tracing::info!(version, "container images can run here");
+        tracing::info!(version, "this node can run container images");
         Ok(())
     }
 
@@ -158,8 +158,8 @@ impl ContainerRuntime {
     async fn run(&self, args: &[&str]) -> io::Result<String> {
         let mut command = Command::new(self.program);
         command.args(args).env("PATH", search_path()).stdin(Stdio::null()).kill_on_drop(true);
-        let ended = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
-        let output = ended.map_err(|_| io::Error::other("timed out"))??;
+        let result = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
+        let output = result.map_err(|_| io::Error::other("timed out"))??;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         if output.status.success() {
             Ok(text(&output.stdout))
@@ -174,10 +174,11 @@ impl ContainerRuntime {
     }
 
     fn args(&self, name: &str, bundle: &Path) -> Vec<String> {
-        let show = |path: PathBuf| path.display().to_string();
-        let (state, log) = (show(self.state_dir.clone()), show(bundle.join(LOG_FILE)));
-        let pid_file = show(ContainerRuntime::pid_file(bundle));
-        let bundle = show(bundle.to_owned());
+        let path_string = |path: PathBuf| path.display().to_string();
+        let (state, log) =
+            (path_string(self.state_dir.clone()), path_string(bundle.join(LOG_FILE)));
+        let pid_file = path_string(ContainerRuntime::pid_file(bundle));
+        let bundle = path_string(bundle.to_owned());
         let args = [self.program, "--root", &state, "--log", &log, "--log-format", "json"];
         // `--keep` preserves the cgroup, which tells whether the container ran out of memory.
         let run = if self.joins_cgroup() {
@@ -208,7 +209,7 @@ impl ContainerRuntime {
         let command = config.command(options.entrypoint.as_deref(), &task.command)?;
         let failed = |e: io::Error| format!("{}: {e}", bundle.display());
         create_bundle(bundle, &image.root).map_err(failed)?;
-        let mut mounts = name_files(task);
+        let mut mounts = name_resolution_mounts(task);
         mounts.extend(mounts::prepare(&image.root, task, &user)?);
         let namespaces = task.hostname.clone().map(|hostname| Namespaces {
             hostname,
@@ -240,7 +241,7 @@ impl ContainerRuntime {
 
     /// Returns the argument prefix for running another command in a container. The last argument is
     /// the container's name.
-    pub fn exec_words(&self, name: &str) -> Vec<String> {
+    pub fn exec_args(&self, name: &str) -> Vec<String> {
         let state = self.state_dir.display().to_string();
         [self.program, "--root", state.as_str(), "exec", name].map(str::to_owned).into()
     }
@@ -256,7 +257,7 @@ impl ContainerRuntime {
             .run(&["--root", &self.state_dir.display().to_string(), "delete", "--force", name])
             .await
         {
-            tracing::debug!(task = name, error = %e, "no container was left to delete");
+            tracing::debug!(task = name, error = %e, "cannot delete the container; it may already be deleted");
         }
     }
 
@@ -272,8 +273,8 @@ impl ContainerRuntime {
 }
 
 fn resolve_user(image: &Image, task: &ContainerTask) -> Result<User, String> {
-    let inside = |path: &str| read_in_image(&image.root, path).unwrap_or_default();
-    let (passwd, groups) = (inside("etc/passwd"), inside("etc/group"));
+    let read_image_file = |path: &str| read_in_image(&image.root, path).unwrap_or_default();
+    let (passwd, groups) = (read_image_file("etc/passwd"), read_image_file("etc/group"));
     let name = task.user.clone().unwrap_or_else(|| image.config.user());
     let resolve = |name: &str| User::resolve(name, &passwd, &groups).map_err(|e| e.to_string());
     let mut user = resolve(&name)?;
@@ -297,15 +298,15 @@ fn create_bundle(bundle: &Path, image: &Path) -> io::Result<()> {
 
 /// Returns the mounts of the name resolution files: the bundle's for an isolated container, and
 /// otherwise the machine's.
-fn name_files(task: &ContainerTask) -> Vec<RuntimeMount> {
+fn name_resolution_mounts(task: &ContainerTask) -> Vec<RuntimeMount> {
     let bind =
         |file: PathBuf, path: &str| RuntimeMount::bind(file.display().to_string(), path, true);
     if task.hostname.is_some() {
         let bind_etc_file = |name: &str| bind(task.bundle_dir.join(name), &format!("/etc/{name}"));
         network::ETC_FILES.map(bind_etc_file).into()
     } else {
-        let found = |path: &&str| Some(bind(fs::canonicalize(path).ok()?, path));
-        HOST_FILES.iter().filter_map(found).collect()
+        let bind_host_file = |path: &&str| Some(bind(fs::canonicalize(path).ok()?, path));
+        HOST_FILES.iter().filter_map(bind_host_file).collect()
     }
 }
 
@@ -320,9 +321,11 @@ struct LogLine {
 fn start_error(log: &str) -> Option<String> {
     let mut lines = log.lines().filter_map(|line| serde_json::from_str::<LogLine>(line).ok());
     let error = lines.rfind(|line| line.level == "error")?.msg;
-    let inner = ["runc run failed: ", "unable to start container process: ", "container_linux.go:"];
-    let message =
-        inner.iter().fold(&*error, |message, known| message.strip_prefix(known).unwrap_or(message));
+    let prefixes =
+        ["runc run failed: ", "unable to start container process: ", "container_linux.go:"];
+    let message = prefixes
+        .iter()
+        .fold(&*error, |message, known| message.strip_prefix(known).unwrap_or(message));
     Some(message.to_owned())
 }
 
@@ -343,10 +346,10 @@ mod tests {
     #[test]
     fn probe_program_exits_successfully() {
         let Some(program) = probe_executable() else { return };
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join(PROBE);
-        fs::write(&file, program).expect("a file");
-        fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).expect("a mode");
-        assert!(std::process::Command::new(&file).status().expect("the command runs").success());
+        fs::write(&file, program).unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).unwrap();
+        assert!(std::process::Command::new(&file).status().unwrap().success());
     }
 }

@@ -32,8 +32,8 @@ const PATH_MAX: usize = 4_096;
 const HEADERS_MAX: u64 = 1 << 20;
 /// The maximum total length of a layer's paths, which stay in memory during unpacking.
 const PATHS_MAX: usize = 256 << 20;
-/// Archive bytes between disk space checks. They can take eight times as much on disk, since a
-/// directory has 512 bytes in the archive and a 4 KiB block on disk.
+/// The number of archive bytes between disk space checks. They can take eight times as much space
+/// on disk, since a directory takes 512 bytes in the archive and a 4 KiB block on disk.
 const CLAIM_STEP: usize = 512 << 10;
 const CLAIM_BYTES: u64 = 8 * CLAIM_STEP as u64;
 /// The read buffer size.
@@ -57,20 +57,21 @@ const TEXT_MAX: u64 = 1 << 20;
 /// A reader that counts and hashes its input.
 struct HashingReader<R> {
     source: R,
-    sum: Context,
+    hasher: Context,
     size: u64,
 }
 
 impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.source.read(buffer)?;
-        self.sum.update(&buffer[..count]);
+        self.hasher.update(&buffer[..count]);
         self.size += count as u64;
         Ok(count)
     }
 }
 
-/// Fails when its allowance is used up. The `tar` crate reads headers of any size into memory.
+/// A reader that fails when its allowance is exhausted. The `tar` crate reads headers of any size
+/// into memory.
 struct LimitedReader<'a, R> {
     source: R,
     allowance: &'a Cell<u64>,
@@ -81,14 +82,14 @@ impl<R: Read> Read for LimitedReader<'_, R> {
         let count = self.source.read(buffer)?;
         let left = self.allowance.get().checked_sub(count as u64).ok_or_else(|| {
             let max = HEADERS_MAX >> 20;
-            invalid(format!("the name and attributes of a file take more than {max} MiB"))
+            invalid(format!("the name and attributes of a file exceed {max} MiB"))
         })?;
         self.allowance.set(left);
         Ok(count)
     }
 }
 
-/// Yields an archive's bytes only while the disk has room for them.
+/// A reader that yields an archive's bytes only while it can claim disk space for them.
 struct ClaimingReader<'a, R> {
     archive: R,
     dir: &'a Path,
@@ -113,13 +114,13 @@ impl<R: Read> Read for ClaimingReader<'_, R> {
 
 /// Verifies content against its digest.
 pub fn verify_digest(digest: &Digest, content: &[u8]) -> io::Result<()> {
-    let mut sum = Context::new(&SHA256);
-    sum.update(content);
-    compare_digest(digest, sum)
+    let mut hasher = Context::new(&SHA256);
+    hasher.update(content);
+    compare_digest(digest, hasher)
 }
 
-fn compare_digest(expected: &Digest, sum: Context) -> io::Result<()> {
-    let found = Digest::from_sha256(sum.finish().as_ref());
+fn compare_digest(expected: &Digest, hasher: Context) -> io::Result<()> {
+    let found = Digest::from_sha256(hasher.finish().as_ref());
     if found == *expected {
         Ok(())
     } else {
@@ -134,28 +135,28 @@ fn invalid(reason: impl Into<String>) -> io::Error {
 /// Unpacks a layer on top of those in `root`. `remaining` is the image's remaining size budget in bytes.
 pub fn apply_layer(
     root: &Path,
-    from: &Descriptor,
+    descriptor: &Descriptor,
     source: impl Read,
     remaining: &mut u64,
 ) -> io::Result<()> {
-    let mut summed = HashingReader { source, sum: Context::new(&SHA256), size: 0 };
+    let mut reader = HashingReader { source, hasher: Context::new(&SHA256), size: 0 };
     let fd = fs::open(root, OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
     let mut layer = Layer { root: fd, added: BTreeSet::new(), added_bytes: 0, remaining };
     layer.unpack(ClaimingReader {
-        archive: archive(&mut summed)?,
+        archive: decompress(&mut reader)?,
         dir: root,
         claim: None,
         remaining: 0,
     })?;
     // Read the bytes after the end of the archive, so that the digest covers them.
-    io::copy(&mut summed, &mut io::sink())?;
-    if summed.size != from.size {
+    io::copy(&mut reader, &mut io::sink())?;
+    if reader.size != descriptor.size {
         return Err(invalid(format!(
             "{} has {} bytes, not {}",
-            from.digest, summed.size, from.size
+            descriptor.digest, reader.size, descriptor.size
         )));
     }
-    compare_digest(&from.digest, summed.sum)
+    compare_digest(&descriptor.digest, reader.hasher)
 }
 
 /// Reads a small text file, resolving its path inside the image.
@@ -170,7 +171,7 @@ pub fn read_in_image(root: &Path, path: &str) -> io::Result<String> {
 }
 
 /// Detects a layer's compression from its magic bytes, and returns a decompressing reader.
-fn archive<'a>(source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+fn decompress<'a>(source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut source = BufReader::with_capacity(READ_BUFFER_BYTES, source);
     let head = source.fill_buf()?;
     let is_gzip = head.starts_with(&[0x1f, 0x8b]);
@@ -225,17 +226,17 @@ impl EntryLocation {
 
 /// Normalizes an archive path, and rejects `..`.
 fn normalize(path: &Path) -> io::Result<PathBuf> {
-    let mut plain = PathBuf::new();
+    let mut normalized = PathBuf::new();
     for part in path.components() {
         match part {
-            Component::Normal(name) => plain.push(name),
+            Component::Normal(name) => normalized.push(name),
             Component::CurDir | Component::RootDir => {}
             Component::ParentDir | Component::Prefix(_) => {
                 return Err(invalid(format!("{path:?} points outside the image")));
             }
         }
     }
-    Ok(plain)
+    Ok(normalized)
 }
 
 impl Layer<'_> {
@@ -256,16 +257,16 @@ impl Layer<'_> {
             }
             if self.added_bytes > PATHS_MAX {
                 let max = PATHS_MAX >> 20;
-                return Err(invalid(format!("the file names of a layer take more than {max} MiB")));
+                return Err(invalid(format!("the file names in a layer exceed {max} MiB")));
             }
             let kind = entry.header().entry_type();
             if matches!(kind, EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse) {
                 // Contents go to disk, and count against the image's size budget instead.
                 allowance.set(u64::MAX);
             }
-            let done = self.apply_entry(&path, &mut entry);
+            let result = self.apply_entry(&path, &mut entry);
             allowance.set(HEADERS_MAX);
-            done.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
+            result.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
             if kind == EntryType::Directory && self.added.contains(&path) {
                 dir_times.insert(path, times(&entry));
             } else {
@@ -343,8 +344,8 @@ impl Layer<'_> {
                 self.apply_metadata(&dir, entry)
             }
             EntryType::Symlink => {
-                let to = entry.link_name()?.ok_or_else(|| invalid("the link has no target"))?;
-                fs::symlinkat(&*to, &location.dir, name)?;
+                let target = entry.link_name()?.ok_or_else(|| invalid("the link has no target"))?;
+                fs::symlinkat(&*target, &location.dir, name)?;
                 set_owner_and_times(&location, entry)
             }
             EntryType::Link => {
@@ -360,7 +361,7 @@ impl Layer<'_> {
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
                 self.write_file(&location, entry)
             }
-            other => Err(invalid(format!("a layer cannot have a file of the type {other:?}"))),
+            other => Err(invalid(format!("unsupported file type {other:?} in a layer"))),
         }
     }
 
@@ -376,7 +377,7 @@ impl Layer<'_> {
         let size = io::copy(&mut entry.take(*self.remaining + 1), &mut file)?;
         *self.remaining = self.remaining.checked_sub(size).ok_or_else(|| {
             let max = BYTES_MAX >> 30;
-            invalid(format!("the image has more than {max} GiB when unpacked"))
+            invalid(format!("the unpacked image is larger than {max} GiB"))
         })?;
         fs::futimens(&file, &times(entry))?;
         self.apply_metadata(&file, entry)

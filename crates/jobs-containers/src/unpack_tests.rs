@@ -26,9 +26,9 @@ fn archive_of(files: &[(&str, EntryType, &str)]) -> Vec<u8> {
         }
         header.set_cksum();
         let content = if is_link { "" } else { content };
-        archive.append(&header, content.as_bytes()).expect("a file");
+        archive.append(&header, content.as_bytes()).unwrap();
     }
-    archive.into_inner().expect("an archive")
+    archive.into_inner().unwrap()
 }
 
 fn descriptor(file: &[u8]) -> Descriptor {
@@ -54,7 +54,7 @@ fn upper_layers_override_lower_layers() {
     if !is_root() {
         return;
     }
-    let root = tempfile::tempdir().expect("a directory");
+    let root = tempfile::tempdir().unwrap();
     let path = |name: &str| root.path().join(name);
     let text = |name: &str| std::fs::read_to_string(path(name)).ok();
     let lowest = archive_of(&[
@@ -67,10 +67,10 @@ fn upper_layers_override_lower_layers() {
         ("was/folder", Regular, "f"),
         ("hard", Link, "/usr/lib/a"),
     ]);
-    unpack(root.path(), &lowest).expect("a plain layer");
-    let about = std::fs::metadata(path("usr/lib/a")).expect("a file");
-    assert_eq!((about.mode() & 0o7777, about.uid(), about.gid()), (0o750, 33, 34));
-    assert_eq!(about.nlink(), 2);
+    unpack(root.path(), &lowest).unwrap();
+    let metadata = std::fs::metadata(path("usr/lib/a")).unwrap();
+    assert_eq!((metadata.mode() & 0o7777, metadata.uid(), metadata.gid()), (0o750, 33, 34));
+    assert_eq!(metadata.nlink(), 2);
     let next = archive_of(&[
         // Through a symlink from the lower layer.
         ("lib/c", Regular, "c"),
@@ -81,8 +81,8 @@ fn upper_layers_override_lower_layers() {
         ("none/.wh.x", Regular, ""),
     ]);
     let mut packed = GzEncoder::new(Vec::new(), flate2::Compression::fast());
-    io::Write::write_all(&mut packed, &next).expect("write succeeds");
-    unpack(root.path(), &packed.finish().expect("a file")).expect("a gzip layer");
+    io::Write::write_all(&mut packed, &next).unwrap();
+    unpack(root.path(), &packed.finish().unwrap()).unwrap();
     assert_eq!(text("usr/lib/c").as_deref(), Some("c"));
     assert_eq!((text("usr/lib/b"), text("all/x/y"), text("all/z")), (None, None, None));
     assert_eq!(text("all/x/new").as_deref(), Some("new"));
@@ -96,10 +96,10 @@ fn unpacking_never_writes_outside_the_root() {
     if !is_root() {
         return;
     }
-    let temp_dir = tempfile::tempdir().expect("a directory");
+    let temp_dir = tempfile::tempdir().unwrap();
     let (root, outside) = (temp_dir.path().join("image"), temp_dir.path().join("outside"));
-    std::fs::create_dir_all(&outside).expect("a directory");
-    std::fs::write(outside.join("file"), "mine").expect("a file");
+    std::fs::create_dir_all(&outside).unwrap();
+    std::fs::write(outside.join("file"), "mine").unwrap();
     let to = outside.display().to_string();
     for (layer, refused) in [
         (archive_of(&[("../outside/file", Regular, "x")]), true),
@@ -114,12 +114,12 @@ fn unpacking_never_writes_outside_the_root() {
         (archive_of(&[("d/.wh...", Regular, "")]), false),
         (archive_of(&[("/outside/file", Regular, "x")]), false),
     ] {
-        std::fs::create_dir_all(&root).expect("a directory");
+        std::fs::create_dir_all(&root).unwrap();
         let done = unpack(&root, &layer);
         assert_eq!(done.is_err(), refused, "{done:?}");
         let file = std::fs::read_to_string(outside.join("file"));
         assert_eq!(file.ok().as_deref(), Some("mine"));
-        assert_eq!(std::fs::read_dir(&outside).expect("a directory").count(), 1);
+        assert_eq!(std::fs::read_dir(&outside).unwrap().count(), 1);
         std::fs::remove_dir_all(&root).expect("the directory is removed");
     }
 }
@@ -129,7 +129,7 @@ fn corrupt_oversized_or_truncated_layers_are_rejected() {
     if !is_root() {
         return;
     }
-    let root = tempfile::tempdir().expect("a directory");
+    let root = tempfile::tempdir().unwrap();
     let file = archive_of(&[("a", Regular, "12345")]);
     let mut other = descriptor(&file);
     other.digest = Digest::from_sha256(&[0; 32]);
@@ -138,8 +138,8 @@ fn corrupt_oversized_or_truncated_layers_are_rejected() {
     let error =
         apply_layer(root.path(), &descriptor(&file), &*file, &mut 4).expect_err("too large");
     assert!(error.to_string().contains("GiB"), "{error}");
-    let cut = &file[..600];
-    assert!(unpack(root.path(), cut).is_err());
+    let truncated = &file[..600];
+    assert!(unpack(root.path(), truncated).is_err());
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn oversized_names_are_refused_with_a_short_error() {
         (EntryType::GNULongName, 2 << 20, "1 MiB"),
         (EntryType::XHeader, 2 << 20, "1 MiB"),
     ] {
-        let root = tempfile::tempdir().expect("a directory");
+        let root = tempfile::tempdir().unwrap();
         let name = "x".repeat(length);
         let file = archive_of(&[("././@LongLink", kind, name.as_str()), ("a", Symlink, "b")]);
         let error = unpack(root.path(), &file).expect_err("too long").to_string();
@@ -160,13 +160,13 @@ fn oversized_names_are_refused_with_a_short_error() {
 
 #[test]
 fn file_contents_do_not_count_as_headers() {
-    let root = tempfile::tempdir().expect("a directory");
+    let root = tempfile::tempdir().unwrap();
     let content = "x".repeat(2 << 20);
     let file = archive_of(&[("a", Regular, content.as_str()), ("b", Regular, "b")]);
     let done = apply_layer(root.path(), &descriptor(&file), &*file, &mut (4 << 20));
     // Only root can give the file to its owner, which happens after it is written.
     assert_eq!(done.is_ok(), is_root(), "{done:?}");
-    assert_eq!(std::fs::metadata(root.path().join("a")).expect("a file").len(), 2 << 20);
+    assert_eq!(std::fs::metadata(root.path().join("a")).unwrap().len(), 2 << 20);
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn files_links_fifos_and_directories_keep_their_times() {
     if !is_root() {
         return;
     }
-    let root = tempfile::tempdir().expect("a directory");
+    let root = tempfile::tempdir().unwrap();
     // The FIFO's device numbers are blank.
     let entries = [
         ("d", Directory, ""),
@@ -182,9 +182,9 @@ fn files_links_fifos_and_directories_keep_their_times() {
         ("d/link", Symlink, "missing"),
         ("d/fifo", EntryType::Fifo, ""),
     ];
-    unpack(root.path(), &archive_of(&entries)).expect("a layer");
+    unpack(root.path(), &archive_of(&entries)).unwrap();
     for (path, ..) in entries {
-        let metadata = std::fs::symlink_metadata(root.path().join(path)).expect("an entry");
+        let metadata = std::fs::symlink_metadata(root.path().join(path)).unwrap();
         assert_eq!(metadata.mtime(), MODIFIED as i64, "{path}");
     }
 }
@@ -194,15 +194,15 @@ fn whiteouts_spare_their_own_layer() {
     if !is_root() {
         return;
     }
-    let root = tempfile::tempdir().expect("a directory");
-    unpack(root.path(), &archive_of(&[("d/old", Regular, "")])).expect("the lower layer");
+    let root = tempfile::tempdir().unwrap();
+    unpack(root.path(), &archive_of(&[("d/old", Regular, "")])).unwrap();
     let upper = archive_of(&[
         ("file", Regular, ""),
         (".wh.file", Regular, ""),
         ("d/new", Regular, ""),
         (".wh.d", Regular, ""),
     ]);
-    unpack(root.path(), &upper).expect("the upper layer");
+    unpack(root.path(), &upper).unwrap();
     let exists = ["file", "d/new", "d/old"].map(|path| root.path().join(path).exists());
     assert_eq!(exists, [true, true, false]);
 }

@@ -1,4 +1,4 @@
-//! Makes directories of the node reachable for a task's user outside a container.
+//! Makes node directories accessible to the user of a task that runs outside a container.
 
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind_recursive, mount_change};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
@@ -8,19 +8,20 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// Makes `dirs` reachable under their own paths for a user who may not search all their ancestors,
-/// such as the node's data directory. `may_search` says which directories that user can pass.
+/// Makes `dirs` accessible at their usual paths to a user who lacks search permission on an
+/// ancestor, such as the node's data directory. `may_search` returns whether that user can traverse
+/// a directory.
 ///
-/// In a private mount namespace, the topmost closed ancestor is covered with an empty file system
-/// that contains only `dirs`. So the node's other files stay out of reach, and keep their modes.
+/// In a private mount namespace, an empty file system that contains only `dirs` is mounted over the
+/// topmost inaccessible ancestor. The node's other files stay inaccessible and keep their modes.
 #[allow(unsafe_code)]
 pub fn expose_dirs(dirs: &[PathBuf], may_search: impl Fn(&Metadata) -> bool) -> io::Result<()> {
-    let is_closed = |dir: &&Path| fs::metadata(dir).is_ok_and(|found| !may_search(&found));
-    let mut covers = BTreeSet::new();
+    let is_inaccessible = |dir: &&Path| fs::metadata(dir).is_ok_and(|found| !may_search(&found));
+    let mut mount_points = BTreeSet::new();
     let mut hidden = Vec::new();
     for dir in dirs {
-        if let Some(cover) = dir.ancestors().skip(1).filter(is_closed).last() {
-            covers.insert(cover);
+        if let Some(cover) = dir.ancestors().skip(1).filter(is_inaccessible).last() {
+            mount_points.insert(cover);
             hidden.push(dir);
         }
     }
@@ -33,7 +34,7 @@ pub fn expose_dirs(dirs: &[PathBuf], may_search: impl Fn(&Metadata) -> bool) -> 
     mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
     // A bind mount needs a source that was opened in this namespace.
     let sources: Vec<File> = hidden.iter().map(File::open).collect::<io::Result<_>>()?;
-    for cover in covers {
+    for cover in mount_points {
         mount("tmpfs", cover, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, Some(c"mode=755"))?;
     }
     for (dir, source) in hidden.into_iter().zip(sources) {

@@ -59,22 +59,22 @@ pub fn nodes(count: usize, rng: &mut Rng) -> Vec<Offer> {
 /// Generates a task.
 pub fn task(number: u64, rng: &mut Rng) -> PlacementRequest {
     let (_, gpus) = draw(rng, &TASKS, |kind| kind.0);
-    let part = gpus > 0.0 && gpus < 1.0;
-    let need = GpuRequest {
-        count: if part { 1 } else { gpus as u32 },
+    let is_fractional = gpus > 0.0 && gpus < 1.0;
+    let gpu_request = GpuRequest {
+        count: if is_fractional { 1 } else { gpus as u32 },
         // Between 0.1 and 0.9 of a GPU.
-        milli: if part { 10 * rng.between(10, 90) as u32 } else { WHOLE_GPU },
+        milli: if is_fractional { 10 * rng.between(10, 90) as u32 } else { WHOLE_GPU },
         ..GpuRequest::default()
     };
     // 1 to 20 cores per GPU, or per task without one.
     let cores = rng.between(1, 20) * (gpus.ceil() as u64).max(1);
     let amounts =
         Resources { cores: cores * 1_000, memory: cores * 3 * GIB, ..Resources::default() };
-    let gpus = (gpus > 0.0).then_some(need);
+    let gpus = (gpus > 0.0).then_some(gpu_request);
     PlacementRequest {
         job: format!("t{number}"),
         tasks: vec![0],
-        needs: Requirements { gpus, ..Requirements::from(amounts) },
+        requirements: Requirements { gpus, ..Requirements::from(amounts) },
         since: number,
         ..PlacementRequest::default()
     }
@@ -87,7 +87,7 @@ pub fn tasks_for(state: &ClusterState, percent: u64, rng: &mut Rng) -> Vec<Place
     let (mut tasks, mut requested) = (Vec::new(), 0);
     while requested < total_gpu_milli * percent / 100 {
         let task = task(tasks.len() as u64, rng);
-        requested += task.needs.total().gpus;
+        requested += task.requirements.total().gpus;
         tasks.push(task);
     }
     tasks
@@ -150,7 +150,7 @@ pub fn fill(state: &ClusterState, policy: Policy, rng: &mut Rng) -> Utilization 
         for request in &state.pending {
             let Some(spot) = choose(&pool, request, policy, rng) else { continue };
             placed += 1;
-            allocated = allocated.plus(&spot.taken.amounts);
+            allocated = allocated.plus(&spot.assignment.amounts);
             pool.place(request, vec![spot]);
         }
     }
@@ -168,40 +168,41 @@ fn choose(
     rng: &mut Rng,
 ) -> Option<Candidate> {
     let demand = pool.demand(request);
-    let spot = |node: usize| {
-        let machine = pool.machine[node];
-        let taken = pool.machines[machine].choose(&pool.free.machines[machine], None, &demand)?;
-        Some(Candidate { node, taken })
+    let candidate_on = |node: usize| {
+        let machine = pool.machine_of[node];
+        let assignment =
+            pool.machines[machine].choose(&pool.free.machines[machine], None, &demand)?;
+        Some(Candidate { node, assignment })
     };
-    let mut fit = (0..pool.machine.len()).filter_map(spot);
+    let mut fitting = (0..pool.machine_of.len()).filter_map(candidate_on);
     // The node's free fractions after placing the task.
-    let left = |spot: &Candidate| {
-        let machine = pool.machine[spot.node];
+    let free_fractions = |candidate_on: &Candidate| {
+        let machine = pool.machine_of[candidate_on.node];
         let (total, free) =
             (&pool.total.machines[machine].amounts, &pool.free.machines[machine].amounts);
-        let free = free.minus(&spot.taken.amounts);
-        let part = |free: u64, total: u64| free as f64 / total.max(1) as f64;
-        let cores = part(free.cores, total.cores);
-        (cores, part(free.memory, total.memory), part(free.gpus, total.gpus))
+        let free = free.minus(&candidate_on.assignment.amounts);
+        let fraction = |free: u64, total: u64| free as f64 / total.max(1) as f64;
+        let cores = fraction(free.cores, total.cores);
+        (cores, fraction(free.memory, total.memory), fraction(free.gpus, total.gpus))
     };
     match policy {
-        Policy::FirstFit | Policy::Dense => fit.next(),
-        Policy::BestFit => fit.min_by(|a, b| {
-            let sum = |spot: &Candidate| {
-                let (cores, memory, gpus) = left(spot);
+        Policy::FirstFit | Policy::Dense => fitting.next(),
+        Policy::BestFit => fitting.min_by(|a, b| {
+            let sum = |candidate_on: &Candidate| {
+                let (cores, memory, gpus) = free_fractions(candidate_on);
                 cores + memory + gpus
             };
             sum(a).total_cmp(&sum(b))
         }),
-        Policy::Score => fit.max_by(|a, b| {
-            let score = |spot: &Candidate| {
-                let (cores, memory, _) = left(spot);
+        Policy::Score => fitting.max_by(|a, b| {
+            let score = |candidate_on: &Candidate| {
+                let (cores, memory, _) = free_fractions(candidate_on);
                 score(cores, memory)
             };
             score(a).total_cmp(&score(b))
         }),
         Policy::Random => {
-            let mut candidates: Vec<Candidate> = fit.collect();
+            let mut candidates: Vec<Candidate> = fitting.collect();
             if candidates.is_empty() {
                 return None;
             }
@@ -229,9 +230,12 @@ mod tests {
         let mut state = ClusterState { offers: nodes(300, rng), ..ClusterState::default() };
         state.pending = tasks_for(&state, 130, rng);
         let filled = POLICIES.map(|(policy, _)| fill(&state, policy, &mut Rng::new(2)));
-        let [own, first, _, score, random] = filled;
-        assert!(own.gpus + 0.5 > first.gpus, "{filled:?}");
-        assert!(own.gpus > 90.0 && own.gpus > score.gpus && own.gpus > random.gpus, "{filled:?}");
+        let [ours, first, _, score, random] = filled;
+        assert!(ours.gpus + 0.5 > first.gpus, "{filled:?}");
+        assert!(
+            ours.gpus > 90.0 && ours.gpus > score.gpus && ours.gpus > random.gpus,
+            "{filled:?}"
+        );
         assert!(filled.iter().all(|f| f.gpus <= 100.0 && f.cores <= 100.0), "{filled:?}");
     }
 }

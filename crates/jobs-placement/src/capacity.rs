@@ -51,7 +51,7 @@ pub fn free_capacity(state: &ClusterState) -> ClusterCapacity {
     let running = state.running.iter().map(|running| &running.queue);
     let queues = running.chain(state.queues.keys());
     ClusterCapacity {
-        nodes: pool.machine.iter().map(node).collect(),
+        nodes: pool.machine_of.iter().map(node).collect(),
         licences: pool.free.licences.0.clone(),
         queues: queues.map(|queue| (queue.clone(), shares.share(queue))).collect(),
     }

@@ -134,10 +134,11 @@ pub struct ClosestNode {
     pub holders: Vec<Holder>,
 }
 
-/// Lost instances that are replaced slowly, because many workers were lost at once.
+/// The rate limiting of replacements for lost instances, which applies when many workers are lost
+/// at once.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Pacing {
-    /// The job's instances that wait for their turn.
+    /// The number of the job's instances that are waiting to be replaced.
     pub tasks: usize,
     /// The workers that were lost together.
     pub lost_workers: usize,
@@ -164,7 +165,7 @@ pub struct Explanation {
     pub licence_holders: Vec<Holder>,
     /// The time by which the request will fit, if known.
     pub free_ms: Option<u64>,
-    /// Set if the tasks do not lack room, but wait for their turn until `free_ms`.
+    /// Set if the tasks do not lack capacity, but are held back by pacing until `free_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pacing: Option<Pacing>,
     /// The time of this explanation.
@@ -172,7 +173,7 @@ pub struct Explanation {
 }
 
 /// Explains what each node lacks for a request, or returns `None` if it can start now. Competing
-/// requests are considered only if the request is in `state.waiting`.
+/// requests are considered only if the request is in `state.pending`.
 pub fn explain(state: &ClusterState, request: &PlacementRequest) -> Option<Explanation> {
     let pool = ResourcePool::new(state);
     let shares = QueueUsage::new(state, pool.total_resources());
@@ -182,22 +183,22 @@ pub fn explain(state: &ClusterState, request: &PlacementRequest) -> Option<Expla
         usage: shares.share(&request.queue),
         max: shares.settings_of(&request.queue).max,
     });
-    let fits = pool.fits_now(request).is_some();
-    let deferred = if fits { why_not_placed(state, request) } else { None };
-    if fits && deferred.is_none() && queue.is_none() {
+    let fits_now = pool.fits_now(request).is_some();
+    let deferred = if fits_now { why_not_placed(state, request) } else { None };
+    if fits_now && deferred.is_none() && queue.is_none() {
         return None;
     }
     let demand = pool.demand(request);
     let licences = missing_licences(&pool, request);
     let mut reasons: Vec<(RejectReason, usize)> = Vec::new();
     for node in 0..state.offers.len() {
-        let has_room = || match (&queue, &deferred, licences.is_empty()) {
+        let reason_if_fits = || match (&queue, &deferred, licences.is_empty()) {
             (Some(_), ..) => RejectReason::QueueLimit,
             (None, Some(reason), _) => reason.clone(),
             (None, None, false) => RejectReason::Licence,
             (None, None, true) => RejectReason::PartialGang,
         };
-        let reason = reject_reason(&pool, node, request, &demand).unwrap_or_else(has_room);
+        let reason = reject_reason(&pool, node, request, &demand).unwrap_or_else(reason_if_fits);
         match reasons.iter_mut().find(|(known, _)| *known == reason) {
             Some((_, count)) => *count += 1,
             None => reasons.push((reason, 1)),
@@ -205,25 +206,25 @@ pub fn explain(state: &ClusterState, request: &PlacementRequest) -> Option<Expla
     }
     let gang =
         (request.tasks.len() > 1).then(|| (count_fitting(&pool, request), request.tasks.len()));
-    let has_one = |running: &&RunningTask| {
-        let named = |shortfall: &Shortfall| matches!(&shortfall.resource, Resource::Licence(name) if running.allocation.licences.contains_key(name));
-        licences.iter().any(named)
+    let holds_missing_licence = |running: &&RunningTask| {
+        let is_held_licence = |shortfall: &Shortfall| matches!(&shortfall.resource, Resource::Licence(name) if running.allocation.licences.contains_key(name));
+        licences.iter().any(is_held_licence)
     };
     Some(Explanation {
         reasons,
         fits_empty: pool.ever_fits(request) && shares.could_ever_fit(&request.queue, &total),
         gang,
-        nearest: if fits { None } else { nearest(&pool, &demand) },
+        nearest: if fits_now { None } else { nearest(&pool, &demand) },
         queue,
         licence_holders: state
             .running
             .iter()
-            .filter(has_one)
+            .filter(holds_missing_licence)
             .take(HOLDERS_MAX)
             .map(holder)
             .collect(),
         licences,
-        free_ms: pool.earliest(request).map(|(at_ms, _)| at_ms),
+        free_ms: pool.earliest_fit(request).map(|(at_ms, _)| at_ms),
         pacing: None,
         now_ms: state.now_ms,
     })
@@ -248,12 +249,12 @@ fn why_not_placed(state: &ClusterState, request: &PlacementRequest) -> Option<Re
 
 /// Counts how many of a gang's tasks fit.
 fn count_fitting(pool: &ResourcePool<'_>, request: &PlacementRequest) -> usize {
-    let with = |count: usize| {
+    let fits_tasks = |count: usize| {
         let tasks = request.tasks[..count].to_vec();
         pool.fits_now(&PlacementRequest { tasks, ..request.clone() }).is_some()
     };
     let counts: Vec<usize> = (1..=request.tasks.len()).collect();
-    counts.partition_point(|count| with(*count))
+    counts.partition_point(|count| fits_tasks(*count))
 }
 
 /// Returns the licence shortfalls for all of the request's tasks together.
@@ -261,8 +262,8 @@ fn missing_licences(pool: &ResourcePool<'_>, request: &PlacementRequest) -> Vec<
     let tasks = request.tasks.len() as u64;
     let shortfall = |(name, count): (&String, &u64)| {
         let index = pool.licences.binary_search(&&**name).ok();
-        let of = |counts: &[u64]| index.map_or(0, |index| counts[index]);
-        let (total, free) = (of(&pool.total.licences.0), of(&pool.free.licences.0));
+        let count_in = |counts: &[u64]| index.map_or(0, |index| counts[index]);
+        let (total, free) = (count_in(&pool.total.licences.0), count_in(&pool.free.licences.0));
         let needed = count.saturating_mul(tasks);
         let available = if total < needed { total } else { free };
         (available < needed).then(|| Shortfall {
@@ -271,7 +272,7 @@ fn missing_licences(pool: &ResourcePool<'_>, request: &PlacementRequest) -> Vec<
             available,
         })
     };
-    request.needs.licences.iter().filter_map(shortfall).collect()
+    request.requirements.licences.iter().filter_map(shortfall).collect()
 }
 
 /// Returns why a node rejects one task of the request, or `None` if it fits.
@@ -285,15 +286,16 @@ fn reject_reason(
     if let Some(violated) = request.constraints.iter().find(|c| !c.matches(attributes)) {
         return Some(RejectReason::Violates(violated.clone()));
     }
-    let number = pool.machine[node];
-    let first = |rest: &Available| lacks(pool, node, rest, demand).into_iter().next();
-    let Some(shortfall) = first(&pool.total.machines[number]) else {
-        return first(&pool.free.machines[number])
+    let machine = pool.machine_of[node];
+    let first_shortfall =
+        |rest: &Available| task_shortfalls(pool, node, rest, demand).into_iter().next();
+    let Some(shortfall) = first_shortfall(&pool.total.machines[machine]) else {
+        return first_shortfall(&pool.free.machines[machine])
             .map(|shortfall| RejectReason::Busy(shortfall.resource));
     };
     Some(match shortfall {
         Shortfall { resource: Resource::Amount(ResourceKind::Gpus), available: 0, .. } => {
-            match pool.machines[number].gpus {
+            match pool.machines[machine].gpus {
                 [] => RejectReason::NoGpu,
                 _ => RejectReason::UnsuitableGpus,
             }
@@ -302,14 +304,14 @@ fn reject_reason(
     })
 }
 
-/// Returns one task's shortfalls against `rest`. GPUs, the rarest resource, come first.
-fn lacks(
+/// Returns one task's shortfalls against `capacity`. GPUs, the rarest resource, come first.
+fn task_shortfalls(
     pool: &ResourcePool<'_>,
     node: usize,
-    rest: &Available,
+    capacity: &Available,
     demand: &Demand<'_>,
 ) -> Vec<Shortfall> {
-    let machine = &pool.machines[pool.machine[node]];
+    let machine = &pool.machines[pool.machine_of[node]];
     let mut shortfalls = Vec::new();
     let mut compare = |resource: Resource, needed: u64, available: u64| {
         if available < needed {
@@ -317,18 +319,18 @@ fn lacks(
         }
     };
     if let Some(gpus) = &demand.gpus {
-        let available = machine.gpus_with_room(rest, gpus) as u64 * u64::from(gpus.milli);
+        let available = machine.count_fitting_gpus(capacity, gpus) as u64 * u64::from(gpus.milli);
         compare(Resource::Amount(ResourceKind::Gpus), demand.amounts.gpus, available);
     }
     for kind in RESOURCE_KINDS.into_iter().filter(|kind| *kind != ResourceKind::Gpus) {
-        compare(Resource::Amount(kind), demand.amounts.get(kind), rest.amounts.get(kind));
+        compare(Resource::Amount(kind), demand.amounts.get(kind), capacity.amounts.get(kind));
     }
     let dynamic_ports = demand.ports.iter().filter(|port| port.is_none()).count() as u64;
     if dynamic_ports > 0 {
-        compare(Resource::Ports, dynamic_ports, machine.free_ports(rest));
+        compare(Resource::Ports, dynamic_ports, machine.free_ports(capacity));
     }
     for port in demand.ports.iter().flatten() {
-        compare(Resource::Port(*port), 1, u64::from(!rest.is_taken(*port)));
+        compare(Resource::Port(*port), 1, u64::from(!capacity.is_taken(*port)));
     }
     shortfalls
 }
@@ -337,17 +339,19 @@ fn lacks(
 /// fits on no empty node.
 fn nearest(pool: &ResourcePool<'_>, demand: &Demand<'_>) -> Option<ClosestNode> {
     let allowed = || demand.nodes.iter().copied();
-    let lacks_when_empty =
-        |node: usize| lacks(pool, node, &pool.total.machines[pool.machine[node]], demand);
-    let fits_empty = allowed().any(|node| lacks_when_empty(node).is_empty());
+    let shortfalls_when_empty = |node: usize| {
+        task_shortfalls(pool, node, &pool.total.machines[pool.machine_of[node]], demand)
+    };
+    let fits_empty = allowed().any(|node| shortfalls_when_empty(node).is_empty());
     let missing = |node: usize| {
         if fits_empty {
-            lacks(pool, node, &pool.free.machines[pool.machine[node]], demand)
+            task_shortfalls(pool, node, &pool.free.machines[pool.machine_of[node]], demand)
         } else {
-            lacks_when_empty(node)
+            shortfalls_when_empty(node)
         }
     };
-    let candidates = allowed().filter(|node| !fits_empty || lacks_when_empty(*node).is_empty());
+    let candidates =
+        allowed().filter(|node| !fits_empty || shortfalls_when_empty(*node).is_empty());
     let distance = |shortfalls: &[Shortfall]| -> u128 {
         let part =
             |l: &Shortfall| u128::from(l.missing()) * 1_000_000_000 / u128::from(l.needed.max(1));
@@ -370,9 +374,9 @@ fn nearest(pool: &ResourcePool<'_>, demand: &Demand<'_>) -> Option<ClosestNode> 
 }
 
 /// Lists the tasks that hold the lacking resources on a machine, largest first.
-fn holders(pool: &ResourcePool<'_>, node: usize, lacks: &[Shortfall]) -> Vec<Holder> {
+fn holders(pool: &ResourcePool<'_>, node: usize, shortfalls: &[Shortfall]) -> Vec<Holder> {
     let machine = &pool.state.offers[node].machine;
-    let is_offered = |name: &str| {
+    let is_on_machine = |name: &str| {
         pool.state.offers.iter().any(|offer| offer.node == name && offer.machine == *machine)
     };
     let holds_resource = |running: &&RunningTask| {
@@ -382,10 +386,10 @@ fn holders(pool: &ResourcePool<'_>, node: usize, lacks: &[Shortfall]) -> Vec<Hol
             Resource::Port(port) => running.allocation.ports.contains(port),
             Resource::Licence(_) => false,
         };
-        lacks.iter().any(contributes_to) && is_offered(&running.node)
+        shortfalls.iter().any(contributes_to) && is_on_machine(&running.node)
     };
     let mut holders: Vec<_> = pool.state.running.iter().filter(holds_resource).collect();
-    let capacity = pool.total.machines[pool.machine[node]].amounts;
+    let capacity = pool.total.machines[pool.machine_of[node]].amounts;
     holders.sort_by_key(|r| std::cmp::Reverse(r.allocation.amounts.dominant_share(&capacity)));
     holders.into_iter().take(HOLDERS_MAX).map(holder).collect()
 }
@@ -417,9 +421,9 @@ impl fmt::Display for RejectReason {
             }
             RejectReason::Violates(constraint) => write!(f, "without {constraint}"),
             RejectReason::NoGpu => write!(f, "without a GPU"),
-            RejectReason::UnsuitableGpus => write!(f, "with other GPUs"),
+            RejectReason::UnsuitableGpus => write!(f, "with unsuitable GPUs"),
             RejectReason::TooSmall(part) => write!(f, "too small: not enough {}", part.name()),
-            RejectReason::Busy(Resource::Port(port)) => write!(f, "busy: port {port} is taken"),
+            RejectReason::Busy(Resource::Port(port)) => write!(f, "busy: port {port} is in use"),
             RejectReason::Busy(part) => write!(f, "busy: not enough {} free", part.name()),
             RejectReason::Licence => write!(f, "with room, but no licence is free"),
             RejectReason::PartialGang => write!(f, "with room for some of the tasks"),
@@ -437,7 +441,7 @@ impl fmt::Display for RejectReason {
 impl fmt::Display for Shortfall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Resource::Port(port) = self.resource {
-            return write!(f, "port {port} needed, which another task has");
+            return write!(f, "port {port} needed, but another task is using it");
         }
         let (needs, available) =
             (self.resource.format(self.needed), self.resource.format(self.available));
@@ -467,7 +471,7 @@ impl Explanation {
     }
 
     fn format_holders(&self, holders: &[Holder]) -> String {
-        let held = |holder: &Holder| {
+        let describe_holder = |holder: &Holder| {
             if holder.is_reservation {
                 return format!("a grant to {}", holder.job);
             }
@@ -475,15 +479,17 @@ impl Explanation {
             let left = left.map_or("no time limit".into(), |left| format!("at most {left} left"));
             format!("{}/{} ({left})", holder.job, holder.task)
         };
-        holders.iter().map(held).collect::<Vec<_>>().join(", ")
+        holders.iter().map(describe_holder).collect::<Vec<_>>().join(", ")
     }
 
     /// Returns the flags that shrink the request to what is available, if that suffices.
     fn suggested_flags(&self) -> Option<String> {
-        let lacks = || self.nearest.iter().flat_map(|n| &n.shortfalls).chain(&self.licences);
-        let help: Vec<String> = lacks().filter_map(hint).collect();
-        let is_complete = self.gang.is_none() && !help.is_empty() && help.len() == lacks().count();
-        is_complete.then(|| help.join(" "))
+        let all_shortfalls =
+            || self.nearest.iter().flat_map(|n| &n.shortfalls).chain(&self.licences);
+        let flags: Vec<String> = all_shortfalls().filter_map(suggested_flag).collect();
+        let is_complete =
+            self.gang.is_none() && !flags.is_empty() && flags.len() == all_shortfalls().count();
+        is_complete.then(|| flags.join(" "))
     }
 }
 
@@ -494,8 +500,8 @@ impl fmt::Display for Explanation {
             let left = format_duration(self.free_ms.unwrap_or(0).saturating_sub(self.now_ms));
             return write!(
                 f,
-                "{lost_workers} of {workers} workers were lost at once, perhaps to a network fault, so \
-                 their instances are replaced slowly: {tasks} of this service within {left}"
+                "{lost_workers} of {workers} workers were lost at once, possibly because of a network \
+                 fault, so their instances are replaced gradually: {tasks} of this service within {left}"
             );
         }
         if self.reasons.is_empty() {
@@ -520,17 +526,15 @@ impl fmt::Display for Explanation {
             let (usage, max) = (*usage as f64 / 1e7, f64::from(*max) / 10.0);
             writeln!(f, "queue {queue} has {usage:.1} % of the cluster, and its limit is {max} %")?;
         }
-        self.licences
-            .iter()
-            .try_for_each(|shortfall| writeln!(f, "of the cluster: {shortfall}"))?;
+        self.licences.iter().try_for_each(|shortfall| writeln!(f, "cluster-wide: {shortfall}"))?;
         if !self.licence_holders.is_empty() {
             writeln!(f, "held by {}", self.format_holders(&self.licence_holders))?;
         }
-        let count = |(reason, count): &(RejectReason, usize)| match count {
+        let format_reason = |(reason, count): &(RejectReason, usize)| match count {
             1 => format!("1 node {reason}"),
             count => format!("{count} nodes {reason}"),
         };
-        write!(f, "{}", self.reasons.iter().map(count).collect::<Vec<_>>().join("\n"))?;
+        write!(f, "{}", self.reasons.iter().map(format_reason).collect::<Vec<_>>().join("\n"))?;
         if let Some(help) = self.suggested_flags() {
             let condition = if self.fits_empty { "now" } else { "on an empty node" };
             write!(f, "\nwould start {condition} with: {help}")?;
@@ -549,7 +553,7 @@ fn format_duration(ms: u64) -> String {
 }
 
 /// Returns the flag that requests the available amount.
-fn hint(shortfall: &Shortfall) -> Option<String> {
+fn suggested_flag(shortfall: &Shortfall) -> Option<String> {
     let Resource::Amount(kind) = &shortfall.resource else { return None };
     let available = match kind {
         ResourceKind::Cores => format!("{}", shortfall.available as f64 / 1_000.0),

@@ -10,7 +10,7 @@ pub const RECOVERING_ATTRIBUTE: (&str, &str) = ("synod.recovering", "1");
 /// Returns the constraint that excludes nodes with a full disk.
 pub fn disk_not_full() -> Constraint {
     let (attribute, value) = DISK_FULL_ATTRIBUTE;
-    Constraint { attribute: attribute.into(), test: Operator::IsNot, value: value.into() }
+    Constraint { attribute: attribute.into(), operator: Operator::IsNot, value: value.into() }
 }
 
 impl Offer {

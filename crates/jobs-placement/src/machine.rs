@@ -41,20 +41,20 @@ impl Available {
         self.settled_ports.push(usage.ports.clone());
     }
 
-    pub fn allocate(&mut self, taken: &Assignment) {
-        self.amounts = self.amounts.minus(&taken.amounts);
-        for (gpu, milli) in &taken.gpus {
+    pub fn allocate(&mut self, assignment: &Assignment) {
+        self.amounts = self.amounts.minus(&assignment.amounts);
+        for (gpu, milli) in &assignment.gpus {
             self.gpus[*gpu] = self.gpus[*gpu].saturating_sub(*milli);
         }
-        self.ports.extend(&taken.ports);
+        self.ports.extend(&assignment.ports);
     }
 
-    pub fn release(&mut self, taken: &Assignment) {
-        self.amounts = self.amounts.plus(&taken.amounts);
-        for (gpu, milli) in &taken.gpus {
+    pub fn release(&mut self, assignment: &Assignment) {
+        self.amounts = self.amounts.plus(&assignment.amounts);
+        for (gpu, milli) in &assignment.gpus {
             self.gpus[*gpu] += milli;
         }
-        self.ports.retain(|port| !taken.ports.contains(port));
+        self.ports.retain(|port| !assignment.ports.contains(port));
     }
 }
 
@@ -92,8 +92,8 @@ impl<'a> Machine<'a> {
     /// of GPU model and memory.
     pub fn new(offer: &'a Offer, kinds: &mut Vec<&'a Gpu>) -> Machine<'a> {
         let kind = |gpu: &'a Gpu| {
-            let same = |kind: &&Gpu| kind.model == gpu.model && kind.memory == gpu.memory;
-            kinds.iter().position(same).unwrap_or_else(|| {
+            let is_same_kind = |kind: &&Gpu| kind.model == gpu.model && kind.memory == gpu.memory;
+            kinds.iter().position(is_same_kind).unwrap_or_else(|| {
                 kinds.push(gpu);
                 kinds.len() - 1
             })
@@ -116,8 +116,8 @@ impl<'a> Machine<'a> {
         spare: Option<&Available>,
         demand: &Demand<'_>,
     ) -> Option<Assignment> {
-        let fits = |rest: &Available| rest.amounts.covers(&demand.amounts);
-        if !fits(free) || !spare.is_none_or(fits) {
+        let has_capacity = |rest: &Available| rest.amounts.covers(&demand.amounts);
+        if !has_capacity(free) || !spare.is_none_or(has_capacity) {
             return None;
         }
         let gpus = match &demand.gpus {
@@ -129,7 +129,7 @@ impl<'a> Machine<'a> {
     }
 
     /// Counts the suitable GPUs with enough free capacity.
-    pub fn gpus_with_room(&self, free: &Available, demand: &GpuDemand) -> usize {
+    pub fn count_fitting_gpus(&self, free: &Available, demand: &GpuDemand) -> usize {
         self.fitting_gpus(free, None, demand).count()
     }
 
@@ -140,10 +140,12 @@ impl<'a> Machine<'a> {
         demand: &'b GpuDemand,
     ) -> impl Iterator<Item = usize> + 'b {
         let milli = demand.milli;
-        let has_room = move |rest: &Available, gpu: usize| rest.gpus[gpu] >= milli;
+        let has_capacity = move |rest: &Available, gpu: usize| rest.gpus[gpu] >= milli;
         (0..self.kinds.len()).filter(move |gpu| {
-            let suits = demand.kinds[self.kinds[*gpu]];
-            suits && has_room(free, *gpu) && spare.is_none_or(|spare| has_room(spare, *gpu))
+            let is_suitable = demand.kinds[self.kinds[*gpu]];
+            is_suitable
+                && has_capacity(free, *gpu)
+                && spare.is_none_or(|spare| has_capacity(spare, *gpu))
         })
     }
 
@@ -180,13 +182,14 @@ impl<'a> Machine<'a> {
         spare: Option<&Available>,
         demand: &[Option<u16>],
     ) -> Option<Vec<u16>> {
-        let taken =
+        let is_taken =
             |port: &u16| free.is_taken(*port) || spare.is_some_and(|spare| spare.is_taken(*port));
-        let named = |port: &u16| demand.contains(&Some(*port));
-        if demand.iter().flatten().any(taken) {
+        let is_requested = |port: &u16| demand.contains(&Some(*port));
+        if demand.iter().flatten().any(is_taken) {
             return None;
         }
-        let mut free_ports = self.dynamic_ports().filter(|port| !taken(port) && !named(port));
+        let mut free_ports =
+            self.dynamic_ports().filter(|port| !is_taken(port) && !is_requested(port));
         demand.iter().map(|port| port.or_else(|| free_ports.next())).collect()
     }
 }

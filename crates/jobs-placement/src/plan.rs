@@ -53,7 +53,8 @@ pub struct Plan {
     pub preemptions: Vec<Preemption>,
     /// The reservation for the first blocked request.
     pub reserved: Option<BackfillReservation>,
-    /// The requests that had no room, and for which a reservation or a preemption was attempted.
+    /// The number of requests that did not fit, and for which a reservation or a preemption was
+    /// attempted.
     pub blocked: usize,
 }
 
@@ -76,7 +77,7 @@ pub fn plan(state: &ClusterState, tasks_max: usize) -> Plan {
     let mut tasks = 0;
     // Jobs with a task that did not fit, and its constraints. Their other tasks with the same
     // constraints will not fit either, since capacity only shrinks.
-    let mut full: BTreeMap<&str, &Vec<Constraint>> = BTreeMap::new();
+    let mut unplaceable: BTreeMap<&str, &Vec<Constraint>> = BTreeMap::new();
     let mut placed = vec![false; state.pending.len()];
     loop {
         let next = queues.iter_mut().filter(|(_, waiting)| !waiting.is_empty());
@@ -89,13 +90,15 @@ pub fn plan(state: &ClusterState, tasks_max: usize) -> Plan {
         let is_single = request.tasks.len() == 1;
         if placed[index]
             || is_single
-                && full.get(&*request.job).is_some_and(|known| **known == request.constraints)
+                && unplaceable
+                    .get(&*request.job)
+                    .is_some_and(|known| **known == request.constraints)
             || !shares.is_within_limit(&request.queue, &total_resources(request))
         {
             continue;
         }
-        let spots = match scope {
-            SearchScope::DataLocal => pool.fits_near(request),
+        let candidates = match scope {
+            SearchScope::DataLocal => pool.fits_data_local(request),
             SearchScope::Anywhere
                 if is_single && reserve_faster_node(&mut pool, &mut plan, index) =>
             {
@@ -103,13 +106,13 @@ pub fn plan(state: &ClusterState, tasks_max: usize) -> Plan {
             }
             SearchScope::Anywhere => pool.fits_now(request),
         };
-        if let Some(spots) = spots {
-            tasks += spots.len();
+        if let Some(candidates) = candidates {
+            tasks += candidates.len();
             if tasks > tasks_max && !plan.placements.is_empty() {
                 return plan;
             }
             let (nodes, allocations): (Vec<usize>, Vec<Allocation>) =
-                pool.place(request, spots).into_iter().unzip();
+                pool.place(request, candidates).into_iter().unzip();
             allocations
                 .iter()
                 .for_each(|allocations| shares.add(&request.queue, &allocations.amounts));
@@ -121,7 +124,7 @@ pub fn plan(state: &ClusterState, tasks_max: usize) -> Plan {
             continue;
         }
         if is_single {
-            full.insert(&request.job, &request.constraints);
+            unplaceable.insert(&request.job, &request.constraints);
         }
         if plan.reserved.is_none() && plan.blocked < BLOCKED_REQUESTS_MAX && pool.ever_fits(request)
         {
@@ -133,7 +136,7 @@ pub fn plan(state: &ClusterState, tasks_max: usize) -> Plan {
 
 /// Returns the total needs of all tasks in a request.
 pub(crate) fn total_resources(request: &PlacementRequest) -> Resources {
-    let per_task = request.needs.total();
+    let per_task = request.requirements.total();
     request.tasks.iter().fold(Resources::default(), |sum, _| sum.plus(&per_task))
 }
 
@@ -164,10 +167,10 @@ fn handle_blocked(
     index: usize,
 ) {
     let request = &pool.state.pending[index];
-    let earliest = pool.earliest(request);
+    let earliest = pool.earliest_fit(request);
     let now_ms = pool.state.now_ms;
-    let soon = earliest.as_ref().is_some_and(|(at_ms, _)| *at_ms <= now_ms);
-    if !soon && let Some((spot, victims)) = find_victims(pool, shares, request) {
+    let is_imminent = earliest.as_ref().is_some_and(|(at_ms, _)| *at_ms <= now_ms);
+    if !is_imminent && let Some((spot, victims)) = find_victims(pool, shares, request) {
         let node = spot.node;
         // Reserve the victims' resources for this request.
         pool.reserve(request, now_ms, &[spot]);
@@ -187,12 +190,12 @@ fn handle_blocked(
 /// their data-local nodes before any tries the others.
 fn queues(state: &ClusterState) -> BTreeMap<&str, VecDeque<(usize, SearchScope)>> {
     let indexes = 0..state.pending.len();
-    let near = indexes
+    let data_local = indexes
         .clone()
         .filter(|n| !state.pending[*n].preferred_nodes.is_empty())
         .map(|n| (n, SearchScope::DataLocal));
     let mut order: Vec<(usize, SearchScope)> =
-        near.chain(indexes.map(|n| (n, SearchScope::Anywhere))).collect();
+        data_local.chain(indexes.map(|n| (n, SearchScope::Anywhere))).collect();
     order.sort_by_key(|(n, scope)| {
         (Reverse(state.pending[*n].priority), state.pending[*n].since, *scope)
     });

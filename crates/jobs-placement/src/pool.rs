@@ -32,8 +32,9 @@ impl FreeLicences {
     /// Returns whether there are enough licences for `tasks` tasks.
     fn has_enough(&self, demand: &Demand<'_>, tasks: usize) -> bool {
         let available = |licence: &Option<usize>| licence.map_or(0, |licence| self.0[licence]);
-        let enough = |(l, count): &(_, u64)| available(l) >= count.saturating_mul(tasks as u64);
-        demand.licences.iter().all(enough)
+        let is_available =
+            |(l, count): &(_, u64)| available(l) >= count.saturating_mul(tasks as u64);
+        demand.licences.iter().all(is_available)
     }
 }
 
@@ -47,21 +48,21 @@ pub(crate) struct Capacity {
 /// An allocation and its latest end time.
 pub(crate) struct Claim {
     machine: usize,
-    taken: Assignment,
+    assignment: Assignment,
     licences: Vec<(usize, u64)>,
     ends_ms: Option<u64>,
     /// The estimated end time.
-    likely_ms: Option<u64>,
+    expected_end_ms: Option<u64>,
 }
 
 impl Capacity {
     fn allocate(&mut self, claim: &Claim) {
-        self.machines[claim.machine].allocate(&claim.taken);
+        self.machines[claim.machine].allocate(&claim.assignment);
         self.licences.allocate(&claim.licences);
     }
 
     fn release(&mut self, claim: &Claim) {
-        self.machines[claim.machine].release(&claim.taken);
+        self.machines[claim.machine].release(&claim.assignment);
         self.licences.release(&claim.licences);
     }
 }
@@ -84,26 +85,26 @@ pub(crate) struct ScratchMachine<'a> {
 impl<'a> ScratchMachine<'a> {
     /// Copies the current state of a node's machine.
     pub fn new(pool: &'a ResourcePool<'a>, node: usize) -> ScratchMachine<'a> {
-        let number = pool.machine[node];
+        let machine_index = pool.machine_of[node];
         let Capacity { machines, licences } = &pool.free;
-        let free = machines[number].clone();
-        ScratchMachine { machine: &pool.machines[number], free, licences: licences.clone() }
+        let free = machines[machine_index].clone();
+        ScratchMachine { machine: &pool.machines[machine_index], free, licences: licences.clone() }
     }
 
     pub fn allocate(&mut self, claim: &Claim) {
-        self.free.allocate(&claim.taken);
+        self.free.allocate(&claim.assignment);
         self.licences.allocate(&claim.licences);
     }
 
     pub fn release(&mut self, claim: &Claim) {
-        self.free.release(&claim.taken);
+        self.free.release(&claim.assignment);
         self.licences.release(&claim.licences);
     }
 
     /// Returns the allocation one task would get, if it fits.
     pub fn try_fit(&self, demand: &Demand<'_>) -> Option<Assignment> {
-        let enough = self.licences.has_enough(demand, 1);
-        if enough { self.machine.choose(&self.free, None, demand) } else { None }
+        let has_licences = self.licences.has_enough(demand, 1);
+        if has_licences { self.machine.choose(&self.free, None, demand) } else { None }
     }
 }
 
@@ -111,14 +112,14 @@ impl<'a> ScratchMachine<'a> {
 #[derive(Clone)]
 pub(crate) struct Candidate {
     pub node: usize,
-    pub taken: Assignment,
+    pub assignment: Assignment,
 }
 
 /// The cluster's capacity. Nodes are identified by their index in [`ClusterState::offers`].
 pub(crate) struct ResourcePool<'a> {
     pub state: &'a ClusterState,
-    /// The machine of each node.
-    pub machine: Vec<usize>,
+    /// The machine index of each node.
+    pub machine_of: Vec<usize>,
     /// Node indexes by name.
     nodes: BTreeMap<&'a str, usize>,
     pub machines: Vec<Machine<'a>>,
@@ -128,9 +129,9 @@ pub(crate) struct ResourcePool<'a> {
     pub total: Capacity,
     pub free: Capacity,
     /// The distinct GPU kinds.
-    kinds: Vec<&'a Gpu>,
+    gpu_kinds: Vec<&'a Gpu>,
     claims: Vec<Claim>,
-    /// Each machine's allocations, as indexes in `holds`.
+    /// Each machine's allocations, as indexes in `claims`.
     claims_by_machine: Vec<Vec<usize>>,
     backfill: Option<Backfill>,
     rankings: RefCell<Vec<CachedRanking>>,
@@ -147,7 +148,7 @@ struct CachedRanking {
 
 impl CachedRanking {
     fn is_for(&self, request: &PlacementRequest) -> bool {
-        self.with_gpus == request.needs.gpus.is_some()
+        self.with_gpus == request.requirements.gpus.is_some()
             && self.constraints == request.constraints
             && self.preferences == request.preferences
     }
@@ -155,15 +156,15 @@ impl CachedRanking {
 
 impl<'a> ResourcePool<'a> {
     pub fn new(state: &'a ClusterState) -> ResourcePool<'a> {
-        let mut numbers: BTreeMap<&str, usize> = BTreeMap::new();
-        let (mut machine, mut machines, mut kinds) = (Vec::new(), Vec::new(), Vec::new());
+        let mut machine_indexes: BTreeMap<&str, usize> = BTreeMap::new();
+        let (mut machine_of, mut machines, mut gpu_kinds) = (Vec::new(), Vec::new(), Vec::new());
         for offer in &state.offers {
-            let next = numbers.len();
-            let number = *numbers.entry(&offer.machine).or_insert(next);
+            let next = machine_indexes.len();
+            let number = *machine_indexes.entry(&offer.machine).or_insert(next);
             if number == next {
-                machines.push(Machine::new(offer, &mut kinds));
+                machines.push(Machine::new(offer, &mut gpu_kinds));
             }
-            machine.push(number);
+            machine_of.push(number);
         }
         let total = Capacity {
             machines: machines.iter().map(|machine| machine.total.clone()).collect(),
@@ -173,16 +174,16 @@ impl<'a> ResourcePool<'a> {
         let (free, claims) = (total.clone(), Vec::with_capacity(state.running.len()));
         let claims_by_machine = vec![Vec::new(); machines.len()];
         let nodes = state.offers.iter().enumerate().map(|(n, offer)| (&*offer.node, n)).collect();
-        let spread = Spread::new(state, &machine);
+        let spread = Spread::new(state, &machine_of);
         let mut pool = ResourcePool {
             state,
-            machine,
+            machine_of,
             nodes,
             machines,
             licences,
             total,
             free,
-            kinds,
+            gpu_kinds,
             claims,
             claims_by_machine,
             backfill: None,
@@ -200,8 +201,8 @@ impl<'a> ResourcePool<'a> {
             } else {
                 running.ends_ms.map(|ends| ends.max(state.now_ms))
             };
-            let of_node = node.map(|node| pool.machine[node]);
-            match of_node.or_else(|| numbers.get(&*running.machine).copied()) {
+            let node_machine = node.map(|node| pool.machine_of[node]);
+            match node_machine.or_else(|| machine_indexes.get(&*running.machine).copied()) {
                 Some(machine) => {
                     let claim = pool.claim_of(machine, running, ends_ms);
                     pool.allocate(claim);
@@ -221,7 +222,7 @@ impl<'a> ResourcePool<'a> {
         let state = self.state;
         for (name, usage) in &state.settled.nodes {
             let Some(node) = self.nodes.get(name.as_str()).copied() else { continue };
-            let machine = self.machine[node];
+            let machine = self.machine_of[node];
             self.free.machines[machine].allocate_settled(usage, self.machines[machine].gpus);
             self.spread.add_settled(node, usage);
         }
@@ -230,11 +231,11 @@ impl<'a> ResourcePool<'a> {
     }
 
     fn licences_of(&self, licences: &BTreeMap<String, u64>) -> Vec<(usize, u64)> {
-        let cached = |(name, count): (&String, &u64)| Some((self.licence(name)?, *count));
-        licences.iter().filter_map(cached).collect()
+        let resolve = |(name, count): (&String, &u64)| Some((self.licence_index(name)?, *count));
+        licences.iter().filter_map(resolve).collect()
     }
 
-    fn licence(&self, name: &str) -> Option<usize> {
+    fn licence_index(&self, name: &str) -> Option<usize> {
         self.licences.binary_search(&name).ok()
     }
 
@@ -242,19 +243,19 @@ impl<'a> ResourcePool<'a> {
     pub fn claim_of(&self, machine: usize, running: &RunningTask, ends_ms: Option<u64>) -> Claim {
         let gpus = self.machines[machine].gpus;
         // Skip GPUs that the machine no longer has.
-        let part = |part: &GpuAllocation| {
+        let resolve_gpu = |part: &GpuAllocation| {
             gpus.iter().position(|gpu| gpu.id == part.id).map(|gpu| (gpu, part.milli))
         };
-        let holds = &running.allocation;
-        let taken = Assignment {
-            amounts: holds.amounts,
-            gpus: holds.gpus.iter().filter_map(part).collect(),
-            ports: holds.ports.clone(),
+        let allocation = &running.allocation;
+        let assignment = Assignment {
+            amounts: allocation.amounts,
+            gpus: allocation.gpus.iter().filter_map(resolve_gpu).collect(),
+            ports: allocation.ports.clone(),
         };
         let likely = running.expected_end_ms.map(|likely| likely.max(self.state.now_ms));
         let likely_ms = likely.into_iter().chain(ends_ms).min();
-        let licences = self.licences_of(&holds.licences);
-        Claim { machine, taken, licences, ends_ms, likely_ms }
+        let licences = self.licences_of(&allocation.licences);
+        Claim { machine, assignment, licences, ends_ms, expected_end_ms: likely_ms }
     }
 
     /// Returns the total capacity of all machines.
@@ -265,15 +266,16 @@ impl<'a> ResourcePool<'a> {
 
     /// Resolves a request's per-task needs for matching against many machines.
     pub fn demand<'b>(&self, request: &'b PlacementRequest) -> Demand<'b> {
-        let needs = &request.needs;
-        let gpus = needs.gpus.as_ref().map(|need| GpuDemand {
+        let requirements = &request.requirements;
+        let gpus = requirements.gpus.as_ref().map(|need| GpuDemand {
             count: need.count as usize,
             milli: need.milli,
-            kinds: self.kinds.iter().map(|gpu| need.accepts(gpu)).collect(),
+            kinds: self.gpu_kinds.iter().map(|gpu| need.accepts(gpu)).collect(),
         });
-        let licences = needs.licences.iter().map(|(name, count)| (self.licence(name), *count));
+        let licences =
+            requirements.licences.iter().map(|(name, count)| (self.licence_index(name), *count));
         let (licences, nodes) = (licences.collect(), self.ranked_nodes(request));
-        Demand { amounts: needs.total(), gpus, ports: &needs.ports, licences, nodes }
+        Demand { amounts: requirements.total(), gpus, ports: &requirements.ports, licences, nodes }
     }
 
     /// Returns the request's eligible nodes, best first.
@@ -283,16 +285,16 @@ impl<'a> ResourcePool<'a> {
     }
 
     fn base_ranking(&self, request: &PlacementRequest) -> Ranking {
-        let mut orders = self.rankings.borrow_mut();
-        if let Some(cached) = orders.iter().rev().find(|cached| cached.is_for(request)) {
+        let mut rankings = self.rankings.borrow_mut();
+        if let Some(cached) = rankings.iter().rev().find(|cached| cached.is_for(request)) {
             return cached.ranking.clone();
         }
         let ranking = rank_nodes(self.state, request);
-        if orders.len() < RANKINGS_MAX {
-            orders.push(CachedRanking {
+        if rankings.len() < RANKINGS_MAX {
+            rankings.push(CachedRanking {
                 constraints: request.constraints.clone(),
                 preferences: request.preferences.clone(),
-                with_gpus: request.needs.gpus.is_some(),
+                with_gpus: request.requirements.gpus.is_some(),
                 ranking: ranking.clone(),
             });
         }
@@ -305,7 +307,7 @@ impl<'a> ResourcePool<'a> {
             && claim.ends_ms.is_none_or(|ends| ends > backfill.at_ms)
         {
             if let Some(spare) = backfill.spare.get_mut(&claim.machine) {
-                spare.allocate(&claim.taken);
+                spare.allocate(&claim.assignment);
             }
             backfill.licences.allocate(&claim.licences);
         }
@@ -326,38 +328,40 @@ impl<'a> ResourcePool<'a> {
         backfill: Option<&Backfill>,
     ) -> Option<Vec<Candidate>> {
         let tasks = request.tasks.len();
-        let enough = |licences: &FreeLicences| licences.has_enough(demand, tasks);
-        if !enough(&free.licences) || !backfill.is_none_or(|backfill| enough(&backfill.licences)) {
+        let has_licences = |licences: &FreeLicences| licences.has_enough(demand, tasks);
+        if !has_licences(&free.licences)
+            || !backfill.is_none_or(|backfill| has_licences(&backfill.licences))
+        {
             return None;
         }
-        let mut spots = Vec::with_capacity(tasks);
+        let mut candidates = Vec::with_capacity(tasks);
         // The remaining resources of machines that already have tasks of this gang.
-        let mut shared: BTreeMap<usize, (Available, Option<Available>)> = BTreeMap::new();
+        let mut remaining: BTreeMap<usize, (Available, Option<Available>)> = BTreeMap::new();
         for node in demand.nodes.iter().copied() {
-            let number = self.machine[node];
-            if !free.machines[number].amounts.covers(&demand.amounts) {
+            let machine = self.machine_of[node];
+            if !free.machines[machine].amounts.covers(&demand.amounts) {
                 continue;
             }
-            while spots.len() < tasks {
-                let (left, spare) = match shared.get(&number) {
+            while candidates.len() < tasks {
+                let (left, spare) = match remaining.get(&machine) {
                     Some((left, spare)) => (left, spare.as_ref()),
                     None => {
-                        let spare = backfill.and_then(|backfill| backfill.spare.get(&number));
-                        (&free.machines[number], spare)
+                        let spare = backfill.and_then(|backfill| backfill.spare.get(&machine));
+                        (&free.machines[machine], spare)
                     }
                 };
-                let chosen = self.machines[number].choose(left, spare, demand);
+                let chosen = self.machines[machine].choose(left, spare, demand);
                 let Some(taken) = chosen else { break };
-                if spots.len() + 1 < tasks {
+                if candidates.len() + 1 < tasks {
                     let (mut left, mut spare) = (left.clone(), spare.cloned());
                     left.allocate(&taken);
                     spare.iter_mut().for_each(|spare| spare.allocate(&taken));
-                    shared.insert(number, (left, spare));
+                    remaining.insert(machine, (left, spare));
                 }
-                spots.push(Candidate { node, taken });
+                candidates.push(Candidate { node, assignment: taken });
             }
-            if spots.len() == tasks {
-                return Some(spots);
+            if candidates.len() == tasks {
+                return Some(candidates);
             }
         }
         None
@@ -365,28 +369,29 @@ impl<'a> ResourcePool<'a> {
 
     /// Finds where the request fits now without delaying the reservation.
     pub fn fits_now(&self, request: &PlacementRequest) -> Option<Vec<Candidate>> {
-        self.fits_now_at(request, &self.demand(request))
+        self.fits_now_with_demand(request, &self.demand(request))
     }
 
     /// Finds where the request fits now among the nodes that hold its data.
-    pub fn fits_near(&self, request: &PlacementRequest) -> Option<Vec<Candidate>> {
+    pub fn fits_data_local(&self, request: &PlacementRequest) -> Option<Vec<Candidate>> {
         let allowed = |node: &usize| {
             request.constraints.iter().all(|c| c.matches(&self.state.offers[*node].attributes))
         };
-        let near =
+        let preferred =
             request.preferred_nodes.iter().filter_map(|name| self.nodes.get(&**name).copied());
-        let nodes = near.filter(allowed).collect();
-        self.fits_now_at(request, &Demand { nodes, ..self.demand(request) })
+        let nodes = preferred.filter(allowed).collect();
+        self.fits_now_with_demand(request, &Demand { nodes, ..self.demand(request) })
     }
 
-    fn fits_now_at(
+    fn fits_now_with_demand(
         &self,
         request: &PlacementRequest,
         demand: &Demand<'_>,
     ) -> Option<Vec<Candidate>> {
-        let ends = self.ends_ms(request);
-        let delays = |backfill: &&Backfill| ends.is_none_or(|ends| ends > backfill.at_ms);
-        let backfill = self.backfill.as_ref().filter(delays);
+        let ends_ms = self.ends_ms(request);
+        let would_delay =
+            |backfill: &&Backfill| ends_ms.is_none_or(|ends_ms| ends_ms > backfill.at_ms);
+        let backfill = self.backfill.as_ref().filter(would_delay);
         self.first_fit(request, demand, &self.free, backfill)
     }
 
@@ -399,47 +404,55 @@ impl<'a> ResourcePool<'a> {
     pub fn place(
         &mut self,
         request: &PlacementRequest,
-        spots: Vec<Candidate>,
+        candidates: Vec<Candidate>,
     ) -> Vec<(usize, Allocation)> {
         let ends_ms = self.ends_ms(request);
-        let licences = self.licences_of(&request.needs.licences);
-        spots.iter().for_each(|spot| self.spread.add(spot.node, &request.job, true));
-        let place = |Candidate { node, taken }: Candidate| {
-            let machine = self.machine[node];
+        let licences = self.licences_of(&request.requirements.licences);
+        candidates.iter().for_each(|spot| self.spread.add(spot.node, &request.job, true));
+        let commit_candidate = |Candidate { node, assignment: taken }: Candidate| {
+            let machine = self.machine_of[node];
             let id = |gpu: usize| self.machines[machine].gpus[gpu].id.clone();
-            let part = |(gpu, milli): &(usize, u32)| GpuAllocation { id: id(*gpu), milli: *milli };
-            let holds = Allocation {
+            let gpu_allocation =
+                |(gpu, milli): &(usize, u32)| GpuAllocation { id: id(*gpu), milli: *milli };
+            let allocation = Allocation {
                 amounts: taken.amounts,
-                gpus: taken.gpus.iter().map(part).collect(),
+                gpus: taken.gpus.iter().map(gpu_allocation).collect(),
                 ports: taken.ports.clone(),
-                licences: request.needs.licences.clone(),
+                licences: request.requirements.licences.clone(),
             };
             let licences = licences.clone();
-            self.allocate(Claim { machine, taken, licences, ends_ms, likely_ms: ends_ms });
-            (node, holds)
+            self.allocate(Claim {
+                machine,
+                assignment: taken,
+                licences,
+                ends_ms,
+                expected_end_ms: ends_ms,
+            });
+            (node, allocation)
         };
-        spots.into_iter().map(place).collect()
+        candidates.into_iter().map(commit_candidate).collect()
     }
 
     /// Returns the free capacity at `at_ms`, assuming nothing starts before then.
     fn free_at(&self, at_ms: u64) -> Capacity {
         let mut free = self.free.clone();
-        let over = |claim: &&Claim| claim.ends_ms.is_some_and(|ends| ends <= at_ms);
-        self.claims.iter().filter(over).for_each(|claim| free.release(claim));
+        let has_ended = |claim: &&Claim| claim.ends_ms.is_some_and(|ends| ends <= at_ms);
+        self.claims.iter().filter(has_ended).for_each(|claim| free.release(claim));
         free
     }
 
     /// Finds the earliest time and placement at which the request fits. Returns `None` if it must
     /// wait for a task without a run time limit.
-    pub fn earliest(&self, request: &PlacementRequest) -> Option<(u64, Vec<Candidate>)> {
-        let mut ends: Vec<u64> = self.claims.iter().filter_map(|claim| claim.ends_ms).collect();
-        ends.sort_unstable();
-        ends.dedup();
+    pub fn earliest_fit(&self, request: &PlacementRequest) -> Option<(u64, Vec<Candidate>)> {
+        let mut end_times: Vec<u64> =
+            self.claims.iter().filter_map(|claim| claim.ends_ms).collect();
+        end_times.sort_unstable();
+        end_times.dedup();
         let demand = self.demand(request);
-        let spots = |at_ms| self.first_fit(request, &demand, &self.free_at(at_ms), None);
+        let fit_at = |at_ms| self.first_fit(request, &demand, &self.free_at(at_ms), None);
         // Free capacity only grows over time, so binary search works.
-        let at_ms = *ends.get(ends.partition_point(|at_ms| spots(*at_ms).is_none()))?;
-        spots(at_ms).map(|spots| (at_ms, spots))
+        let at_ms = *end_times.get(end_times.partition_point(|at_ms| fit_at(*at_ms).is_none()))?;
+        fit_at(at_ms).map(|fit_at| (at_ms, fit_at))
     }
 
     /// Finds the node where a single task would finish first, and its start time there.
@@ -454,9 +467,9 @@ impl<'a> ResourcePool<'a> {
                 break;
             }
             let Some((at_ms, taken)) = self.estimate_start(node, &demand) else { continue };
-            let ended = at_ms.saturating_add(run_ms);
-            if best.as_ref().is_none_or(|(least, ..)| ended < *least) {
-                best = Some((ended, at_ms, Candidate { node, taken }));
+            let finish_ms = at_ms.saturating_add(run_ms);
+            if best.as_ref().is_none_or(|(least, ..)| finish_ms < *least) {
+                best = Some((finish_ms, at_ms, Candidate { node, assignment: taken }));
             }
         }
         best.map(|(_, at_ms, spot)| (at_ms, spot))
@@ -468,25 +481,28 @@ impl<'a> ResourcePool<'a> {
         if let Some(taken) = scratch.try_fit(demand) {
             return Some((self.state.now_ms, taken));
         }
-        let holds =
-            self.claims_by_machine[self.machine[node]].iter().map(|claim| &self.claims[*claim]);
-        let mut ends: Vec<(u64, &Claim)> =
-            holds.filter_map(|claim| Some((claim.likely_ms?, claim))).collect();
-        ends.sort_by_key(|(at_ms, _)| *at_ms);
-        ends.into_iter().find_map(|(at_ms, claim)| {
+        let claims =
+            self.claims_by_machine[self.machine_of[node]].iter().map(|claim| &self.claims[*claim]);
+        let mut claims_by_end: Vec<(u64, &Claim)> =
+            claims.filter_map(|claim| Some((claim.expected_end_ms?, claim))).collect();
+        claims_by_end.sort_by_key(|(at_ms, _)| *at_ms);
+        claims_by_end.into_iter().find_map(|(at_ms, claim)| {
             scratch.release(claim);
             scratch.try_fit(demand).map(|taken| (at_ms, taken))
         })
     }
 
-    /// Reserves these spots for the request from `at_ms` on.
-    pub fn reserve(&mut self, request: &PlacementRequest, at_ms: u64, spots: &[Candidate]) {
+    /// Reserves the candidates' resources for the request, starting at `at_ms`.
+    pub fn reserve(&mut self, request: &PlacementRequest, at_ms: u64, candidates: &[Candidate]) {
         let Capacity { machines, mut licences } = self.free_at(at_ms);
         let mut spare: BTreeMap<usize, Available> = BTreeMap::new();
-        for spot in spots {
-            let machine = self.machine[spot.node];
-            spare.entry(machine).or_insert_with(|| machines[machine].clone()).allocate(&spot.taken);
-            licences.allocate(&self.licences_of(&request.needs.licences));
+        for spot in candidates {
+            let machine = self.machine_of[spot.node];
+            spare
+                .entry(machine)
+                .or_insert_with(|| machines[machine].clone())
+                .allocate(&spot.assignment);
+            licences.allocate(&self.licences_of(&request.requirements.licences));
         }
         self.backfill = Some(Backfill { at_ms, spare, licences });
     }

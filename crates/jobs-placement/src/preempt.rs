@@ -47,7 +47,7 @@ pub(crate) fn find_victims(
     }
     let search = VictimSearch { pool, shares, request, guaranteed, running_counts };
     let machines: BTreeMap<&str, usize> = (pool.state.offers.iter().enumerate())
-        .map(|(node, offer)| (&*offer.node, pool.machine[node]))
+        .map(|(node, offer)| (&*offer.node, pool.machine_of[node]))
         .collect();
     let mut candidates: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
     for (number, running) in pool.state.running.iter().enumerate() {
@@ -59,7 +59,7 @@ pub(crate) fn find_victims(
     }
     let mut best: Option<(Cost, Candidate, Vec<usize>)> = None;
     for node in demand.nodes.iter().copied() {
-        let Some(candidates) = candidates.get(&pool.machine[node]) else { continue };
+        let Some(candidates) = candidates.get(&pool.machine_of[node]) else { continue };
         let Some((spot, victims)) = search.minimal_victims(node, &demand, candidates) else {
             continue;
         };
@@ -72,13 +72,13 @@ pub(crate) fn find_victims(
 }
 
 impl VictimSearch<'_> {
-    fn running(&self, number: usize) -> &RunningTask {
-        &self.pool.state.running[number]
+    fn running(&self, index: usize) -> &RunningTask {
+        &self.pool.state.running[index]
     }
 
-    /// Returns whether a task could be preempted on its own. Another queue never loses its
-    /// guaranteed share, whatever the priority. An application takes from others only the
-    /// guaranteed share of the queue that has its name.
+    /// Returns whether a task, considered alone, could be preempted. Another queue never loses its
+    /// guaranteed share, whatever the priority. An application preempts other applications' tasks
+    /// only to reclaim the guaranteed share of the queue named after it.
     fn is_preemptible(&self, running: &RunningTask) -> bool {
         let PlacementRequest { application, queue, priority, .. } = self.request;
         let is_foreign = !application.is_empty() && running.application != *application;
@@ -90,14 +90,15 @@ impl VictimSearch<'_> {
         let may_preempt = if running.queue == self.request.queue {
             is_lower_priority
         } else {
-            let lent = self.shares.is_borrowed(&running.queue, &running.allocation.amounts);
-            lent && (is_lower_priority || self.guaranteed)
+            let is_borrowed = self.shares.is_borrowed(&running.queue, &running.allocation.amounts);
+            is_borrowed && (is_lower_priority || self.guaranteed)
         };
         may_preempt && !running.stopping && !running.is_reservation
     }
 
-    /// Returns candidates that can be preempted together without violating a job's `keeps` or
-    /// another queue's guarantee. Ordered by descending priority, then oldest first.
+    /// Returns candidates that can be preempted together without violating a job's
+    /// `protected_tasks` or another queue's guarantee. Ordered by descending priority, then oldest
+    /// first.
     fn compatible_victims(&self, candidates: &[usize]) -> Vec<usize> {
         let mut order = candidates.to_vec();
         order.sort_by_key(|n| (self.running(*n).priority, Reverse(self.running(*n).since)));
@@ -106,15 +107,16 @@ impl VictimSearch<'_> {
         order.retain(|n| {
             let running = self.running(*n);
             let preempted = jobs.entry(&running.job).or_default();
-            let run = self.running_counts.get(&*running.job).copied().unwrap_or(0);
+            let running_count = self.running_counts.get(&*running.job).copied().unwrap_or(0);
             let lost = queues.entry(&running.queue).or_default();
-            let with_it = lost.plus(&running.allocation.amounts);
+            let lost_with_task = lost.plus(&running.allocation.amounts);
             let is_same_queue = running.queue == self.request.queue;
-            let can_preempt = run.saturating_sub(*preempted + 1) >= running.protected_tasks
-                && (is_same_queue || self.shares.is_borrowed(&running.queue, &with_it));
+            let can_preempt = running_count.saturating_sub(*preempted + 1)
+                >= running.protected_tasks
+                && (is_same_queue || self.shares.is_borrowed(&running.queue, &lost_with_task));
             if can_preempt {
                 *preempted += 1;
-                *lost = with_it;
+                *lost = lost_with_task;
             }
             can_preempt
         });
@@ -130,32 +132,32 @@ impl VictimSearch<'_> {
         demand: &Demand<'_>,
         candidates: &[usize],
     ) -> Option<(Candidate, Vec<usize>)> {
-        let machine = self.pool.machine[node];
-        let left = self.pool.free.machines[machine].amounts;
+        let machine = self.pool.machine_of[node];
+        let free = self.pool.free.machines[machine].amounts;
         let freed = candidates
             .iter()
-            .fold(left, |freed, n| freed.plus(&self.running(*n).allocation.amounts));
+            .fold(free, |freed, n| freed.plus(&self.running(*n).allocation.amounts));
         if !freed.covers(&demand.amounts) {
             return None;
         }
         let order = self.compatible_victims(candidates);
         let mut scratch = ScratchMachine::new(self.pool, node);
-        let holds: Vec<Claim> =
+        let claims: Vec<Claim> =
             order.iter().map(|n| self.pool.claim_of(machine, self.running(*n), None)).collect();
-        holds.iter().for_each(|hold| scratch.release(hold));
-        let mut taken = scratch.try_fit(demand)?;
+        claims.iter().for_each(|hold| scratch.release(hold));
+        let mut assignment = scratch.try_fit(demand)?;
         let mut victims = Vec::new();
-        for (number, hold) in order.into_iter().zip(&holds) {
+        for (number, hold) in order.into_iter().zip(&claims) {
             scratch.allocate(hold);
             match scratch.try_fit(demand) {
-                Some(beside) => taken = beside,
+                Some(beside) => assignment = beside,
                 None => {
                     scratch.release(hold);
                     victims.push(number);
                 }
             }
         }
-        Some((Candidate { node, taken }, victims))
+        Some((Candidate { node, assignment }, victims))
     }
 
     fn cost(&self, victims: &[usize]) -> Cost {

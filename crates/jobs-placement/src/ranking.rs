@@ -39,7 +39,8 @@ pub struct Input {
     /// The size in bytes.
     pub bytes: u64,
     /// The nodes that hold the data. Others must fetch it first.
-    pub at: Constraint,
+    #[serde(rename = "at")]
+    pub location: Constraint,
 }
 
 /// A request's placement preferences, as opposed to its constraints.
@@ -78,9 +79,11 @@ impl Preferences {
                 return Err(format!("{count} {field}: the limit is {PREFERENCES_MAX}"));
             }
         }
-        let heavy = |affinity: &&Affinity| affinity.weight.unsigned_abs() > WEIGHT_MAX;
-        match self.affinities.iter().find(heavy) {
-            Some(heavy) => Err(format!("weight {}: must be -100 to 100", heavy.weight)),
+        let is_out_of_range = |affinity: &&Affinity| affinity.weight.unsigned_abs() > WEIGHT_MAX;
+        match self.affinities.iter().find(is_out_of_range) {
+            Some(is_out_of_range) => {
+                Err(format!("weight {}: must be -100 to 100", is_out_of_range.weight))
+            }
             None => Ok(()),
         }
     }
@@ -94,25 +97,25 @@ impl Offer {
             let speed: f64 = self.attributes.get(name)?.parse().ok()?;
             (speed > 0.0).then(|| ((speed * 1_000.0) as u64).max(1))
         };
-        let of_kind = (!kind.is_empty()).then(|| attribute(&format!("speed.{kind}"))).flatten();
-        of_kind.or_else(|| attribute("speed")).unwrap_or(DEFAULT_SPEED)
+        let kind_speed = (!kind.is_empty()).then(|| attribute(&format!("speed.{kind}"))).flatten();
+        kind_speed.or_else(|| attribute("speed")).unwrap_or(DEFAULT_SPEED)
     }
 }
 
 /// Estimates a task's duration on a node, including the fetch of remote inputs, ms.
 pub(crate) fn estimate_run_ms(offer: &Offer, prefs: &Preferences) -> u64 {
-    let missing = prefs.inputs.iter().filter(|input| !input.at.matches(&offer.attributes));
+    let missing = prefs.inputs.iter().filter(|input| !input.location.matches(&offer.attributes));
     let bytes = missing.fold(0_u128, |sum, input| sum + u128::from(input.bytes));
     let bandwidth =
         if offer.total.bandwidth == 0 { DEFAULT_BANDWIDTH } else { offer.total.bandwidth };
-    let fetches = bytes * 8_000 / u128::from(bandwidth);
-    let works = u128::from(prefs.work_ms) * 1_000 / u128::from(offer.speed(&prefs.kind));
-    u64::try_from(fetches + works).unwrap_or(u64::MAX)
+    let fetch_ms = bytes * 8_000 / u128::from(bandwidth);
+    let compute_ms = u128::from(prefs.work_ms) * 1_000 / u128::from(offer.speed(&prefs.kind));
+    u64::try_from(fetch_ms + compute_ms).unwrap_or(u64::MAX)
 }
 
 fn affinity_score(offer: &Offer, prefs: &Preferences) -> i64 {
-    let holds = |affinity: &&Affinity| affinity.to.matches(&offer.attributes);
-    prefs.affinities.iter().filter(holds).map(|affinity| i64::from(affinity.weight)).sum()
+    let is_satisfied = |affinity: &&Affinity| affinity.to.matches(&offer.attributes);
+    prefs.affinities.iter().filter(is_satisfied).map(|affinity| i64::from(affinity.weight)).sum()
 }
 
 /// Counts the node's capabilities that the request does not use.
@@ -122,10 +125,10 @@ fn unused_capabilities(offer: &Offer, request: &PlacementRequest) -> usize {
             || request.preferences.affinities.iter().any(|a| a.to.attribute == *name)
     };
     let attributes = offer.attributes.keys().filter(|name| !is_used(name)).count();
-    attributes + usize::from(request.needs.gpus.is_none() && !offer.gpus.is_empty())
+    attributes + usize::from(request.requirements.gpus.is_none() && !offer.gpus.is_empty())
 }
 
-/// How well a node suits a request, whatever runs there. Less is better.
+/// How well a node suits a request, regardless of its current load. Lower is better.
 #[derive(Clone, Copy)]
 pub(crate) struct Rank {
     /// Whether it is recovering, the run time of a `Fast` task, and the affinity score.
@@ -151,7 +154,7 @@ pub(crate) fn rank_nodes(state: &ClusterState, request: &PlacementRequest) -> Ra
     let allowed: Vec<(usize, &Offer)> = allowed.collect();
     let prefs = &request.preferences;
     let is_dense = prefs.strategy == Strategy::Dense;
-    let best = allowed.iter().map(|(_, offer)| offer.speed(&prefs.kind)).max().unwrap_or(0);
+    let top_speed = allowed.iter().map(|(_, offer)| offer.speed(&prefs.kind)).max().unwrap_or(0);
     let rank = |offer: &Offer| Rank {
         preference: (
             // The load that made a node lose its session would otherwise return to it at once.
@@ -159,8 +162,8 @@ pub(crate) fn rank_nodes(state: &ClusterState, request: &PlacementRequest) -> Ra
             if is_dense { 0 } else { estimate_run_ms(offer, prefs) },
             Reverse(affinity_score(offer, prefs)),
         ),
-        is_slow: is_dense && offer.speed(&prefs.kind) * 10 < best * FAST_TENTHS,
-        wastes_gpus: request.needs.gpus.is_none() && !offer.gpus.is_empty(),
+        is_slow: is_dense && offer.speed(&prefs.kind) * 10 < top_speed * FAST_TENTHS,
+        wastes_gpus: request.requirements.gpus.is_none() && !offer.gpus.is_empty(),
         unused_capabilities: if is_dense { unused_capabilities(offer, request) } else { 0 },
     };
     let mut ranked: Vec<(usize, Rank)> =

@@ -17,9 +17,9 @@ pub const NAME_MAX: usize = 64;
 
 /// Checks that a name is safe to use in keys and file names.
 pub fn validate_name(subject: &str, name: &str) -> Result<(), String> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-    let fits = (1..=NAME_MAX).contains(&name.len()) && !name.starts_with(['.', '-']);
-    if fits && name.chars().all(plain) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    let is_well_formed = (1..=NAME_MAX).contains(&name.len()) && !name.starts_with(['.', '-']);
+    if is_well_formed && name.chars().all(is_allowed) {
         return Ok(());
     }
     Err(format!(
@@ -70,8 +70,8 @@ impl GpuRequest {
     /// Returns whether a GPU matches the model and memory requirements.
     pub fn accepts(&self, gpu: &Gpu) -> bool {
         let model = gpu.model.to_ascii_lowercase();
-        let named = |part: &str| model.contains(&part.trim().to_ascii_lowercase());
-        gpu.memory >= self.memory && self.model.split('|').any(named)
+        let matches_model = |part: &str| model.contains(&part.trim().to_ascii_lowercase());
+        gpu.memory >= self.memory && self.model.split('|').any(matches_model)
     }
 
     /// Returns the total in thousandths of a GPU.

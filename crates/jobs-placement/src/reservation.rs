@@ -11,7 +11,8 @@ const CONSTRAINTS_MAX: usize = 16;
 #[serde(default)]
 pub struct ReservationRequest {
     /// The resources, all on one machine.
-    pub needs: Requirements,
+    #[serde(rename = "needs")]
+    pub requirements: Requirements,
     /// Constraints on the node.
     pub constraints: Vec<Constraint>,
     /// The fair-share queue.
@@ -21,7 +22,8 @@ pub struct ReservationRequest {
     /// The requester's display name.
     pub owner: String,
     /// The request time, in Unix milliseconds.
-    pub asked_ms: u64,
+    #[serde(rename = "asked_ms")]
+    pub requested_ms: u64,
 }
 
 impl ReservationRequest {
@@ -38,16 +40,16 @@ impl ReservationRequest {
             ));
         }
         self.constraints.iter().try_for_each(|c| validate_name("attribute", &c.attribute))?;
-        if self.needs == Requirements::default() {
+        if self.requirements == Requirements::default() {
             return Err("the request is empty: specify cores or another resource".into());
         }
-        self.needs.validate()
+        self.requirements.validate()
     }
 
     /// Compares two requests, ignoring owner and time.
     pub fn is_same(&self, other: &ReservationRequest) -> bool {
-        let (owner, asked_ms) = (self.owner.clone(), self.asked_ms);
-        *self == ReservationRequest { owner, asked_ms, ..other.clone() }
+        let (owner, asked_ms) = (self.owner.clone(), self.requested_ms);
+        *self == ReservationRequest { owner, requested_ms: asked_ms, ..other.clone() }
     }
 }
 
@@ -60,7 +62,8 @@ pub struct GrantedReservation {
     /// The node's machine, whose resources stay reserved even if the node is gone.
     pub machine: String,
     /// The allocated resources.
-    pub holds: Allocation,
+    #[serde(rename = "holds")]
+    pub allocation: Allocation,
     /// The owner's display name.
     pub owner: String,
     /// The queue it is charged to.

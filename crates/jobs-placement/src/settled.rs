@@ -1,4 +1,5 @@
-//! Sums of the resources of tasks that a scheduling round does not have to see one by one.
+//! Aggregate resource usage of the tasks that a scheduling round does not need to consider
+//! individually.
 
 use crate::{Resources, RunningTask};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,19 +32,19 @@ pub(crate) struct NodeUsage {
 impl SettledUsage {
     /// Adds a task's resources.
     pub fn add(&mut self, task: &RunningTask) {
-        let holds = &task.allocation;
+        let allocation = &task.allocation;
         let node = self.nodes.entry(task.node.clone()).or_default();
         node.tasks += 1;
         node.starting += u32::from(task.starting);
-        node.amounts = node.amounts.plus(&holds.amounts);
-        for part in &holds.gpus {
+        node.amounts = node.amounts.plus(&allocation.amounts);
+        for part in &allocation.gpus {
             let used = node.gpus.entry(part.id.clone()).or_default();
             *used = used.saturating_add(part.milli);
         }
-        Arc::make_mut(&mut node.ports).extend(&holds.ports);
+        Arc::make_mut(&mut node.ports).extend(&allocation.ports);
         let queue = self.queues.entry(task.queue.clone()).or_default();
-        *queue = queue.plus(&holds.amounts);
-        for (name, count) in &holds.licences {
+        *queue = queue.plus(&allocation.amounts);
+        for (name, count) in &allocation.licences {
             let used = self.licences.entry(name.clone()).or_default();
             *used = used.saturating_add(*count);
         }
@@ -51,27 +52,27 @@ impl SettledUsage {
 
     /// Removes the resources of a task that was added.
     pub fn remove(&mut self, task: &RunningTask) {
-        let holds = &task.allocation;
+        let allocation = &task.allocation;
         let Some(node) = self.nodes.get_mut(&task.node) else { return };
         node.tasks -= 1;
         node.starting -= u32::from(task.starting);
-        node.amounts = node.amounts.minus(&holds.amounts);
-        for part in &holds.gpus {
+        node.amounts = node.amounts.minus(&allocation.amounts);
+        for part in &allocation.gpus {
             node.gpus.entry(part.id.clone()).and_modify(|n| *n = n.saturating_sub(part.milli));
         }
-        for port in &holds.ports {
+        for port in &allocation.ports {
             Arc::make_mut(&mut node.ports).remove(port);
         }
         if node.tasks == 0 {
             self.nodes.remove(&task.node);
         }
         if let Some(queue) = self.queues.get_mut(&task.queue) {
-            *queue = queue.minus(&holds.amounts);
+            *queue = queue.minus(&allocation.amounts);
             if *queue == Resources::default() {
                 self.queues.remove(&task.queue);
             }
         }
-        for (name, count) in &holds.licences {
+        for (name, count) in &allocation.licences {
             self.licences.entry(name.clone()).and_modify(|n| *n = n.saturating_sub(*count));
         }
     }

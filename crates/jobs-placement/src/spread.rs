@@ -6,7 +6,8 @@ use crate::{ClusterState, RunningTask};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// The attributes that name a node's failure domains. Nodes without one share a domain.
+/// The attributes that name a node's failure domains. Nodes that lack the attribute share one
+/// domain.
 const ZONE: &str = "zone";
 const RACK: &str = "rack";
 /// A node with this many starting tasks ranks behind equal nodes with fewer. An empty node would

@@ -39,7 +39,8 @@ pub struct Constraint {
     /// The attribute's name.
     pub attribute: String,
     /// The operator.
-    pub test: Operator,
+    #[serde(rename = "test")]
+    pub operator: Operator,
     /// The value to compare with.
     pub value: String,
 }
@@ -48,13 +49,13 @@ impl Constraint {
     /// Returns whether the attributes satisfy the constraint.
     pub fn matches(&self, attributes: &BTreeMap<String, String>) -> bool {
         let is_equal = attributes.get(&self.attribute) == Some(&self.value);
-        is_equal == (self.test == Operator::Is)
+        is_equal == (self.operator == Operator::Is)
     }
 }
 
 impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let test = if self.test == Operator::Is { "=" } else { "!=" };
+        let test = if self.operator == Operator::Is { "=" } else { "!=" };
         write!(f, "{} {test} {}", self.attribute, self.value)
     }
 }
@@ -64,12 +65,12 @@ impl fmt::Display for Constraint {
 pub struct PlacementRequest {
     /// Its job.
     pub job: String,
-    /// The job's application, which confines its priority. Empty means none.
+    /// The job's application, to which its priority is scoped. Empty means none.
     pub application: String,
     /// The task numbers: one task, or a gang that starts together or not at all.
     pub tasks: Vec<u32>,
     /// The resources per task.
-    pub needs: Requirements,
+    pub requirements: Requirements,
     /// Constraints on the nodes.
     pub constraints: Vec<Constraint>,
     /// The fair-share queue.
@@ -85,8 +86,8 @@ pub struct PlacementRequest {
     /// Whether to prefer the machines, zones and racks with the fewest tasks of this job, and then
     /// the nodes with the fewest tasks of all jobs. That limits the impact of a failure.
     pub spread: bool,
-    /// The nodes that hold its data, best first. It gets first pick of them among its job's tasks,
-    /// but does not wait for them.
+    /// The nodes that hold the request's data, best first. The request has precedence on them over
+    /// its job's other tasks, but does not wait for them.
     pub preferred_nodes: Vec<String>,
 }
 

@@ -17,11 +17,11 @@ fn node(name: &str, total: Resources) -> Offer {
 }
 
 fn request(job: &str, since: u64, needs: impl Into<Requirements>) -> PlacementRequest {
-    let needs = needs.into();
+    let requirements = needs.into();
     PlacementRequest {
         job: job.into(),
         tasks: vec![0],
-        needs,
+        requirements,
         since,
         ..PlacementRequest::default()
     }
@@ -36,7 +36,7 @@ fn running(job: &str, node: &str, holds: Resources) -> RunningTask {
     }
 }
 
-fn placed(state: &ClusterState) -> Vec<&str> {
+fn placed_jobs(state: &ClusterState) -> Vec<&str> {
     let plan = plan(state, usize::MAX);
     plan.placements.iter().map(|place| &*state.pending[place.request].job).collect()
 }
@@ -51,7 +51,7 @@ fn queues_with_different_needs_get_equal_dominant_shares() {
             state.pending.push(PlacementRequest { queue: queue.into(), ..request });
         }
     }
-    assert_eq!(placed(&state), ["A", "B", "A", "B", "A"]);
+    assert_eq!(placed_jobs(&state), ["A", "B", "A", "B", "A"]);
 }
 
 #[test]
@@ -81,11 +81,11 @@ fn spread(state: &ClusterState, jobs: &[&str]) -> Vec<usize> {
 #[test]
 fn service_spreads_over_machines_then_zones_then_racks() {
     let node_in = |(name, zone, rack): (&str, &str, &str)| {
-        with(node(name, amounts(8, 8)), &[("zone", zone), ("rack", rack)])
+        with_attributes(node(name, amounts(8, 8)), &[("zone", zone), ("rack", rack)])
     };
-    let places = [("a", "z1", "r1"), ("b", "z1", "r1"), ("c", "z1", "r2"), ("d", "z2", "r1")];
+    let topology = [("a", "z1", "r1"), ("b", "z1", "r1"), ("c", "z1", "r2"), ("d", "z2", "r1")];
     let mut state =
-        ClusterState { offers: places.map(node_in).to_vec(), ..ClusterState::default() };
+        ClusterState { offers: topology.map(node_in).to_vec(), ..ClusterState::default() };
     assert_eq!(spread(&state, &["web"; 4]), [0, 3, 2, 1]);
     state.offers[3].machine = "a".into();
     assert_eq!(spread(&state, &["web"; 4]), [0, 2, 1, 3]);
@@ -104,11 +104,11 @@ fn services_share_the_nodes_and_avoid_one_that_is_busy_starting() {
 
 #[test]
 fn service_spreads_across_racks_on_ties() {
-    let on = |(name, rack): (&str, &str)| {
+    let offer_in_rack = |(name, rack): (&str, &str)| {
         let attributes = [("rack".to_owned(), rack.to_owned())].into();
         Offer { attributes, ..node(name, amounts(8, 8)) }
     };
-    let offers = [("a", "r1"), ("b", "r1"), ("c", "r2"), ("d", "r2")].map(on).to_vec();
+    let offers = [("a", "r1"), ("b", "r1"), ("c", "r2"), ("d", "r2")].map(offer_in_rack).to_vec();
     let mut state = ClusterState { offers, ..ClusterState::default() };
     let web_task =
         |since| PlacementRequest { spread: true, ..request("web", since, amounts(1, 1)) };
@@ -127,7 +127,7 @@ fn priority_comes_before_age() {
         request("older", 1, amounts(1, 1)),
         PlacementRequest { priority: 1, ..request("important", 3, amounts(1, 1)) },
     ];
-    assert_eq!(placed(&state), ["important", "older"]);
+    assert_eq!(placed_jobs(&state), ["important", "older"]);
 }
 
 #[test]
@@ -144,16 +144,16 @@ fn small_jobs_backfill_without_delaying_a_large_one() {
     };
     state.pending = vec![run("X", 1, 4, None), run("Z", 2, 2, Some(20)), run("Y", 3, 2, Some(8))];
     let decided = plan(&state, usize::MAX);
-    assert_eq!(placed(&state), ["Y"]);
+    assert_eq!(placed_jobs(&state), ["Y"]);
     let reserved = decided.reserved.expect("X has a time");
     assert_eq!((reserved.request, reserved.at_ms), (0, 10_000));
     // A job with no declared run time could also delay the reservation.
     state.pending[1].run_ms = None;
-    assert_eq!(placed(&state), ["Y"]);
+    assert_eq!(placed_jobs(&state), ["Y"]);
     // Once X has finished, Z is placed.
     state.running.clear();
     state.pending.remove(0);
-    assert_eq!(placed(&state), ["Z", "Y"]);
+    assert_eq!(placed_jobs(&state), ["Z", "Y"]);
 }
 
 fn four_cores_each() -> ClusterState {
@@ -179,8 +179,8 @@ fn four_cores_each() -> ClusterState {
 fn preemption_picks_lowest_priority_then_youngest() {
     let victims = |cores, priority| {
         let mut state = four_cores_each();
-        let needs = amounts(cores, 0);
-        state.pending.push(PlacementRequest { priority, ..request("important", 9, needs) });
+        let resources = amounts(cores, 0);
+        state.pending.push(PlacementRequest { priority, ..request("important", 9, resources) });
         let plan = plan(&state, usize::MAX);
         assert!(plan.placements.is_empty());
         let victims = plan.preemptions.iter().flat_map(|p| p.victims.clone());
@@ -204,7 +204,7 @@ fn no_preemption_when_capacity_is_already_being_freed() {
     let decided = plan(&state, usize::MAX);
     assert!(decided.preemptions.is_empty() && decided.placements.is_empty(), "{decided:?}");
     state.running.pop();
-    assert_eq!(placed(&state), ["important"]);
+    assert_eq!(placed_jobs(&state), ["important"]);
 }
 
 #[test]
@@ -213,13 +213,13 @@ fn unschedulable_gang_does_not_block_other_jobs() {
         ClusterState { offers: vec![node("n", amounts(10, 0))], ..ClusterState::default() };
     let gang = PlacementRequest { tasks: vec![0, 1, 2], ..request("gang", 1, amounts(4, 0)) };
     state.pending = vec![gang, request("other", 2, amounts(3, 0))];
-    assert_eq!(placed(&state), ["other"]);
+    assert_eq!(placed_jobs(&state), ["other"]);
     let explanation = explain(&state, &state.pending[0]).expect("the request is pending");
     assert!(!explanation.fits_empty);
     assert_eq!(explanation.gang, Some((2, 3)));
     // On a second machine there is room for the third.
     state.offers.push(node("m", amounts(4, 0)));
-    assert_eq!(placed(&state), ["gang"]);
+    assert_eq!(placed_jobs(&state), ["gang"]);
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn nodes_on_one_machine_share_its_resources() {
     state.offers.push(Offer { machine: "n1".into(), ..node("n2", amounts(2, 2)) });
     state.running.push(running("busy", "n2", amounts(1, 1)));
     state.pending = (0..3).map(|n| request("r", n, amounts(1, 1))).collect();
-    assert_eq!(placed(&state).len(), 1);
+    assert_eq!(placed_jobs(&state).len(), 1);
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn pending_job_explains_the_missing_resources() {
     assert!(text.contains("1 node too small: not enough memory"), "{text}");
     assert!(text.contains("1 node too small: not enough cores"), "{text}");
     assert!(text.ends_with("would start now with: --cores 1"), "{text}");
-    assert_eq!(explanation.nearest.expect("n1").holders[0].job, "eval");
+    assert_eq!(explanation.nearest.unwrap().holders[0].job, "eval");
 
     let explanation =
         explain(&state, &request("huge", 1, amounts(64, 1))).expect("the request is pending");
@@ -271,7 +271,7 @@ fn pending_job_explains_the_missing_resources() {
         "{text}"
     );
 
-    let ssd = Constraint { attribute: "disk".into(), test: Operator::Is, value: "ssd".into() };
+    let ssd = Constraint { attribute: "disk".into(), operator: Operator::Is, value: "ssd".into() };
     let pending =
         PlacementRequest { constraints: vec![ssd.clone()], ..request("local", 1, amounts(1, 3)) };
     let explanation = explain(&state, &pending).expect("the request is pending");
@@ -325,17 +325,21 @@ fn run_all(state: &mut ClusterState) -> Vec<String> {
 fn fractional_gpu_requests_pack_onto_the_fullest_gpu() {
     let offers = vec![with_gpus("small", &[("T4", 16)]), with_gpus("big", &[("V100", 32); 3])];
     let mut state = ClusterState { offers, ..ClusterState::default() };
-    let mut ask = |needs: Requirements| {
+    let mut try_place = |needs: Requirements| {
         state.pending = vec![request("r", 1, needs)];
         run_all(&mut state).join(", ")
     };
-    assert_eq!(ask(gpus(1, 400, "v100")), "big 0:400");
-    assert_eq!(ask(gpus(1, WHOLE_GPU, "V100")), "big 1:1000");
-    assert_eq!(ask(gpus(1, 500, "P100|V100")), "big 0:500", "a whole one stays whole");
-    assert_eq!(ask(gpus(1, 200, "V100")), "big 2:200");
-    assert_eq!(ask(gpus(1, WHOLE_GPU, "")), "small 0:1000");
-    assert_eq!(ask(gpus(1, 900, "")), "", "there are 100 and 800 thousandths left, of two GPUs");
-    assert_eq!(ask(gpus(2, 100, "")), "big 0:100 2:100");
+    assert_eq!(try_place(gpus(1, 400, "v100")), "big 0:400");
+    assert_eq!(try_place(gpus(1, WHOLE_GPU, "V100")), "big 1:1000");
+    assert_eq!(try_place(gpus(1, 500, "P100|V100")), "big 0:500", "a whole one stays whole");
+    assert_eq!(try_place(gpus(1, 200, "V100")), "big 2:200");
+    assert_eq!(try_place(gpus(1, WHOLE_GPU, "")), "small 0:1000");
+    assert_eq!(
+        try_place(gpus(1, 900, "")),
+        "",
+        "there are 100 and 800 thousandths left, of two GPUs"
+    );
+    assert_eq!(try_place(gpus(2, 100, "")), "big 0:100 2:100");
 
     let why_pending = |needs: Requirements| {
         let explanation =
@@ -354,21 +358,23 @@ fn fractional_gpu_requests_pack_onto_the_fullest_gpu() {
 #[test]
 fn static_and_dynamic_ports_are_exclusive() {
     let mut state = ClusterState { offers: vec![with_gpus("n", &[])], ..ClusterState::default() };
-    let mut ask = |ports: &[Option<u16>]| {
+    let mut try_place = |ports: &[Option<u16>]| {
         state.pending =
             vec![request("r", 1, Requirements { ports: ports.to_vec(), ..amounts(1, 1).into() })];
         run_all(&mut state).join(", ")
     };
-    assert_eq!(ask(&[None, Some(20_000), Some(80)]), "n 20001 20000 80");
-    assert_eq!(ask(&[Some(80)]), "");
-    assert_eq!(ask(&[None, None]), "", "one is left");
-    let needs = Requirements { ports: vec![Some(80)], ..amounts(1, 1).into() };
-    let text =
-        explain(&state, &request("web", 1, needs)).expect("the request is pending").to_string();
-    assert!(text.contains("port 80 needed, which another task has\nin use by r/0"), "{text}");
-    let needs = Requirements { ports: vec![None, None], ..amounts(1, 1).into() };
-    let text =
-        explain(&state, &request("web", 1, needs)).expect("the request is pending").to_string();
+    assert_eq!(try_place(&[None, Some(20_000), Some(80)]), "n 20001 20000 80");
+    assert_eq!(try_place(&[Some(80)]), "");
+    assert_eq!(try_place(&[None, None]), "", "one is left");
+    let requirements = Requirements { ports: vec![Some(80)], ..amounts(1, 1).into() };
+    let text = explain(&state, &request("web", 1, requirements))
+        .expect("the request is pending")
+        .to_string();
+    assert!(text.contains("port 80 needed, but another task is using it\nin use by r/0"), "{text}");
+    let requirements = Requirements { ports: vec![None, None], ..amounts(1, 1).into() };
+    let text = explain(&state, &request("web", 1, requirements))
+        .expect("the request is pending")
+        .to_string();
     assert!(text.contains("2 ports needed, 1 port available, 1 port missing"), "{text}");
 }
 
@@ -379,27 +385,29 @@ fn licences_are_counted_cluster_wide() {
         licences: [("matlab".to_owned(), 3)].into(),
         ..ClusterState::default()
     };
-    let needs = |count| Requirements {
+    let with_licences = |count| Requirements {
         licences: [("matlab".to_owned(), count)].into(),
         ..Requirements::from(amounts(1, 1))
     };
-    state.pending = vec![request("a", 1, needs(2)), request("b", 2, needs(2))];
-    assert_eq!(placed(&state), ["a"]);
+    state.pending = vec![request("a", 1, with_licences(2)), request("b", 2, with_licences(2))];
+    assert_eq!(placed_jobs(&state), ["a"]);
     run_all(&mut state);
-    let explanation = explain(&state, &request("b", 2, needs(2))).expect("the request is pending");
+    let explanation =
+        explain(&state, &request("b", 2, with_licences(2))).expect("the request is pending");
     assert_eq!(explanation.reasons, [(RejectReason::Licence, 2)]);
     let text = explanation.to_string();
-    assert!(text.contains("of the cluster: 2 licences matlab needed, 1 licence matlab"), "{text}");
+    assert!(text.contains("cluster-wide: 2 licences matlab needed, 1 licence matlab"), "{text}");
     assert!(text.contains("held by a/0 (no time limit)") && explanation.fits_empty, "{text}");
-    let explanation = explain(&state, &request("c", 2, needs(4))).expect("the request is pending");
+    let explanation =
+        explain(&state, &request("c", 2, with_licences(4))).expect("the request is pending");
     assert!(!explanation.fits_empty);
 }
 
-fn is(attribute: &str, value: &str) -> Constraint {
-    Constraint { attribute: attribute.into(), test: Operator::Is, value: value.into() }
+fn attribute_is(attribute: &str, value: &str) -> Constraint {
+    Constraint { attribute: attribute.into(), operator: Operator::Is, value: value.into() }
 }
 
-fn with(mut offer: Offer, attributes: &[(&str, &str)]) -> Offer {
+fn with_attributes(mut offer: Offer, attributes: &[(&str, &str)]) -> Offer {
     let pairs = attributes.iter().map(|(name, value)| ((*name).into(), (*value).into()));
     offer.attributes.extend(pairs);
     offer
@@ -412,7 +420,7 @@ fn with(mut offer: Offer, attributes: &[(&str, &str)]) -> Offer {
 fn fast_strategy_waits_for_the_earliest_finishing_node() {
     let node = |name: &str, speed: &str| {
         let total = Resources { bandwidth: 8_000_000_000, ..amounts(4, 4) };
-        with(node(name, total), &[("node", name), ("speed", speed)])
+        with_attributes(node(name, total), &[("node", name), ("speed", speed)])
     };
     let busy = |node: &str, until_ms| RunningTask {
         ends_ms: Some(until_ms),
@@ -423,7 +431,7 @@ fn fast_strategy_waits_for_the_earliest_finishing_node() {
         running: vec![busy("b", 4_000), busy("c", 8_000)],
         ..ClusterState::default()
     };
-    let inputs = vec![Input { bytes: 10_000_000_000, at: is("node", "b") }];
+    let inputs = vec![Input { bytes: 10_000_000_000, location: attribute_is("node", "b") }];
     let preferences =
         Preferences { strategy: Strategy::Fast, work_ms: 20_000, inputs, ..Preferences::default() };
     state.pending = vec![PlacementRequest { preferences, ..request("hurry", 1, amounts(4, 4)) }];
@@ -450,8 +458,8 @@ fn fast_strategy_waits_for_the_earliest_finishing_node() {
 
 #[test]
 fn scarce_resources_are_left_for_jobs_requesting_them() {
-    let slow = with(node("slow", amounts(4, 4)), &[("speed", "0.5")]);
-    let fine = with(node("fine", amounts(4, 4)), &[("speed", "0.95"), ("disk", "ssd")]);
+    let slow = with_attributes(node("slow", amounts(4, 4)), &[("speed", "0.5")]);
+    let fine = with_attributes(node("fine", amounts(4, 4)), &[("speed", "0.95"), ("disk", "ssd")]);
     let mut state = ClusterState {
         offers: vec![with_gpus("gpu", &[("V100", 16)]), slow, fine, node("plain", amounts(4, 4))],
         ..ClusterState::default()
@@ -470,20 +478,21 @@ fn scarce_resources_are_left_for_jobs_requesting_them() {
             ..pending.clone()
         }
     };
-    assert_eq!(first(likes(is("disk", "ssd"), 50)), "fine");
-    assert_eq!(first(likes(is("speed", "0.5"), 1)), "slow", "a wish beats speed");
-    assert_eq!(first(likes(is("disk", "ssd"), -50)), "plain");
+    assert_eq!(first(likes(attribute_is("disk", "ssd"), 50)), "fine");
+    assert_eq!(first(likes(attribute_is("speed", "0.5"), 1)), "slow", "a wish beats speed");
+    assert_eq!(first(likes(attribute_is("disk", "ssd"), -50)), "plain");
 }
 
 #[test]
 fn tasks_prefer_data_locality_without_idling_cores() {
-    let offers = ["a", "b", "c"].map(|name| with(node(name, amounts(1, 1)), &[("node", name)]));
+    let offers =
+        ["a", "b", "c"].map(|name| with_attributes(node(name, amounts(1, 1)), &[("node", name)]));
     let mut state = ClusterState { offers: offers.to_vec(), ..ClusterState::default() };
     let task = |near: &[&str]| PlacementRequest {
         preferred_nodes: near.iter().map(|name| name.to_string()).collect(),
         ..request("job", 1, amounts(1, 1))
     };
-    let places = |state: &ClusterState| -> Vec<(usize, usize)> {
+    let placements = |state: &ClusterState| -> Vec<(usize, usize)> {
         plan(state, usize::MAX)
             .placements
             .iter()
@@ -492,14 +501,15 @@ fn tasks_prefer_data_locality_without_idling_cores() {
     };
     // The second task leaves b to the fourth, and takes the remaining node.
     state.pending = vec![task(&["c"]), task(&["c"]), task(&["gone"]), task(&["c", "b"])];
-    assert_eq!(places(&state), [(0, 2), (3, 1), (1, 0)]);
+    assert_eq!(placements(&state), [(0, 2), (3, 1), (1, 0)]);
     // An older job takes precedence over the data locality of others.
     state.running = vec![running("x", "a", amounts(1, 1)), running("x", "b", amounts(1, 1))];
     state.pending.push(request("earlier", 0, amounts(1, 1)));
-    assert_eq!(places(&state), [(4, 2)]);
+    assert_eq!(placements(&state), [(4, 2)]);
     state.running.clear();
-    state.pending = vec![PlacementRequest { constraints: vec![is("node", "b")], ..task(&["c"]) }];
-    assert_eq!(places(&state), [(0, 1)], "a constraint beats data");
+    state.pending =
+        vec![PlacementRequest { constraints: vec![attribute_is("node", "b")], ..task(&["c"]) }];
+    assert_eq!(placements(&state), [(0, 1)], "a constraint beats data");
 }
 
 fn in_queue(queue: &str, since: u64, cores: u64) -> PlacementRequest {
@@ -512,7 +522,7 @@ fn queues_honor_weight_minimum_and_maximum_share() {
         ClusterState { offers: vec![node("n", amounts(12, 0))], ..ClusterState::default() };
     let queue = |weight, min, max| QueueShare { weight, min, max };
     let count = |state: &ClusterState| {
-        let placements = placed(state);
+        let placements = placed_jobs(state);
         ["A", "B"].map(|queue| placements.iter().filter(|job| **job == queue).count())
     };
     for since in 0..12 {
@@ -541,13 +551,13 @@ fn queue_preempts_only_up_to_its_guaranteed_share() {
         ClusterState { offers: vec![node("n", amounts(4, 0))], ..ClusterState::default() };
     let guaranteed = |min| QueueShare { min, ..QueueShare::default() };
     state.queues = [("A".to_owned(), guaranteed(500)), ("B".to_owned(), guaranteed(250))].into();
-    let of = |queue: &str, since, priority| RunningTask {
+    let task_in_queue = |queue: &str, since, priority| RunningTask {
         queue: queue.into(),
         priority,
         since,
         ..running(&format!("{queue}{since}"), "n", amounts(1, 0))
     };
-    state.running = (0..4).map(|since| of("B", since, 90)).collect();
+    state.running = (0..4).map(|since| task_in_queue("B", since, 90)).collect();
     let victims = |state: &ClusterState, request: PlacementRequest| {
         let state = ClusterState { pending: vec![request], ..state.clone() };
         let plan = plan(&state, usize::MAX);
@@ -558,7 +568,12 @@ fn queue_preempts_only_up_to_its_guaranteed_share() {
     assert_eq!(victims(&state, in_queue("A", 9, 2)), ["B2", "B3"]);
     assert!(victims(&state, in_queue("A", 9, 3)).is_empty(), "half is A's own");
     // B is down to its guaranteed share, which no priority can preempt.
-    state.running = vec![of("A", 0, 0), of("A", 1, 0), of("C", 2, 50), of("B", 3, 0)];
+    state.running = vec![
+        task_in_queue("A", 0, 0),
+        task_in_queue("A", 1, 0),
+        task_in_queue("C", 2, 50),
+        task_in_queue("B", 3, 0),
+    ];
     let important = |cores| PlacementRequest { priority: 100, ..in_queue("D", 9, cores) };
     assert_eq!(victims(&state, important(1)), ["C2"]);
     assert!(victims(&state, important(2)).is_empty());
@@ -592,26 +607,26 @@ fn resource_grant_outlives_its_node_on_the_machine() {
     let mut state =
         ClusterState { offers: vec![node("n2", amounts(2, 2))], ..ClusterState::default() };
     state.offers[0].machine = "m".into();
-    let held = RunningTask {
+    let reservation = RunningTask {
         is_reservation: true,
         machine: "m".into(),
         ..running("p", "n1", amounts(1, 1))
     };
-    state.running = vec![held];
+    state.running = vec![reservation];
     state.pending = vec![request("two", 1, amounts(2, 2)), request("one", 2, amounts(1, 1))];
-    assert_eq!(placed(&state), ["one"]);
+    assert_eq!(placed_jobs(&state), ["one"]);
 }
 
 #[test]
 fn priority_does_not_preempt_another_application() {
-    let of = |application: &str| RunningTask {
+    let task_of = |application: &str| RunningTask {
         application: application.into(),
         queue: "default".into(),
         ..running(&format!("{application}-web"), "n", amounts(2, 0))
     };
     let mut state = ClusterState {
         offers: vec![node("n", amounts(6, 0))],
-        running: vec![of("shop"), of("blog"), of("")],
+        running: vec![task_of("shop"), task_of("blog"), task_of("")],
         ..ClusterState::default()
     };
     let victims = |state: &ClusterState, application: &str, queue: &str, cores| {

@@ -25,22 +25,22 @@ fn gpus(rng: &mut Rng) -> Vec<Gpu> {
 }
 
 /// Returns random requirements, sometimes with GPUs, ports and licences.
-fn needs(rng: &mut Rng) -> Requirements {
-    let mut needs = Requirements::from(amounts(rng, 12));
+fn random_requirements(rng: &mut Rng) -> Requirements {
+    let mut requirements = Requirements::from(amounts(rng, 12));
     if rng.below(3) == 0 {
         let count = 1 + rng.below(2) as u32;
         let milli = [WHOLE_GPU, 300, 500][rng.below(3) as usize];
         let model = ["", "T4", "V100"][rng.below(3) as usize].into();
-        needs.gpus = Some(GpuRequest { count, milli, model, memory: 0 });
+        requirements.gpus = Some(GpuRequest { count, milli, model, memory: 0 });
     }
     if rng.below(4) == 0 {
-        needs.ports = vec![None, Some(1_000 + rng.below(4) as u16)];
-        needs.ports.truncate(1 + rng.below(2) as usize);
+        requirements.ports = vec![None, Some(1_000 + rng.below(4) as u16)];
+        requirements.ports.truncate(1 + rng.below(2) as usize);
     }
     if rng.below(6) == 0 {
-        needs.licences.insert("x".into(), 1 + rng.below(2));
+        requirements.licences.insert("x".into(), 1 + rng.below(2));
     }
-    needs
+    requirements
 }
 
 fn state(rng: &mut Rng) -> ClusterState {
@@ -63,7 +63,7 @@ fn request(rng: &mut Rng, since: u64) -> PlacementRequest {
     PlacementRequest {
         job: since.to_string(),
         tasks: (0..1 + rng.below(3) as u32 * u32::from(rng.below(4) == 0)).collect(),
-        needs: needs(rng),
+        requirements: random_requirements(rng),
         queue: rng.below(3).to_string(),
         priority: rng.below(100) as u8,
         since,
@@ -75,13 +75,13 @@ fn request(rng: &mut Rng, since: u64) -> PlacementRequest {
 
 /// Checks that no machine is overcommitted and no exclusive resource has two holders.
 fn check(state: &ClusterState, context: &str) {
-    let mut given: BTreeMap<&str, Resources> = BTreeMap::new();
+    let mut by_machine: BTreeMap<&str, Resources> = BTreeMap::new();
     let (mut gpus, mut ports) = (BTreeMap::new(), BTreeMap::new());
     let mut licences = 0;
     for running in &state.running {
-        let offer = state.offers.iter().find(|o| o.node == running.node).expect("a node");
+        let offer = state.offers.iter().find(|o| o.node == running.node).unwrap();
         let machine = &*offer.machine;
-        let allocated = given.entry(machine).or_default();
+        let allocated = by_machine.entry(machine).or_default();
         *allocated = allocated.plus(&running.allocation.amounts);
         for part in &running.allocation.gpus {
             assert!(offer.gpus.iter().any(|gpu| gpu.id == part.id), "{context}: no such GPU");
@@ -93,10 +93,10 @@ fn check(state: &ClusterState, context: &str) {
         }
         licences += running.allocation.licences.values().sum::<u64>();
     }
-    for (machine, given) in given {
-        let offer = state.offers.iter().find(|o| o.machine == machine).expect("a machine");
+    for (machine, by_machine) in by_machine {
+        let offer = state.offers.iter().find(|o| o.machine == machine).unwrap();
         let total = Resources { gpus: 1_000 * offer.gpus.len() as u64, ..offer.total };
-        assert!(total.covers(&given), "{context}: {machine} gave {given} of {total}");
+        assert!(total.covers(&by_machine), "{context}: {machine} gave {by_machine} of {total}");
     }
     assert!(gpus.values().all(|milli| *milli <= WHOLE_GPU), "{context}: {gpus:?}");
     assert!(licences <= 3, "{context}: {licences} licences of 3");
@@ -141,8 +141,8 @@ fn no_resource_is_granted_twice() {
             for place in &plan.placements {
                 let request = &state.pending[place.request];
                 assert_eq!(place.nodes.len(), request.tasks.len(), "a gang is whole");
-                let given = place.nodes.iter().zip(&place.allocations);
-                for (task, (node, holds)) in request.tasks.iter().zip(given) {
+                let assignments = place.nodes.iter().zip(&place.allocations);
+                for (task, (node, holds)) in request.tasks.iter().zip(assignments) {
                     state.running.push(RunningTask {
                         job: request.job.clone(),
                         task: *task,
@@ -162,27 +162,29 @@ fn no_resource_is_granted_twice() {
                 passed += plan.placements.len();
                 keeps(&state, &state.pending[reserved.request], reserved.at_ms);
             }
-            let begun: Vec<&str> =
+            let placed_jobs: Vec<&str> =
                 plan.placements.iter().map(|p| &*state.pending[p.request].job).collect();
             for request in &state.pending {
                 let explanation = explain(&state, request);
                 assert!(
-                    begun.contains(&&*request.job)
+                    placed_jobs.contains(&&*request.job)
                         || explanation.is_none_or(|w| !w.to_string().is_empty())
                 );
             }
-            let places: Vec<usize> = plan.placements.iter().map(|place| place.request).collect();
+            let placed_requests: Vec<usize> =
+                plan.placements.iter().map(|place| place.request).collect();
             let mut number = 0;
             state.pending.retain(|_| {
                 number += 1;
-                !places.contains(&(number - 1))
+                !placed_requests.contains(&(number - 1))
             });
             // Some tasks finish early, and all preempted or overdue tasks finish.
             let ended: Vec<bool> = (0..state.running.len()).map(|_| rng.below(8) == 0).collect();
             let mut ended = ended.into_iter();
             state.running.retain(|running| {
-                let over = running.stopping || running.ends_ms.is_some_and(|at| at <= turn + 1);
-                !ended.next().unwrap_or(false) && !over
+                let has_ended =
+                    running.stopping || running.ends_ms.is_some_and(|at| at <= turn + 1);
+                !ended.next().unwrap_or(false) && !has_ended
             });
         }
     }

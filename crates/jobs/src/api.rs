@@ -18,11 +18,11 @@ pub struct ReadRequest {
     pub scope: Scope,
     /// Values that are unchanged since this revision are left out.
     pub since: i64,
-    /// The fingerprint of the previous response. The node waits while it is current.
+    /// The fingerprint of the previous response. The node waits until the fingerprint changes.
     pub fingerprint: Option<String>,
     /// How long the node waits, ms.
     pub wait_ms: u64,
-    /// Whether to find the jobs' obstacles. A wait that ends with a change finds none.
+    /// Whether to compute why jobs are blocked. Skipped if a wait ends because of a change.
     pub explain: bool,
 }
 
@@ -31,7 +31,7 @@ pub struct ReadRequest {
 pub struct ReadEntry {
     /// The key.
     pub key: String,
-    /// The value, unless the caller has it.
+    /// The value, omitted if the caller already has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
     /// The key's create revision.
@@ -51,7 +51,7 @@ pub struct ReadResponse {
     pub fingerprint: String,
     /// All keys of the scope.
     pub entries: Vec<ReadEntry>,
-    /// The obstacles of jobs, by name.
+    /// The reasons why jobs are blocked, by job name.
     pub obstacles: BTreeMap<String, Obstacles>,
 }
 
@@ -66,14 +66,15 @@ impl ReadEntry {
 }
 
 impl ReadResponse {
-    /// Returns the keys, with the missing values taken from `known`, or `None` if that lacks one.
-    pub(crate) fn complete(&self, known: &Entries) -> Option<Entries> {
+    /// Returns the entries, with omitted values filled in from `cached`, or `None` if `cached`
+    /// lacks one.
+    pub(crate) fn complete(&self, cached: &Entries) -> Option<Entries> {
         let mut entries = Entries::new();
         for ReadEntry { key, value, created, modified, session } in &self.entries {
             let (created, modified, session) = (*created, *modified, *session);
             let entry = match value {
                 Some(value) => Entry { value: value.clone().into(), created, modified, session },
-                None => known.get(key.as_bytes()).filter(|old| old.modified == modified)?.clone(),
+                None => cached.get(key.as_bytes()).filter(|old| old.modified == modified)?.clone(),
             };
             entries.insert(key.clone().into(), entry);
         }
@@ -83,7 +84,7 @@ impl ReadResponse {
     /// Builds the snapshot from the completed keys.
     pub(crate) fn into_snapshot(self, entries: &Entries) -> JobSnapshot {
         let mut view = JobSnapshot::from_entries(entries);
-        view.obstacles = Some(self.obstacles);
+        view.blocked_reasons = Some(self.obstacles);
         view
     }
 }

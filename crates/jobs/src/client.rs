@@ -1,7 +1,7 @@
 //! The client for jobs.
 //!
-//! It calls the nodes' job API. A node of an older release has none, so the client then reads and
-//! writes the keys itself, by the same rules.
+//! It calls the nodes' job API. Nodes of older releases lack that API, so the client then reads and
+//! writes the keys directly, following the same rules.
 
 use crate::agent::container::pin_image;
 use crate::api::{ChangeResponse, ErrorResponse, JOB_API_PATH, ReadRequest, ReadResponse};
@@ -32,17 +32,19 @@ pub struct JobClient {
 }
 
 impl JobClient {
-    /// Wraps a cluster client. Its views hold all jobs until [`JobClient::scoped`] narrows them.
+    /// Wraps a cluster client. Its snapshots cover all jobs until [`JobClient::scoped`] narrows
+    /// them.
     pub fn new(client: Client) -> JobClient {
         JobClient { client, scope: Scope::All }
     }
 
-    /// Returns a client whose views and watches hold this scope. Changes do not depend on it.
+    /// Returns a client whose snapshots and watches are limited to `scope`. The scope does not
+    /// affect changes.
     pub fn scoped(&self, scope: Scope) -> JobClient {
         JobClient { client: self.client.clone(), scope }
     }
 
-    /// Returns a client whose views and watches hold one job.
+    /// Returns a client whose snapshots and watches are limited to one job.
     pub fn for_job(&self, name: &str) -> JobClient {
         self.scoped(Scope::Job(name.to_owned()))
     }
@@ -73,7 +75,7 @@ impl JobClient {
         }
         match serde_json::from_slice::<ErrorResponse>(&reply.body) {
             Ok(error) => Err(error.into()),
-            // Only root learns from an older node that a path does not exist.
+            // Older nodes return 404 for an unknown path only to root.
             Err(_) if matches!(reply.status, 403..=405 | 501) => Ok(None),
             Err(_) => {
                 let json: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
@@ -84,12 +86,12 @@ impl JobClient {
     }
 
     /// Like [`JobClient::call`], for a request that must not be repeated.
-    pub async fn call_to_write<R: DeserializeOwned>(
+    pub async fn call_once<R: DeserializeOwned>(
         &self,
         method: &str,
         request: &(impl Serialize + Sync),
     ) -> Result<Option<R>, JobError> {
-        // Find a node that has a quorum first, since the write cannot try several.
+        // Find a node that has a quorum first, since the write cannot be retried on another.
         match self.call::<Value>("ping", &json!({}), None).await? {
             Some(_) => self.call(method, request, Some(CHANGE_TIMEOUT)).await,
             None => Ok(None),
@@ -112,8 +114,8 @@ impl JobClient {
         Ok(JobSnapshot::from_entries(&self.client.read_all(keys::ROOT).await?.1))
     }
 
-    /// Reads the jobs whose names follow `after`, and returns where the next page starts, if there
-    /// may be one. With `explain`, the snapshot can say why jobs wait.
+    /// Reads the jobs whose names sort after `after`, and returns the cursor of the next page, if
+    /// there may be one. With `explain`, the snapshot includes why jobs are pending.
     pub async fn page(
         &self,
         after: String,
@@ -122,7 +124,7 @@ impl JobClient {
     ) -> Result<(JobSnapshot, Option<String>), JobError> {
         let scope = Scope::Page { after: after.clone(), application: application.clone() };
         let mut view = self.read(scope, explain).await?;
-        if view.obstacles.is_some() {
+        if view.blocked_reasons.is_some() {
             let last = view.jobs.keys().nth(PAGE_JOBS_MAX - 1).cloned();
             return Ok((view, last));
         }
@@ -152,12 +154,12 @@ impl JobClient {
         if let Some(job) = change.job_mut() {
             job.validate().map_err(JobError::Invalid)?;
             *job = job.clone().with_zone_rules().map_err(JobError::Invalid)?;
-            // A user who may not read the registry leaves this to the node.
+            // If the user may not read the registry, the node pins the image instead.
             pinned = pin_image(&self.client, job.clone(), None).await.map(|found| *job = found);
         }
         let tagged = json!(change);
         if let Some((method, request)) = tagged.as_object().and_then(|object| object.iter().next())
-            && let Some(done) = self.call_to_write::<ChangeResponse>(method, request).await?
+            && let Some(done) = self.call_once::<ChangeResponse>(method, request).await?
         {
             return Ok(done.version);
         }
@@ -218,12 +220,13 @@ impl JobClient {
     /// A service gets a rolling restart, whose version is returned. A batch job is stopped, then
     /// resubmitted once it has ended; if this future is dropped in between, the job stays stopped.
     pub async fn restart(&self, name: &str) -> Result<Option<u64>, JobError> {
-        let unknown = || JobError::NotFound(name.into());
+        let not_found = || JobError::NotFound(name.into());
         let mut view = self.read(Scope::Job(name.into()), false).await?;
-        let previous = view.jobs.remove(name).ok_or_else(unknown)?.record;
+        let previous = view.jobs.remove(name).ok_or_else(not_found)?.record;
         if previous.job.is_service {
-            let same = |job: Option<&Job>| job.cloned().ok_or_else(|| unknown().to_string());
-            return self.deploy(name, true, same).await.map(Some);
+            let unchanged_job =
+                |job: Option<&Job>| job.cloned().ok_or_else(|| not_found().to_string());
+            return self.deploy(name, true, unchanged_job).await.map(Some);
         }
         self.stop(name).await?;
         loop {

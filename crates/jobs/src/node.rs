@@ -93,7 +93,7 @@ pub async fn run_node(
     let mut runs: BTreeSet<String> = tasks.keys().cloned().collect();
     let groups = Arc::new(ParentCgroup::prepare(&settings.dir));
     groups.kill_leftovers(&runs);
-    log_enforcement(groups.level());
+    log_enforcement(groups.enforcement());
     tokio::pin!(stop);
     let mut machine = None;
     let mut lost_session = false;
@@ -118,7 +118,7 @@ pub async fn run_node(
             cgroups: groups.clone(),
             offer: Mutex::new(offer),
             containers,
-            closing: OnceLock::new(),
+            shutdown_started: OnceLock::new(),
         });
         let mut agent =
             Agent::new(shared, std::mem::take(&mut tasks), |run| granted.contains_key(run));
@@ -136,7 +136,7 @@ pub async fn run_node(
         });
         let handovers = agent.shut_down(stopped.unwrap_or(AgentStop::Shutdown)).await;
         let released = async {
-            // The node would count as lost if its offer went before the stop is recorded.
+            // The node would count as lost if its offer disappeared before the stop is recorded.
             if let Some(recording) = recording {
                 let _ = recording.await;
             }
@@ -203,7 +203,7 @@ async fn detect_machine(
         let (name, value) = ISOLATION_ATTRIBUTE;
         match ContainerSupport::detect_isolation(dir).await {
             Ok(()) => offer.attributes.extend([(name.into(), value.into())]),
-            Err(e) => tracing::info!(error = %e, "containers cannot be isolated here"),
+            Err(e) => tracing::info!(error = %e, "this node cannot isolate containers"),
         }
     }
     (offer, containers.ok())
@@ -277,7 +277,9 @@ async fn release_session(
     }
     // Renew each registration once more to give it a full TTL.
     let mut renewals = JoinSet::new();
-    for id in handovers.iter().filter_map(|handover| Some(handover.registered.as_ref()?.id())) {
+    for id in
+        handovers.iter().filter_map(|handover| Some(handover.registration_session.as_ref()?.id()))
+    {
         let client = client.clone();
         renewals.spawn(async move {
             registration::resume_session(&client, id, SessionOptions::default()).await

@@ -1,4 +1,4 @@
-//! Writes to the records of nodes that are gone.
+//! Updates and deletes the records of offline nodes.
 
 use crate::model::node_state::RecordChange;
 use crate::model::records::encode;
@@ -9,7 +9,8 @@ use synod_client::{Change, Condition};
 const CHANGES_MAX: usize = 100;
 
 impl JobClient {
-    /// Deletes the record and the drain request of a node that is gone. It is listed again if it returns.
+    /// Deletes an offline node's record and drain request. The node is listed again if it
+    /// reconnects.
     pub async fn forget_node(&self, node: &str) -> Result<(), JobError> {
         let view = self.scoped(Scope::Node(node.into())).view().await?;
         if !view.offers.contains_key(node) {
@@ -17,9 +18,9 @@ impl JobClient {
                 let reason = format!("there is no node {node:?}; `synod job nodes` lists all");
                 return Err(JobError::Invalid(reason));
             }
-            let is_gone = vec![Condition::Modified(keys::offer(node), 0)];
+            let no_offer = vec![Condition::Modified(keys::offer(node), 0)];
             let changes = vec![Change::Delete(keys::node(node)), Change::Delete(keys::drain(node))];
-            if self.client().write_if(is_gone, changes, None).await?.is_some() {
+            if self.client().write_if(no_offer, changes, None).await?.is_some() {
                 return Ok(());
             }
         }

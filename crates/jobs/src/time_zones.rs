@@ -51,7 +51,7 @@ mod tests {
         for time in &times {
             writeln!(lines, "@{time}").expect("a string can grow");
         }
-        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), lines).expect("the file is writable");
         let zones = "Europe/Berlin Europe/Dublin America/New_York America/Santiago America/Nuuk \
                      Australia/Lord_Howe Africa/Casablanca Africa/Cairo Asia/Kolkata Etc/GMT+5";
@@ -59,7 +59,7 @@ mod tests {
             let rules = load(zone).expect("tzdata is installed");
             let mut date = Command::new("date");
             let output = date.env("TZ", zone).arg("-f").arg(file.path()).arg("+%z").output();
-            let printed = String::from_utf8(output.expect("date runs").stdout).expect("ASCII");
+            let printed = String::from_utf8(output.expect("date runs").stdout).unwrap();
             assert_eq!(printed.lines().count(), times.len());
             for (time, line) in times.iter().zip(printed.lines()) {
                 let clock: i64 = line.parse().expect("an offset such as +0130");

@@ -1,4 +1,4 @@
-//! Follows the jobs of a scope.
+//! Watches the jobs in a scope.
 
 use crate::api::{ReadRequest, ReadResponse};
 use crate::{Entries, JobClient, JobError, JobSnapshot, Scope};
@@ -6,27 +6,29 @@ use std::time::Duration;
 use synod_client::{Error, Mirror};
 use tokio::sync::watch;
 
-/// How long a request waits for a change, at first and at most, ms. A wait without a change
-/// brings the reasons why jobs are blocked.
-const WAIT_MS_FIRST: u64 = 500;
-const WAIT_MS_LAST: u64 = 4_000;
-/// A node that takes this much longer than it was asked to wait is replaced by another.
+/// The initial and maximum long-poll timeouts, ms. A poll that ends without a change returns the
+/// reasons why jobs are blocked.
+const WAIT_MS_INITIAL: u64 = 500;
+const WAIT_MS_MAX: u64 = 4_000;
+/// If a node takes this much longer than the long-poll timeout, the watcher fails over to another
+/// node.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause after a failure.
+/// The delay before retrying after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The pause between requests for each key, so that following a large job stays cheap.
+/// The delay between requests, per key in the scope, so that watching a large job stays cheap.
 const DELAY_PER_KEY: Duration = Duration::from_micros(20);
 
 struct Watcher {
     jobs: JobClient,
     request: ReadRequest,
     entries: Entries,
-    /// Set when the watcher follows the keys itself.
+    /// Set when the watcher mirrors the keys directly instead of polling the job API.
     mirror: Option<Mirror>,
 }
 
 impl Watcher {
-    /// Returns the state at once on the first call, and then after each change or pause.
+    /// Returns the state immediately on the first call, and then after each change or long-poll
+    /// timeout.
     async fn next(&mut self) -> Result<JobSnapshot, JobError> {
         loop {
             if let Some(mirror) = &mut self.mirror {
@@ -48,7 +50,7 @@ impl Watcher {
             let request = &mut self.request;
             let is_unchanged = request.fingerprint.as_ref() == Some(&response.fingerprint);
             request.wait_ms =
-                if is_unchanged { WAIT_MS_LAST.min(2 * request.wait_ms) } else { WAIT_MS_FIRST };
+                if is_unchanged { WAIT_MS_MAX.min(2 * request.wait_ms) } else { WAIT_MS_INITIAL };
             request.fingerprint = Some(response.fingerprint.clone());
             (request.since, request.explain) = (response.revision, true);
             self.entries = entries;

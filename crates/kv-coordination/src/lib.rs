@@ -79,7 +79,7 @@ pub use lock::election::{
 };
 pub use lock::queue::{
     Contender, QueueStatus, delaying_guards, holders, is_ahead, is_contender, is_free,
-    next_scan_key, queue_key, queue_prefix, queue_status, read_queue, without_idle_guards,
+    next_scan_key, queue_key, queue_prefix, queue_status, read_queue, remove_idle_guards,
     would_hold,
 };
 pub use lock::sequencer::{BadSequencer, Mode, Sequencer};

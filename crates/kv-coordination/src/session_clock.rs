@@ -5,7 +5,7 @@
 //! ends, the session is in jeopardy. The servers may be electing a leader, which preserves each
 //! session's remaining time, so the session may still be alive (Burrows, OSDI'06, section 2.8).
 
-use synod_base::planted;
+use synod_base::is_planted;
 
 /// The maximum tolerated difference between two clocks' rates, in percent.
 pub const DRIFT_MAX_PERCENT: u64 = 1;
@@ -101,8 +101,8 @@ impl SessionClock {
         if self.state == SessionState::Expired {
             return None;
         }
-        let late = planted("session: a renewal is timed from its response");
-        self.renewed_ms = self.renewed_ms.max(if late { now_ms } else { sent_ms });
+        let from_response = is_planted("session: a renewal is timed from its response");
+        self.renewed_ms = self.renewed_ms.max(if from_response { now_ms } else { sent_ms });
         // A response that took longer than the TTL proves nothing about the present.
         if now_ms < self.deadline_ms() {
             self.transition(SessionState::Safe)
@@ -121,7 +121,7 @@ impl SessionClock {
         if self.state == SessionState::Expired || now_ms < self.deadline_ms() {
             return None;
         }
-        let is_expired = now_ms >= self.grace_ends_ms() || planted("session: no grace is given");
+        let is_expired = now_ms >= self.grace_ends_ms() || is_planted("session: no grace is given");
         self.transition(if is_expired { SessionState::Expired } else { SessionState::Jeopardy })
     }
 

@@ -16,15 +16,14 @@ pub(crate) struct Cell {
 
 impl Cell {
     pub fn new() -> Cell {
-        let state =
-            StateMachine::open(MemStore::default(), StateLimits::default()).expect("memory");
+        let state = StateMachine::open(MemStore::default(), StateLimits::default()).unwrap();
         Cell { state, index: 0, clock: 1_000 }
     }
 
     pub fn run(&mut self, command: Command) -> Outcome {
         self.index += 1;
-        let outcome = self.state.apply(self.index, 1, &command).expect("memory");
-        self.state.commit().expect("memory");
+        let outcome = self.state.apply(self.index, 1, &command).unwrap();
+        self.state.commit().unwrap();
         outcome.unwrap_or_else(|e| panic!("{command:?}: {e:?}"))
     }
 
@@ -56,8 +55,8 @@ impl Cell {
 
     fn queue(&self, name: &[u8]) -> Vec<Contender> {
         let range = prefix_range(&queue_prefix(name));
-        let all = RangeRequest { range, ..RangeRequest::default() };
-        let found = self.state.reader().published().range(&all).expect("memory").expect("read");
+        let request = RangeRequest { range, ..RangeRequest::default() };
+        let found = self.state.reader().published().range(&request).unwrap().unwrap();
         read_queue(name, found.kvs)
     }
 
@@ -72,7 +71,7 @@ impl Cell {
     }
 }
 
-pub(crate) fn place(session: i64, mode: Mode) -> QueueEntry {
+pub(crate) fn queue_entry(session: i64, mode: Mode) -> QueueEntry {
     let claim = LockClaim::new(mode, &format!("s{session}"), 7);
     QueueEntry { name: b"jobs".to_vec(), session, guard: 0, claim, value: None }
 }
@@ -86,24 +85,24 @@ pub(crate) fn sequencer(place: &QueueEntry, token: i64) -> Sequencer {
 fn lock_queue_is_fifo_with_increasing_tokens() {
     let mut cell = Cell::new();
     (1..=3).for_each(|id| cell.lease(id, 10));
-    let places: Vec<QueueEntry> = (1..=3).map(|id| place(id, Mode::Exclusive)).collect();
-    let (first, a) = cell.enter(&places[0]);
-    let (second, b) = cell.enter(&places[1]);
-    let (third, c) = cell.enter(&places[2]);
+    let entries: Vec<QueueEntry> = (1..=3).map(|id| queue_entry(id, Mode::Exclusive)).collect();
+    let (first, a) = cell.enter(&entries[0]);
+    let (second, b) = cell.enter(&entries[1]);
+    let (third, c) = cell.enter(&entries[2]);
     assert_eq!(
         (first, second, third),
         (EnqueueResult::Acquired, EnqueueResult::Queued, EnqueueResult::Queued)
     );
     assert!(a < b && b < c);
     // Each waiter watches only its predecessor, which avoids a thundering herd.
-    assert_eq!(cell.standing(&places[1], b), QueueStatus::WaitsFor(places[0].key()));
-    assert_eq!(cell.standing(&places[2], c), QueueStatus::WaitsFor(places[1].key()));
+    assert_eq!(cell.standing(&entries[1], b), QueueStatus::WaitsFor(entries[0].key()));
+    assert_eq!(cell.standing(&entries[2], c), QueueStatus::WaitsFor(entries[1].key()));
     // One waiter leaves, and the last moves up.
-    assert!(cell.txn(leave(&places[1], b)).succeeded);
-    assert_eq!(cell.standing(&places[1], b), QueueStatus::Gone);
-    assert_eq!(cell.standing(&places[2], c), QueueStatus::WaitsFor(places[0].key()));
-    assert!(cell.txn(leave(&places[0], a)).succeeded);
-    assert_eq!(cell.standing(&places[2], c), QueueStatus::Holds);
+    assert!(cell.txn(leave(&entries[1], b)).succeeded);
+    assert_eq!(cell.standing(&entries[1], b), QueueStatus::Gone);
+    assert_eq!(cell.standing(&entries[2], c), QueueStatus::WaitsFor(entries[0].key()));
+    assert!(cell.txn(leave(&entries[0], a)).succeeded);
+    assert_eq!(cell.standing(&entries[2], c), QueueStatus::Holds);
     assert_eq!(holders(&cell.queue(b"jobs")).count(), 1);
 }
 
@@ -111,9 +110,9 @@ fn lock_queue_is_fifo_with_increasing_tokens() {
 fn session_has_one_queue_entry() {
     let mut cell = Cell::new();
     cell.lease(1, 10);
-    let place = place(1, Mode::Exclusive);
-    let (_, token) = cell.enter(&place);
-    let (again, _) = cell.enter(&place);
+    let entry = queue_entry(1, Mode::Exclusive);
+    let (_, token) = cell.enter(&entry);
+    let (again, _) = cell.enter(&entry);
     assert!(matches!(again, EnqueueResult::AlreadyQueued(kv, _) if kv.create_revision == token));
 }
 
@@ -121,14 +120,14 @@ fn session_has_one_queue_entry() {
 fn cancelled_call_keeps_entry_resumed_by_retry() {
     let mut cell = Cell::new();
     cell.lease(1, 10);
-    let place = place(1, Mode::Exclusive);
-    let (_, token) = cell.enter(&place);
-    assert!(cell.txn(resume(&place, token)).succeeded);
+    let entry = queue_entry(1, Mode::Exclusive);
+    let (_, token) = cell.enter(&entry);
+    assert!(cell.txn(resume(&entry, token)).succeeded);
     let resumed = cell.revision();
-    assert!(!cell.txn(withdraw(&place, token, token)).succeeded);
-    assert_eq!(cell.standing(&place, token), QueueStatus::Holds);
-    assert!(cell.txn(withdraw(&place, token, resumed)).succeeded);
-    assert!(!cell.txn(resume(&place, token)).succeeded, "there is nothing to resume");
+    assert!(!cell.txn(withdraw(&entry, token, token)).succeeded);
+    assert_eq!(cell.standing(&entry, token), QueueStatus::Holds);
+    assert!(cell.txn(withdraw(&entry, token, resumed)).succeeded);
+    assert!(!cell.txn(resume(&entry, token)).succeeded, "there is nothing to resume");
 }
 
 #[test]
@@ -136,20 +135,21 @@ fn exclusive_waiter_waits_for_all_shared_holders() {
     let mut cell = Cell::new();
     (1..=4).for_each(|id| cell.lease(id, 10));
     let modes = [Mode::Shared, Mode::Shared, Mode::Exclusive, Mode::Shared];
-    let places: Vec<QueueEntry> = (1..).zip(modes).map(|(id, mode)| place(id, mode)).collect();
-    let tokens: Vec<i64> = places.iter().map(|p| cell.enter(p).1).collect();
+    let entries: Vec<QueueEntry> =
+        (1..).zip(modes).map(|(id, mode)| queue_entry(id, mode)).collect();
+    let tokens: Vec<i64> = entries.iter().map(|p| cell.enter(p).1).collect();
     let standings = |cell: &Cell| -> Vec<QueueStatus> {
-        places.iter().zip(&tokens).map(|(p, t)| cell.standing(p, *t)).collect()
+        entries.iter().zip(&tokens).map(|(p, t)| cell.standing(p, *t)).collect()
     };
-    let waits = |i: usize| QueueStatus::WaitsFor(places[i].key());
+    let waits_for = |i: usize| QueueStatus::WaitsFor(entries[i].key());
     use QueueStatus::{Gone, Holds};
     // The last shared waiter does not overtake the exclusive waiter.
-    assert_eq!(standings(&cell), [Holds, Holds, waits(1), waits(2)]);
-    cell.txn(leave(&places[1], tokens[1]));
-    assert_eq!(standings(&cell), [Holds, Gone, waits(0), waits(2)]);
-    cell.txn(leave(&places[0], tokens[0]));
-    assert_eq!(standings(&cell), [Gone, Gone, Holds, waits(2)]);
-    cell.txn(leave(&places[2], tokens[2]));
+    assert_eq!(standings(&cell), [Holds, Holds, waits_for(1), waits_for(2)]);
+    cell.txn(leave(&entries[1], tokens[1]));
+    assert_eq!(standings(&cell), [Holds, Gone, waits_for(0), waits_for(2)]);
+    cell.txn(leave(&entries[0], tokens[0]));
+    assert_eq!(standings(&cell), [Gone, Gone, Holds, waits_for(2)]);
+    cell.txn(leave(&entries[2], tokens[2]));
     assert_eq!(standings(&cell), [Gone, Gone, Gone, Holds]);
 }
 
@@ -157,7 +157,7 @@ fn exclusive_waiter_waits_for_all_shared_holders() {
 fn write_by_expired_holder_is_refused() {
     let mut cell = Cell::new();
     (1..=2).for_each(|id| cell.lease(id, 10));
-    let (one, two) = (place(1, Mode::Exclusive), place(2, Mode::Exclusive));
+    let (one, two) = (queue_entry(1, Mode::Exclusive), queue_entry(2, Mode::Exclusive));
     let (_, a) = cell.enter(&one);
     let (_, b) = cell.enter(&two);
     let (old, new) = (sequencer(&one, a), sequencer(&two, b));
@@ -179,17 +179,17 @@ fn write_by_expired_holder_is_refused() {
 }
 
 /// Session 1 has a lock-delay of 5 s: its guard is lease 100.
-fn guarded(cell: &mut Cell) -> QueueEntry {
+fn guarded_entry(cell: &mut Cell) -> QueueEntry {
     cell.lease(1, 10);
     cell.lease(100, 15);
     cell.lease(2, 60);
-    QueueEntry { guard: 100, ..place(1, Mode::Exclusive) }
+    QueueEntry { guard: 100, ..queue_entry(1, Mode::Exclusive) }
 }
 
 #[test]
 fn lost_lock_stays_unavailable_for_lock_delay() {
     let mut cell = Cell::new();
-    let (one, two) = (guarded(&mut cell), place(2, Mode::Exclusive));
+    let (one, two) = (guarded_entry(&mut cell), queue_entry(2, Mode::Exclusive));
     let (_, a) = cell.enter(&one);
     let (_, b) = cell.enter(&two);
     cell.pass(11, &[1, 100]);
@@ -205,7 +205,7 @@ fn lost_lock_stays_unavailable_for_lock_delay() {
 #[test]
 fn released_lock_is_free_immediately() {
     let mut cell = Cell::new();
-    let (one, two) = (guarded(&mut cell), place(2, Mode::Exclusive));
+    let (one, two) = (guarded_entry(&mut cell), queue_entry(2, Mode::Exclusive));
     let (_, a) = cell.enter(&one);
     let (_, b) = cell.enter(&two);
     assert!(cell.txn(leave(&one, a)).succeeded);
@@ -215,7 +215,7 @@ fn released_lock_is_free_immediately() {
 #[test]
 fn guard_applies_only_after_its_session_ends() {
     let mut cell = Cell::new();
-    let (one, two) = (guarded(&mut cell), place(2, Mode::Exclusive));
+    let (one, two) = (guarded_entry(&mut cell), queue_entry(2, Mode::Exclusive));
     let (_, _) = cell.enter(&one);
     let (_, b) = cell.enter(&two);
     // An etcd client's unlock deletes only the key.
@@ -223,7 +223,7 @@ fn guard_applies_only_after_its_session_ends() {
     cell.run(Command::Delete(DeleteRequest { range, prev_kv: false }));
     let mut queue = cell.queue(b"jobs");
     assert!(matches!(queue_status(&queue, &two.key(), b), QueueStatus::WaitsFor(_)));
-    without_idle_guards(&mut queue, |session| session == 1);
+    remove_idle_guards(&mut queue, |session| session == 1);
     assert_eq!(queue_status(&queue, &two.key(), b), QueueStatus::Holds);
 }
 
@@ -232,36 +232,37 @@ fn candidate_claim_is_stored_separately_from_value() {
     let mut cell = Cell::new();
     cell.lease(1, 10);
     let claim = LockClaim::new(Mode::Exclusive, "me", 7).attempt(3);
-    let place = QueueEntry { value: Some("hello".into()), claim, ..place(1, Mode::Exclusive) };
-    let (_, token) = cell.enter(&place);
+    let entry =
+        QueueEntry { value: Some("hello".into()), claim, ..queue_entry(1, Mode::Exclusive) };
+    let (_, token) = cell.enter(&entry);
     assert_eq!(cell.queue(b"jobs")[0].kv.value, "hello");
-    let (again, _) = cell.enter(&place);
+    let (again, _) = cell.enter(&entry);
     assert!(matches!(again, EnqueueResult::AlreadyQueued(_, claim) if claim.attempt == 3));
-    assert!(cell.txn(leave(&place, token)).succeeded);
-    let all = RangeRequest { range: prefix_range(b"synod/"), ..RangeRequest::default() };
-    let left = cell.state.reader().published().range(&all).expect("memory").expect("read");
+    assert!(cell.txn(leave(&entry, token)).succeeded);
+    let request = RangeRequest { range: prefix_range(b"synod/"), ..RangeRequest::default() };
+    let left = cell.state.reader().published().range(&request).unwrap().unwrap();
     assert_eq!(left.count, 0);
 }
 
 #[test]
 fn expired_waiter_causes_no_lock_delay() {
     let mut cell = Cell::new();
-    let (one, two) = (guarded(&mut cell), place(2, Mode::Exclusive));
+    let (one, two) = (guarded_entry(&mut cell), queue_entry(2, Mode::Exclusive));
     cell.lease(3, 60);
-    let three = place(3, Mode::Exclusive);
+    let third_entry = queue_entry(3, Mode::Exclusive);
     let (_, a) = cell.enter(&two);
     cell.enter(&one);
-    let (_, c) = cell.enter(&three);
+    let (_, c) = cell.enter(&third_entry);
     cell.pass(11, &[1]);
-    assert_eq!(cell.standing(&three, c), QueueStatus::WaitsFor(two.key()));
+    assert_eq!(cell.standing(&third_entry, c), QueueStatus::WaitsFor(two.key()));
     cell.txn(leave(&two, a));
-    assert_eq!(cell.standing(&three, c), QueueStatus::Holds);
+    assert_eq!(cell.standing(&third_entry, c), QueueStatus::Holds);
 }
 
 #[test]
 fn lock_delay_applies_once_waiter_is_marked_holder() {
     let mut cell = Cell::new();
-    let (one, two) = (guarded(&mut cell), place(2, Mode::Exclusive));
+    let (one, two) = (guarded_entry(&mut cell), queue_entry(2, Mode::Exclusive));
     let (_, a) = cell.enter(&two);
     let (_, b) = cell.enter(&one);
     cell.txn(leave(&two, a));
@@ -277,9 +278,9 @@ fn lock_delay_applies_once_waiter_is_marked_holder() {
 fn nested_lock_names_are_independent() {
     let mut cell = Cell::new();
     (1..=2).for_each(|id| cell.lease(id, 10));
-    let below = QueueEntry { name: b"jobs/x".to_vec(), ..place(1, Mode::Exclusive) };
-    cell.enter(&below);
-    let above = place(2, Mode::Exclusive);
+    let nested_entry = QueueEntry { name: b"jobs/x".to_vec(), ..queue_entry(1, Mode::Exclusive) };
+    cell.enter(&nested_entry);
+    let above = queue_entry(2, Mode::Exclusive);
     let (_, token) = cell.enter(&above);
     assert_eq!(cell.standing(&above, token), QueueStatus::Holds);
 }
@@ -289,9 +290,9 @@ fn foreign_client_key_is_an_exclusive_claim() {
     for value in [&b""[..], b"host-7", b"{\"a\":1}", b"{\"synod-lock\":9,\"shared\":true}"] {
         assert_eq!(LockClaim::decode(value).mode(), Mode::Exclusive, "{value:?}");
     }
-    let shared = LockClaim::new(Mode::Shared, "me", 1).held(2);
+    let shared = LockClaim::new(Mode::Shared, "me", 1).with_held_ms(2);
     assert_eq!(LockClaim::decode(&shared.encode()), shared);
-    let text = String::from_utf8(shared.encode().to_vec()).expect("JSON");
+    let text = String::from_utf8(shared.encode().to_vec()).unwrap();
     assert_eq!(text, r#"{"synod-lock":1,"shared":true,"owner":"me","asked_ms":1,"held_ms":2}"#);
 }
 
@@ -383,7 +384,7 @@ fn instance_serves_when_healthy_and_elected() {
 
 #[test]
 fn invalid_sequencer_is_rejected_with_reason() {
-    for (text, why) in [
+    for (text, reason) in [
         ("", "the token"),
         ("7", "fewer than four"),
         ("7:exclusive:1f", "fewer than four"),
@@ -395,7 +396,7 @@ fn invalid_sequencer_is_rejected_with_reason() {
         ("7:shared:1f:%4", "two hexadecimal digits"),
     ] {
         let e = text.parse::<Sequencer>().expect_err(text).to_string();
-        assert!(e.contains(why), "{text:?}: {e}");
+        assert!(e.contains(reason), "{text:?}: {e}");
     }
 }
 
@@ -451,9 +452,9 @@ fn ranges_are_classified_as_internal_or_client_keys() {
     };
     let services = ["synod/service/web/a", "synod/handover/web", "synod/silence/", "synod/report/"];
     let locks = ["synod/office/web/1f", "synod/session/", "synod/claim/1/x", "synod/candidate/x/1"];
-    for own in locks.iter().chain(&services) {
-        assert_eq!(reserved_overlap(&range(own, "")), ReservedOverlap::Inside, "{own}");
-        assert_eq!(reserved_overlap(&range(own, "\0")), ReservedOverlap::Inside, "{own}");
+    for reserved in locks.iter().chain(&services) {
+        assert_eq!(reserved_overlap(&range(reserved, "")), ReservedOverlap::Inside, "{reserved}");
+        assert_eq!(reserved_overlap(&range(reserved, "\0")), ReservedOverlap::Inside, "{reserved}");
     }
     let jobs = |key, end: &str| is_job_range(&range(key, end));
     assert!(jobs("synod/job/a", "") && jobs("synod/job/", "synod/job0"));
@@ -486,12 +487,13 @@ fn many_instances_register_at_once() {
     let record = |mode| InstanceRecord { mode, ..InstanceRecord::default() };
     let passive = record(ServiceMode::ActivePassive);
     (1..=5).for_each(|id| cell.lease(id, 60));
-    let mut ask = |name: &str, session, record: &InstanceRecord, present: &[KeyValue], seen| {
-        let txn = register(("web", name), session, record, present, seen)
-            .expect("the registration is accepted");
-        cell.txn(txn).succeeded
-    };
-    assert!(ask("a", 1, &passive, &[], 1));
+    let mut try_register =
+        |name: &str, session, record: &InstanceRecord, present: &[KeyValue], seen| {
+            let txn = register(("web", name), session, record, present, seen)
+                .expect("the registration is accepted");
+            cell.txn(txn).succeeded
+        };
+    assert!(try_register("a", 1, &passive, &[], 1));
     let a = KeyValue {
         key: instance_key("web", "a").into(),
         value: passive.encode(),
@@ -501,10 +503,12 @@ fn many_instances_register_at_once() {
         lease: 1,
     };
     let present = [a];
-    assert!(ask("b", 2, &passive, &present, 2) && ask("c", 3, &passive, &present, 2));
-    assert!(!ask("b", 4, &passive, &present, 2), "another has the name");
-    assert!(!ask("d", 3, &passive, &present, 2), "the session is another instance");
+    assert!(
+        try_register("b", 2, &passive, &present, 2) && try_register("c", 3, &passive, &present, 2)
+    );
+    assert!(!try_register("b", 4, &passive, &present, 2), "another has the name");
+    assert!(!try_register("d", 3, &passive, &present, 2), "the session is another instance");
     // The representative instance has changed, so its mode may have too.
-    assert!(ask("a", 1, &passive, &present, 2));
-    assert!(!ask("e", 5, &passive, &present, 2));
+    assert!(try_register("a", 1, &passive, &present, 2));
+    assert!(!try_register("e", 5, &passive, &present, 2));
 }

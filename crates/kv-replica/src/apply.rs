@@ -25,7 +25,7 @@ pub(crate) type ApplyResult = Result<Outcome, synod_kv_state::Error>;
 /// Decodes a log entry.
 pub(crate) fn decode_committed(entry: &Entry, observed: bool) -> Result<CommittedEntry, String> {
     let (index, term) = (entry.index, entry.term);
-    let broken = |e: &dyn std::fmt::Display| {
+    let corrupt_error = |e: &dyn std::fmt::Display| {
         format!("cannot apply committed entry {index}: {e}; the entry is corrupt")
     };
     let mut committed = CommittedEntry {
@@ -39,21 +39,21 @@ pub(crate) fn decode_committed(entry: &Entry, observed: bool) -> Result<Committe
     let mut add = |command: Bytes| {
         committed.encoded.extend(observed.then(|| command.clone()));
         Command::decode(command).map(|command| committed.commands.push(command)).map_err(|e| {
-            format!("committed entry {index} is not a command that this version knows: {e}")
+            format!("committed entry {index} contains a command unknown to this version: {e}")
         })
     };
     (committed.origin, committed.ticket) = match entry.kind {
         EntryKind::Noop => (NodeId::NONE, 0),
         EntryKind::Command => {
             let (origin, ticket, command) =
-                decode_envelope(entry.data.clone()).map_err(|e| broken(&e))?;
+                decode_envelope(entry.data.clone()).map_err(|e| corrupt_error(&e))?;
             add(command)?;
             (origin, ticket)
         }
         EntryKind::Config => {
             let (_, context) =
-                Membership::decode_entry(entry.data.clone()).map_err(|e| broken(&e))?;
-            let context = ConfigContext::decode(context).map_err(|e| broken(&e))?;
+                Membership::decode_entry(entry.data.clone()).map_err(|e| corrupt_error(&e))?;
+            let context = ConfigContext::decode(context).map_err(|e| corrupt_error(&e))?;
             context.commands.into_iter().try_for_each(add)?;
             (context.origin, context.ticket)
         }
@@ -201,8 +201,8 @@ impl<S: Store> Replica<S> {
         if let Some(observed) = &mut self.observed {
             observed.push(ObservedEntry { index, term, origin, ticket, commands: encoded });
         }
-        let ours = (origin == self.id).then_some(ticket);
-        let (answered, lost) = self.requests.resolve_index(index, ours);
+        let local_ticket = (origin == self.id).then_some(ticket);
+        let (answered, lost) = self.requests.resolve_index(index, local_ticket);
         if let Some(ticket) = answered {
             let result = result
                 .map(|outcome| CellReply::Applied { outcome, revision, term })
@@ -248,9 +248,9 @@ impl<S: Store> Replica<S> {
         }
         out.append(responses);
         self.unsynced_bytes += bytes;
-        let leads = was_leader && self.is_caught_up_leader();
+        let is_leader = was_leader && self.is_caught_up_leader();
         if let Some(state) = &self.state {
-            self.duties.sync_clock(state.lease_clock(), leads, self.now);
+            self.duties.sync_clock(state.lease_clock(), is_leader, self.now);
         }
     }
 

@@ -45,7 +45,7 @@ impl<S: Store> BackgroundApply<S> {
         let done = apply_committed(&mut state, &committed).and_then(|result| {
             let revisions = state.commit().map_err(|e| format!("the state store failed: {e}"))?;
             let events = revisions.iter().flat_map(|r| r.events.iter());
-            let written = events.map(|event| written(&event)).sum();
+            let written = events.map(|event| stored_size(&event)).sum();
             Ok((result, revisions, written))
         });
         BackgroundApplyResult { state, committed, result: done }
@@ -75,7 +75,7 @@ pub(crate) struct BackgroundState {
     clock: u64,
     /// Whether this member was a caught-up leader when the work began.
     was_leader: bool,
-    since: Tick,
+    started_at: Tick,
     /// Committed entries that wait to be applied.
     queued: VecDeque<Entry>,
     /// The index of the last entry that creates or ends each lease. The lease's state is uncertain
@@ -95,7 +95,7 @@ impl BackgroundState {
         since: Tick,
     ) {
         (self.applied, self.applied_term) = (state.applied(), state.applied_term());
-        (self.was_leader, self.since) = (was_leader, since);
+        (self.was_leader, self.started_at) = (was_leader, since);
         self.clock = self.clock.max(state.lease_clock());
         let applied = self.applied;
         self.lease_change_index.retain(|_, index| *index > applied);
@@ -138,7 +138,7 @@ impl BackgroundState {
 }
 
 /// Returns the approximate stored size of an event.
-fn written(event: &Event) -> usize {
+fn stored_size(event: &Event) -> usize {
     event.kv.key.len() + event.kv.value.len() + 100
 }
 
@@ -165,7 +165,7 @@ impl<S: Store> Replica<S> {
             Err(reason) => return out.push(CellOutput::Fatal(reason)),
         };
         let (was_leader, before) = (self.background.was_leader, self.background.applied_term);
-        let (index, took_ms) = (committed.index, now.since(self.background.since));
+        let (index, took_ms) = (committed.index, now.since(self.background.started_at));
         out.push(CellOutput::Event(CellEvent::AppliedApart { index, took_ms }));
         let mut responses = Vec::new();
         self.respond_applied(committed, result, revision, before, &mut responses);
@@ -186,8 +186,8 @@ impl<S: Store> Replica<S> {
         queued.drain(..consumed);
         self.background.queued = queued;
         // The state machine reported an older lease clock than the queued entries carry.
-        let leads = self.has_current_lease_clock();
-        self.duties.sync_clock(self.background.clock, leads, self.now);
+        let is_leader = self.has_current_lease_clock();
+        self.duties.sync_clock(self.background.clock, is_leader, self.now);
     }
 
     /// Queues committed entries during background work.
@@ -196,10 +196,10 @@ impl<S: Store> Replica<S> {
             // An undecodable entry is reported when it is applied.
             if let Ok(committed) = decode_committed(entry, false) {
                 self.respond_to_renewal(&committed, out);
-                let leads = self.has_current_lease_clock();
+                let is_leader = self.has_current_lease_clock();
                 if self.background.scan_entry(&committed) {
                     self.duties.on_stamp_applied();
-                    self.duties.sync_clock(self.background.clock, leads, self.now);
+                    self.duties.sync_clock(self.background.clock, is_leader, self.now);
                 }
             }
             self.background.queued.push_back(entry.clone());
@@ -257,12 +257,12 @@ mod tests {
         membership.learners.insert(NodeId(9));
         let limits = CellLimits { inline_keys_max: 10, ..CellLimits::default() };
         let election_ms = limits.consensus.election_ms;
-        let mut member = Member::with(NodeId(1), membership, limits);
+        let mut member = Member::with_config(NodeId(1), membership, limits);
         while member.cell.status().consensus.role != Role::Leader {
             member.wait(50);
         }
         let mut ticket = 0;
-        let mut ask = |member: &mut Member, command: Command| {
+        let mut submit = |member: &mut Member, command: Command| {
             ticket += 1;
             member
                 .step(CellInput::Propose { ticket, work: WriteRequest::Command(command.encode()) });
@@ -270,24 +270,25 @@ mod tests {
         };
         for i in 0..20 {
             let key = format!("k/{i:02}").into();
-            ask(&mut member, Command::Put(PutRequest { key, ..PutRequest::default() }));
+            submit(&mut member, Command::Put(PutRequest { key, ..PutRequest::default() }));
         }
-        ask(&mut member, Command::LeaseGrant { id: 7, ttl: 60, clock: 0 });
+        submit(&mut member, Command::LeaseGrant { id: 7, ttl: 60, clock: 0 });
         let range = KeyRange { key: "k/".into(), end: "k0".into() };
-        let long = ask(&mut member, Command::Delete(DeleteRequest { range, prev_kv: false }));
-        assert_eq!((member.applies, member.done.contains(&long)), (1, false));
+        let slow_ticket =
+            submit(&mut member, Command::Delete(DeleteRequest { range, prev_kv: false }));
+        assert_eq!((member.applies, member.done.contains(&slow_ticket)), (1, false));
         let sent = member.sent;
         member.wait(2 * election_ms);
         assert_eq!(member.cell.status().consensus.role, Role::Leader);
         assert!(member.sent > sent, "its learner hears from it");
-        let renewal = ask(&mut member, Command::LeaseRenew { ids: vec![7], clock: 0 });
+        let renewal = submit(&mut member, Command::LeaseRenew { ids: vec![7], clock: 0 });
         member.wait(20);
-        assert!(member.done.contains(&renewal) && !member.done.contains(&long));
+        assert!(member.done.contains(&renewal) && !member.done.contains(&slow_ticket));
         let work = member.cell.take_background_apply().expect("work is pending").run();
         let mut out = Vec::new();
         member.cell.finish_background_apply(Tick(member.now), work, &mut out);
         member.cell.turn(&mut out);
         member.take(out);
-        assert!(member.done.contains(&long));
+        assert!(member.done.contains(&slow_ticket));
     }
 }

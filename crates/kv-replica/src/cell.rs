@@ -9,16 +9,16 @@ use crate::envelope::WriteRequest;
 use crate::event::CellEvent;
 use crate::leader_duties::LeaderDuties;
 use crate::message::{Outgoing, PeerMessage};
-use crate::pledges::PledgeTracker;
+use crate::peer_states::DurableStateTracker;
 use crate::propose::PendingRequests;
 use crate::read::PendingReads;
 use crate::snapshot::{SnapshotChunks, SnapshotJob, SnapshotProgress, SnapshotTransfers};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use synod_base::{NodeId, Tick, planted};
+use synod_base::{NodeId, Tick, is_planted};
 use synod_consensus::{
-    Consensus, Entries, Input, Limits, Membership, Output, Outputs, Pledge, Protocol, Record,
+    Consensus, DurableState, Entries, Input, Limits, Membership, Output, Outputs, Protocol, Record,
     Recovered, Refusal, Role, Status, WriteSeq,
 };
 use synod_kv_state::{
@@ -271,10 +271,10 @@ pub struct CellStatus {
     pub applied: u64,
     /// Logical bytes.
     pub logical_size: u64,
-    /// Requests waiting here.
+    /// The number of pending requests and reads on this node.
     pub waiting: usize,
     /// The other members' durable state, as observed by this member.
-    pub pledges: Vec<(NodeId, Pledge)>,
+    pub peer_states: Vec<(NodeId, DurableState)>,
     /// The snapshots that this member is sending.
     pub snapshots: Vec<SnapshotProgress>,
 }
@@ -298,7 +298,7 @@ pub struct Replica<S: Store> {
     pub(crate) transfers: SnapshotTransfers<S::StoreView>,
     /// Finished snapshot transfers not yet reported to the protocol.
     pub(crate) snapshots_ended: Vec<(NodeId, Option<u64>)>,
-    /// Messages that wait for a write, in order of that write.
+    /// Messages held until a journal write is durable, ordered by write sequence number.
     gated: VecDeque<(WriteSeq, Outgoing)>,
     persisted: WriteSeq,
     pub(crate) unsynced_bytes: usize,
@@ -309,7 +309,7 @@ pub struct Replica<S: Store> {
     pub(crate) status: Status,
     /// Whether the protocol has stepped since `status` was refreshed.
     stepped: bool,
-    pledges: PledgeTracker,
+    peer_states: DurableStateTracker,
     pub(crate) now: Tick,
     /// Whether the applied index has advanced since the protocol was last notified.
     pub(crate) applied_changed: bool,
@@ -319,8 +319,8 @@ pub struct Replica<S: Store> {
 }
 
 impl<S: Store> Replica<S> {
-    /// A member recovered from its journal and store. `recovered.applied`, and
-    /// the boundary of a snapshot that was installed, are taken from the state.
+    /// Recovers a member from its journal and store. `recovered.applied` and the boundary of any
+    /// installed snapshot are read from the state machine.
     pub fn new(
         protocol: Protocol,
         id: NodeId,
@@ -359,7 +359,7 @@ impl<S: Store> Replica<S> {
             last_sync: now,
             status,
             stepped: false,
-            pledges: PledgeTracker::default(),
+            peer_states: DurableStateTracker::default(),
             now,
             applied_changed: false,
             core_out: Vec::new(),
@@ -405,7 +405,7 @@ impl<S: Store> Replica<S> {
             }
             CellInput::ResendForwards(peer) => self.resend_forwards(peer, out),
             CellInput::Disconnected(peer) => {
-                self.transfers.disconnected(peer);
+                self.transfers.on_disconnect(peer);
                 self.drive(Input::Disconnected(peer), out);
             }
         }
@@ -452,8 +452,8 @@ impl<S: Store> Replica<S> {
     fn receive(&mut self, from: NodeId, message: PeerMessage, out: &mut Vec<CellOutput>) {
         match message {
             PeerMessage::Consensus(message) => {
-                if let Some(pledge) = message.pledge() {
-                    self.pledges.record(from, &pledge);
+                if let Some(state) = message.durable_state() {
+                    self.peer_states.record(from, &state);
                 }
                 self.drive(Input::Receive { from, message }, out);
             }
@@ -475,7 +475,7 @@ impl<S: Store> Replica<S> {
     pub(crate) fn refresh(&mut self) {
         if std::mem::take(&mut self.stepped) {
             self.status = self.core.status();
-            self.pledges.record_matched(&self.status);
+            self.peer_states.record_matched(&self.status);
         }
     }
 
@@ -497,8 +497,8 @@ impl<S: Store> Replica<S> {
                 }
                 Output::Commit(entries) => self.apply(&entries, out),
                 Output::ReadReady { tickets, index } => self.on_reads_ready(&tickets, index, out),
-                Output::Refused { ticket, why, leader } => {
-                    self.on_rejected(ticket, why, leader, out)
+                Output::Refused { ticket, reason, leader } => {
+                    self.on_rejected(ticket, reason, leader, out)
                 }
                 Output::NeedSnapshot { to } => self.start_transfer(to, out),
                 Output::Forget { upto } => out.push(CellOutput::TruncateJournal { upto }),
@@ -507,7 +507,7 @@ impl<S: Store> Replica<S> {
                     out.push(CellOutput::ReadJournal { to, from, upto });
                 }
                 Output::Members(m) => {
-                    self.pledges.retain(&m);
+                    self.peer_states.retain(&m);
                     out.push(CellOutput::Members(m));
                 }
                 Output::Event(e) => out.push(CellOutput::Event(CellEvent::Consensus(e))),
@@ -532,12 +532,12 @@ impl<S: Store> Replica<S> {
         after: WriteSeq,
         out: &mut Vec<CellOutput>,
     ) {
-        if after <= self.persisted || planted("cell: messages do not wait for the disk") {
+        if after <= self.persisted || is_planted("cell: messages do not wait for the disk") {
             out.push(CellOutput::Send { to, message });
             return;
         }
-        let at = self.gated.partition_point(|(seq, _)| *seq <= after);
-        self.gated.insert(at, (after, (to, message)));
+        let position = self.gated.partition_point(|(seq, _)| *seq <= after);
+        self.gated.insert(position, (after, (to, message)));
     }
 
     fn release_gated(&mut self, out: &mut Vec<CellOutput>) {
@@ -574,19 +574,19 @@ impl<S: Store> Replica<S> {
             applied: self.applied(),
             logical_size: published.logical_size(),
             waiting: self.requests.len() + self.reads.len(),
-            pledges: self.pledges.all().to_vec(),
+            peer_states: self.peer_states.entries().to_vec(),
             snapshots: self.transfers.progress(),
         }
     }
 
     /// Returns this member's ballot, vote stage and last log index.
-    pub fn pledge(&self) -> Pledge {
-        self.core.pledge()
+    pub fn durable_state(&self) -> DurableState {
+        self.core.durable_state()
     }
 
     /// Returns a peer's durable state, as observed by this member.
-    pub fn pledge_of(&self, peer: NodeId) -> Option<Pledge> {
-        self.pledges.all().iter().find(|(id, _)| *id == peer).map(|(_, pledge)| *pledge)
+    pub fn observed_state(&self, peer: NodeId) -> Option<DurableState> {
+        self.peer_states.entries().iter().find(|(id, _)| *id == peer).map(|(_, state)| *state)
     }
 
     /// Returns the protocol's status as of the last turn.

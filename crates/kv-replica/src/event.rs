@@ -37,7 +37,7 @@ pub enum CellEvent {
         /// The peer.
         from: NodeId,
         /// The reason.
-        why: String,
+        reason: String,
     },
     /// The leader is revoking expired leases.
     LeasesExpired {
@@ -53,7 +53,7 @@ pub enum CellEvent {
         /// The alarm type.
         kind: AlarmKind,
         /// The reason.
-        why: String,
+        reason: String,
     },
     /// A long command was applied in the background.
     AppliedApart {
@@ -122,13 +122,13 @@ impl fmt::Display for CellEvent {
             CellEvent::SnapshotInstalled { from, index, revision } => {
                 write!(f, "installed a snapshot from {from}: index {index}, revision {revision}")
             }
-            CellEvent::SnapshotRefused { from, why } => {
-                write!(f, "abandoned a snapshot from {from}: {why}")
+            CellEvent::SnapshotRefused { from, reason } => {
+                write!(f, "abandoned a snapshot from {from}: {reason}")
             }
             CellEvent::LeasesExpired { count } => write!(f, "{count} leases expired"),
-            CellEvent::AlarmProposed { raise, member, kind, why } => {
+            CellEvent::AlarmProposed { raise, member, kind, reason } => {
                 let verb = if *raise { "raising" } else { "clearing" };
-                write!(f, "{verb} alarm {kind:?} of {member}: {why}")
+                write!(f, "{verb} alarm {kind:?} of {member}: {reason}")
             }
             CellEvent::AppliedApart { index, took_ms } => {
                 write!(f, "applied the long command at index {index} in {took_ms} ms")
@@ -139,7 +139,7 @@ impl fmt::Display for CellEvent {
             }
             CellEvent::Slowed { backlog, ended_ms: None } => write!(
                 f,
-                "throttling commits: {} runs of the store wait to be merged, {} buffers to be written",
+                "throttling commits: the store has {} sorted runs to merge and {} buffers to write",
                 backlog.runs, backlog.buffers
             ),
             CellEvent::Slowed { ended_ms: Some(ms), .. } => {

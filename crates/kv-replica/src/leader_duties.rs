@@ -9,7 +9,7 @@
 
 use crate::cell::{CellOutput, Replica};
 use crate::event::CellEvent;
-use synod_base::{NodeId, Tick, planted};
+use synod_base::{NodeId, Tick, is_planted};
 use synod_consensus::Change;
 use synod_kv_state::{AlarmKind, Command, Store};
 
@@ -26,15 +26,15 @@ const PROMOTE_INTERVAL_MS: u64 = 500;
 const PROMOTE_LAG_MAX: u64 = 1_000;
 
 pub(crate) struct LeaderDuties {
-    /// The lease clock's value at time `at`.
+    /// The lease clock's value at `clock_set_at`.
     clock: u64,
     /// The local time at which `clock` was set, shifted by pauses.
-    at: Tick,
+    clock_set_at: Tick,
     /// The time up to which pauses have been accounted for.
     accounted_until: Tick,
     /// The latest stamp seen.
     stamp: u64,
-    /// Whether any stamp, not necessarily the latest, has been applied since then.
+    /// Whether any stamp, not necessarily the latest, has been applied since the last `sync_clock`.
     stamped: bool,
     last_expire: Tick,
     /// The time of the last quota check in this leadership.
@@ -52,7 +52,7 @@ impl LeaderDuties {
     pub fn new(clock: u64, now: Tick) -> LeaderDuties {
         LeaderDuties {
             clock,
-            at: now,
+            clock_set_at: now,
             accounted_until: now,
             stamp: clock,
             stamped: false,
@@ -66,7 +66,7 @@ impl LeaderDuties {
     }
 
     pub fn clock(&self, now: Tick) -> u64 {
-        self.clock + now.since(self.at)
+        self.clock + now.since(self.clock_set_at)
     }
 
     /// Accounts for the time since the last call. The time counts only if leases were `renewable`,
@@ -74,8 +74,8 @@ impl LeaderDuties {
     pub fn account_elapsed(&mut self, now: Tick, renewable: bool, max_gap_ms: u64) {
         let gap = now.since(self.accounted_until);
         self.accounted_until = now;
-        let lost = if renewable { gap.saturating_sub(max_gap_ms) } else { gap };
-        self.at = self.at.plus(lost).min(now);
+        let paused_ms = if renewable { gap.saturating_sub(max_gap_ms) } else { gap };
+        self.clock_set_at = self.clock_set_at.plus(paused_ms).min(now);
     }
 
     /// Records that a stamped command was applied.
@@ -92,10 +92,10 @@ impl LeaderDuties {
             return;
         }
         self.stamp = clock;
-        let ahead = planted("lease: a new leader's clock is ahead of the stamps");
-        if (!is_leader && !ahead) || clock > self.clock(now) {
+        let runs_ahead = is_planted("lease: a new leader's clock is ahead of the stamps");
+        if (!is_leader && !runs_ahead) || clock > self.clock(now) {
             self.clock = clock;
-            self.at = now;
+            self.clock_set_at = now;
         }
     }
 }
@@ -137,8 +137,8 @@ impl<S: Store> Replica<S> {
         {
             return;
         }
-        let early = if planted("lease: ended by a clock that runs fast") { clock / 4 } else { 0 };
-        let clock = clock + early;
+        let skew = if is_planted("lease: ended by a clock that runs fast") { clock / 4 } else { 0 };
+        let clock = clock + skew;
         let ids = state.expired_leases(clock, EXPIRE_BATCH_MAX);
         if ids.is_empty() {
             return;
@@ -168,10 +168,11 @@ impl<S: Store> Replica<S> {
         let (size, quota) = (state.logical_size(), self.limits.quota_bytes);
         // React immediately on reaching the quota, because writes continue until the alarm is
         // raised.
-        let over = quota > 0 && size >= quota;
-        let now_over = !std::mem::replace(&mut self.duties.over_quota, over) && over;
+        let is_over_quota = quota > 0 && size >= quota;
+        let just_reached_quota =
+            !std::mem::replace(&mut self.duties.over_quota, is_over_quota) && is_over_quota;
         let is_recent = |seen| self.now.since(seen) < QUOTA_CHECK_INTERVAL_MS;
-        if !now_over && self.duties.last_quota_check.is_some_and(is_recent) {
+        if !just_reached_quota && self.duties.last_quota_check.is_some_and(is_recent) {
             return;
         }
         let is_first = self.duties.last_quota_check.replace(self.now).is_none();
@@ -180,15 +181,17 @@ impl<S: Store> Replica<S> {
         let raised: Vec<NodeId> = raised.map(|(member, _)| *member).collect();
         // An alarm that exists when leadership begins may come from another leader. Once the quota
         // was reached, its alarm may still be in flight regardless of the current size.
-        let before = if is_first { !raised.is_empty() } else { self.duties.quota_alarm };
-        self.duties.quota_alarm = over || before;
-        if over && raised.is_empty() {
-            let reason = format!("{size} bytes of keyspace reach the quota of {quota}");
+        let had_quota_alarm = if is_first { !raised.is_empty() } else { self.duties.quota_alarm };
+        self.duties.quota_alarm = is_over_quota || had_quota_alarm;
+        if is_over_quota && raised.is_empty() {
+            let reason =
+                format!("the keyspace size of {size} bytes has reached the quota of {quota}");
             self.propose_alarm(true, self.id, reason, out);
         } else if self.duties.quota_alarm && (quota == 0 || size < quota - quota / 20) {
             for member in raised {
-                let reason =
-                    format!("{size} bytes of keyspace are under 95 % of the quota of {quota}");
+                let reason = format!(
+                    "the keyspace size of {size} bytes is below 95 % of the quota of {quota}"
+                );
                 self.propose_alarm(false, member, reason, out);
             }
         }
@@ -198,11 +201,11 @@ impl<S: Store> Replica<S> {
         &mut self,
         raise: bool,
         member: NodeId,
-        why: String,
+        reason: String,
         out: &mut Vec<CellOutput>,
     ) {
         let kind = AlarmKind::NoSpace;
-        out.push(CellOutput::Event(CellEvent::AlarmProposed { raise, member, kind, why }));
+        out.push(CellOutput::Event(CellEvent::AlarmProposed { raise, member, kind, reason }));
         self.propose_internal(&Command::Alarm { raise, member, kind });
     }
 
@@ -222,8 +225,8 @@ impl<S: Store> Replica<S> {
         let members = state.members();
         let replaced_voter = |learner: &NodeId| {
             let urls = &members.get(learner)?.peer_urls;
-            let same = |v: &&NodeId| members.get(v).is_some_and(|m| m.peer_urls == *urls);
-            membership.voters.iter().find(same).copied()
+            let has_same_urls = |v: &&NodeId| members.get(v).is_some_and(|m| m.peer_urls == *urls);
+            membership.voters.iter().find(has_same_urls).copied()
         };
         let ready = membership.learners.iter().find_map(|learner| {
             let old = replaced_voter(learner)?;
@@ -270,8 +273,8 @@ mod tests {
     #[test]
     fn lease_time_pauses_while_renewal_is_impossible() {
         let mut duties = LeaderDuties::new(0, Tick(0));
-        for at in (0..=1_000).step_by(100) {
-            duties.account_elapsed(Tick(at), true, 150);
+        for now in (0..=1_000).step_by(100) {
+            duties.account_elapsed(Tick(now), true, 150);
         }
         assert_eq!(duties.clock(Tick(1_000)), 1_000);
         duties.account_elapsed(Tick(9_000), false, 150);
@@ -283,7 +286,7 @@ mod tests {
     #[test]
     fn lease_time_waits_for_the_client_ports() {
         let limits = CellLimits { leases_paused: true, ..CellLimits::default() };
-        let mut member = Member::with(NodeId(1), Membership::of_voters([NodeId(1)]), limits);
+        let mut member = Member::with_config(NodeId(1), Membership::of_voters([NodeId(1)]), limits);
         let run_ten_seconds = |member: &mut Member| {
             for _ in 0..1_000 {
                 member.now += 10;

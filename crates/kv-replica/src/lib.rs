@@ -21,7 +21,7 @@ mod event;
 mod idle;
 mod leader_duties;
 mod message;
-mod pledges;
+mod peer_states;
 mod propose;
 mod read;
 mod snapshot;

@@ -98,7 +98,7 @@ fn put_id(out: &mut Vec<u8>, id: ForwardId) {
     put_varint(out, id.number);
 }
 
-fn id(r: &mut Reader) -> Result<ForwardId, DecodeError> {
+fn decode_id(r: &mut Reader) -> Result<ForwardId, DecodeError> {
     Ok(ForwardId { incarnation: r.varint("life")?, number: r.varint("number of the forward")? })
 }
 
@@ -176,7 +176,7 @@ impl PeerMessage {
             1 => return Ok(PeerMessage::Consensus(Message::decode(r.rest())?)),
             2 => {
                 let term = r.varint("term")?;
-                let id = id(&mut r)?;
+                let id = decode_id(&mut r)?;
                 let n = r.count("forward count")?;
                 let mut items = Vec::with_capacity(n.min(1024));
                 for _ in 0..n {
@@ -188,13 +188,13 @@ impl PeerMessage {
                 let n = r.count("forwarded count")?;
                 let mut items = Vec::with_capacity(n.min(1024));
                 for _ in 0..n {
-                    let id = id(&mut r)?;
+                    let id = decode_id(&mut r)?;
                     let ticket = r.varint("ticket")?;
                     let result = match r.u8("result")? {
                         255 => Ok((r.varint("index")?, r.varint("term")?)),
                         code => Err(*REFUSALS
                             .get(code as usize)
-                            .ok_or(DecodeError { what: "refusal", at: 0 })?),
+                            .ok_or(DecodeError { item: "refusal", offset: 0 })?),
                     };
                     items.push((id, ticket, result));
                 }
@@ -220,7 +220,7 @@ impl PeerMessage {
                     _ => Some((r.varint("hash")? as u32, r.varint("compacted")? as i64)),
                 },
             },
-            _ => return Err(DecodeError { what: "kind of message", at: 0 }),
+            _ => return Err(DecodeError { item: "kind of message", offset: 0 }),
         };
         r.end("end of the message")?;
         Ok(message)

@@ -7,7 +7,7 @@ use crate::event::CellEvent;
 use crate::message::{ForwardId, ForwardResult, PeerMessage};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_base::{NodeId, Tick, planted};
+use synod_base::{NodeId, Tick, is_planted};
 use synod_consensus::{Change, Input, Proposal, Refusal};
 use synod_kv_state::{Command, Store};
 
@@ -77,8 +77,8 @@ impl ReplayWindow {
     /// Marks `number` as received and returns whether it is new.
     fn insert(&mut self, number: u64) -> bool {
         if number > self.newest {
-            let ahead = number - self.newest;
-            self.window = if ahead < 128 { self.window << ahead } else { 0 };
+            let shift = number - self.newest;
+            self.window = if shift < 128 { self.window << shift } else { 0 };
             self.window |= 1;
             self.newest = number;
             return true;
@@ -164,7 +164,7 @@ impl PendingRequests {
         Some(pending)
     }
 
-    fn core_ticket(&mut self, requester: RequestOrigin) -> u64 {
+    fn allocate_core_ticket(&mut self, requester: RequestOrigin) -> u64 {
         self.next_core_ticket += 1;
         self.origins.insert(self.next_core_ticket, requester);
         self.next_core_ticket
@@ -179,10 +179,15 @@ impl PendingRequests {
 
     /// Returns the local request that the entry at `index` completes, and the one that it
     /// displaced.
-    pub fn resolve_index(&mut self, index: u64, ours: Option<u64>) -> (Option<u64>, Option<u64>) {
-        let placed = self.appended.remove(&index).map(|(_, ticket)| ticket);
-        let answered = ours.filter(|t| self.remove(*t).is_some());
-        let lost = placed.filter(|t| Some(*t) != ours && self.remove(*t).is_some());
+    pub fn resolve_index(
+        &mut self,
+        index: u64,
+        local_ticket: Option<u64>,
+    ) -> (Option<u64>, Option<u64>) {
+        let appended_ticket = self.appended.remove(&index).map(|(_, ticket)| ticket);
+        let answered = local_ticket.filter(|t| self.remove(*t).is_some());
+        let lost =
+            appended_ticket.filter(|t| Some(*t) != local_ticket && self.remove(*t).is_some());
         (answered, lost)
     }
 
@@ -190,13 +195,13 @@ impl PendingRequests {
     /// They can no longer commit, because a forward is bound to its ballot.
     pub fn requeue_before(&mut self, term: u64) {
         for (ticket, p) in &mut self.pending {
-            let old = match p.state {
+            let is_stale = match p.state {
                 RequestState::Queued => false,
                 RequestState::Forwarded(_, t, _) | RequestState::Appended(_, t) => {
-                    t < term || planted("cell: an open request is proposed again too early")
+                    t < term || is_planted("cell: an open request is proposed again too early")
                 }
             };
-            if old {
+            if is_stale {
                 p.state = RequestState::Queued;
                 self.unsent.push(*ticket);
             }
@@ -225,9 +230,9 @@ impl<S: Store> Replica<S> {
         work: WriteRequest,
         out: &mut Vec<CellOutput>,
     ) {
-        let full = self.requests.pending.len() >= self.limits.pending_max
+        let is_full = self.requests.pending.len() >= self.limits.pending_max
             || self.requests.bytes + work.size() > self.limits.pending_bytes_max;
-        if full {
+        if is_full {
             let result = Err(RequestFailure::Rejected(Refusal::Overloaded));
             out.push(CellOutput::Respond { ticket, result });
             return;
@@ -250,12 +255,12 @@ impl<S: Store> Replica<S> {
     ) {
         self.refresh();
         let is_leader = term == self.status.term && self.is_leader();
-        // This node leads or once led that ballot, so the message may duplicate one that is already
+        // If this node leads or once led that ballot, the message may duplicate one that is already
         // in the log. Only an incarnation that would remember the original may refuse it. Otherwise
-        // the sender finds out in the next ballot.
-        let remembers = is_leader || term == self.requests.replay_term;
-        let first = remembers && self.requests.accept_forward(from, id, term);
-        if !first && !planted("cell: a forwarded request is proposed twice") {
+        // the sender learns the outcome in the next ballot.
+        let can_deduplicate = is_leader || term == self.requests.replay_term;
+        let is_new = can_deduplicate && self.requests.accept_forward(from, id, term);
+        if !is_new && !is_planted("cell: a forwarded request is proposed twice") {
             return;
         }
         for (ticket, work) in items {
@@ -289,7 +294,7 @@ impl<S: Store> Replica<S> {
     fn propose_all(&mut self, out: &mut Vec<CellOutput>) {
         let mut batch = Vec::new();
         for command in std::mem::take(&mut self.requests.internal) {
-            let ticket = self.requests.core_ticket(RequestOrigin::Internal);
+            let ticket = self.requests.allocate_core_ticket(RequestOrigin::Internal);
             batch.push(Proposal { ticket, data: encode_envelope(NodeId::NONE, 0, &command) });
         }
         let unsent = std::mem::take(&mut self.requests.unsent);
@@ -300,7 +305,7 @@ impl<S: Store> Replica<S> {
         let mut requests: Vec<_> = local_requests.collect();
         requests.append(&mut self.requests.from_peers);
         if !self.has_current_lease_clock()
-            && !planted("lease: a new leader's clock is ahead of the stamps")
+            && !is_planted("lease: a new leader's clock is ahead of the stamps")
         {
             // Do not stamp the lease clock until all earlier stamps have been seen.
             let has_clock =
@@ -328,12 +333,12 @@ impl<S: Store> Replica<S> {
                         self.on_proposal_result(requester, Err(Refusal::BadChange), out);
                         continue;
                     };
-                    let ticket = self.requests.core_ticket(requester);
+                    let ticket = self.requests.allocate_core_ticket(requester);
                     batch.push(Proposal { ticket, data });
                 }
                 WriteRequest::Change(change, commands) => {
                     let context = ConfigContext { origin, ticket, commands }.encode();
-                    let ticket = self.requests.core_ticket(requester);
+                    let ticket = self.requests.allocate_core_ticket(requester);
                     self.drive(
                         Input::Reconfigure { ticket, change: Box::new(change), context },
                         out,
@@ -377,15 +382,15 @@ impl<S: Store> Replica<S> {
 
     /// Resends unacknowledged forwards to a peer, which deduplicates them by ID.
     pub(crate) fn resend_forwards(&mut self, peer: NodeId, out: &mut Vec<CellOutput>) {
-        let mut open: BTreeMap<(u64, ForwardId), Vec<(u64, WriteRequest)>> = BTreeMap::new();
+        let mut unacked: BTreeMap<(u64, ForwardId), Vec<(u64, WriteRequest)>> = BTreeMap::new();
         for (ticket, pending) in &self.requests.pending {
             if let RequestState::Forwarded(leader, term, id) = pending.state
                 && leader == peer
             {
-                open.entry((term, id)).or_default().push((*ticket, pending.work.clone()));
+                unacked.entry((term, id)).or_default().push((*ticket, pending.work.clone()));
             }
         }
-        for ((term, id), items) in open {
+        for ((term, id), items) in unacked {
             let message = PeerMessage::Forward { term, id, items };
             out.push(CellOutput::Send { to: peer, message });
         }
@@ -410,10 +415,10 @@ impl<S: Store> Replica<S> {
     ) {
         for (id, ticket, result) in items {
             // Ignore responses to an earlier attempt.
-            let sent = self.requests.pending.get(&ticket).is_some_and(
-                |p| matches!(p.state, RequestState::Forwarded(leader, _, by) if leader == from && by == id),
+            let is_current_attempt = self.requests.pending.get(&ticket).is_some_and(
+                |p| matches!(p.state, RequestState::Forwarded(leader, _, forward_id) if leader == from && forward_id == id),
             );
-            if sent {
+            if is_current_attempt {
                 self.on_proposal_result(RequestOrigin::Local(ticket), result, out);
             }
         }
@@ -468,7 +473,7 @@ impl<S: Store> Replica<S> {
             (RequestOrigin::Local(ticket), Ok((index, term))) => {
                 self.requests.mark_appended(ticket, index, term);
                 if index <= self.applied() {
-                    self.already_applied(ticket, out);
+                    self.fail_already_applied(ticket, out);
                 }
             }
             (RequestOrigin::Local(ticket), Err(reason)) if is_retryable(reason) => {
@@ -489,7 +494,7 @@ impl<S: Store> Replica<S> {
 
     /// Fails a request whose index was applied before the leader's response arrived. If that entry
     /// had been this request, it would already have been answered.
-    fn already_applied(&mut self, ticket: u64, out: &mut Vec<CellOutput>) {
+    fn fail_already_applied(&mut self, ticket: u64, out: &mut Vec<CellOutput>) {
         if self.requests.remove(ticket).is_some() {
             let result = Err(RequestFailure::Unknown);
             out.push(CellOutput::Respond { ticket, result });

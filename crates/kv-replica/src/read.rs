@@ -2,7 +2,7 @@
 
 use crate::cell::{CellOutput, CellReply, Replica, RequestFailure};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_base::{Tick, planted};
+use synod_base::{Tick, is_planted};
 use synod_consensus::{Input, Refusal};
 use synod_kv_state::Store;
 
@@ -17,18 +17,18 @@ pub(crate) struct PendingReads {
     waiting: BTreeMap<u64, Vec<u64>>,
     /// Index -> the reads that may proceed once it is applied.
     ready: BTreeMap<u64, Vec<u64>>,
-    open: BTreeMap<u64, Tick>,
+    pending: BTreeMap<u64, Tick>,
     deadlines: BTreeSet<(Tick, u64)>,
     next_barrier: u64,
 }
 
 impl PendingReads {
     pub fn len(&self) -> usize {
-        self.open.len()
+        self.pending.len()
     }
 
-    fn close(&mut self, ticket: u64) -> bool {
-        match self.open.remove(&ticket) {
+    fn complete(&mut self, ticket: u64) -> bool {
+        match self.pending.remove(&ticket) {
             Some(deadline) => self.deadlines.remove(&(deadline, ticket)),
             None => false,
         }
@@ -37,13 +37,13 @@ impl PendingReads {
 
 impl<S: Store> Replica<S> {
     pub(crate) fn enqueue_read(&mut self, ticket: u64, out: &mut Vec<CellOutput>) {
-        if self.reads.open.len() >= self.limits.pending_max {
+        if self.reads.pending.len() >= self.limits.pending_max {
             let result = Err(RequestFailure::Rejected(Refusal::Overloaded));
             out.push(CellOutput::Respond { ticket, result });
             return;
         }
         let deadline = self.now.plus(self.limits.request_timeout_ms);
-        self.reads.open.insert(ticket, deadline);
+        self.reads.pending.insert(ticket, deadline);
         self.reads.deadlines.insert((deadline, ticket));
         self.reads.unsent.push(ticket);
     }
@@ -76,11 +76,11 @@ impl<S: Store> Replica<S> {
     pub(crate) fn release_reads(&mut self, out: &mut Vec<CellOutput>) {
         let applied = self.applied();
         while let Some(entry) = self.reads.ready.first_entry() {
-            if *entry.key() > applied && !planted("cell: a read does not wait for the state") {
+            if *entry.key() > applied && !is_planted("cell: a read does not wait for the state") {
                 break;
             }
             for ticket in entry.remove() {
-                if self.reads.close(ticket) {
+                if self.reads.complete(ticket) {
                     out.push(CellOutput::Respond { ticket, result: Ok(CellReply::ReadReady) });
                 }
             }
@@ -96,7 +96,7 @@ impl<S: Store> Replica<S> {
         let Some(tickets) = self.reads.waiting.remove(&barrier) else { return };
         if reason == Refusal::Overloaded {
             for ticket in tickets {
-                if self.reads.close(ticket) {
+                if self.reads.complete(ticket) {
                     let result = Err(RequestFailure::Rejected(reason));
                     out.push(CellOutput::Respond { ticket, result });
                 }
@@ -112,11 +112,11 @@ impl<S: Store> Replica<S> {
             if deadline > self.now {
                 break;
             }
-            self.reads.close(ticket);
+            self.reads.complete(ticket);
             out.push(CellOutput::Respond { ticket, result: Err(RequestFailure::TimedOut) });
         }
-        let open = &self.reads.open;
-        self.reads.unsent.retain(|t| open.contains_key(t));
-        self.reads.waiting.retain(|_, tickets| tickets.iter().any(|t| open.contains_key(t)));
+        let pending = &self.reads.pending;
+        self.reads.unsent.retain(|t| pending.contains_key(t));
+        self.reads.waiting.retain(|_, tickets| tickets.iter().any(|t| pending.contains_key(t)));
     }
 }

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 use synod_base::codec::{DecodeError, Reader, put_varint};
-use synod_base::{NodeId, Tick, planted};
+use synod_base::{NodeId, Tick, is_planted};
 use synod_consensus::{Input, Membership, SnapshotMeta};
 use synod_kv_state::{
     PublishedState, SnapshotCursor, SnapshotReader, SnapshotWriter, Store, StoreError, StoreView,
@@ -55,7 +55,7 @@ struct OutgoingSnapshot<V: StoreView> {
     last_read: Tick,
     /// Unacknowledged chunks as (number, last, bytes), sent or not.
     unacked: VecDeque<(u64, bool, Bytes)>,
-    next: u64,
+    next_chunk: u64,
     complete: bool,
     last_ack: Tick,
     last_sent: Tick,
@@ -90,13 +90,13 @@ type Chunk = (Bytes, SnapshotCursor);
 pub struct SnapshotChunks {
     to: NodeId,
     stream: u64,
-    read: Result<Vec<Chunk>, StoreError>,
+    result: Result<Vec<Chunk>, StoreError>,
 }
 
 impl SnapshotJob {
     /// Reads the chunks.
     pub fn run(self) -> SnapshotChunks {
-        SnapshotChunks { to: self.to, stream: self.stream, read: (self.read)() }
+        SnapshotChunks { to: self.to, stream: self.stream, result: (self.read)() }
     }
 }
 
@@ -115,7 +115,7 @@ impl fmt::Debug for SnapshotChunks {
 struct IncomingSnapshot {
     from: NodeId,
     stream: u64,
-    next: u64,
+    next_chunk: u64,
     meta: SnapshotMeta,
     reader: SnapshotReader,
     /// The arrival time of the last chunk.
@@ -151,7 +151,7 @@ impl<V: StoreView> SnapshotTransfers<V> {
         self.sending.iter().map(progress).collect()
     }
 
-    pub fn disconnected(&mut self, peer: NodeId) {
+    pub fn on_disconnect(&mut self, peer: NodeId) {
         if let Some(s) = self.sending.get_mut(&peer) {
             s.resend = true;
         }
@@ -203,7 +203,7 @@ impl<S: Store> Replica<S> {
             reading: false,
             last_read: self.now,
             unacked: [first].into(),
-            next: 1,
+            next_chunk: 1,
             complete: false,
             last_ack: self.now,
             last_sent: self.now,
@@ -227,12 +227,12 @@ impl<S: Store> Replica<S> {
         let peers: Vec<NodeId> = self.transfers.sending.keys().copied().collect();
         for to in peers {
             let Some(s) = self.transfers.sending.get_mut(&to) else { continue };
-            let member = self.status.membership.all().contains(&to);
+            let is_member = self.status.membership.all().contains(&to);
             // The idle timeout applies only while chunks are unacknowledged.
-            let waits = !s.unacked.is_empty();
+            let awaits_ack = !s.unacked.is_empty();
             let timeouts = if s.complete { INSTALL_IDLE_TIMEOUTS } else { 1 };
             let timeout = self.limits.snapshot_idle_ms * timeouts;
-            if !member || waits && self.now.since(s.last_ack) > timeout {
+            if !is_member || awaits_ack && self.now.since(s.last_ack) > timeout {
                 self.end_transfer(to, None, out);
                 continue;
             }
@@ -242,7 +242,7 @@ impl<S: Store> Replica<S> {
 
     /// Sends the chunks that a job has read.
     pub(crate) fn on_snapshot_read(&mut self, chunks: SnapshotChunks, out: &mut Vec<CellOutput>) {
-        let SnapshotChunks { to, stream, read } = chunks;
+        let SnapshotChunks { to, stream, result: read } = chunks;
         let sending = self.transfers.sending.get_mut(&to).filter(|s| s.stream == stream);
         let Some(s) = sending else { return };
         let read = match read {
@@ -260,8 +260,8 @@ impl<S: Store> Replica<S> {
         for (bytes, cursor) in read {
             s.complete = cursor.is_end();
             s.cursor = cursor;
-            let chunk = (s.next, s.complete, bytes);
-            s.next += 1;
+            let chunk = (s.next_chunk, s.complete, bytes);
+            s.next_chunk += 1;
             out.push(chunk_message(to, s.stream, &chunk));
             s.unacked.push_back(chunk);
         }
@@ -287,14 +287,14 @@ impl<S: Store> Replica<S> {
         let Some(s) = self.transfers.sending.get_mut(&from).filter(|s| s.stream == stream) else {
             return;
         };
-        let behind = next < s.unacked.front().map_or(s.next, |u| u.0);
+        let is_behind = next < s.unacked.front().map_or(s.next_chunk, |u| u.0);
         // A receiver that restarted has nothing, or only the boundary from a keepalive.
-        let restarted = behind && next <= 1;
+        let restarted = is_behind && next <= 1;
         if failed || installed.is_some() || restarted {
             self.end_transfer(from, installed, out);
             return;
         }
-        if behind {
+        if is_behind {
             // Messages overtake each other when the route to a peer changes.
             return;
         }
@@ -315,8 +315,8 @@ impl<S: Store> Replica<S> {
     fn other_active_sender(&self, from: NodeId) -> Option<NodeId> {
         let (now, active_ms) = (self.now, self.stream_active_ms());
         let is_active = |r: &&IncomingSnapshot| {
-            let useful = r.meta.index > self.applied();
-            r.from != from && useful && !r.disconnected && now.since(r.last_chunk) < active_ms
+            let is_newer = r.meta.index > self.applied();
+            r.from != from && is_newer && !r.disconnected && now.since(r.last_chunk) < active_ms
         };
         self.transfers.receiving.as_ref().filter(is_active).map(|r| r.from)
     }
@@ -336,26 +336,26 @@ impl<S: Store> Replica<S> {
         }
         let (mut installed, mut failed) = (None, false);
         if let Some(other) = self.other_active_sender(from).filter(|_| number == 0) {
-            let why = format!("a snapshot from {other} is being received");
-            out.push(CellOutput::Event(CellEvent::SnapshotRefused { from, why }));
+            let reason = format!("a snapshot from {other} is being received");
+            out.push(CellOutput::Event(CellEvent::SnapshotRefused { from, reason }));
             let message =
                 PeerMessage::SnapshotAck { stream, next: 0, installed: None, failed: true };
             return out.push(CellOutput::Send { to: from, message });
         }
         match self.feed_chunk(from, stream, number, last, bytes, out) {
             Ok(done) => installed = done,
-            Err(why) => {
+            Err(cause) => {
                 failed = true;
                 self.transfers.receiving = None;
                 let aborted = self.state.as_mut().map(|state| state.store_mut().stage_abort());
                 if let Some(Err(e)) = aborted {
                     self.fatal(&e, out);
                 }
-                out.push(CellOutput::Event(CellEvent::SnapshotRefused { from, why }));
+                out.push(CellOutput::Event(CellEvent::SnapshotRefused { from, reason: cause }));
             }
         }
         let receiving = self.transfers.receiving.as_ref().filter(|r| r.is_stream(from, stream));
-        let next = receiving.map_or(0, |r| r.next);
+        let next = receiving.map_or(0, |r| r.next_chunk);
         let message = PeerMessage::SnapshotAck { stream, next, installed, failed };
         out.push(CellOutput::Send { to: from, message });
     }
@@ -382,8 +382,15 @@ impl<S: Store> Replica<S> {
             state.store_mut().stage_begin().map_err(|e| e.to_string())?;
             let reader = SnapshotReader::new();
             let (last_chunk, disconnected) = (now, false);
-            let receiving =
-                IncomingSnapshot { from, stream, next: 1, meta, reader, last_chunk, disconnected };
+            let receiving = IncomingSnapshot {
+                from,
+                stream,
+                next_chunk: 1,
+                meta,
+                reader,
+                last_chunk,
+                disconnected,
+            };
             self.transfers.receiving = Some(receiving);
             return Ok(None);
         }
@@ -391,10 +398,10 @@ impl<S: Store> Replica<S> {
         else {
             return Ok(None);
         };
-        if number != r.next {
+        if number != r.next_chunk {
             return Ok(None);
         }
-        r.next += 1;
+        r.next_chunk += 1;
         let pairs = r.reader.feed(&bytes).map_err(|e| e.to_string())?;
         state.store_mut().stage_put(pairs).map_err(|e| e.to_string())?;
         if !last {
@@ -418,7 +425,7 @@ impl<S: Store> Replica<S> {
             return Ok(Some(state.applied()));
         }
         let swapped = state
-            .stage_boundary(if planted("cell: an installed snapshot loses its log position") {
+            .stage_boundary(if is_planted("cell: an installed snapshot loses its log position") {
                 encode_meta(&SnapshotMeta::default())
             } else {
                 encode_meta(&meta)
@@ -432,7 +439,7 @@ impl<S: Store> Replica<S> {
         }
         if applied != index {
             out.push(CellOutput::Fatal(format!(
-                "the snapshot from {from} promised index {index} and holds {applied}"
+                "the snapshot from {from} declared index {index}, but contains index {applied}"
             )));
             return Ok(None);
         }
@@ -481,8 +488,8 @@ fn pump<V: StoreView>(
     }
     // Read nothing until the stream is accepted. Then read at least half a window at a time,
     // because each job costs a thread.
-    let first_unacked = s.unacked.front().is_some_and(|u| u.0 == 0);
-    if first_unacked || s.complete || s.reading || s.unacked.len() > window / 2 {
+    let awaits_first_ack = s.unacked.front().is_some_and(|u| u.0 == 0);
+    if awaits_first_ack || s.complete || s.reading || s.unacked.len() > window / 2 {
         return;
     }
     s.reading = true;

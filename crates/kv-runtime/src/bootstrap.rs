@@ -11,8 +11,8 @@ use crate::hash_check::HashChecker;
 use crate::mailbox::Mailbox;
 use crate::metrics::MemberMetrics;
 use crate::peer::inbound::InboundPeers;
-use crate::peer::pledge_check::{self, VerifiedIncarnations};
 use crate::peer::quiescence::Quiescence;
+use crate::peer::state_check::{self, VerifiedIncarnations};
 use crate::peer::transport::{PeerLinks, query_peer};
 use crate::revision_feed::RevisionFeed;
 use crate::storage::disk::FileDisk;
@@ -105,8 +105,10 @@ impl fmt::Display for StartError {
 
 impl std::error::Error for StartError {}
 
-pub(crate) fn fail<E: fmt::Display>(what: impl fmt::Display) -> impl FnOnce(E) -> StartError {
-    move |e| StartError(format!("{what}: {e}"))
+pub(crate) fn with_context<E: fmt::Display>(
+    context: impl fmt::Display,
+) -> impl FnOnce(E) -> StartError {
+    move |e| StartError(format!("{context}: {e}"))
 }
 
 const PEER_REQUEST_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -147,7 +149,7 @@ pub(crate) async fn launch(
                 Err(e) => drop(tx.send(Err(StartError(format!("cannot start a runtime: {e}"))))),
             }
         })
-        .map_err(fail("cannot start the core thread"))?;
+        .map_err(with_context("cannot start the core thread"))?;
     rx.await.map_err(|_| StartError("the core thread exited during startup".into()))?
 }
 
@@ -164,11 +166,11 @@ async fn run(
             let (responses, batches) = mpsc::unbounded_channel();
             api_runtime.spawn(deliver_responses(batches));
             drop(ready.send(Ok(handle.clone())));
-            let end = core.run(responses).await;
-            if let Err(reason) = &end {
+            let result = core.run(responses).await;
+            if let Err(reason) = &result {
                 tracing::error!(error = reason, "stopping the node");
             }
-            handle.0.stopped.send_replace(Some(end));
+            handle.0.stopped.send_replace(Some(result));
         }
         Err(e) => drop(ready.send(Err(e))),
     }
@@ -179,11 +181,12 @@ struct DirLock(#[allow(dead_code)] File);
 
 fn lock_dir(dir: &Path) -> Result<DirLock, StartError> {
     std::fs::create_dir_all(dir)
-        .map_err(fail(format!("cannot create the data directory {}", dir.display())))?;
+        .map_err(with_context(format!("cannot create the data directory {}", dir.display())))?;
     let path = dir.join("LOCK");
-    let file = File::create(&path).map_err(fail(format!("cannot open {}", path.display())))?;
+    let file =
+        File::create(&path).map_err(with_context(format!("cannot open {}", path.display())))?;
     file.try_lock().map_err(|_| {
-        StartError(format!("another process uses the data directory {}", dir.display()))
+        StartError(format!("another process is using the data directory {}", dir.display()))
     })?;
     Ok(DirLock(file))
 }
@@ -195,7 +198,7 @@ async fn prepare(
 ) -> Result<(CoreLoop, DirLock), StartError> {
     let dir = config.data_dir.clone();
     let lock = lock_dir(&dir)?;
-    let mut rebuild_reason = rebuild::begin(&config)?;
+    let mut rebuild_reason = rebuild::prepare(&config)?;
     let rebuilding = rebuild_reason.is_some();
     crate::peer::server::listen(&config, &registry).await?;
     let mut identity = match read_identity(&dir)? {
@@ -223,17 +226,17 @@ async fn prepare(
         }
     };
     if rebuilding {
-        rebuild::end(&dir)?;
+        rebuild::remove_marker(&dir)?;
     }
     let mut data = open(&config, &mut identity)?;
-    if let Some(what) = pledge_check::find_lost_promises(&config, &identity, &data.0).await {
-        tracing::warn!(error = what, "this member has lost acknowledged consensus state");
+    if let Some(problem) = state_check::find_lost_promises(&config, &identity, &data.0).await {
+        tracing::warn!(error = problem, "this member has lost acknowledged consensus state");
         drop(data);
-        pledge_check::mark_for_rebuild(&dir, &what)?;
-        rebuild_reason = rebuild::begin(&config)?;
+        state_check::mark_for_rebuild(&dir, &problem)?;
+        rebuild_reason = rebuild::prepare(&config)?;
         identity = find_identity(&config, cell, true).await?;
         identity.write(&dir)?;
-        rebuild::end(&dir)?;
+        rebuild::remove_marker(&dir)?;
         data = open(&config, &mut identity)?;
     }
     let is_founder = !identity.voters.is_empty();
@@ -245,21 +248,21 @@ async fn prepare(
 }
 
 /// Checks that the configured protocol matches the one that the cell was created with.
-fn check_protocol(config: &MemberConfig, made: &str, whose: &str) -> Result<(), StartError> {
+fn check_protocol(config: &MemberConfig, actual: &str, whose: &str) -> Result<(), StartError> {
     match config.protocol {
-        Some(wanted) if wanted.to_string() != made => Err(StartError(format!(
-            "the cell of {whose} was created with protocol {made} and cannot run {wanted}: omit --protocol, or restore a snapshot of it into a new cell"
+        Some(wanted) if wanted.to_string() != actual => Err(StartError(format!(
+            "{whose} belongs to a cell that was created with protocol {actual} and cannot run {wanted}: omit --protocol, or restore a snapshot into a new cell"
         ))),
         _ => Ok(()),
     }
 }
 
-/// Determines the identity of a member without data. `lost` means that it is known to have been a
-/// member before.
+/// Determines the identity of a member without data. `data_lost` means that it is known to have
+/// been a member before.
 async fn find_identity(
     config: &MemberConfig,
     cell: u32,
-    lost: bool,
+    data_lost: bool,
 ) -> Result<MemberIdentity, StartError> {
     let members = initial_members(&config.initial_cluster, &config.token);
     let fresh = MemberIdentity::for_initial_member(
@@ -269,7 +272,7 @@ async fn find_identity(
         config.protocol.unwrap_or_default(),
     )?;
     let own_id = fresh.id;
-    let others: Vec<String> = members
+    let other_urls: Vec<String> = members
         .iter()
         .filter(|(id, _)| **id != own_id)
         .flat_map(|(_, (_, urls))| urls.clone())
@@ -278,21 +281,22 @@ async fn find_identity(
     let mut last_logged = Instant::now();
     loop {
         let handshake = Handshake::Info { cell };
-        let (responses, silent) = query_peers(&others, &handshake, config.tls.as_deref()).await;
+        let (responses, silent) = query_peers(&other_urls, &handshake, config.tls.as_deref()).await;
         for (url, response) in &responses {
             if let HandshakeResponse::Info { cluster, members, protocol, .. } = response {
                 check_protocol(config, protocol, url)?;
                 let existing = ExistingCluster { url, cluster: *cluster, members, protocol };
-                return identity_in_cluster(config, fresh, existing, lost).await;
+                return identity_in_cluster(config, fresh, existing, data_lost).await;
             }
         }
-        if !lost && config.cluster_state == ClusterState::New && responses.len() + 1 >= quorum {
+        if !data_lost && config.cluster_state == ClusterState::New && responses.len() + 1 >= quorum
+        {
             return Ok(fresh);
         }
         if last_logged.elapsed() > Duration::from_secs(5) {
             last_logged = Instant::now();
-            let (count, url) = (responses.len(), others.join(", "));
-            if lost {
+            let (count, url) = (responses.len(), other_urls.join(", "));
+            if data_lost {
                 tracing::warn!(
                     count,
                     url,
@@ -318,7 +322,7 @@ async fn identity_in_cluster(
     config: &MemberConfig,
     mut fresh: MemberIdentity,
     existing: ExistingCluster<'_>,
-    lost: bool,
+    data_lost: bool,
 ) -> Result<MemberIdentity, StartError> {
     if config.cluster_state == ClusterState::New && existing.cluster != fresh.cluster {
         return Err(StartError(format!(
@@ -330,29 +334,29 @@ async fn identity_in_cluster(
     fresh.protocol = existing.protocol.to_owned();
     let mut urls = config.peer_urls.clone();
     urls.sort();
-    let same = |m: &&PeerInfo| {
-        let mut theirs = m.peer_urls.clone();
-        theirs.sort();
-        theirs == urls
+    let has_same_urls = |m: &&PeerInfo| {
+        let mut member_urls = m.peer_urls.clone();
+        member_urls.sort();
+        member_urls == urls
     };
-    let mut matching: Vec<&PeerInfo> = existing.members.iter().filter(same).collect();
+    let mut matching: Vec<&PeerInfo> = existing.members.iter().filter(has_same_urls).collect();
     matching.sort_by_key(|m| m.learner);
     let Some(me) = matching.first() else {
         return Err(StartError(format!(
-            "the cluster of {} has no member with peer URLs {}: add it first (`member add`)",
+            "the cluster at {} has no member with peer URLs {}: add this member first (`member add`)",
             existing.url,
             urls.join(",")
         )));
     };
-    let started = lost || !me.client_urls.is_empty();
-    if !started && existing.cluster == fresh.cluster && me.id == fresh.id {
+    let has_run_before = data_lost || !me.client_urls.is_empty();
+    if !has_run_before && existing.cluster == fresh.cluster && me.id == fresh.id {
         return Ok(fresh);
     }
     fresh.cluster = existing.cluster;
     fresh.voters = Vec::new();
     fresh.seeds = existing.members.to_vec();
     fresh.id = me.id;
-    if started {
+    if has_run_before {
         fresh.id = rejoin(config, &existing).await?;
     }
     Ok(fresh)
@@ -360,7 +364,7 @@ async fn identity_in_cluster(
 
 /// Asks the cluster to readmit this member under a new ID after it lost its data.
 async fn rejoin(config: &MemberConfig, existing: &ExistingCluster<'_>) -> Result<u64, StartError> {
-    let incarnation = getrandom::u64().map_err(fail("no entropy"))?;
+    let incarnation = getrandom::u64().map_err(with_context("no entropy"))?;
     let id = member_id(&config.peer_urls, &config.token, incarnation);
     let member = NodeId(id);
     tracing::warn!(%member, "this member has lost its data; rejoining the cluster");
@@ -391,8 +395,8 @@ async fn rejoin(config: &MemberConfig, existing: &ExistingCluster<'_>) -> Result
         if last_logged.elapsed() > Duration::from_secs(10) {
             last_logged = Instant::now();
             tracing::warn!(
-                "still asking to rejoin; this needs a quorum; if the quorum is permanently lost, \
-                 restore a snapshot"
+                "still trying to rejoin, which requires a quorum; if \
+                 the quorum is permanently lost, restore a snapshot"
             );
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -421,11 +425,11 @@ type MemberData = (Replica<DiskStore>, Journal<FileDisk>, SegmentIndex);
 /// Opens journal and state.
 fn open(config: &MemberConfig, identity: &mut MemberIdentity) -> Result<MemberData, StartError> {
     let id = NodeId(identity.id);
-    if let Some(what) = identity.missing_data(&config.data_dir) {
+    if let Some(problem) = identity.missing_data(&config.data_dir) {
         return Err(StartError(format!(
-            "{what}; this node may have lost votes or acknowledged writes, so it will not start. If the \
-             cluster has a quorum without it, start it with --rebuild to fetch everything from its \
-             peers, else restore from a snapshot"
+            "{problem}; this node may have lost votes or acknowledged writes, so it will \
+             not start. If the cluster has a quorum without this node, start it with \
+             --rebuild to fetch everything from its peers; otherwise restore from a snapshot"
         )));
     }
     let started = Instant::now();
@@ -433,9 +437,10 @@ fn open(config: &MemberConfig, identity: &mut MemberIdentity) -> Result<MemberDa
         config.data_dir.join("state"),
         DiskOptions { cache_bytes: config.cache_bytes, ..DiskOptions::default() },
     )
-    .map_err(fail("cannot open the state"))?;
+    .map_err(with_context("cannot open the state"))?;
     let limits = StateLimits { lease_ttl_min: config.lease_ttl_min };
-    let mut state = StateMachine::open(store, limits).map_err(fail("cannot read the state"))?;
+    let mut state =
+        StateMachine::open(store, limits).map_err(with_context("cannot read the state"))?;
     let mut snapshot = SnapshotMeta::default();
     if !identity.voters.is_empty() {
         let voters = identity.voters.iter().map(|id| NodeId(*id));
@@ -446,7 +451,7 @@ fn open(config: &MemberConfig, identity: &mut MemberIdentity) -> Result<MemberDa
         }
     }
     let disk = FileDisk::open(&config.data_dir.join("journal"))
-        .map_err(fail("cannot open the journal's directory"))?;
+        .map_err(with_context("cannot open the journal's directory"))?;
     let options =
         JournalOptions { segment_bytes: config.segment_bytes, ..JournalOptions::default() };
     let (mut live, mut segments) = (LiveRecords::default(), SegmentIndex::default());
@@ -474,10 +479,10 @@ fn open(config: &MemberConfig, identity: &mut MemberIdentity) -> Result<MemberDa
         "opened the data directory and replayed the journal"
     );
     let recovered = Recovered { snapshot, records, applied: 0 };
-    let seed = getrandom::u64().map_err(fail("no entropy"))?;
+    let seed = getrandom::u64().map_err(with_context("no entropy"))?;
     let protocol = identity.protocol.parse().map_err(StartError)?;
     let cell = Replica::new(protocol, id, config.cell.clone(), state, recovered, seed, Tick(0))
-        .map_err(fail("cannot recover"))?;
+        .map_err(with_context("cannot recover"))?;
     Ok((cell, journal, segments))
 }
 
@@ -496,8 +501,8 @@ fn write_initial_state(
     );
     state.bootstrap(members);
     state.skip(1, 1);
-    state.commit().map_err(fail("cannot write the initial state"))?;
-    state.store_mut().sync().map_err(fail("cannot sync the initial state"))
+    state.commit().map_err(with_context("cannot write the initial state"))?;
+    state.store_mut().sync().map_err(with_context("cannot sync the initial state"))
 }
 
 fn assemble(
@@ -534,9 +539,9 @@ fn assemble(
         lease_clock: Mutex::new((cell.lease_clock(Tick(0)), Instant::now())),
         events: Mutex::new(VecDeque::new()),
         stopped: watch::Sender::new(None),
-        store_disk: AtomicU64::new(0),
+        store_disk_bytes: AtomicU64::new(0),
         connected: Mutex::default(),
-        silent: Mutex::default(),
+        dial_failures: Mutex::default(),
         suspicions: Mutex::default(),
         rejoining: Mutex::default(),
         incarnations: VerifiedIncarnations::default(),
@@ -553,11 +558,11 @@ fn assemble(
         mailbox.clone(),
         metrics.clone(),
     )
-    .map_err(fail("cannot start the journal thread"))?;
+    .map_err(with_context("cannot start the journal thread"))?;
     let seeds = identity.seeds.iter().map(|p| (NodeId(p.id), p.peer_urls.clone())).collect();
     // A random prefix keeps tickets in the log unique across restarts.
-    let incarnation = getrandom::u32().map_err(fail("no entropy"))?;
-    let began = (u64::from(incarnation).max(1), cell.pledge().into());
+    let incarnation = getrandom::u32().map_err(with_context("no entropy"))?;
+    let startup = (u64::from(incarnation).max(1), cell.durable_state().into());
     Ok(CoreLoop {
         cell,
         handle: MemberHandle(Arc::new(shared)),
@@ -567,7 +572,7 @@ fn assemble(
             metrics,
             STATUS_INTERVAL,
             config.tls.clone(),
-            began,
+            startup,
             mailbox,
         ),
         journal: jobs,
@@ -583,7 +588,7 @@ fn assemble(
         ticks: TickSchedule::new(config.cell.consensus.heartbeat_ms),
         throttle: ThrottleTracker::default(),
         is_applying: false,
-        end: None,
+        exit_result: None,
         quiescence: Quiescence::default(),
     })
 }
@@ -616,7 +621,7 @@ async fn publish_self(handle: MemberHandle, config: MemberConfig, is_founder: bo
             None => continue,
         };
         if let Err(e) = handle.propose(WriteRequest::Command(command.encode())).await {
-            tracing::debug!(error = ?e, "publishing this member's addresses failed");
+            tracing::debug!(error = ?e, "cannot publish this member's addresses");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }

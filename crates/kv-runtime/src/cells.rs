@@ -52,15 +52,19 @@ const LEVEL_STORAGE_WORKERS: u32 = 9;
 
 /// The members running in this process, by cell number.
 pub(crate) struct CellRegistry {
-    all: RwLock<BTreeMap<u32, MemberHandle>>,
+    handles: RwLock<BTreeMap<u32, MemberHandle>>,
     data_dir: PathBuf,
     /// The feature levels that other members reported (see [`FEATURE_LEVEL`]). Levels never decrease.
     levels: Mutex<BTreeMap<NodeId, u32>>,
 }
 
 impl CellRegistry {
-    pub fn new(data: &Path) -> CellRegistry {
-        CellRegistry { all: RwLock::default(), data_dir: data.to_owned(), levels: Mutex::default() }
+    pub fn new(data_dir: &Path) -> CellRegistry {
+        CellRegistry {
+            handles: RwLock::default(),
+            data_dir: data_dir.to_owned(),
+            levels: Mutex::default(),
+        }
     }
 
     /// Returns whether this node was a member of the cell, even if its data is not open yet. It
@@ -72,26 +76,26 @@ impl CellRegistry {
     }
 
     pub fn get(&self, cell: u32) -> Option<MemberHandle> {
-        self.all.read().unwrap_or_else(|e| e.into_inner()).get(&cell).cloned()
+        self.handles.read().unwrap_or_else(|e| e.into_inner()).get(&cell).cloned()
     }
 
     pub fn all(&self) -> Vec<MemberHandle> {
-        self.all.read().unwrap_or_else(|e| e.into_inner()).values().cloned().collect()
+        self.handles.read().unwrap_or_else(|e| e.into_inner()).values().cloned().collect()
     }
 
-    /// Returns the member of that cluster, or else the first cell's member, which reports its
-    /// identity to the caller.
+    /// Returns the member with this cluster ID. Falls back to the first cell's member, which
+    /// reports its identity to the caller.
     pub fn by_cluster_id(&self, cluster: u64) -> Option<MemberHandle> {
         let handles = self.all();
         handles.iter().find(|h| h.cluster_id() == cluster).or(handles.first()).cloned()
     }
 
     pub fn register(&self, handle: MemberHandle) {
-        self.all.write().unwrap_or_else(|e| e.into_inner()).insert(handle.cell(), handle);
+        self.handles.write().unwrap_or_else(|e| e.into_inner()).insert(handle.cell(), handle);
     }
 
     fn unregister(&self, cell: u32) -> Option<MemberHandle> {
-        self.all.write().unwrap_or_else(|e| e.into_inner()).remove(&cell)
+        self.handles.write().unwrap_or_else(|e| e.into_inner()).remove(&cell)
     }
 }
 
@@ -165,8 +169,8 @@ pub(crate) async fn wait_for_previous_cells(first: &MemberHandle, config: &Membe
     let _ = tokio::time::timeout(CELL_START_TIMEOUT, all_started).await;
 }
 
-fn cell_dir(data: &Path, number: u32) -> std::path::PathBuf {
-    data.join("cells").join(number.to_string())
+fn cell_dir(data_dir: &Path, number: u32) -> std::path::PathBuf {
+    data_dir.join("cells").join(number.to_string())
 }
 
 /// Creates a cell's data directory durably.
@@ -184,8 +188,8 @@ fn mark_left(dir: &Path) -> std::io::Result<()> {
     sync_dir(dir)
 }
 
-fn remove_cell_data(data: &Path, number: u32) {
-    let dir = cell_dir(data, number);
+fn remove_cell_data(data_dir: &Path, number: u32) {
+    let dir = cell_dir(data_dir, number);
     match std::fs::remove_dir_all(&dir) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
             tracing::warn!(file = %dir.display(), error = %e, "cannot delete the data of a removed cell");
@@ -195,10 +199,12 @@ fn remove_cell_data(data: &Path, number: u32) {
 }
 
 /// Deletes the data of cells that were removed while this node was down.
-fn remove_stale_cell_data(data: &Path, is_gone: impl Fn(u32) -> bool) {
-    let Ok(entries) = std::fs::read_dir(data.join("cells")) else { return };
+fn remove_stale_cell_data(data_dir: &Path, is_removed: impl Fn(u32) -> bool) {
+    let Ok(entries) = std::fs::read_dir(data_dir.join("cells")) else { return };
     let numbers = entries.flatten().filter_map(|e| e.file_name().to_str()?.parse().ok());
-    numbers.filter(|number| is_gone(*number)).for_each(|number| remove_cell_data(data, number));
+    numbers
+        .filter(|number| is_removed(*number))
+        .for_each(|number| remove_cell_data(data_dir, number));
 }
 
 /// Derives another cell's configuration from the first cell's. Only an initial member that still
@@ -213,10 +219,10 @@ fn cell_config(first: &MemberHandle, config: &MemberConfig, cell: &CellInfo) -> 
         cell.members.iter().flat_map(|m| pairs(&m.name, &m.peer_urls)).collect()
     } else {
         let members = first.published().members().clone();
-        let others = members.values().filter(|m| m.id != first.id());
+        let peers = members.values().filter(|m| m.id != first.id());
         // Names need not be unique. Only the addresses matter here.
-        let others = others.flat_map(|m| pairs(&m.id.to_string(), &m.peer_urls));
-        others.chain(pairs(&config.name, &config.peer_urls)).collect()
+        let peers = peers.flat_map(|m| pairs(&m.id.to_string(), &m.peer_urls));
+        peers.chain(pairs(&config.name, &config.peer_urls)).collect()
     };
     let mut limits = config.cell.clone();
     limits.quota_bytes = cell.quota_bytes;
@@ -261,7 +267,8 @@ async fn run_member(first: MemberHandle, node: MemberConfig, mut cell: CellInfo)
             Ok(handle) => {
                 tracing::info!(cell = number, "joined a cell");
                 match handle.stopped().await {
-                    // For example, its addresses changed. It rejoins as a new member.
+                    // This node was removed from the cell, for example because its addresses
+                    // changed. It rejoins as a new member.
                     Err(reason)
                         if reason == REMOVED_MESSAGE && first.0.stopped.borrow().is_none() =>
                     {
@@ -302,8 +309,8 @@ async fn sync_auth_revision(
 ) -> Result<(), RequestError> {
     let users = first.published().users().clone();
     if users.was_modified() && handle.published().users().revision < users.revision {
-        let follow = Command::Users(AuthChange::SyncRevision(users.revision)).encode();
-        handle.propose(WriteRequest::Command(follow)).await?;
+        let command = Command::Users(AuthChange::SyncRevision(users.revision)).encode();
+        handle.propose(WriteRequest::Command(command)).await?;
     }
     Ok(())
 }
@@ -316,18 +323,23 @@ async fn reconcile_all(first: &MemberHandle) {
         }
         // The node that changed the users notifies the cells, but it may have crashed first.
         if let Err(e) = sync_auth_revision(first, &handle).await {
-            tracing::debug!(cell = handle.cell(), error = ?e, "it has not applied all user changes yet");
+            tracing::debug!(cell = handle.cell(), error = ?e, "the cell has not applied all user changes yet");
         }
         let members = first.published().members().clone();
-        let theirs = first.status().consensus.membership.clone();
+        let first_membership = first.status().consensus.membership.clone();
         let cell_members = handle.published().members().clone();
         let membership = handle.status().consensus.membership.clone();
         let token = cell_token(first.cluster_id(), handle.cell());
-        let change =
-            next_membership_change(&members, &theirs, &cell_members, &membership, |urls| {
+        let change = next_membership_change(
+            &members,
+            &first_membership,
+            &cell_members,
+            &membership,
+            |urls| {
                 let incarnation = getrandom::u64().unwrap_or_default();
                 NodeId(member_id(urls, &token, incarnation))
-            });
+            },
+        );
         let Some((change, commands)) = change else { continue };
         let commands = commands.iter().map(Command::encode).collect();
         // This is refused while a learner is behind. The next poll retries.
@@ -344,18 +356,20 @@ type Members = BTreeMap<NodeId, MemberInfo>;
 fn next_membership_change(
     first: &Members,
     first_membership: &Membership,
-    own: &Members,
+    cell_members: &Members,
     membership: &Membership,
     new_id: impl Fn(&[String]) -> NodeId,
 ) -> Option<(Change, Vec<Command>)> {
     if membership.is_joint() || first.is_empty() {
         return None;
     }
-    let same = |a: &MemberInfo, b: &MemberInfo| {
+    let has_same_urls = |a: &MemberInfo, b: &MemberInfo| {
         BTreeSet::from_iter(&a.peer_urls) == BTreeSet::from_iter(&b.peer_urls)
     };
     // A member without a name has not started yet.
-    let missing = first.values().find(|m| !m.name.is_empty() && !own.values().any(|o| same(m, o)));
+    let missing = first
+        .values()
+        .find(|m| !m.name.is_empty() && !cell_members.values().any(|o| has_same_urls(m, o)));
     if let Some(member) = missing {
         let id = new_id(&member.peer_urls);
         let info = MemberInfo { id, peer_urls: member.peer_urls.clone(), ..MemberInfo::default() };
@@ -364,18 +378,20 @@ fn next_membership_change(
     }
     // A learner with a voter's addresses is that voter after losing its disk. The cell promotes it
     // automatically.
-    let has_twin = |o: &MemberInfo| {
-        own.values().any(|twin| membership.is_voter(twin.id) && twin.id != o.id && same(twin, o))
+    let shares_voter_urls = |o: &MemberInfo| {
+        cell_members
+            .values()
+            .any(|twin| membership.is_voter(twin.id) && twin.id != o.id && has_same_urls(twin, o))
     };
-    let promoted = own.values().find(|o| {
+    let promoted = cell_members.values().find(|o| {
         membership.learners.contains(&o.id)
-            && first.values().any(|m| same(m, o) && first_membership.is_voter(m.id))
-            && !has_twin(o)
+            && first.values().any(|m| has_same_urls(m, o) && first_membership.is_voter(m.id))
+            && !shares_voter_urls(o)
     });
     if let Some(member) = promoted {
         return Some((Change { promote: [member.id].into(), ..Change::default() }, Vec::new()));
     }
-    let removed = own.values().find(|o| !first.values().any(|m| same(m, o)))?;
+    let removed = cell_members.values().find(|o| !first.values().any(|m| has_same_urls(m, o)))?;
     let id: BTreeSet<NodeId> = [removed.id].into();
     let change = if membership.learners.contains(&removed.id) {
         Change { remove_learners: id, ..Change::default() }
@@ -423,19 +439,19 @@ impl MemberHandle {
     pub async fn wait_for_cell_start(&self, cell: u32) {
         let mut waiting = JoinSet::new();
         let membership = self.status().consensus.membership.clone();
-        let others = |m: &&MemberInfo| m.id != self.id() && membership.is_voter(m.id);
-        for member in self.published().members().values().filter(others) {
+        let is_other_voter = |m: &&MemberInfo| m.id != self.id() && membership.is_voter(m.id);
+        for member in self.published().members().values().filter(is_other_voter) {
             let (urls, tls) = (member.peer_urls.clone(), self.0.tls.clone());
             waiting.spawn(async move {
                 let handshake = Handshake::Info { cell };
                 for url in &urls {
                     // A peer that is opening the cell's data closes the connection. A peer that is
                     // down does not accept it.
-                    let begins = |result: &std::io::Result<HandshakeResponse>| match result {
+                    let is_starting = |result: &std::io::Result<HandshakeResponse>| match result {
                         Ok(response) => matches!(response, HandshakeResponse::Fresh),
                         Err(e) => matches!(e.kind(), UnexpectedEof | ConnectionReset),
                     };
-                    while begins(
+                    while is_starting(
                         &query_peer(url, &handshake, PEER_REQUEST_TIMEOUT, tls.as_deref()).await,
                     ) {
                         tokio::time::sleep(POLL_INTERVAL / 10).await;
@@ -492,7 +508,7 @@ impl MemberHandle {
                     .find(|name| !name.is_empty())
                     .cloned()
                     .unwrap_or_default(),
-                reason: "it has no address".into(),
+                reason: "the member has no address".into(),
                 is_old: false,
             };
             let mut is_supported = false;
@@ -500,14 +516,15 @@ impl MemberHandle {
                 let tls = self.0.tls.as_deref();
                 match query_peer(url, &Handshake::Info { cell: 0 }, PEER_REQUEST_TIMEOUT, tls).await
                 {
-                    Ok(HandshakeResponse::Info { knows: level, .. }) => {
+                    Ok(HandshakeResponse::Info { feature_level: level, .. }) => {
                         is_supported = level >= needed;
                         levels().insert(member.id, level);
                         outdated.reason =
-                            "its version is too old for that: upgrade it first".into();
+                            "the member's version is too old for this operation: upgrade it first"
+                                .into();
                         outdated.is_old = true;
                     }
-                    Ok(_) => outdated.reason = "it has not joined yet".into(),
+                    Ok(_) => outdated.reason = "the member has not joined yet".into(),
                     Err(e) => outdated.reason = e.to_string(),
                 }
             }
@@ -551,30 +568,30 @@ mod tests {
     fn shard_membership_follows_the_main_shard() {
         let first: Members = [member(1, "a"), member(2, "b"), member(3, "c")].into();
         let voters = Membership::of_voters([1, 2, 3].map(NodeId));
-        let mut own: Members = [member(11, "a"), member(12, "b"), member(14, "d")].into();
+        let mut cell_members: Members = [member(11, "a"), member(12, "b"), member(14, "d")].into();
         let mut membership = Membership::of_voters([11, 12, 14].map(NodeId));
         let new = |_: &[String]| NodeId(13);
-        let next = |own: &Members, membership: &Membership| {
-            next_membership_change(&first, &voters, own, membership, new)
+        let next = |cell_members: &Members, membership: &Membership| {
+            next_membership_change(&first, &voters, cell_members, membership, new)
         };
-        let (added, _) = next(&own, &membership).expect("c is missing");
+        let (added, _) = next(&cell_members, &membership).expect("c is missing");
         assert_eq!(added.add_learners, [NodeId(13)].into());
-        own.extend([member(13, "c")]);
+        cell_members.extend([member(13, "c")]);
         membership.learners.insert(NodeId(13));
-        let (promoted, _) = next(&own, &membership).expect("c is to vote");
+        let (promoted, _) = next(&cell_members, &membership).expect("c is to vote");
         assert_eq!(promoted.promote, [NodeId(13)].into());
         membership.learners.clear();
         membership.voters.insert(NodeId(13));
-        let (removed, commands) = next(&own, &membership).expect("d is too many");
+        let (removed, commands) = next(&cell_members, &membership).expect("d is too many");
         assert_eq!(removed.remove, [NodeId(14)].into());
         assert_eq!(commands, [Command::MemberRemove(NodeId(14))]);
-        own.remove(&NodeId(14));
+        cell_members.remove(&NodeId(14));
         membership.voters.remove(&NodeId(14));
-        assert_eq!(next(&own, &membership).map(|(change, _)| change), None);
+        assert_eq!(next(&cell_members, &membership).map(|(change, _)| change), None);
         // b returns with an empty disk. It replaces its old replica instead of voting alongside it.
         let (id, twin) = member(15, "b");
-        own.insert(id, twin);
+        cell_members.insert(id, twin);
         membership.learners.insert(id);
-        assert_eq!(next(&own, &membership).map(|(change, _)| change), None);
+        assert_eq!(next(&cell_members, &membership).map(|(change, _)| change), None);
     }
 }

@@ -4,9 +4,9 @@
 use crate::handle::{CoreRequest, MemberHandle};
 use crate::hash_check::HashChecker;
 use crate::peer::inbound::InboundPeers;
-use crate::peer::pledge_check;
 use crate::peer::quiescence::{QuiesceSignal, QuiesceStatus, Quiescence, SignalKind};
 use crate::peer::relay::RelayedMessage;
+use crate::peer::state_check;
 use crate::peer::transport::PeerLinks;
 use crate::storage::journal_writer::JournalJob;
 use crate::throttle::ThrottleTracker;
@@ -64,7 +64,7 @@ pub(crate) enum CoreMessage {
     Persisted(WriteSeq),
     Synced(Result<u64, String>),
     SnapshotRead(SnapshotChunks),
-    /// Entries for a peer that catches up; none if the read failed.
+    /// Entries for a peer that is catching up; empty if the read failed.
     JournalRead {
         to: NodeId,
         from: u64,
@@ -86,7 +86,7 @@ pub(crate) enum CoreMessage {
     },
     /// A message relayed by another peer.
     Relayed {
-        by: NodeId,
+        relay: NodeId,
         relayed: RelayedMessage,
     },
     /// A peer connected and advertised its URLs. A matching [`CoreMessage::Disconnected`] will follow.
@@ -97,7 +97,7 @@ pub(crate) enum CoreMessage {
     Disconnected(NodeId),
     /// The outbound connection to a peer opened. Messages sent before may have been dropped.
     LinkOpened(NodeId),
-    /// A hash was computed here, for a peer or for the check of this leader.
+    /// A keyspace hash was computed locally, for a peer or for this leader's consistency check.
     Hashed {
         peer: Option<NodeId>,
         revision: i64,
@@ -129,7 +129,7 @@ pub(crate) struct CoreLoop {
     pub throttle: ThrottleTracker,
     /// Whether another thread holds the state machine to apply a long command.
     pub is_applying: bool,
-    pub end: Option<Result<(), String>>,
+    pub exit_result: Option<Result<(), String>>,
     pub quiescence: Quiescence,
 }
 
@@ -177,10 +177,10 @@ impl CoreLoop {
         }
     }
 
-    fn others(&self) -> BTreeSet<NodeId> {
-        let mut others = self.cell.membership().all();
-        others.remove(&self.handle.id());
-        others
+    fn peers(&self) -> BTreeSet<NodeId> {
+        let mut peers = self.cell.membership().all();
+        peers.remove(&self.handle.id());
+        peers
     }
 
     fn send_signal(&self, to: &BTreeSet<NodeId>, kind: SignalKind, status: &QuiesceStatus) {
@@ -191,20 +191,20 @@ impl CoreLoop {
     /// Proposes quiescence to the peers when it is due.
     fn maybe_quiesce(&mut self) {
         let status = self.quiesce_status();
-        let others = self.others();
+        let peers = self.peers();
         if self.quiescence.should_propose(self.real_ms(), &status)
-            && self.links.all_reachable(&others)
+            && self.links.all_reachable(&peers)
         {
-            if others.is_empty() {
-                self.quiescence.begin(self.real_ms())
+            if peers.is_empty() {
+                self.quiescence.quiesce(self.real_ms())
             } else {
-                self.send_signal(&others, SignalKind::Propose, &status)
+                self.send_signal(&peers, SignalKind::Propose, &status)
             }
         }
     }
 
     fn on_quiesce_signal(&mut self, from: NodeId, signal: QuiesceSignal) {
-        let (status, others) = (self.quiesce_status(), self.others());
+        let (status, others) = (self.quiesce_status(), self.peers());
         let reply = self.quiescence.on_signal(self.real_ms(), (from, signal), &status, &others);
         if let Some(kind) = reply {
             self.send_signal(&[from].into(), kind, &status);
@@ -216,7 +216,7 @@ impl CoreLoop {
     fn wake(&mut self) {
         if self.quiescence.wake(self.real_ms()) {
             self.links.set_quiesced(false);
-            self.send_signal(&self.others(), SignalKind::Wake, &self.quiesce_status());
+            self.send_signal(&self.peers(), SignalKind::Wake, &self.quiesce_status());
         }
     }
 
@@ -229,12 +229,12 @@ impl CoreLoop {
         self.refresh_links();
         loop {
             let is_quiesced = self.quiescence.is_quiesced();
-            let ticked = tokio::select! {
+            let tick_due_at = tokio::select! {
                 biased;
                 () = mailbox.wait() => None,
                 due = ticker.tick(), if !is_quiesced => Some(due),
                 () = tokio::time::sleep(QUIESCED_POLL_INTERVAL), if is_quiesced => {
-                    if !self.links.all_alive(&self.others()) {
+                    if !self.links.all_alive(&self.peers()) {
                         self.wake();
                     }
                     None
@@ -260,7 +260,7 @@ impl CoreLoop {
             for item in inbox.drain(..) {
                 self.handle_message(item, now, &mut out);
             }
-            if let Some(due) = ticked {
+            if let Some(due) = tick_due_at {
                 self.tick(due, now, &mut out);
                 if let Some(interval) = self.ticks.idle_interval(now) {
                     ticker.reset_after(interval);
@@ -268,7 +268,7 @@ impl CoreLoop {
             }
             self.cell.turn(&mut out);
             if self.cell.applied() > applied {
-                self.count_apply(started.elapsed());
+                self.record_apply_duration(started.elapsed());
             }
             // Publish first, so that a client sees the membership that its response refers to.
             if out.iter().any(|o| matches!(o, CellOutput::Members(_))) {
@@ -282,7 +282,7 @@ impl CoreLoop {
                 // Sending fails once the API runtime has shut down.
                 let _ = responses.send(std::mem::take(&mut self.responses));
             }
-            if let Some(end) = self.end.take() {
+            if let Some(end) = self.exit_result.take() {
                 // Release the state's files before reporting a clean stop. A fatal error stops
                 // immediately.
                 while self.is_applying && end.is_ok() {
@@ -367,9 +367,9 @@ impl CoreLoop {
                 return;
             }
             CoreMessage::Quiesce { from, signal } => return self.on_quiesce_signal(from, signal),
-            CoreMessage::Relayed { by, relayed } => {
+            CoreMessage::Relayed { relay, relayed } => {
                 let from = relayed.from;
-                let Some(message) = self.on_relayed(by, relayed, now, out) else { return };
+                let Some(message) = self.on_relayed(relay, relayed, now, out) else { return };
                 CellInput::Peer { from, message }
             }
             CoreMessage::Connected { from, urls } => {
@@ -395,11 +395,11 @@ impl CoreLoop {
                 return;
             }
             CoreMessage::Synced(Err(reason)) | CoreMessage::Fatal(reason) => {
-                self.end = Some(Err(reason));
+                self.exit_result = Some(Err(reason));
                 return;
             }
             CoreMessage::Stop => {
-                self.end = Some(Ok(()));
+                self.exit_result = Some(Ok(()));
                 return;
             }
         };
@@ -409,7 +409,7 @@ impl CoreLoop {
     /// Relays a message, or returns it if it is addressed to this member.
     fn on_relayed(
         &mut self,
-        by: NodeId,
+        relay: NodeId,
         relayed: RelayedMessage,
         now: Tick,
         out: &mut Vec<CellOutput>,
@@ -422,7 +422,7 @@ impl CoreLoop {
         if !self.handle.0.incarnations.is_verified(from, incarnation) {
             return None;
         }
-        if self.links.record_relayed(from, by)? {
+        if self.links.record_relayed(from, relay)? {
             // Messages sent directly since the link failed were lost without a disconnect.
             self.cell.step(now, CellInput::ResendForwards(from), out);
         }
@@ -434,7 +434,7 @@ impl CoreLoop {
             CellOutput::Write { seq, record } => {
                 let last = self.cell.last_index();
                 let job = JournalJob::Write { cell: MAIN_CELL, seq, record, last };
-                if self.journal.send(job).is_err() && self.end.is_none() {
+                if self.journal.send(job).is_err() && self.exit_result.is_none() {
                     // The journal thread reports its error through the mailbox.
                     tracing::debug!("the journal thread has exited");
                 }
@@ -474,13 +474,13 @@ impl CoreLoop {
             CellOutput::Members(_) => self.members_changed = true,
             CellOutput::Hash { peer, message } => self.on_hash_message(peer, message),
             CellOutput::Event(event) => self.handle.log(event),
-            CellOutput::Fatal(reason) => self.end = Some(Err(reason)),
+            CellOutput::Fatal(reason) => self.exit_result = Some(Err(reason)),
         }
     }
 
     /// Records the duration of a turn that applied entries, which is dominated by the commit to the
     /// store.
-    fn count_apply(&self, took: Duration) {
+    fn record_apply_duration(&self, took: Duration) {
         let metrics = &self.handle.0.metrics;
         metrics.apply.observe_us(took.as_micros() as u64);
         if took > SLOW_APPLY {
@@ -498,17 +498,18 @@ impl CoreLoop {
         let members = published.members();
         let is_unlisted = !members.is_empty() && !members.contains_key(&id);
         if (self.was_member && !is_member && is_unlisted) || self.links.is_removed() {
-            self.end = Some(Err(REMOVED_MESSAGE.into()));
+            self.exit_result = Some(Err(REMOVED_MESSAGE.into()));
         }
     }
 
     /// Stops if a peer that was unreachable at startup reports that this member has lost promises.
     fn stop_if_promises_lost(&mut self) {
-        let Some(what) = self.links.lost_promises() else { return };
-        let noted = pledge_check::mark_for_rebuild(&self.handle.0.data_dir, &what);
-        let next = "it will rejoin as a new member at its next start";
-        let end = noted.map(|()| format!("{what}; {next}")).unwrap_or_else(|e| e.to_string());
-        self.end = Some(Err(end));
+        let Some(problem) = self.links.lost_promises() else { return };
+        let marked = state_check::mark_for_rebuild(&self.handle.0.data_dir, &problem);
+        let next = "this node will rejoin as a new member at its next start";
+        let reason =
+            marked.map(|()| format!("{problem}; {next}")).unwrap_or_else(|e| e.to_string());
+        self.exit_result = Some(Err(reason));
     }
 
     fn count_failure(&self, failure: &RequestFailure) {
@@ -561,27 +562,27 @@ impl CoreLoop {
             mailbox.push(work());
         };
         if let Err(e) = std::thread::Builder::new().name(name.into()).spawn(run) {
-            self.end = Some(Err(format!("cannot start the thread {name}: {e}")));
+            self.exit_result = Some(Err(format!("cannot start the thread {name}: {e}")));
         }
     }
 
     /// Updates the peer links from the state machine, the membership and the seed addresses.
     fn refresh_links(&mut self) {
         self.members_changed = false;
-        let mut book = BTreeMap::new();
+        let mut address_book = BTreeMap::new();
         let published = self.cell.published();
         let members = published.members();
         for id in self.cell.membership().all() {
             let member_urls = members.get(&id).map(|m| m.peer_urls.clone());
             if let Some(urls) = member_urls.or_else(|| self.seeds.get(&id).cloned()) {
-                book.insert(id, urls);
+                address_book.insert(id, urls);
             }
         }
-        if book.is_empty() {
-            book = self.seeds.clone();
+        if address_book.is_empty() {
+            address_book = self.seeds.clone();
         }
-        self.inbound.extend_address_book(&mut book);
-        self.links.update(&book);
+        self.inbound.extend_address_book(&mut address_book);
+        self.links.update(&address_book);
     }
 
     /// Publishes the status fields that other threads read directly.
@@ -613,26 +614,26 @@ impl CoreLoop {
         *shared.status.lock().unwrap_or_else(|e| e.into_inner()) = status;
         let clock = self.cell.lease_clock(self.now());
         *shared.lease_clock.lock().unwrap_or_else(|e| e.into_inner()) = (clock, Instant::now());
-        *shared.connected.lock().unwrap_or_else(|e| e.into_inner()) = self.links.connected();
-        *shared.silent.lock().unwrap_or_else(|e| e.into_inner()) = self.links.silent_peers();
+        *shared.connected.lock().unwrap_or_else(|e| e.into_inner()) = self.links.connected_peers();
+        *shared.dial_failures.lock().unwrap_or_else(|e| e.into_inner()) = self.links.silent_peers();
         *shared.suspicions.lock().unwrap_or_else(|e| e.into_inner()) = self.links.suspicions();
         let Some(size) = self.cell.state().map(StateMachine::size) else { return };
-        shared.store_disk.store(size.on_disk, Ordering::Relaxed);
+        shared.store_disk_bytes.store(size.on_disk, Ordering::Relaxed);
         shared.metrics.store_runs.set(size.backlog.runs as i64);
         shared.metrics.store_buffers.set(size.backlog.buffers as i64);
-        let slowed =
+        let throttled_us =
             size.backlog.throttled_us.saturating_sub(shared.metrics.store_throttled_us.get());
-        shared.metrics.store_throttled_us.add(slowed);
+        shared.metrics.store_throttled_us.add(throttled_us);
         self.throttle.poll(size.backlog, self.now(), &self.handle);
     }
 
     fn start_hash_round(&mut self, revision: i64) {
-        let others = self.others();
+        let peers = self.peers();
         // A single member has nothing to compare with, so skip the scan.
-        if !others.is_empty() {
+        if !peers.is_empty() {
             self.compute_hash(None, revision);
         }
-        for peer in others {
+        for peer in peers {
             self.links.send(peer, MAIN_CELL.0, &PeerMessage::HashRequest { revision });
         }
     }
@@ -658,8 +659,8 @@ impl CoreLoop {
         match message {
             PeerMessage::HashRequest { revision } => self.compute_hash(Some(peer), revision),
             PeerMessage::HashResponse { revision, hash } => {
-                let differs = self.checker.record(peer, revision, hash);
-                self.raise_corruption_alarm(differs);
+                let diverged = self.checker.record(peer, revision, hash);
+                self.raise_corruption_alarm(diverged);
             }
             _ => {}
         }
@@ -671,8 +672,8 @@ impl CoreLoop {
                 self.links.send(peer, MAIN_CELL.0, &PeerMessage::HashResponse { revision, hash });
             }
             None => {
-                let differs = self.checker.record_local(revision, hash);
-                self.raise_corruption_alarm(differs);
+                let diverged = self.checker.record_local(revision, hash);
+                self.raise_corruption_alarm(diverged);
             }
         }
     }
@@ -685,8 +686,8 @@ impl CoreLoop {
             if self.cell.published().alarms().contains(&(member, kind)) {
                 continue;
             }
-            let why = "its hash of the keyspace differs at an equal revision".to_owned();
-            self.handle.log(CellEvent::AlarmProposed { raise: true, member, kind, why });
+            let reason = "its keyspace hash differs at the same revision".to_owned();
+            self.handle.log(CellEvent::AlarmProposed { raise: true, member, kind, reason });
             let command = Command::Alarm { raise: true, member, kind }.encode();
             let (tx, _) = oneshot::channel();
             let request = CoreRequest::Propose(synod_kv_replica::WriteRequest::Command(command));

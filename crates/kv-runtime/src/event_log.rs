@@ -85,7 +85,7 @@ fn consensus_fields(event: &Event) -> EventFields<'_> {
         Event::TransferStarted { to, .. }
         | Event::TransferDone { to }
         | Event::SnapshotNeeded { to, .. } => fields.peer = Some(*to),
-        Event::TransferAborted { to, behind } => {
+        Event::TransferAborted { to, lag: behind } => {
             (fields.peer, fields.count) = (Some(*to), Some(*behind));
         }
         Event::SnapshotAdopted { index, .. }
@@ -107,9 +107,9 @@ fn consensus_fields(event: &Event) -> EventFields<'_> {
         Event::Recovered { term, from, .. } => {
             (fields.term, fields.index) = (Some(*term), Some(*from));
         }
-        Event::BadMessage { from, what } => {
+        Event::BadMessage { from, problem } => {
             fields.peer = Some(*from);
-            fields.error = Some(what);
+            fields.error = Some(problem);
         }
         Event::DiskRecovered | Event::Overloaded { .. } => {}
     }
@@ -129,9 +129,9 @@ fn cell_fields(event: &CellEvent) -> EventFields<'_> {
             fields.revision = Some(*revision);
             (fields.peer, fields.index) = (Some(*from), Some(*index));
         }
-        CellEvent::SnapshotRefused { from, why } => {
+        CellEvent::SnapshotRefused { from, reason } => {
             fields.peer = Some(*from);
-            fields.error = Some(why);
+            fields.error = Some(reason);
         }
         CellEvent::LeasesExpired { count } => fields.count = Some(*count as u64),
         CellEvent::AlarmProposed { member, .. } | CellEvent::AutoPromoted { member, .. } => {
@@ -156,8 +156,8 @@ mod tests {
 
     #[test]
     fn event_is_named_after_its_variant() {
-        let led = CellEvent::Consensus(Event::BecameLeader { term: 2, index: 7 });
-        assert_eq!(name(&led), "became_leader");
+        let became_leader = CellEvent::Consensus(Event::BecameLeader { term: 2, index: 7 });
+        assert_eq!(name(&became_leader), "became_leader");
         assert_eq!(name(&CellEvent::Consensus(Event::DiskRecovered)), "disk_recovered");
         assert_eq!(name(&CellEvent::LeasesExpired { count: 1 }), "leases_expired");
     }

@@ -4,7 +4,7 @@ use crate::cells::CellRegistry;
 use crate::core_loop::CoreMessage;
 use crate::mailbox::Mailbox;
 use crate::metrics::MemberMetrics;
-use crate::peer::pledge_check::VerifiedIncarnations;
+use crate::peer::state_check::VerifiedIncarnations;
 use crate::peer::transport::DialFailure;
 use crate::revision_feed::RevisionFeed;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,7 +30,7 @@ pub type HostView = <synod_kv_store::DiskStore as Store>::StoreView;
 #[derive(Clone, Debug)]
 pub struct LoggedEvent {
     /// The wall-clock time.
-    pub at: SystemTime,
+    pub time: SystemTime,
     /// The event.
     pub event: CellEvent,
 }
@@ -69,16 +69,16 @@ pub(crate) struct Shared {
     pub learner: AtomicBool,
     /// Whether linearizable reads can be served locally (see [`synod_consensus::Status`]).
     pub reads_alone: AtomicBool,
-    /// The node has opened its client ports. Only the first cell's is set.
+    /// Whether the node has opened its client ports. Set only on the first cell.
     pub ports_open: AtomicBool,
     pub status: Mutex<Arc<CellStatus>>,
     /// The lease clock and the time at which it was sampled.
     pub lease_clock: Mutex<(u64, Instant)>,
     pub events: Mutex<VecDeque<LoggedEvent>>,
     pub stopped: watch::Sender<Option<Result<(), String>>>,
-    pub store_disk: AtomicU64,
+    pub store_disk_bytes: AtomicU64,
     pub connected: Mutex<BTreeSet<NodeId>>,
-    pub silent: Mutex<BTreeMap<NodeId, DialFailure>>,
+    pub dial_failures: Mutex<BTreeMap<NodeId, DialFailure>>,
     pub suspicions: Mutex<BTreeMap<NodeId, Suspicion>>,
     pub incarnations: VerifiedIncarnations,
     /// Members that lost their data and asked to rejoin, with the time of their last request.
@@ -201,8 +201,8 @@ impl MemberHandle {
 
     /// Returns this node's estimate of the lease clock in milliseconds (exact on the leader).
     pub fn lease_clock(&self) -> u64 {
-        let (clock, at) = *self.0.lease_clock.lock().unwrap_or_else(|e| e.into_inner());
-        clock + at.elapsed().as_millis() as u64
+        let (clock, updated_at) = *self.0.lease_clock.lock().unwrap_or_else(|e| e.into_inner());
+        clock + updated_at.elapsed().as_millis() as u64
     }
 
     /// Tells all cells of this node that clients can renew leases now
@@ -230,7 +230,7 @@ impl MemberHandle {
     /// Returns the events after `moment`, oldest first.
     pub fn events_after(&self, moment: SystemTime) -> Vec<LoggedEvent> {
         let events = self.0.events.lock().unwrap_or_else(|e| e.into_inner());
-        let first = events.partition_point(|event| event.at <= moment);
+        let first = events.partition_point(|event| event.time <= moment);
         events.range(first..).cloned().collect()
     }
 
@@ -241,18 +241,18 @@ impl MemberHandle {
 
     /// Returns the store's size on disk in bytes, as last sampled.
     pub fn disk_bytes(&self) -> u64 {
-        self.0.store_disk.load(Ordering::Relaxed)
+        self.0.store_disk_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the peers with an open outbound connection, as last sampled.
-    pub fn connected(&self) -> BTreeSet<NodeId> {
+    pub fn connected_peers(&self) -> BTreeSet<NodeId> {
         self.0.connected.lock().unwrap_or_else(|e| e.into_inner()).clone()
     }
 
     /// Returns the peers whose machine is reachable but whose process does not respond, as last
     /// sampled.
     pub fn silent_peers(&self) -> BTreeMap<NodeId, DialFailure> {
-        self.0.silent.lock().unwrap_or_else(|e| e.into_inner()).clone()
+        self.0.dial_failures.lock().unwrap_or_else(|e| e.into_inner()).clone()
     }
 
     /// Returns the failure detector's view of each peer, as last sampled.
@@ -280,7 +280,7 @@ impl MemberHandle {
     }
 
     /// Returns the time at which this member started.
-    pub fn started(&self) -> SystemTime {
+    pub fn started_at(&self) -> SystemTime {
         self.0.started
     }
 
@@ -292,8 +292,8 @@ impl MemberHandle {
     /// Waits until the member has stopped. Returns the error if a failure stopped it.
     pub async fn stopped(&self) -> Result<(), String> {
         let mut rx = self.0.stopped.subscribe();
-        let end = rx.wait_for(Option::is_some).await.map(|r| r.clone());
-        end.ok().flatten().unwrap_or(Ok(()))
+        let result = rx.wait_for(Option::is_some).await.map(|r| r.clone());
+        result.ok().flatten().unwrap_or(Ok(()))
     }
 
     pub(crate) fn log(&self, event: CellEvent) {
@@ -302,6 +302,6 @@ impl MemberHandle {
         if events.len() == RECENT_EVENTS_MAX {
             events.pop_front();
         }
-        events.push_back(LoggedEvent { at: SystemTime::now(), event });
+        events.push_back(LoggedEvent { time: SystemTime::now(), event });
     }
 }

@@ -11,7 +11,7 @@ const FIRST_CHECK_DELAY_MS: u64 = 5_000;
 pub(crate) struct HashChecker {
     interval_ms: u64,
     id: NodeId,
-    next: Option<Tick>,
+    next_check: Option<Tick>,
     was_leader: bool,
     revision: i64,
     hashes: BTreeMap<NodeId, (u32, i64)>,
@@ -23,7 +23,7 @@ impl HashChecker {
         HashChecker {
             interval_ms,
             id,
-            next: None,
+            next_check: None,
             was_leader: false,
             revision: 0,
             hashes: BTreeMap::new(),
@@ -34,12 +34,12 @@ impl HashChecker {
     pub fn due(&mut self, now: Tick, is_leader: bool, handle: &MemberHandle) -> Option<i64> {
         if is_leader != self.was_leader {
             self.was_leader = is_leader;
-            self.next = is_leader.then(|| now.plus(FIRST_CHECK_DELAY_MS));
+            self.next_check = is_leader.then(|| now.plus(FIRST_CHECK_DELAY_MS));
         }
-        if self.next.is_none_or(|at| now < at) {
+        if self.next_check.is_none_or(|due| now < due) {
             return None;
         }
-        self.next = (self.interval_ms > 0).then(|| now.plus(self.interval_ms));
+        self.next_check = (self.interval_ms > 0).then(|| now.plus(self.interval_ms));
         self.hashes.clear();
         self.revision = handle.published().revision();
         Some(self.revision)
@@ -62,12 +62,12 @@ impl HashChecker {
         let Some((&best, &votes)) = counts.iter().max_by_key(|(_, n)| **n) else {
             return Vec::new();
         };
-        let differs = |hash: &(u32, i64)| hash.1 == best.1 && hash.0 != best.0;
+        let is_mismatch = |hash: &(u32, i64)| hash.1 == best.1 && hash.0 != best.0;
         if votes >= 2 {
-            self.hashes.iter().filter(|(_, h)| differs(h)).map(|(id, _)| *id).collect()
+            self.hashes.iter().filter(|(_, h)| is_mismatch(h)).map(|(id, _)| *id).collect()
         } else {
             // No two members agree, so report all of them.
-            let split = self.hashes.values().any(differs);
+            let split = self.hashes.values().any(is_mismatch);
             if split { self.hashes.keys().copied().collect() } else { Vec::new() }
         }
     }

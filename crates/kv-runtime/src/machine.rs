@@ -29,7 +29,7 @@ pub struct MachineStats {
 }
 
 /// Samples the machine. Reads a few small files, which takes tens of microseconds.
-pub fn read(data: &Path) -> MachineStats {
+pub fn read(data_dir: &Path) -> MachineStats {
     let mut pressures = Vec::new();
     for resource in ["cpu", "memory", "io"] {
         let text = std::fs::read_to_string(format!("/proc/pressure/{resource}"));
@@ -45,21 +45,21 @@ pub fn read(data: &Path) -> MachineStats {
             Some((meminfo_bytes(&text, "MemTotal:")?, meminfo_bytes(&text, "MemAvailable:")?))
         }),
         load: load.and_then(|text| text.split_whitespace().next()?.parse().ok()),
-        disk: disk(data),
+        disk: disk(data_dir),
         cores: std::thread::available_parallelism().map_or(1, usize::from),
     }
 }
 
-/// Returns the total and free bytes of the file system that contains `data`.
-pub fn disk(data: &Path) -> Option<(u64, u64)> {
-    let disk = rustix::fs::statvfs(data).ok()?;
+/// Returns the total and free bytes of the file system that contains `path`.
+pub fn disk(path: &Path) -> Option<(u64, u64)> {
+    let disk = rustix::fs::statvfs(path).ok()?;
     Some((disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize))
 }
 
-/// Returns the total and free inodes of the file system that contains `data`, or `None` if they are
+/// Returns the total and free inodes of the file system that contains `path`, or `None` if they are
 /// unknown or unlimited.
-pub fn inodes(data: &Path) -> Option<(u64, u64)> {
-    let disk = rustix::fs::statvfs(data).ok()?;
+pub fn inodes(path: &Path) -> Option<(u64, u64)> {
+    let disk = rustix::fs::statvfs(path).ok()?;
     (disk.f_files > 0).then_some((disk.f_files, disk.f_favail))
 }
 
@@ -73,8 +73,8 @@ pub fn file_descriptors() -> Option<(u64, u64)> {
         count => count,
     };
     let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
-    let allowed = limits.lines().find(|line| line.starts_with("Max open files"))?;
-    Some((open, allowed.split_whitespace().nth(3)?.parse().unwrap_or(u64::MAX)))
+    let limit_line = limits.lines().find(|line| line.starts_with("Max open files"))?;
+    Some((open, limit_line.split_whitespace().nth(3)?.parse().unwrap_or(u64::MAX)))
 }
 
 /// Parses a line such as `some avg10=0.00 avg60=0.00 avg300=0.00 total=1234`, whose total is in

@@ -35,12 +35,12 @@ impl<T> Mailbox<T> {
 
     /// Reserves space for a client request of `bytes` bytes, and returns whether it fits.
     pub fn try_reserve(&self, bytes: usize) -> bool {
-        let fits =
+        let has_capacity =
             self.request_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= REQUEST_BYTES_MAX;
-        if !fits {
+        if !has_capacity {
             self.request_bytes.fetch_sub(bytes, Ordering::Relaxed);
         }
-        fits
+        has_capacity
     }
 
     /// Returns a counter that changes on each drain.
@@ -65,7 +65,7 @@ impl<T> Mailbox<T> {
         }
         self.items.lock().unwrap_or_else(|e| e.into_inner()).push(item);
         if !self.wake_pending.swap(true, Ordering::AcqRel) {
-            let _wakes = WakeOnDrop(&self.notify);
+            let _wake_guard = WakeOnDrop(&self.notify);
             tokio::task::yield_now().await;
         }
     }

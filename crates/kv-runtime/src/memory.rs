@@ -11,11 +11,11 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Bytes of each request that are not counted, so that large requests cannot starve small ones.
-const FREE_BYTES: usize = 4 << 20;
+const UNCOUNTED_BYTES: usize = 4 << 20;
 /// A reservation grows in steps of this size, so that most charges touch no shared state.
 const STEP_BYTES: usize = 1 << 20;
-/// A container's limit can change while the node runs.
-const REFRESH_EVERY: Duration = Duration::from_secs(1);
+/// How long the capacity is cached. A container's limit can change while the node runs.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 static NODE: Pool = Pool { used: AtomicUsize::new(0), capacity: node_capacity };
 
@@ -53,19 +53,19 @@ pub struct Reservation {
     pool: &'static Pool,
     bytes: usize,
     /// The part of the pool that this reservation holds.
-    taken: usize,
+    pool_bytes: usize,
     refusal: Option<Exhausted>,
 }
 
 impl Default for Reservation {
     fn default() -> Reservation {
-        Reservation::of(&NODE)
+        Reservation::for_pool(&NODE)
     }
 }
 
 impl Reservation {
-    fn of(pool: &'static Pool) -> Reservation {
-        Reservation { pool, bytes: 0, taken: 0, refusal: None }
+    fn for_pool(pool: &'static Pool) -> Reservation {
+        Reservation { pool, bytes: 0, pool_bytes: 0, refusal: None }
     }
 
     /// Returns the bytes reserved so far.
@@ -81,7 +81,7 @@ impl Reservation {
     /// Returns how many more bytes could be reserved now.
     pub fn available(&self) -> usize {
         let unused = (self.pool.capacity)().saturating_sub(self.pool.used.load(Relaxed));
-        (unused + self.taken + FREE_BYTES).saturating_sub(self.bytes)
+        (unused + self.pool_bytes + UNCOUNTED_BYTES).saturating_sub(self.bytes)
     }
 
     /// Reserves more bytes. After one failure, every later charge fails too.
@@ -94,7 +94,7 @@ impl Reservation {
         if let Some(refusal) = self.refusal {
             return Err(refusal);
         }
-        let missing = total.saturating_sub(FREE_BYTES + self.taken);
+        let missing = total.saturating_sub(UNCOUNTED_BYTES + self.pool_bytes);
         if missing > 0 && self.take(missing, missing.max(STEP_BYTES)) == 0 {
             return Err(self.refuse(total));
         }
@@ -104,11 +104,12 @@ impl Reservation {
 
     /// Reserves as many of `bytes` as are available, and returns their number.
     pub fn grow_at_most(&mut self, bytes: usize) -> usize {
-        let missing = self.bytes.saturating_add(bytes).saturating_sub(FREE_BYTES + self.taken);
+        let missing =
+            self.bytes.saturating_add(bytes).saturating_sub(UNCOUNTED_BYTES + self.pool_bytes);
         if missing > 0 {
             self.take(0, missing);
         }
-        let granted = bytes.min(FREE_BYTES + self.taken - self.bytes);
+        let granted = bytes.min(UNCOUNTED_BYTES + self.pool_bytes - self.bytes);
         self.bytes += granted;
         granted
     }
@@ -116,17 +117,17 @@ impl Reservation {
     /// Returns everything above `total` to the budget.
     pub fn shrink_to(&mut self, total: usize) {
         self.bytes = self.bytes.min(total);
-        let surplus = self.taken - self.bytes.saturating_sub(FREE_BYTES);
+        let surplus = self.pool_bytes - self.bytes.saturating_sub(UNCOUNTED_BYTES);
         if surplus > 0 {
             self.pool.used.fetch_sub(surplus, Relaxed);
-            self.taken -= surplus;
+            self.pool_bytes -= surplus;
         }
     }
 
-    /// Records that the request needs at least `total` bytes, which it did not get.
+    /// Records that a request for at least `total` bytes was refused, and returns the error.
     pub fn refuse(&mut self, total: usize) -> Exhausted {
         let capacity = (self.pool.capacity)();
-        let retryable = total.saturating_sub(FREE_BYTES) <= capacity;
+        let retryable = total.saturating_sub(UNCOUNTED_BYTES) <= capacity;
         *self.refusal.get_or_insert(Exhausted { capacity, retryable })
     }
 
@@ -141,7 +142,7 @@ impl Reservation {
             }
             match self.pool.used.compare_exchange(used, used + granted, Relaxed, Relaxed) {
                 Ok(_) => {
-                    self.taken += granted;
+                    self.pool_bytes += granted;
                     return granted;
                 }
                 Err(now) => used = now,
@@ -169,24 +170,24 @@ impl AsRef<[u8]> for Counted {
 
 /// Counts a finished response against the budget until it is sent, however slowly its client reads.
 pub fn count_until_sent(body: Bytes) -> Bytes {
-    count_in(&NODE, body)
+    charge_to_pool(&NODE, body)
 }
 
-fn count_in(pool: &'static Pool, body: Bytes) -> Bytes {
-    let taken = body.len().saturating_sub(FREE_BYTES);
-    if taken == 0 {
+fn charge_to_pool(pool: &'static Pool, body: Bytes) -> Bytes {
+    let pool_bytes = body.len().saturating_sub(UNCOUNTED_BYTES);
+    if pool_bytes == 0 {
         return body;
     }
     // The memory is allocated already, so it counts even beyond the capacity.
-    pool.used.fetch_add(taken, Relaxed);
-    let reservation = Reservation { pool, bytes: body.len(), taken, refusal: None };
+    pool.used.fetch_add(pool_bytes, Relaxed);
+    let reservation = Reservation { pool, bytes: body.len(), pool_bytes, refusal: None };
     Bytes::from_owner(Counted { body, _reservation: reservation })
 }
 
 fn node_capacity() -> usize {
     static KNOWN: Mutex<Option<(Instant, usize)>> = Mutex::new(None);
     let mut cache = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some((_, capacity)) = cache.filter(|(at, _)| at.elapsed() < REFRESH_EVERY) {
+    if let Some((_, capacity)) = cache.filter(|(time, _)| time.elapsed() < REFRESH_INTERVAL) {
         return capacity;
     }
     let capacity = node_memory(|path| std::fs::read_to_string(path).unwrap_or_default()) / 2;
@@ -238,14 +239,14 @@ mod tests {
     fn requests_share_the_budget_and_small_ones_always_fit() {
         static POOL: Pool = Pool { used: AtomicUsize::new(0), capacity: || 100 * MIB };
         let refusal = |retryable| Err(Exhausted { capacity: 100 * MIB, retryable });
-        let grow = |bytes| Reservation::of(&POOL).grow(bytes);
-        assert_eq!(grow(100 * MIB + FREE_BYTES + 1), refusal(false));
-        let mut first = Reservation::of(&POOL);
-        assert_eq!(first.grow_at_most(usize::MAX), 100 * MIB + FREE_BYTES);
-        assert_eq!((first.available(), grow(FREE_BYTES)), (0, Ok(())));
+        let grow = |bytes| Reservation::for_pool(&POOL).grow(bytes);
+        assert_eq!(grow(100 * MIB + UNCOUNTED_BYTES + 1), refusal(false));
+        let mut first = Reservation::for_pool(&POOL);
+        assert_eq!(first.grow_at_most(usize::MAX), 100 * MIB + UNCOUNTED_BYTES);
+        assert_eq!((first.available(), grow(UNCOUNTED_BYTES)), (0, Ok(())));
 
-        let mut second = Reservation::of(&POOL);
-        assert_eq!(second.grow(FREE_BYTES + 1), refusal(true));
+        let mut second = Reservation::for_pool(&POOL);
+        assert_eq!(second.grow(UNCOUNTED_BYTES + 1), refusal(true));
         first.shrink_to(50 * MIB);
         assert_eq!(grow(50 * MIB), Ok(()));
         assert_eq!(second.grow(0), refusal(true), "a refusal is final");
@@ -254,16 +255,16 @@ mod tests {
     }
 
     #[test]
-    fn a_response_counts_until_its_last_piece_is_dropped() {
+    fn response_stays_charged_until_last_slice_is_dropped() {
         static POOL: Pool = Pool { used: AtomicUsize::new(0), capacity: || MIB };
-        let piece = count_in(&POOL, vec![0; FREE_BYTES + 7].into()).slice(..1);
+        let piece = charge_to_pool(&POOL, vec![0; UNCOUNTED_BYTES + 7].into()).slice(..1);
         assert_eq!(POOL.used.load(Relaxed), 7);
         drop(piece);
         assert_eq!(POOL.used.load(Relaxed), 0);
     }
 
     #[test]
-    fn the_lowest_limit_is_the_memory_of_the_node() {
+    fn node_memory_is_the_lowest_limit() {
         let memory = |more: &[(&str, &str)]| {
             let machine = [("/proc/meminfo", "MemTotal:   8 kB\n")];
             node_memory(|path| {

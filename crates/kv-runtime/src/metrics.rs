@@ -1,4 +1,4 @@
-//! The host's metrics. They are named where they are exported.
+//! The host's metrics. Their exported names are defined by the code that exports them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ pub struct InFlight(Mutex<Option<Instant>>);
 
 impl InFlight {
     /// Marks the start of the operation.
-    pub fn begin(&self) {
+    pub fn start(&self) {
         self.set(Some(Instant::now()));
     }
 
@@ -25,7 +25,7 @@ impl InFlight {
     /// Returns how long the operation has been running, or zero if none is.
     pub fn age(&self) -> Duration {
         let since = *self.0.lock().unwrap_or_else(|e| e.into_inner());
-        since.map_or(Duration::ZERO, |at| at.elapsed())
+        since.map_or(Duration::ZERO, |time| time.elapsed())
     }
 
     fn set(&self, since: Option<Instant>) {
@@ -96,7 +96,7 @@ pub struct MemberMetrics {
     pub snapshots_installed: Counter,
     /// Applies of committed entries that took longer than 100 ms.
     pub slow_apply: Counter,
-    /// Runs of the store that wait to be merged.
+    /// Sorted runs in the store that are waiting to be merged.
     pub store_runs: Gauge,
     /// Full buffers of the store that wait to be written.
     pub store_buffers: Gauge,

@@ -23,21 +23,27 @@ pub const METRICS: &[Family] = &[
     gauge("synod_host_memory_available_bytes", "Available memory of the machine."),
     gauge("synod_host_load1", "Load average over one minute."),
     gauge("synod_host_cpu_cores", "Logical cores that the process may use."),
-    gauge("synod_host_disk_bytes", "Size of the disk with the data."),
+    gauge("synod_host_disk_bytes", "Size of the data disk."),
     gauge("synod_host_disk_free_bytes", "Free space on the data disk."),
     gauge("synod_build_info", "Build information, as labels."),
     gauge("synod_consensus_term", "The current ballot."),
-    gauge("synod_consensus_role", "1 for the role that this member has."),
+    gauge("synod_consensus_role", "1 for this member's current role."),
     gauge("synod_consensus_first_index", "First index of the log that is kept in memory."),
     gauge("synod_consensus_last_index", "Last index of the log."),
-    gauge("synod_consensus_persisted_index", "Last index durable here."),
-    gauge("synod_consensus_peer_lag_entries", "On a leader: entries by which a member is behind."),
+    gauge("synod_consensus_persisted_index", "Last log index that is durable on this member."),
+    gauge(
+        "synod_consensus_peer_lag_entries",
+        "On a leader: number of entries that each member is behind.",
+    ),
     gauge("synod_peer_connected", "Whether this member is connected to a peer."),
     gauge(
         "synod_peer_silence_seconds",
-        "Time since a peer's last heartbeat, which comes every 250 ms.",
+        "Time since a peer's last heartbeat. Heartbeats are sent every 250 ms.",
     ),
-    gauge("synod_peer_phi", "Phi accrual suspicion level of a peer. It is suspected at 8."),
+    gauge(
+        "synod_peer_phi",
+        "Phi accrual suspicion level of a peer. A peer is suspected at level 8.",
+    ),
     gauge("synod_peer_suspected", "Whether a peer is suspected to have failed."),
     counter("synod_peer_suspicions_total", "Times that a peer was suspected."),
     counter("synod_journal_bytes_total", "Bytes of records appended."),
@@ -50,10 +56,10 @@ pub const METRICS: &[Family] = &[
         "synod_core_tick_late_seconds_total",
         "Total delay of ticks that were late by more than one interval.",
     ),
-    gauge("synod_store_runs", "Sorted runs of the state's store that wait to be merged."),
+    gauge("synod_store_runs", "Sorted runs in the state store that are waiting to be merged."),
     gauge(
         "synod_store_sealed_buffers",
-        "Full buffers of the state's store that wait to be written.",
+        "Full buffers in the state store that are waiting to be written.",
     ),
     counter(
         "synod_store_commits_slowed_seconds_total",
@@ -77,13 +83,13 @@ impl MemberHandle {
         page.scalar("synod_core_tick_late_seconds_total", m.tick_late_us.get() as f64 / 1e6);
         page.scalar("synod_store_runs", m.store_runs.get());
         page.scalar("synod_store_sealed_buffers", m.store_buffers.get());
-        let slowed = m.store_throttled_us.get() as f64 / 1e6;
-        page.scalar("synod_store_commits_slowed_seconds_total", slowed);
+        let throttled_seconds = m.store_throttled_us.get() as f64 / 1e6;
+        page.scalar("synod_store_commits_slowed_seconds_total", throttled_seconds);
         page.scalar("synod_snapshots_installed_total", m.snapshots_installed.get());
     }
 
     fn write_process_metrics(&self, page: &mut MetricsPage) {
-        let started = self.started().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let started = self.started_at().duration_since(UNIX_EPOCH).unwrap_or_default();
         page.scalar("process_start_time_seconds", started.as_secs_f64());
         let Some((cpu_seconds, resident_bytes)) = process_usage() else { return };
         let Some((open, limit)) = crate::machine::file_descriptors() else { return };
@@ -134,15 +140,15 @@ impl MemberHandle {
         page.scalar("synod_consensus_last_index", consensus.last);
         page.scalar("synod_consensus_persisted_index", consensus.persisted);
         let lags = consensus.matched.iter();
-        let lags =
-            lags.map(|(id, at)| (format!("peer=\"{id}\""), consensus.last.saturating_sub(*at)));
+        let lags = lags
+            .map(|(id, index)| (format!("peer=\"{id}\""), consensus.last.saturating_sub(*index)));
         page.samples("synod_consensus_peer_lag_entries", lags);
     }
 
     /// Writes the connection and failure detector metrics of each peer.
     fn write_peer_metrics(&self, page: &mut MetricsPage) {
         let (connected, suspicions, published) =
-            (self.connected(), self.suspicions(), self.published());
+            (self.connected_peers(), self.suspicions(), self.published());
         let peers = self.metrics().peers().clone();
         let mut family = |name: &str, value: &dyn Fn(&NodeId) -> f64| {
             let rows = peers.keys().map(|id| {

@@ -35,8 +35,8 @@ impl RevisionFeed {
             > INLINE_DROP_EVENTS_MAX
         {
             // Freeing must not delay heartbeats. It happens inline only if the thread cannot start.
-            let drop = std::thread::Builder::new().name("feed-drop".into());
-            let _ = drop.spawn(move || {
+            let builder = std::thread::Builder::new().name("feed-drop".into());
+            let _ = builder.spawn(move || {
                 crate::contain_panics();
                 std::mem::drop(evicted);
             });

@@ -4,7 +4,7 @@
 //!
 //! Frame: length of the payload (u32), CRC-32C of cell and payload (u32), cell (u32), payload.
 
-use crate::peer::pledge_check::WirePledge;
+use crate::peer::state_check::WireDurableState;
 use bytes::{Buf, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -40,13 +40,16 @@ pub(crate) enum Handshake {
         to: u64,
         #[serde(default)]
         urls: Vec<String>,
-        /// The caller's incarnation, or 0 if not sent. `held` is its pledge at startup.
+        /// The caller's incarnation, or 0 if not sent. `startup_state` is its durable state at
+        /// startup.
         #[serde(default)]
-        life: u64,
+        #[serde(rename = "life")]
+        incarnation: u64,
         #[serde(default)]
-        held: WirePledge,
+        #[serde(rename = "held")]
+        startup_state: WireDurableState,
     },
-    /// Requests the pledge that the receiver has observed for `member`.
+    /// Requests the durable state that the receiver has observed for `member`.
     Recall { cluster: u64, member: u64 },
     /// Requests the receiver's view of a cell. 0 selects the first cell.
     Info {
@@ -65,16 +68,26 @@ pub(crate) enum HandshakeResponse {
     Welcome {
         /// Whether the responder supports relayed messages (`peer/relay.rs`).
         #[serde(default)]
-        passes: bool,
+        #[serde(rename = "passes")]
+        supports_relay: bool,
     },
     /// Refuses the request.
-    Refused { why: String },
+    Refused {
+        #[serde(rename = "why")]
+        reason: String,
+    },
     /// Refuses a caller that was removed from the cluster.
     Removed,
-    /// Refuses a caller that has lost promises. Sent only to callers that reported their pledge.
-    Forgotten { what: String },
-    /// The observed pledge, in response to `Recall`.
-    Recalled { known: WirePledge },
+    /// Refuses a caller that has lost promises. Sent only to callers that reported their durable state.
+    Forgotten {
+        #[serde(rename = "what")]
+        reason: String,
+    },
+    /// The observed state, in response to `Recall`.
+    Recalled {
+        #[serde(rename = "known")]
+        observed: WireDurableState,
+    },
     /// This process has not created or joined its cluster yet.
     Fresh,
     /// The cluster as this member knows it.
@@ -85,29 +98,30 @@ pub(crate) enum HandshakeResponse {
         members: Vec<PeerInfo>,
         /// See `FEATURE_LEVEL` in `cells.rs`.
         #[serde(default)]
-        knows: u32,
+        #[serde(rename = "knows")]
+        feature_level: u32,
     },
 }
 
 pub(crate) async fn write_json<W: AsyncWrite + Unpin, T: Serialize>(
-    to: &mut W,
+    writer: &mut W,
     value: &T,
 ) -> io::Result<()> {
     let bytes = serde_json::to_vec(value)?;
-    to.write_u32_le(bytes.len() as u32).await?;
-    to.write_all(&bytes).await?;
-    to.flush().await
+    writer.write_u32_le(bytes.len() as u32).await?;
+    writer.write_all(&bytes).await?;
+    writer.flush().await
 }
 
 pub(crate) async fn read_json<R: AsyncRead + Unpin, T: for<'a> Deserialize<'a>>(
-    from: &mut R,
+    reader: &mut R,
 ) -> io::Result<T> {
-    let len = from.read_u32_le().await? as usize;
+    let len = reader.read_u32_le().await? as usize;
     if len > HANDSHAKE_BYTES_MAX {
         return Err(io::Error::other(format!("a handshake of {len} bytes is too long")));
     }
     let mut bytes = vec![0; len];
-    from.read_exact(&mut bytes).await?;
+    reader.read_exact(&mut bytes).await?;
     Ok(serde_json::from_slice(&bytes)?)
 }
 
@@ -156,7 +170,7 @@ pub fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<(u32, Bytes)>> {
     Ok(Some((cell, buffer.split_to(len).freeze())))
 }
 
-/// Returns the `host::port` of a peer URL.
+/// Returns the `host:port` of a peer URL.
 pub(crate) fn address(url: &str) -> &str {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     rest.trim_end_matches('/')
@@ -176,12 +190,12 @@ mod tests {
         assert_eq!(take_frame(&mut buffer).unwrap(), Some((8, Bytes::new())));
         assert_eq!(take_frame(&mut buffer).unwrap(), None);
         for bit in 32..out.len() * 8 {
-            let mut bad = out.clone();
-            bad[bit / 8] ^= 1 << (bit % 8);
-            let mut buffer = BytesMut::from(&bad[..]);
-            let both = (0..2).try_for_each(|_| take_frame(&mut buffer).map(drop));
+            let mut corrupted = out.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            let mut buffer = BytesMut::from(&corrupted[..]);
+            let result = (0..2).try_for_each(|_| take_frame(&mut buffer).map(drop));
             // The second frame's length may now exceed the available bytes.
-            assert!(both.is_err() || !buffer.is_empty(), "bit {bit}");
+            assert!(result.is_err() || !buffer.is_empty(), "bit {bit}");
         }
     }
 }

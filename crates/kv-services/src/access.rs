@@ -2,7 +2,7 @@
 //! touches is checked where that key is known.
 //!
 //! **Invariants**
-//! - A task without a known caller has no permissions ([`who`] is `Anonymous`).
+//! - A task without a known caller has no permissions ([`current_principal`] is `Anonymous`).
 //! - A write carries the user revision at which it was authorized, and is rejected if its cell has
 //!   since seen a change ([`Command::Checked`]). All cells have seen a change by the time it is
 //!   acknowledged.
@@ -90,7 +90,7 @@ pub fn current_principal() -> Principal {
 }
 
 /// Returns the address of the current task's caller.
-pub fn from() -> Option<IpAddr> {
+pub fn current_address() -> Option<IpAddr> {
     CALLER.try_with(|caller| caller.address).unwrap_or_default()
 }
 
@@ -101,7 +101,7 @@ pub fn run_as_caller<F: Future>(caller: CallerContext, work: F) -> impl Future<O
 
 /// Runs a future as `principal`, keeping the current caller's address.
 pub fn run_as<F: Future>(principal: Principal, work: F) -> impl Future<Output = F::Output> {
-    run_as_caller(CallerContext::new(principal, from()), work)
+    run_as_caller(CallerContext::new(principal, current_address()), work)
 }
 
 /// Runs a synchronous closure on behalf of `caller`.
@@ -135,7 +135,7 @@ fn delegation() -> Option<Arc<Delegation>> {
     with_caller(|caller| caller.delegation.clone())
 }
 
-/// Runs checks whose refusals do not refuse the request, and so are not audited.
+/// Runs checks without auditing their denials, for checks that do not fail the request.
 pub(crate) fn unaudited<T>(checks: impl FnOnce() -> T) -> T {
     CALLER.sync_scope(CallerContext { method: None, ..current_caller() }, checks)
 }
@@ -171,7 +171,7 @@ pub fn authorize_resource(
 /// Audits a denial if the call has a name, and returns the error for the caller.
 fn refuse(
     principal: &Principal,
-    from: Option<IpAddr>,
+    address: Option<IpAddr>,
     method: Option<&str>,
     resource: &[u8],
     denial: DenialReason,
@@ -180,7 +180,7 @@ fn refuse(
     if let Some(method) = method {
         audit::log_denied(
             principal,
-            from,
+            address,
             method,
             resource,
             &format!("{:?}", error.kind()),
@@ -190,14 +190,14 @@ fn refuse(
     error
 }
 
-/// Calls [`authorize_caller`] for the present task's caller.
+/// Calls [`authorize_caller`] for the current task's caller.
 pub fn authorize(users: &AuthStore, action: AuthAction<'_>) -> Result<()> {
     with_caller(|caller| {
         authorize_caller(users, &caller.principal, caller.address, caller.method(), action)
     })
 }
 
-/// Returns whether the present task's caller may perform an action. Audits nothing.
+/// Returns whether the current task's caller may perform an action. Audits nothing.
 pub fn allows(users: &AuthStore, action: AuthAction<'_>, policy: ResourcePolicy) -> bool {
     with_caller(|caller| check_access(users, &caller.principal, action, policy).is_ok())
 }
@@ -269,11 +269,11 @@ impl Keyspace {
     /// WRITE on the whole prefix, or every user could fill the cell's quota. Leases count
     /// against the quota too, and need WRITE on some key of the prefix.
     fn permit_cell(&self, users: &AuthStore, command: &Command) -> Result<()> {
-        if self.has_users() {
+        if self.stores_users() {
             return Ok(());
         }
         let published = self.first_cell().published();
-        // A cell that has left the directory takes no writes.
+        // A cell that was removed from the directory accepts no writes.
         let Some(cell) = published.cells().get(self.handle().cell()) else { return Ok(()) };
         let is_outside = match command {
             Command::Put(put) => !put.key.starts_with(&cell.prefix),
@@ -338,19 +338,20 @@ fn permit_in(users: &AuthStore, range: &KeyRange, permission: KeyPermission) -> 
 pub fn permit_range(users: &AuthStore, request: &RangeRequest) -> Result<()> {
     let range = &request.range;
     permit_in(users, range, KeyPermission::Read)?;
-    // The position of a value among values that the caller has chosen gives it away, bit by bit.
+    // Sorting a secret among values that the caller chose would leak it bit by bit.
     let discloses =
-        names_secret(range) || request.target == SortTarget::Value && covers_secret(range);
+        is_single_secret_key(range) || request.target == SortTarget::Value && covers_secret(range);
     if discloses { permit_secrets(users) } else { Ok(()) }
 }
 
-/// Returns whether the caller gets the values of secrets in this range. With users, that takes root
-/// and the exact key, so that no listing or dump includes them by accident.
+/// Returns whether the caller may see the values of secrets in this range. With authentication
+/// enabled, this requires root and the exact key, so that no listing or dump includes them by
+/// accident.
 pub fn shows_secrets(users: &AuthStore, range: &KeyRange) -> bool {
-    !users.enabled || names_secret(range) && is_root(users)
+    !users.enabled || is_single_secret_key(range) && is_root(users)
 }
 
-fn names_secret(range: &KeyRange) -> bool {
+fn is_single_secret_key(range: &KeyRange) -> bool {
     range.end.is_empty() && is_secret(&range.key)
 }
 
@@ -358,20 +359,20 @@ fn permit_secrets(users: &AuthStore) -> Result<()> {
     authorize(users, AuthAction::Call(RequiredAccess::Root))
 }
 
-fn permit_put(users: &AuthStore, key: &Bytes, reads: bool) -> Result<()> {
+fn permit_put(users: &AuthStore, key: &Bytes, prev_kv: bool) -> Result<()> {
     let range = KeyRange { key: key.clone(), end: Default::default() };
-    permit_delete(users, &range, reads)
+    permit_delete(users, &range, prev_kv)
 }
 
-fn permit_delete(users: &AuthStore, range: &KeyRange, reads: bool) -> Result<()> {
+fn permit_delete(users: &AuthStore, range: &KeyRange, prev_kv: bool) -> Result<()> {
     permit_in(users, range, KeyPermission::Write)?;
-    if reads { permit_in(users, range, KeyPermission::Read) } else { Ok(()) }
+    if prev_kv { permit_in(users, range, KeyPermission::Read) } else { Ok(()) }
 }
 
 /// Checks the caller's permissions for both branches of a transaction.
 pub fn permit_txn(users: &AuthStore, txn: &TxnRequest) -> Result<()> {
     permit_conditions(users, txn)?;
-    // Only at the top level, where `permit_volumes` looks too.
+    // This exemption applies only to the top-level transaction, which `permit_volumes` also checks.
     if users.enabled && crate::workers::is_own_txn(users, txn) {
         return Ok(());
     }
@@ -420,7 +421,6 @@ mod tests {
         let range = KeyRange { key: "k".into(), end: Default::default() };
         assert!(permit_in(&users, &range, KeyPermission::Read).is_err());
         let member = CallerContext::new(Principal::Member, None);
-        run_as_caller_sync(&member, || permit_in(&users, &range, KeyPermission::Read))
-            .expect("run_as_caller_sync succeeds");
+        run_as_caller_sync(&member, || permit_in(&users, &range, KeyPermission::Read)).unwrap();
     }
 }

@@ -1,7 +1,7 @@
 //! The audit log, under the target `synod::audit`: logins, denied requests, and changes to users,
 //! roles, members and cells.
 
-use crate::access::{Principal, current_principal, from};
+use crate::access::{Principal, current_address, current_principal};
 use crate::{Error, Result};
 use std::net::IpAddr;
 use synod_kv_coordination::{DenialReason, JOB_RECORDS, REVOKED_PREFIX, is_record};
@@ -10,40 +10,41 @@ use synod_tls::audit::Entry;
 
 /// Logs a request that failed authentication or authorization. `code` is the gRPC status name.
 pub fn log_rejected(
-    who: &Principal,
+    principal: &Principal,
     address: Option<IpAddr>,
     method: &str,
     key: &[u8],
     code: &str,
 ) {
-    log_denied(who, address, method, key, code, None);
+    log_denied(principal, address, method, key, code, None);
 }
 
-/// Logs a refusal, with the authorizer's reason if it has made the decision.
+/// Logs a denial, with the authorizer's reason if the authorizer made the decision.
 pub(crate) fn log_denied(
-    who: &Principal,
+    principal: &Principal,
     address: Option<IpAddr>,
     method: &str,
     key: &[u8],
     code: &str,
     denial: Option<DenialReason>,
 ) {
-    let (user, key) = (who.user().map(|user| &**user), key.escape_ascii().to_string());
+    let (user, key) = (principal.user().map(|user| &**user), key.escape_ascii().to_string());
     let key = Some(key.as_str()).filter(|key| !key.is_empty());
     let reason = denial.map(|denial| denial.to_string());
-    Entry { user, address, method, key, code }.refused(reason.as_deref());
+    Entry { user, address, method, key, code }.log_refusal(reason.as_deref());
 }
 
 /// Logs a successful login.
 pub(crate) fn log_login(user: &str) {
-    let address = from().map(tracing::field::display);
+    let address = current_address().map(tracing::field::display);
     tracing::info!(target: "synod::audit", event = "logged_in", user, address, "a user logged in");
 }
 
 /// Logs that the caller has begun to save a snapshot.
 pub fn log_snapshot() {
-    let (who, address) = (current_principal(), from().map(tracing::field::display));
-    let user = who.user().map(|user| &**user);
+    let (principal, address) =
+        (current_principal(), current_address().map(tracing::field::display));
+    let user = principal.user().map(|user| &**user);
     tracing::info!(target: "synod::audit", event = "snapshot", user, address, "a snapshot was requested");
 }
 
@@ -61,8 +62,9 @@ pub(crate) fn job_writes(op: &Op) -> Vec<(&'static str, String)> {
 
 /// Logs that the caller has written a job's record. The record may hold secrets and is left out.
 pub(crate) fn log_job_write(method: &str, key: &str) {
-    let (who, address) = (current_principal(), from().map(tracing::field::display));
-    let user = who.user().map(|user| &**user);
+    let (principal, address) =
+        (current_principal(), current_address().map(tracing::field::display));
+    let user = principal.user().map(|user| &**user);
     tracing::info!(target: "synod::audit", event = "job", user, address, method, key, "a job was changed");
 }
 
@@ -81,15 +83,15 @@ fn describe_command(command: &Command) -> Option<(&'static str, String)> {
 }
 
 fn describe_auth_change(change: &AuthChange) -> Option<(&'static str, String)> {
-    let two = |a: &str, b: &str| format!("{a} {b}");
+    let join_args = |a: &str, b: &str| format!("{a} {b}");
     Some(match change {
         AuthChange::Enable(_) => ("AuthEnable", String::new()),
         AuthChange::Disable => ("AuthDisable", String::new()),
         AuthChange::AddUser(name, _) => ("UserAdd", name.clone()),
         AuthChange::DeleteUser(name) => ("UserDelete", name.clone()),
         AuthChange::SetPassword(name, _) => ("UserChangePassword", name.clone()),
-        AuthChange::GrantRole(user, role) => ("UserGrantRole", two(user, role)),
-        AuthChange::RevokeRole(user, role) => ("UserRevokeRole", two(user, role)),
+        AuthChange::GrantRole(user, role) => ("UserGrantRole", join_args(user, role)),
+        AuthChange::RevokeRole(user, role) => ("UserRevokeRole", join_args(user, role)),
         AuthChange::AddRole(role) if is_record(role) => {
             // The record of a deletion is followed by its `UserDelete`.
             ("CertificateRevoke", role.strip_prefix(REVOKED_PREFIX)?.to_owned())
@@ -101,17 +103,18 @@ fn describe_auth_change(change: &AuthChange) -> Option<(&'static str, String)> {
             let permissions = flags
                 .filter(|(_, is_granted)| **is_granted)
                 .map(|(permission, _)| format!("{permission:?}"));
-            let (keys, permissions) = (keys(range), permissions.collect::<Vec<_>>().join("+"));
+            let (keys, permissions) =
+                (format_range(range), permissions.collect::<Vec<_>>().join("+"));
             ("RoleGrantPermission", format!("{role} {permissions} {keys}"))
         }
         AuthChange::RevokePermission(role, range) => {
-            ("RoleRevokePermission", two(role, &keys(range)))
+            ("RoleRevokePermission", join_args(role, &format_range(range)))
         }
         AuthChange::SyncRevision(_) => return None,
     })
 }
 
-fn keys(range: &synod_kv_state::KeyRange) -> String {
+fn format_range(range: &synod_kv_state::KeyRange) -> String {
     let end = if range.end.is_empty() {
         String::new()
     } else {
@@ -133,13 +136,13 @@ pub(crate) fn log_change<T, E: Clone + Into<Error>>(
     key: &str,
     result: &Result<T, E>,
 ) {
-    let (who, address) = (current_principal(), from());
+    let (principal, address) = (current_principal(), current_address());
     let code = match result {
         Ok(_) => "OK".to_owned(),
         Err(reason) => format!("{:?}", reason.clone().into().kind()),
     };
-    let user = who.user().map(|user| &**user);
-    Entry { user, address, method, key: Some(key), code: &code }.changed();
+    let user = principal.user().map(|user| &**user);
+    Entry { user, address, method, key: Some(key), code: &code }.log_change();
 }
 
 #[cfg(test)]

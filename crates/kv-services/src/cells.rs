@@ -159,7 +159,7 @@ pub struct CreateCellRequest {
     pub port_offset: u32,
 }
 
-/// The nodes' free disk space. A node without room for a new cell's journal would stop entirely.
+/// The nodes' free disk space. A node without space for a new cell's journal would stop entirely.
 #[derive(Clone, Default, Debug)]
 pub struct NodeDiskSpace {
     /// The bytes that a new cell needs on each node.
@@ -179,8 +179,8 @@ impl NodeDiskSpace {
         }
         let mib = |bytes: u64| bytes.div_ceil(1 << 20);
         Err(Error::Exhausted(format!(
-            "the cell was not created: it needs {} MiB on each node's disk, and {node} lacks {} \
-             MiB",
+            "the cell was not created: it needs {} MiB on \
+             each node's disk, and {node} is {} MiB short",
             mib(self.needed),
             mib(missing)
         )))
@@ -219,10 +219,10 @@ pub async fn create(
     Ok(created)
 }
 
-fn check_offset(wanted: u32) -> Result<u16> {
-    let small = u16::try_from(wanted).ok().filter(|n| u32::from(*n) <= PORT_OFFSET_MAX);
-    small.ok_or_else(|| {
-        Error::Invalid(format!("port offset {wanted} exceeds the maximum of {PORT_OFFSET_MAX}"))
+fn check_offset(requested: u32) -> Result<u16> {
+    let offset = u16::try_from(requested).ok().filter(|n| u32::from(*n) <= PORT_OFFSET_MAX);
+    offset.ok_or_else(|| {
+        Error::Invalid(format!("port offset {requested} exceeds the maximum of {PORT_OFFSET_MAX}"))
     })
 }
 
@@ -233,8 +233,8 @@ fn check_ports(cell: &Keyspace, name: &str, offset: u16) -> Result<()> {
         return Ok(());
     }
     let published = cell.handle().published();
-    let taken = published.cells().iter().find(|c| c.port_offset == offset && c.name != name);
-    if let Some(other) = taken {
+    let conflict = published.cells().iter().find(|c| c.port_offset == offset && c.name != name);
+    if let Some(other) = conflict {
         return Err(Error::Invalid(format!(
             "cell {} already uses port offset {offset}",
             other.name
@@ -245,10 +245,11 @@ fn check_ports(cell: &Keyspace, name: &str, offset: u16) -> Result<()> {
         Some((host.to_owned(), port.parse::<u32>().ok()?))
     };
     let members = published.members();
-    let of_clients = || members.values().flat_map(|m| m.client_urls.iter().filter_map(endpoint));
-    let of_peers = members.values().flat_map(|m| m.peer_urls.iter().filter_map(endpoint));
-    let used: BTreeSet<(String, u32)> = of_clients().chain(of_peers).collect();
-    let cell_endpoints = of_clients().map(|(host, port)| (host, port + u32::from(offset)));
+    let client_endpoints =
+        || members.values().flat_map(|m| m.client_urls.iter().filter_map(endpoint));
+    let peer_endpoints = members.values().flat_map(|m| m.peer_urls.iter().filter_map(endpoint));
+    let used: BTreeSet<(String, u32)> = client_endpoints().chain(peer_endpoints).collect();
+    let cell_endpoints = client_endpoints().map(|(host, port)| (host, port + u32::from(offset)));
     match { cell_endpoints }
         .find(|endpoint| endpoint.1 > u16::MAX.into() || used.contains(endpoint))
     {
@@ -271,8 +272,8 @@ pub async fn change(
     cell.barrier().await?;
     let directory = cell.handle().published().cells().clone();
     if name == directory.name(FIRST_CELL) {
-        let reason = "the quota and addresses of cell main are node settings (quota-bytes, \
-             listen-client-urls)";
+        let reason = "cell main cannot be changed with this command: its quota and \
+             addresses are node settings (quota-bytes, listen-client-urls)";
         return Err(Error::Invalid(reason.into()));
     }
     check_ports(cell, name, port_offset.unwrap_or(0))?;
@@ -289,9 +290,9 @@ pub async fn change(
 }
 
 fn cell_not_found(directory: &CellDirectory, name: &str) -> Error {
-    let others = directory.iter().map(|cell| &cell.name[..]);
-    let names: Vec<&str> = ["main"].into_iter().chain(others).collect();
-    Error::NotFound(format!("there is no cell {name:?}: there are {}", names.join(", ")))
+    let other_names = directory.iter().map(|cell| &cell.name[..]);
+    let names: Vec<&str> = ["main"].into_iter().chain(other_names).collect();
+    Error::NotFound(format!("cell {name:?} not found; existing cells: {}", names.join(", ")))
 }
 
 /// Returns the number of the cell with this name.
@@ -336,7 +337,9 @@ pub async fn remove(cell: &Keyspace, name: String, with_keys: bool) -> Result<()
     cell.barrier().await?;
     let directory = cell.handle().published().cells().clone();
     if name == directory.name(FIRST_CELL) {
-        return Err(Error::Invalid("cell main cannot be removed: it holds all other keys".into()));
+        return Err(Error::Invalid(
+            "cell main cannot be removed: it holds all keys that belong to no other cell".into(),
+        ));
     }
     let found = directory.iter().find(|cell| cell.name == name);
     // Without a local member the cell cannot be inspected, so only `with_keys` allows removal.
@@ -396,11 +399,11 @@ mod tests {
             let free = free.iter().enumerate().map(|(n, free)| (format!("n{n}"), *free << 20));
             NodeDiskSpace { needed: 48 << 20, free: free.collect() }
                 .check()
-                .map_err(|why| why.to_string())
+                .map_err(|error| error.to_string())
         };
         assert_eq!(check(&[]), Ok(()));
         assert_eq!(check(&[48, 5_000]), Ok(()));
         let refused = check(&[5_000, 18, 47]).expect_err("n1 has too little");
-        assert!(refused.contains("48 MiB") && refused.contains("n1 lacks 30 MiB"), "{refused}");
+        assert!(refused.contains("48 MiB") && refused.contains("n1 is 30 MiB short"), "{refused}");
     }
 }

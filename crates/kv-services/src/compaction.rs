@@ -18,8 +18,8 @@ type RevisionSamples = VecDeque<(Instant, i64)>;
 
 /// A leader job that compacts history older than the retention period or revision count.
 pub struct AutoCompaction {
-    seconds: u64,
-    revisions: u64,
+    retention_seconds: u64,
+    retention_revisions: u64,
     /// Samples by cell. Every member records them, so that a new leader can continue without delay.
     samples: Mutex<BTreeMap<u32, RevisionSamples>>,
 }
@@ -28,13 +28,21 @@ impl AutoCompaction {
     /// Creates the job. 0 disables a criterion. Returns `None` if both are disabled.
     pub fn new(seconds: u64, revisions: u64) -> Option<AutoCompaction> {
         let samples = Mutex::default();
-        (seconds > 0 || revisions > 0).then_some(AutoCompaction { seconds, revisions, samples })
+        (seconds > 0 || revisions > 0).then_some(AutoCompaction {
+            retention_seconds: seconds,
+            retention_revisions: revisions,
+            samples,
+        })
     }
 
     /// Returns the sampling interval: ten per period, so that history is retained for 1 to 1.1
     /// periods.
     fn sample_interval(&self) -> Duration {
-        let seconds = if self.seconds > 0 { self.seconds / 10 } else { REVISION_INTERVAL_S };
+        let seconds = if self.retention_seconds > 0 {
+            self.retention_seconds / 10
+        } else {
+            REVISION_INTERVAL_S
+        };
         Duration::from_secs(seconds.clamp(1, REVISION_INTERVAL_S))
     }
 
@@ -44,9 +52,13 @@ impl AutoCompaction {
 
     /// Returns the newest revision outside the retention period, or 0 if there is none.
     fn expired_revision(&self, cell: u32) -> i64 {
-        let period = Duration::from_secs(self.seconds);
-        let old = |(at, revision): &(Instant, i64)| (at.elapsed() >= period).then_some(*revision);
-        self.samples().get(&cell).and_then(|samples| old(samples.front()?)).unwrap_or_default()
+        let period = Duration::from_secs(self.retention_seconds);
+        let revision_if_expired =
+            |(time, revision): &(Instant, i64)| (time.elapsed() >= period).then_some(*revision);
+        self.samples()
+            .get(&cell)
+            .and_then(|samples| revision_if_expired(samples.front()?))
+            .unwrap_or_default()
     }
 }
 
@@ -59,9 +71,9 @@ impl LeaderJob for AutoCompaction {
             tokio::time::sleep(POLL_INTERVAL).await;
             let published = cell.published();
             let mut target = self.expired_revision(cell.cell());
-            if self.revisions > 0 && last_check.elapsed() >= self.sample_interval() {
+            if self.retention_revisions > 0 && last_check.elapsed() >= self.sample_interval() {
                 last_check = Instant::now();
-                target = target.max(published.revision() - self.revisions as i64);
+                target = target.max(published.revision() - self.retention_revisions as i64);
             }
             if target > published.compacted() {
                 compact(&cell, target).await;
@@ -70,18 +82,18 @@ impl LeaderJob for AutoCompaction {
     }
 
     fn follow(&self, cell: &MemberHandle) {
-        if self.seconds == 0 {
+        if self.retention_seconds == 0 {
             return;
         }
         let mut history = self.samples();
         let samples = history.entry(cell.cell()).or_default();
-        if samples.back().is_some_and(|(at, _)| at.elapsed() < self.sample_interval()) {
+        if samples.back().is_some_and(|(time, _)| time.elapsed() < self.sample_interval()) {
             return;
         }
         samples.push_back((Instant::now(), cell.published().revision()));
         // Among samples outside the retention period, only the newest matters.
-        let period = Duration::from_secs(self.seconds);
-        while samples.get(1).is_some_and(|(at, _)| at.elapsed() >= period) {
+        let period = Duration::from_secs(self.retention_seconds);
+        while samples.get(1).is_some_and(|(time, _)| time.elapsed() >= period) {
             samples.pop_front();
         }
     }

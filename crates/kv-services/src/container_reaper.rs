@@ -1,5 +1,5 @@
-//! The leader job that deletes ZooKeeper container znodes after their last child is gone, and
-//! znodes whose time to live is over.
+//! The leader job that deletes ZooKeeper container znodes after their last child is deleted, and
+//! znodes whose TTL has expired.
 
 use crate::{LeaderJob, unix_ms};
 use bytes::Bytes;
@@ -38,8 +38,9 @@ impl LeaderJob for ContainerReaper {
             let Ok(sweep) = sweep(&published, at_ms) else { continue };
             has_ttl = sweep.has_ttl;
             for batch in sweep.expired.chunks(BATCH_MAX) {
-                let clear = |path: &Bytes| vec![ZnodeOp::DeleteContainer { path: path.clone() }];
-                let requests = batch.iter().map(clear).collect();
+                let delete_ops =
+                    |path: &Bytes| vec![ZnodeOp::DeleteContainer { path: path.clone() }];
+                let requests = batch.iter().map(delete_ops).collect();
                 let command =
                     Command::Znodes(ZnodeWrites { requests, at_ms, ..ZnodeWrites::default() });
                 let command = published.authorize_internal(command).encode();

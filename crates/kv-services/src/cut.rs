@@ -15,9 +15,9 @@ use synod_kv_twophase::{CellMark, ProposalResult, freeze_txn, moving_cell};
 
 /// The number of attempts. All but the first pause writes.
 const ATTEMPTS_MAX: usize = 20;
-/// The time for which clients write freely between two attempts.
+/// The delay between attempts, during which writes are not paused.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How often locking one cell is tried, because new transactions may lock keys first.
+/// Maximum attempts to lock one cell. An attempt fails if a new transaction locks keys first.
 const FREEZE_ATTEMPTS_MAX: usize = 16;
 
 /// The state of each cell, by the cell's number.
@@ -59,15 +59,15 @@ async fn try_pin(first: &Keyspace, pause_writes: bool) -> Result<Option<CellStat
     }
     let random = || getrandom::u64().map_err(|e| Error::Internal(e.to_string()));
     let id = TxnId((u128::from(random()?) << 64) | u128::from(random()?));
-    // Transactions are decided in their lowest cell, so locking upwards stops them. The last cell
-    // is the one that may move.
+    // Transactions are decided in their lowest-numbered cell, so locking cells in ascending order
+    // stops them. The last cell stays unlocked, and is the only one that may change.
     let frozen = if pause_writes { &handles[..handles.len() - 1] } else { &handles[..0] };
     for handle in frozen {
         freeze(handle, id).await;
     }
     let samples = sample_three_times(&handles).await;
     // If this fails, or the node dies, transaction recovery releases the locks.
-    let release = Command::TwoPhase(TwoPhaseStep::Finish { id, done: None });
+    let release = Command::TwoPhase(TwoPhaseStep::Finish { id, committed_branch: None });
     let releases: Vec<_> = frozen.iter().map(|handle| propose(handle, &release)).collect();
     join_all(releases).await;
     let samples = samples?;
@@ -106,7 +106,7 @@ async fn sample_three_times(handles: &[MemberHandle]) -> Result<[CellStates; 3]>
 
 fn choose([first, mut second, mut third]: [CellStates; 3]) -> Result<Option<CellStates>> {
     let mark = |state: &PublishedState<HostView>| -> Result<CellMark> {
-        Ok(CellMark { revision: state.revision(), decisions: state.decided()? })
+        Ok(CellMark { revision: state.revision(), decisions: state.decisions()? })
     };
     let mut marks = BTreeMap::new();
     for (cell, state) in &first {

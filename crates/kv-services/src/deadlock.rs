@@ -43,14 +43,14 @@ pub fn find_local(handle: &MemberHandle) -> Result<Vec<DeadlockEdge>> {
     let published = handle.published();
     let session_range = prefix_range(SESSIONS.as_bytes());
     let mut names = BTreeMap::new();
-    let mut waits: BTreeMap<i64, Vec<WaitEdge>> = BTreeMap::new();
-    let mut held: BTreeMap<Bytes, Vec<i64>> = BTreeMap::new();
+    let mut wait_graph: BTreeMap<i64, Vec<WaitEdge>> = BTreeMap::new();
+    let mut holders_by_lock: BTreeMap<Bytes, Vec<i64>> = BTreeMap::new();
     for kv in published.page(&session_range, SESSIONS_MAX, SESSIONS_BYTES_MAX)? {
         let session = kv.lease;
         let record = SessionRecord::decode(&kv.value).filter(|_| kv.key == session_key(session));
         let (Some(record), Some(lease)) = (record, published.lease(session)?) else { continue };
-        if let Ok(outer) = i64::from_str_radix(&record.within, 16) {
-            waits.entry(outer).or_default().push((session, None));
+        if let Ok(outer) = i64::from_str_radix(&record.parent, 16) {
+            wait_graph.entry(outer).or_default().push((session, None));
         }
         names.insert(session, record.name);
         let suffix = format!("/{session:x}");
@@ -60,13 +60,13 @@ pub fn find_local(handle: &MemberHandle) -> Result<Vec<DeadlockEdge>> {
                 continue;
             };
             let lock = key.slice_ref(lock);
-            if !held.contains_key(&lock) {
-                held.insert(lock.clone(), holder_sessions(&published, &lock)?);
+            if !holders_by_lock.contains_key(&lock) {
+                holders_by_lock.insert(lock.clone(), holder_sessions(&published, &lock)?);
             }
-            let holders = &held[&lock];
+            let holders = &holders_by_lock[&lock];
             if !holders.contains(&session) {
                 let wait = |holder: &i64| (*holder, Some(lock.clone()));
-                waits.entry(session).or_default().extend(holders.iter().map(wait));
+                wait_graph.entry(session).or_default().extend(holders.iter().map(wait));
             }
         }
     }
@@ -74,8 +74,8 @@ pub fn find_local(handle: &MemberHandle) -> Result<Vec<DeadlockEdge>> {
         Some(name) if !name.is_empty() => name.clone(),
         _ => format!("session {session:x}"),
     };
-    let waits = find_cycle(&waits).into_iter();
-    Ok(waits
+    let cycle = find_cycle(&wait_graph).into_iter();
+    Ok(cycle
         .map(|(waiter, (awaited, lock))| DeadlockEdge {
             waiter: name(waiter),
             lock,

@@ -41,10 +41,10 @@ impl Delegation {
     fn missing_permission(&self, range: &KeyRange, permission: KeyPermission) -> Error {
         let permission = if permission == KeyPermission::Read { "READ" } else { "WRITE" };
         let keys = String::from_utf8_lossy(&range.key);
-        let below = if range.end.is_empty() { "" } else { " and all below" };
+        let suffix = if range.end.is_empty() { "" } else { " and all keys below it" };
         let user = &self.user;
         Error::MissingPermission(format!(
-            "user {user:?} needs a role with {permission} on {keys:?}{below}"
+            "user {user:?} needs a role with {permission} on {keys:?}{suffix}"
         ))
     }
 }

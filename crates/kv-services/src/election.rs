@@ -196,12 +196,10 @@ pub fn observe(
     name: Bytes,
 ) -> Result<ResponseReceiver<(ElectionState, ResponseMeta)>> {
     check_name(cell, &name)?;
-    let needs = read_permissions(&name);
-    Ok(cell.delegate_stream(
-        needs,
-        0,
-        |cell, tx| async move { stream_changes(&cell, &name, &tx).await },
-    ))
+    let permissions = read_permissions(&name);
+    Ok(cell.delegate_stream(permissions, 0, |cell, tx| async move {
+        stream_changes(&cell, &name, &tx).await
+    }))
 }
 
 async fn stream_changes(
@@ -221,13 +219,13 @@ async fn stream_changes(
             owner: c.claim.owner.clone(),
             since_ms: c.claim.held_ms,
         });
-        let seen = ElectionState { leader, candidates: election.candidates };
-        if last_sent.as_ref() != Some(&seen) {
+        let state = ElectionState { leader, candidates: election.candidates };
+        if last_sent.as_ref() != Some(&state) {
             let meta = cell.response_meta(election.revision, cell.handle().term());
-            if tx.send(Ok((seen.clone(), meta))).await.is_err() {
+            if tx.send(Ok((state.clone(), meta))).await.is_err() {
                 return Ok(());
             }
-            last_sent = Some(seen);
+            last_sent = Some(state);
         }
         tokio::select! {
             result = wait_for_change(cell, name, election.revision) => result?,

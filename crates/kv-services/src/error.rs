@@ -321,24 +321,24 @@ fn cells_status(reason: CellsError) -> ErrorStatus {
     match reason {
         CellsError::BadName => synod_status(
             ErrorCode::InvalidArgument,
-            "a cell name must be unused and have at most 64 characters of a-z, 0-9 and -",
+            "the cell name is invalid or already in use: use at most 64 characters of a-z, 0-9 and -",
         ),
         CellsError::BadPrefix => synod_status(
             ErrorCode::InvalidArgument,
             "a cell prefix must have 1 to 1024 bytes and must not overlap synod/",
         ),
         CellsError::PrefixTaken => {
-            synod_status(ErrorCode::InvalidArgument, "the prefix overlaps that of another cell")
+            synod_status(ErrorCode::InvalidArgument, "the prefix overlaps another cell's prefix")
         }
         CellsError::PrefixInUse => synod_status(
             ErrorCode::FailedPrecondition,
             "cell main has keys with this prefix: a new cell needs an unused prefix",
         ),
         CellsError::TooMany => {
-            let reason = format!("the limit of {CELLS_MAX} cells besides main is reached");
+            let reason = format!("the limit of {CELLS_MAX} cells besides main has been reached");
             synod_status(ErrorCode::ResourceExhausted, reason)
         }
-        CellsError::NotFound => synod_status(ErrorCode::NotFound, "there is no cell of this name"),
+        CellsError::NotFound => synod_status(ErrorCode::NotFound, "cell not found"),
     }
 }
 

@@ -42,11 +42,11 @@ fn write_permissions(key: &Bytes) -> RequiredPermissions {
 /// Like [`Keyspace::delegate`], but reports denials with etcd's exact message.
 async fn delegate<T>(
     cell: &Keyspace,
-    needs: RequiredPermissions,
+    required: RequiredPermissions,
     lease: i64,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    let done = cell.delegate(needs, lease, work).await;
+    let done = cell.delegate(required, lease, work).await;
     done.map_err(|e| if e.kind() == ErrorCode::PermissionDenied { Error::Denied } else { e })
 }
 
@@ -119,8 +119,8 @@ pub async fn proclaim(cell: &Keyspace, leader: &LeaderKey, value: Bytes) -> Resu
 async fn set_value(cell: &Keyspace, leader: &LeaderKey, value: Bytes) -> Result<ResponseMeta> {
     let LeaderKey { key, revision, lease } = leader;
     check_not_reserved(key)?;
-    let leads = vec![compare_eq(key.clone(), CompareTarget::Create(*revision))];
-    let set = change_if(leads, vec![put(key.clone(), value, *lease)]);
+    let leader_guard = vec![compare_eq(key.clone(), CompareTarget::Create(*revision))];
+    let set = change_if(leader_guard, vec![put(key.clone(), value, *lease)]);
     let (result, meta) = cell.commit_txn(set).await?;
     if result.succeeded { Ok(meta) } else { Err(NOT_LEADER) }
 }
@@ -128,13 +128,13 @@ async fn set_value(cell: &Keyspace, leader: &LeaderKey, value: Bytes) -> Result<
 /// Resigns leadership, if this key still holds it.
 pub async fn resign(cell: &Keyspace, leader: &LeaderKey) -> Result<ResponseMeta> {
     check_not_reserved(&leader.key)?;
-    let leads = vec![compare_eq(leader.key.clone(), CompareTarget::Create(leader.revision))];
-    let txn = change_if(leads, vec![delete(single_key(leader.key.clone()))]);
+    let leader_guard = vec![compare_eq(leader.key.clone(), CompareTarget::Create(leader.revision))];
+    let txn = change_if(leader_guard, vec![delete(single_key(leader.key.clone()))]);
     let (_, meta) = delegate(cell, write_permissions(&leader.key), 0, cell.commit_txn(txn)).await?;
     Ok(meta)
 }
 
-/// Returns the leader's pair.
+/// Returns the leader's key-value pair.
 pub async fn leader(cell: &Keyspace, name: &[u8]) -> Result<(KeyValue, ResponseMeta)> {
     let (head, meta) = delegate(cell, read_permissions(name), 0, head(cell, name)).await?;
     Ok((head.ok_or(NO_LEADER)?, meta))
@@ -149,14 +149,12 @@ async fn head(cell: &Keyspace, name: &[u8]) -> Result<(Option<KeyValue>, Respons
     Ok((first, cell.response_meta(revision, cell.handle().term())))
 }
 
-/// Streams the leader's pair, initially and after each change.
+/// Streams the leader's key-value pair, initially and after each change.
 pub fn observe(cell: &Keyspace, name: Bytes) -> ResponseReceiver<(KeyValue, ResponseMeta)> {
-    let needs = read_permissions(&name);
-    cell.delegate_stream(
-        needs,
-        0,
-        |cell, tx| async move { stream_leaders(&cell, &name, &tx).await },
-    )
+    let permissions = read_permissions(&name);
+    cell.delegate_stream(permissions, 0, |cell, tx| async move {
+        stream_leaders(&cell, &name, &tx).await
+    })
 }
 
 async fn stream_leaders(
@@ -164,11 +162,11 @@ async fn stream_leaders(
     name: &[u8],
     tx: &Sender<Result<(KeyValue, ResponseMeta)>>,
 ) -> Result<()> {
-    let mut last = 0;
+    let mut last_revision = 0;
     loop {
         let (head, meta) = head(cell, name).await?;
-        if let Some(kv) = head.filter(|kv| kv.mod_revision != last) {
-            last = kv.mod_revision;
+        if let Some(kv) = head.filter(|kv| kv.mod_revision != last_revision) {
+            last_revision = kv.mod_revision;
             if tx.send(Ok((kv, meta))).await.is_err() {
                 return Ok(());
             }

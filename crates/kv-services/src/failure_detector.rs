@@ -28,8 +28,8 @@ const REREAD_INTERVAL: Duration = Duration::from_millis(300);
 /// The failure detector's metrics.
 #[derive(Default)]
 pub struct SilenceMetrics {
-    /// Instances that this member currently suspects as leader.
-    pub silent: Gauge,
+    /// Instances that this member, as the leader, currently suspects.
+    pub suspected: Gauge,
     /// The number of times that an instance became suspected.
     pub suspicions: Counter,
 }
@@ -100,14 +100,14 @@ impl InstanceMonitor {
             return;
         }
         let published = handle.published();
-        let fresh = |(at, revision): &(Instant, i64)| {
-            *revision == published.revision() || at.elapsed() < REREAD_INTERVAL
+        let fresh = |(read_at, revision): &(Instant, i64)| {
+            *revision == published.revision() || read_at.elapsed() < REREAD_INTERVAL
         };
         if !self.last_read.as_ref().is_some_and(fresh) {
             self.reload(&published);
         }
         self.check_heartbeats(&published);
-        self.metrics.silent.set(self.suspected.len() as i64);
+        self.metrics.suspected.set(self.suspected.len() as i64);
         for command in self.commands() {
             // The next poll rereads the marks, and retries whatever failed.
             self.last_read = None;
@@ -124,8 +124,8 @@ impl InstanceMonitor {
     }
 
     fn reload(&mut self, published: &PublishedState<HostView>) {
-        let Some(found) = pairs(published, SERVICES) else { return };
-        let Some(markers) = pairs(published, SILENCES) else { return };
+        let Some(found) = read_prefix(published, SERVICES) else { return };
+        let Some(markers) = read_prefix(published, SILENCES) else { return };
         let is_instance =
             |kv: &KeyValue| kv.lease != 0 && InstanceRecord::decode(&kv.value).is_some();
         self.instances = found
@@ -149,8 +149,8 @@ impl InstanceMonitor {
             match self.expiries.insert(instance.lease, ends) {
                 None => {
                     // Until the interval is known, assume half the TTL, as clients use by default.
-                    let first = (ttl_s.max(1) as u64).saturating_mul(500);
-                    self.heartbeats.track(instance.lease as u64, first, now);
+                    let initial_interval_ms = (ttl_s.max(1) as u64).saturating_mul(500);
+                    self.heartbeats.track(instance.lease as u64, initial_interval_ms, now);
                 }
                 Some(before) if before != ends => {
                     self.renewed.insert(instance.lease);
@@ -170,7 +170,7 @@ impl InstanceMonitor {
                             silence_ms = suspicion.silence_ms,
                             usual_ms = suspicion.mean_interval_ms,
                             phi = suspicion.phi,
-                            "an instance is suspected to have failed: its agent is silent"
+                            "an instance is suspected to have failed: its agent has stopped sending heartbeats"
                         );
                     }
                 }
@@ -203,7 +203,7 @@ impl InstanceMonitor {
                 let suspicion =
                     self.heartbeats.suspicion(instance.lease as u64, now).unwrap_or_default();
                 let reason = format!(
-                    "its agent has been silent for {} ms, usually {} ms (phi {:.1})",
+                    "no heartbeat from its agent for {} ms; the usual interval is {} ms (phi {:.1})",
                     suspicion.silence_ms, suspicion.mean_interval_ms, suspicion.phi
                 );
                 let (value, lease) = (Bytes::from(reason), instance.lease);
@@ -224,12 +224,12 @@ impl InstanceMonitor {
 impl Drop for InstanceMonitor {
     fn drop(&mut self) {
         // Another leader takes over the monitoring.
-        self.metrics.silent.set(0);
+        self.metrics.suspected.set(0);
     }
 }
 
 /// Returns all pairs under a prefix, or `None` if the read fails.
-fn pairs(published: &PublishedState<HostView>, prefix: &str) -> Option<Vec<KeyValue>> {
+fn read_prefix(published: &PublishedState<HostView>, prefix: &str) -> Option<Vec<KeyValue>> {
     let range = prefix_range(prefix.as_bytes());
     let found = published.range(&RangeRequest { range, ..RangeRequest::default() });
     Some(found.ok()?.ok()?.kvs)

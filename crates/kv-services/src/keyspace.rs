@@ -58,7 +58,7 @@ struct Inner {
     first: MemberHandle,
     request_bytes_max: usize,
     /// The other cells, created on first use.
-    others: RwLock<BTreeMap<u32, Keyspace>>,
+    other_cells: RwLock<BTreeMap<u32, Keyspace>>,
     waiters: Arc<Waiters>,
     renewals: RenewalBatcher,
     queue_reads: QueueReads,
@@ -112,7 +112,7 @@ impl Keyspace {
             handle,
             first,
             request_bytes_max,
-            others: RwLock::default(),
+            other_cells: RwLock::default(),
             waiters,
             renewals: RenewalBatcher::default(),
             queue_reads: QueueReads::default(),
@@ -138,11 +138,11 @@ impl Keyspace {
     /// Returns the keyspace of another cell that has a member on this node.
     pub fn for_cell(&self, number: u32) -> Result<Keyspace> {
         let handle = self.handle_of(number)?;
-        let others = self.0.others.read().unwrap_or_else(|e| e.into_inner());
-        if let Some(cell) = others.get(&number) {
+        let other_cells = self.0.other_cells.read().unwrap_or_else(|e| e.into_inner());
+        if let Some(cell) = other_cells.get(&number) {
             return Ok(cell.clone());
         }
-        drop(others);
+        drop(other_cells);
         let shared = Shared {
             first: self.0.first.clone(),
             silences: self.0.silences.clone(),
@@ -152,10 +152,10 @@ impl Keyspace {
             rare_writes: self.0.rare_writes.clone(),
         };
         let cell = Keyspace::from_shared(handle, self.0.request_bytes_max, shared, JoinSet::new());
-        let mut others = self.0.others.write().unwrap_or_else(|e| e.into_inner());
+        let mut other_cells = self.0.other_cells.write().unwrap_or_else(|e| e.into_inner());
         // Drop the keyspaces of removed cells.
-        others.retain(|number, _| self.0.handle.for_cell(*number).is_some());
-        Ok(others.entry(number).or_insert(cell).clone())
+        other_cells.retain(|number, _| self.0.handle.for_cell(*number).is_some());
+        Ok(other_cells.entry(number).or_insert(cell).clone())
     }
 
     /// Returns this node's member of the cell.
@@ -173,7 +173,8 @@ impl Keyspace {
         &self.0.rare_writes
     }
 
-    /// Sets the function that finds what a worker may use in this cell. Only the first call counts.
+    /// Sets the function that determines what a worker may use in this cell. Only the first call
+    /// has an effect.
     pub fn set_worker_scope(&self, scope: WorkerScope) {
         let _ = self.0.worker_scope.set(scope);
     }
@@ -193,14 +194,14 @@ impl Keyspace {
     }
 
     /// Returns whether this cell stores the users.
-    pub(crate) fn has_users(&self) -> bool {
+    pub(crate) fn stores_users(&self) -> bool {
         self.0.handle.cell() == FIRST_CELL
     }
 
     /// Waits until this node's users have caught up with the user revision that this cell has seen.
     pub(crate) async fn sync_users(&self) -> Result<()> {
         let seen_revision = || self.0.handle.published().users().revision;
-        if self.has_users() || seen_revision() <= self.users().revision {
+        if self.stores_users() || seen_revision() <= self.users().revision {
             return Ok(());
         }
         Ok(self.0.first.barrier().await?)
@@ -239,7 +240,7 @@ impl Keyspace {
         &self.0.files
     }
 
-    /// Returns the metrics of silent instances.
+    /// Returns the failure detector's metrics.
     pub fn silence_metrics(&self) -> &SilenceMetrics {
         &self.0.silences
     }
@@ -351,9 +352,9 @@ async fn follow_changes(first: MemberHandle, changes: watch::Sender<u64>) {
     let mut last_sample = sample();
     while !changes.is_closed() {
         tokio::time::sleep(CHANGE_POLL_INTERVAL).await;
-        let now = sample();
-        if now != last_sample {
-            last_sample = now;
+        let current = sample();
+        if current != last_sample {
+            last_sample = current;
             changes.send_modify(|count| *count += 1);
         }
     }
@@ -361,13 +362,13 @@ async fn follow_changes(first: MemberHandle, changes: watch::Sender<u64>) {
 
 /// Polls the term and leader ID (0 if unknown) until all receivers are dropped.
 fn follow_leader(handle: MemberHandle) -> watch::Receiver<(u64, u64)> {
-    let now = move || (handle.term(), handle.leader().map_or(0, |l| l.0));
-    let (tx, rx) = watch::channel(now());
+    let sample = move || (handle.term(), handle.leader().map_or(0, |l| l.0));
+    let (tx, rx) = watch::channel(sample());
     tokio::spawn(async move {
         while !tx.is_closed() {
             tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-            let seen = now();
-            tx.send_if_modified(|known| std::mem::replace(known, seen) != seen);
+            let current = sample();
+            tx.send_if_modified(|known| std::mem::replace(known, current) != current);
         }
     });
     rx

@@ -40,31 +40,31 @@ pub struct LeaderJobMetrics {
 /// All leader jobs of a node.
 pub struct LeaderJobs {
     first: MemberHandle,
-    counts: Mutex<BTreeMap<&'static str, Arc<LeaderJobMetrics>>>,
+    metrics: Mutex<BTreeMap<&'static str, Arc<LeaderJobMetrics>>>,
     tasks: Mutex<JoinSet<()>>,
 }
 
 impl LeaderJobs {
     pub(crate) fn new(first: MemberHandle) -> LeaderJobs {
-        LeaderJobs { first, counts: Mutex::default(), tasks: Mutex::default() }
+        LeaderJobs { first, metrics: Mutex::default(), tasks: Mutex::default() }
     }
 
     /// Registers a job for every cell that this node leads. Call it within a runtime.
     pub fn add<J: LeaderJob>(&self, job: J) {
-        let counts = Arc::<LeaderJobMetrics>::default();
-        let mut job_counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        job_counts.insert(J::NAME, counts.clone());
+        let metrics = Arc::<LeaderJobMetrics>::default();
+        let mut metrics_by_job = self.metrics.lock().unwrap_or_else(PoisonError::into_inner);
+        metrics_by_job.insert(J::NAME, metrics.clone());
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        tasks.spawn(supervise(self.first.clone(), Arc::new(job), counts));
+        tasks.spawn(supervise(self.first.clone(), Arc::new(job), metrics));
     }
 
     /// Returns each job's metrics, by name.
-    pub fn counts(&self) -> BTreeMap<&'static str, Arc<LeaderJobMetrics>> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn metrics(&self) -> BTreeMap<&'static str, Arc<LeaderJobMetrics>> {
+        self.metrics.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-async fn supervise<J: LeaderJob>(first: MemberHandle, job: Arc<J>, counts: Arc<LeaderJobMetrics>) {
+async fn supervise<J: LeaderJob>(first: MemberHandle, job: Arc<J>, metrics: Arc<LeaderJobMetrics>) {
     // By cell: the term in which this member leads, and the running job.
     let mut running: BTreeMap<u32, (u64, AbortOnDrop)> = BTreeMap::new();
     loop {
@@ -76,12 +76,12 @@ async fn supervise<J: LeaderJob>(first: MemberHandle, job: Arc<J>, counts: Arc<L
         for cell in cells {
             job.follow(&cell);
             if cell.is_leader() && !running.contains_key(&cell.cell()) {
-                counts.starts.inc();
+                metrics.starts.inc();
                 let (number, ballot) = (cell.cell(), cell.term());
                 running.insert(number, (ballot, AbortOnDrop(tokio::spawn(job.clone().lead(cell)))));
             }
         }
-        counts.running.set(running.len() as i64);
+        metrics.running.set(running.len() as i64);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -76,7 +76,7 @@ pub struct GrantedLease {
     /// The TTL in seconds.
     pub ttl_s: i64,
     /// The response header.
-    pub at: ResponseMeta,
+    pub meta: ResponseMeta,
 }
 
 /// Grants a lease with this ID, or with a random ID for 0.
@@ -85,11 +85,11 @@ pub async fn grant(cell: &Keyspace, id: i64, ttl_s: i64) -> Result<GrantedLease>
         return Err(StateError::LeaseTtlTooLarge.into());
     }
     loop {
-        let number = if id == 0 { random_id()? } else { id };
-        let command = Command::LeaseGrant { id: number, ttl: ttl_s, clock: 0 };
+        let lease_id = if id == 0 { random_id()? } else { id };
+        let command = Command::LeaseGrant { id: lease_id, ttl: ttl_s, clock: 0 };
         match cell.commit(&command).await {
-            Ok((Outcome::LeaseGranted(ttl_s), at)) => {
-                return Ok(GrantedLease { id: number, ttl_s, at });
+            Ok((Outcome::LeaseGranted(ttl_s), meta)) => {
+                return Ok(GrantedLease { id: lease_id, ttl_s, meta });
             }
             Ok((other, _)) => return Err(Error::unexpected(&other)),
             // The random ID was taken, so pick another.
@@ -120,7 +120,7 @@ pub(crate) async fn renew_together<const N: usize>(
     ids.iter().try_for_each(|id| cell.permit_lease(*id, KeyPermission::Write))?;
     let deadline = Instant::now() + max_delay;
     let mut replies = Vec::with_capacity(N);
-    let begin = {
+    let should_start = {
         let mut pending = cell.renewals().lock();
         for id in ids {
             let (tx, rx) = oneshot::channel();
@@ -133,7 +133,7 @@ pub(crate) async fn renew_together<const N: usize>(
         }
         !std::mem::replace(&mut pending.running, true)
     };
-    if begin {
+    if should_start {
         let cell = cell.clone();
         // Run as the member, since each renewal was already authorized.
         spawn_as_member(async move { renew_all(&cell).await });
@@ -157,7 +157,7 @@ async fn renew_all(cell: &Keyspace) {
                 // The results follow the order of the sorted IDs.
                 Ok((Outcome::LeaseRenewed(ttls), _)) => {
                     let found = ttls.binary_search_by_key(&id, |(id, _)| *id);
-                    Ok(found.map_or(0, |at| ttls[at].1))
+                    Ok(found.map_or(0, |index| ttls[index].1))
                 }
                 Ok((other, _)) => Err(Error::unexpected(other)),
                 Err(e) => Err(e.clone()),
@@ -208,7 +208,7 @@ pub async fn list(cell: &Keyspace) -> Result<(Vec<i64>, ResponseMeta)> {
         match unaudited(|| cell.permit_lease(id, KeyPermission::Read)) {
             Ok(()) => ids.push(id),
             Err(_) if crate::session::local_record(cell, id)?.is_some() => {}
-            // This one refuses the request, so it is audited.
+            // This denial fails the request, so repeat the check with auditing.
             Err(_) => cell.permit_lease(id, KeyPermission::Read)?,
         }
     }

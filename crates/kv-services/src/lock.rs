@@ -52,7 +52,7 @@ pub(crate) fn check_not_reserved(name: &[u8]) -> Result<()> {
 
 pub(crate) fn check_session(session: i64) -> Result<()> {
     match session {
-        ..=0 => Err(Error::Invalid("a session is needed: create one with Session/Open".into())),
+        ..=0 => Err(Error::Invalid("a session is required: create one with Session/Open".into())),
         _ => Ok(()),
     }
 }
@@ -104,7 +104,7 @@ pub struct AcquiredLock {
     /// The holder's key in the queue.
     pub key: Bytes,
     /// The response header.
-    pub at: ResponseMeta,
+    pub meta: ResponseMeta,
 }
 
 impl AcquiredLock {
@@ -112,13 +112,13 @@ impl AcquiredLock {
     pub(crate) fn from_ticket(cell: &Keyspace, ticket: QueueTicket) -> AcquiredLock {
         AcquiredLock {
             sequencer: ticket.acquisition.sequencer(),
-            at: cell.current_meta(),
+            meta: cell.current_meta(),
             key: ticket.keep(),
         }
     }
 }
 
-/// Acquires a lock for a session of the caller's.
+/// Acquires a lock for one of the caller's sessions.
 pub async fn acquire(cell: &Keyspace, r: AcquireRequest) -> Result<AcquiredLock> {
     let (needs, session) = (acquire_permissions(&r.name), r.session);
     cell.delegate(needs, session, acquire_inner(cell, r)).await
@@ -218,11 +218,11 @@ pub async fn release(cell: &Keyspace, s: &Sequencer) -> Result<ResponseMeta> {
     cell.delegate(acquire_permissions(&s.name), s.session, release_entry(cell, s, leave)).await
 }
 
-/// Releases a sequencer's queue entry with the transaction that `by` builds.
+/// Releases a sequencer's queue entry with the transaction that `build_txn` builds.
 pub(crate) async fn release_entry(
     cell: &Keyspace,
     s: &Sequencer,
-    by: fn(&QueueEntry, i64) -> TxnRequest,
+    build_txn: fn(&QueueEntry, i64) -> TxnRequest,
 ) -> Result<ResponseMeta> {
     let record = session::lookup(cell, s.session).await;
     let guard = match record {
@@ -234,7 +234,7 @@ pub(crate) async fn release_entry(
     // Treat it as a candidate's entry, so that any separate claim is deleted too.
     let value = Some(Bytes::new());
     let entry = QueueEntry { name, session: s.session, guard, claim, value };
-    let (left, meta) = cell.commit_txn(by(&entry, s.token)).await?;
+    let (left, meta) = cell.commit_txn(build_txn(&entry, s.token)).await?;
     if left.succeeded { Ok(meta) } else { Err(Error::StaleSequencer(s.clone())) }
 }
 
@@ -271,11 +271,11 @@ pub(crate) async fn read_claim(
     let is_own = |kv: &KeyValue| kv.create_revision == s.token && kv.lease == s.session;
     let Some(kv) = found.filter(is_own) else { return Ok((None, meta)) };
     let claim = LockClaim::decode(&kv.value);
-    let guards = claim.guards().is_some();
+    let is_guard = claim.guards().is_some();
     let mut queue = [Contender { kv, claim }];
     read_claims(cell, &s.name, &mut queue).await?;
     let [Contender { claim, .. }] = queue;
-    Ok(((!guards).then_some(claim), meta))
+    Ok(((!is_guard).then_some(claim), meta))
 }
 
 /// Loads candidates' claims, which are stored separately because their queue keys hold values.
@@ -304,7 +304,7 @@ pub struct LockDescription {
     /// The guards that enforce the lock-delay of lost sessions.
     pub delays: Vec<Contender>,
     /// The response header.
-    pub at: ResponseMeta,
+    pub meta: ResponseMeta,
 }
 
 /// Returns a lock's holders and waiters.
@@ -318,14 +318,15 @@ async fn describe_inner(cell: &Keyspace, name: &[u8]) -> Result<LockDescription>
     let (queue, revision) = read(cell, name).await?;
     let mut queue = Arc::unwrap_or_clone(queue);
     read_claims(cell, name, &mut queue).await?;
-    let held: Vec<i64> = holders(&queue).map(|c| c.kv.create_revision).collect();
-    let waits =
-        |c: &&Contender| c.claim.guards().is_none() && !held.contains(&c.kv.create_revision);
+    let holder_tokens: Vec<i64> = holders(&queue).map(|c| c.kv.create_revision).collect();
+    let is_waiting = |c: &&Contender| {
+        c.claim.guards().is_none() && !holder_tokens.contains(&c.kv.create_revision)
+    };
     Ok(LockDescription {
         holders: holders(&queue).cloned().collect(),
-        waiters: queue.iter().filter(waits).cloned().collect(),
+        waiters: queue.iter().filter(is_waiting).cloned().collect(),
         delays: delaying_guards(&queue).cloned().collect(),
-        at: cell.response_meta(revision, cell.handle().term()),
+        meta: cell.response_meta(revision, cell.handle().term()),
     })
 }
 

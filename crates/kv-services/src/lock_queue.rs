@@ -17,7 +17,7 @@ use synod_kv_state::{KeyRange, TxnRequest};
 pub(crate) struct QueueTicket {
     cell: Keyspace,
     pub acquisition: Acquisition,
-    /// Renews a lease that the call itself made, until the call ends.
+    /// The task that renews a lease created by this call, until the call ends.
     pub own_lease: Option<AbortOnDrop>,
 }
 
@@ -48,14 +48,14 @@ impl QueueTicket {
         running.await.map_err(|_| STOPPED)?
     }
 
-    /// Waits until the lock is held or a transaction must run. Without `waits`, returns as soon as
-    /// the entry is blocked. Older entries can only disappear, so local state suffices once it
-    /// includes this entry.
-    pub async fn wait_turn(&mut self, waits: bool) -> Result<()> {
+    /// Waits until the lock is held or a transaction must run. Without `should_wait`, returns as
+    /// soon as the entry is blocked. Older entries can only disappear, so local state suffices once
+    /// it includes this entry.
+    pub async fn wait_turn(&mut self, should_wait: bool) -> Result<()> {
         loop {
             let (cell, name) = (&self.cell, &self.acquisition.entry.name);
             match &self.acquisition.step {
-                AcquireStep::Wait(..) if !waits => return Ok(()),
+                AcquireStep::Wait(..) if !should_wait => return Ok(()),
                 AcquireStep::Wait(Some(ahead), revision) => {
                     self.wait_for_deletion(ahead, *revision).await?
                 }
@@ -86,14 +86,14 @@ impl QueueTicket {
     }
 
     /// Waits until the predecessor or this entry is gone, without rereading the whole queue.
-    async fn wait_for_deletion(&self, ahead: &Bytes, mut revision: i64) -> Result<()> {
+    async fn wait_for_deletion(&self, predecessor: &Bytes, mut revision: i64) -> Result<()> {
         let (range, token) =
-            (KeyRange { key: ahead.clone(), end: Bytes::new() }, self.acquisition.token);
+            (KeyRange { key: predecessor.clone(), end: Bytes::new() }, self.acquisition.token);
         loop {
             self.cell.wait_for_change_or_sync(range.clone(), revision + 1, true).await?;
-            let (found, meta) = self.cell.read_one(ahead.clone()).await?;
-            let (own, _) = self.cell.read_one(self.acquisition.entry.key()).await?;
-            let is_queued = own.is_some_and(|kv| kv.create_revision == token);
+            let (found, meta) = self.cell.read_one(predecessor.clone()).await?;
+            let (own_entry, _) = self.cell.read_one(self.acquisition.entry.key()).await?;
+            let is_queued = own_entry.is_some_and(|kv| kv.create_revision == token);
             if !is_ahead(found.as_ref(), token) || !is_queued {
                 return Ok(());
             }

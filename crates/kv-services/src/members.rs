@@ -166,12 +166,12 @@ fn check_urls(cell: &Keyspace, urls: &[String], except: Option<NodeId>) -> Resul
         return Err(BAD_URLS);
     }
     let published = cell.handle().published();
-    let taken = published
+    let is_taken = published
         .members()
         .values()
         .filter(|m| Some(m.id) != except)
         .any(|m| m.peer_urls.iter().any(|u| urls.contains(u)));
-    if taken { Err(URLS_EXIST) } else { Ok(()) }
+    if is_taken { Err(URLS_EXIST) } else { Ok(()) }
 }
 
 /// Checks that the started voters form a quorum of `voters`.
@@ -185,24 +185,25 @@ fn check_started(cell: &Keyspace, voters: &BTreeSet<NodeId>) -> Result<()> {
 
 /// Counts the voters that this member can reach, including itself.
 fn count_connected(cell: &Keyspace, voters: &BTreeSet<NodeId>) -> usize {
-    let (own, connected) = (cell.handle().id(), cell.handle().connected());
-    voters.iter().filter(|id| **id == own || connected.contains(id)).count()
+    let (local_id, connected) = (cell.handle().id(), cell.handle().connected_peers());
+    voters.iter().filter(|id| **id == local_id || connected.contains(id)).count()
 }
 
 /// Checks that the connected voters would form a quorum of the enlarged cluster. When adding a
 /// voter, the started voters must too.
 fn check_added(
     cell: &Keyspace,
-    now: &BTreeSet<NodeId>,
+    current_voters: &BTreeSet<NodeId>,
     id: NodeId,
     is_learner: bool,
 ) -> Result<()> {
     if !is_learner {
-        let mut voters = now.clone();
+        let mut voters = current_voters.clone();
         voters.insert(id);
         check_started(cell, &voters)?;
     }
-    let is_healthy = now.len() == 1 || count_connected(cell, now) > now.len().div_ceil(2);
+    let is_healthy = current_voters.len() == 1
+        || count_connected(cell, current_voters) > current_voters.len().div_ceil(2);
     if is_healthy { Ok(()) } else { Err(Refusal::NotReady.into()) }
 }
 
@@ -236,9 +237,9 @@ fn promote_later(cell: &Keyspace, id: NodeId) {
     let cell = cell.clone();
     pending_promotions().insert(id);
     spawn_as_member(async move {
-        let learns = || cell.handle().status().consensus.membership.learners.contains(&id);
+        let is_learner = || cell.handle().status().consensus.membership.learners.contains(&id);
         let mut backoff = POLL_INTERVAL;
-        while learns() {
+        while is_learner() {
             tokio::time::sleep(backoff).await;
             if !has_started(&cell, id) {
                 continue;
@@ -257,13 +258,13 @@ fn promote_later(cell: &Keyspace, id: NodeId) {
 
 /// Checks that the remaining started voters form a quorum. Unless the removed voter is down, the
 /// remaining connected voters must too.
-fn check_removed(cell: &Keyspace, now: &BTreeSet<NodeId>, id: NodeId) -> Result<()> {
-    let mut voters = now.clone();
+fn check_removed(cell: &Keyspace, current_voters: &BTreeSet<NodeId>, id: NodeId) -> Result<()> {
+    let mut voters = current_voters.clone();
     if !voters.remove(&id) {
         return Ok(());
     }
     check_started(cell, &voters)?;
-    let is_up = id == cell.handle().id() || cell.handle().connected().contains(&id);
+    let is_up = id == cell.handle().id() || cell.handle().connected_peers().contains(&id);
     if is_up && count_connected(cell, &voters) <= voters.len() / 2 {
         return Err(Refusal::NotReady.into());
     }

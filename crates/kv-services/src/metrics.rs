@@ -9,7 +9,7 @@ use synod_metrics::{Family, MetricsPage, counter, gauge};
 /// The metric families.
 pub const METRICS: &[Family] = &[
     gauge("synod_leases", "Number of leases. A session has one, or two if it has a lock-delay."),
-    gauge("synod_cell_revision", "The revision of each cell, as this member knows it."),
+    gauge("synod_cell_revision", "The revision of each cell on this member."),
     gauge("synod_cell_size_bytes", "Logical bytes of each cell's keyspace."),
     gauge("synod_cell_quota_bytes", "Quota of each cell in bytes, or 0 if it has none."),
     gauge("synod_cell_has_leader", "Whether a leader of each cell is known."),
@@ -57,13 +57,13 @@ impl Keyspace {
         let refused =
             login.rejections().map(|(reason, count)| (format!("reason=\"{reason}\""), count));
         page.samples("synod_passwords_refused_total", refused);
-        let jobs = self.jobs().counts();
+        let jobs = self.jobs().metrics();
         let jobs = || jobs.iter().map(|(name, counts)| (format!("job=\"{name}\""), counts));
         page.samples("synod_leader_jobs", jobs().map(|(job, counts)| (job, counts.running.get())));
         let started = jobs().map(|(job, counts)| (job, counts.starts.get()));
         page.samples("synod_leader_jobs_begun_total", started);
         let silences = self.silence_metrics();
-        page.scalar("synod_service_silent_instances", silences.silent.get());
+        page.scalar("synod_service_silent_instances", silences.suspected.get());
         page.scalar("synod_service_suspicions_total", silences.suspicions.get());
         let files = self.file_metrics();
         page.scalar("synod_file_registrations_total", files.registrations.get());
@@ -74,9 +74,9 @@ impl Keyspace {
     }
 
     fn write_cell_metrics(&self, page: &mut MetricsPage, quota_bytes: u64) {
-        let all = self.handle().all_cells();
+        let cells = self.handle().all_cells();
         // Only the first cell has the directory.
-        let first = all.first().unwrap_or(self.handle()).published();
+        let first = cells.first().unwrap_or(self.handle()).published();
         let directory = first.cells();
         // Skip a just-removed cell, which no longer has a name.
         let has_name = |cell: &&MemberHandle| {
@@ -84,7 +84,7 @@ impl Keyspace {
         };
         let mut family = |name: &str, value: &dyn Fn(&MemberHandle) -> u64| {
             let label = |cell: &MemberHandle| format!("cell=\"{}\"", directory.name(cell.cell()));
-            let rows = all.iter().filter(has_name).map(|cell| (label(cell), value(cell)));
+            let rows = cells.iter().filter(has_name).map(|cell| (label(cell), value(cell)));
             page.samples(name, rows);
         };
         family("synod_cell_revision", &|cell| cell.published().revision() as u64);

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use synod_kv_coordination::{
     Contender, is_contender, next_scan_key, prefix_range, queue_prefix, read_queue,
-    without_idle_guards,
+    remove_idle_guards,
 };
 use synod_kv_runtime::HostView;
 use synod_kv_state::{KeyValue, PublishedState, RangeRequest};
@@ -38,22 +38,22 @@ impl QueueReads {
         self.0.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    fn of(&self, name: &[u8]) -> SharedRead<'_> {
+    fn join(&self, name: &[u8]) -> SharedRead<'_> {
         let last = self.map().entry(name.to_vec()).or_default().clone();
-        SharedRead { all: self, name: name.to_vec(), last }
+        SharedRead { reads: self, name: name.to_vec(), last }
     }
 }
 
 /// A caller's reference to a shared read. Dropping the last one removes the entry.
 struct SharedRead<'r> {
-    all: &'r QueueReads,
+    reads: &'r QueueReads,
     name: Vec<u8>,
     last: LatestRead,
 }
 
 impl Drop for SharedRead<'_> {
     fn drop(&mut self) {
-        let mut reads = self.all.map();
+        let mut reads = self.reads.map();
         // Only the map's reference and this one remain.
         if Arc::strong_count(&self.last) == 2 {
             reads.remove(&self.name);
@@ -64,7 +64,7 @@ impl Drop for SharedRead<'_> {
 /// Returns a lock's contenders on this member, and the revision of the read.
 pub(crate) async fn read(cell: &Keyspace, name: &[u8]) -> Result<(Arc<Vec<Contender>>, i64)> {
     let min_applied = cell.handle().published().applied();
-    let reader = cell.queue_reads().of(name);
+    let reader = cell.queue_reads().join(name);
     let mut last = reader.last.lock().await;
     if let Some(snapshot) = last.as_ref().filter(|snapshot| snapshot.applied >= min_applied) {
         return Ok((snapshot.queue.clone(), snapshot.revision));
@@ -72,7 +72,7 @@ pub(crate) async fn read(cell: &Keyspace, name: &[u8]) -> Result<(Arc<Vec<Conten
     let (published, name) = (cell.handle().published(), name.to_vec());
     let read = move || -> Result<QueueSnapshot> {
         let mut queue = read_queue(&name, read_pages(&published, &name)?);
-        without_idle_guards(&mut queue, |s| matches!(published.lease(s), Ok(Some(_))));
+        remove_idle_guards(&mut queue, |s| matches!(published.lease(s), Ok(Some(_))));
         let (applied, revision) = (published.applied(), published.revision());
         Ok(QueueSnapshot { applied, revision, queue: Arc::new(queue) })
     };

@@ -25,7 +25,7 @@ const DECAY_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum writes kept until the nodes have fetched them.
 const RECENT_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 200;
-/// The hexadecimal digits from which a name is taken for a lease's ID.
+/// A last path segment that starts with this many hexadecimal digits is treated as a lease ID.
 const LEASE_DIGITS: usize = 12;
 
 /// The kind of object that was written.
@@ -71,13 +71,13 @@ impl Default for RareWrites {
     }
 }
 
-/// Returns what a key stores and its name for users, or `None` for Synod's own records.
+/// Returns a key's write target and user-visible name, or `None` for Synod's internal records.
 fn classify(key: &[u8]) -> Option<(WriteTarget, &[u8])> {
-    let Some(own) = key.strip_prefix(b"synod/") else { return Some((WriteTarget::Key, key)) };
-    if let Some(depth_and_path) = own.strip_prefix(b"file/node/") {
+    let Some(suffix) = key.strip_prefix(b"synod/") else { return Some((WriteTarget::Key, key)) };
+    if let Some(depth_and_path) = suffix.strip_prefix(b"file/node/") {
         return Some((WriteTarget::File, depth_and_path.get("00/".len()..)?));
     }
-    Some((WriteTarget::Object, own.strip_prefix(b"s3/object/")?))
+    Some((WriteTarget::Object, suffix.strip_prefix(b"s3/object/")?))
 }
 
 /// Describes the current task's caller as `USER@ADDRESS`, omitting unknown parts.
@@ -100,7 +100,7 @@ fn is_busy(table: &[AtomicU8], name: &[u8], burst: u8, count_if_rare: bool) -> b
 }
 
 impl RareWrites {
-    /// Takes note of a committed command. `author` is called only for rare writes.
+    /// Records a committed command. `author` is called only for rare writes.
     pub fn observe(&self, command: &Command, outcome: &Outcome, author: &dyn Fn() -> String) {
         match (command, outcome) {
             (Command::Put(put), Outcome::Put(_)) => self.put(put, author),
@@ -145,8 +145,9 @@ impl RareWrites {
         let Some((target, name)) = classify(key) else { return };
         let name = &name[..name.len().min(NAME_BYTES_MAX)];
         let slash = name.iter().skip(1).position(|byte| *byte == b'/');
-        let prefix = &name[..slash.map_or(0, |at| at + 1)];
-        // A busy name must not use up its prefix, nor a flood of new names all counters of names.
+        let prefix = &name[..slash.map_or(0, |pos| pos + 1)];
+        // A busy name must not exhaust its prefix's burst, and a flood of new names must not
+        // saturate the name counters.
         if is_busy(&self.names, name, NAME_BURST, false)
             || is_busy(&self.prefixes, prefix, PREFIX_BURST, true)
         {
@@ -167,7 +168,7 @@ impl RareWrites {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lowers the counters if that is due. Must be called every few seconds.
+    /// Decrements the counters once per `DECAY_INTERVAL`. Must be called every few seconds.
     pub fn decay(&self, now: Instant) {
         let mut decayed_at = self.decayed_at.lock().unwrap_or_else(PoisonError::into_inner);
         if now.duration_since(*decayed_at) >= DECAY_INTERVAL {

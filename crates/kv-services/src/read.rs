@@ -105,10 +105,10 @@ pub(crate) async fn run_blocking_limited<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T> {
     let permit = semaphore.clone().acquire_owned().await.map_err(|_| STOPPED)?;
-    let done = tokio::task::spawn_blocking(move || {
-        let done = work();
+    let task = tokio::task::spawn_blocking(move || {
+        let output = work();
         drop(permit);
-        done
+        output
     });
-    done.await.map_err(|_| STOPPED)
+    task.await.map_err(|_| STOPPED)
 }

@@ -34,8 +34,8 @@ const LOCAL_LIST_BYTES_MAX: usize = 16 << 20;
 /// The default timeout for a handover.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn check_length(what: &str, text: &str, max_bytes: usize) -> Result<()> {
-    let too_long = || Error::Invalid(format!("{what} must have at most {max_bytes} bytes"));
+fn check_length(subject: &str, text: &str, max_bytes: usize) -> Result<()> {
+    let too_long = || Error::Invalid(format!("{subject} must have at most {max_bytes} bytes"));
     if text.len() > max_bytes { Err(too_long()) } else { Ok(()) }
 }
 
@@ -64,37 +64,40 @@ fn instances(
     page: &ListRequest,
 ) -> Result<(Vec<Instance>, bool)> {
     let service = &page.service[..];
-    let below = |all: &str, of: String| if service.is_empty() { all.to_owned() } else { of };
+    let choose_prefix = |all: &str, service_prefix: String| {
+        if service.is_empty() { all.to_owned() } else { service_prefix }
+    };
     let read = |range, limit| -> Result<_> {
         Ok(published.range(&RangeRequest { range, limit, ..RangeRequest::default() })??)
     };
     let pairs = |prefix: String| -> Result<_> { Ok(read(prefix_range(prefix.as_bytes()), 0)?.kvs) };
-    let mut records = prefix_range(below(SERVICES, instance_key(service, "")).as_bytes());
+    let mut records = prefix_range(choose_prefix(SERVICES, instance_key(service, "")).as_bytes());
     if !page.after.is_empty() {
         records.key = records.key.max(format!("{SERVICES}{}\0", page.after).into());
     }
     let records = read(records, page.limit)?;
-    let silences = pairs(below(SILENCES, silence_key(service, "")))?;
-    let leader_locks = pairs(below(LEADER_LOCKS, format!("{}/", leader_lock_name(service))))?;
-    let mut all = read_instances(&records.kvs, &silences, &leader_locks);
-    for instance in &mut all {
+    let silences = pairs(choose_prefix(SILENCES, silence_key(service, "")))?;
+    let leader_locks =
+        pairs(choose_prefix(LEADER_LOCKS, format!("{}/", leader_lock_name(service))))?;
+    let mut instances = read_instances(&records.kvs, &silences, &leader_locks);
+    for instance in &mut instances {
         let times = published.lease_times(instance.session)?;
         instance.ends_ms = times.map_or(0, |(_, ends)| ends);
     }
-    Ok((all, records.more))
+    Ok((instances, records.more))
 }
 
 /// Returns the instances of a service (all if empty) for the node's own use. Reads the local
 /// replica without a quorum, so the result may be slightly stale. Very long lists are truncated.
 pub fn list_local(handle: &MemberHandle, service: &str) -> Result<Vec<Instance>> {
     let published = handle.published();
-    let below = |root: &str, of: String| {
-        let prefix = if service.is_empty() { root } else { &of[..] };
+    let read_prefix = |root: &str, service_prefix: String| {
+        let prefix = if service.is_empty() { root } else { &service_prefix[..] };
         published.page(&prefix_range(prefix.as_bytes()), LOCAL_LIST_MAX, LOCAL_LIST_BYTES_MAX)
     };
-    let records = below(SERVICES, instance_key(service, ""))?;
-    let silences = below(SILENCES, silence_key(service, ""))?;
-    let leader_locks = below(LEADER_LOCKS, format!("{}/", leader_lock_name(service)))?;
+    let records = read_prefix(SERVICES, instance_key(service, ""))?;
+    let silences = read_prefix(SILENCES, silence_key(service, ""))?;
+    let leader_locks = read_prefix(LEADER_LOCKS, format!("{}/", leader_lock_name(service)))?;
     Ok(read_instances(&records, &silences, &leader_locks))
 }
 
@@ -104,18 +107,18 @@ pub struct InstanceList {
     /// The instances.
     pub instances: Vec<Instance>,
     /// Whether more instances follow.
-    pub more: bool,
+    pub has_more: bool,
     /// The response header.
-    pub at: ResponseMeta,
+    pub meta: ResponseMeta,
 }
 
 /// Reads instances from this member's state.
 async fn read(cell: &Keyspace, page: ListRequest) -> Result<InstanceList> {
     let published = cell.handle().published();
-    let at = cell.response_meta(published.revision(), cell.handle().term());
+    let meta = cell.response_meta(published.revision(), cell.handle().term());
     let read = tokio::task::spawn_blocking(move || instances(&published, &page)).await;
     let (instances, more) = read.map_err(|_| STOPPED)??;
-    Ok(InstanceList { instances, more, at })
+    Ok(InstanceList { instances, has_more: more, meta })
 }
 
 async fn read_service(cell: &Keyspace, service: &str) -> Result<InstanceList> {
@@ -137,9 +140,9 @@ pub struct RegisterRequest {
 
 /// Registers a session as an instance, or updates its record.
 pub async fn register(cell: &Keyspace, r: RegisterRequest) -> Result<ResponseMeta> {
-    let needs = cell.beyond_worker_scope(write_permissions(&r.service)).await?;
+    let permissions = cell.beyond_worker_scope(write_permissions(&r.service)).await?;
     let session = r.session;
-    cell.delegate(needs, session, register_inner(cell, r)).await
+    cell.delegate(permissions, session, register_inner(cell, r)).await
 }
 
 async fn register_inner(cell: &Keyspace, mut r: RegisterRequest) -> Result<ResponseMeta> {
@@ -150,11 +153,11 @@ async fn register_inner(cell: &Keyspace, mut r: RegisterRequest) -> Result<Respo
     check_length("a version", &r.record.version, VERSION_BYTES_MAX)?;
     r.record.tags.iter().try_for_each(|tag| check_length("a tag", tag, TAG_BYTES_MAX))?;
     if r.record.tags.len() > TAGS_MAX {
-        return Err(Error::Invalid(format!("an instance has at most {TAGS_MAX} tags")));
+        return Err(Error::Invalid(format!("an instance can have at most {TAGS_MAX} tags")));
     }
     if r.record.needs.len() > DEPENDENCIES_MAX {
         return Err(Error::Invalid(format!(
-            "an instance has at most {DEPENDENCIES_MAX} dependencies"
+            "an instance can have at most {DEPENDENCIES_MAX} dependencies"
         )));
     }
     r.record
@@ -165,7 +168,7 @@ async fn register_inner(cell: &Keyspace, mut r: RegisterRequest) -> Result<Respo
     crate::lock::check_session(r.session)?;
     r.record.since_ms = unix_ms();
     let instance_id = (&r.service[..], &r.instance[..]);
-    let mut read_linearizably = false;
+    let mut did_barrier = false;
     loop {
         let range = prefix_range(instance_key(&r.service, "").as_bytes());
         let (existing, seen) = cell.read(RangeRequest { range, ..Default::default() }).await?;
@@ -177,9 +180,9 @@ async fn register_inner(cell: &Keyspace, mut r: RegisterRequest) -> Result<Respo
                     return Ok(meta);
                 }
             }
-            Err(reason) if read_linearizably => return Err(register_error(&r, &reason)),
+            Err(reason) if did_barrier => return Err(register_error(&r, &reason)),
             // The conflicting instance may just have ended through another member.
-            Err(_) => read_linearizably = true,
+            Err(_) => did_barrier = true,
         }
         cell.barrier().await?;
     }
@@ -199,8 +202,8 @@ fn register_error(r: &RegisterRequest, reason: &RegisterError) -> Error {
 /// Returns an instance's pair from this member's state.
 async fn instance(cell: &Keyspace, service: &str, instance: &str) -> Result<Option<KeyValue>> {
     let (found, _) = cell.read_one(instance_key(service, instance).into()).await?;
-    let is_one = |kv: &KeyValue| kv.lease != 0 && InstanceRecord::decode(&kv.value).is_some();
-    Ok(found.filter(is_one))
+    let is_instance = |kv: &KeyValue| kv.lease != 0 && InstanceRecord::decode(&kv.value).is_some();
+    Ok(found.filter(is_instance))
 }
 
 /// Stores a health report from an instance or an external checker.
@@ -220,7 +223,7 @@ async fn report_inner(
     name: &str,
     report: HealthReport,
 ) -> Result<ResponseMeta> {
-    check_length("the failure reason", &report.why, MESSAGE_BYTES_MAX)?;
+    check_length("the failure reason", &report.message, MESSAGE_BYTES_MAX)?;
     let unknown = || Error::NotFound(format!("service {service:?} has no instance {name:?}"));
     let mut found = instance(cell, service, name).await?;
     if found.is_none() {
@@ -241,7 +244,7 @@ async fn report_inner(
 
 /// Lists instances with a linearizable read.
 pub async fn list(cell: &Keyspace, page: ListRequest) -> Result<InstanceList> {
-    let needs = read_permissions(&page.service);
+    let permissions = read_permissions(&page.service);
     let list = async {
         if page.limit < 0 {
             return Err(Error::Invalid("limit must not be negative".into()));
@@ -249,7 +252,7 @@ pub async fn list(cell: &Keyspace, page: ListRequest) -> Result<InstanceList> {
         cell.barrier().await?;
         read(cell, page).await
     };
-    cell.delegate(needs, 0, list).await
+    cell.delegate(permissions, 0, list).await
 }
 
 /// A service's instance counts.
@@ -262,7 +265,7 @@ pub struct InstanceCounts {
     /// All instances.
     pub instances: u32,
     /// The response header.
-    pub at: ResponseMeta,
+    pub meta: ResponseMeta,
 }
 
 /// Counts a service's instances with a linearizable read.
@@ -270,12 +273,12 @@ pub async fn health(cell: &Keyspace, service: &str) -> Result<InstanceCounts> {
     let count = async {
         check_service_name("service", service).map_err(Error::Invalid)?;
         cell.barrier().await?;
-        let InstanceList { instances, at, .. } = read_service(cell, service).await?;
+        let InstanceList { instances, meta, .. } = read_service(cell, service).await?;
         let count = |predicate: fn(&Instance) -> bool| {
             instances.iter().filter(|i| predicate(i)).count() as u32
         };
         let (active, healthy) = (count(Instance::is_active), count(Instance::is_healthy));
-        Ok(InstanceCounts { active, healthy, instances: instances.len() as u32, at })
+        Ok(InstanceCounts { active, healthy, instances: instances.len() as u32, meta })
     };
     cell.delegate(read_permissions(service), 0, count).await
 }
@@ -300,13 +303,13 @@ async fn hand_over_inner(
     check_service_name("service", service).map_err(Error::Invalid)?;
     cell.barrier().await?;
     let instances = read_service(cell, service).await?.instances;
-    let before = check_handover(service, &instances, to).map_err(Error::Precondition)?;
+    let previous = check_handover(service, &instances, to).map_err(Error::Precondition)?;
     let (key, value) = (handover_key(service).into(), to.to_owned().into());
     // Attach the request to the active instance's session, since it applies only to that instance.
-    let put = PutRequest { key, value, lease: before.session, ..PutRequest::default() };
+    let put = PutRequest { key, value, lease: previous.session, ..PutRequest::default() };
     let (_, request_meta) = cell.commit(&Command::Put(put)).await.map_err(|e| match e.kind() {
         ErrorCode::NotFound => {
-            Error::Precondition(format!("{} has just deregistered", before.instance))
+            Error::Precondition(format!("{} has just deregistered", previous.instance))
         }
         _ => e,
     })?;
@@ -316,12 +319,12 @@ async fn hand_over_inner(
     };
     // This guard withdraws the request even if the caller is cancelled.
     let guard = HandoverGuard { cell, service, revision: request_meta.revision };
-    let done = tokio::time::timeout(timeout, wait_for_successor(cell, before, to)).await;
+    let result = tokio::time::timeout(timeout, wait_for_successor(cell, previous, to)).await;
     drop(guard);
-    done.unwrap_or_else(|_| {
+    result.unwrap_or_else(|_| {
         Err(Error::TimedOut(format!(
             "{} was asked to step down, but {} over within {timeout:?}",
-            before.instance,
+            previous.instance,
             if to.is_empty() { "no instance took".into() } else { format!("{to} did not take") },
         )))
     })
@@ -330,22 +333,22 @@ async fn hand_over_inner(
 /// Waits until a successor is active, or fails once none can become active.
 async fn wait_for_successor(
     cell: &Keyspace,
-    before: &Instance,
+    previous: &Instance,
     to: &str,
 ) -> Result<(Instance, ResponseMeta)> {
-    let below = |key: String| prefix_range(key.as_bytes());
+    let range_under = |key: String| prefix_range(key.as_bytes());
     loop {
-        let InstanceList { instances, at, .. } = read_service(cell, &before.service).await?;
-        let next = at.revision + 1;
-        if let Some(after) = find_successor(&instances, before, to) {
-            return Ok((after.clone(), at));
+        let InstanceList { instances, meta, .. } = read_service(cell, &previous.service).await?;
+        let next = meta.revision + 1;
+        if let Some(after) = find_successor(&instances, previous, to) {
+            return Ok((after.clone(), meta));
         }
-        if let Some(reason) = handover_blocker(&instances, before, to) {
+        if let Some(reason) = handover_blocker(&instances, previous, to) {
             return Err(Error::Precondition(reason));
         }
         tokio::select! {
-            result = cell.wait_for_change_or_sync(below(instance_key(&before.service, "")), next, false) => result?,
-            result = cell.wait_for_change_or_sync(below(silence_key(&before.service, "")), next, false) => result?,
+            result = cell.wait_for_change_or_sync(range_under(instance_key(&previous.service, "")), next, false) => result?,
+            result = cell.wait_for_change_or_sync(range_under(silence_key(&previous.service, "")), next, false) => result?,
         }
     }
 }
@@ -361,8 +364,8 @@ struct HandoverGuard<'a> {
 impl Drop for HandoverGuard<'_> {
     fn drop(&mut self) {
         let key = handover_key(self.service);
-        let same = vec![compare_eq(key.clone(), CompareTarget::Mod(self.revision))];
-        let txn = change_if(same, vec![delete(single_key(key))]);
+        let unchanged = vec![compare_eq(key.clone(), CompareTarget::Mod(self.revision))];
+        let txn = change_if(unchanged, vec![delete(single_key(key))]);
         let cell = self.cell.clone();
         spawn(async move {
             // If this fails, the request ends with the instance's session.

@@ -64,7 +64,7 @@ pub struct AcquiredResources {
     /// The grant's key.
     pub key: String,
     /// The response header.
-    pub at: ResponseMeta,
+    pub meta: ResponseMeta,
 }
 
 /// Requests resources for the caller's session, and waits for the grant.
@@ -81,7 +81,7 @@ async fn acquire_inner(cell: &Keyspace, mut r: AcquireRequest) -> Result<Acquire
     if r.request.owner.is_empty() {
         r.request.owner = record.name;
     }
-    r.request.asked_ms = unix_ms();
+    r.request.requested_ms = unix_ms();
     if r.attempt == 0 {
         r.attempt = random_id()?.unsigned_abs();
     }
@@ -90,7 +90,7 @@ async fn acquire_inner(cell: &Keyspace, mut r: AcquireRequest) -> Result<Acquire
     // This guard withdraws the request even if the caller is cancelled.
     let mut guard = RequestGuard { cell, id, revision, is_granted: false };
     let granted = wait_for_grant(cell, &guard.id, r.session);
-    let (grant, token, at) = match r.wait_ms {
+    let (grant, token, meta) = match r.wait_ms {
         0 => granted.await?,
         ms => match tokio::time::timeout(Duration::from_millis(ms), granted).await {
             Ok(done) => done?,
@@ -102,7 +102,7 @@ async fn acquire_inner(cell: &Keyspace, mut r: AcquireRequest) -> Result<Acquire
     };
     guard.is_granted = true;
     let key = format!("{RESOURCE_GRANTS}{}", guard.id);
-    Ok(AcquiredResources { grant, token, attempt: r.attempt, key, at })
+    Ok(AcquiredResources { grant, token, attempt: r.attempt, key, meta })
 }
 
 /// Writes the request, or resumes an identical earlier one. Returns the revision.
@@ -192,9 +192,9 @@ impl Drop for RequestGuard<'_> {
         if self.is_granted {
             return;
         }
-        let same =
+        let unchanged =
             compare_eq(key(RESOURCE_REQUESTS, &self.id).key, CompareTarget::Mod(self.revision));
-        let (cell, txn) = (self.cell.clone(), withdraw_txn(&self.id, vec![same]));
+        let (cell, txn) = (self.cell.clone(), withdraw_txn(&self.id, vec![unchanged]));
         spawn(async move {
             // If this fails, the request ends with its session.
             if let Err(e) = cell.commit_txn(txn).await {

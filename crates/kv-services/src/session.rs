@@ -73,7 +73,7 @@ pub struct OpenedSession {
     /// The granted TTL in seconds.
     pub ttl_s: i64,
     /// The response header.
-    pub at: ResponseMeta,
+    pub meta: ResponseMeta,
 }
 
 /// Opens a session for the caller.
@@ -84,7 +84,7 @@ pub async fn open(cell: &Keyspace, r: OpenRequest) -> Result<OpenedSession> {
 async fn open_inner(cell: &Keyspace, r: OpenRequest) -> Result<OpenedSession> {
     if r.ttl_s < 0 || !(0..=LOCK_DELAY_MAX_S).contains(&r.lock_delay_s) {
         return Err(Error::Invalid(format!(
-            "ttl_s must not be negative, and lock_delay_s from 0 to {LOCK_DELAY_MAX_S}"
+            "ttl_s must not be negative, and lock_delay_s must be from 0 to {LOCK_DELAY_MAX_S}"
         )));
     }
     if r.name.len() > NAME_BYTES_MAX {
@@ -103,7 +103,7 @@ async fn open_inner(cell: &Keyspace, r: OpenRequest) -> Result<OpenedSession> {
         ttl_s: granted.ttl_s,
         lock_delay_s: r.lock_delay_s,
         guard: String::new(),
-        within: if r.parent == 0 { String::new() } else { format!("{:x}", r.parent) },
+        parent: if r.parent == 0 { String::new() } else { format!("{:x}", r.parent) },
         opened_ms: unix_ms(),
         user: match current_principal() {
             Principal::Member => MEMBER_COMMON_NAME.into(),
@@ -121,8 +121,8 @@ async fn open_inner(cell: &Keyspace, r: OpenRequest) -> Result<OpenedSession> {
     let (session, value) = (granted.id, record.encode());
     let key = session_key(session);
     let put = PutRequest { key, value, lease: session, ..PutRequest::default() };
-    let (_, at) = cell.commit(&Command::Put(put)).await?;
-    Ok(OpenedSession { session, ttl_s: granted.ttl_s, at })
+    let (_, meta) = cell.commit(&Command::Put(put)).await?;
+    Ok(OpenedSession { session, ttl_s: granted.ttl_s, meta })
 }
 
 /// A session's immutable attributes, cached between renewals.
@@ -140,7 +140,7 @@ pub struct RenewedSession {
     /// The new TTL in seconds, or 0 if the session has ended.
     pub ttl_s: i64,
     /// The response header, taken before the renewal.
-    pub at: ResponseMeta,
+    pub meta: ResponseMeta,
 }
 
 /// Renews a session of the caller's.
@@ -150,8 +150,8 @@ pub async fn keep_alive(
     attrs: Option<SessionAttrs>,
 ) -> Result<RenewedSession> {
     // A session's owner never changes, so check it only once.
-    let unknown = if attrs.is_none() { session } else { 0 };
-    cell.delegate(Vec::new(), unknown, keep_alive_inner(cell, session, attrs)).await
+    let session_to_check = if attrs.is_none() { session } else { 0 };
+    cell.delegate(Vec::new(), session_to_check, keep_alive_inner(cell, session, attrs)).await
 }
 
 async fn keep_alive_inner(
@@ -161,7 +161,7 @@ async fn keep_alive_inner(
 ) -> Result<RenewedSession> {
     // Take the header before the renewal, so that it never reports a revision newer than was
     // observed.
-    let at = cell.current_meta();
+    let meta = cell.current_meta();
     let found = match cached {
         Some(attrs) => Some(attrs),
         None => match lookup(cell, session).await {
@@ -177,7 +177,7 @@ async fn keep_alive_inner(
     };
     // Do not cache a lease without a record, because it may still get one.
     let attrs = found.filter(|attrs| ttl_s != 0 && attrs.ttl_s != 0);
-    Ok(RenewedSession { attrs, ttl_s, at })
+    Ok(RenewedSession { attrs, ttl_s, meta })
 }
 
 /// Renews a session and its guard. Returns the granted TTL, or 0 if either is gone, since a session
@@ -231,16 +231,16 @@ pub struct SessionList {
     /// The sessions.
     pub sessions: Vec<SessionDetails>,
     /// Whether more sessions follow.
-    pub more: bool,
+    pub has_more: bool,
     /// The response header.
-    pub at: ResponseMeta,
+    pub meta: ResponseMeta,
 }
 
 /// Lists at most `limit` sessions (0 for all), starting after the session `after` (0 for the
 /// beginning).
 pub async fn list(cell: &Keyspace, limit: i64, after: i64) -> Result<SessionList> {
-    let needs = vec![(keys_of_sessions(), KeyPermission::Read)];
-    cell.delegate(needs, 0, list_inner(cell, limit, after)).await
+    let permissions = vec![(keys_of_sessions(), KeyPermission::Read)];
+    cell.delegate(permissions, 0, list_inner(cell, limit, after)).await
 }
 
 async fn list_inner(cell: &Keyspace, limit: i64, after: i64) -> Result<SessionList> {
@@ -253,8 +253,8 @@ async fn list_inner(cell: &Keyspace, limit: i64, after: i64) -> Result<SessionLi
         range.key = [&session_key(after)[..], &[0]].concat().into();
     }
     let page = RangeRequest { range, limit, ..RangeRequest::default() };
-    let (found, at) = cell.read(page).await?;
-    let more = found.more;
+    let (found, meta) = cell.read(page).await?;
+    let has_more = found.more;
     let published = cell.handle().published();
     let clock = cell.handle().lease_clock();
     let mut sessions = Vec::new();
@@ -272,5 +272,5 @@ async fn list_inner(cell: &Keyspace, limit: i64, after: i64) -> Result<SessionLi
             keys: lease.keys.into_iter().filter(|k| *k != kv.key).collect(),
         });
     }
-    Ok(SessionList { sessions, more, at })
+    Ok(SessionList { sessions, has_more, meta })
 }

@@ -45,8 +45,8 @@ pub fn write<V: StoreView>(
         cursor = next;
     }
     let mut padding = vec![0; (padded - length) as usize];
-    let at = padding.len() - 8;
-    padding[at..].copy_from_slice(&length.to_le_bytes());
+    let offset = padding.len() - 8;
+    padding[offset..].copy_from_slice(&length.to_le_bytes());
     hash.update(&padding);
     send(padding.into())?;
     send(Bytes::copy_from_slice(&hash.finalize()))

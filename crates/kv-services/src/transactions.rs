@@ -79,8 +79,8 @@ async fn run_two_phase(cell: &Keyspace, txn: &TxnRequest, plan: TxnPlan) -> Resu
     loop {
         let auth_revision = authorize_plan(cell, txn, &plan)?;
         let coordinator = cell.handle_of(plan.coordinator())?;
-        let number = || getrandom::u64().map_err(|e| Error::Internal(e.to_string()));
-        let id = TxnId(u128::from(number()?) << 64 | u128::from(number()?));
+        let random_u64 = || getrandom::u64().map_err(|e| Error::Internal(e.to_string()));
+        let id = TxnId(u128::from(random_u64()?) << 64 | u128::from(random_u64()?));
         let deadline = coordinator.lease_clock() + COMMIT_TIMEOUT_MS;
         let driver = TwoPhaseDriver::new(id, deadline, plan.clone());
         let (tx, rx) = oneshot::channel();
@@ -125,22 +125,22 @@ async fn read_all_cells(cell: &Keyspace, plan: &TxnPlan) -> Result<BTreeMap<u32,
 /// Runs a read-only transaction without locks. Returns `None` if concurrent writes prevent a
 /// consistent read.
 async fn read_optimistic(cell: &Keyspace, plan: &TxnPlan) -> Result<Option<CommittedTxn>> {
-    let mut before = read_all_cells(cell, plan).await?;
+    let mut previous = read_all_cells(cell, plan).await?;
     for _ in 0..OPTIMISTIC_READS_MAX {
-        let now = read_all_cells(cell, plan).await?;
-        if is_consistent(plan, &before, &now) {
-            return Ok(synod_kv_twophase::combine_reads(plan, before));
+        let current = read_all_cells(cell, plan).await?;
+        if is_consistent(plan, &previous, &current) {
+            return Ok(synod_kv_twophase::combine_reads(plan, previous));
         }
-        before = now;
+        previous = current;
     }
     Ok(None)
 }
 
 /// Wraps the prepare and decide steps, so that they fail if users have changed since authorization.
 fn with_auth_check(step: Command, auth_revision: Option<u64>) -> Command {
-    let decides =
+    let needs_check =
         matches!(step, Command::TwoPhase(TwoPhaseStep::Prepare(_) | TwoPhaseStep::Decide { .. }));
-    match auth_revision.filter(|_| decides) {
+    match auth_revision.filter(|_| needs_check) {
         Some(revision) => Command::Checked { revision, command: Box::new(step) },
         None => step,
     }

@@ -46,14 +46,14 @@ impl LeaderJob for TxnRecovery {
 
 async fn resolve_orphan(first: MemberHandle, handle: MemberHandle, part: TxnPart) {
     let cells = first.published().cells().clone();
-    let is_gone = cells.was_assigned(part.coordinator) && cells.get(part.coordinator).is_none();
+    let is_removed = cells.was_assigned(part.coordinator) && cells.get(part.coordinator).is_none();
     let outcome = match first.for_cell(part.coordinator) {
         Some(coordinator) => match propose(&coordinator, &resolve_command(&part)).await {
             ProposalResult::Applied(outcome) => outcome,
             _ => return,
         },
         // The coordinator cell was removed, so the transaction can never commit.
-        None if is_gone => Outcome::TwoPhase(TwoPhaseOutcome::Forgotten),
+        None if is_removed => Outcome::TwoPhase(TwoPhaseOutcome::Forgotten),
         None => return,
     };
     if let Some(finish) = finish_command(&part, &outcome) {
@@ -64,7 +64,7 @@ async fn resolve_orphan(first: MemberHandle, handle: MemberHandle, part: TxnPart
 
 async fn collect_decisions(first: MemberHandle, coordinator: MemberHandle) {
     let clock = coordinator.lease_clock();
-    let Ok(decided) = coordinator.published().decided() else { return };
+    let Ok(decided) = coordinator.published().decisions() else { return };
     if forget_command(&decided, clock, |_, _| true).is_none() {
         return;
     }

@@ -11,8 +11,8 @@ use synod_kv_state::{AuthChange, Command, PublishedState, ROOT};
 
 /// Applies a change, and returns once no cell accepts commands authorized before it.
 pub async fn change(cell: &Keyspace, change: AuthChange) -> Result<ResponseMeta> {
-    let is_first = !cell.handle().published().users().was_modified();
-    if is_first
+    let is_first_change = !cell.handle().published().users().was_modified();
+    if is_first_change
         && let Some(old) = cell.handle().outdated_for_cells().await.iter().find(|m| m.is_old)
     {
         return Err(Error::Precondition(format!("nothing was changed: {old}")));
@@ -30,7 +30,7 @@ pub async fn change(cell: &Keyspace, change: AuthChange) -> Result<ResponseMeta>
         None => Ok(meta),
         Some((other, _)) => Err(Error::TimedOut(format!(
             "the change was applied, but cell {} has not confirmed it: earlier requests to that \
-             cell may still be applied. It will catch up when a majority of its members is up",
+             cell may still be applied. The cell will catch up when a majority of its members is up",
             other.name
         ))),
     }
@@ -46,8 +46,9 @@ async fn record_deletion(cell: &Keyspace, name: &str) -> Result<()> {
     cell.commit(&Command::Users(AuthChange::AddRole(record))).await.map(drop)
 }
 
-/// Records that the name is about to go to a new user, who must not inherit objects, ACL grants or
-/// policy statements. Without buckets there are none, and the keyspace's revision stays as in etcd.
+/// Records that the name is about to be assigned to a new user, who must not inherit objects, ACL
+/// grants or policy statements. If there are no buckets, there is nothing to inherit and nothing is
+/// written, so the keyspace's revision matches etcd's.
 async fn void_earlier_grants(cell: &Keyspace, name: &str) -> Result<()> {
     cell.barrier().await?;
     let published = cell.handle().published();
@@ -91,8 +92,8 @@ pub async fn bootstrap_auth(handle: &MemberHandle) -> Result<()> {
 pub async fn ensure_token_secret(handle: &MemberHandle) -> Result<()> {
     propose_until_done(handle, |published| {
         let (users, enable) = (published.users(), AuthChange::Enable(secret()?));
-        let lacks = users.enabled && users.secret.is_empty() && users.is_root(ROOT);
-        Ok(lacks.then(|| published.authorize_internal(Command::Users(enable))))
+        let lacks_secret = users.enabled && users.secret.is_empty() && users.is_root(ROOT);
+        Ok(lacks_secret.then(|| published.authorize_internal(Command::Users(enable))))
     })
     .await
 }
@@ -105,12 +106,12 @@ pub(crate) async fn propose_until_done(
     while next(&handle.published())?.is_some() {
         // This member may be new in an existing cluster.
         let caught_up = handle.barrier().await.is_ok();
-        let done = match next(&handle.published())?.filter(|_| caught_up) {
+        let succeeded = match next(&handle.published())?.filter(|_| caught_up) {
             // Another member may already have taken this step.
             Some(step) => handle.propose(WriteRequest::Command(step.encode())).await.is_ok(),
             None => false,
         };
-        if !done {
+        if !succeeded {
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }

@@ -65,7 +65,7 @@ impl Keyspace {
     ) -> bool {
         let notify = Arc::new(Notify::new());
         let key = self.waiters().new_key();
-        let _leave = WatchGuard(self, key);
+        let _guard = WatchGuard(self, key);
         let watcher = SyncedWatcher {
             queue: notify.clone(),
             range,

@@ -29,7 +29,7 @@ pub struct WatchHubStats {
     /// Open watches.
     pub watches: usize,
     /// Watches that are catching up from history.
-    pub behind: usize,
+    pub lagging: usize,
     /// The number of times that a watch fell behind.
     pub fell_behind: u64,
 }
@@ -77,7 +77,7 @@ impl<Q, S: WatchSink<Q> + Default> WatchHub<Q, S> {
         state.next_key
     }
 
-    /// Adds a watch that has received everything before `follower.next`. Returns the watch as an
+    /// Adds a watch that has received everything before `watcher.next`. Returns the watch as an
     /// error if it is too far behind and must read history first.
     pub fn join(&self, key: WatchKey, watcher: SyncedWatcher<Q>) -> Result<(), SyncedWatcher<Q>> {
         let mut state = self.lock();
@@ -114,7 +114,7 @@ impl<Q, S: WatchSink<Q> + Default> WatchHub<Q, S> {
         let state = self.lock();
         WatchHubStats {
             watches: state.open,
-            behind: state.open.saturating_sub(state.watches.len()),
+            lagging: state.open.saturating_sub(state.watches.len()),
             fell_behind: state.watches.fell_behind(),
         }
     }

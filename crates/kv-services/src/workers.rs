@@ -8,11 +8,11 @@ use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{is_worker_txn, worker_name, written_volumes};
 use synod_kv_state::{AuthStore, KeyPermission, KeyRange, TxnRequest};
 
-/// Returns whether the work that is placed on the named worker gives it a permission on a file, a
-/// service or a volume. The node supplies it, because this crate cannot read job records.
+/// Returns whether the named worker's assigned work gives it a permission on a file, a service or a
+/// volume. The node supplies this function, because this crate cannot read job records.
 pub type WorkerScope = fn(&Keyspace, &str, &KeyRange, KeyPermission) -> bool;
 
-/// Returns whether the caller is a worker, and the transaction writes only what is its own.
+/// Returns whether the caller is a worker and the transaction writes only that worker's own keys.
 pub(crate) fn is_own_txn(users: &AuthStore, txn: &TxnRequest) -> bool {
     worker_name(users, &current_principal()).is_some_and(|worker| is_worker_txn(worker, txn))
 }
@@ -35,8 +35,8 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Removes the permissions that the caller has as a worker. Use it only for calls that end at
-    /// once, because nothing checks these permissions again.
+    /// Removes from `required` the permissions that the caller already has as a worker. Use it only
+    /// for short-lived calls, because these permissions are not rechecked.
     pub(crate) async fn beyond_worker_scope(
         &self,
         mut required: RequiredPermissions,

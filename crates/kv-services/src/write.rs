@@ -52,8 +52,8 @@ fn reserved_key_error(owner: KeyOwner) -> Error {
 }
 
 /// Creates the error for a deletion that would remove reserved keys.
-fn reserved_delete_error(files: bool) -> Error {
-    Error::Precondition(if files {
+fn reserved_delete_error(includes_files: bool) -> Error {
+    Error::Precondition(if includes_files {
         format!(
             "the range includes files (keys below {FILES}), which can be deleted only through \
              Synod's File API; nothing was deleted"
@@ -97,7 +97,7 @@ impl Keyspace {
             Box::pin(seal_op(self, &mut op)).await?;
         }
         if affected.is_empty() {
-            // The scheduler rewrites records all the time, and is no user.
+            // Do not audit the scheduler: it rewrites records constantly and is not a user.
             let is_audited =
                 credentials.writes_job_keys && current_principal() != Principal::Member;
             let jobs = if is_audited { audit::job_writes(&op) } else { Vec::new() };
@@ -124,8 +124,9 @@ impl Keyspace {
         };
         let response = result.responses.into_iter().next();
         if !result.succeeded {
-            let files = matches!(response, Some(OpResult::Range(found)) if !found.kvs.is_empty());
-            return Err(reserved_delete_error(files));
+            let includes_files =
+                matches!(response, Some(OpResult::Range(found)) if !found.kvs.is_empty());
+            return Err(reserved_delete_error(includes_files));
         }
         match response {
             Some(OpResult::Delete(deleted, prev)) => Ok((Outcome::Delete(deleted, prev), meta)),
@@ -134,8 +135,8 @@ impl Keyspace {
         }
     }
 
-    /// Deletes several ranges in one revision, and answers as for one. The keyring of a sealed
-    /// cluster always exists, so a delete of all keys has to go around it.
+    /// Deletes several ranges in one revision and returns a single combined outcome. A sealed
+    /// cluster always has a keyring, so a delete of all keys must skip it.
     async fn delete_ranges(
         &self,
         parts: Vec<KeyRange>,

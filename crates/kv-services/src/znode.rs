@@ -28,8 +28,7 @@ use synod_kv_state::{
 
 /// The prefix of the placeholder keys on which users are granted permissions.
 const PERMISSION_PREFIX: &str = "synod/zookeeper";
-/// A session's TTL exceeds its timeout by the timeout divided by this, because renewals are
-/// batched.
+/// A session's TTL is its timeout plus `timeout / GRACE_DIVISOR`, because renewals are batched.
 const GRACE_DIVISOR: u64 = 8;
 /// Children are read in pages, because each key repeats the path of the parent.
 const PAGE_PAIRS: usize = 256;
@@ -98,7 +97,7 @@ pub fn authorize(
     acl: ResourcePolicy,
 ) -> Result<()> {
     let users = cell.users();
-    // Every read comes here, so build no key unless something can refuse.
+    // This runs on every read, so skip building the key unless access can be denied.
     if !users.enabled && acl != ResourcePolicy::Denies {
         return Ok(());
     }
@@ -161,12 +160,12 @@ async fn ensure_tree(cell: &Keyspace) -> Result<()> {
             "ZooKeeper's tree is not available yet: {behind}"
         )));
     }
-    let nothing = ZnodeWrites { at_ms: unix_ms(), ..ZnodeWrites::default() };
-    cell.commit(&Command::Znodes(nothing)).await.map(drop)
+    let empty_writes = ZnodeWrites { at_ms: unix_ms(), ..ZnodeWrites::default() };
+    cell.commit(&Command::Znodes(empty_writes)).await.map(drop)
 }
 
 /// Returns the condition that a session's record was last written at `revision`.
-fn is_written_at(session: i64, revision: i64) -> Vec<Compare> {
+fn record_unchanged_since(session: i64, revision: i64) -> Vec<Compare> {
     vec![mod_revision_eq(znode_session_key(session), revision)]
 }
 
@@ -190,7 +189,10 @@ pub async fn resume(
                 return Ok(None);
             }
             let changes = vec![put(key, known.value, id), put_ids(id, ids)];
-            match cell.commit_txn(change_if(is_written_at(id, known.mod_revision), changes)).await {
+            match cell
+                .commit_txn(change_if(record_unchanged_since(id, known.mod_revision), changes))
+                .await
+            {
                 Ok((done, meta)) if done.succeeded => {
                     return Ok(Some(Session { id, timeout_ms, attach_revision: meta.revision }));
                 }
@@ -207,8 +209,8 @@ pub async fn resume(
 /// Replaces the session's identities. Returns `false` if the session has ended or moved to another
 /// connection.
 pub async fn set_auth_ids(cell: &Keyspace, session: &Session, ids: &[AuthId]) -> Result<bool> {
-    let same = is_written_at(session.id, session.attach_revision);
-    let written = cell.commit_txn(change_if(same, vec![put_ids(session.id, ids)]));
+    let unchanged = record_unchanged_since(session.id, session.attach_revision);
+    let written = cell.commit_txn(change_if(unchanged, vec![put_ids(session.id, ids)]));
     Ok(cell.delegate(RequiredPermissions::new(), 0, written).await?.0.succeeded)
 }
 
@@ -250,7 +252,7 @@ pub async fn write(
     {
         return Err(Error::Precondition(format!("TTL znodes are not available yet: {behind}")));
     }
-    let needs = requests.iter().flatten().map(|op| match op {
+    let permissions = requests.iter().flatten().map(|op| match op {
         ZnodeOp::Create(NewZnode { path, .. })
         | ZnodeOp::Delete { path, .. }
         | ZnodeOp::Set { path, .. }
@@ -258,7 +260,7 @@ pub async fn write(
         | ZnodeOp::DeleteContainer { path } => permission_for(path, KeyPermission::Write),
         ZnodeOp::Check { path, .. } => permission_for(path, KeyPermission::Read),
     });
-    let needs = needs.collect();
+    let permissions = permissions.collect();
     let (session, session_revision) = (session.id, session.attach_revision);
     let writes = ZnodeWrites { session, session_revision, at_ms: unix_ms(), requests };
     let commit = async {
@@ -267,7 +269,7 @@ pub async fn write(
             (other, _) => Err(Error::unexpected(&other)),
         }
     };
-    cell.delegate(needs, 0, commit).await
+    cell.delegate(permissions, 0, commit).await
 }
 
 /// A znode.
@@ -307,7 +309,7 @@ pub fn acl_at_revision(member: &MemberHandle, path: &[u8], revision: i64) -> Res
 
 /// A bounded list of children's names.
 struct ChildNames {
-    all: Vec<Bytes>,
+    names: Vec<Bytes>,
     bytes: usize,
     count_max: usize,
     bytes_max: usize,
@@ -315,7 +317,7 @@ struct ChildNames {
 
 impl ChildNames {
     fn is_full(&self) -> bool {
-        self.all.len() >= self.count_max || self.bytes > self.bytes_max
+        self.names.len() >= self.count_max || self.bytes > self.bytes_max
     }
 
     fn add(&mut self, pairs: &[KeyValue]) {
@@ -325,7 +327,7 @@ impl ChildNames {
             }
             self.bytes += 4 + name.len();
             // A slice would keep the whole key in memory.
-            self.all.push(Bytes::copy_from_slice(name));
+            self.names.push(Bytes::copy_from_slice(name));
         }
     }
 
@@ -340,7 +342,7 @@ impl ChildNames {
             range.key = [&last.key[..], b"\0"].concat().into();
             self.add(&page);
         }
-        Ok(self.all)
+        Ok(self.names)
     }
 }
 
@@ -396,12 +398,12 @@ impl TreeView {
         let list = async {
             let range = znode_children(path);
             let request = RangeRequest { range, keys_only: true, ..RangeRequest::default() };
-            let mut names = ChildNames { all: Vec::new(), bytes: 0, count_max, bytes_max };
+            let mut names = ChildNames { names: Vec::new(), bytes: 0, count_max, bytes_max };
             if let Some(inline_result) =
                 self.published.range_if_cheap(&request, PAGE_PAIRS, PAGE_BYTES)?
             {
                 names.add(&inline_result?.kvs);
-                return Ok(names.all);
+                return Ok(names.names);
             }
             let published = self.published.clone();
             self.cell.run_blocking(move || names.read(&published, request.range)).await?
@@ -425,7 +427,7 @@ impl TreeView {
         self.cell.delegate(vec![permission_for(path, KeyPermission::Read)], 0, count).await
     }
 
-    /// The paths of those ephemeral nodes of a session that the caller's roles let it read.
+    /// Returns the paths of a session's ephemeral znodes that the caller's roles let it read.
     pub fn ephemerals(&self, session: &Session) -> Result<Vec<Bytes>> {
         let keys = self.published.lease(session.id)?.map(|lease| lease.keys).unwrap_or_default();
         let nodes = keys.iter().filter_map(|key| znode_of_key(key));

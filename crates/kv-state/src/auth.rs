@@ -428,7 +428,7 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &AuthChange) {
 }
 
 /// Reads what [`put_change`] wrote.
-pub(crate) fn change(r: &mut Reader) -> Result<AuthChange, DecodeError> {
+pub(crate) fn read_change(r: &mut Reader) -> Result<AuthChange, DecodeError> {
     let kind = r.u8("kind of change")?;
     let mut text = || r.string("name");
     Ok(match kind {
@@ -448,7 +448,7 @@ pub(crate) fn change(r: &mut Reader) -> Result<AuthChange, DecodeError> {
             AuthChange::RevokePermission(role, range)
         }
         12 => AuthChange::SyncRevision(r.varint("revision of users")?),
-        _ => return Err(DecodeError { what: "kind of change", at: 2 }),
+        _ => return Err(DecodeError { item: "kind of change", offset: 2 }),
     })
 }
 
@@ -460,7 +460,7 @@ mod tests {
         KeyRange { key: key.into(), end: end.into() }
     }
 
-    fn with(grants: &[(&'static str, &'static str, bool, bool)]) -> AuthStore {
+    fn store_with_grants(grants: &[(&'static str, &'static str, bool, bool)]) -> AuthStore {
         let mut users = AuthStore::default();
         let name = || "ann".to_owned();
         let role = || "app".to_owned();
@@ -479,18 +479,32 @@ mod tests {
 
     #[test]
     fn grants_combine_to_cover_a_range() {
-        let users = with(&[("a", "c", true, false), ("c", "e", true, true), ("k", "", true, true)]);
-        let may = |key, end, permission| users.is_permitted("ann", &range(key, end), permission);
-        assert!(may("a", "e", KeyPermission::Read) && may("b", "d", KeyPermission::Read));
-        assert!(!may("a", "f", KeyPermission::Read) && !may("b", "d", KeyPermission::Write));
-        assert!(may("k", "", KeyPermission::Write) && !may("k", "l", KeyPermission::Read));
+        let users = store_with_grants(&[
+            ("a", "c", true, false),
+            ("c", "e", true, true),
+            ("k", "", true, true),
+        ]);
+        let is_permitted =
+            |key, end, permission| users.is_permitted("ann", &range(key, end), permission);
         assert!(
-            !may("a", "\0", KeyPermission::Read)
+            is_permitted("a", "e", KeyPermission::Read)
+                && is_permitted("b", "d", KeyPermission::Read)
+        );
+        assert!(
+            !is_permitted("a", "f", KeyPermission::Read)
+                && !is_permitted("b", "d", KeyPermission::Write)
+        );
+        assert!(
+            is_permitted("k", "", KeyPermission::Write)
+                && !is_permitted("k", "l", KeyPermission::Read)
+        );
+        assert!(
+            !is_permitted("a", "\0", KeyPermission::Read)
                 && !users.is_permitted("bob", &range("a", ""), KeyPermission::Read)
         );
-        let all = with(&[("\0", "\0", true, false)]);
-        assert!(all.is_permitted("ann", &range("\0", "\0"), KeyPermission::Read));
-        assert!(all.is_permitted("ann", &range("x", "\0"), KeyPermission::Read));
+        let read_all = store_with_grants(&[("\0", "\0", true, false)]);
+        assert!(read_all.is_permitted("ann", &range("\0", "\0"), KeyPermission::Read));
+        assert!(read_all.is_permitted("ann", &range("x", "\0"), KeyPermission::Read));
     }
 
     #[test]
@@ -498,11 +512,11 @@ mod tests {
         let mut users = AuthStore::default();
         let enable = AuthChange::Enable("secret".into());
         assert_eq!(users.change(&enable), Err(AuthError::NoRoot));
-        users.change(&AuthChange::AddUser(ROOT.into(), String::new())).expect("new");
+        users.change(&AuthChange::AddUser(ROOT.into(), String::new())).unwrap();
         assert_eq!(users.change(&enable), Err(AuthError::RootWithoutRole));
-        users.change(&AuthChange::GrantRole(ROOT.into(), ROOT.into())).expect("granted");
+        users.change(&AuthChange::GrantRole(ROOT.into(), ROOT.into())).unwrap();
         let before = users.revision;
-        users.change(&enable).expect("enabled");
+        users.change(&enable).unwrap();
         assert_eq!(users.revision, before + 1);
         for change in
             [AuthChange::DeleteUser(ROOT.into()), AuthChange::RevokeRole(ROOT.into(), ROOT.into())]
@@ -523,7 +537,7 @@ mod tests {
             let mut random = synod_base::Rng::new(seed);
             let mut log = vec![AuthStore::default()];
             let mut seen = [0; 5];
-            while seen.iter().any(|at| log[*at].next_bootstrap_step("s".into()).is_some()) {
+            while seen.iter().any(|index| log[*index].next_bootstrap_step("s".into()).is_some()) {
                 let member = random.below(5) as usize;
                 seen[member] += random.below((log.len() - seen[member]) as u64) as usize;
                 let Some(step) = log[seen[member]].next_bootstrap_step("s".into()) else {
@@ -533,7 +547,7 @@ mod tests {
                     );
                     continue;
                 };
-                let mut next = log.last().expect("the first").clone();
+                let mut next = log.last().unwrap().clone();
                 if next.change(&step).is_ok() {
                     log.push(next);
                 }
@@ -547,9 +561,9 @@ mod tests {
 
     #[test]
     fn users_and_changes_round_trip() {
-        let users = with(&[("a", "c", true, false)]);
+        let users = store_with_grants(&[("a", "c", true, false)]);
         assert_eq!(AuthStore::decode(users.encode()), Ok(users));
-        let all = [
+        let changes = [
             AuthChange::Enable("s".into()),
             AuthChange::Disable,
             AuthChange::SetPassword("u".into(), "h".into()),
@@ -562,10 +576,10 @@ mod tests {
             AuthChange::RevokePermission("r".into(), range("a", "b")),
             AuthChange::SyncRevision(300),
         ];
-        for one in all {
+        for one in changes {
             let mut out = Vec::new();
             put_change(&mut out, &one);
-            assert_eq!(change(&mut Reader::new(out.into())), Ok(one));
+            assert_eq!(read_change(&mut Reader::new(out.into())), Ok(one));
         }
     }
 }

@@ -247,11 +247,11 @@ impl CellDirectory {
     }
 
     fn check(&self, new: &CellInfo) -> Result<(), CellsError> {
-        let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
-        let taken = new.name == self.name(FIRST_CELL) || self.iter().any(|c| c.name == new.name);
+        let is_name_char = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
+        let is_taken = new.name == self.name(FIRST_CELL) || self.iter().any(|c| c.name == new.name);
         let nests = |a: &[u8], b: &[u8]| a.starts_with(b) || b.starts_with(a);
-        let fits = !new.name.is_empty() && new.name.len() <= CELL_NAME_MAX;
-        if taken || !fits || !new.name.bytes().all(is_plain) {
+        let has_valid_length = !new.name.is_empty() && new.name.len() <= CELL_NAME_MAX;
+        if is_taken || !has_valid_length || !new.name.bytes().all(is_name_char) {
             Err(CellsError::BadName)
         } else if new.prefix.is_empty()
             || new.prefix.len() > PREFIX_BYTES_MAX
@@ -390,7 +390,7 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &CellsChange) {
 }
 
 /// Reads what [`put_change`] wrote.
-pub(crate) fn change(r: &mut Reader) -> Result<CellsChange, DecodeError> {
+pub(crate) fn read_change(r: &mut Reader) -> Result<CellsChange, DecodeError> {
     match r.u8("kind of change")? {
         1 => Ok(CellsChange::Add(read_cell(r)?)),
         2 => Ok(CellsChange::Remove(r.string("cell's name")?)),
@@ -400,7 +400,7 @@ pub(crate) fn change(r: &mut Reader) -> Result<CellsChange, DecodeError> {
             quota_bytes: r.varint("cell's quota")?,
             port_offset: r.varint("cell's ports")? as u16,
         }),
-        _ => Err(DecodeError { what: "kind of change", at: 2 }),
+        _ => Err(DecodeError { item: "kind of change", offset: 2 }),
     }
 }
 
@@ -422,8 +422,8 @@ mod tests {
     #[test]
     fn each_key_belongs_to_one_shard() {
         let mut cells = CellDirectory::default();
-        add(&mut cells, "orders", "/orders/").expect("new");
-        add(&mut cells, "stock", "/stock/").expect("new");
+        add(&mut cells, "orders", "/orders/").unwrap();
+        add(&mut cells, "stock", "/stock/").unwrap();
         for (key, end, number) in [
             ("/orders/1", "", 2),
             ("/orders/", "/orders0", 2),
@@ -451,8 +451,8 @@ mod tests {
     #[test]
     fn shards_are_validated_and_numbers_never_reused() {
         let mut cells = CellDirectory::default();
-        add(&mut cells, "orders", "/orders/").expect("new");
-        for (name, prefix, why) in [
+        add(&mut cells, "orders", "/orders/").unwrap();
+        for (name, prefix, expected) in [
             ("orders", "/x/", CellsError::BadName),
             ("main", "/x/", CellsError::BadName),
             ("A b", "/x/", CellsError::BadName),
@@ -463,12 +463,12 @@ mod tests {
             ("x", "/", CellsError::PrefixTaken),
             ("x", "used/", CellsError::PrefixInUse),
         ] {
-            assert_eq!(add(&mut cells, name, prefix), Err(why), "{name} {prefix}");
+            assert_eq!(add(&mut cells, name, prefix), Err(expected), "{name} {prefix}");
         }
         let remove = CellsChange::Remove("orders".into());
-        let mut gone = || cells.change::<Infallible>(&remove, |_| Ok(false));
-        assert_eq!(gone(), Ok(Ok(())));
-        assert_eq!(gone(), Ok(Err(CellsError::NotFound)));
+        let mut remove_cell = || cells.change::<Infallible>(&remove, |_| Ok(false));
+        assert_eq!(remove_cell(), Ok(Ok(())));
+        assert_eq!(remove_cell(), Ok(Err(CellsError::NotFound)));
         add(&mut cells, "orders", "/orders/").expect("new again");
         assert_eq!(cells.iter().map(|c| c.number).collect::<Vec<_>>(), [3]);
         assert_eq!(CellDirectory::decode(cells.encode()), Ok(cells));

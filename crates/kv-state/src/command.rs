@@ -25,8 +25,8 @@ const CHECKED: u8 = 15;
 const CHECKED_HEADER_BYTES: usize = 10;
 
 /// The range of kinds used by [`TwoPhaseStep`].
-const PART: u8 = 17;
-const PART_LAST: u8 = 21;
+const TWO_PHASE_FIRST: u8 = 17;
+const TWO_PHASE_LAST: u8 = 21;
 
 /// The kind of [`Command::Znodes`].
 const ZNODES: u8 = 22;
@@ -88,7 +88,7 @@ impl Command {
                 cells::put_change(out, change);
             }
             Command::TwoPhase(step) => {
-                out.push(PART + step.kind());
+                out.push(TWO_PHASE_FIRST + step.kind());
                 prepared::put_step(out, step);
             }
             Command::Znodes(writes) => {
@@ -124,7 +124,7 @@ impl Command {
         let total = bytes.len();
         let mut r = Reader::new(bytes);
         if r.u8("command version")? != VERSION {
-            return Err(DecodeError { what: "command version", at: 0 });
+            return Err(DecodeError { item: "command version", offset: 0 });
         }
         let command = match r.u8("command kind")? {
             1 => Command::Put(read_put(&mut r)?),
@@ -158,10 +158,10 @@ impl Command {
             11 => Command::MemberSet(meta::read_member(&mut r)?),
             12 => Command::MemberRemove(NodeId(r.varint("member id")?)),
             13 => Command::MemberUpdate(meta::read_member(&mut r)?),
-            14 => Command::Users(auth::change(&mut r)?),
-            16 => Command::Cells(cells::change(&mut r)?),
-            kind @ PART..=PART_LAST => {
-                Command::TwoPhase(TwoPhaseStep::read_from(kind - PART, &mut r, total)?)
+            14 => Command::Users(auth::read_change(&mut r)?),
+            16 => Command::Cells(cells::read_change(&mut r)?),
+            kind @ TWO_PHASE_FIRST..=TWO_PHASE_LAST => {
+                Command::TwoPhase(TwoPhaseStep::read_from(kind - TWO_PHASE_FIRST, &mut r, total)?)
             }
             ZNODES => Command::Znodes(layout::read_writes(&mut r, total)?),
             CHECKED if !checked => {
@@ -170,7 +170,7 @@ impl Command {
                 return Ok(Command::Checked { revision, command });
             }
             _ => {
-                return Err(DecodeError { what: "command kind", at: 1 });
+                return Err(DecodeError { item: "command kind", offset: 1 });
             }
         };
         r.end("end of the command")?;
@@ -244,18 +244,18 @@ fn read_lease_ids(r: &mut Reader) -> Result<(Vec<i64>, u64), DecodeError> {
     Ok((ids, clock))
 }
 
-fn read_signed(r: &mut Reader, what: &'static str) -> Result<i64, DecodeError> {
-    Ok(r.varint(what)? as i64)
+fn read_signed(r: &mut Reader, field: &'static str) -> Result<i64, DecodeError> {
+    Ok(r.varint(field)? as i64)
 }
 
 fn read_enum<T>(
     r: &mut Reader,
     total: usize,
-    what: &'static str,
+    field: &'static str,
     choose: impl Fn(u8) -> Option<T>,
 ) -> Result<T, DecodeError> {
-    let at = total - r.remaining();
-    choose(r.u8(what)?).ok_or(DecodeError { what, at })
+    let offset = total - r.remaining();
+    choose(r.u8(field)?).ok_or(DecodeError { item: field, offset })
 }
 
 fn put_range_bounds(out: &mut Vec<u8>, range: &KeyRange) {
@@ -357,7 +357,7 @@ fn put_compare(out: &mut Vec<u8>, compare: &Compare) {
 fn read_compare(r: &mut Reader, total: usize) -> Result<Compare, DecodeError> {
     let result = read_enum(r, total, "comparison", |n| RESULTS.get(usize::from(n)).copied())?;
     let range = read_range_bounds(r)?;
-    let at = total - r.remaining();
+    let offset = total - r.remaining();
     let target = match r.u8("compare target")? {
         0 => CompareTarget::Version(read_signed(r, "version")?),
         1 => CompareTarget::Create(read_signed(r, "revision")?),
@@ -365,7 +365,7 @@ fn read_compare(r: &mut Reader, total: usize) -> Result<Compare, DecodeError> {
         3 => CompareTarget::Lease(read_signed(r, "lease id")?),
         4 => CompareTarget::Value(r.bytes("value")?),
         _ => {
-            return Err(DecodeError { what: "compare target", at });
+            return Err(DecodeError { item: "compare target", offset });
         }
     };
     Ok(Compare { range, target, result })
@@ -409,8 +409,8 @@ pub(crate) fn put_txn(out: &mut Vec<u8>, txn: &TxnRequest) {
 fn read_nested_txn(r: &mut Reader, depth: usize, total: usize) -> Result<TxnRequest, DecodeError> {
     if depth > TXN_DEPTH_MAX {
         return Err(DecodeError {
-            what: "transaction nested at most 64 deep",
-            at: total - r.remaining(),
+            item: "transaction nested at most 64 deep",
+            offset: total - r.remaining(),
         });
     }
     let mut request = TxnRequest::default();
@@ -420,14 +420,14 @@ fn read_nested_txn(r: &mut Reader, depth: usize, total: usize) -> Result<TxnRequ
     }
     for ops in [&mut request.success, &mut request.failure] {
         for _ in 0..r.count("number of operations")? {
-            let at = total - r.remaining();
+            let offset = total - r.remaining();
             ops.push(match r.u8("operation kind")? {
                 0 => Op::Range(read_range(r, total)?),
                 1 => Op::Put(read_put(r)?),
                 2 => Op::Delete(read_delete(r)?),
                 3 => Op::Txn(read_nested_txn(r, depth + 1, total)?),
                 _ => {
-                    return Err(DecodeError { what: "operation kind", at });
+                    return Err(DecodeError { item: "operation kind", offset });
                 }
             });
         }

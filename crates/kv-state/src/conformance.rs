@@ -54,7 +54,7 @@ fn random_batch(rng: &mut Rng, model: &mut Model) -> StoreBatch {
     batch
 }
 
-/// Commits a batch of random changes in either of the two ways.
+/// Commits a batch of random changes with either `commit` or `commit_sorted`.
 fn commit_random(store: &mut impl Store, rng: &mut Rng, model: &mut Model) {
     let batch = random_batch(rng, model);
     let committed = if rng.one_in(16) {
@@ -62,7 +62,7 @@ fn commit_random(store: &mut impl Store, rng: &mut Rng, model: &mut Model) {
     } else {
         store.commit(batch)
     };
-    committed.expect("a commit works");
+    committed.expect("commit failed");
 }
 
 /// Checks that oversized keys are not found and still work as range bounds.
@@ -79,7 +79,7 @@ fn handles_oversized_keys(fixture: &mut impl StoreFixture) {
         let view = store.view();
         let scan = |from: &[u8], to: Option<&[u8]>, reverse| {
             let found = view.scan(Space::Latest, from, to, reverse);
-            found.map(|item| item.expect("a scan works").0[0]).collect::<Vec<u8>>()
+            found.map(|item| item.expect("scan failed").0[0]).collect::<Vec<u8>>()
         };
         for len in [65_533, 65_534, 65_535, 65_536, 200_000] {
             let long_key = vec![b'm'; len];
@@ -101,7 +101,7 @@ fn content(view: &impl StoreRead) -> Model {
     let mut model = Model::new();
     for space in Space::ALL {
         for item in view.scan(space, &[], None, false) {
-            let (key, value) = item.expect("a scan works");
+            let (key, value) = item.expect("scan failed");
             model.insert((space, key), value);
         }
     }
@@ -111,21 +111,21 @@ fn content(view: &impl StoreRead) -> Model {
 fn check_ranges(view: &impl StoreRead, model: &Model, rng: &mut Rng) {
     for space in Space::ALL {
         let (from, to) = (key(rng.below(200)), rng.one_in(2).then(|| key(rng.below(200))));
-        let inside = |k: &Bytes| *k >= from && to.as_ref().is_none_or(|to| k < to);
-        let expected = model.iter().filter(|((s, k), _)| *s == space && inside(k));
+        let in_range = |k: &Bytes| *k >= from && to.as_ref().is_none_or(|to| k < to);
+        let expected = model.iter().filter(|((s, k), _)| *s == space && in_range(k));
         let expected: Vec<_> = expected.map(|((_, k), v)| (k.clone(), v.clone())).collect();
         let scan = |reverse| {
             let items = view.scan(space, &from, to.as_deref(), reverse);
-            items.map(|item| item.expect("a scan works")).collect::<Vec<_>>()
+            items.map(|item| item.expect("scan failed")).collect::<Vec<_>>()
         };
         assert_eq!(scan(false), expected, "{space:?} {from:?}..{to:?}");
         let mut backwards = scan(true);
         backwards.reverse();
         assert_eq!(backwards, expected, "{space:?} {from:?}..{to:?} backwards");
-        let count = view.count(space, &from, to.as_deref()).expect("a count works");
+        let count = view.count(space, &from, to.as_deref()).expect("count failed");
         assert_eq!(count, expected.len() as u64);
         assert_eq!(
-            view.get(space, &from).expect("a get works"),
+            view.get(space, &from).expect("get failed"),
             model.get(&(space, from.clone())).cloned()
         );
     }
@@ -138,7 +138,7 @@ fn reads_what_was_committed(fixture: &mut impl StoreFixture) {
         commit_random(&mut store, &mut rng, &mut model);
         check_ranges(&store.view(), &model, &mut rng);
         if round % 50 == 49 {
-            store.sync().expect("a sync works");
+            store.sync().expect("sync failed");
         }
     }
     assert_eq!(content(&store.view()), model);
@@ -157,7 +157,7 @@ fn keeps_views(fixture: &mut impl StoreFixture) {
         }
         commit_random(&mut store, &mut rng, &mut model);
         if round % 20 == 0 {
-            store.sync().expect("a sync works");
+            store.sync().expect("sync failed");
         }
         for (view, expected) in &pinned {
             check_ranges(view, expected, &mut rng);
@@ -166,8 +166,8 @@ fn keeps_views(fixture: &mut impl StoreFixture) {
     let (view, expected) = pinned.swap_remove(0);
     let clone = view.clone();
     drop((view, pinned));
-    let elsewhere = std::thread::spawn(move || content(&clone));
-    assert_eq!(elsewhere.join().expect("the other thread reads"), expected);
+    let reader_thread = std::thread::spawn(move || content(&clone));
+    assert_eq!(reader_thread.join().expect("the reader thread panicked"), expected);
 }
 
 fn survives_crashes(fixture: &mut impl StoreFixture) {
@@ -181,13 +181,13 @@ fn survives_crashes(fixture: &mut impl StoreFixture) {
             commit_random(&mut store, &mut rng, &mut model);
             possible.push(model);
             if rng.one_in(12) {
-                store.sync().expect("a sync works");
+                store.sync().expect("sync failed");
                 possible.drain(..possible.len() - 1);
             }
         }
         store = fixture.crash(store);
         let found = content(&store.view());
-        assert!(possible.contains(&found), "after a crash the content is none that was committed");
+        assert!(possible.contains(&found), "the content after a crash matches no committed state");
         possible = vec![found];
     }
 }
@@ -205,12 +205,12 @@ fn syncs_concurrently_with_commits(fixture: &mut impl StoreFixture) {
         commit_random(&mut store, &mut rng, &mut model);
         possible.push(model.clone());
     }
-    sync.join().expect("the syncer runs").expect("a sync works");
+    sync.join().expect("the sync thread does not panic").expect("a sync works");
     let store = fixture.crash(store);
     assert!(possible.contains(&content(&store.view())));
 }
 
-fn staged(model: &Model) -> Vec<(Space, Bytes, Bytes)> {
+fn staged_rows(model: &Model) -> Vec<(Space, Bytes, Bytes)> {
     model.iter().map(|((space, key), value)| (*space, key.clone(), value.clone())).collect()
 }
 
@@ -218,40 +218,40 @@ fn stages_snapshots(fixture: &mut impl StoreFixture) {
     let mut store = fixture.create();
     let (mut old, mut new, mut rng) = (Model::new(), Model::new(), Rng::new(5));
     for _ in 0..30 {
-        store.commit(random_batch(&mut rng, &mut old)).expect("a commit works");
+        store.commit(random_batch(&mut rng, &mut old)).expect("commit failed");
         random_batch(&mut rng, &mut new);
     }
-    assert!(store.stage_put(Vec::new()).is_err(), "staging was not begun");
-    assert!(store.stage_swap().is_err(), "staging was not begun");
+    assert!(store.stage_put(Vec::new()).is_err(), "stage_put succeeded without stage_begin");
+    assert!(store.stage_swap().is_err(), "stage_swap succeeded without stage_begin");
     let pinned = store.view();
     // Aborted staging.
-    store.stage_begin().expect("staging begins");
-    store.stage_put(staged(&new)).expect("the pairs are staged");
-    store.stage_abort().expect("staging ends");
+    store.stage_begin().expect("stage_begin failed");
+    store.stage_put(staged_rows(&new)).expect("stage_put failed");
+    store.stage_abort().expect("stage_abort failed");
     assert_eq!(content(&store.view()), old);
     // A crash during staging.
-    store.sync().expect("a sync works");
-    store.stage_begin().expect("staging begins");
-    store.stage_put(staged(&new)).expect("the pairs are staged");
+    store.sync().expect("sync failed");
+    store.stage_begin().expect("stage_begin failed");
+    store.stage_put(staged_rows(&new)).expect("stage_put failed");
     assert_eq!(content(&store.view()), old);
     drop(pinned);
     store = fixture.crash(store);
     assert_eq!(content(&store.view()), old);
     // Completed staging. The swap discards earlier commits.
     let pinned = store.view();
-    store.stage_begin().expect("staging begins");
-    for piece in staged(&new).chunks(17) {
-        store.stage_put(piece.to_vec()).expect("the pairs are staged");
-        store.commit(random_batch(&mut rng, &mut Model::new())).expect("a commit works");
+    store.stage_begin().expect("stage_begin failed");
+    for piece in staged_rows(&new).chunks(17) {
+        store.stage_put(piece.to_vec()).expect("stage_put failed");
+        store.commit(random_batch(&mut rng, &mut Model::new())).expect("commit failed");
     }
-    store.stage_swap().expect("the swap works");
+    store.stage_swap().expect("stage_swap failed");
     assert_eq!(content(&store.view()), new);
-    assert_eq!(content(&pinned), old, "a view outlives the swap");
+    assert_eq!(content(&pinned), old, "the swap changed an existing view");
     drop(pinned);
     store = fixture.crash(store);
-    assert_eq!(content(&store.view()), new, "the swap is durable");
-    store.commit(random_batch(&mut rng, &mut new)).expect("a commit works");
-    store.sync().expect("a sync works");
+    assert_eq!(content(&store.view()), new, "the swap was not durable");
+    store.commit(random_batch(&mut rng, &mut new)).expect("commit failed");
+    store.sync().expect("sync failed");
     store = fixture.crash(store);
     assert_eq!(content(&store.view()), new);
 }

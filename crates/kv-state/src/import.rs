@@ -21,14 +21,15 @@ impl StateImporter {
         self.pairs += 1;
         self.bytes += records::logical_size(&kv.key, &kv.value);
         let lease = kv.lease;
-        let past = HistoryRecord { deleted: false, kv, sub, prev: None, garbage: 0 }.into_encoded();
-        let key = past.kv.key;
-        let bound = (lease != 0).then(|| {
+        let record =
+            HistoryRecord { deleted: false, kv, sub, prev: None, garbage: 0 }.into_encoded();
+        let key = record.kv.key;
+        let attachment = (lease != 0).then(|| {
             (Space::LeaseKeys, records::lease_attachment_key(lease, &key), bytes::Bytes::new())
         });
-        let live = past.live.map(|live| (Space::Latest, key, live));
-        let event = (Space::History, past.history_key, past.event);
-        live.into_iter().chain([event]).chain(bound).collect()
+        let live = record.live.map(|live| (Space::Latest, key, live));
+        let event = (Space::History, record.history_key, record.event);
+        live.into_iter().chain([event]).chain(attachment).collect()
     }
 
     /// Applies a later write or deletion on top of `existing`, discarding the previous pair.
@@ -99,20 +100,23 @@ mod tests {
             let value = format!("{mod_revision:0width$}", width = mod_revision as usize).into();
             KeyValue { key: key.into(), value, mod_revision, lease, ..KeyValue::default() }
         };
-        let made = |writes: &[(KeyValue, bool)]| {
+        let run_import = |writes: &[(KeyValue, bool)]| {
             let (mut import, mut store) = (StateImporter::default(), MemStore::default());
             for (kv, is_deleted) in writes {
                 let batch = import.apply_write(&store.view(), kv.clone(), 0, *is_deleted);
-                store.commit(batch.expect("the data is readable")).expect("written");
+                store.commit(batch.expect("the data is readable")).unwrap();
             }
             let view = store.view();
-            let all =
+            let contents =
                 Space::ALL.map(|space| view.scan(space, b"", None, false).collect::<Vec<_>>());
-            (all, import.pairs(), import.finish(9, &AuthStore::default()))
+            (contents, import.pairs(), import.finish(9, &AuthStore::default()))
         };
         let last = [(kv("a", 6, 8), false), (kv("c", 7, 7), false)];
         let before = [(kv("a", 2, 7), false), (kv("b", 3, 7), false), (kv("c", 4, 7), false)];
-        assert_eq!(made(&[&before[..], &[(kv("b", 5, 0), true)], &last].concat()), made(&last));
+        assert_eq!(
+            run_import(&[&before[..], &[(kv("b", 5, 0), true)], &last].concat()),
+            run_import(&last)
+        );
     }
 
     #[test]
@@ -127,12 +131,12 @@ mod tests {
             lease: 9,
         };
         let mut store = MemStore::default();
-        store.stage_begin().expect("staged");
+        store.stage_begin().unwrap();
         for pairs in [import.pair(kv.clone(), 2), import.lease(9, 60, 5)] {
-            store.stage_put(pairs).expect("put");
+            store.stage_put(pairs).unwrap();
         }
-        store.stage_put(import.finish(12, &AuthStore::default())).expect("put");
-        store.stage_swap().expect("swapped");
+        store.stage_put(import.finish(12, &AuthStore::default())).unwrap();
+        store.stage_swap().unwrap();
         let mut state =
             StateMachine::open(store, StateLimits::default()).expect("the state machine opens");
         assert_eq!((state.revision(), state.next_lease_expiry()), (12, Some(5_000)));
@@ -141,14 +145,14 @@ mod tests {
             let get = RangeRequest { range: key.clone(), revision, ..RangeRequest::default() };
             state.reader().published().range(&get).expect("the data is readable")
         };
-        assert_eq!(get(&state, 12).expect("the revision exists").kvs, std::slice::from_ref(&kv));
+        assert_eq!(get(&state, 12).unwrap().kvs, std::slice::from_ref(&kv));
         assert!(get(&state, 11).is_err(), "the past is compacted");
         let put = PutRequest { key: "a".into(), value: "2".into(), ..PutRequest::default() };
         let done = state.apply(1, 1, &Command::Put(put));
         assert!(matches!(done, Ok(Ok(Outcome::Put(_)))), "{done:?}");
-        state.commit().expect("written");
-        let now = get(&state, 0).expect("the revision exists").kvs;
+        state.commit().unwrap();
+        let now = get(&state, 0).unwrap().kvs;
         assert_eq!((now[0].create_revision, now[0].mod_revision, now[0].version), (3, 13, 5));
-        assert_eq!(get(&state, 12).expect("the version before").kvs, [kv]);
+        assert_eq!(get(&state, 12).unwrap().kvs, [kv]);
     }
 }

@@ -1,7 +1,7 @@
 //! The in-memory lease table and the lease commands.
 //!
-//! **Invariants**: `due` holds exactly the (expiry, ID) of every lease in `times`. Time is the
-//! lease clock, a monotonic number carried in commands.
+//! **Invariants**: `by_expiry` holds exactly the (expiry, ID) of every lease in `times`. Time is
+//! the lease clock, a monotonic number carried in commands.
 
 use crate::state::StateMachine;
 use crate::storage::interface::{Space, Store, StoreError, StoreRead};
@@ -9,7 +9,7 @@ use crate::storage::records::{self, LeaseTimes};
 use crate::types::{Error, Outcome};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_base::planted;
+use synod_base::is_planted;
 
 /// The maximum TTL that etcd grants, in seconds.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
@@ -133,10 +133,10 @@ impl<S: Store> StateMachine<S> {
         for id in ids {
             let expiry = self.leases.times.get(id).map(|times| times.expiry);
             let due = expiry.is_some_and(|expiry| expiry <= clock);
-            if due || (expiry.is_some() && planted("lease: a renewal does not prevent expiry")) {
+            if due || (expiry.is_some() && is_planted("lease: a renewal does not prevent expiry")) {
                 // A lease pinned by a prepared transaction expires after that transaction finishes.
                 let is_pinned = self.is_lease_pinned(*id)?;
-                if !is_pinned || planted("txn: a lease that is needed expires") {
+                if !is_pinned || is_planted("txn: a lease that is needed expires") {
                     self.end_lease(*id)?;
                     self.counts.leases_expired += 1;
                 }
@@ -156,7 +156,7 @@ impl<S: Store> StateMachine<S> {
 
     /// Ends a lease, deleting its keys in one revision.
     fn end_lease(&mut self, id: i64) -> Result<(), StoreError> {
-        if !planted("lease: its keys outlive it") {
+        if !is_planted("lease: its keys outlive it") {
             self.delete_lease_keys(id)?;
         }
         self.leases.remove(id);

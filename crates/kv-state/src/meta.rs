@@ -20,8 +20,8 @@ pub(crate) const ALARMS: &[u8] = b"alarms";
 pub(crate) const USERS: &[u8] = b"users";
 /// Key of the directory of cells.
 pub(crate) const CELLS: &[u8] = b"cells";
-/// Key of [`StateMachine::boundary`](crate::State::boundary). It is local to this member and excluded from
-/// snapshots.
+/// Key of [`StateMachine::boundary`](crate::StateMachine::boundary). It is local to this member and
+/// excluded from snapshots.
 pub(crate) const BOUNDARY: &[u8] = b"boundary";
 
 /// Version of the record formats in all spaces.
@@ -103,7 +103,7 @@ impl Meta {
         let format = r.varint("format of the state")?;
         if format != FORMAT_VERSION {
             return Err(StoreError::corrupt(format!(
-                "the state has format {format}, this version reads {FORMAT_VERSION}"
+                "the state has format {format}, but this version reads format {FORMAT_VERSION}"
             )));
         }
         let mut meta = Meta {
@@ -124,7 +124,7 @@ impl Meta {
         meta.freed = r.varint("freed bytes")?;
         r.end("end of the meta record")?;
         if meta.revision < 1 || meta.compacted > meta.revision || meta.freed > meta.written {
-            return Err(StoreError::corrupt("the meta record contradicts itself"));
+            return Err(StoreError::corrupt("the meta record is inconsistent"));
         }
         Ok(meta)
     }

@@ -223,7 +223,7 @@ impl<V: StoreView> PublishedState<V> {
     }
 }
 
-/// A handle to the latest [`PublishedState`] state. It is cheap to clone and usable from any thread.
+/// A handle to the latest [`PublishedState`]. It is cheap to clone and usable from any thread.
 pub struct StateReader<V> {
     newest: Arc<RwLock<Arc<PublishedState<V>>>>,
 }

@@ -81,7 +81,7 @@ pub struct SnapshotWriter<V> {
     chunk_bytes: usize,
 }
 
-fn frame(out: &mut Vec<u8>, offset: u64, kind: u8, payload: &[u8]) {
+fn put_frame(out: &mut Vec<u8>, offset: u64, kind: u8, payload: &[u8]) {
     let checksum = crc32c_concat(&[&offset.to_le_bytes(), &[kind], payload]);
     out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
     out.extend_from_slice(&checksum.to_le_bytes());
@@ -128,19 +128,19 @@ impl<V: StoreView> SnapshotWriter<V> {
                 ] {
                     put_varint(&mut payload, number);
                 }
-                frame(&mut out, MAGIC.len() as u64, HEADER_FRAME, &payload);
+                put_frame(&mut out, MAGIC.len() as u64, HEADER_FRAME, &payload);
                 after.next = NextFrame::Pairs(Space::Meta, Vec::new());
             }
             NextFrame::Pairs(space, from) => {
                 let (payload, pairs, next) = self.pairs(*space, from.clone())?;
-                frame(&mut out, cursor.offset, PAIRS_FRAME, &payload);
+                put_frame(&mut out, cursor.offset, PAIRS_FRAME, &payload);
                 after.pairs += pairs;
                 after.next = next;
             }
             NextFrame::Footer => {
-                let mut foot = Vec::new();
-                put_varint(&mut foot, cursor.pairs);
-                frame(&mut out, cursor.offset, FOOTER_FRAME, &foot);
+                let mut footer = Vec::new();
+                put_varint(&mut footer, cursor.pairs);
+                put_frame(&mut out, cursor.offset, FOOTER_FRAME, &footer);
                 after.next = NextFrame::End;
             }
         }
@@ -245,7 +245,7 @@ impl SnapshotReader {
             }
             self.advance(MAGIC.len());
         }
-        while let Some((kind, payload)) = self.frame()? {
+        while let Some((kind, payload)) = self.next_frame()? {
             let length = FRAME_HEADER_BYTES + payload.len();
             if let Err(malformed) = self.process_frame(kind, payload, &mut pairs)? {
                 return self.fail(malformed.to_string());
@@ -253,7 +253,7 @@ impl SnapshotReader {
             self.offset += length as u64;
         }
         if self.complete && !self.buffer.is_empty() {
-            return self.fail("it has trailing data");
+            return self.fail("unexpected trailing data");
         }
         Ok(pairs)
     }
@@ -264,7 +264,7 @@ impl SnapshotReader {
     }
 
     /// Removes the next complete frame from the buffer and verifies it.
-    fn frame(&mut self) -> Result<Option<(u8, Bytes)>, SnapshotError> {
+    fn next_frame(&mut self) -> Result<Option<(u8, Bytes)>, SnapshotError> {
         let Some(head) = self.buffer.first_chunk::<FRAME_HEADER_BYTES>() else {
             return Ok(None);
         };
@@ -272,14 +272,14 @@ impl SnapshotReader {
         let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
         let checksum = u32::from_le_bytes([c0, c1, c2, c3]);
         if length > PAYLOAD_BYTES_MAX {
-            return self.fail(format!("a frame claims {length} bytes, it is damaged"));
+            return self.fail(format!("damaged frame: invalid length of {length} bytes"));
         }
         if self.buffer.len() < FRAME_HEADER_BYTES + length {
             return Ok(None);
         }
         let payload = &self.buffer[FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + length];
         if crc32c_concat(&[&self.offset.to_le_bytes(), &[kind], payload]) != checksum {
-            return self.fail("a checksum does not match, it is damaged");
+            return self.fail("damaged data: checksum mismatch");
         }
         let frame = self.buffer.split_to(FRAME_HEADER_BYTES + length).freeze();
         Ok(Some((kind, frame.slice(FRAME_HEADER_BYTES..))))
@@ -296,10 +296,10 @@ impl SnapshotReader {
             return self.fail("unexpected frame after the end");
         }
         if (kind == HEADER_FRAME) != self.head.is_none() {
-            return self.fail("its frames are out of order");
+            return self.fail("frames are out of order");
         }
         match kind {
-            HEADER_FRAME => Ok(head(payload).map(|head| self.head = Some(head))),
+            HEADER_FRAME => Ok(decode_header(payload).map(|head| self.head = Some(head))),
             PAIRS_FRAME => Ok(self.decode_pairs(payload, pairs)),
             FOOTER_FRAME => {
                 let mut r = Reader::new(payload);
@@ -309,12 +309,12 @@ impl SnapshotReader {
                         Ok(Ok(()))
                     }
                     Ok(total) => {
-                        self.fail(format!("it ends after {} of {total} pairs", self.pairs))
+                        self.fail(format!("the data ends after {} of {total} pairs", self.pairs))
                     }
                     Err(malformed) => Ok(Err(malformed)),
                 }
             }
-            other => self.fail(format!("it has a frame of unknown kind {other}")),
+            other => self.fail(format!("unknown frame kind {other}")),
         }
     }
 
@@ -322,7 +322,7 @@ impl SnapshotReader {
         let mut r = Reader::new(payload);
         while !r.is_empty() {
             let space = Space::from_u8(r.u8("space")?);
-            let space = space.ok_or(DecodeError { what: "space", at: 0 })?;
+            let space = space.ok_or(DecodeError { item: "space", offset: 0 })?;
             pairs.push((space, r.bytes("key")?, r.bytes("value")?));
             self.pairs += 1;
         }
@@ -333,15 +333,15 @@ impl SnapshotReader {
     pub fn finish(self) -> Result<SnapshotHeader, SnapshotError> {
         match self.head {
             Some(head) if self.complete => Ok(head),
-            _ => self.fail("it is truncated"),
+            _ => self.fail("the data is truncated"),
         }
     }
 }
 
-fn head(payload: Bytes) -> Result<SnapshotHeader, DecodeError> {
+fn decode_header(payload: Bytes) -> Result<SnapshotHeader, DecodeError> {
     let mut r = Reader::new(payload);
     if r.varint("snapshot format")? != FORMAT_VERSION {
-        return Err(DecodeError { what: "snapshot format that this version reads", at: 0 });
+        return Err(DecodeError { item: "snapshot format that this version reads", offset: 0 });
     }
     let head = SnapshotHeader {
         applied: r.varint("applied index")?,

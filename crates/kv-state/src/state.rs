@@ -4,8 +4,8 @@
 //! **Invariants**
 //! - The effect and result of [`StateMachine::apply`] depend only on the state and the command. A rejected
 //!   command changes only the applied index.
-//! - `leases` and `due` mirror [`Space::Leases`] as seen through the buffer, and `hot_keys` mirrors part
-//!   of [`Space::Latest`].
+//! - `leases` mirrors [`Space::Leases`] as seen through the buffer, and `hot_keys` mirrors part of
+//!   [`Space::Latest`].
 //! - The state must not be used after a [`StoreError`].
 
 use crate::auth::{AuthChange, AuthError, AuthStore};
@@ -24,7 +24,7 @@ use crate::types::*;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use synod_base::{NodeId, planted};
+use synod_base::{NodeId, is_planted};
 
 /// Limits of the state machine. They affect command results, so they must match on all members of a
 /// cell.
@@ -40,8 +40,8 @@ impl Default for StateLimits {
     }
 }
 
-/// The number of events in a revision from which further deletions are packed. Committing packed
-/// deletions waits for the disk, so this is far above the size of a command applied inline.
+/// Once a revision has this many events, further deletions are packed. Committing packed deletions
+/// waits for the disk, so this is far above the size of a command applied inline.
 const PACK_THRESHOLD: usize = 20_000;
 
 /// A cell's deterministic state machine on top of a [`Store`].
@@ -77,8 +77,8 @@ struct LoadedState {
     alarms: Arc<BTreeSet<(NodeId, AlarmKind)>>,
     users: Arc<AuthStore>,
     cells: Arc<CellDirectory>,
-    parts: Arc<PreparedTxns>,
-    decided: DecisionLog,
+    prepared_txns: Arc<PreparedTxns>,
+    decisions: DecisionLog,
 }
 
 fn load(view: &impl StoreRead) -> Result<LoadedState, StoreError> {
@@ -92,8 +92,8 @@ fn load(view: &impl StoreRead) -> Result<LoadedState, StoreError> {
     Ok(LoadedState {
         users: Arc::new(users.unwrap_or_default()),
         cells: Arc::new(cells.unwrap_or_default()),
-        parts: Arc::new(parts),
-        decided,
+        prepared_txns: Arc::new(parts),
+        decisions: decided,
         meta: meta.unwrap_or_default(),
         leases: LeaseTable::load(view)?,
         members: Arc::new(members.unwrap_or_default()),
@@ -106,23 +106,15 @@ impl<S: Store> StateMachine<S> {
     /// Reads the leases, never the keyspace.
     pub fn open(store: S, limits: StateLimits) -> Result<Self, StoreError> {
         let view = store.view();
-        let LoadedState {
-            meta,
-            leases,
-            members,
-            alarms,
-            users,
-            cells,
-            parts: prepared_txns,
-            decided: decisions,
-        } = load(&view)?;
+        let LoadedState { meta, leases, members, alarms, users, cells, prepared_txns, decisions } =
+            load(&view)?;
         let counts = OpCounts::default();
         let shared = SharedState {
             members: &members,
             alarms: &alarms,
             users: &users,
             cells: &cells,
-            parts: &prepared_txns,
+            prepared_txns: &prepared_txns,
         };
         let first = build_published(view.clone(), &meta, shared, counts, leases.len(), None);
         Ok(StateMachine {
@@ -148,8 +140,8 @@ impl<S: Store> StateMachine<S> {
         })
     }
 
-    /// Sets the number of events in a revision from which further deletions are packed, for tests.
-    /// It affects neither results nor stored data, so members may differ in it.
+    /// Overrides `PACK_THRESHOLD`, for tests. The threshold affects neither results nor stored
+    /// data, so members may use different values.
     pub fn set_pack_threshold(&mut self, events: usize) {
         self.pack_threshold = events;
     }
@@ -158,8 +150,16 @@ impl<S: Store> StateMachine<S> {
     /// publishes the new content.
     pub fn reload(&mut self) -> Result<(), StoreError> {
         self.view = self.store.view();
-        let LoadedState { meta, leases, members, alarms, users, cells, parts, decided } =
-            load(&self.view)?;
+        let LoadedState {
+            meta,
+            leases,
+            members,
+            alarms,
+            users,
+            cells,
+            prepared_txns: parts,
+            decisions: decided,
+        } = load(&self.view)?;
         (self.meta, self.leases, self.members, self.alarms) = (meta, leases, members, alarms);
         (self.users, self.cells, self.prepared_txns) = (users, cells, parts);
         self.decisions = decided;
@@ -306,7 +306,7 @@ impl<S: Store> StateMachine<S> {
         let command = match command {
             Command::Checked { revision, .. }
                 if *revision < self.users.revision
-                    && !planted("users: a permission is not rechecked") =>
+                    && !is_planted("users: a permission is not rechecked") =>
             {
                 return Ok(Err(Error::Users(AuthError::Stale)));
             }
@@ -327,7 +327,7 @@ impl<S: Store> StateMachine<S> {
         }
         match command {
             Command::Cells(change) => self.change_cells(change),
-            Command::TwoPhase(step) => self.apply_part(step),
+            Command::TwoPhase(step) => self.apply_two_phase_step(step),
             Command::Znodes(writes) => self.apply_znodes(writes),
             Command::Users(change) => Ok(self.change_users(change).map_err(Error::Users)),
             // The decoder rejects nested `Checked` commands.
@@ -376,7 +376,7 @@ impl<S: Store> StateMachine<S> {
     /// Commits the buffered writes and the applied index in one batch, and publishes them. Returns
     /// the new revisions.
     pub fn commit(&mut self) -> Result<Vec<Revision>, StoreError> {
-        if planted("state: the applied index is stored apart from the data") {
+        if is_planted("state: the applied index is stored apart from the data") {
             let apart = Meta { applied: self.meta.applied.saturating_sub(1), ..self.meta.clone() };
             self.writes.put(Space::Meta, Bytes::from_static(meta::META), apart.encode());
         } else {
@@ -398,7 +398,7 @@ impl<S: Store> StateMachine<S> {
                 alarms: &self.alarms,
                 users: &self.users,
                 cells: &self.cells,
-                parts: &self.prepared_txns,
+                prepared_txns: &self.prepared_txns,
             },
             self.counts,
             self.leases.len(),
@@ -510,7 +510,7 @@ struct SharedState<'a> {
     alarms: &'a Arc<BTreeSet<(NodeId, AlarmKind)>>,
     users: &'a Arc<AuthStore>,
     cells: &'a Arc<CellDirectory>,
-    parts: &'a Arc<PreparedTxns>,
+    prepared_txns: &'a Arc<PreparedTxns>,
 }
 
 fn build_published<V>(
@@ -535,7 +535,7 @@ fn build_published<V>(
         alarms: Arc::clone(shared.alarms),
         users: Arc::clone(shared.users),
         cells: Arc::clone(shared.cells),
-        prepared_txns: Arc::clone(shared.parts),
+        prepared_txns: Arc::clone(shared.prepared_txns),
         counts,
         lease_count,
         key_counts,

@@ -215,7 +215,7 @@ pub struct TxnResult {
 /// An alarm that a member raised.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum AlarmKind {
-    /// The quota is used up: writes that need space are refused.
+    /// The quota is exceeded: writes that need space are refused.
     NoSpace,
     /// A member's data differs from the others': the cell refuses writes and
     /// linearizable reads.
@@ -272,7 +272,7 @@ pub enum Command {
         clock: u64,
     },
     /// Ends the listed leases that have expired at `clock`, deleting their keys in one revision per
-    /// lease. A renewal earlier in the log saves a lease.
+    /// lease. A renewal earlier in the log keeps a lease alive.
     LeaseExpire {
         /// Candidates.
         ids: Vec<i64>,
@@ -303,7 +303,7 @@ pub enum Command {
     Users(AuthChange),
     /// Applies a command unless users or roles have changed since it was authorized.
     Checked {
-        /// The [`Users::revision`](crate::Users::revision) at authorization.
+        /// The [`AuthStore::revision`](crate::AuthStore::revision) at authorization.
         revision: u64,
         /// The authorized command.
         command: Box<Command>,
@@ -379,7 +379,7 @@ pub enum Error {
     LeaseTtlTooLarge,
     /// The key of a put exceeds [`KEY_BYTES_MAX`].
     KeyTooLong,
-    /// The quota is used up.
+    /// The quota is exceeded.
     NoSpace,
     /// The cell's data are known to differ between members.
     Corrupt,

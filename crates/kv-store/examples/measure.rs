@@ -68,7 +68,7 @@ fn value(rng: &mut Rng) -> Bytes {
 }
 
 fn puts(
-    what: &str,
+    label: &str,
     state: &mut StateMachine<DiskStore>,
     n: u64,
     mut choose: impl FnMut(u64, &mut Rng) -> u64,
@@ -85,23 +85,23 @@ fn puts(
                 Command::Put(PutRequest { key, value, ..PutRequest::default() })
             })
             .collect();
-        let begun = Instant::now();
+        let batch_start = Instant::now();
         for command in &commands {
             let index = state.applied() + 1;
             black_box(state.apply(index, 1, command).expect("the store works")).expect("allowed");
         }
         black_box(state.commit().expect("the store works"));
-        spent.push(begun.elapsed());
+        spent.push(batch_start.elapsed());
     }
     let total: f64 = spent.iter().map(|d| d.as_secs_f64()).sum();
     spent.sort_unstable();
-    let at = |q: f64| spent[((spent.len() - 1) as f64 * q) as usize] / BATCH as u32;
+    let quantile = |q: f64| spent[((spent.len() - 1) as f64 * q) as usize] / BATCH as u32;
     println!(
-        "{what}: {:.2} µs/put, {:.2} of this thread (p50 {:?}, p99 {:?}, max batch {:?}), {n} in {:?}, rss {} MiB",
+        "{label}: {:.2} µs/put, {:.2} of this thread (p50 {:?}, p99 {:?}, max batch {:?}), {n} in {:?}, rss {} MiB",
         total * 1e6 / n as f64,
         (used_us() - used) / n as f64,
-        at(0.5),
-        at(0.99),
+        quantile(0.5),
+        quantile(0.99),
         spent[spent.len() - 1],
         started.elapsed(),
         rss()
@@ -158,12 +158,12 @@ fn compact(state: &mut StateMachine<DiskStore>) {
     state.apply(index, 1, &command).expect("the store works").expect("allowed");
     let (mut steps, mut longest) = (0, 0.0f64);
     loop {
-        let begun = Instant::now();
-        let more = state.compact_step(1000).expect("the store works");
+        let step_start = Instant::now();
+        let has_more = state.compact_step(1000).expect("the store works");
         state.commit().expect("the store works");
-        longest = longest.max(begun.elapsed().as_secs_f64());
+        longest = longest.max(step_start.elapsed().as_secs_f64());
         steps += 1;
-        if !more {
+        if !has_more {
             break;
         }
     }

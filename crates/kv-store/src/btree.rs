@@ -9,7 +9,7 @@
 //! **Invariants**
 //! - A child holds the keys from its separator up to the next child's separator. The first
 //!   separator of each level is empty.
-//! - All keys that a row can ever contain share their first `skip` bytes.
+//! - All keys that a row can ever contain share their first `prefix_len` bytes.
 //! - Within a row, keys with different heads are ordered as their heads are.
 
 use bytes::Bytes;
@@ -58,7 +58,7 @@ fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
 impl<T> Row<T> {
     /// Creates a row from sorted pairs.
     fn new(pairs: Vec<(Bytes, T)>) -> Row<T> {
-        let order = std::array::from_fn(|at| at as u8);
+        let order = std::array::from_fn(|index| index as u8);
         let mut row = Row { prefix_len: 0, heads: [0; ROW_CAPACITY], order, pairs };
         row.set_prefix_len(0);
         row
@@ -68,23 +68,23 @@ impl<T> Row<T> {
         self.pairs.len()
     }
 
-    fn pair(&self, at: usize) -> &(Bytes, T) {
-        &self.pairs[usize::from(self.order[at])]
+    fn pair(&self, index: usize) -> &(Bytes, T) {
+        &self.pairs[usize::from(self.order[index])]
     }
 
-    fn item(&mut self, at: usize) -> &mut T {
-        &mut self.pairs[usize::from(self.order[at])].1
+    fn item(&mut self, index: usize) -> &mut T {
+        &mut self.pairs[usize::from(self.order[index])].1
     }
 
     fn pairs(&self) -> impl DoubleEndedIterator<Item = &(Bytes, T)> {
-        self.order[..self.len()].iter().map(|at| &self.pairs[usize::from(*at)])
+        self.order[..self.len()].iter().map(|index| &self.pairs[usize::from(*index)])
     }
 
     /// Sets the common prefix length and recomputes the heads.
     fn set_prefix_len(&mut self, prefix_len: usize) {
         self.prefix_len = prefix_len;
-        for at in 0..self.len() {
-            self.heads[at] = head(&self.pair(at).0, prefix_len);
+        for index in 0..self.len() {
+            self.heads[index] = head(&self.pair(index).0, prefix_len);
         }
     }
 
@@ -106,7 +106,7 @@ impl<T> Row<T> {
 
     /// Returns the number of keys less than `key`.
     fn count_below(&self, key: &[u8]) -> usize {
-        self.find(key).unwrap_or_else(|at| at)
+        self.find(key).unwrap_or_else(|index| index)
     }
 
     /// Returns the position of the last key not greater than `key`, which must exist.
@@ -114,26 +114,26 @@ impl<T> Row<T> {
         self.find(key).unwrap_or_else(|behind| behind.saturating_sub(1))
     }
 
-    fn insert(&mut self, at: usize, key: Bytes, item: T) {
+    fn insert(&mut self, index: usize, key: Bytes, item: T) {
         let len = self.len();
-        self.heads.copy_within(at..len, at + 1);
-        self.order.copy_within(at..len, at + 1);
-        (self.heads[at], self.order[at]) = (head(&key, self.prefix_len), len as u8);
+        self.heads.copy_within(index..len, index + 1);
+        self.order.copy_within(index..len, index + 1);
+        (self.heads[index], self.order[index]) = (head(&key, self.prefix_len), len as u8);
         self.pairs.push((key, item));
     }
 
-    /// Splits off the pairs from position `at` on.
-    fn split_off(&mut self, at: usize) -> Row<T> {
+    /// Splits off the pairs from position `index` on.
+    fn split_off(&mut self, index: usize) -> Row<T> {
         let mut pairs: Vec<_> = std::mem::take(&mut self.pairs).into_iter().map(Some).collect();
         let mut sorted =
-            self.order.into_iter().filter_map(|at| pairs.get_mut(usize::from(at))?.take());
-        let of = |pairs: &mut dyn Iterator<Item = (Bytes, T)>| {
+            self.order.into_iter().filter_map(|index| pairs.get_mut(usize::from(index))?.take());
+        let build_row = |pairs: &mut dyn Iterator<Item = (Bytes, T)>| {
             let mut row = Vec::with_capacity(ROW_CAPACITY);
             row.extend(pairs);
             Row::new(row)
         };
-        *self = of(&mut sorted.by_ref().take(at));
-        of(&mut sorted)
+        *self = build_row(&mut sorted.by_ref().take(index));
+        build_row(&mut sorted)
     }
 }
 
@@ -152,33 +152,33 @@ impl<V> Node<V> {
         }
     }
 
-    fn key(&self, at: usize) -> &Bytes {
+    fn key(&self, index: usize) -> &Bytes {
         match self {
-            Node::Leaf(row) => &row.pair(at).0,
-            Node::Inner(row) => &row.pair(at).0,
+            Node::Leaf(row) => &row.pair(index).0,
+            Node::Inner(row) => &row.pair(index).0,
         }
     }
 
-    fn split_off(&mut self, at: usize) -> Node<V> {
+    fn split_off(&mut self, index: usize) -> Node<V> {
         match self {
-            Node::Leaf(row) => Node::Leaf(row.split_off(at)),
-            Node::Inner(row) => Node::Inner(row.split_off(at)),
+            Node::Leaf(row) => Node::Leaf(row.split_off(index)),
+            Node::Inner(row) => Node::Inner(row.split_off(index)),
         }
     }
 }
 
 impl<V> Row<Box<Node<V>>> {
     /// Splits a full child to make room for `key`.
-    fn split(&mut self, at: usize, key: &[u8]) {
-        let next = (at + 1 < self.len()).then(|| self.pair(at + 1).0.clone());
-        let (from, child) = &mut self.pairs[usize::from(self.order[at])];
+    fn split(&mut self, index: usize, key: &[u8]) {
+        let next = (index + 1 < self.len()).then(|| self.pair(index + 1).0.clone());
+        let (from, child) = &mut self.pairs[usize::from(self.order[index])];
         // For sequential inserts, split at the end so that nodes stay nearly full.
         let in_order = next.is_none() && child.key(ROW_CAPACITY - 1) < key;
         let mut upper = child.split_off(if in_order { ROW_CAPACITY - 1 } else { ROW_CAPACITY / 2 });
         let middle = upper.key(0).clone();
         child.set_prefix_len(common_prefix_len(from, &middle));
         upper.set_prefix_len(next.map_or(0, |next| common_prefix_len(&middle, &next)));
-        self.insert(at + 1, middle, Box::new(upper));
+        self.insert(index + 1, middle, Box::new(upper));
     }
 }
 
@@ -200,11 +200,11 @@ impl<V> PrefixBTree<V> {
             match node {
                 Node::Leaf(row) => return (row, next),
                 Node::Inner(row) => {
-                    let at = row.child(key);
-                    if at + 1 < row.len() {
-                        next = Some(&row.pair(at + 1).0);
+                    let index = row.child(key);
+                    if index + 1 < row.len() {
+                        next = Some(&row.pair(index + 1).0);
                     }
-                    node = &row.pair(at).1;
+                    node = &row.pair(index).1;
                 }
             }
         }
@@ -218,8 +218,8 @@ impl<V> PrefixBTree<V> {
             match node {
                 Node::Leaf(row) => return (row, from),
                 Node::Inner(row) => {
-                    let below = key.map_or(row.len(), |key| row.count_below(key));
-                    let (first, child) = row.pair(below.saturating_sub(1));
+                    let count_below = key.map_or(row.len(), |key| row.count_below(key));
+                    let (first, child) = row.pair(count_below.saturating_sub(1));
                     (node, from) = (child, first);
                 }
             }
@@ -229,33 +229,33 @@ impl<V> PrefixBTree<V> {
     /// Returns the value of `key`.
     pub fn get(&self, key: &[u8]) -> Option<&V> {
         let (leaf, _) = self.leaf(key);
-        leaf.find(key).ok().map(|at| &leaf.pair(at).1)
+        leaf.find(key).ok().map(|index| &leaf.pair(index).1)
     }
 
     /// Inserts a key, or calls `change` on its existing value. Returns whether the key is new.
     pub fn put(&mut self, key: Bytes, value: V, change: impl FnOnce(&mut V, V)) -> bool {
         if self.root.is_full() {
-            let below = std::mem::replace(&mut self.root, Node::Leaf(Row::new(Vec::new())));
-            self.root = Node::Inner(Row::new(vec![(Bytes::new(), Box::new(below))]));
+            let old_root = std::mem::replace(&mut self.root, Node::Leaf(Row::new(Vec::new())));
+            self.root = Node::Inner(Row::new(vec![(Bytes::new(), Box::new(old_root))]));
         }
         let mut node = &mut self.root;
         loop {
             match node {
                 Node::Inner(row) => {
-                    let mut at = row.child(&key);
-                    if row.item(at).is_full() {
-                        row.split(at, &key);
-                        at = row.child(&key);
+                    let mut index = row.child(&key);
+                    if row.item(index).is_full() {
+                        row.split(index, &key);
+                        index = row.child(&key);
                     }
-                    node = row.item(at);
+                    node = row.item(index);
                 }
                 Node::Leaf(leaf) => match leaf.find(&key) {
-                    Ok(at) => {
-                        change(leaf.item(at), value);
+                    Ok(pos) => {
+                        change(leaf.item(pos), value);
                         return false;
                     }
-                    Err(at) => {
-                        leaf.insert(at, key, value);
+                    Err(pos) => {
+                        leaf.insert(pos, key, value);
                         self.len += 1;
                         return true;
                     }
@@ -268,8 +268,8 @@ impl<V> PrefixBTree<V> {
     pub fn ascend(&self, from: &[u8], exclusive: bool) -> impl Iterator<Item = &(Bytes, V)> {
         let first = self.leaf(from);
         let before = match first.0.find(from) {
-            Ok(at) => at + usize::from(exclusive),
-            Err(at) => at,
+            Ok(index) => index + usize::from(exclusive),
+            Err(index) => index,
         };
         let leaves =
             std::iter::successors(Some(first), |(_, next)| next.map(|next| self.leaf(next)));
@@ -279,11 +279,11 @@ impl<V> PrefixBTree<V> {
     /// Iterates in descending order over the keys less than `below`, or over all keys for `None`.
     pub fn descend(&self, below: Option<&[u8]>) -> impl Iterator<Item = &(Bytes, V)> {
         let last = self.leaf_below(below);
-        let behind = below.map_or(0, |key| last.0.len() - last.0.count_below(key));
+        let skip_count = below.map_or(0, |key| last.0.len() - last.0.count_below(key));
         let leaves = std::iter::successors(Some(last), |(_, from)| {
             (!from.is_empty()).then(|| self.leaf_below(Some(from)))
         });
-        leaves.flat_map(|(leaf, _)| leaf.pairs().rev()).skip(behind)
+        leaves.flat_map(|(leaf, _)| leaf.pairs().rev()).skip(skip_count)
     }
 }
 
@@ -323,18 +323,18 @@ mod tests {
             }
             assert_eq!(sorted.len(), model.len());
             let pair = |(key, n): &(Bytes, u64)| (key.clone(), *n);
-            let own = |(key, n): (&Bytes, &u64)| (key.clone(), *n);
-            assert!(sorted.ascend(b"", false).map(pair).eq(model.iter().map(own)));
-            assert!(sorted.descend(None).map(pair).eq(model.iter().rev().map(own)));
+            let to_owned = |(key, n): (&Bytes, &u64)| (key.clone(), *n);
+            assert!(sorted.ascend(b"", false).map(pair).eq(model.iter().map(to_owned)));
+            assert!(sorted.descend(None).map(pair).eq(model.iter().rev().map(to_owned)));
             for _ in 0..20 {
                 let key = key(&mut rng);
                 assert_eq!(sorted.get(&key), model.get(&key));
-                let from = || model.range(key.clone()..).map(own);
+                let from = || model.range(key.clone()..).map(to_owned);
                 assert!(sorted.ascend(&key, false).map(pair).eq(from()));
-                let behind = from().filter(|(other, _)| *other != key);
-                assert!(sorted.ascend(&key, true).map(pair).eq(behind));
-                let below = model.range(..key.clone()).rev().map(own);
-                assert!(sorted.descend(Some(&key)).map(pair).eq(below));
+                let expected_after = from().filter(|(other, _)| *other != key);
+                assert!(sorted.ascend(&key, true).map(pair).eq(expected_after));
+                let expected_before = model.range(..key.clone()).rev().map(to_owned);
+                assert!(sorted.descend(Some(&key)).map(pair).eq(expected_before));
             }
         }
     }

@@ -93,9 +93,9 @@ fn read_current(root: &Path) -> Result<Option<u64>, StoreError> {
     match fs::read_to_string(&path) {
         Ok(text) => {
             let number = text.trim().parse();
-            let bad =
+            let not_a_number =
                 |_| StoreError::corrupt(format!("{} does not contain a number", path.display()));
-            number.map(Some).map_err(bad)
+            number.map(Some).map_err(not_a_number)
         }
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(io_error("reading CURRENT", root, &e)),
@@ -104,7 +104,7 @@ fn read_current(root: &Path) -> Result<Option<u64>, StoreError> {
 
 /// Sets the current generation atomically and durably.
 fn set_current(root: &Path, number: u64) -> Result<(), StoreError> {
-    let written = || -> std::io::Result<()> {
+    let write = || -> std::io::Result<()> {
         let new = root.join("CURRENT.new");
         let mut file = File::create(&new)?;
         writeln!(file, "{number}")?;
@@ -112,7 +112,7 @@ fn set_current(root: &Path, number: u64) -> Result<(), StoreError> {
         fs::rename(&new, root.join(CURRENT))?;
         File::open(root)?.sync_all()
     };
-    written().map_err(|e| io_error("writing CURRENT", root, &e))
+    write().map_err(|e| io_error("writing CURRENT", root, &e))
 }
 
 /// Lists the directories of all generations.
@@ -132,7 +132,7 @@ fn remove_other_generations(root: &Path, number: u64) -> Result<(), StoreError> 
 }
 
 fn no_staging() -> StoreError {
-    StoreError::io("a snapshot is being installed, but no staging area was begun")
+    StoreError::io("a snapshot is being installed, but no staging area was created")
 }
 
 impl Store for DiskStore {

@@ -55,7 +55,7 @@ impl PinnedSeqnos {
         }
     }
 
-    fn all(&self) -> Vec<SeqNo> {
+    fn seqnos(&self) -> Vec<SeqNo> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
     }
 
@@ -138,7 +138,7 @@ impl Generation {
     pub(crate) fn insert(&self, batch: StoreBatch) -> (u64, bool) {
         let memtables = self.memtables();
         let before = memtables.active.bytes();
-        memtables.active.insert(batch, self.seqno.next(), &self.pins.all());
+        memtables.active.insert(batch, self.seqno.next(), &self.pins.seqnos());
         let bytes = memtables.active.bytes();
         (bytes.saturating_sub(before), bytes >= self.memtable_bytes && self.seal())
     }
@@ -150,7 +150,7 @@ impl Generation {
 
     /// Refreshes the cached set of tables.
     fn refresh_tables(&self) {
-        let _one_at_a_time = self.refresh_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.refresh_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let new = Arc::new(TableSet::capture(&self.tree));
         *self.tables.lock().unwrap_or_else(PoisonError::into_inner) = new;
     }
@@ -184,7 +184,7 @@ impl Generation {
 
     /// Flushes the sealed memtables. On success, all data sealed before the call is durable.
     pub(crate) fn flush(&self) -> Result<(), StoreError> {
-        let _one_at_a_time = self.tree.get_flush_lock();
+        let _guard = self.tree.get_flush_lock();
         // Ignore memtables sealed after this point, or the loop would never end under load.
         let sealed = self.memtables().sealed.clone();
         for oldest in sealed {
@@ -254,8 +254,8 @@ impl Generation {
         let strategy = Arc::new(strategy);
         while !stop.load(Ordering::Relaxed) {
             let before = self.tree.current_version().id();
-            let done = self.tree.compact(strategy.clone(), self.watermark());
-            done.map_err(|e| self.fail(tree_error("compacting", &self.path, e)))?;
+            let result = self.tree.compact(strategy.clone(), self.watermark());
+            result.map_err(|e| self.fail(tree_error("compacting", &self.path, e)))?;
             if self.tree.current_version().id() == before {
                 break;
             }
@@ -310,7 +310,7 @@ pub(crate) fn generation_dir(root: &Path, number: u64) -> PathBuf {
 }
 
 /// Returns the tree key, which is `key` prefixed with its key space.
-pub(crate) fn prefixed(space: Space, key: &[u8]) -> Bytes {
+pub(crate) fn tree_key(space: Space, key: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(1 + key.len());
     out.push(space as u8);
     out.extend_from_slice(key);
@@ -319,7 +319,7 @@ pub(crate) fn prefixed(space: Space, key: &[u8]) -> Bytes {
 
 /// Returns the tree's entry for a write. A value of `None` is a tombstone.
 fn tree_entry(space: Space, key: &[u8], seqno: SeqNo, value: Option<Bytes>) -> InternalValue {
-    let key = prefixed(space, key);
+    let key = tree_key(space, key);
     match value {
         Some(value) => InternalValue::from_components(key, value, seqno, ValueType::Value),
         None => InternalValue::new_tombstone(key, seqno),
@@ -436,14 +436,13 @@ mod tests {
     fn sorted_batch_is_atomic_across_crashes() {
         const KEYS: usize = 350;
         let key = |n: usize| Bytes::from(format!("{n:04}"));
-        let count = |view: &crate::DiskView| view.count(Space::Latest, b"", None).expect("a count");
+        let count = |view: &crate::DiskView| view.count(Space::Latest, b"", None).unwrap();
         for crash_at in [0, 1, 100, 101, 250, KEYS - 1, KEYS] {
-            let dir = tempfile::tempdir().expect("a temporary directory");
-            let open =
-                || DiskStore::open(dir.path(), DiskOptions::default()).expect("the store opens");
+            let dir = tempfile::tempdir().unwrap();
+            let open = || DiskStore::open(dir.path(), DiskOptions::default()).unwrap();
             let (mut store, mut batch) = (open(), StoreBatch::default());
             (0..KEYS).for_each(|n| batch.put(Space::Latest, key(n), "value"));
-            store.commit(batch).expect("a commit");
+            store.commit(batch).unwrap();
             let before = store.view();
             let removals = (0..KEYS).map(|n| {
                 assert_ne!(n, crash_at, "the simulated crash");
@@ -461,23 +460,22 @@ mod tests {
     /// Holding the lock simulates a slow disk, where syncing the list of tables takes a long time.
     #[test]
     fn reads_and_writes_never_wait_for_tree_lock() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let mut store =
-            DiskStore::open(dir.path(), DiskOptions::default()).expect("the store opens");
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = DiskStore::open(dir.path(), DiskOptions::default()).unwrap();
         let put = |store: &mut DiskStore, key: &'static str| {
             let mut batch = StoreBatch::default();
             batch.put(Space::Latest, key, "value");
-            store.commit(batch).expect("space");
+            store.commit(batch).unwrap();
         };
         put(&mut store, "in a table");
-        store.syncer()().expect("flushed");
+        store.syncer()().unwrap();
         let generation = store.generation();
         let lock = generation.tree.get_version_history_lock();
         let (done, is_done) = std::sync::mpsc::channel();
         let other = std::thread::spawn(move || {
             put(&mut store, "in memory");
             let view = store.view();
-            let found = view.get(Space::Latest, b"in a table").expect("readable");
+            let found = view.get(Space::Latest, b"in a table").unwrap();
             let pairs = view.scan(Space::Latest, b"", None, false).count();
             let size = store.size();
             done.send((found.is_some(), pairs, size.on_disk > 0)).expect("somebody waits");

@@ -35,7 +35,7 @@ struct Slot {
 }
 
 impl Slot {
-    fn at(&self, seqno: SeqNo) -> Option<&Option<Bytes>> {
+    fn value_at(&self, seqno: SeqNo) -> Option<&Option<Bytes>> {
         let versions = self.older.iter().chain([&self.newest]);
         versions.rev().find(|(written, _)| *written < seqno).map(|(_, value)| value)
     }
@@ -100,7 +100,7 @@ impl SpaceMap {
 
 #[derive(Default)]
 struct SpaceMaps {
-    all: [SpaceMap; Space::ALL.len()],
+    by_space: [SpaceMap; Space::ALL.len()],
     /// The pinned sequence numbers as of the last batch. Later views see the newest versions.
     pins: Vec<SeqNo>,
 }
@@ -117,7 +117,8 @@ pub(crate) struct Memtable {
 impl Drop for Memtable {
     fn drop(&mut self) {
         let maps = std::mem::take(self.maps.get_mut().unwrap_or_else(PoisonError::into_inner));
-        if maps.all.iter().map(|map| map.sorted.len()).sum::<usize>() > 10 * INSERT_CHUNK_PAIRS {
+        if maps.by_space.iter().map(|map| map.sorted.len()).sum::<usize>() > 10 * INSERT_CHUNK_PAIRS
+        {
             // If the thread cannot start, the maps are freed here.
             let _ = std::thread::Builder::new().name("state-drop".into()).spawn(move || drop(maps));
         }
@@ -137,7 +138,7 @@ impl Memtable {
     /// this reader anyway.
     fn read_merged(&self, space: Space) -> RwLockReadGuard<'_, SpaceMaps> {
         let maps = self.read();
-        if maps.all[space as usize].buffered.is_empty() {
+        if maps.by_space[space as usize].buffered.is_empty() {
             return maps;
         }
         drop(maps);
@@ -146,7 +147,7 @@ impl Memtable {
     }
 
     fn merge_buffered(&self, space: Space) {
-        let SpaceMaps { all, pins } = &mut *self.write();
+        let SpaceMaps { by_space: all, pins } = &mut *self.write();
         let freed = all[space as usize].merge_buffered(pins);
         self.bytes.fetch_sub(freed as u64, Ordering::Relaxed);
     }
@@ -168,7 +169,7 @@ impl Memtable {
             maps.pins.extend_from_slice(pins);
             for (space, key, value) in ops.by_ref().take(INSERT_CHUNK_PAIRS) {
                 added += VERSION_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
-                let map = &mut maps.all[space as usize];
+                let map = &mut maps.by_space[space as usize];
                 if !is_rarely_read(space) {
                     freed += map.put(key, (seqno, value), pins);
                     continue;
@@ -198,7 +199,7 @@ impl Memtable {
 
     /// Looks up a key at `seqno`. Returns `None` if it is absent and `Some(None)` for a tombstone.
     pub(crate) fn get(&self, space: Space, key: &[u8], seqno: SeqNo) -> Option<Option<Bytes>> {
-        self.read_merged(space).all[space as usize].sorted.get(key)?.at(seqno).cloned()
+        self.read_merged(space).by_space[space as usize].sorted.get(key)?.value_at(seqno).cloned()
     }
 
     /// Passes the newest version of every key to `consume` for a flush, ordered by space and key.
@@ -209,7 +210,7 @@ impl Memtable {
         consume: impl FnOnce(&mut dyn Iterator<Item = (Space, &Bytes, SeqNo, &Option<Bytes>)>) -> R,
     ) -> R {
         let maps = self.read();
-        let spaces = Space::ALL.into_iter().zip(&maps.all);
+        let spaces = Space::ALL.into_iter().zip(&maps.by_space);
         let mut entries = spaces.flat_map(|(space, map)| {
             let pairs = map.sorted.ascend(b"", false);
             pairs.map(move |(key, slot)| (space, key, slot.newest.0, &slot.newest.1))
@@ -263,7 +264,7 @@ impl MemtableScan<'_> {
         let (mut examined, mut last) = (0, None);
         {
             let maps = self.memtable.read_merged(self.space);
-            let map = &maps.all[self.space as usize].sorted;
+            let map = &maps.by_space[self.space as usize].sorted;
             let (from, to) = (&self.from, self.to.as_deref());
             let mut pairs: Box<dyn Iterator<Item = &(Bytes, Slot)>> = if self.reverse {
                 Box::new(map.descend(to).take_while(|(key, _)| key >= from))
@@ -278,7 +279,7 @@ impl MemtableScan<'_> {
                 };
                 examined += 1;
                 last = Some(key.clone());
-                if let Some(value) = slot.at(self.seqno) {
+                if let Some(value) = slot.value_at(self.seqno) {
                     chunk.push((key.clone(), value.clone()));
                 }
             }
@@ -319,7 +320,7 @@ mod tests {
         memtable.insert(batch, seqno, pins);
     }
 
-    fn at(memtable: &Memtable, seqno: SeqNo) -> Option<Option<Bytes>> {
+    fn value_at(memtable: &Memtable, seqno: SeqNo) -> Option<Option<Bytes>> {
         memtable.get(Space::Latest, b"k", seqno)
     }
 
@@ -328,19 +329,19 @@ mod tests {
         let memtable = Memtable::default();
         put(&memtable, 5, "k", "a", &[]);
         put(&memtable, 7, "k", "b", &[6]);
-        let full = memtable.bytes();
-        assert_eq!(at(&memtable, 5), None);
-        assert_eq!(at(&memtable, 6), Some(Some("a".into())));
-        assert_eq!(at(&memtable, 8), Some(Some("b".into())));
+        let full_bytes = memtable.bytes();
+        assert_eq!(value_at(&memtable, 5), None);
+        assert_eq!(value_at(&memtable, 6), Some(Some("a".into())));
+        assert_eq!(value_at(&memtable, 8), Some(Some("b".into())));
         // No pin sees "b". The pin at 6 still sees "a".
         put(&memtable, 9, "k", "c", &[6, 12]);
-        assert_eq!(memtable.bytes(), full);
-        assert_eq!(at(&memtable, 6), Some(Some("a".into())));
-        assert_eq!(at(&memtable, 10), Some(Some("c".into())));
+        assert_eq!(memtable.bytes(), full_bytes);
+        assert_eq!(value_at(&memtable, 6), Some(Some("a".into())));
+        assert_eq!(value_at(&memtable, 10), Some(Some("c".into())));
         put(&memtable, 11, "k", "d", &[10]);
-        assert_eq!(at(&memtable, 10), Some(Some("c".into())));
-        assert_eq!(at(&memtable, 12), Some(Some("d".into())));
-        assert_eq!(memtable.bytes(), full);
+        assert_eq!(value_at(&memtable, 10), Some(Some("c".into())));
+        assert_eq!(value_at(&memtable, 12), Some(Some("d".into())));
+        assert_eq!(memtable.bytes(), full_bytes);
     }
 
     #[test]

@@ -46,7 +46,8 @@ impl DiskOptions {
         seqno: SequenceNumberCounter,
         visible: SequenceNumberCounter,
     ) -> Config {
-        let deep = if self.compress { CompressionType::Lz4 } else { CompressionType::None };
+        let deep_compression =
+            if self.compress { CompressionType::Lz4 } else { CompressionType::None };
         Config::new(path, seqno, visible)
             .use_cache(Arc::new(Cache::with_capacity_bytes(self.cache_bytes)))
             .use_descriptor_table(Some(Arc::new(DescriptorTable::new(self.files_max))))
@@ -55,7 +56,7 @@ impl DiskOptions {
             .data_block_compression_policy(CompressionPolicy::new([
                 CompressionType::None,
                 CompressionType::None,
-                deep,
+                deep_compression,
             ]))
             .data_block_hash_ratio_policy(HashRatioPolicy::all(0.0))
             // Most puts of new keys look up a previous value that does not exist. Bloom filters

@@ -32,7 +32,7 @@ impl TableSet {
     /// Captures the current tables. Waits for the tree's lock.
     pub fn capture(tree: &AnyTree) -> TableSet {
         let version = tree.current_version();
-        let all = version.clone();
+        let snapshot = version.clone();
         TableSet {
             runs: version.l0().run_count(),
             bytes: version.iter_levels().map(|level| level.size()).sum(),
@@ -49,27 +49,28 @@ impl TableSet {
             range: Box::new(move |from, to, reverse, seqno| {
                 let (from, to) = (UserKey::from(from), UserKey::from(to));
                 let bounds = (Bound::Included(from.clone()), Bound::Excluded(to.clone()));
-                let runs = all.iter_levels().flat_map(|level| level.iter()).filter_map(|run| {
-                    let (first, last) = run.range_overlap_indexes(&bounds)?;
-                    // Seeking to the range's end costs as much as seeking to its start, and short
-                    // scans never reach it.
-                    let end = if reverse { bounds.1.clone() } else { Bound::Unbounded };
-                    let (run, bounds) = (run.clone(), (bounds.0.clone(), end));
-                    let pairs = (first..=last).flat_map(move |i| run[i].range(bounds.clone()));
-                    let seen = move |pair: &lsm_tree::Result<InternalValue>| match pair {
-                        Ok(pair) => seqno_filter(pair.key.seqno, seqno),
-                        Err(_) => true,
-                    };
-                    Some(Box::new(pairs.filter(seen)) as BoxedIterator<'static>)
-                });
-                let all = MvccStream::new(Merger::new(runs.collect()));
+                let runs =
+                    snapshot.iter_levels().flat_map(|level| level.iter()).filter_map(|run| {
+                        let (first, last) = run.range_overlap_indexes(&bounds)?;
+                        // Seeking to the range's end costs as much as seeking to its start, and short
+                        // scans never reach it.
+                        let end = if reverse { bounds.1.clone() } else { Bound::Unbounded };
+                        let (run, bounds) = (run.clone(), (bounds.0.clone(), end));
+                        let pairs = (first..=last).flat_map(move |i| run[i].range(bounds.clone()));
+                        let is_visible = move |pair: &lsm_tree::Result<InternalValue>| match pair {
+                            Ok(pair) => seqno_filter(pair.key.seqno, seqno),
+                            Err(_) => true,
+                        };
+                        Some(Box::new(pairs.filter(is_visible)) as BoxedIterator<'static>)
+                    });
+                let merged = MvccStream::new(Merger::new(runs.collect()));
                 if reverse {
-                    return Box::new(all.rev());
+                    return Box::new(merged.rev());
                 }
-                let within = move |pair: &lsm_tree::Result<InternalValue>| {
+                let in_range = move |pair: &lsm_tree::Result<InternalValue>| {
                     pair.as_ref().map_or(true, |pair| pair.key.user_key < to)
                 };
-                Box::new(all.take_while(within))
+                Box::new(merged.take_while(in_range))
             }),
         }
     }

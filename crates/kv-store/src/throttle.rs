@@ -17,13 +17,13 @@ const STEPS_MAX: u32 = 7;
 /// The maximum delay per commit, well below the election timeout.
 const DELAY_MAX: Duration = Duration::from_millis(40);
 /// The maximum accumulated delay.
-const OWED_MAX: Duration = Duration::from_secs(1);
+const PENDING_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The commit throttle.
 #[derive(Debug, Default)]
 pub(crate) struct WriteThrottle {
-    /// The delay that earlier commits have accrued but not yet served.
-    owed: Duration,
+    /// The delay that earlier commits have accrued but not yet waited for.
+    pending_delay: Duration,
 }
 
 /// Returns the number of throttling steps.
@@ -48,18 +48,18 @@ impl WriteThrottle {
     pub(crate) fn delay(&mut self, bytes: u64, runs: usize, sealed: usize) -> Duration {
         let steps = throttle_steps(runs, sealed);
         if steps == 0 {
-            self.owed = Duration::ZERO;
+            self.pending_delay = Duration::ZERO;
             return Duration::ZERO;
         }
         let rate = BASE_BYTES_PER_S >> steps;
-        self.owed += Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
-        self.owed = self.owed.min(OWED_MAX);
+        self.pending_delay += Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
+        self.pending_delay = self.pending_delay.min(PENDING_DELAY_MAX);
         // Shorter delays are not worth a sleep.
-        if self.owed < Duration::from_millis(1) {
+        if self.pending_delay < Duration::from_millis(1) {
             return Duration::ZERO;
         }
-        let wait = self.owed.min(DELAY_MAX);
-        self.owed -= wait;
+        let wait = self.pending_delay.min(DELAY_MAX);
+        self.pending_delay -= wait;
         wait
     }
 }

@@ -1,6 +1,6 @@
 //! Point-in-time views of the on-disk store.
 
-use crate::generation::{Generation, Memtables, describe_corruption, prefixed};
+use crate::generation::{Generation, Memtables, describe_corruption, tree_key};
 use crate::memtable::Memtable;
 use crate::merge::MergeIter;
 use crate::tables::TableSet;
@@ -54,9 +54,9 @@ impl DiskView {
         reverse: bool,
         budget: Option<&'a TombstoneBudget>,
     ) -> PairIter<'a> {
-        let lower = clamp_bound(prefixed(space, from));
+        let lower = clamp_bound(tree_key(space, from));
         let upper = match to {
-            Some(to) => clamp_bound(prefixed(space, to)),
+            Some(to) => clamp_bound(tree_key(space, to)),
             None => Bytes::copy_from_slice(&[space as u8 + 1]),
         };
         if upper <= lower {
@@ -75,9 +75,9 @@ fn clamp_bound(key: Bytes) -> Bytes {
     if key.len() <= TREE_KEY_BYTES_MAX {
         return key;
     }
-    let mut short = key[..TREE_KEY_BYTES_MAX - 1].to_vec();
-    short.push(0);
-    short.into()
+    let mut truncated = key[..TREE_KEY_BYTES_MAX - 1].to_vec();
+    truncated.push(0);
+    truncated.into()
 }
 
 fn table_read_error(e: lsm_tree::Error) -> StoreError {
@@ -89,7 +89,7 @@ fn table_read_error(e: lsm_tree::Error) -> StoreError {
     }
 }
 
-/// Filters out tombstones, and stops when the `budget` budget is exhausted.
+/// Filters out tombstones, and stops when `budget` is exhausted.
 fn skip_tombstones<'a>(
     mut entries: impl Iterator<Item = lsm_tree::Result<InternalValue>> + 'a,
     budget: Option<&'a TombstoneBudget>,
@@ -118,7 +118,7 @@ impl StoreRead for DiskView {
                 return Ok(known);
             }
         }
-        let key = prefixed(space, key);
+        let key = tree_key(space, key);
         if key.len() > TREE_KEY_BYTES_MAX {
             return Ok(None);
         }
@@ -136,8 +136,8 @@ impl StoreRead for DiskView {
     ) -> PairIter<'a> {
         let mut pairs = self.scan_tables(space, from, to, reverse, budget);
         for memtable in self.memtables().rev() {
-            let over = memtable.scan(space, from, to, reverse, self.0.seqno);
-            pairs = Box::new(MergeIter::new(pairs, over, reverse, budget));
+            let overlay = memtable.scan(space, from, to, reverse, self.0.seqno);
+            pairs = Box::new(MergeIter::new(pairs, overlay, reverse, budget));
         }
         pairs
     }

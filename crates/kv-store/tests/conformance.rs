@@ -13,19 +13,19 @@ impl StoreFixture for Disk {
     type Store = DiskStore;
 
     fn create(&mut self) -> DiskStore {
-        self.dir = tempfile::tempdir().expect("a temporary directory");
-        DiskStore::open(self.dir.path(), self.options).expect("the store opens")
+        self.dir = tempfile::tempdir().unwrap();
+        DiskStore::open(self.dir.path(), self.options).unwrap()
     }
 
     fn crash(&mut self, store: DiskStore) -> DiskStore {
         // Dropping the store loses in-memory data, as a crash would.
         drop(store);
-        DiskStore::open(self.dir.path(), self.options).expect("the store reopens")
+        DiskStore::open(self.dir.path(), self.options).unwrap()
     }
 }
 
 fn conforms(options: DiskOptions) {
-    run(&mut Disk { dir: tempfile::tempdir().expect("a temporary directory"), options });
+    run(&mut Disk { dir: tempfile::tempdir().unwrap(), options });
 }
 
 #[test]
@@ -41,8 +41,8 @@ fn conforms_with_tiny_memtables() {
 
 #[test]
 fn directory_is_locked_while_open() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let first = DiskStore::open(dir.path(), DiskOptions::default()).expect("the store opens");
+    let dir = tempfile::tempdir().unwrap();
+    let first = DiskStore::open(dir.path(), DiskOptions::default()).unwrap();
     let second = DiskStore::open(dir.path(), DiskOptions::default());
     let error = second.err().expect("a locked directory is refused").to_string();
     assert!(error.contains("in use") && error.contains("stop the other"), "{error}");
@@ -52,9 +52,9 @@ fn directory_is_locked_while_open() {
 
 #[test]
 fn missing_current_file_deletes_no_generation() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let generation = dir.path().join("generation-7");
-    std::fs::create_dir(&generation).expect("a directory");
+    std::fs::create_dir(&generation).unwrap();
     let error = DiskStore::open(dir.path(), DiskOptions::default()).err().expect("opening fails");
     assert!(error.is_corruption() && error.to_string().contains("CURRENT is missing"), "{error}");
     assert!(generation.exists());

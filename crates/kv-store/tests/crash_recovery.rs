@@ -34,7 +34,7 @@ fn command(rng: &mut Rng, revision: i64) -> Command {
 
 fn open(dir: &std::path::Path, pack_threshold: usize) -> StateMachine<DiskStore> {
     let options = DiskOptions { memtable_bytes: 32 << 10, ..DiskOptions::default() };
-    let store = DiskStore::open(dir, options).expect("the store opens");
+    let store = DiskStore::open(dir, options).unwrap();
     let mut state =
         StateMachine::open(store, StateLimits::default()).expect("the state machine opens");
     state.set_pack_threshold(pack_threshold);
@@ -64,7 +64,7 @@ fn events(revisions: Vec<Revision>, prev: bool) -> Vec<Event> {
 
 fn replays(pack_threshold: usize) {
     let prev = pack_threshold == usize::MAX;
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let mut rng = Rng::new(11);
     let mut memory = StateMachine::open(MemStore::new(), StateLimits::default())
         .expect("the state machine opens");
@@ -75,16 +75,16 @@ fn replays(pack_threshold: usize) {
             let command = command(&mut rng, memory.revision());
             log.push(command.clone());
             let index = log.len() as u64;
-            let wanted = memory.apply(index, 1, &command).expect("the command is applied");
-            assert_eq!(disk.apply(index, 1, &command).expect("the command is applied"), wanted);
+            let expected = memory.apply(index, 1, &command).expect("the command is applied");
+            assert_eq!(disk.apply(index, 1, &command).expect("the command is applied"), expected);
         }
-        let wanted = events(memory.commit().expect("the batch commits"), prev);
-        assert_eq!(events(disk.commit().expect("the batch commits"), prev), wanted);
+        let expected = events(memory.commit().unwrap(), prev);
+        assert_eq!(events(disk.commit().unwrap(), prev), expected);
         if rng.one_in(2) {
             disk.compact_step(20).expect("compaction makes a step");
         }
         if rng.one_in(4) {
-            disk.store_mut().sync().expect("the store syncs");
+            disk.store_mut().sync().unwrap();
         }
         if round % 6 == 5 {
             drop(disk);
@@ -93,14 +93,14 @@ fn replays(pack_threshold: usize) {
                 let command = &log[index as usize - 1];
                 let _ = disk.apply(index, 1, command).expect("the command is applied");
             }
-            disk.commit().expect("the batch commits");
+            disk.commit().unwrap();
         }
     }
     assert_eq!(hash(&disk), hash(&memory));
     while disk.compact_step(50).expect("compaction makes a step") {
-        disk.commit().expect("the batch commits");
+        disk.commit().unwrap();
     }
-    disk.commit().expect("the batch commits");
+    disk.commit().unwrap();
     assert_eq!(hash(&disk), hash(&memory));
     installs(&memory, &mut disk);
 }
@@ -118,15 +118,15 @@ fn installs(memory: &StateMachine<MemStore>, disk: &mut StateMachine<DiskStore>)
     }
     reader.finish().expect("the snapshot is intact");
     disk.store_mut().stage_swap().expect("the staged state is installed");
-    disk.reload().expect("the state reloads");
+    disk.reload().unwrap();
     assert_eq!(hash(disk), hash(memory));
 }
 
 /// After a large deletion, many tombstones precede the next key until they are compacted.
 #[test]
 fn bounded_reads_do_not_scan_all_tombstones() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let store = DiskStore::open(dir.path(), DiskOptions::default()).expect("the store opens");
+    let dir = tempfile::tempdir().unwrap();
+    let store = DiskStore::open(dir.path(), DiskOptions::default()).unwrap();
     let mut state =
         StateMachine::open(store, StateLimits::default()).expect("the state machine opens");
     let mut index = 0;
@@ -136,7 +136,7 @@ fn bounded_reads_do_not_scan_all_tombstones() {
             .apply(index, 1, &command)
             .expect("the command is applied")
             .expect("the request is valid");
-        state.commit().expect("the batch commits");
+        state.commit().unwrap();
     };
     let put = |key: String| Command::Put(PutRequest { key: key.into(), ..PutRequest::default() });
     for n in 0..20_000 {
@@ -146,52 +146,53 @@ fn bounded_reads_do_not_scan_all_tombstones() {
     let range = KeyRange { key: "a".into(), end: "b".into() };
     let delete = Command::Delete(DeleteRequest { range, prev_kv: false });
     apply(&mut state, delete.clone());
-    let all = KeyRange { key: "a".into(), end: "c".into() };
-    let all = RangeRequest { range: all, ..RangeRequest::default() };
+    let read_range = KeyRange { key: "a".into(), end: "c".into() };
+    let request = RangeRequest { range: read_range, ..RangeRequest::default() };
     for _ in 0..2 {
         let reader = state.reader().published();
-        let few = reader.range_if_cheap(&all, 10, usize::MAX).expect("the store is readable");
-        assert_eq!(few, None);
+        let cheap_result =
+            reader.range_if_cheap(&request, 10, usize::MAX).expect("the store is readable");
+        assert_eq!(cheap_result, None);
         let found =
-            reader.range(&all).expect("the store is readable").expect("the request is valid");
+            reader.range(&request).expect("the store is readable").expect("the request is valid");
         assert_eq!(found.count, 1);
         assert_eq!(state.cost(&delete, 1_000).expect("the store is readable"), None);
         // Repeat with the tombstones flushed to tables.
-        state.store_mut().sync().expect("the store syncs");
+        state.store_mut().sync().unwrap();
     }
 }
 
 /// Bytes that this thread has read from files.
 fn bytes_read() -> u64 {
-    let counts = std::fs::read_to_string("/proc/thread-self/io").expect("the kernel counts");
-    counts.split_whitespace().nth(1).and_then(|n| n.parse().ok()).expect("a number")
+    let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+    counts.split_whitespace().nth(1).and_then(|n| n.parse().ok()).unwrap()
 }
 
 #[test]
 fn lookup_reads_few_blocks_when_indexes_exceed_cache() {
     const KEYS: u64 = 100_000;
     const LOOKUPS: u64 = 200;
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let options = DiskOptions { cache_bytes: 64 << 10, ..DiskOptions::default() };
-    let mut store = DiskStore::open(dir.path(), options).expect("the store opens");
+    let mut store = DiskStore::open(dir.path(), options).unwrap();
     for turn in 0..5 {
         let mut batch = StoreBatch::default();
         for n in (turn..KEYS).step_by(5) {
             batch.put(Space::Latest, format!("{n:08}"), vec![b'v'; 100]);
         }
-        store.commit(batch).expect("the batch commits");
-        store.sync().expect("the store syncs");
+        store.commit(batch).unwrap();
+        store.sync().unwrap();
     }
     while store.size().backlog.runs > 1 {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
     drop(store);
-    let view = DiskStore::open(dir.path(), options).expect("the store opens").view();
+    let view = DiskStore::open(dir.path(), options).unwrap().view();
     let (mut rng, before) = (Rng::new(5), bytes_read());
     for _ in 0..LOOKUPS {
         let key = format!("{:08}", rng.below(KEYS));
         assert!(view.get(Space::Latest, key.as_bytes()).expect("the store is readable").is_some());
     }
-    let each = (bytes_read() - before) / LOOKUPS;
-    assert!(each < 20 << 10, "{each} bytes a lookup");
+    let bytes_per_lookup = (bytes_read() - before) / LOOKUPS;
+    assert!(bytes_per_lookup < 20 << 10, "{bytes_per_lookup} bytes a lookup");
 }

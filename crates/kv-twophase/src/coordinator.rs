@@ -76,7 +76,7 @@ pub struct TwoPhaseDriver {
     stage: Stage,
     /// The cells that may have prepared.
     prepared: Vec<u32>,
-    votes: bool,
+    others_hold: bool,
     results: BTreeMap<u32, [Vec<OpResult>; 2]>,
 }
 
@@ -85,9 +85,17 @@ impl TwoPhaseDriver {
     /// decision, in milliseconds of the home cell's lease clock.
     pub fn new(id: TxnId, deadline_ms: u64, plan: TxnPlan) -> TwoPhaseDriver {
         let (votes, results) = (true, BTreeMap::new());
-        let others = plan.parts.keys().copied().skip(1).collect();
-        let stage = Stage::Prepare(others);
-        TwoPhaseDriver { id, deadline_ms, plan, stage, prepared: Vec::new(), votes, results }
+        let other_cells = plan.parts.keys().copied().skip(1).collect();
+        let stage = Stage::Prepare(other_cells);
+        TwoPhaseDriver {
+            id,
+            deadline_ms,
+            plan,
+            stage,
+            prepared: Vec::new(),
+            others_hold: votes,
+            results,
+        }
     }
 
     fn part(&self, cell: u32) -> TxnPart {
@@ -100,25 +108,27 @@ impl TwoPhaseDriver {
         }
     }
 
-    /// Returns the next step, given the responses to the previous one. `is_late` means that there is
-    /// no time left to wait for locks.
-    pub fn next(&mut self, results: Vec<ProposalResult>, is_late: bool) -> DriverStep {
+    /// Returns the next step, given the responses to the previous one. `lock_wait_expired` means
+    /// that there is no time left to wait for locks.
+    pub fn next(&mut self, results: Vec<ProposalResult>, lock_wait_expired: bool) -> DriverStep {
         let Some(response) = results.into_iter().next() else { return self.next_proposals() };
         match &mut self.stage {
             Stage::Prepare(others) => {
                 let cell = others.last().copied().unwrap_or_default();
                 match response {
                     ProposalResult::Applied(Outcome::TwoPhase(TwoPhaseOutcome::Prepared {
-                        holds,
-                        answers: results,
+                        compares_hold: holds,
+                        results,
                     })) => {
                         others.pop();
                         self.prepared.push(cell);
-                        self.votes &= holds;
+                        self.others_hold &= holds;
                         self.results.insert(cell, results);
                         self.next_proposals()
                     }
-                    ProposalResult::Rejected(Error::Locked) if !is_late => DriverStep::Wait,
+                    ProposalResult::Rejected(Error::Locked) if !lock_wait_expired => {
+                        DriverStep::Wait
+                    }
                     ProposalResult::Rejected(Error::Locked) => self.abort(TxnFailure::Locked),
                     ProposalResult::Rejected(reason) => self.abort(TxnFailure::Rejected(reason)),
                     ProposalResult::Lost | ProposalResult::Applied(_) => {
@@ -136,7 +146,7 @@ impl TwoPhaseDriver {
                     Some(done),
                     results,
                 ))) => self.commit(done, Some(results)),
-                ProposalResult::Rejected(Error::Locked) if !is_late => DriverStep::Wait,
+                ProposalResult::Rejected(Error::Locked) if !lock_wait_expired => DriverStep::Wait,
                 ProposalResult::Rejected(Error::Locked) => self.abort(TxnFailure::Locked),
                 ProposalResult::Rejected(reason) => self.abort(TxnFailure::Rejected(reason)),
                 ProposalResult::Applied(_) => self.abort(TxnFailure::AbortedByRecovery),
@@ -181,20 +191,27 @@ impl TwoPhaseDriver {
                 }
             },
             Stage::Decide => {
-                let (part, votes) = (self.part(coordinator), self.votes);
-                let others = self.prepared.clone();
-                let decide = TwoPhaseStep::Decide { part, votes, others, clock: 0 };
+                let (part, votes) = (self.part(coordinator), self.others_hold);
+                let other_cells = self.prepared.clone();
+                let decide =
+                    TwoPhaseStep::Decide { part, others_hold: votes, other_cells, clock: 0 };
                 DriverStep::Propose(vec![(coordinator, Command::TwoPhase(decide))])
             }
             Stage::QueryDecision => {
-                let settle =
-                    TwoPhaseStep::Resolve { id: self.id, until: self.deadline_ms, clock: 0 };
-                DriverStep::Propose(vec![(coordinator, Command::TwoPhase(settle))])
+                let resolve =
+                    TwoPhaseStep::Resolve { id: self.id, deadline_ms: self.deadline_ms, clock: 0 };
+                DriverStep::Propose(vec![(coordinator, Command::TwoPhase(resolve))])
             }
             Stage::Finish(_) if self.prepared.is_empty() => DriverStep::End,
             Stage::Finish(done) => {
                 let finish = |cell: &u32| {
-                    (*cell, Command::TwoPhase(TwoPhaseStep::Finish { id: self.id, done: *done }))
+                    (
+                        *cell,
+                        Command::TwoPhase(TwoPhaseStep::Finish {
+                            id: self.id,
+                            committed_branch: *done,
+                        }),
+                    )
                 };
                 DriverStep::Propose(self.prepared.iter().map(finish).collect())
             }

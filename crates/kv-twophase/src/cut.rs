@@ -23,9 +23,10 @@ pub struct CellMark {
 }
 
 impl CellMark {
-    /// Returns whether the cell has changed nothing up to `later` but the keys of cell `moving`. A
-    /// transaction that only compares in its home cell commits without a new revision there.
-    fn is_still_until(&self, later: &CellMark, moving: u32) -> bool {
+    /// Returns whether, between this sample and `later`, the cell has changed only keys of cell
+    /// `moving`. A transaction that only compares in its home cell commits without a new revision
+    /// there.
+    fn is_unchanged_until(&self, later: &CellMark, moving: u32) -> bool {
         let is_commit =
             |(_, decision): &(&TxnId, &TxnDecision)| decision.committed_branch.is_some();
         let none_forgotten =
@@ -41,9 +42,9 @@ impl CellMark {
 /// sample. Returns `None` if more than one cell has moved.
 pub fn moving_cell(marks: &BTreeMap<u32, (CellMark, CellMark)>) -> Option<u32> {
     marks.keys().copied().find(|moving| {
-        marks
-            .iter()
-            .all(|(cell, (first, third))| cell == moving || first.is_still_until(third, *moving))
+        marks.iter().all(|(cell, (first, third))| {
+            cell == moving || first.is_unchanged_until(third, *moving)
+        })
     })
 }
 
@@ -71,14 +72,14 @@ fn complement(mut excluded: Vec<KeyRange>) -> Vec<KeyRange> {
 /// `excluded`. It has no operations. Returns `None` if no key is left to lock.
 pub fn freeze_txn(excluded: Vec<KeyRange>) -> Option<TxnRequest> {
     let gaps = complement(excluded);
-    let never = |range| Compare {
+    let false_compare = |range| Compare {
         range,
         target: CompareTarget::Mod(i64::MAX),
         result: CompareResult::Equal,
     };
     // Evaluation ends at this comparison of a single key, so the ranges are never scanned.
     let first = KeyRange { key: gaps.first()?.key.clone(), ..KeyRange::default() };
-    let compare = std::iter::once(first).chain(gaps).map(never).collect();
+    let compare = std::iter::once(first).chain(gaps).map(false_compare).collect();
     Some(TxnRequest { compare, ..TxnRequest::default() })
 }
 
@@ -112,17 +113,17 @@ mod tests {
 
     #[test]
     fn cut_allows_one_moving_cell() {
-        let cut = |first: (CellMark, CellMark), second: (i64, i64)| {
+        let check_cut = |first: (CellMark, CellMark), second: (i64, i64)| {
             let second = (mark(second.0, &[]), mark(second.1, &[]));
             moving_cell(&BTreeMap::from([(1, first), (2, second)]))
         };
-        assert_eq!(cut((mark(1, &[]), mark(9, &[])), (5, 5)), Some(1));
-        assert_eq!(cut((mark(1, &[]), mark(1, &[])), (5, 6)), Some(2));
-        assert_eq!(cut((mark(1, &[]), mark(2, &[])), (5, 6)), None);
+        assert_eq!(check_cut((mark(1, &[]), mark(9, &[])), (5, 5)), Some(1));
+        assert_eq!(check_cut((mark(1, &[]), mark(1, &[])), (5, 6)), Some(2));
+        assert_eq!(check_cut((mark(1, &[]), mark(2, &[])), (5, 6)), None);
         // A commit that writes only in the moving cell cannot be torn. One with a third cell can.
-        assert_eq!(cut((mark(1, &[]), mark(1, &[(7, &[2])])), (5, 6)), Some(2));
-        assert_eq!(cut((mark(1, &[]), mark(1, &[(7, &[2, 3])])), (5, 6)), None);
+        assert_eq!(check_cut((mark(1, &[]), mark(1, &[(7, &[2])])), (5, 6)), Some(2));
+        assert_eq!(check_cut((mark(1, &[]), mark(1, &[(7, &[2, 3])])), (5, 6)), None);
         // The moving cell's sample may still need a decision that is now forgotten.
-        assert_eq!(cut((mark(1, &[(7, &[2])]), mark(1, &[])), (5, 6)), None);
+        assert_eq!(check_cut((mark(1, &[(7, &[2])]), mark(1, &[])), (5, 6)), None);
     }
 }

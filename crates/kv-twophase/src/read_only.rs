@@ -4,7 +4,7 @@
 use crate::coordinator::CommittedTxn;
 use crate::split::TxnPlan;
 use std::collections::BTreeMap;
-use synod_base::planted;
+use synod_base::is_planted;
 use synod_kv_state::{
     Error, Op, OpResult, PublishedState, StoreError, StoreView, TxnRequest, TxnResult,
 };
@@ -12,7 +12,7 @@ use synod_kv_state::{
 /// The result of reading one cell.
 #[derive(Clone, PartialEq, Debug)]
 pub struct CellRead {
-    holds: bool,
+    compares_hold: bool,
     /// The results of the success branch and of the failure branch.
     results: [Vec<OpResult>; 2],
     revision: i64,
@@ -38,9 +38,9 @@ impl CellRead {
         let mut results = results.into_iter();
         let mut next =
             || results.next().unwrap_or(TxnResult { succeeded: false, responses: vec![] });
-        let holds = next().succeeded;
+        let compares_hold = next().succeeded;
         let answers = [next().responses, next().responses];
-        Ok(Ok(CellRead { holds, results: answers, revision: published.revision() }))
+        Ok(Ok(CellRead { compares_hold, results: answers, revision: published.revision() }))
     }
 
     /// Returns whether the data was unchanged throughout the time between this read and `next`.
@@ -66,7 +66,7 @@ pub fn is_consistent(
     first: &BTreeMap<u32, CellRead>,
     second: &BTreeMap<u32, CellRead>,
 ) -> bool {
-    planted("txn: reads are not validated")
+    is_planted("txn: reads are not validated")
         || first.iter().all(|(cell, read)| {
             let part = plan.parts.get(cell);
             part.zip(second.get(cell)).is_some_and(|(part, next)| read.is_unchanged(next, part))
@@ -74,12 +74,12 @@ pub fn is_consistent(
 }
 
 /// Combines a consistent set of reads into the transaction's result.
-pub fn combine_reads(plan: &TxnPlan, read: BTreeMap<u32, CellRead>) -> Option<CommittedTxn> {
-    let succeeded = read.values().all(|read| read.holds);
-    let answers = read.into_iter().map(|(cell, read)| {
-        let [success, other] = read.results;
+pub fn combine_reads(plan: &TxnPlan, reads: BTreeMap<u32, CellRead>) -> Option<CommittedTxn> {
+    let succeeded = reads.values().all(|reads| reads.compares_hold);
+    let results = reads.into_iter().map(|(cell, reads)| {
+        let [success, other] = reads.results;
         (cell, if succeeded { success } else { other }.into_iter())
     });
-    let responses = plan.merge_results(succeeded, answers.collect())?;
+    let responses = plan.merge_results(succeeded, results.collect())?;
     Some(CommittedTxn { succeeded, responses })
 }

@@ -34,7 +34,11 @@ impl OrphanTracker {
 
 /// Returns the command that queries the part's home cell for the decision.
 pub fn resolve_command(part: &TxnPart) -> Command {
-    Command::TwoPhase(TwoPhaseStep::Resolve { id: part.id, until: part.deadline_ms, clock: 0 })
+    Command::TwoPhase(TwoPhaseStep::Resolve {
+        id: part.id,
+        deadline_ms: part.deadline_ms,
+        clock: 0,
+    })
 }
 
 /// Returns the command that finishes the part according to the home cell's response, or `None` if
@@ -47,13 +51,13 @@ pub fn finish_command(part: &TxnPart, outcome: &Outcome) -> Option<Command> {
         Outcome::TwoPhase(TwoPhaseOutcome::Forgotten) => None,
         _ => return None,
     };
-    Some(Command::TwoPhase(TwoPhaseStep::Finish { id: part.id, done }))
+    Some(Command::TwoPhase(TwoPhaseStep::Finish { id: part.id, committed_branch: done }))
 }
 
 /// Returns a command that garbage-collects a cell's obsolete decisions, if any. `clock` is the
 /// cell's lease clock. `is_done` tells whether another cell has finished its part of a transaction.
 pub fn forget_command(
-    decided: &BTreeMap<TxnId, TxnDecision>,
+    decisions: &BTreeMap<TxnId, TxnDecision>,
     clock: u64,
     is_done: impl Fn(u32, TxnId) -> bool,
 ) -> Option<Command> {
@@ -61,6 +65,6 @@ pub fn forget_command(
         clock > decision.keep_until_ms
             && decision.participants.iter().all(|cell| is_done(*cell, **id))
     };
-    let ids: Vec<_> = decided.iter().filter(is_obsolete).map(|(id, _)| *id).collect();
+    let ids: Vec<_> = decisions.iter().filter(is_obsolete).map(|(id, _)| *id).collect();
     (!ids.is_empty()).then_some(Command::TwoPhase(TwoPhaseStep::Forget { ids, clock: 0 }))
 }

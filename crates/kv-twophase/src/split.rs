@@ -40,15 +40,15 @@ impl fmt::Display for SplitError {
                 text(&range.end)
             ),
             SplitError::TooManyCells(n) => {
-                write!(f, "it spans {n} cells, and the limit is {CELLS_PER_TXN_MAX}")
+                write!(f, "the transaction spans {n} cells; the limit is {CELLS_PER_TXN_MAX}")
             }
             SplitError::PastRevision => f.write_str(
-                "it reads an old revision: a cross-cell transaction can read only the current revision",
+                "the transaction reads an old revision: a cross-cell transaction can read only the current revision",
             ),
             SplitError::ReadsOwnWrites(range) => write!(
                 f,
-                "it writes {} and then reads or deletes it: in a cross-cell transaction, all \
-                 reads come first",
+                "the transaction writes {} and then reads or deletes it: \
+                 in a cross-cell transaction, all reads must come first",
                 text(&range.key)
             ),
         }
@@ -167,12 +167,9 @@ mod tests {
         for (index, (name, prefix)) in [("a", "a/"), ("b", "b/")].into_iter().enumerate() {
             let new = CellInfo { name: name.into(), prefix: prefix.into(), ..CellInfo::default() };
             let change = Command::Cells(CellsChange::Add(new));
-            state
-                .apply(index as u64 + 1, 1, &change)
-                .expect("the change is applied")
-                .expect("the call succeeds");
+            state.apply(index as u64 + 1, 1, &change).expect("the change is applied").unwrap();
         }
-        state.commit().expect("the batch commits");
+        state.commit().unwrap();
         (**state.reader().published().cells()).clone()
     }
 
@@ -213,9 +210,11 @@ mod tests {
         assert!(refused(vec![get("a", "c", 0)]).contains("several cells"));
         assert!(refused(vec![put("x"), get("a/1", "", 5)]).contains("old revision"));
         assert!(
-            refused(vec![put("x"), put("a/1"), get("a/", "a0", 0)]).contains("reads come first")
+            refused(vec![put("x"), put("a/1"), get("a/", "a0", 0)])
+                .contains("reads must come first")
         );
-        let alone = TxnRequest { success: vec![put("x"), get("x", "", 0)], ..Default::default() };
-        assert_eq!(split(&alone, &cells()).expect("one cell").parts.len(), 1);
+        let single_cell_txn =
+            TxnRequest { success: vec![put("x"), get("x", "", 0)], ..Default::default() };
+        assert_eq!(split(&single_cell_txn, &cells()).unwrap().parts.len(), 1);
     }
 }

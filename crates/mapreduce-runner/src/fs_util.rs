@@ -16,7 +16,9 @@ pub fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
         let mut reason = format!("{}: {e}", path.display());
         if e.kind() == io::ErrorKind::PermissionDenied {
             reason += &match blocked_ancestor(path) {
-                Some(dir) => format!(": {} may not enter {}", current_user(), dir.display()),
+                Some(dir) => {
+                    format!(": {} cannot access directory {}", current_user(), dir.display())
+                }
                 None => format!(" for {}", current_user()),
             };
         }
@@ -26,22 +28,22 @@ pub fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
 
 /// Returns the outermost ancestor directory that this user cannot enter.
 fn blocked_ancestor(path: &Path) -> Option<&Path> {
-    let is_closed = |dir: &&Path| {
+    let is_inaccessible = |dir: &&Path| {
         let inner = fs::metadata(dir.join("."));
         inner.is_err_and(|e| e.kind() == io::ErrorKind::PermissionDenied)
     };
-    path.ancestors().skip(1).filter(is_closed).last()
+    path.ancestors().skip(1).filter(is_inaccessible).last()
 }
 
 /// Describes this process's effective user.
 fn current_user() -> String {
-    let number = rustix::process::geteuid().as_raw().to_string();
+    let uid = rustix::process::geteuid().as_raw().to_string();
     let users = fs::read_to_string(PASSWD_PATH).unwrap_or_default();
     let name = users.lines().find_map(|line| {
         let fields: Vec<&str> = line.split(':').collect();
-        (fields.get(2) == Some(&&*number)).then(|| fields[0].to_owned())
+        (fields.get(2) == Some(&&*uid)).then(|| fields[0].to_owned())
     });
-    format!("user {}", name.unwrap_or(number))
+    format!("user {}", name.unwrap_or(uid))
 }
 
 /// Makes a file or directory tree world-readable. `dir_mode` holds the mode bits to add to
@@ -52,9 +54,9 @@ pub fn make_readable(path: &Path, dir_mode: u32) -> io::Result<()> {
         return Ok(());
     }
     let mode = metadata.permissions().mode();
-    let open = mode | if metadata.is_dir() { dir_mode } else { 0o444 };
-    if open != mode {
-        fs::set_permissions(path, PermissionsExt::from_mode(open)).map_err(with_path(path))?;
+    let new_mode = mode | if metadata.is_dir() { dir_mode } else { 0o444 };
+    if new_mode != mode {
+        fs::set_permissions(path, PermissionsExt::from_mode(new_mode)).map_err(with_path(path))?;
     }
     if metadata.is_dir() {
         for entry in fs::read_dir(path).map_err(with_path(path))? {

@@ -44,7 +44,7 @@ fn open_range(piece: &FileRange, s3: Option<&S3Client>) -> OpenedRange {
     let splitter = SplitReader::new(piece.start, if compressed { u64::MAX } else { piece.end });
     let file = || -> io::Result<Box<dyn Read>> {
         if let (Some(object), Some(s3)) = (S3Url::parse(&piece.path), s3) {
-            let object = s3.read(&object, splitter.offset(), piece.end, piece.tag.as_deref());
+            let object = s3.read(&object, splitter.offset(), piece.end, piece.etag.as_deref());
             return Ok(Box::new(object.prefetch()));
         }
         let mut file = File::open(&piece.path).map_err(with_path(Path::new(&piece.path)))?;
@@ -99,10 +99,10 @@ impl RangeReader<'_> {
     ) -> Result<(), FeedError> {
         let compressed = Compression::from_path(&piece.path).is_some();
         let io_failed = Cell::new(false);
-        let failed = |e: io::Error| {
+        let to_feed_error = |e: io::Error| {
             // Object errors already start with the path.
-            let named = e.to_string().starts_with(&piece.path);
-            let error = if named { e.to_string() } else { format!("{}: {e}", piece.path) };
+            let names_path = e.to_string().starts_with(&piece.path);
+            let error = if names_path { e.to_string() } else { format!("{}: {e}", piece.path) };
             let error = format!("reading {error}");
             // A retry would fail too. That includes an object overwritten since the job started.
             let kinds = [ErrorKind::NotFound, ErrorKind::PermissionDenied, ErrorKind::InvalidData];
@@ -114,16 +114,16 @@ impl RangeReader<'_> {
             })
         };
         let file = ProgressReader {
-            file: file.map_err(failed)?,
+            file: file.map_err(to_feed_error)?,
             on_read: self.on_read,
             failed: &io_failed,
         };
-        let mut file = decompress(&piece.path, file).map_err(failed)?;
+        let mut file = decompress(&piece.path, file).map_err(to_feed_error)?;
         loop {
-            let count = fill(&mut file, &mut self.buffer).map_err(failed)?;
-            let take =
+            let count = fill(&mut file, &mut self.buffer).map_err(to_feed_error)?;
+            let feed =
                 if self.offsets { SplitReader::feed_with_offsets } else { SplitReader::feed };
-            let wants_more = take(&mut splitter, &self.buffer[..count], &mut self.lines);
+            let wants_more = feed(&mut splitter, &self.buffer[..count], &mut self.lines);
             if count == 0 {
                 splitter.finish(&mut self.lines);
             }
@@ -138,9 +138,9 @@ impl RangeReader<'_> {
     }
 
     fn flush(&mut self) -> Result<(), FeedError> {
-        let done = (self.sink)(&self.lines);
+        let result = (self.sink)(&self.lines);
         self.lines.clear();
-        done
+        result
     }
 }
 
@@ -181,33 +181,33 @@ pub fn count_lines(piece: &FileRange, s3: Option<&S3Client>) -> Option<u64> {
     Some(lines)
 }
 
-/// Maps a split's line number to a file and a line number in that file. Returns `None` if that
-/// needs an unreadable file or an object in a bucket.
+/// Maps a split's line number to a file and a line number in that file. Returns `None` if this
+/// requires reading an unreadable file or an object in a bucket.
 pub fn locate_line(split: &InputSplit, line: u64) -> Option<(&FileRange, u64)> {
-    let mut before = 0;
+    let mut lines_before = 0;
     for piece in &split.0 {
         let lines =
             if split.single_range().is_some() { u64::MAX } else { count_lines(piece, None)? };
-        if line - before <= lines {
+        if line - lines_before <= lines {
             let earlier = FileRange { start: 0, end: piece.start, ..piece.clone() };
             let earlier = if piece.start > 0 { count_lines(&earlier, None)? } else { 0 };
-            return Some((piece, earlier + line - before));
+            return Some((piece, earlier + line - lines_before));
         }
-        before += lines;
+        lines_before += lines;
     }
     None
 }
 
 /// Reads until the buffer is full or the file ends, so that a BOM is never split.
 fn fill(file: &mut dyn Read, buffer: &mut [u8]) -> io::Result<usize> {
-    let mut at = 0;
-    while at < buffer.len() {
-        match file.read(&mut buffer[at..]) {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match file.read(&mut buffer[filled..]) {
             Ok(0) => break,
-            Ok(count) => at += count,
+            Ok(count) => filled += count,
             Err(e) if e.kind() == ErrorKind::Interrupted => {}
             Err(e) => return Err(e),
         }
     }
-    Ok(at)
+    Ok(filled)
 }

@@ -77,7 +77,7 @@ fn pattern_error(pattern: &str, e: &glob::PatternError) -> JobError {
 }
 
 fn no_input_error(url: &dyn std::fmt::Display) -> JobError {
-    JobError::Input(format!("{url}: there is no such input"))
+    JobError::Input(format!("{url}: input not found"))
 }
 
 fn nested_dir_error(dir: &dyn std::fmt::Display) -> JobError {
@@ -142,7 +142,7 @@ impl DirCache {
 /// Rejects files in an unsupported compression format.
 fn check_compression(path: String) -> Result<String, JobError> {
     if Compression::from_path(&path) == Some(Compression::Unknown) {
-        let reason = "it is compressed, and only .gz, .bz2 and .zst are read; unpack it first";
+        let reason = "unsupported compression format (only .gz, .bz2 and .zst are supported); decompress the file first";
         return Err(JobError::Input(format!("{path}: {reason}")));
     }
     Ok(path)
@@ -175,23 +175,23 @@ impl BucketWalker<'_> {
     }
 
     /// Finds all objects that a name or pattern refers to.
-    fn find(&self, request: &S3Url, objects: &mut Vec<ObjectInfo>) -> Result<(), JobError> {
-        let before = objects.len();
-        if !request.key.is_empty() && !request.key.ends_with('/') {
-            let found = self.s3.find(request).map_err(|e| JobError::Io(e.to_string()))?;
+    fn find(&self, url: &S3Url, objects: &mut Vec<ObjectInfo>) -> Result<(), JobError> {
+        let initial_len = objects.len();
+        if !url.key.is_empty() && !url.key.ends_with('/') {
+            let found = self.s3.find(url).map_err(|e| JobError::Io(e.to_string()))?;
             if let Some(found) = found {
                 objects.push(found);
                 return Ok(());
             }
         }
-        let key = request.key.trim_end_matches('/');
+        let key = url.key.trim_end_matches('/');
         let dir = if key.is_empty() { String::new() } else { format!("{key}/") };
         self.list(&dir, objects)?;
-        if objects.len() == before && key.contains(GLOB_CHARS) {
+        if objects.len() == initial_len && key.contains(GLOB_CHARS) {
             self.expand_pattern("", key, objects)?;
         }
-        if objects.len() == before {
-            return Err(no_input_error(request));
+        if objects.len() == initial_len {
+            return Err(no_input_error(url));
         }
         Ok(())
     }

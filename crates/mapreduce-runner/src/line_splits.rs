@@ -7,25 +7,26 @@ use crate::program::FeedError;
 use synod_mapreduce::{Compression, FailureCause, FileRange, InputFile, InputSplit, MAPS_MAX};
 use synod_s3::client::S3Client;
 
-/// Returns the start offset of each batch of `lines` lines. Stops early if there are too many.
+/// Returns the start offset of each batch of `lines` lines. Stops early once there are more than
+/// `MAPS_MAX` batches.
 fn split_offsets(
     file_range: &FileRange,
     lines: u32,
     s3: Option<&S3Client>,
 ) -> Result<Vec<u64>, JobError> {
     let (mut starts, mut seen, mut begins) = (Vec::new(), 0_u64, true);
-    let mut take = |text: &[u8]| {
+    let mut on_chunk = |text: &[u8]| {
         for line in text.split_inclusive(|byte| *byte == b'\n') {
             if begins && seen % u64::from(lines) == 0 {
                 let digits = line.iter().take_while(|byte| byte.is_ascii_digit());
-                starts.push(digits.fold(0, |at, digit| at * 10 + u64::from(digit - b'0')));
+                starts.push(digits.fold(0, |number, digit| number * 10 + u64::from(digit - b'0')));
             }
             begins = line.ends_with(b"\n");
             seen += u64::from(begins);
         }
         if starts.len() > MAPS_MAX { Err(FeedError::Closed) } else { Ok(()) }
     };
-    match input::read(std::slice::from_ref(file_range), true, s3, &|_| {}, &mut take) {
+    match input::read(std::slice::from_ref(file_range), true, s3, &|_| {}, &mut on_chunk) {
         Err(FeedError::Failed(FailureCause::Final { error } | FailureCause::Other { error })) => {
             Err(JobError::Io(error))
         }
@@ -42,10 +43,11 @@ pub fn split_by_lines(
     let mut splits = Vec::new();
     for InputFile { path, bytes, etag } in sources {
         if Compression::from_path(path).is_some() {
-            let reason = "it is compressed, and cannot be split by lines; unpack it first";
+            let reason = "a compressed file cannot be split by lines; decompress it first";
             return Err(JobError::Input(format!("{path}: {reason}")));
         }
-        let file_range = FileRange { path: path.clone(), start: 0, end: *bytes, tag: etag.clone() };
+        let file_range =
+            FileRange { path: path.clone(), start: 0, end: *bytes, etag: etag.clone() };
         let starts = split_offsets(&file_range, lines, s3)?;
         let ends = starts.iter().skip(1).chain([bytes]);
         let piece = |(start, end): (&u64, &u64)| FileRange {
@@ -56,7 +58,7 @@ pub fn split_by_lines(
         splits.extend(starts.iter().zip(ends).map(|range| InputSplit(vec![piece(range)])));
         if splits.len() > MAPS_MAX {
             let reason = format!(
-                "a job has at most {MAPS_MAX} map tasks: give each more lines than {lines}"
+                "a job can have at most {MAPS_MAX} map tasks: use more than {lines} lines per task"
             );
             return Err(JobError::Input(reason));
         }

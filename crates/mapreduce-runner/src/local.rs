@@ -74,11 +74,11 @@ impl LocalRunner<'_> {
                 continue;
             };
             drop(shared_tasks);
-            let done = context.run(&attempt);
+            let outcome = context.run(&attempt);
             shared_tasks = tasks.lock().unwrap_or_else(PoisonError::into_inner);
             // Do not report an interrupted attempt as a failure.
-            let failure = done.as_ref().err().filter(|_| !self.cancel.is_cancelled()).cloned();
-            shared_tasks.record_outcome(&attempt, done);
+            let failure = outcome.as_ref().err().filter(|_| !self.cancel.is_cancelled()).cloned();
+            shared_tasks.record_outcome(&attempt, outcome);
             if shared_tasks.has_failed() {
                 self.cancel.cancel();
             }

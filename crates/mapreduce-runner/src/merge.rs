@@ -74,12 +74,12 @@ impl Merger {
 
     /// Replays a source's matches from its leaf to the root.
     fn replay(&mut self, source: usize) {
-        let (mut winner, mut at) = (source, (source + self.sources.len()) / 2);
-        while at > 0 {
-            if self.sorts_before(self.tree[at], winner) {
-                std::mem::swap(&mut winner, &mut self.tree[at]);
+        let (mut winner, mut node) = (source, (source + self.sources.len()) / 2);
+        while node > 0 {
+            if self.sorts_before(self.tree[node], winner) {
+                std::mem::swap(&mut winner, &mut self.tree[node]);
             }
-            at /= 2;
+            node /= 2;
         }
         self.tree[0] = winner;
     }
@@ -111,9 +111,9 @@ pub struct MapPartition {
 /// passes write to files in `dir`.
 pub fn merge(maps: &[MapPartition], dir: &Path) -> Result<Merger, MergeError> {
     let mut pass = MergePass { open: Vec::new(), files: Vec::new(), dir };
-    for (number, of) in (0..).zip(maps) {
+    for (number, map_output) in (0..).zip(maps) {
         let map = Some(number);
-        for part in open_partition(&of.path, of.reduces, of.partition)
+        for part in open_partition(&map_output.path, map_output.reduces, map_output.partition)
             .map_err(|error| MergeError { map, error })?
         {
             pass.add(map, part)?;
@@ -122,9 +122,9 @@ pub fn merge(maps: &[MapPartition], dir: &Path) -> Result<Merger, MergeError> {
     let mut level = 0;
     while !pass.files.is_empty() {
         pass.flush()?;
-        let inner = dir.join(format!("level-{level}"));
-        std::fs::create_dir(&inner).map_err(local_error)?;
-        let mut next = MergePass { open: Vec::new(), files: Vec::new(), dir: &inner };
+        let level_dir = dir.join(format!("level-{level}"));
+        std::fs::create_dir(&level_dir).map_err(local_error)?;
+        let mut next = MergePass { open: Vec::new(), files: Vec::new(), dir: &level_dir };
         for file in &pass.files {
             for part in open_partition(file, 1, 0).map_err(local_error)? {
                 next.add(None, part)?;

@@ -50,7 +50,7 @@ pub(crate) fn claim_output(
 }
 
 fn claim_dir(output: &Path) -> Result<File, JobError> {
-    let inner = output.join(TEMPORARY);
+    let temporary = output.join(TEMPORARY);
     if output.exists() {
         let mut entries = fs::read_dir(output).map_err(|_| {
             JobError::Exists(format!("output {} exists and is not a directory", output.display()))
@@ -59,8 +59,8 @@ fn claim_dir(output: &Path) -> Result<File, JobError> {
             return Err(exists_error(&output.display()));
         }
     }
-    fs::create_dir_all(&inner).map_err(io_error_at(&inner))?;
-    let path = inner.join("lock");
+    fs::create_dir_all(&temporary).map_err(io_error_at(&temporary))?;
+    let path = temporary.join("lock");
     let lock = File::create(&path).map_err(io_error_at(&path))?;
     let started = Instant::now();
     while let Err(TryLockError::WouldBlock) = lock.try_lock() {
@@ -70,7 +70,7 @@ fn claim_dir(output: &Path) -> Result<File, JobError> {
         }
         std::thread::sleep(LOCK_TIMEOUT / 20);
     }
-    for entry in fs::read_dir(&inner).map_err(io_error_at(&inner))?.flatten() {
+    for entry in fs::read_dir(&temporary).map_err(io_error_at(&temporary))?.flatten() {
         let old = entry.path();
         let removed = if old.is_dir() { fs::remove_dir_all(&old) } else { Ok(()) };
         removed.map_err(io_error_at(&old))?;
@@ -86,8 +86,8 @@ fn claim_bucket(url: &S3Url, s3: &S3Client) -> Result<(), JobError> {
     let found = s3.list(&url.join(""), false).map_err(io_error)?;
     let temporary = url.join(&format!("{TEMPORARY}/"));
     // Ignore the empty directory marker object that some tools create.
-    let objects = found.objects.iter().any(|object| object.key != url.join("").key);
-    if objects || found.prefixes.iter().any(|dir| *dir != temporary.key) {
+    let has_objects = found.objects.iter().any(|object| object.key != url.join("").key);
+    if has_objects || found.prefixes.iter().any(|dir| *dir != temporary.key) {
         return Err(exists_error(url));
     }
     clear_temporary(url, s3)
@@ -95,8 +95,8 @@ fn claim_bucket(url: &S3Url, s3: &S3Client) -> Result<(), JobError> {
 
 /// Removes a job's temporary objects and incomplete uploads.
 fn clear_temporary(output: &S3Url, s3: &S3Client) -> Result<(), JobError> {
-    let outputs = s3.list(&output.join(&format!("{TEMPORARY}/")), true).map_err(io_error)?;
-    let keys: Vec<String> = outputs.objects.into_iter().map(|object| object.key).collect();
+    let listing = s3.list(&output.join(&format!("{TEMPORARY}/")), true).map_err(io_error)?;
+    let keys: Vec<String> = listing.objects.into_iter().map(|object| object.key).collect();
     s3.delete(&output.bucket, &keys).map_err(io_error)?;
     // Incomplete uploads use space, but not every store can list them.
     let _ = s3.abort_all(&output.join(""));
@@ -111,7 +111,7 @@ impl PreparedJob {
         reports: &BTreeMap<TaskId, TaskReport>,
         summary: &JobSummary,
     ) -> Result<String, JobError> {
-        let outputs = reports.values().map(|report| &report.left);
+        let outputs = reports.values().map(|report| &report.outputs);
         let summary = serde_json::to_vec(summary).map_err(|e| JobError::Io(e.to_string()))?;
         let name = match (&self.bucket, &self.s3) {
             (Some(url), Some(s3)) => {
@@ -174,8 +174,8 @@ fn complete_uploads<'a>(
     s3: &S3Client,
 ) -> Result<(), JobError> {
     for upload in outputs.flat_map(|outputs| &outputs.uploads) {
-        let sent = PendingUpload { id: upload.id.clone(), etags: upload.tags.clone() };
-        s3.complete(&url.join(&upload.name), &sent).map_err(|e| {
+        let pending = PendingUpload { id: upload.id.clone(), etags: upload.etags.clone() };
+        s3.complete(&url.join(&upload.name), &pending).map_err(|e| {
             JobError::Io(format!("{e}; another job may be writing to the same output"))
         })?;
     }

@@ -32,7 +32,7 @@ pub struct JobRequest {
     pub recursive: bool,
     /// A directory that does not exist yet, or `s3://BUCKET/PREFIX`.
     pub output: String,
-    /// Files to ship to each task's working directory: `DEFAULT_PATH` or `PATH#NAME`.
+    /// Files to ship to each task's working directory: `PATH` or `PATH#NAME`.
     pub files: Vec<String>,
     /// The base directory for relative paths.
     pub base: PathBuf,
@@ -127,7 +127,7 @@ pub fn prepare(request: &JobRequest, version: &str) -> Result<PreparedJob, JobEr
     let sources = resolve_inputs(request, s3.as_ref())?;
     let files = collect_files(request)?;
     let per_file = request.job.per_file || needs_per_file(request, files.values());
-    let splits = match request.job.lines_each {
+    let splits = match request.job.lines_per_map {
         0 => plan_splits(&sources, request.job.split, per_file).map_err(JobError::Input)?,
         lines => split_by_lines(&sources, lines, s3.as_ref())?,
     };
@@ -176,7 +176,7 @@ pub(crate) fn path_to_string(path: &Path) -> Result<String, JobError> {
 /// Collects the listed files and those named in the commands, keyed by their names in a task's
 /// directory.
 fn collect_files(request: &JobRequest) -> Result<BTreeMap<PathBuf, PathBuf>, JobError> {
-    let mut named = BTreeMap::new();
+    let mut by_name = BTreeMap::new();
     for file in &request.files {
         let (path, name) = match file.split_once('#') {
             Some((path, name)) => (path, PathBuf::from(name)),
@@ -190,17 +190,17 @@ fn collect_files(request: &JobRequest) -> Result<BTreeMap<PathBuf, PathBuf>, Job
         if !is_contained(&name) {
             return Err(JobError::Settings(format!("files: {name:?} is not a valid file name")));
         }
-        named.insert(name, path);
+        by_name.insert(name, path);
     }
     let job = &request.job;
     let commands =
         [("mapper", &job.mapper), ("combiner", &job.combiner), ("reducer", &job.reducer)];
     for (role, command) in commands {
-        // Check only `./` paths: other programs may be in `DEFAULT_PATH` where the task runs.
+        // Check only `./` paths: other programs may be in `PATH` where the task runs.
         let local_program =
             command.first().map(Path::new).filter(|arg| arg.starts_with(".") && is_contained(arg));
         if let Some(name) = local_program {
-            let is_shipped = named.contains_key(&name.components().skip(1).collect::<PathBuf>());
+            let is_shipped = by_name.contains_key(&name.components().skip(1).collect::<PathBuf>());
             if !is_shipped && !request.base.join(name).exists() {
                 let reason =
                     format!("{role}: {} does not exist", request.base.join(name).display());
@@ -211,10 +211,10 @@ fn collect_files(request: &JobRequest) -> Result<BTreeMap<PathBuf, PathBuf>, Job
     for arg in [&job.mapper, &job.combiner, &job.reducer].into_iter().flatten() {
         let (name, path) = (Path::new(arg), request.base.join(arg));
         if is_contained(name) && path.is_file() {
-            named.entry(name.components().collect()).or_insert(path);
+            by_name.entry(name.components().collect()).or_insert(path);
         }
     }
-    Ok(named)
+    Ok(by_name)
 }
 
 /// Returns whether the mapper or one of the job's files refers to the input file variables.
@@ -224,9 +224,9 @@ fn needs_per_file<'a>(request: &JobRequest, files: impl Iterator<Item = &'a Path
     let installed = args.first().filter(|arg| !arg.contains('/')).and_then(|name| {
         std::env::split_paths(&path).map(|dir| dir.join(name)).find(|path| path.is_file())
     });
-    let named = args.iter().map(|arg| request.base.join(arg));
+    let arg_paths = args.iter().map(|arg| request.base.join(arg));
     args.iter().any(|arg| uses_input_file_vars(arg.as_bytes()))
-        || files.cloned().chain(installed).chain(named).any(|path| {
+        || files.cloned().chain(installed).chain(arg_paths).any(|path| {
             let mut text = Vec::new();
             // A file that is unreadable here cannot run here either.
             let read =
@@ -237,6 +237,6 @@ fn needs_per_file<'a>(request: &JobRequest, files: impl Iterator<Item = &'a Path
 
 /// Returns whether a path is relative and stays inside its base directory.
 fn is_contained(path: &Path) -> bool {
-    let plain = |part: Component| matches!(part, Component::Normal(_) | Component::CurDir);
-    path.components().all(plain) && path.file_name().is_some()
+    let is_plain = |part: Component| matches!(part, Component::Normal(_) | Component::CurDir);
+    path.components().all(is_plain) && path.file_name().is_some()
 }

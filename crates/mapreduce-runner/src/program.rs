@@ -92,11 +92,11 @@ pub struct Program<'a> {
     pub args: &'a [String],
     /// The complete environment.
     pub env: &'a BTreeMap<String, String>,
-    /// The working directory, which is searched for the program before `DEFAULT_PATH`.
+    /// The working directory, which is searched for the program before `PATH`.
     pub dir: &'a Path,
     /// The inactivity timeout.
     pub idle_timeout: Option<Duration>,
-    /// Instructions for feeding a retry.
+    /// Hints for feeding input to a retried attempt.
     pub retry: &'a RetryHints,
 }
 
@@ -154,13 +154,13 @@ impl Program<'_> {
         let timed_out = &AtomicBool::new(false);
         std::thread::scope(|threads| {
             let (over, ended) = channel::<()>();
-            let fed = threads.spawn(move || {
+            let feeder = threads.spawn(move || {
                 let mut pipe = StdinWriter::new(stdin, activity, self.retry);
-                let done = feed(&mut pipe);
-                if let Err(FeedError::Failed(_)) = done {
+                let feed_result = feed(&mut pipe);
+                if let Err(FeedError::Failed(_)) = feed_result {
                     program.kill();
                 }
-                (done, pipe.finish())
+                (feed_result, pipe.finish())
             });
             let stderr_output = threads.spawn(move || stderr::read(stderr, activity, log));
             threads.spawn(move || {
@@ -174,7 +174,7 @@ impl Program<'_> {
                 }
             });
             let mut buffer = vec![0; READ_BUFFER_BYTES];
-            let taken = loop {
+            let read_result = loop {
                 match stdout.read(&mut buffer) {
                     Ok(0) => break Ok(()),
                     Ok(count) => {
@@ -194,19 +194,20 @@ impl Program<'_> {
                 }
             };
             drop(stdout);
-            let (done, (fed, record)) = fed.join().unwrap_or((Err(FeedError::Closed), (0, None)));
+            let (done, (feeder, record)) =
+                feeder.join().unwrap_or((Err(FeedError::Closed), (0, None)));
             let status = program.wait();
             program.kill_remaining();
             let stderr_output = stderr_output.join().unwrap_or_default();
             drop(over);
-            taken?;
+            read_result?;
             if let Err(FeedError::Failed(cause)) = done {
                 return Err(cause);
             }
             if cancel.is_cancelled() {
                 return Err(interrupted());
             }
-            let end = match status {
+            let exit_reason = match status {
                 _ if timed_out.load(Ordering::SeqCst) => {
                     let max = self.idle_timeout.unwrap_or_default().as_secs();
                     format!("killed because it did not read, write or report anything for {max} s")
@@ -215,19 +216,26 @@ impl Program<'_> {
                 Ok(status) => describe_exit(status),
                 Err(e) => return Err(retryable("waiting for a program", &e)),
             };
-            Err(self.failure(end, stderr_output.tail, fed, record))
+            Err(self.failure(exit_reason, stderr_output.tail, feeder, record))
         })
     }
 
     fn failure(
         &self,
-        end: String,
+        exit_reason: String,
         stderr: Vec<String>,
-        fed: u64,
+        bytes_fed: u64,
         record: Option<BadRecord>,
     ) -> FailureCause {
         let (role, command) = (self.role.to_owned(), self.args.to_vec());
-        FailureCause::Program(Box::new(ProgramFailure { role, command, end, stderr, fed, record }))
+        FailureCause::Program(Box::new(ProgramFailure {
+            role,
+            command,
+            exit_reason,
+            stderr,
+            bytes_fed,
+            record,
+        }))
     }
 
     /// Builds the error for a failed start, with a hint for the most common mistakes.
@@ -244,9 +252,7 @@ impl Program<'_> {
                 let line = String::from_utf8_lossy(line);
                 format!("its interpreter {:?} does not exist", line.trim())
             }
-            (_, io::ErrorKind::NotFound) => {
-                "it is neither among the job's files nor in PATH".into()
-            }
+            (_, io::ErrorKind::NotFound) => "not found among the job's files or in PATH".into(),
             _ => e.to_string(),
         };
         FailureCause::Final { error: format!("the {} {name:?} cannot be run: {hint}", self.role) }

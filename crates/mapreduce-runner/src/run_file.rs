@@ -24,7 +24,7 @@ pub const LINE_MAX: usize = 16 << 20;
 const FRAME_BYTES: usize = 64 << 10;
 /// The maximum size of a record's two varints.
 const LENGTHS_MAX: usize = 10;
-/// Allows for a separate sort key, whose escaping can double its size.
+/// The maximum frame size. It allows for a separate sort key, which escaping can double in size.
 const FRAME_MAX: usize = FRAME_BYTES + 4 * LINE_MAX + LENGTHS_MAX;
 const HEADER_BYTES: usize = 12;
 const FOOTER_BYTES: usize = 16;
@@ -83,8 +83,8 @@ impl RunWriter {
         if self.next_partition() <= partition {
             self.start_partition(partition)?;
         }
-        let rank = (line.key_len as u64) << 1 | u64::from(line.separate_key);
-        synod_base::codec::put_varint(&mut self.frame, rank);
+        let key_header = (line.key_len as u64) << 1 | u64::from(line.separate_key);
+        synod_base::codec::put_varint(&mut self.frame, key_header);
         synod_base::codec::put_varint(&mut self.frame, line.bytes.len() as u64);
         self.frame.extend_from_slice(line.bytes);
         if self.frame.len() >= FRAME_BYTES { self.flush() } else { Ok(()) }
@@ -125,23 +125,23 @@ impl RunWriter {
 
     /// Writes the footer and returns the file size.
     pub fn finish(mut self) -> io::Result<u64> {
-        let end = encode_footer(&self.offsets, self.runs, self.reduces);
-        self.file.write_all(&end)?;
+        let footer = encode_footer(&self.offsets, self.runs, self.reduces);
+        self.file.write_all(&footer)?;
         self.file.flush()?;
-        Ok(self.offset + end.len() as u64)
+        Ok(self.offset + footer.len() as u64)
     }
 }
 
 /// Encodes the index and footer.
 fn encode_footer(offsets: &[u64], runs: u32, reduces: u32) -> Vec<u8> {
-    let mut end: Vec<u8> = offsets.iter().flat_map(|at| at.to_le_bytes()).collect();
-    let footer = [crc32c_concat(&[&end]), runs, reduces, MAGIC];
-    end.extend(footer.iter().flat_map(|number| number.to_le_bytes()));
-    end
+    let mut encoded: Vec<u8> = offsets.iter().flat_map(|offset| offset.to_le_bytes()).collect();
+    let footer = [crc32c_concat(&[&encoded]), runs, reduces, MAGIC];
+    encoded.extend(footer.iter().flat_map(|number| number.to_le_bytes()));
+    encoded
 }
 
-fn corrupt_error(problem: &str, offset: u64) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("{problem} at byte {offset} is damaged"))
+fn corrupt_error(section: &str, offset: u64) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{section} at byte {offset} is damaged"))
 }
 
 fn read_u32(bytes: &[u8]) -> u32 {
@@ -162,23 +162,24 @@ impl RunIndex {
         reduces: u32,
         read: &dyn Fn(&mut [u8], u64) -> io::Result<()>,
     ) -> io::Result<RunIndex> {
-        let end =
+        let footer_offset =
             size.checked_sub(FOOTER_BYTES as u64).ok_or_else(|| corrupt_error("its end", size))?;
         let mut footer = [0; FOOTER_BYTES];
-        read(&mut footer, end)?;
+        read(&mut footer, footer_offset)?;
         let [sum, runs, partition_count, magic] =
-            [0, 4, 8, 12].map(|at| read_u32(&footer[at..at + 4]));
-        let bytes = u64::from(runs) * (u64::from(reduces) + 1) * 8;
-        if magic != MAGIC || partition_count != reduces || bytes > end {
-            return Err(corrupt_error("its end", end));
+            [0, 4, 8, 12].map(|offset| read_u32(&footer[offset..offset + 4]));
+        let index_len = u64::from(runs) * (u64::from(reduces) + 1) * 8;
+        if magic != MAGIC || partition_count != reduces || index_len > footer_offset {
+            return Err(corrupt_error("its end", footer_offset));
         }
-        let mut offsets = vec![0; bytes as usize];
-        read(&mut offsets, end - bytes)?;
+        let mut offsets = vec![0; index_len as usize];
+        read(&mut offsets, footer_offset - index_len)?;
         if crc32c_concat(&[&offsets]) != sum {
-            return Err(corrupt_error("the partition index", end - bytes));
+            return Err(corrupt_error("the partition index", footer_offset - index_len));
         }
-        let at = offsets.chunks_exact(8).map(|at| at.try_into().map_or(0, u64::from_le_bytes));
-        Ok(RunIndex { runs, offsets: at.collect() })
+        let decoded =
+            offsets.chunks_exact(8).map(|chunk| chunk.try_into().map_or(0, u64::from_le_bytes));
+        Ok(RunIndex { runs, offsets: decoded.collect() })
     }
 
     /// Returns a part's half-open byte range in each run.
@@ -190,11 +191,11 @@ impl RunIndex {
 
     /// Returns the footer that turns a part's concatenated ranges into a single-reducer file.
     pub fn encode_footer(&self, partition: u32) -> Vec<u8> {
-        let mut at = 0;
+        let mut position = 0;
         let offsets = self.ranges(partition).into_iter().flat_map(|(from, to)| {
-            let begin = at;
-            at += to - from;
-            [begin, at]
+            let start = position;
+            position += to - from;
+            [start, position]
         });
         encode_footer(&offsets.collect::<Vec<_>>(), self.runs, 1)
     }
@@ -208,7 +209,7 @@ pub fn open_partition(
 ) -> io::Result<Vec<PartitionReader>> {
     let file = Arc::new(File::open(path)?);
     let read = |buffer: &mut [u8], offset| file.read_exact_at(buffer, offset);
-    let offsets = RunIndex::read(file.metadata()?.len(), reduces, &read)?;
+    let index = RunIndex::read(file.metadata()?.len(), reduces, &read)?;
     let open = |(offset, end)| {
         let (frame, compressed) = (Vec::new(), Vec::new());
         PartitionReader {
@@ -217,18 +218,13 @@ pub fn open_partition(
             end,
             frame,
             compressed,
-            next: 0,
-            line: 0,
+            next_record: 0,
+            line_start: 0,
             key_len: 0,
             separate_key: false,
         }
     };
-    Ok(offsets
-        .ranges(partition)
-        .into_iter()
-        .filter(|(offset, end)| offset < end)
-        .map(open)
-        .collect())
+    Ok(index.ranges(partition).into_iter().filter(|(offset, end)| offset < end).map(open).collect())
 }
 
 /// One sorted part, read line by line.
@@ -239,9 +235,9 @@ pub struct PartitionReader {
     frame: Vec<u8>,
     compressed: Vec<u8>,
     /// The frame offset of the next record.
-    next: usize,
+    next_record: usize,
     /// The frame offset of the current line.
-    line: usize,
+    line_start: usize,
     key_len: usize,
     separate_key: bool,
 }
@@ -249,19 +245,19 @@ pub struct PartitionReader {
 impl PartitionReader {
     /// Advances to the next line. Returns `false` at the end.
     pub fn advance(&mut self) -> io::Result<bool> {
-        if self.next == self.frame.len() {
+        if self.next_record == self.frame.len() {
             if self.offset >= self.end {
                 return Ok(false);
             }
             self.load_frame()?;
         }
-        let (rank, at) = self.varint(self.next)?;
-        let (line, at) = self.varint(at)?;
-        if rank >> 1 > line || line > self.frame.len() - at {
+        let (rank, offset) = self.varint(self.next_record)?;
+        let (line, offset) = self.varint(offset)?;
+        if rank >> 1 > line || line > self.frame.len() - offset {
             return Err(corrupt_error("a line before", self.offset));
         }
         (self.key_len, self.separate_key) = (rank >> 1, rank & 1 == 1);
-        (self.line, self.next) = (at, at + line);
+        (self.line_start, self.next_record) = (offset, offset + line);
         Ok(true)
     }
 
@@ -281,7 +277,7 @@ impl PartitionReader {
     fn load_frame(&mut self) -> io::Result<()> {
         let mut head = [0; HEADER_BYTES];
         self.file.read_exact_at(&mut head, self.offset)?;
-        let [size, compressed, sum] = [0, 4, 8].map(|at| read_u32(&head[at..at + 4]));
+        let [size, compressed, sum] = [0, 4, 8].map(|offset| read_u32(&head[offset..offset + 4]));
         let (size, compressed) = (size as usize, compressed as usize);
         if size > FRAME_MAX || compressed > lz4_flex::block::get_maximum_output_size(size) {
             return Err(corrupt_error("a frame", self.offset));
@@ -297,13 +293,13 @@ impl PartitionReader {
             _ => return Err(corrupt_error("a frame", self.offset)),
         }
         self.offset += (HEADER_BYTES + compressed) as u64;
-        self.next = 0;
+        self.next_record = 0;
         Ok(())
     }
 
     /// Returns the current line.
     pub fn line(&self) -> SortRecord<'_> {
-        let bytes = &self.frame[self.line..self.next];
+        let bytes = &self.frame[self.line_start..self.next_record];
         SortRecord { bytes, key_len: self.key_len, separate_key: self.separate_key }
     }
 }
@@ -314,24 +310,24 @@ mod tests {
 
     #[test]
     fn runs_round_trip_and_corruption_is_detected() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("runs");
-        let mut writer = RunWriter::create(&path, 3).expect("a file");
+        let mut writer = RunWriter::create(&path, 3).unwrap();
         let long_line = format!("{}\tx\n", "k".repeat(200_000));
         for run in 0..2 {
             for n in 0..5_000 {
                 let line = format!("{run}{n:05}\t{n}\n");
                 let line =
                     SortRecord { bytes: line.as_bytes(), key_len: 6, separate_key: n % 2 == 1 };
-                writer.put(0, line).expect("put succeeds");
+                writer.put(0, line).unwrap();
             }
             let line =
                 SortRecord { bytes: long_line.as_bytes(), key_len: 200_000, separate_key: false };
-            writer.put(2, line).expect("put succeeds");
-            writer.end_run().expect("end_run succeeds");
+            writer.put(2, line).unwrap();
+            writer.end_run().unwrap();
         }
-        let size = writer.finish().expect("finish succeeds");
-        assert_eq!(size, std::fs::metadata(&path).expect("a file").len());
+        let size = writer.finish().unwrap();
+        assert_eq!(size, std::fs::metadata(&path).unwrap().len());
         let read_partition = |partition| -> io::Result<Vec<Vec<u8>>> {
             let mut lines = Vec::new();
             for mut partition in open_partition(&path, 3, partition)? {
@@ -342,37 +338,37 @@ mod tests {
             }
             Ok(lines)
         };
-        assert_eq!(read_partition(0).expect("lines").len(), 10_000);
-        assert_eq!(
-            read_partition(0).expect("lines")[7_000..][..2],
-            [&b"102000\t2000\n"[..], b"\t2001\n"]
-        );
-        assert!(read_partition(1).expect("none").is_empty());
-        assert_eq!(read_partition(2).expect("lines"), [long_line.as_bytes(), long_line.as_bytes()]);
-        let good = std::fs::read(&path).expect("bytes");
-        let read = |buffer: &mut [u8], at: u64| {
-            buffer.copy_from_slice(&good[at as usize..][..buffer.len()]);
+        assert_eq!(read_partition(0).unwrap().len(), 10_000);
+        assert_eq!(read_partition(0).unwrap()[7_000..][..2], [&b"102000\t2000\n"[..], b"\t2001\n"]);
+        assert!(read_partition(1).unwrap().is_empty());
+        assert_eq!(read_partition(2).unwrap(), [long_line.as_bytes(), long_line.as_bytes()]);
+        let original = std::fs::read(&path).unwrap();
+        let read = |buffer: &mut [u8], offset: u64| {
+            buffer.copy_from_slice(&original[offset as usize..][..buffer.len()]);
             Ok(())
         };
-        let offsets = RunIndex::read(size, 3, &read).expect("read succeeds");
-        let partition_bytes =
-            offsets.ranges(2).into_iter().flat_map(|(from, to)| &good[from as usize..to as usize]);
-        let alone: Vec<u8> = partition_bytes.copied().chain(offsets.encode_footer(2)).collect();
+        let offsets = RunIndex::read(size, 3, &read).unwrap();
+        let partition_bytes = offsets
+            .ranges(2)
+            .into_iter()
+            .flat_map(|(from, to)| &original[from as usize..to as usize]);
+        let single_partition: Vec<u8> =
+            partition_bytes.copied().chain(offsets.encode_footer(2)).collect();
         let single = dir.path().join("single");
-        std::fs::write(&single, alone).expect("write succeeds");
-        let mut single = open_partition(&single, 1, 0).expect("parts");
-        assert!(single.len() == 2 && single[1].advance().expect("a line"));
+        std::fs::write(&single, single_partition).unwrap();
+        let mut single = open_partition(&single, 1, 0).unwrap();
+        assert!(single.len() == 2 && single[1].advance().unwrap());
         assert_eq!(single[1].line().text(), long_line.as_bytes());
-        for at in (0..good.len()).step_by(good.len() / 300) {
-            let mut bad = good.clone();
-            bad[at] ^= 0x10;
-            std::fs::write(&path, &bad).expect("write succeeds");
+        for offset in (0..original.len()).step_by(original.len() / 300) {
+            let mut corrupted = original.clone();
+            corrupted[offset] ^= 0x10;
+            std::fs::write(&path, &corrupted).unwrap();
             assert!(
                 (0..3).any(|partition| read_partition(partition).is_err()),
-                "a flipped bit at {at} is not seen"
+                "a flipped bit at {offset} is not seen"
             );
         }
-        std::fs::write(&path, &good[..good.len() - 5]).expect("write succeeds");
+        std::fs::write(&path, &original[..original.len() - 5]).unwrap();
         assert!(read_partition(0).is_err());
     }
 }

@@ -71,12 +71,12 @@ impl SharedStore {
         match self {
             SharedStore::Dir(dir) => {
                 let path = dir.join(name);
-                let new = path.with_extension("new");
-                fs::write(&new, bytes).map_err(with_path(&new))?;
+                let tmp_path = path.with_extension("new");
+                fs::write(&tmp_path, bytes).map_err(with_path(&tmp_path))?;
                 if WorkDir::is_shared(dir) {
-                    make_readable(&new, 0)?;
+                    make_readable(&tmp_path, 0)?;
                 }
-                fs::rename(new, &path).map_err(with_path(&path))
+                fs::rename(tmp_path, &path).map_err(with_path(&path))
             }
             SharedStore::Bucket(s3, url) => s3.put(&url.join(name), bytes),
         }
@@ -92,7 +92,7 @@ impl SharedStore {
         self.read("plan.json")
     }
 
-    /// Stores a round for the nodes that run it.
+    /// Stores a round (a batch of attempts) for the nodes that run it.
     pub fn write_round(&self, number: u32, round: &AttemptBatch) -> io::Result<()> {
         self.write(&format!("round-{number}.json"), round)
     }
@@ -131,14 +131,14 @@ impl SharedStore {
 
     /// Lists the tasks with a stored outcome.
     pub fn list_outcomes(&self, failed: bool) -> io::Result<Vec<TaskId>> {
-        let inner = outcome_dir(failed);
+        let subdir = outcome_dir(failed);
         let names: Vec<String> = match self {
             SharedStore::Dir(dir) => {
-                let entries = fs::read_dir(dir.join(inner))?.flatten();
+                let entries = fs::read_dir(dir.join(subdir))?.flatten();
                 entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
             }
             SharedStore::Bucket(s3, url) => {
-                let found = s3.list(&url.join(&format!("{inner}/")), true)?.objects;
+                let found = s3.list(&url.join(&format!("{subdir}/")), true)?.objects;
                 found.into_iter().map(|object| object.key).collect()
             }
         };
@@ -181,8 +181,8 @@ impl SharedStore {
             SharedStore::Dir(_) => self.move_into("maps", name, sorted),
             SharedStore::Bucket(s3, url) => {
                 let url = url.join("maps").join(name);
-                let sent = s3.upload(&url, sorted)?;
-                s3.complete(&url, &sent)?;
+                let upload = s3.upload(&url, sorted)?;
+                s3.complete(&url, &upload)?;
                 fs::remove_file(sorted)
             }
         }
@@ -193,14 +193,14 @@ impl SharedStore {
         self.move_into("parts", name, output)
     }
 
-    fn move_into(&self, inner: &str, name: &str, value: &Path) -> io::Result<()> {
+    fn move_into(&self, subdir: &str, name: &str, source: &Path) -> io::Result<()> {
         let SharedStore::Dir(dir) = self else {
             return Err(io::Error::other("the job has no directory shared by all its machines"));
         };
         if WorkDir::is_shared(dir) {
-            make_readable(value, 0o777)?;
+            make_readable(source, 0o777)?;
         }
-        move_tree(value, &dir.join(inner).join(name))
+        move_tree(source, &dir.join(subdir).join(name))
     }
 
     /// Returns one reducer's partition of each map output. Outputs in a bucket are downloaded to
@@ -232,8 +232,9 @@ impl SharedStore {
                             download_partition(s3, &from, (reduces, partition), &path(number))
                         {
                             let map = Some(number as u32);
-                            let mut bad = bad.lock().unwrap_or_else(PoisonError::into_inner);
-                            bad.get_or_insert(MergeError { map, error });
+                            let mut first_error =
+                                bad.lock().unwrap_or_else(PoisonError::into_inner);
+                            first_error.get_or_insert(MergeError { map, error });
                             next.store(maps.len(), Ordering::Relaxed);
                         }
                     }
@@ -265,10 +266,10 @@ impl SharedStore {
         names.sort_by_cached_key(|name| (attempt_order(name), name.clone()));
         let latest = |map| {
             let task = format!("m-{map:05}");
-            let is_of_task = |name: &&String| {
+            let belongs_to_task = |name: &&String| {
                 name.strip_prefix(&task).is_some_and(|r| !r.starts_with(char::is_numeric))
             };
-            names.iter().rfind(is_of_task).cloned().unwrap_or(task.clone())
+            names.iter().rfind(belongs_to_task).cloned().unwrap_or(task.clone())
         };
         Ok((0..maps).map(latest).collect())
     }
@@ -299,20 +300,20 @@ fn outcome_path(task: TaskId, failed: bool) -> String {
 
 /// Lists all files under a directory, as relative name and full path.
 pub(crate) fn list_files(dir: &Path) -> io::Result<Vec<(String, PathBuf)>> {
-    let mut partitions = Vec::new();
+    let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
         // Do not follow symlinks, which may point to another user's files.
         if entry.file_type()?.is_dir() {
             let inner = list_files(&path)?.into_iter();
-            partitions.extend(inner.map(|(inner, path)| (format!("{name}/{inner}"), path)));
+            files.extend(inner.map(|(inner, path)| (format!("{name}/{inner}"), path)));
         } else {
-            partitions.push((name, path))
+            files.push((name, path))
         }
     }
-    partitions.sort();
-    Ok(partitions)
+    files.sort();
+    Ok(files)
 }
 
 /// Downloads one reducer's partition of a map output into a standalone run file.
@@ -325,14 +326,14 @@ fn download_partition(
     let not_found = || io::Error::new(io::ErrorKind::NotFound, format!("{from} is gone"));
     let object = s3.find(from)?.ok_or_else(not_found)?;
     let tag = Some(&*object.etag);
-    let read = |buffer: &mut [u8], at: u64| {
-        s3.read(from, at, at + buffer.len() as u64, tag).read_exact(buffer)
+    let read = |buffer: &mut [u8], offset: u64| {
+        s3.read(from, offset, offset + buffer.len() as u64, tag).read_exact(buffer)
     };
-    let offsets = RunIndex::read(object.size, reduces, &read)?;
+    let index = RunIndex::read(object.size, reduces, &read)?;
     let mut file = BufWriter::with_capacity(256 << 10, File::create(to)?);
     // Coalesce adjacent ranges into one request.
     let mut ranges: Vec<(u64, u64)> = Vec::new();
-    for (begin, end) in offsets.ranges(partition).into_iter().filter(|(begin, end)| begin < end) {
+    for (begin, end) in index.ranges(partition).into_iter().filter(|(begin, end)| begin < end) {
         match ranges.last_mut().filter(|last| last.1 == begin) {
             Some(last) => last.1 = end,
             None => ranges.push((begin, end)),
@@ -344,7 +345,7 @@ fn download_partition(
             return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{from} is too short")));
         }
     }
-    file.write_all(&offsets.encode_footer(partition))?;
+    file.write_all(&index.encode_footer(partition))?;
     file.flush()
 }
 
@@ -354,13 +355,13 @@ mod tests {
 
     #[test]
     fn the_latest_attempt_is_found_by_number() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let maps = dir.path().join("maps");
-        fs::create_dir(&maps).expect("created");
+        fs::create_dir(&maps).unwrap();
         for name in ["m-00000.9", "m-00000.10", "m-00001.1.99", "m-00001.1.100"] {
-            fs::write(maps.join(name), "").expect("written");
+            fs::write(maps.join(name), "").unwrap();
         }
-        let latest = SharedStore::Dir(dir.path().into()).latest_map_outputs(3).expect("listed");
+        let latest = SharedStore::Dir(dir.path().into()).latest_map_outputs(3).unwrap();
         assert_eq!(latest, ["m-00000.10", "m-00001.1.100", "m-00002"]);
     }
 }

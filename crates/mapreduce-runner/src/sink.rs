@@ -49,10 +49,10 @@ impl PartWriter {
                 }
             }
         }
-        let put = self.write_formatted(&lines);
+        let result = self.write_formatted(&lines);
         lines.clear();
         self.lines = lines;
-        put
+        result
     }
 
     /// Writes lines that are already formatted.
@@ -101,14 +101,14 @@ fn sort_error(e: io::Error) -> FailureCause {
     retryable("sorting", &e)
 }
 
-/// Passes each completed line to `to`, enforcing the line length limit.
+/// Passes each completed line to `on_line`, enforcing the line length limit.
 fn split_lines(
     lines: &mut LineSplitter,
     bytes: &[u8],
     role: &str,
-    to: &mut dyn FnMut(&[u8]) -> Result<(), FailureCause>,
+    on_line: &mut dyn FnMut(&[u8]) -> Result<(), FailureCause>,
 ) -> Result<(), FailureCause> {
-    lines.for_each_line(bytes, to)?;
+    lines.for_each_line(bytes, on_line)?;
     if lines.partial_len() > LINE_MAX {
         let error = format!("the {role} printed a line of more than {} MiB", LINE_MAX >> 20);
         return Err(FailureCause::Final { error });
@@ -173,10 +173,10 @@ fn run_combiner(
     combine: CombineFn,
 ) -> Result<(), FailureCause> {
     buffer.sort();
-    let waiting = &*buffer;
+    let buffered = &*buffer;
     let feed = |to: &mut dyn FnMut(&[u8]) -> bool| {
         let mut chunk = Vec::with_capacity(2 * CHUNK_BYTES);
-        for (_, line) in waiting.lines() {
+        for (_, line) in buffered.lines() {
             chunk.extend_from_slice(line.text());
             if chunk.len() >= CHUNK_BYTES {
                 if !to(&chunk) {

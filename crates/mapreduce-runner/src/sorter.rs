@@ -65,29 +65,31 @@ impl SortBuffer {
     }
 
     fn add_pair(&mut self, (key, value): (&[u8], &[u8])) -> usize {
-        let (partition, at) = (self.keys.partition_of(key, self.reduces), self.bytes.len());
+        let (partition, offset) = (self.keys.partition_of(key, self.reduces), self.bytes.len());
         self.bytes.extend_from_slice(&[0; RECORD_HEADER_BYTES]);
         self.keys.append_sort_key(key, &mut self.bytes);
-        let text = self.bytes.len();
+        let line_start = self.bytes.len();
         self.bytes.extend_from_slice(key);
         self.bytes.push(b'\t');
         self.bytes.extend_from_slice(value);
         self.bytes.push(b'\n');
-        let from = at + RECORD_HEADER_BYTES;
-        let rank = if self.keys.order.is_empty() { key.len() } else { text - from };
-        let record_len = self.bytes.len() - from;
-        self.bytes[at..at + 4].copy_from_slice(&(rank as u32).to_le_bytes());
-        self.bytes[at + 4..from].copy_from_slice(&(record_len as u32).to_le_bytes());
-        let key_prefix = pack_key_prefix(&self.bytes[from..from + rank]);
-        self.index.push(IndexEntry { key_prefix, partition, offset: at as u32 });
-        self.bytes.len() - text
+        let record_start = offset + RECORD_HEADER_BYTES;
+        let key_len =
+            if self.keys.order.is_empty() { key.len() } else { line_start - record_start };
+        let record_len = self.bytes.len() - record_start;
+        self.bytes[offset..offset + 4].copy_from_slice(&(key_len as u32).to_le_bytes());
+        self.bytes[offset + 4..record_start].copy_from_slice(&(record_len as u32).to_le_bytes());
+        let key_prefix = pack_key_prefix(&self.bytes[record_start..record_start + key_len]);
+        self.index.push(IndexEntry { key_prefix, partition, offset: offset as u32 });
+        self.bytes.len() - line_start
     }
 
     /// Returns the line at a buffer offset.
-    fn line(&self, at: u32) -> SortRecord<'_> {
-        let from = at as usize + RECORD_HEADER_BYTES;
-        let number = |at: usize| self.bytes[at..at + 4].try_into().map_or(0, u32::from_le_bytes);
-        let [key_len, record_len] = [from - 8, from - 4].map(|at| number(at) as usize);
+    fn line(&self, offset: u32) -> SortRecord<'_> {
+        let from = offset as usize + RECORD_HEADER_BYTES;
+        let read_u32 =
+            |offset: usize| self.bytes[offset..offset + 4].try_into().map_or(0, u32::from_le_bytes);
+        let [key_len, record_len] = [from - 8, from - 4].map(|offset| read_u32(offset) as usize);
         SortRecord {
             bytes: &self.bytes[from..from + record_len],
             key_len,
@@ -98,11 +100,11 @@ impl SortBuffer {
     /// Sorts by partition, key and insertion order.
     pub fn sort(&mut self) {
         let mut index = std::mem::take(&mut self.index);
-        let rank = |entry: &IndexEntry| self.line(entry.offset).sort_key();
+        let sort_key = |entry: &IndexEntry| self.line(entry.offset).sort_key();
         index.sort_unstable_by(|a, b| {
             (a.partition, a.key_prefix)
                 .cmp(&(b.partition, b.key_prefix))
-                .then_with(|| rank(a).cmp(rank(b)))
+                .then_with(|| sort_key(a).cmp(sort_key(b)))
                 .then(a.offset.cmp(&b.offset))
         });
         self.index = index;

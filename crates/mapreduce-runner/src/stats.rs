@@ -20,14 +20,19 @@ pub struct StatsWriter {
     plan: Plan,
     started: Instant,
     path: PathBuf,
-    written: Mutex<Option<Instant>>,
+    last_write: Mutex<Option<Instant>>,
 }
 
 impl StatsWriter {
     /// Creates the writer for a job that starts now.
     pub fn new(plan: &Plan) -> StatsWriter {
         let path = WorkDir::for_plan(plan).path().join(STATS_FILE);
-        StatsWriter { plan: plan.clone(), started: Instant::now(), path, written: Mutex::default() }
+        StatsWriter {
+            plan: plan.clone(),
+            started: Instant::now(),
+            path,
+            last_write: Mutex::default(),
+        }
     }
 
     /// Returns the job's elapsed time.
@@ -42,33 +47,33 @@ impl StatsWriter {
 
     /// Writes the summary, unless it was written recently.
     pub fn write(&self, reports: &BTreeMap<TaskId, TaskReport>) {
-        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
-        if written.is_none_or(|at| at.elapsed() > WRITE_INTERVAL) {
-            *written = Some(Instant::now());
+        let mut last_write = self.last_write.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_write.is_none_or(|time| time.elapsed() > WRITE_INTERVAL) {
+            *last_write = Some(Instant::now());
             let bytes = serde_json::to_vec(&self.summary(reports)).unwrap_or_default();
             // Best effort: the file is only for diagnostics.
-            let new = self.path.with_extension("new");
-            let _ = fs::write(&new, bytes).and_then(|()| fs::rename(new, &self.path));
+            let tmp_path = self.path.with_extension("new");
+            let _ = fs::write(&tmp_path, bytes).and_then(|()| fs::rename(tmp_path, &self.path));
         }
     }
 }
 
 /// Loads the statistics of the job with this output.
 pub fn load_summary(output: &str) -> Result<JobSummary, String> {
-    let done = match S3Url::parse(output) {
+    let success_file = match S3Url::parse(output) {
         Some(url) => {
             let s3 = s3_client_for([&output.to_owned()]).map_err(|e| e.to_string())?;
             s3.and_then(|s3| s3.get(&url.join(SUCCESS)).ok())
         }
         None => fs::read(Path::new(output).join(SUCCESS)).ok(),
     };
-    let found = match done {
-        Some(done) if done.is_empty() => {
-            return Err(format!("{output}: its job recorded no timings"));
+    let json = match success_file {
+        Some(success_file) if success_file.is_empty() => {
+            return Err(format!("{output}: the job that wrote this output recorded no timings"));
         }
-        Some(done) => done,
+        Some(success_file) => success_file,
         None => fs::read(WorkDir::for_output(output).path().join(STATS_FILE))
             .map_err(|e| format!("{output} is not the output of a finished or running job: {e}"))?,
     };
-    serde_json::from_slice(&found).map_err(|e| format!("{output}: its job's times: {e}"))
+    serde_json::from_slice(&json).map_err(|e| format!("{output}: its job's times: {e}"))
 }

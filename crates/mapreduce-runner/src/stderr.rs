@@ -33,11 +33,11 @@ pub(crate) fn read(
     let mut tail = VecDeque::new();
     let mut lines = LineSplitter::default();
     let mut buffer = [0; 16 << 10];
-    let mut line = |line: &[u8]| {
+    let mut handle_line = |line: &[u8]| {
         if !apply_reporter_line(line, &mut stderr_output.counters) {
             log(line);
-            let shown = &line[..line.len().min(MAX_TAIL_LINE_BYTES)];
-            tail.push_back(String::from_utf8_lossy(shown).into_owned());
+            let truncated = &line[..line.len().min(MAX_TAIL_LINE_BYTES)];
+            tail.push_back(String::from_utf8_lossy(truncated).into_owned());
             tail.drain(..tail.len().saturating_sub(TAIL_LINES));
         }
     };
@@ -45,22 +45,22 @@ pub(crate) fn read(
         activity.touch();
         lines.push(&buffer[..bytes]);
         while let Some(complete_line) = lines.next_line() {
-            line(complete_line);
+            handle_line(complete_line);
         }
         if lines.partial_len() > LINE_MAX
             && let Some(part) = lines.last_line()
         {
-            line(part);
+            handle_line(part);
         }
     }
     if let Some(last) = lines.last_line() {
-        line(last);
+        handle_line(last);
     }
     stderr_output.tail = tail.into();
     stderr_output
 }
 
-/// Handles `reporter:counter:GROUP,NAME,COUNT` and `reporter::status::TEXT`. Returns `false` for a
+/// Handles `reporter:counter:GROUP,NAME,COUNT` and `reporter:status:TEXT`. Returns `false` for a
 /// line that belongs in the log.
 fn apply_reporter_line(line: &[u8], counters: &mut Counters) -> bool {
     let Some(fields) = std::str::from_utf8(line).ok().and_then(|l| l.strip_prefix("reporter:"))

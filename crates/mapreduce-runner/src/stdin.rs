@@ -18,7 +18,7 @@ const MAX_REPORTED_BYTES: usize = 400;
 /// Poll interval while waiting for a program to read a line.
 const POLL_INTERVAL: Duration = Duration::from_micros(20);
 
-/// Instructions for feeding a retry after a failed attempt.
+/// Hints for feeding input to a retry after a failed attempt.
 #[derive(Clone, Default)]
 pub struct RetryHints {
     /// The input offset at which the previous attempt failed.
@@ -30,11 +30,16 @@ pub struct RetryHints {
 }
 
 impl RetryHints {
-    /// Rebases the instructions for a program whose input starts `bytes` and `lines` later.
+    /// Rebases the hints for a program whose input starts `bytes` and `lines` later.
     pub(crate) fn rebase(&self, bytes: u64, lines: u64) -> RetryHints {
-        let later = self.skip.iter().filter(|line| **line > lines).map(|line| line - lines);
+        let remaining_skips =
+            self.skip.iter().filter(|line| **line > lines).map(|line| line - lines);
         let failed_at = self.failed_at.and_then(|failed_at| failed_at.checked_sub(bytes));
-        RetryHints { failed_at, skip: later.collect(), skipped_path: self.skipped_path.clone() }
+        RetryHints {
+            failed_at,
+            skip: remaining_skips.collect(),
+            skipped_path: self.skipped_path.clone(),
+        }
     }
 }
 
@@ -43,7 +48,7 @@ pub struct StdinWriter<'a> {
     pipe: ChildStdin,
     activity: &'a Activity,
     /// Bytes written or skipped.
-    fed: u64,
+    bytes_fed: u64,
     /// The byte range in which lines are fed one at a time.
     stepwise_range: (u64, u64),
     retry: &'a RetryHints,
@@ -52,7 +57,7 @@ pub struct StdinWriter<'a> {
     /// The number of lines written or skipped.
     lines: u64,
     /// The last line the program read.
-    last: Option<BadRecord>,
+    last_record: Option<BadRecord>,
 }
 
 impl StdinWriter<'_> {
@@ -69,7 +74,16 @@ impl StdinWriter<'_> {
             )
         });
         let (partial, lines, last) = (Vec::new(), 0, None);
-        StdinWriter { pipe, activity, fed: 0, stepwise_range, retry, partial, lines, last }
+        StdinWriter {
+            pipe,
+            activity,
+            bytes_fed: 0,
+            stepwise_range,
+            retry,
+            partial,
+            lines,
+            last_record: last,
+        }
     }
 
     /// Writes a chunk of input, which need not end at a line boundary.
@@ -92,17 +106,17 @@ impl StdinWriter<'_> {
     fn write_line(&mut self, line: &[u8]) -> Result<(), FeedError> {
         self.lines += 1;
         if self.retry.skip.binary_search(&self.lines).is_ok() {
-            self.fed += line.len() as u64;
-            let kept = append_line(&self.retry.skipped_path, line);
-            return kept.map_err(|e| FeedError::Failed(retryable("saving a skipped line", &e)));
+            self.bytes_fed += line.len() as u64;
+            let result = append_line(&self.retry.skipped_path, line);
+            return result.map_err(|e| FeedError::Failed(retryable("saving a skipped line", &e)));
         }
         self.write_all(line)?;
-        if self.fed < self.stepwise_range.0 {
+        if self.bytes_fed < self.stepwise_range.0 {
             return Ok(());
         }
-        if self.fed > self.stepwise_range.1 {
+        if self.bytes_fed > self.stepwise_range.1 {
             // The program is past the earlier failure, so a new one could be on any line.
-            self.last = None;
+            self.last_record = None;
             return Ok(());
         }
         // Wait for the pipe to empty: the program reads this line only after finishing the previous
@@ -112,14 +126,15 @@ impl StdinWriter<'_> {
             if closed {
                 return Err(FeedError::Closed);
             }
-            let mut ends = [PollFd::new(&self.pipe, PollFlags::empty())];
+            let mut poll_fds = [PollFd::new(&self.pipe, PollFlags::empty())];
             let wait = Timespec::try_from(POLL_INTERVAL).ok();
-            // Check once more after a close, since it may have read the line before exiting.
-            closed = poll(&mut ends, wait.as_ref()).is_ok_and(|ready| ready > 0);
+            // Check once more after the pipe closes: the program may have read the line before
+            // exiting.
+            closed = poll(&mut poll_fds, wait.as_ref()).is_ok_and(|ready| ready > 0);
         }
         let text = &line[..memchr(b'\n', line).unwrap_or(line.len()).min(MAX_REPORTED_BYTES)];
         let text = String::from_utf8_lossy(text).into_owned();
-        self.last = Some(BadRecord { text, line: self.lines });
+        self.last_record = Some(BadRecord { text, line: self.lines });
         Ok(())
     }
 
@@ -128,7 +143,7 @@ impl StdinWriter<'_> {
             match self.pipe.write(bytes) {
                 Ok(count) => {
                     self.activity.touch();
-                    self.fed += count as u64;
+                    self.bytes_fed += count as u64;
                     bytes = &bytes[count..];
                 }
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
@@ -142,7 +157,7 @@ impl StdinWriter<'_> {
     /// Returns the bytes fed and the last line read, if known. If the program fails after reading
     /// everything, that line may or may not be the cause.
     pub(crate) fn finish(self) -> (u64, Option<BadRecord>) {
-        (self.fed, self.last)
+        (self.bytes_fed, self.last_record)
     }
 }
 

@@ -22,7 +22,7 @@ use synod_mapreduce::{
 };
 use synod_s3::client::{S3Client, S3Url};
 
-/// A program's default `DEFAULT_PATH`, used if this process has none.
+/// A program's default `PATH`, used if this process has none.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 /// Sorting may use 1/`SORT_MEMORY_DIVISOR` of a task's memory. The rest is for its programs.
 const SORT_MEMORY_DIVISOR: u64 = 4;
@@ -70,14 +70,15 @@ impl TaskContext<'_> {
                 Phase::Map => work.map()?,
                 Phase::Reduce => work.reduce()?,
             };
-            report.left = work.stage_output()?;
+            report.outputs = work.stage_output()?;
             report.read = work.stats.read.load(Ordering::Relaxed);
             report.counters = work.counters.take();
             let times = &mut report.times;
-            times.all_ms = work.stats.started.elapsed().as_millis() as u64;
+            times.total_ms = work.stats.started.elapsed().as_millis() as u64;
             times.input_ms = work.stats.input_us.load(Ordering::Relaxed) / 1_000;
             times.output_ms = work.stats.output_us.load(Ordering::Relaxed) / 1_000;
-            times.hot = work.stats.hot.lock().unwrap_or_else(PoisonError::into_inner).take();
+            times.hot_key =
+                work.stats.hot_key.lock().unwrap_or_else(PoisonError::into_inner).take();
             Ok(report)
         })
     }
@@ -100,17 +101,17 @@ impl TaskContext<'_> {
     fn with_attempt<T>(
         &self,
         attempt: &Attempt,
-        act: impl FnOnce(&RunningAttempt) -> Result<T, FailureCause>,
+        action: impl FnOnce(&RunningAttempt) -> Result<T, FailureCause>,
     ) -> Result<T, TaskFailure> {
         let job_dir = WorkDir::for_plan(self.plan);
         let attempt_dir = job_dir.attempt_dir(attempt, &self.suffix);
         let (stats, counters) = (AttemptStats::new(), RefCell::default());
         let work =
             RunningAttempt { context: self, attempt, job_dir, dir: &attempt_dir, stats, counters };
-        let done = work.prepare().and_then(|()| act(&work));
+        let result = work.prepare().and_then(|()| action(&work));
         // Best effort: every attempt has its own directory.
         let _ = fs::remove_dir_all(&attempt_dir);
-        done.map_err(|cause| {
+        result.map_err(|cause| {
             let cause = if self.cancel.is_cancelled() { interrupted() } else { cause };
             TaskFailure { task: attempt.task, attempt: attempt.number, cause }
         })
@@ -126,13 +127,19 @@ struct AttemptStats {
     input_us: AtomicU64,
     output_us: AtomicU64,
     /// A reducer's most frequent key, if one stands out.
-    hot: Mutex<Option<HotKey>>,
+    hot_key: Mutex<Option<HotKey>>,
 }
 
 impl AttemptStats {
     fn new() -> AttemptStats {
         let [read, input_us, output_us] = [0, 0, 0].map(AtomicU64::new);
-        AttemptStats { started: Instant::now(), read, input_us, output_us, hot: Mutex::default() }
+        AttemptStats {
+            started: Instant::now(),
+            read,
+            input_us,
+            output_us,
+            hot_key: Mutex::default(),
+        }
     }
 }
 
@@ -151,8 +158,8 @@ struct RunningAttempt<'a> {
 }
 
 /// Treats a consumer that stops reading early as success.
-fn ignore_closed(done: Result<(), FeedError>) -> Result<(), FailureCause> {
-    match done {
+fn ignore_closed(result: Result<(), FeedError>) -> Result<(), FailureCause> {
+    match result {
         Err(FeedError::Failed(cause)) => Err(cause),
         Ok(()) | Err(FeedError::Closed) => Ok(()),
     }
@@ -173,38 +180,41 @@ struct AttemptInput<'a> {
 }
 
 impl AttemptInput<'_> {
-    /// Streams a split's lines, or a reducer's merged input, to `to`.
+    /// Streams a split's lines, or a reducer's merged input, to `sink`.
     fn stream_to(
         &self,
-        to: &mut dyn FnMut(&[u8]) -> Result<(), FeedError>,
+        sink: &mut dyn FnMut(&[u8]) -> Result<(), FeedError>,
     ) -> Result<(), FeedError> {
         let (started, mut taken) = (Instant::now(), Duration::ZERO);
-        let done = self.produce(&mut |bytes| {
+        let result = self.produce(&mut |bytes| {
             if self.context.cancel.is_cancelled() {
                 return Err(FeedError::Failed(interrupted()));
             }
             let started = Instant::now();
-            let done = to(bytes);
+            let sink_result = sink(bytes);
             taken += started.elapsed();
-            done
+            sink_result
         });
         add_duration(&self.stats.input_us, started.elapsed().saturating_sub(taken));
-        done
+        result
     }
 
-    fn produce(&self, to: &mut dyn FnMut(&[u8]) -> Result<(), FeedError>) -> Result<(), FeedError> {
+    fn produce(
+        &self,
+        sink: &mut dyn FnMut(&[u8]) -> Result<(), FeedError>,
+    ) -> Result<(), FeedError> {
         let (plan, task) = (self.context.plan, self.attempt.task);
-        let seen = |bytes: u64| {
+        let on_read = |bytes: u64| {
             self.stats.read.fetch_add(bytes, Ordering::Relaxed);
             (self.context.on_read)(task, bytes);
         };
         if task.kind == Phase::Map {
-            let Some(separator) = plan.job.pairs else {
-                return input::read(self.pieces, plan.job.offsets, self.context.s3, &seen, to);
+            let Some(separator) = plan.job.input_separator else {
+                return input::read(self.pieces, plan.job.offsets, self.context.s3, &on_read, sink);
             };
             let mut pairs = KeyValueConverter::new(separator);
-            let to = &mut |lines: &[u8]| pairs.feed(lines, to);
-            return input::read(self.pieces, false, self.context.s3, &seen, to);
+            let sink = &mut |lines: &[u8]| pairs.feed(lines, sink);
+            return input::read(self.pieces, false, self.context.s3, &on_read, sink);
         }
         let (maps, groups) = (self.dir.join("maps"), self.dir.join("groups"));
         let created =
@@ -221,18 +231,18 @@ impl AttemptInput<'_> {
             if let Some(line) = line {
                 piece.extend_from_slice(line.text());
             }
-            let over = line.is_none();
-            if over || piece.len() >= CHUNK_BYTES {
+            let is_eof = line.is_none();
+            if is_eof || piece.len() >= CHUNK_BYTES {
                 if let Some(line) = line {
                     keys.sample(line.text(), piece.len() as u64);
                 }
-                seen(piece.len() as u64);
-                to(&piece)?;
+                on_read(piece.len() as u64);
+                sink(&piece)?;
                 piece.clear();
             }
-            if over {
-                let mut hot = self.stats.hot.lock().unwrap_or_else(PoisonError::into_inner);
-                *hot = keys.hot();
+            if is_eof {
+                let mut hot = self.stats.hot_key.lock().unwrap_or_else(PoisonError::into_inner);
+                *hot = keys.into_hottest();
                 return Ok(());
             }
         }
@@ -249,11 +259,11 @@ struct HotKeySampler {
 }
 
 impl HotKeySampler {
-    fn sample(&mut self, line: &[u8], piece: u64) {
+    fn sample(&mut self, line: &[u8], chunk_bytes: u64) {
         let key =
             &line[..memchr::memchr(b'\t', line).unwrap_or(line.len()).min(MAX_REPORTED_KEY_BYTES)];
         if key == self.key {
-            self.bytes += piece;
+            self.bytes += chunk_bytes;
             return;
         }
         self.finish_key();
@@ -270,7 +280,7 @@ impl HotKeySampler {
         }
     }
 
-    fn hot(mut self) -> Option<HotKey> {
+    fn into_hottest(mut self) -> Option<HotKey> {
         self.finish_key();
         self.hottest
     }
@@ -310,12 +320,12 @@ impl RunningAttempt<'_> {
 
     fn environment(&self, pieces: &[FileRange]) -> BTreeMap<String, String> {
         let path = std::env::var("PATH").unwrap_or_else(|_| DEFAULT_PATH.into());
-        let begin = self.program_dir().display().to_string();
+        let home_dir = self.program_dir().display().to_string();
         let output = self.output_dir().display().to_string();
         let mut variables = BTreeMap::from([
             ("PATH".to_owned(), path),
-            ("HOME".to_owned(), begin.clone()),
-            ("TMPDIR".to_owned(), begin),
+            ("HOME".to_owned(), home_dir.clone()),
+            ("TMPDIR".to_owned(), home_dir),
             ("mapreduce_task_output_dir".to_owned(), output.clone()),
             ("mapred_work_output_dir".to_owned(), output),
         ]);
@@ -336,8 +346,8 @@ impl RunningAttempt<'_> {
         sink: StdoutSink,
     ) -> Result<(), FailureCause> {
         let (env, work_dir) = (self.environment(pieces), self.program_dir());
-        let idle_timeout =
-            Some(Duration::from_secs(self.context.plan.job.quiet_s)).filter(|q| !q.is_zero());
+        let idle_timeout = Some(Duration::from_secs(self.context.plan.job.idle_timeout_s))
+            .filter(|q| !q.is_zero());
         let program = Program { role, args, env: &env, dir: &work_dir, idle_timeout, retry };
         let log = |line: &[u8]| (self.context.log)(self.attempt.task, line);
         let stderr_output = program.run(self.context.cancel, &log, feed, sink)?;
@@ -348,8 +358,8 @@ impl RunningAttempt<'_> {
         Ok(())
     }
 
-    fn feed(&self, to: &mut dyn FnMut(&[u8]) -> Result<(), FeedError>) -> Result<(), FeedError> {
-        self.source(self.pieces()).stream_to(to)
+    fn feed(&self, sink: &mut dyn FnMut(&[u8]) -> Result<(), FeedError>) -> Result<(), FeedError> {
+        self.source(self.pieces()).stream_to(sink)
     }
 
     fn source<'a>(&'a self, pieces: &'a [FileRange]) -> AttemptInput<'a> {
@@ -362,9 +372,9 @@ impl RunningAttempt<'_> {
         let job = &self.context.plan.job;
         let sink = &mut |bytes: &[u8]| {
             let started = Instant::now();
-            let done = sink(bytes);
+            let result = sink(bytes);
             add_duration(&self.stats.output_us, started.elapsed());
-            done
+            result
         };
         let program = match self.attempt.task.kind {
             Phase::Map => ("mapper", &job.mapper[..]),
@@ -411,17 +421,17 @@ impl RunningAttempt<'_> {
         let (mut bytes, mut lines) = (0, 0);
         for piece in pieces {
             let (ranges, mut last) = (std::slice::from_ref(piece), b'\n');
-            let done =
+            let result =
                 self.run_once(program, ranges, &retry.rebase(bytes, lines), &mut |printed| {
                     last = printed.last().copied().unwrap_or(last);
                     sink(printed)
                 });
-            if let Err(FailureCause::Program(mut broken)) = done {
-                broken.fed += bytes;
+            if let Err(FailureCause::Program(mut broken)) = result {
+                broken.bytes_fed += bytes;
                 broken.record.iter_mut().for_each(|record| record.line += lines);
                 return Err(FailureCause::Program(broken));
             }
-            done?;
+            result?;
             // Start the next program's output on a new line.
             if last != b'\n' {
                 sink(b"\n")?;
@@ -445,12 +455,12 @@ impl RunningAttempt<'_> {
         }
         let combine = |waiting: CombinerInput, sink: StdoutSink| {
             let feed = |pipe: &mut StdinWriter| {
-                let mut halt = Ok(());
+                let mut write_result = Ok(());
                 waiting(&mut |bytes| {
-                    halt = pipe.write(bytes);
-                    halt.is_ok()
+                    write_result = pipe.write(bytes);
+                    write_result.is_ok()
                 });
-                halt
+                write_result
             };
             let combiner = ("combiner", &job.combiner[..]);
             self.run(combiner, self.pieces(), &RetryHints::default(), feed, sink)
@@ -498,16 +508,16 @@ impl RunningAttempt<'_> {
         let url = S3Url::parse(url).ok_or_else(|| failed(io::Error::other("no such bucket")))?;
         let mut uploads = Vec::new();
         for (file, path) in list_files(&output).map_err(failed)? {
-            let sent = s3.upload(&url.join(&file), &path).map_err(failed)?;
-            uploads.push(OutputUpload { name: file, id: sent.id, tags: sent.etags });
+            let upload = s3.upload(&url.join(&file), &path).map_err(failed)?;
+            uploads.push(OutputUpload { name: file, id: upload.id, etags: upload.etags });
         }
         Ok(TaskOutputs { name, uploads })
     }
 }
 
-fn merge_failure(bad: MergeError) -> FeedError {
-    FeedError::Failed(match bad.map {
-        Some(map) => FailureCause::Lost { map, error: bad.error.to_string() },
-        None => retryable("merging", &bad.error),
+fn merge_failure(merge_error: MergeError) -> FeedError {
+    FeedError::Failed(match merge_error.map {
+        Some(map) => FailureCause::Lost { map, error: merge_error.error.to_string() },
+        None => retryable("merging", &merge_error.error),
     })
 }

@@ -32,10 +32,10 @@ impl WorkDir {
     pub fn for_output(output: &str) -> WorkDir {
         let dir = S3Url::parse(output).map_or_else(|| output.into(), |url| bucket_work_dir(&url));
         let dir = dir.join(TEMPORARY);
-        let mut inner = fs::read_dir(&dir).into_iter().flatten().flatten();
-        let open =
-            inner.find_map(|entry| Some(entry.path()).filter(|path| WorkDir::is_shared(path)));
-        WorkDir(open.unwrap_or(dir))
+        let mut entries = fs::read_dir(&dir).into_iter().flatten().flatten();
+        let shared_dir =
+            entries.find_map(|entry| Some(entry.path()).filter(|path| WorkDir::is_shared(path)));
+        WorkDir(shared_dir.unwrap_or(dir))
     }
 
     /// Picks an unguessable subdirectory of `temporary` for workers that run as other users. See
@@ -74,16 +74,16 @@ impl WorkDir {
     /// Lets other users who know the directory's name read the job's files and write task outputs.
     /// The name is the only protection, so it must be unguessable.
     pub fn grant_access(&self) -> io::Result<()> {
-        let open = |path: &Path, mode| {
+        let chmod = |path: &Path, mode| {
             fs::set_permissions(path, PermissionsExt::from_mode(mode)).map_err(with_path(path))
         };
         for path in [self.0.parent().unwrap_or(&self.0), &self.0] {
-            open(path, 0o711)?;
+            chmod(path, 0o711)?;
         }
         for name in ["maps", "parts", "done", "failed"] {
-            open(&self.0.join(name), 0o777)?;
+            chmod(&self.0.join(name), 0o777)?;
         }
-        open(&self.0.join("plan.json"), 0o644)?;
+        chmod(&self.0.join("plan.json"), 0o644)?;
         make_readable(&self.files_dir(), 0o755)
     }
 
@@ -134,19 +134,20 @@ pub(crate) fn bucket_work_dir(output: &S3Url) -> PathBuf {
     let name = format!("{}/{}", output.bucket, output.key.trim_end_matches('/'));
     // The checksum separates locations that are identical after sanitizing.
     let sum = crc32c_concat(&[name.as_bytes()]);
-    let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
-    let name: String = name.chars().take(80).map(plain).collect();
+    let sanitize = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
+    let name: String = name.chars().take(80).map(sanitize).collect();
     work_root().join(format!("{name}-{sum:08x}"))
 }
 
 fn work_root() -> PathBuf {
-    let work = std::env::var_os("TMPDIR").filter(|path| !path.is_empty());
+    let tmpdir = std::env::var_os("TMPDIR").filter(|path| !path.is_empty());
     let user = rustix::process::getuid().as_raw();
-    Path::new(&work.unwrap_or_else(|| DEFAULT_WORK_ROOT.into()))
+    Path::new(&tmpdir.unwrap_or_else(|| DEFAULT_WORK_ROOT.into()))
         .join(format!("synod-mapreduce-{user}"))
 }
 
-/// Creates the private parent of these directories, and checks that this user owns it.
+/// Creates the private parent of the [`bucket_work_dir`] directories, and checks that this user
+/// owns it.
 pub(crate) fn create_work_root() -> io::Result<()> {
     let root = work_root();
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&root)?;

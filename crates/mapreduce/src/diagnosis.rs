@@ -83,12 +83,14 @@ pub enum SlowCause {
         /// The median read rate of its maps, bytes per second.
         rate: u64,
         /// The median read rate on the other nodes.
-        usual: u64,
+        #[serde(rename = "usual")]
+        median: u64,
     },
     /// The user's programs take most of the time.
     Programs {
         /// The phase: map or reduce.
-        of: Phase,
+        #[serde(rename = "of")]
+        phase: Phase,
         /// The percentage of task time.
         percent: u64,
     },
@@ -127,8 +129,8 @@ fn median_of(mut values: Vec<u64>) -> u64 {
     values.get(values.len() / 2).copied().unwrap_or(0)
 }
 
-fn percent(part: u64, of: u64) -> u64 {
-    part.saturating_mul(100) / of.max(1)
+fn percent(part: u64, total: u64) -> u64 {
+    part.saturating_mul(100) / total.max(1)
 }
 
 impl JobSummary {
@@ -143,7 +145,7 @@ impl JobSummary {
             let input = split
                 .and_then(|split| Some(split.single_range()?.path.clone()))
                 .unwrap_or_default();
-            let report = TaskReport { left: Default::default(), ..report.clone() };
+            let report = TaskReport { outputs: Default::default(), ..report.clone() };
             CompletedTask { task: *task, input, report }
         };
         JobSummary {
@@ -162,61 +164,61 @@ impl JobSummary {
     /// Returns the causes of slowness; empty if nothing stands out.
     pub fn diagnose(&self) -> Vec<SlowCause> {
         let (maps, reduces) = (self.tasks_in_phase(Phase::Map), self.tasks_in_phase(Phase::Reduce));
-        let mut found = Vec::new();
-        self.find_stragglers(&maps, &mut found);
-        self.find_stragglers(&reduces, &mut found);
+        let mut causes = Vec::new();
+        self.find_stragglers(&maps, &mut causes);
+        self.find_stragglers(&reduces, &mut causes);
         if let ([reduce], true) = (&reduces[..], self.tasks.1 == 1) {
-            let ms = reduce.report.times.all_ms;
+            let ms = reduce.report.times.total_ms;
             let share = percent(ms, self.took_ms);
             if ms > MIN_REPORTED_MS
                 && share >= DOMINANT_PERCENT
-                && reduce.report.times.hot.is_none()
+                && reduce.report.times.hot_key.is_none()
             {
-                found.push(SlowCause::OneReducer { percent: share });
+                causes.push(SlowCause::OneReducer { percent: share });
             }
         }
-        found.extend(slow_nodes(&maps));
-        let full = maps.iter().filter(|completed| completed.report.times.runs > 1).count();
-        if full > 0 {
-            found.push(SlowCause::Memory { maps: full, memory: self.memory });
+        causes.extend(slow_nodes(&maps));
+        let spilled_count = maps.iter().filter(|completed| completed.report.times.runs > 1).count();
+        if spilled_count > 0 {
+            causes.push(SlowCause::Memory { maps: spilled_count, memory: self.memory });
         }
         let median_ms =
-            median_of(maps.iter().map(|completed| completed.report.times.all_ms).collect());
+            median_of(maps.iter().map(|completed| completed.report.times.total_ms).collect());
         if maps.len() >= MANY_MAPS && median_ms < TINY_MAP_MS {
-            found.push(SlowCause::Tiny { maps: maps.len(), usual_ms: median_ms });
+            causes.push(SlowCause::Tiny { maps: maps.len(), usual_ms: median_ms });
         }
-        found.extend(
+        causes.extend(
             [(Phase::Map, &maps), (Phase::Reduce, &reduces)].into_iter().filter_map(dominant_cost),
         );
-        found
+        causes
     }
 
     /// Finds stragglers among tasks of one kind, and their causes.
-    fn find_stragglers(&self, tasks: &[&CompletedTask], found: &mut Vec<SlowCause>) {
+    fn find_stragglers(&self, tasks: &[&CompletedTask], causes: &mut Vec<SlowCause>) {
         let median_ms =
-            median_of(tasks.iter().map(|completed| completed.report.times.all_ms).collect());
+            median_of(tasks.iter().map(|completed| completed.report.times.total_ms).collect());
         let is_only_task = tasks.len() == 1;
         for completed in tasks {
             let (task, times) = (completed.task, &completed.report.times);
-            let ms = times.all_ms;
+            let ms = times.total_ms;
             if ms < MIN_REPORTED_MS || (!is_only_task && ms < STRAGGLER_FACTOR * median_ms) {
                 continue;
             }
             let hot =
-                times.hot.as_ref().map(|hot| (hot, percent(hot.bytes, completed.report.read)));
+                times.hot_key.as_ref().map(|hot| (hot, percent(hot.bytes, completed.report.read)));
             if let Some((hot, percent)) = hot.filter(|(_, percent)| *percent >= HOT_KEY_PERCENT) {
-                found.push(SlowCause::HotKey { task, key: hot.key.clone(), percent, ms });
+                causes.push(SlowCause::HotKey { task, key: hot.key.clone(), percent, ms });
             } else if is_only_task {
                 // A single task has no baseline.
             } else if Compression::from_path(&completed.input).is_some() {
-                found.push(SlowCause::Packed {
+                causes.push(SlowCause::Packed {
                     task,
                     file: completed.input.clone(),
                     ms,
                     usual_ms: median_ms,
                 });
             } else {
-                found.push(SlowCause::Late { task, ms, usual_ms: median_ms });
+                causes.push(SlowCause::Late { task, ms, usual_ms: median_ms });
             }
         }
     }
@@ -226,39 +228,42 @@ impl JobSummary {
 fn slow_nodes(maps: &[&CompletedTask]) -> Vec<SlowCause> {
     let mut rates: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     // Short tasks give unreliable rates.
-    for completed in maps.iter().filter(|completed| completed.report.times.all_ms >= TINY_MAP_MS) {
+    for completed in maps.iter().filter(|completed| completed.report.times.total_ms >= TINY_MAP_MS)
+    {
         let times = &completed.report.times;
-        let rate = completed.report.read.saturating_mul(1_000) / times.all_ms.max(1);
+        let rate = completed.report.read.saturating_mul(1_000) / times.total_ms.max(1);
         rates.entry(&times.node).or_default().push(rate);
     }
     let slow = rates.iter().filter_map(|(node, node_rates)| {
-        let others = rates.iter().filter(|(other, _)| *other != node).flat_map(|(_, rates)| rates);
-        let (rate, median) = (median_of(node_rates.clone()), median_of(others.copied().collect()));
+        let other_rates =
+            rates.iter().filter(|(other, _)| *other != node).flat_map(|(_, rates)| rates);
+        let (rate, median) =
+            (median_of(node_rates.clone()), median_of(other_rates.copied().collect()));
         (rate < median / STRAGGLER_FACTOR).then(|| SlowCause::SlowNode {
             node: (*node).into(),
             rate,
-            usual: median,
+            median,
         })
     });
     slow.collect()
 }
 
 /// Reports whether input or the user's programs dominate a phase's time.
-fn dominant_cost((of, all): (Phase, &Vec<&CompletedTask>)) -> Option<SlowCause> {
+fn dominant_cost((phase, all): (Phase, &Vec<&CompletedTask>)) -> Option<SlowCause> {
     let sum = |part: fn(&TaskReport) -> u64| {
         all.iter().map(|completed| part(&completed.report)).sum::<u64>()
     };
-    let (time, input) = (sum(|r| r.times.all_ms), sum(|r| r.times.input_ms));
+    let (time, input) = (sum(|r| r.times.total_ms), sum(|r| r.times.input_ms));
     let output = sum(|r| r.times.output_ms);
     if time < MIN_REPORTED_MS || input + output == 0 {
         return None;
     }
     let programs = percent(time.saturating_sub(input + output), time);
     match percent(input, time) {
-        percent if percent >= DOMINANT_PERCENT && of == Phase::Map => {
+        percent if percent >= DOMINANT_PERCENT && phase == Phase::Map => {
             Some(SlowCause::Input { percent })
         }
-        _ if programs >= DOMINANT_PERCENT => Some(SlowCause::Programs { of, percent: programs }),
+        _ if programs >= DOMINANT_PERCENT => Some(SlowCause::Programs { phase, percent: programs }),
         _ => None,
     }
 }
@@ -276,15 +281,15 @@ impl fmt::Display for SlowCause {
         match self {
             SlowCause::Packed { task, file, ms, usual_ms: median_ms } => write!(
                 f,
-                "{task} took {}, others {}: it read all of {file}, which is compressed and \
-                 cannot be split; write it as several files",
+                "{task} took {}, while others took {}: it read all of {file}, which \
+                 is compressed and cannot be split; write the input as several files",
                 seconds(*ms),
                 seconds(*median_ms)
             ),
             SlowCause::HotKey { task, key, percent, ms } => write!(
                 f,
-                "{task} took {}: {percent} % of its lines have the key {key:?}; add a combiner, \
-                 or use a longer key to spread them",
+                "{task} took {}: {percent} % of its lines have the key {key:?}; add \
+                 a combiner, or use a longer key to spread the lines across reducers",
                 seconds(*ms)
             ),
             SlowCause::OneReducer { percent } => write!(
@@ -292,15 +297,15 @@ impl fmt::Display for SlowCause {
                 "the only reducer took {percent} % of the time; set `reduces = 4`, for example, \
                  to run several in parallel"
             ),
-            SlowCause::SlowNode { node, rate, usual: median } => write!(
+            SlowCause::SlowNode { node, rate, median } => write!(
                 f,
-                "{node} is slow: its maps read {} per second, those of other nodes {}; run \
-                 `synod explain` to find the cause",
+                "{node} is slow: its maps read {} per second, compared with \
+                 {} on other nodes; run `synod explain` to find the cause",
                 mib(*rate),
                 mib(*median)
             ),
-            SlowCause::Programs { of, percent } => {
-                let role = if *of == Phase::Map { "mapper" } else { "reducer" };
+            SlowCause::Programs { phase, percent } => {
+                let role = if *phase == Phase::Map { "mapper" } else { "reducer" };
                 write!(
                     f,
                     "{percent} % of the tasks' time is spent in the {role}: optimize it first"
@@ -313,9 +318,9 @@ impl fmt::Display for SlowCause {
             ),
             SlowCause::Memory { maps, memory } => write!(
                 f,
-                "{maps} of the maps had too little memory to sort in one pass; give them more \
-                 `memory` than \
-                 {}, or a smaller `split`",
+                "{maps} of the maps had too little \
+                 memory to sort in one pass; raise `memory` \
+                 above {}, or use a smaller `split`",
                 mib(*memory)
             ),
             SlowCause::Tiny { maps, usual_ms: median_ms } => write!(
@@ -326,8 +331,8 @@ impl fmt::Display for SlowCause {
             ),
             SlowCause::Late { task, ms, usual_ms: median_ms } => write!(
                 f,
-                "{task} took {}, others {}: its input takes longer to process, or its node was \
-                 busy",
+                "{task} took {}, while others took {}: its input \
+                 takes longer to process, or its node was busy",
                 seconds(*ms),
                 seconds(*median_ms)
             ),
@@ -340,9 +345,9 @@ mod tests {
     use super::*;
     use crate::{HotKey, TaskTimings};
 
-    fn ran(task: &str, input: &str, times: TaskTimings) -> CompletedTask {
+    fn completed_task(task: &str, input: &str, times: TaskTimings) -> CompletedTask {
         let report = TaskReport { read: 100 << 20, times, ..TaskReport::default() };
-        CompletedTask { task: task.parse().expect("a task"), input: input.into(), report }
+        CompletedTask { task: task.parse().unwrap(), input: input.into(), report }
     }
 
     fn summary(done: Vec<CompletedTask>) -> JobSummary {
@@ -357,46 +362,57 @@ mod tests {
         }
     }
 
-    fn on(node: &str, all_ms: u64) -> TaskTimings {
-        TaskTimings { all_ms, node: node.into(), ..TaskTimings::default() }
+    fn timings_on(node: &str, all_ms: u64) -> TaskTimings {
+        TaskTimings { total_ms: all_ms, node: node.into(), ..TaskTimings::default() }
     }
 
     #[test]
     fn each_cause_of_slowness_is_diagnosed() {
         let first = |done| summary(done).diagnose().first().map(ToString::to_string);
-        let three = |times: [TaskTimings; 3], inputs: [&str; 3]| {
+        let make_tasks = |times: [TaskTimings; 3], inputs: [&str; 3]| {
             let samples = times.into_iter().zip(inputs).enumerate();
             samples
-                .map(|(n, (times, input))| ran(&format!("m-{n}"), input, times))
+                .map(|(n, (times, input))| completed_task(&format!("m-{n}"), input, times))
                 .collect::<Vec<_>>()
         };
-        let balanced = [on("a", 5_000), on("b", 5_100), on("c", 4_900)];
-        assert_eq!(first(three(balanced.clone(), ["x", "y", "z"])), None);
-        let late = [on("a", 5_000), on("a", 5_100), on("a", 14_900)];
-        let message =
-            first(three(late.clone(), ["x", "y", "z.gz"])).expect("the list is not empty");
+        let balanced = [timings_on("a", 5_000), timings_on("b", 5_100), timings_on("c", 4_900)];
+        assert_eq!(first(make_tasks(balanced.clone(), ["x", "y", "z"])), None);
+        let straggling = [timings_on("a", 5_000), timings_on("a", 5_100), timings_on("a", 14_900)];
+        let message = first(make_tasks(straggling.clone(), ["x", "y", "z.gz"]))
+            .expect("the list is not empty");
         assert!(
-            message.starts_with("m-00002 took 14.9 s, others 5.1 s: it read all of z.gz"),
+            message
+                .starts_with("m-00002 took 14.9 s, while others took 5.1 s: it read all of z.gz"),
             "{message}"
         );
-        let message = first(three(late, ["x", "y", "z"])).expect("the list is not empty");
+        let message =
+            first(make_tasks(straggling, ["x", "y", "z"])).expect("the list is not empty");
         assert!(message.contains("its input takes longer"), "{message}");
-        let slow = [on("a", 500), on("b", 600), on("c", 3_000)];
-        let message = summary(three(slow, ["x", "y", "z"])).diagnose();
+        let slow = [timings_on("a", 500), timings_on("b", 600), timings_on("c", 3_000)];
+        let message = summary(make_tasks(slow, ["x", "y", "z"])).diagnose();
         let rate =
             |found: &SlowCause| matches!(found, SlowCause::SlowNode { node, .. } if node == "c");
         assert!(message.iter().any(rate), "{message:?}");
-        let full = [TaskTimings { runs: 3, ..on("a", 900) }, on("a", 900), on("a", 900)];
-        let message = first(three(full, ["x", "y", "z"])).expect("the list is not empty");
+        let spilling = [
+            TaskTimings { runs: 3, ..timings_on("a", 900) },
+            timings_on("a", 900),
+            timings_on("a", 900),
+        ];
+        let message = first(make_tasks(spilling, ["x", "y", "z"])).expect("the list is not empty");
         assert!(message.starts_with("1 of the maps had too little memory"), "{message}");
         let hot = Some(HotKey { key: "the".into(), bytes: 60 << 20 });
-        let message = first(vec![ran("r-0", "", TaskTimings { hot, ..on("a", 50_000) })])
-            .expect("the list is not empty");
+        let message = first(vec![completed_task(
+            "r-0",
+            "",
+            TaskTimings { hot_key: hot, ..timings_on("a", 50_000) },
+        )])
+        .expect("the list is not empty");
         assert!(message.contains("60 % of its lines have the key \"the\""), "{message}");
-        let message = first(vec![ran("r-0", "", on("a", 50_000))]).expect("the list is not empty");
+        let message = first(vec![completed_task("r-0", "", timings_on("a", 50_000))])
+            .expect("the list is not empty");
         assert!(message.starts_with("the only reducer took 83 %"), "{message}");
-        let busy = TaskTimings { input_ms: 100, output_ms: 200, ..on("a", 2_000) };
-        let message = first(three([busy.clone(), busy.clone(), busy], ["x"; 3]))
+        let busy = TaskTimings { input_ms: 100, output_ms: 200, ..timings_on("a", 2_000) };
+        let message = first(make_tasks([busy.clone(), busy.clone(), busy], ["x"; 3]))
             .expect("the list is not empty");
         assert!(message.starts_with("85 % of the tasks' time is spent in the mapper"), "{message}");
     }

@@ -13,8 +13,8 @@ const INPUT_VAR_SUFFIXES: [&str; 3] = ["file", "start", "length"];
 pub fn uses_input_file_vars(text: &[u8]) -> bool {
     INPUT_VAR_PREFIXES.iter().any(|begin| {
         let mut found = memmem::find_iter(text, begin);
-        found.any(|at| {
-            let rest = &text[at + begin.len()..];
+        found.any(|pos| {
+            let rest = &text[pos + begin.len()..];
             INPUT_VAR_SUFFIXES.iter().any(|end| rest.starts_with(end.as_bytes()))
         })
     })
@@ -65,14 +65,14 @@ mod tests {
 
     #[test]
     fn detects_programs_that_read_the_input_file_variable() {
-        let ask = [
+        let matching = [
             "os.environ['mapreduce_map_input_file']",
             "basename $map_input_file",
             "jobconf_from_env(\"map.input.file\")",
             "map_input_records map_input_start",
         ];
-        assert!(ask.iter().all(|text| uses_input_file_vars(text.as_bytes())));
-        let others = ["", "map_input", "map_input_records", "$mapreduce_task_partition"];
-        assert!(!others.iter().any(|text| uses_input_file_vars(text.as_bytes())));
+        assert!(matching.iter().all(|text| uses_input_file_vars(text.as_bytes())));
+        let non_matching = ["", "map_input", "map_input_records", "$mapreduce_task_partition"];
+        assert!(!non_matching.iter().any(|text| uses_input_file_vars(text.as_bytes())));
     }
 }

@@ -20,11 +20,13 @@ pub struct ProgramFailure {
     /// The command line.
     pub command: Vec<String>,
     /// The exit status, such as `exit code 3`.
-    pub end: String,
+    #[serde(rename = "end")]
+    pub exit_reason: String,
     /// The last lines of its stderr.
     pub stderr: Vec<String>,
     /// The bytes of input it was given.
-    pub fed: u64,
+    #[serde(rename = "fed")]
+    pub bytes_fed: u64,
     /// The line on which it failed, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record: Option<BadRecord>,
@@ -79,10 +81,12 @@ impl TaskFailure {
 
     /// Returns whether both attempts failed the same way on the same line, so a retry would fail
     /// too.
-    pub(crate) fn repeats(&self, before: &TaskFailure) -> bool {
-        match (&self.cause, &before.cause) {
-            (FailureCause::Program(now), FailureCause::Program(before)) => {
-                now.record.is_some() && now.record == before.record && now.end == before.end
+    pub(crate) fn repeats(&self, previous: &TaskFailure) -> bool {
+        match (&self.cause, &previous.cause) {
+            (FailureCause::Program(now), FailureCause::Program(previous)) => {
+                now.record.is_some()
+                    && now.record == previous.record
+                    && now.exit_reason == previous.exit_reason
             }
             _ => false,
         }

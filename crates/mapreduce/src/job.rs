@@ -33,7 +33,8 @@ pub struct Job {
     /// Maximum attempts per task before the job fails.
     pub attempts: u32,
     /// The inactivity timeout for a program, s; 0 disables it.
-    pub quiet_s: u64,
+    #[serde(rename = "quiet_s")]
+    pub idle_timeout_s: u64,
     /// Memory per task, bytes.
     pub memory: u64,
     /// The split size in bytes; 0 derives it from the input size.
@@ -41,13 +42,15 @@ pub struct Job {
     /// The key-value separator of input lines. Its first occurrence becomes a tab; a line without
     /// it gets a trailing tab.
     #[serde(default)]
-    pub pairs: Option<u8>,
+    #[serde(rename = "pairs")]
+    pub input_separator: Option<u8>,
     /// Whether to prefix each input line with its file offset and a tab.
     #[serde(default)]
     pub offsets: bool,
     /// Lines per map task; 0 splits by bytes.
     #[serde(default)]
-    pub lines_each: u32,
+    #[serde(rename = "lines_each")]
+    pub lines_per_map: u32,
     /// Whether to restart the mapper for each file of a split.
     #[serde(default)]
     pub per_file: bool,
@@ -67,12 +70,12 @@ impl Default for Job {
             keys: KeyFormat::default(),
             env: BTreeMap::new(),
             attempts: 4,
-            quiet_s: 600,
+            idle_timeout_s: 600,
             memory: 512 << 20,
             split: 0,
-            pairs: None,
+            input_separator: None,
             offsets: false,
-            lines_each: 0,
+            lines_per_map: 0,
             per_file: false,
             skip_bad: 0,
         }
@@ -87,15 +90,16 @@ impl Job {
     /// Validates the job.
     pub fn validate(&self) -> Result<(), InvalidJob> {
         let invalid = |message: String| Err(InvalidJob(message));
-        let plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        if self.name.is_empty() || self.name.len() > NAME_MAX || !self.name.chars().all(plain) {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+        if self.name.is_empty() || self.name.len() > NAME_MAX || !self.name.chars().all(is_allowed)
+        {
             return invalid(format!(
                 "name {:?}: use 1 to {NAME_MAX} letters, digits, '.', '_' and '-'",
                 self.name
             ));
         }
         if self.reduces > REDUCES_MAX {
-            return invalid(format!("reduces = {}: at most {REDUCES_MAX}", self.reduces));
+            return invalid(format!("reduces = {}: must be at most {REDUCES_MAX}", self.reduces));
         }
         if self.reduces == 0 && !(self.reducer.is_empty() && self.combiner.is_empty()) {
             return invalid(
@@ -108,7 +112,10 @@ impl Job {
             );
         }
         if self.attempts == 0 || self.attempts > ATTEMPTS_MAX {
-            return invalid(format!("attempts = {}: 1 to {ATTEMPTS_MAX}", self.attempts));
+            return invalid(format!(
+                "attempts = {}: must be from 1 to {ATTEMPTS_MAX}",
+                self.attempts
+            ));
         }
         if self.memory < MEMORY_MIN {
             return invalid(format!("memory: a task needs at least {} MiB", MEMORY_MIN >> 20));
@@ -165,8 +172,8 @@ mod tests {
 
     #[test]
     fn validation_names_the_invalid_field() {
-        let good = Job { name: "count".into(), ..Job::default() };
-        assert_eq!(good.validate(), Ok(()));
+        let valid_job = Job { name: "count".into(), ..Job::default() };
+        assert_eq!(valid_job.validate(), Ok(()));
         type Mutation = fn(&mut Job);
         let invalid: [(&str, Mutation); 9] = [
             ("one field", |job| job.keys.fields = 0),
@@ -180,7 +187,7 @@ mod tests {
             ("name \"\"", |job| job.name.clear()),
         ];
         for (wanted, mutate) in invalid {
-            let mut job = good.clone();
+            let mut job = valid_job.clone();
             mutate(&mut job);
             let InvalidJob(message) = job.validate().expect_err(wanted);
             assert!(message.contains(wanted), "{message}");

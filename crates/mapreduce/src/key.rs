@@ -13,11 +13,13 @@ pub struct KeyFormat {
     /// The number of leading fields that form the key.
     pub fields: u32,
     /// The field separator within a key, used by `partition` and `order`.
-    pub inner: u8,
+    #[serde(rename = "inner")]
+    pub key_field_separator: u8,
     /// The fields that select the reducer; the whole key if empty.
     pub partition: Vec<KeyField>,
     /// Whether to hash the whole key as a Java string (UTF-16) rather than as bytes.
-    pub as_text: bool,
+    #[serde(rename = "as_text")]
+    pub hash_as_text: bool,
     /// The sort fields; the key's raw bytes if empty.
     pub order: Vec<KeyField>,
 }
@@ -27,18 +29,18 @@ impl Default for KeyFormat {
         KeyFormat {
             separator: b'\t',
             fields: 1,
-            inner: b'\t',
+            key_field_separator: b'\t',
             partition: vec![],
-            as_text: false,
+            hash_as_text: false,
             order: vec![],
         }
     }
 }
 
 /// Computes Java's hash code over signed bytes.
-fn java_hash(begin: i32, bytes: &[u8]) -> i32 {
+fn java_hash(seed: i32, bytes: &[u8]) -> i32 {
     let add = |hash: i32, byte: &u8| hash.wrapping_mul(31).wrapping_add(i32::from(*byte as i8));
-    bytes.iter().fold(begin, add)
+    bytes.iter().fold(seed, add)
 }
 
 impl KeyFormat {
@@ -61,13 +63,13 @@ impl KeyFormat {
 
     /// Splits a line into key and value. A line with too few fields is all key.
     pub fn split_line<'a>(&self, line: &'a [u8]) -> (&'a [u8], &'a [u8]) {
-        let mut at = 0;
+        let mut offset = 0;
         for field in 1..=self.fields {
-            let Some(end) = memchr(self.separator, &line[at..]) else { return (line, &[]) };
+            let Some(end) = memchr(self.separator, &line[offset..]) else { return (line, &[]) };
             if field == self.fields {
-                return (&line[..at + end], &line[at + end + 1..]);
+                return (&line[..offset + end], &line[offset + end + 1..]);
             }
-            at += end + 1;
+            offset += end + 1;
         }
         (line, &[])
     }
@@ -87,12 +89,14 @@ impl KeyFormat {
             return 0;
         }
         let hash = match &self.partition[..] {
-            [] if self.as_text => String::from_utf8_lossy(key)
+            [] if self.hash_as_text => String::from_utf8_lossy(key)
                 .encode_utf16()
                 .fold(0, |hash: i32, unit| hash.wrapping_mul(31).wrapping_add(unit.into())),
             [] => java_hash(1, key),
             fields => fields.iter().fold(0, |sum, field| {
-                field.extract(key, self.inner).map_or(sum, |bytes| java_hash(sum, bytes))
+                field
+                    .extract(key, self.key_field_separator)
+                    .map_or(sum, |bytes| java_hash(sum, bytes))
             }),
         };
         (hash & i32::MAX) as u32 % reduces
@@ -101,7 +105,7 @@ impl KeyFormat {
     /// Appends the key's encoded sort fields. Appends nothing if keys sort by their raw bytes.
     pub fn append_sort_key(&self, key: &[u8], out: &mut Vec<u8>) {
         for field in &self.order {
-            encode(field, field.extract(key, self.inner), out);
+            encode(field, field.extract(key, self.key_field_separator), out);
         }
     }
 }
@@ -113,16 +117,16 @@ mod tests {
     #[test]
     fn key_has_the_configured_number_of_fields() {
         let mut keys = KeyFormat::default();
-        let cut = |keys: &KeyFormat, line: &'static str| {
+        let split = |keys: &KeyFormat, line: &'static str| {
             let (key, value) = keys.split_line(line.as_bytes());
             [key, value].map(|b| String::from_utf8_lossy(b).into_owned())
         };
-        assert_eq!(cut(&keys, "a\tb\tc"), ["a", "b\tc"]);
-        assert_eq!(cut(&keys, "abc"), ["abc", ""]);
-        assert_eq!(cut(&keys, "\tx"), ["", "x"]);
+        assert_eq!(split(&keys, "a\tb\tc"), ["a", "b\tc"]);
+        assert_eq!(split(&keys, "abc"), ["abc", ""]);
+        assert_eq!(split(&keys, "\tx"), ["", "x"]);
         (keys.separator, keys.fields) = (b'.', 2);
-        assert_eq!(cut(&keys, "11.12.1.2"), ["11.12", "1.2"]);
-        assert_eq!(cut(&keys, "11.12"), ["11.12", ""]);
+        assert_eq!(split(&keys, "11.12.1.2"), ["11.12", "1.2"]);
+        assert_eq!(split(&keys, "11.12"), ["11.12", ""]);
         assert_eq!(keys.split_combined(b"11.12\t1.2"), keys.split_combined(b"11.12.1.2"));
     }
 
@@ -135,10 +139,10 @@ mod tests {
         assert_eq!(keys.partition_of(b"ab", 10_000), 4_066);
         assert_eq!(keys.partition_of(b"\xc3", 1 << 30), ((31 - 61) & i32::MAX) as u32 % (1 << 30));
         assert_eq!(keys.partition_of(b"anything", 1), 0);
-        keys.as_text = true;
+        keys.hash_as_text = true;
         assert_eq!(keys.partition_of("aé".as_bytes(), 10_000), 31 * 97 + 0xe9);
         // The field-based hash starts at 0.
-        keys.partition_by("-k2,2").expect("fields");
+        keys.partition_by("-k2,2").unwrap();
         assert_eq!(keys.partition_of(b"x\ta\ty", 1_000), 97);
         assert_eq!(keys.partition_of(b"x", 1_000), 0);
     }
@@ -146,11 +150,11 @@ mod tests {
     #[test]
     fn key_order_matches_unix_sort() {
         let order = |options: &str, keys: &[&str]| {
-            let mut by = KeyFormat::default();
-            by.sort_by(options).expect("fields");
+            let mut key_format = KeyFormat::default();
+            key_format.sort_by(options).unwrap();
             let rank = |key: &&str| {
                 let mut rank = Vec::new();
-                by.append_sort_key(key.as_bytes(), &mut rank);
+                key_format.append_sort_key(key.as_bytes(), &mut rank);
                 rank
             };
             assert!(keys.is_sorted_by_key(rank), "{options}: {keys:?}");

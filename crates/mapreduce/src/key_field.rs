@@ -7,35 +7,37 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct KeyField {
     /// The first field and character, 1-based.
-    pub begin: (u32, u32),
+    #[serde(rename = "begin")]
+    pub start: (u32, u32),
     /// The last field and character. Field 0 means the end of the key; character 0, the end of the
     /// field.
     pub end: (u32, u32),
     /// Whether to compare numerically.
-    pub number: bool,
+    #[serde(rename = "number")]
+    pub numeric: bool,
     /// Whether to sort in descending order.
     pub reverse: bool,
 }
 
 /// Returns the byte range of a field in a key.
 fn field_range(key: &[u8], separator: u8, field: u32) -> Option<(usize, usize)> {
-    let mut at = 0;
+    let mut offset = 0;
     for _ in 1..field {
-        at += memchr(separator, &key[at..])? + 1;
+        offset += memchr(separator, &key[offset..])? + 1;
     }
-    Some((at, memchr(separator, &key[at..]).map_or(key.len(), |end| at + end)))
+    Some((offset, memchr(separator, &key[offset..]).map_or(key.len(), |end| offset + end)))
 }
 
 impl KeyField {
     /// Extracts this range from a key, or returns `None` if the key is too short.
     pub fn extract<'a>(&self, key: &'a [u8], separator: u8) -> Option<&'a [u8]> {
-        let begin = field_range(key, separator, self.begin.0)?.0 + self.begin.1 as usize - 1;
+        let start = field_range(key, separator, self.start.0)?.0 + self.start.1 as usize - 1;
         let end = match (self.end, field_range(key, separator, self.end.0)) {
             ((0, _), _) | (_, None) => key.len(),
             ((_, 0), Some((_, end))) => end,
             ((_, last), Some((from, _))) => (from + last as usize).min(key.len()),
         };
-        (begin < key.len()).then(|| &key[begin..end.max(begin)])
+        (start < key.len()).then(|| &key[start..end.max(start)])
     }
 }
 
@@ -44,7 +46,7 @@ pub fn encode(field: &KeyField, bytes: Option<&[u8]>, out: &mut Vec<u8>) {
     let from = out.len();
     match bytes {
         None => out.push(0),
-        Some(bytes) if field.number => encode_number(bytes, out),
+        Some(bytes) if field.numeric => encode_number(bytes, out),
         Some(bytes) => {
             out.push(1);
             for byte in bytes {
@@ -90,30 +92,31 @@ fn encode_number(text: &[u8], out: &mut Vec<u8>) {
 
 /// Parses `sort` options. Only `-k`, `-n` and `-r` are accepted.
 pub fn parse_fields(options: &str) -> Result<Vec<KeyField>, String> {
-    let bad = || {
+    let invalid_options = || {
         format!(
             "{options:?}: expected sort options such as -k1,1 -k2,2nr; the flags n and r are \
              supported"
         )
     };
     let (mut fields, mut defaults) =
-        (Vec::new(), KeyField { begin: (1, 1), ..KeyField::default() });
+        (Vec::new(), KeyField { start: (1, 1), ..KeyField::default() });
     let mut args = options.split_whitespace();
     while let Some(word) = args.next() {
         match word.strip_prefix("-k") {
-            Some("") => fields.push(args.next().and_then(parse_field).ok_or_else(bad)?),
-            Some(field) => fields.push(parse_field(field).ok_or_else(bad)?),
+            Some("") => fields.push(args.next().and_then(parse_field).ok_or_else(invalid_options)?),
+            Some(field) => fields.push(parse_field(field).ok_or_else(invalid_options)?),
             None => {
                 let flags = word.strip_prefix('-').filter(|flags| !flags.is_empty());
-                apply_flags(&mut defaults, flags.ok_or_else(bad)?).ok_or_else(bad)?;
+                apply_flags(&mut defaults, flags.ok_or_else(invalid_options)?)
+                    .ok_or_else(invalid_options)?;
             }
         }
     }
-    if fields.is_empty() && (defaults.number || defaults.reverse) {
+    if fields.is_empty() && (defaults.numeric || defaults.reverse) {
         fields.push(defaults);
     }
-    for field in fields.iter_mut().filter(|field| !field.number && !field.reverse) {
-        (field.number, field.reverse) = (defaults.number, defaults.reverse);
+    for field in fields.iter_mut().filter(|field| !field.numeric && !field.reverse) {
+        (field.numeric, field.reverse) = (defaults.numeric, defaults.reverse);
     }
     Ok(fields)
 }
@@ -121,7 +124,7 @@ pub fn parse_fields(options: &str) -> Result<Vec<KeyField>, String> {
 fn apply_flags(field: &mut KeyField, flags: &str) -> Option<()> {
     for flag in flags.chars() {
         match flag {
-            'n' => field.number = true,
+            'n' => field.numeric = true,
             'r' => field.reverse = true,
             _ => return None,
         }
@@ -142,12 +145,12 @@ fn parse_field(text: &str) -> Option<KeyField> {
         };
         number.parse().ok().filter(|number| *number > 0).map(|number: u32| (number, character))
     };
-    let begin = position(begin, 1).filter(|begin| begin.1 > 0)?;
+    let start = position(begin, 1).filter(|begin| begin.1 > 0)?;
     let end = match end {
         Some(end) => position(end, 0)?,
         None => (0, 0),
     };
-    (field.begin, field.end) = (begin, end);
+    (field.start, field.end) = (start, end);
     Some(field)
 }
 
@@ -157,25 +160,25 @@ mod tests {
 
     #[test]
     fn parses_sort_style_key_fields() {
-        let read = |text| parse_fields(text).expect("fields");
+        let read = |text| parse_fields(text).unwrap();
         assert_eq!(read("-k2.3,4nr"), read("-k 2.3nr,4"));
         let field = read("-nr -k2")[0];
         assert_eq!(
-            (field.begin, field.end, field.number, field.reverse),
+            (field.start, field.end, field.numeric, field.reverse),
             ((2, 1), (0, 0), true, true)
         );
         assert!(read("").is_empty());
         for bad in ["-k", "-k0", "-kx", "-k1,", "-k1.0", "-f", "k1", "-", "-k1,2b"] {
             assert!(parse_fields(bad).is_err(), "{bad}");
         }
-        let of = |options, key: &'static str| {
+        let extract = |options, key: &'static str| {
             let field = read(options)[0].extract(key.as_bytes(), b'.');
             field.map(|bytes| String::from_utf8_lossy(bytes).into_owned())
         };
-        assert_eq!(of("-k2,2", "a.bc.d").as_deref(), Some("bc"));
-        assert_eq!(of("-k2.2,3.1", "a.bc.de").as_deref(), Some("c.d"));
-        assert_eq!(of("-k2", "a.bc.de").as_deref(), Some("bc.de"));
-        assert_eq!(of("-k4", "a.bc.de"), None);
-        assert_eq!(of("-k2.9,2", "a.b.cdefghijkl").as_deref(), Some(""));
+        assert_eq!(extract("-k2,2", "a.bc.d").as_deref(), Some("bc"));
+        assert_eq!(extract("-k2.2,3.1", "a.bc.de").as_deref(), Some("c.d"));
+        assert_eq!(extract("-k2", "a.bc.de").as_deref(), Some("bc.de"));
+        assert_eq!(extract("-k4", "a.bc.de"), None);
+        assert_eq!(extract("-k2.9,2", "a.b.cdefghijkl").as_deref(), Some(""));
     }
 }

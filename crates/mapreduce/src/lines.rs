@@ -14,10 +14,10 @@ fn normalize_newlines(after_cr: &mut bool, mut bytes: &[u8], out: &mut Vec<u8>) 
     if std::mem::take(after_cr) && bytes[0] == b'\n' {
         bytes = &bytes[1..];
     }
-    while let Some(at) = memchr(b'\r', bytes) {
-        out.extend_from_slice(&bytes[..at]);
+    while let Some(pos) = memchr(b'\r', bytes) {
+        out.extend_from_slice(&bytes[..pos]);
         out.push(b'\n');
-        bytes = &bytes[at + 1..];
+        bytes = &bytes[pos + 1..];
         match bytes.first() {
             Some(b'\n') => bytes = &bytes[1..],
             Some(_) => {}
@@ -47,17 +47,17 @@ impl LineSplitter {
         normalize_newlines(&mut self.after_cr, bytes, &mut self.buffer);
     }
 
-    /// Calls `to` for each line that ends in this chunk, without the terminator. Most lines are not
-    /// copied.
+    /// Calls `on_line` for each line that ends in this chunk, without the terminator. Most lines
+    /// are not copied.
     pub fn for_each_line<E>(
         &mut self,
         mut bytes: &[u8],
-        to: &mut dyn FnMut(&[u8]) -> Result<(), E>,
+        on_line: &mut dyn FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         if self.after_cr || memchr(b'\r', bytes).is_some() {
             self.push(bytes);
             while let Some(line) = self.next_line() {
-                to(line)?;
+                on_line(line)?;
             }
             return Ok(());
         }
@@ -66,26 +66,26 @@ impl LineSplitter {
             let (first, rest) = bytes.split_at(end);
             self.push(first);
             if let Some(line) = self.next_line() {
-                to(line)?;
+                on_line(line)?;
             }
             bytes = rest;
         }
-        let mut begin = 0;
+        let mut start = 0;
         for end in memchr_iter(b'\n', bytes) {
-            to(&bytes[begin..end])?;
-            begin = end + 1;
+            on_line(&bytes[start..end])?;
+            start = end + 1;
         }
-        self.push(&bytes[begin..]);
+        self.push(&bytes[start..]);
         Ok(())
     }
 
     /// Returns the next complete line, without its terminator.
     pub fn next_line(&mut self) -> Option<&[u8]> {
-        let Some(at) = memchr(b'\n', &self.buffer[self.scanned..]) else {
+        let Some(pos) = memchr(b'\n', &self.buffer[self.scanned..]) else {
             self.scanned = self.buffer.len();
             return None;
         };
-        let (from, to) = (self.consumed, self.scanned + at);
+        let (from, to) = (self.consumed, self.scanned + pos);
         self.consumed = to + 1;
         self.scanned = self.consumed;
         Some(&self.buffer[from..to])
@@ -167,15 +167,16 @@ impl SplitReader {
         self.state != ReaderState::Done
     }
 
-    /// Works like `take`, but prefixes each line with its file offset and a tab.
+    /// Works like `feed`, but prefixes each line with its file offset and a tab.
     pub fn feed_with_offsets(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         for line in bytes.split_inclusive(|byte| matches!(byte, b'\r' | b'\n')) {
             let (begins, from) = ((!self.in_line).then_some(self.offset), out.len());
             self.feed(line, out);
             // The first line's offset is 0, even after a BOM.
-            let first = |at: u64| if self.has_bom && at <= UTF8_BOM.len() as u64 { 0 } else { at };
-            if let Some(at) = begins.filter(|_| out.len() > from) {
-                out.splice(from..from, format!("{}\t", first(at)).into_bytes());
+            let reported_offset =
+                |pos: u64| if self.has_bom && pos <= UTF8_BOM.len() as u64 { 0 } else { pos };
+            if let Some(pos) = begins.filter(|_| out.len() > from) {
+                out.splice(from..from, format!("{}\t", reported_offset(pos)).into_bytes());
             }
         }
         self.state != ReaderState::Done
@@ -198,8 +199,8 @@ impl SplitReader {
                 None => self.skip(bytes, bytes.len()),
             },
             ReaderState::Between => {
-                let second = std::mem::take(&mut self.after_cr) && bytes[0] == b'\n';
-                let bytes = self.skip(bytes, usize::from(second));
+                let is_crlf = std::mem::take(&mut self.after_cr) && bytes[0] == b'\n';
+                let bytes = self.skip(bytes, usize::from(is_crlf));
                 self.state =
                     if self.offset < self.end { ReaderState::Within } else { ReaderState::Done };
                 bytes
@@ -254,11 +255,11 @@ impl KeyValueConverter {
         KeyValueConverter { separator, lines: LineSplitter::default(), pairs: Vec::new() }
     }
 
-    /// Consumes a chunk and passes the completed lines to `to`.
+    /// Consumes a chunk and passes the completed lines to `sink`.
     pub fn feed<E>(
         &mut self,
         bytes: &[u8],
-        to: &mut dyn FnMut(&[u8]) -> Result<(), E>,
+        sink: &mut dyn FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         self.pairs.clear();
         self.lines.for_each_line(bytes, &mut |line| {
@@ -269,7 +270,7 @@ impl KeyValueConverter {
             self.pairs.push(b'\n');
             Ok(())
         })?;
-        to(&self.pairs)
+        sink(&self.pairs)
     }
 }
 
@@ -292,9 +293,10 @@ impl OutputFormatter {
         let (mut lines, rest) = buffer.split_at(complete_len);
         while let Some(end) = memchr(b'\n', lines) {
             let (line, others) = lines.split_at(end);
-            let tab = self.partial_has_tab.take() == Some(true) || memchr(b'\t', line).is_some();
+            let has_tab =
+                self.partial_has_tab.take() == Some(true) || memchr(b'\t', line).is_some();
             out.extend_from_slice(line);
-            out.extend_from_slice(if tab { b"\n" } else { b"\t\n" });
+            out.extend_from_slice(if has_tab { b"\n" } else { b"\t\n" });
             lines = &others[1..];
         }
         if !rest.is_empty() {
@@ -322,20 +324,20 @@ mod tests {
     /// A simple, slow reference implementation of line splitting.
     fn naive(text: &[u8]) -> Vec<Vec<u8>> {
         let text = text.strip_prefix(UTF8_BOM).unwrap_or(text);
-        let (mut lines, mut line, mut at) = (Vec::new(), Vec::new(), 0);
-        while at < text.len() {
-            match text[at] {
-                b'\r' if text.get(at + 1) == Some(&b'\n') => {}
+        let (mut lines, mut line, mut pos) = (Vec::new(), Vec::new(), 0);
+        while pos < text.len() {
+            match text[pos] {
+                b'\r' if text.get(pos + 1) == Some(&b'\n') => {}
                 b'\r' | b'\n' => lines.push(std::mem::take(&mut line)),
                 byte => line.push(byte),
             }
-            at += 1;
+            pos += 1;
         }
         lines.extend(Some(line).filter(|line| !line.is_empty()));
         lines
     }
 
-    fn joined(lines: &[Vec<u8>], end: impl Fn(&[u8]) -> &'static [u8]) -> Vec<u8> {
+    fn join_lines(lines: &[Vec<u8>], end: impl Fn(&[u8]) -> &'static [u8]) -> Vec<u8> {
         lines.iter().flat_map(|line| [&line[..], end(line)].concat()).collect()
     }
 
@@ -360,44 +362,44 @@ mod tests {
             let total_len = text.len() as u64;
             let starts = (0..total_len.max(1)).step_by(size as usize);
             for start in starts {
-                let mut cut = SplitReader::new(start, (start + size).min(total_len));
-                let from = cut.offset() as usize;
+                let mut reader = SplitReader::new(start, (start + size).min(total_len));
+                let from = reader.offset() as usize;
                 let mut wants_more = true;
                 for bytes in text[from..].chunks(piece) {
-                    prop_assert!(wants_more || cut.state == ReaderState::Done);
-                    wants_more = cut.feed(bytes, &mut collected);
+                    prop_assert!(wants_more || reader.state == ReaderState::Done);
+                    wants_more = reader.feed(bytes, &mut collected);
                     if !wants_more {
                         break;
                     }
                 }
-                cut.finish(&mut collected);
+                reader.finish(&mut collected);
             }
-            prop_assert_eq!(collected, joined(&naive(&text), |_| b"\n"));
+            prop_assert_eq!(collected, join_lines(&naive(&text), |_| b"\n"));
         }
 
         #[test]
         fn offsets_are_where_lines_begin(text in texts(), size in 1..9u64, piece in 3..7usize) {
             let (mut collected, total_len) = (Vec::new(), text.len() as u64);
             for start in (0..total_len).step_by(size as usize) {
-                let mut cut = SplitReader::new(start, (start + size).min(total_len));
-                for bytes in text[cut.offset() as usize..].chunks(piece) {
-                    cut.feed_with_offsets(bytes, &mut collected);
+                let mut reader = SplitReader::new(start, (start + size).min(total_len));
+                for bytes in text[reader.offset() as usize..].chunks(piece) {
+                    reader.feed_with_offsets(bytes, &mut collected);
                 }
-                cut.finish(&mut collected);
+                reader.finish(&mut collected);
             }
-            let begins = |at: &usize| match text[..*at].last() {
-                Some(b'\r') => text[*at] != b'\n',
+            let is_line_start = |pos: &usize| match text[..*pos].last() {
+                Some(b'\r') => text[*pos] != b'\n',
                 last => last.is_none_or(|last| *last == b'\n'),
             };
-            let lines = (0..text.len()).filter(begins).zip(naive(&text));
-            let line = |(at, line): (usize, Vec<u8>)| [format!("{at}\t").into_bytes(), line].concat();
-            prop_assert_eq!(collected, joined(&lines.map(line).collect::<Vec<_>>(), |_| b"\n"));
+            let lines = (0..text.len()).filter(is_line_start).zip(naive(&text));
+            let line = |(pos, line): (usize, Vec<u8>)| [format!("{pos}\t").into_bytes(), line].concat();
+            prop_assert_eq!(collected, join_lines(&lines.map(line).collect::<Vec<_>>(), |_| b"\n"));
         }
 
         #[test]
         fn lines_and_tabs_do_not_depend_on_pieces(text in texts(), piece in 1..7usize) {
             // A byte order mark in a stream is program output, so it is kept.
-            let wanted = naive(&[&b"x\n"[..], &text].concat())[1..].to_vec();
+            let reference = naive(&[&b"x\n"[..], &text].concat())[1..].to_vec();
             let (mut lines, mut received) = (LineSplitter::default(), Vec::new());
             let (mut tabs, mut out) = (OutputFormatter::default(), Vec::new());
             let (mut piecewise, mut expected) = (LineSplitter::default(), Vec::new());
@@ -406,7 +408,7 @@ mod tests {
                     expected.push(line.to_vec());
                     Ok::<_, ()>(())
                 };
-                piecewise.for_each_line(bytes, &mut take).expect("for_each_line succeeds");
+                piecewise.for_each_line(bytes, &mut take).unwrap();
                 lines.push(bytes);
                 while let Some(line) = lines.next_line() {
                     received.push(line.to_vec());
@@ -415,11 +417,11 @@ mod tests {
             }
             received.extend(lines.last_line().map(<[u8]>::to_vec));
             expected.extend(piecewise.last_line().map(<[u8]>::to_vec));
-            prop_assert_eq!(&expected, &wanted);
+            prop_assert_eq!(&expected, &reference);
             tabs.finish(&mut out);
-            prop_assert_eq!(&received, &wanted);
+            prop_assert_eq!(&received, &reference);
             let tab = |line: &[u8]| if line.contains(&b'\t') { &b"\n"[..] } else { b"\t\n" };
-            prop_assert_eq!(out, joined(&wanted, tab));
+            prop_assert_eq!(out, join_lines(&reference, tab));
         }
     }
 }

@@ -21,7 +21,8 @@ pub struct TaskReport {
     pub counters: Counters,
     /// Its outputs.
     #[serde(skip_serializing_if = "TaskOutputs::is_nothing")]
-    pub left: TaskOutputs,
+    #[serde(rename = "left")]
+    pub outputs: TaskOutputs,
     /// Its timings.
     #[serde(skip_serializing_if = "TaskTimings::is_nothing")]
     pub times: TaskTimings,
@@ -32,7 +33,8 @@ pub struct TaskReport {
 #[serde(default)]
 pub struct TaskTimings {
     /// The total duration, ms.
-    pub all_ms: u64,
+    #[serde(rename = "all_ms")]
+    pub total_ms: u64,
     /// Time spent waiting for input, ms.
     pub input_ms: u64,
     /// Time spent sorting and writing, ms.
@@ -44,7 +46,8 @@ pub struct TaskTimings {
     pub runs: u32,
     /// A reducer's most frequent key, if one stands out.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub hot: Option<HotKey>,
+    #[serde(rename = "hot")]
+    pub hot_key: Option<HotKey>,
 }
 
 /// A hot key and its approximate volume.
@@ -75,7 +78,8 @@ pub struct OutputUpload {
     /// The upload ID.
     pub id: String,
     /// The ETags of the parts, in order.
-    pub tags: Vec<String>,
+    #[serde(rename = "tags")]
+    pub etags: Vec<String>,
 }
 
 impl TaskTimings {

@@ -68,7 +68,7 @@ impl InputFile {
             let start = next.take()?;
             let end = if self.bytes - start > max_size { start + size } else { self.bytes };
             next = Some(end).filter(|end| *end < self.bytes);
-            Some(FileRange { path: self.path.clone(), start, end, tag: self.etag.clone() })
+            Some(FileRange { path: self.path.clone(), start, end, etag: self.etag.clone() })
         })
     }
 }
@@ -84,7 +84,8 @@ pub struct FileRange {
     pub end: u64,
     /// An object's ETag, which detects overwrites.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tag: Option<String>,
+    #[serde(rename = "tag")]
+    pub etag: Option<String>,
 }
 
 impl FileRange {
@@ -124,10 +125,10 @@ struct PackLimits {
 
 impl PackLimits {
     /// Computes the limits for splits of `size` bytes.
-    fn new(sources: &[InputFile], total_bytes: u64, size: u64, cores: u64) -> PackLimits {
+    fn new(sources: &[InputFile], total_bytes: u64, size: u64, target_splits: u64) -> PackLimits {
         let file_weight = (total_bytes / (sources.len() as u64).max(1)).max(1);
         let weight = file_weight.saturating_mul(sources.len() as u64).saturating_add(total_bytes);
-        PackLimits { size, file_weight, max_weight: weight.div_ceil(cores) }
+        PackLimits { size, file_weight, max_weight: weight.div_ceil(target_splits) }
     }
 
     /// Packs consecutive pieces into splits. Returns `None` if that exceeds [`MAPS_MAX`].
@@ -169,12 +170,12 @@ pub fn plan_splits(
     let total_bytes = sources.iter().fold(0, |sum: u64, source| sum.saturating_add(source.bytes));
     let mut limits = match size {
         0 => {
-            let cores = if per_file { TARGET_SPLITS_PER_FILE } else { TARGET_SPLITS };
+            let target_splits = if per_file { TARGET_SPLITS_PER_FILE } else { TARGET_SPLITS };
             PackLimits::new(
                 sources,
                 total_bytes,
                 (total_bytes / TARGET_SPLITS).clamp(4 << 20, 32 << 20),
-                cores,
+                target_splits,
             )
         }
         // Honor an explicit size, even if it limits parallelism.
@@ -200,8 +201,8 @@ mod tests {
 
     /// Returns the start and end offsets of each split's ranges.
     fn bounds(sources: &[InputFile], size: u64) -> Vec<Vec<(u64, u64)>> {
-        let cut = plan_splits(sources, size, false).expect("plan_splits succeeds");
-        cut.iter().map(|split| split.0.iter().map(|s| (s.start, s.end)).collect()).collect()
+        let splits = plan_splits(sources, size, false).unwrap();
+        splits.iter().map(|split| split.0.iter().map(|s| (s.start, s.end)).collect()).collect()
     }
 
     #[test]
@@ -209,28 +210,25 @@ mod tests {
         let sources = [source(109, true), source(250, true), source(250, false), source(0, true)];
         let expected = [(0, 109), (0, 100), (100, 200), (200, 250), (0, 250), (0, 0)];
         assert_eq!(bounds(&sources, 100), expected.map(|piece| vec![piece]));
-        let median = |bytes| {
-            plan_splits(&[source(bytes, true)], 0, false).expect("plan_splits succeeds").len()
-        };
+        let median = |bytes| plan_splits(&[source(bytes, true)], 0, false).unwrap().len();
         assert_eq!([1 << 20, 12 << 20, 64 << 20, 1 << 30].map(median), [1, 3, 8, 32]);
     }
 
     #[test]
     fn small_files_share_splits() {
         let sources = [60, 40, 1, 250, 0, 50].map(|bytes| source(bytes, true));
-        let wanted = [
+        let expected = [
             vec![(0, 60), (0, 40)],
             vec![(0, 1)],
             vec![(0, 100)],
             vec![(100, 200)],
             vec![(200, 250), (0, 0), (0, 50)],
         ];
-        assert_eq!(bounds(&sources, 100), wanted);
+        assert_eq!(bounds(&sources, 100), expected);
         // With the default size, even empty files are spread over several splits to use several
         // cores.
         let shared_by = |count, bytes, per_file| {
-            let splits = plan_splits(&vec![source(bytes, true); count], 0, per_file)
-                .expect("plan_splits succeeds");
+            let splits = plan_splits(&vec![source(bytes, true); count], 0, per_file).unwrap();
             let files = splits.iter().map(|split| split.0.len());
             (splits.len(), files.max().unwrap_or(0))
         };
@@ -243,11 +241,10 @@ mod tests {
 
     #[test]
     fn split_and_file_counts_are_limited() {
-        let large = plan_splits(&[source(u64::MAX, true), source(5, true)], 1, false)
-            .expect("plan_splits succeeds");
-        assert!(large.len() <= MAPS_MAX && large.len() > MAPS_MAX / 3, "{}", large.len());
+        let splits = plan_splits(&[source(u64::MAX, true), source(5, true)], 1, false).unwrap();
+        assert!(splits.len() <= MAPS_MAX && splits.len() > MAPS_MAX / 3, "{}", splits.len());
         let sources = vec![source(1 << 30, true); MAPS_MAX + 1];
-        assert!(plan_splits(&sources, 0, false).expect("plan_splits succeeds").len() <= MAPS_MAX);
+        assert!(plan_splits(&sources, 0, false).unwrap().len() <= MAPS_MAX);
         let sources = vec![source(1, true); FILES_MAX + 1];
         assert!(plan_splits(&sources, 0, false).expect_err("too many").contains("100001 files"));
     }

@@ -117,7 +117,7 @@ struct AttemptProgress {
 pub struct TaskTracker {
     maps: u32,
     reduces: u32,
-    attempts: u32,
+    max_attempts: u32,
     pending: BTreeSet<TaskId>,
     /// Keyed by task and attempt number.
     running: BTreeMap<(TaskId, u32), AttemptProgress>,
@@ -144,12 +144,12 @@ impl TaskTracker {
     }
 
     /// Creates a job whose tasks are all pending.
-    pub fn new(maps: u32, reduces: u32, attempts: u32) -> TaskTracker {
+    pub fn new(maps: u32, reduces: u32, max_attempts: u32) -> TaskTracker {
         let task_ids = |kind, count| (0..count).map(move |number| TaskId { kind, number });
         TaskTracker {
             maps,
             reduces,
-            attempts,
+            max_attempts,
             pending: task_ids(Phase::Map, maps).chain(task_ids(Phase::Reduce, reduces)).collect(),
             running: BTreeMap::new(),
             done: BTreeMap::new(),
@@ -176,7 +176,7 @@ impl TaskTracker {
         let number = history.started;
         history.started += 1;
         let failed_at = history.failures.last().and_then(|last| match last.cause {
-            FailureCause::Program(ref program_failure) => Some(program_failure.fed),
+            FailureCause::Program(ref program_failure) => Some(program_failure.bytes_fed),
             _ => None,
         });
         self.running.insert((task, number), AttemptProgress::default());
@@ -186,8 +186,8 @@ impl TaskTracker {
     /// Records an attempt's outcome.
     pub fn record_outcome(&mut self, attempt: &Attempt, outcome: Result<TaskReport, TaskFailure>) {
         let task = attempt.task;
-        let ran = self.running.remove(&(task, attempt.number)).is_some();
-        if !ran || self.done.contains_key(&task) {
+        let was_running = self.running.remove(&(task, attempt.number)).is_some();
+        if !was_running || self.done.contains_key(&task) {
             return;
         }
         match outcome {
@@ -212,7 +212,7 @@ impl TaskTracker {
                 self.pending.insert(map);
                 let history = self.history.entry(map).or_default();
                 history.lost += 1;
-                is_fatal |= history.lost >= self.attempts;
+                is_fatal |= history.lost >= self.max_attempts;
             }
         }
         let history = self.history.entry(task).or_default();
@@ -226,7 +226,7 @@ impl TaskTracker {
         }
         let counted = &history.failures[history.uncounted_failures..];
         let counted = counted.iter().filter(|failure| !is_lost(failure)).count();
-        if is_fatal || counted >= self.attempts as usize {
+        if is_fatal || counted >= self.max_attempts as usize {
             self.failed.get_or_insert(Box::new(failure));
         } else if self.running_attempts(task).next().is_none() {
             self.pending.insert(task);
@@ -270,7 +270,7 @@ impl TaskTracker {
     /// Returns the names of the completed maps' outputs, in task order.
     pub fn map_outputs(&self) -> Vec<String> {
         let maps = self.done.iter().filter(|(task, _)| task.kind == Phase::Map);
-        maps.map(|(_, report)| report.left.name.clone()).collect()
+        maps.map(|(_, report)| report.outputs.name.clone()).collect()
     }
 
     /// Returns the totals so far.
@@ -300,11 +300,12 @@ mod tests {
         let record = line.map(|line| BadRecord { text: "r".into(), line });
         let (role, end) = ("mapper".into(), "exit code 1".into());
         let (command, stderr) = (Vec::new(), Vec::new());
-        let program_failure = ProgramFailure { role, command, end, stderr, fed: 99, record };
+        let program_failure =
+            ProgramFailure { role, command, exit_reason: end, stderr, bytes_fed: 99, record };
         failure(task, FailureCause::Program(Box::new(program_failure)))
     }
 
-    fn begun(tasks: &mut TaskTracker) -> Vec<String> {
+    fn start_attempts(tasks: &mut TaskTracker) -> Vec<String> {
         let name = |a: Attempt| {
             format!("{}.{}{}", a.task, a.number, if a.failed_at.is_some() { "!" } else { "" })
         };
@@ -325,22 +326,22 @@ mod tests {
     #[test]
     fn reducers_wait_for_maps_and_failures_are_retried() {
         let mut tasks = TaskTracker::new(2, 1, 3);
-        let [m0, m1, r0] = ["m-0", "m-1", "r-0"].map(|t| t.parse::<TaskId>().expect("a task"));
-        assert_eq!(begun(&mut tasks), ["m-00000.0", "m-00001.0"]);
+        let [m0, m1, r0] = ["m-0", "m-1", "r-0"].map(|t| t.parse::<TaskId>().unwrap());
+        assert_eq!(start_attempts(&mut tasks), ["m-00000.0", "m-00001.0"]);
         record_outcome(&mut tasks, m0, Ok(TaskReport { lines: 3, ..TaskReport::default() }));
         record_outcome(&mut tasks, m1, program(m1, None));
-        assert_eq!(begun(&mut tasks), ["m-00001.1!"]);
+        assert_eq!(start_attempts(&mut tasks), ["m-00001.1!"]);
         record_outcome(&mut tasks, m1, Ok(TaskReport { lines: 4, ..TaskReport::default() }));
-        assert_eq!(begun(&mut tasks), ["r-00000.0"]);
+        assert_eq!(start_attempts(&mut tasks), ["r-00000.0"]);
         // One of the reducer's inputs is lost, so that map reruns first.
         record_outcome(
             &mut tasks,
             r0,
             failure(r0, FailureCause::Lost { map: 0, error: "gone".into() }),
         );
-        assert_eq!(begun(&mut tasks), ["m-00000.1"]);
+        assert_eq!(start_attempts(&mut tasks), ["m-00000.1"]);
         record_outcome(&mut tasks, m0, Ok(TaskReport { lines: 3, ..TaskReport::default() }));
-        assert_eq!(begun(&mut tasks), ["r-00000.1"]);
+        assert_eq!(start_attempts(&mut tasks), ["r-00000.1"]);
         assert_eq!(tasks.status(), JobStatus::Running);
         record_outcome(&mut tasks, r0, Ok(TaskReport::default()));
         assert_eq!(tasks.status(), JobStatus::Done);
@@ -350,14 +351,14 @@ mod tests {
 
     #[test]
     fn job_fails_on_exhausted_attempts_or_repeated_bad_line() {
-        let m0 = "m-0".parse::<TaskId>().expect("a task");
+        let m0 = "m-0".parse::<TaskId>().unwrap();
         let run = |outcomes: &[Result<TaskReport, TaskFailure>]| {
             let mut tasks = TaskTracker::new(1, 0, 4);
             for (number, outcome) in outcomes.iter().enumerate() {
-                assert_eq!(begun(&mut tasks).len(), 1, "attempt {number}");
+                assert_eq!(start_attempts(&mut tasks).len(), 1, "attempt {number}");
                 record_outcome(&mut tasks, m0, outcome.clone());
             }
-            assert!(begun(&mut tasks).is_empty());
+            assert!(start_attempts(&mut tasks).is_empty());
             matches!(tasks.status(), JobStatus::Failed(_))
         };
         assert!(run(&[other(m0), other(m0), other(m0), other(m0)]));
@@ -376,7 +377,7 @@ mod tests {
     #[test]
     fn lost_map_outputs_are_recomputed() {
         let mut tasks = TaskTracker::new(9, 1, 3);
-        let r0 = "r-0".parse::<TaskId>().expect("a task");
+        let r0 = "r-0".parse::<TaskId>().unwrap();
         let lost = |map| failure(r0, FailureCause::Lost { map, error: "gone".into() });
         let finish = |tasks: &mut TaskTracker| {
             while let Some(attempt) = tasks.start_next().filter(|a| a.task.kind == Phase::Map) {
@@ -396,15 +397,15 @@ mod tests {
     /// Two lines are skipped, and the third exceeds the limit.
     #[test]
     fn bad_lines_are_skipped_up_to_the_limit() {
-        let m0 = "m-0".parse::<TaskId>().expect("a task");
+        let m0 = "m-0".parse::<TaskId>().unwrap();
         let mut tasks = TaskTracker { skips_left: 2, ..TaskTracker::new(1, 0, 2) };
         for (fails_at, skip) in
             [(None, &[][..]), (Some(7), &[]), (None, &[7]), (Some(3), &[7]), (None, &[3, 7])]
         {
-            assert_eq!(tasks.start_next().expect("an attempt").skip, skip);
+            assert_eq!(tasks.start_next().unwrap().skip, skip);
             record_outcome(&mut tasks, m0, program(m0, fails_at));
         }
-        assert_eq!(tasks.start_next().expect("an attempt").skip, [3, 7]);
+        assert_eq!(tasks.start_next().unwrap().skip, [3, 7]);
         record_outcome(&mut tasks, m0, program(m0, Some(9)));
         assert!(matches!(tasks.status(), JobStatus::Failed(_)));
     }
@@ -412,7 +413,7 @@ mod tests {
     #[test]
     fn parses_task_ids() {
         for good in ["m-00017", "r-3"] {
-            let task: TaskId = good.parse().expect("a task");
+            let task: TaskId = good.parse().unwrap();
             assert_eq!(task.to_string().parse(), Ok(task));
         }
         for bad in ["", "m", "x-1", "m--1", "m-1x"] {

@@ -136,9 +136,9 @@ impl MetricsPage {
         let value = match exemplar {
             None => count.to_string(),
             Some(e) => {
-                let at = e.at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+                let timestamp = e.time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
                 let (name, id, seconds) = (e.label, e.id, e.us as f64 / 1e6);
-                format!("{count} # {{{name}=\"{id}\"}} {seconds} {at:.3}")
+                format!("{count} # {{{name}=\"{id}\"}} {seconds} {timestamp:.3}")
             }
         };
         self.write_sample(&format!("{name}_bucket"), labels, value);
@@ -158,8 +158,8 @@ mod tests {
         for us in [500_000, 3_000_000] {
             h.observe_us(us);
         }
-        let at = UNIX_EPOCH + Duration::from_millis(1_500);
-        h.set_exemplar(Exemplar { label: "trace_id", id: "ab".into(), us: 3_000_000, at });
+        let time = UNIX_EPOCH + Duration::from_millis(1_500);
+        h.set_exemplar(Exemplar { label: "trace_id", id: "ab".into(), us: 3_000_000, time });
         let mut page = MetricsPage::new(format);
         page.describe(TABLE);
         page.scalar("c_total", 7);

@@ -92,7 +92,7 @@ pub struct Exemplar {
     /// The observed duration in microseconds.
     pub us: u64,
     /// The time at which the operation ended.
-    pub at: SystemTime,
+    pub time: SystemTime,
 }
 
 impl Default for Histogram {

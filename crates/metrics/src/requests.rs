@@ -51,10 +51,10 @@ impl Tally {
     }
 
     fn histogram(&self) -> Histogram {
-        let total = Histogram::with_bounds(&BOUNDS_US);
-        total.buckets.iter().zip(self.buckets).for_each(|(bucket, n)| bucket.store(n, Relaxed));
-        total.sum_us.store(self.sum_us, Relaxed);
-        total
+        let histogram = Histogram::with_bounds(&BOUNDS_US);
+        histogram.buckets.iter().zip(self.buckets).for_each(|(bucket, n)| bucket.store(n, Relaxed));
+        histogram.sum_us.store(self.sum_us, Relaxed);
+        histogram
     }
 }
 

@@ -13,12 +13,14 @@ use std::collections::BTreeMap;
 
 /// Parses a YAML document, which may be empty. Errors include the line and column.
 fn parse_yaml<T: DeserializeOwned + Default>(text: &str) -> Result<T, String> {
-    let read = synod_monitor_rules::yaml::<Option<T>>(text).map_err(|e| match e.position {
-        Some(at) => format!("line {} column {}: {}", at.line, at.column, e.message),
+    let parsed = synod_monitor_rules::yaml::<Option<T>>(text).map_err(|e| match e.position {
+        Some(position) => {
+            format!("line {} column {}: {}", position.line, position.column, e.message)
+        }
         None => e.message,
     });
     // Treat a file with only comments as an empty mapping.
-    Ok(read?.unwrap_or_default())
+    Ok(parsed?.unwrap_or_default())
 }
 
 /// Parses `prometheus.yml`.
@@ -41,8 +43,8 @@ pub fn parse_targets(text: &str) -> Result<Vec<Static>, String> {
 pub struct Ignored(bool);
 
 impl<'de> Deserialize<'de> for Ignored {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Ignored, D::Error> {
-        IgnoredAny::deserialize(from).map(|_| Ignored(true))
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Ignored, D::Error> {
+        IgnoredAny::deserialize(deserializer).map(|_| Ignored(true))
     }
 }
 
@@ -51,18 +53,18 @@ impl<'de> Deserialize<'de> for Ignored {
 pub struct UnsupportedAuth(pub bool);
 
 impl<'de> Deserialize<'de> for UnsupportedAuth {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<UnsupportedAuth, D::Error> {
-        IgnoredAny::deserialize(from).map(|_| UnsupportedAuth(true))
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<UnsupportedAuth, D::Error> {
+        IgnoredAny::deserialize(deserializer).map(|_| UnsupportedAuth(true))
     }
 }
 
 /// Deserialises a null value as the default.
-fn or_default<'de, D, T>(from: D) -> Result<T, D::Error>
+fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de> + Default,
 {
-    Option::<T>::deserialize(from).map(Option::unwrap_or_default)
+    Option::<T>::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
 /// A string-keyed map in which a null value becomes empty, as in Prometheus.
@@ -108,10 +110,10 @@ impl<'a, T> IntoIterator for &'a Map<T> {
 }
 
 impl<'de, T: Deserialize<'de> + Default> Deserialize<'de> for Map<T> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Map<T>, D::Error> {
-        let entries = BTreeMap::<String, Option<T>>::deserialize(from)?;
-        let valued = |(name, value): (String, Option<T>)| (name, value.unwrap_or_default());
-        Ok(Map(entries.into_iter().map(valued).collect()))
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Map<T>, D::Error> {
+        let entries = BTreeMap::<String, Option<T>>::deserialize(deserializer)?;
+        let with_default = |(name, value): (String, Option<T>)| (name, value.unwrap_or_default());
+        Ok(Map(entries.into_iter().map(with_default).collect()))
     }
 }
 

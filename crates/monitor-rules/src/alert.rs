@@ -81,13 +81,13 @@ impl Alert {
         }
     }
 
-    fn needs_sending(&self, eval_ms: i64, resend: i64) -> bool {
+    fn needs_sending(&self, eval_ms: i64, resend_ms: i64) -> bool {
         if self.state == AlertState::Pending {
             return false;
         }
         match self.sent_at {
             None => true,
-            Some(sent) => self.resolved_at.is_some_and(|r| r > sent) || sent + resend < eval_ms,
+            Some(sent) => self.resolved_at.is_some_and(|r| r > sent) || sent + resend_ms < eval_ms,
         }
     }
 
@@ -100,7 +100,7 @@ impl Alert {
 /// A rule's alerts, including recently resolved ones.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AlertSet {
-    all: BTreeMap<Labels, Alert>,
+    by_labels: BTreeMap<Labels, Alert>,
     /// The `for` duration.
     pub for_ms: i64,
     /// The `keep_firing_for` duration.
@@ -110,31 +110,32 @@ pub(crate) struct AlertSet {
 impl AlertSet {
     /// Creates an empty set.
     pub fn new(for_ms: i64, keep_firing_ms: i64) -> AlertSet {
-        AlertSet { all: BTreeMap::new(), for_ms, keep_firing_ms }
+        AlertSet { by_labels: BTreeMap::new(), for_ms, keep_firing_ms }
     }
 
     /// Applies an evaluation's results and returns the number of active alerts.
-    pub fn update(&mut self, eval_ms: i64, found: Vec<Alert>) -> usize {
+    pub fn update(&mut self, eval_ms: i64, results: Vec<Alert>) -> usize {
         let mut seen = BTreeSet::new();
-        for new in found {
+        for new in results {
             seen.insert(new.labels.clone());
-            match self.all.get_mut(&new.labels) {
+            match self.by_labels.get_mut(&new.labels) {
                 Some(known) if known.state != AlertState::Inactive => {
                     known.value = new.value;
                     known.annotations = new.annotations;
                 }
                 _ => {
-                    self.all.insert(new.labels.clone(), new);
+                    self.by_labels.insert(new.labels.clone(), new);
                 }
             }
         }
         let (for_ms, keep_firing_ms) = (self.for_ms, self.keep_firing_ms);
-        self.all.retain(|labels, alert| {
+        self.by_labels.retain(|labels, alert| {
             if seen.contains(labels) {
                 alert.keep_firing_since = None;
             } else if !keeps_firing(alert, eval_ms, keep_firing_ms) {
-                let old = alert.resolved_at.is_some_and(|r| eval_ms - r > RESOLVED_RETENTION_MS);
-                if alert.state == AlertState::Pending || old {
+                let retention_expired =
+                    alert.resolved_at.is_some_and(|r| eval_ms - r > RESOLVED_RETENTION_MS);
+                if alert.state == AlertState::Pending || retention_expired {
                     return false;
                 }
                 if alert.state != AlertState::Inactive {
@@ -154,25 +155,25 @@ impl AlertSet {
 
     /// Drops all alerts. Used when the rule exceeds its limit.
     pub fn clear(&mut self) {
-        self.all.clear();
+        self.by_labels.clear();
     }
 
     /// Iterates over pending and firing alerts.
     pub fn active(&self) -> impl Iterator<Item = &Alert> {
-        self.all.values().filter(|a| a.state != AlertState::Inactive)
+        self.by_labels.values().filter(|a| a.state != AlertState::Inactive)
     }
 
     /// Like [`AlertSet::active`], but mutable.
     pub fn active_mut(&mut self) -> impl Iterator<Item = &mut Alert> {
-        self.all.values_mut().filter(|a| a.state != AlertState::Inactive)
+        self.by_labels.values_mut().filter(|a| a.state != AlertState::Inactive)
     }
 
     /// Returns the alerts due for sending, marking them sent and extending their validity.
-    pub fn take_due(&mut self, eval_ms: i64, resend: i64, interval: i64) -> Vec<Alert> {
+    pub fn take_due(&mut self, eval_ms: i64, resend_ms: i64, interval: i64) -> Vec<Alert> {
         let mut out = Vec::new();
-        for alert in self.all.values_mut().filter(|a| a.needs_sending(eval_ms, resend)) {
+        for alert in self.by_labels.values_mut().filter(|a| a.needs_sending(eval_ms, resend_ms)) {
             alert.sent_at = Some(eval_ms);
-            alert.valid_until = eval_ms + VALIDITY_INTERVALS * resend.max(interval);
+            alert.valid_until = eval_ms + VALIDITY_INTERVALS * resend_ms.max(interval);
             out.push(alert.clone());
         }
         out
@@ -182,8 +183,9 @@ impl AlertSet {
     pub fn series(&self) -> Vec<(Labels, f64)> {
         let mut out = Vec::new();
         for alert in self.active() {
-            let named = alert.labels.with(NAME, ALERTS).with("alertstate", alert.state.name());
-            out.push((named, 1.0));
+            let series_labels =
+                alert.labels.with(NAME, ALERTS).with("alertstate", alert.state.name());
+            out.push((series_labels, 1.0));
             let since = alert.active_at.div_euclid(1_000) as f64;
             out.push((alert.labels.with(NAME, FOR_STATE), since));
         }
@@ -205,12 +207,12 @@ mod tests {
 
     const MINUTE: i64 = 60_000;
 
-    fn found(at: i64) -> Vec<Alert> {
-        vec![Alert::new(Labels::new([("alertname", "A")]), Vec::new(), 1.0, at)]
+    fn alerts_at(time: i64) -> Vec<Alert> {
+        vec![Alert::new(Labels::new([("alertname", "A")]), Vec::new(), 1.0, time)]
     }
 
     fn states(alerts: &AlertSet) -> Vec<AlertState> {
-        alerts.all.values().map(|a| a.state).collect()
+        alerts.by_labels.values().map(|a| a.state).collect()
     }
 
     #[test]
@@ -219,7 +221,7 @@ mod tests {
         for (minute, state) in
             [(0, AlertState::Pending), (1, AlertState::Pending), (2, AlertState::Firing)]
         {
-            alerts.update(minute * MINUTE, found(minute * MINUTE));
+            alerts.update(minute * MINUTE, alerts_at(minute * MINUTE));
             assert_eq!(states(&alerts), [state], "{minute}");
         }
         let fired = alerts.active().next().expect("another item exists").clone();
@@ -227,7 +229,7 @@ mod tests {
         assert_eq!(alerts.update(3 * MINUTE, Vec::new()), 0);
         assert_eq!(states(&alerts), [AlertState::Inactive]);
         // When the condition returns, the alert starts over as pending.
-        alerts.update(4 * MINUTE, found(4 * MINUTE));
+        alerts.update(4 * MINUTE, alerts_at(4 * MINUTE));
         assert_eq!(states(&alerts), [AlertState::Pending]);
         // An alert that never fired is removed at once.
         alerts.update(5 * MINUTE, Vec::new());
@@ -237,13 +239,13 @@ mod tests {
     #[test]
     fn keep_firing_for_delays_resolution() {
         let mut alerts = AlertSet::new(0, 3 * MINUTE);
-        alerts.update(0, found(0));
+        alerts.update(0, alerts_at(0));
         for minute in 1..=3 {
             alerts.update(minute * MINUTE, Vec::new());
             assert_eq!(states(&alerts), [AlertState::Firing], "{minute}");
         }
         // The condition holds again, which resets the timer.
-        alerts.update(4 * MINUTE, found(4 * MINUTE));
+        alerts.update(4 * MINUTE, alerts_at(4 * MINUTE));
         for (minute, state) in
             [(5, AlertState::Firing), (7, AlertState::Firing), (8, AlertState::Inactive)]
         {
@@ -257,9 +259,9 @@ mod tests {
         let mut alerts = AlertSet::new(0, 0);
         let mut sent = Vec::new();
         for second in 0..1_300 {
-            let at = second * 1_000;
-            alerts.update(at, if second < 100 { found(at) } else { Vec::new() });
-            let due = alerts.take_due(at, MINUTE, 1_000);
+            let now_ms = second * 1_000;
+            alerts.update(now_ms, if second < 100 { alerts_at(now_ms) } else { Vec::new() });
+            let due = alerts.take_due(now_ms, MINUTE, 1_000);
             sent.extend(due.into_iter().map(|a| (second, a.resolved_at.is_some(), a.ends_at())));
         }
         let firing: Vec<_> = sent.iter().filter(|s| !s.1).map(|s| (s.0, s.2)).collect();

@@ -140,17 +140,17 @@ struct RawRule {
     #[serde(default)]
     expr: Option<Spanned<String>>,
     #[serde(default, rename = "for")]
-    hold: Option<Spanned<String>>,
+    for_duration: Option<Spanned<String>>,
     #[serde(default, rename = "keep_firing_for")]
-    keep: Option<Spanned<String>>,
+    keep_firing_for: Option<Spanned<String>>,
     #[serde(default)]
     labels: RawLabels,
     #[serde(default)]
     annotations: RawLabels,
 }
 
-fn place<T>(of: &Spanned<T>) -> FilePosition {
-    FilePosition { line: of.referenced.line(), column: of.referenced.column() }
+fn position_of<T>(spanned: &Spanned<T>) -> FilePosition {
+    FilePosition { line: spanned.referenced.line(), column: spanned.referenced.column() }
 }
 
 /// Parses a duration in Prometheus's config syntax into ms.
@@ -170,12 +170,12 @@ impl Validator {
 
     fn duration(&mut self, text: Option<&Spanned<String>>) -> Option<i64> {
         let text = text?;
-        let found = duration(&text.value);
-        if found.is_none() {
+        let parsed = duration(&text.value);
+        if parsed.is_none() {
             let reason = format!("not a valid duration string: {:?}", text.value);
-            self.fail(Some(place(text)), reason);
+            self.fail(Some(position_of(text)), reason);
         }
-        found
+        parsed
     }
 }
 
@@ -186,36 +186,37 @@ impl RuleFile {
         let mut validator = Validator { errors: Vec::new() };
         let (mut groups, mut names) = (Vec::new(), BTreeSet::new());
         for group in raw.and_then(|f| f.groups).unwrap_or_default() {
-            let at = Some(place(&group));
+            let position = Some(position_of(&group));
             let name = group.value.name.clone().unwrap_or_default();
             if name.is_empty() {
-                validator.fail(at, "Groupname must not be empty");
+                validator.fail(position, "Groupname must not be empty");
             } else if !names.insert(name.clone()) {
-                validator.fail(at, format!("groupname: {name:?} is repeated in the same file"));
+                validator
+                    .fail(position, format!("groupname: {name:?} is repeated in the same file"));
             }
-            groups.push(validator.group(name, group.value, at));
+            groups.push(validator.group(name, group.value, position));
         }
         if validator.errors.is_empty() { Ok(RuleFile { groups }) } else { Err(validator.errors) }
     }
 }
 
 impl Validator {
-    fn group(&mut self, name: String, raw: RawGroup, at: Option<FilePosition>) -> GroupSpec {
+    fn group(&mut self, name: String, raw: RawGroup, position: Option<FilePosition>) -> GroupSpec {
         let interval = self.duration(raw.interval.as_ref()).filter(|i| *i > 0);
         let query_offset = self.duration(raw.query_offset.as_ref());
-        let shared = label_pairs(raw.labels);
-        for (label, _) in shared.iter().filter(|(l, _)| l == NAME || l.is_empty()) {
-            self.fail(at, format!("group {name:?}: invalid label name: {label}"));
+        let group_labels = label_pairs(raw.labels);
+        for (label, _) in group_labels.iter().filter(|(l, _)| l == NAME || l.is_empty()) {
+            self.fail(position, format!("group {name:?}: invalid label name: {label}"));
         }
         let mut rules = Vec::new();
         for (number, rule) in raw.rules.unwrap_or_default().into_iter().enumerate() {
-            let before = self.errors.len();
+            let errors_before = self.errors.len();
             let rule_name = match (&rule.value.record, &rule.value.alert) {
                 (Some(name), _) if !name.value.is_empty() => name.value.clone(),
                 (_, alert) => alert.as_ref().map(|n| n.value.clone()).unwrap_or_default(),
             };
-            rules.extend(self.rule(rule, &shared));
-            for error in &mut self.errors[before..] {
+            rules.extend(self.rule(rule, &group_labels));
+            for error in &mut self.errors[errors_before..] {
                 error.rule = Some((name.clone(), number + 1, rule_name.clone()));
             }
         }
@@ -223,78 +224,87 @@ impl Validator {
         GroupSpec { name, interval, query_offset, limit, rules }
     }
 
-    fn rule(&mut self, rule: Spanned<RawRule>, shared: &[(String, String)]) -> Option<RuleSpec> {
-        let at = place(&rule);
+    fn rule(
+        &mut self,
+        rule: Spanned<RawRule>,
+        group_labels: &[(String, String)],
+    ) -> Option<RuleSpec> {
+        let position = position_of(&rule);
         let raw = rule.value;
-        let named = |n: Option<Spanned<String>>| n.filter(|n| !n.value.is_empty());
-        let (record, alert) = (named(raw.record), named(raw.alert));
-        let alerts = alert.is_some();
+        let non_empty = |n: Option<Spanned<String>>| n.filter(|n| !n.value.is_empty());
+        let (record, alert) = (non_empty(raw.record), non_empty(raw.alert));
+        let is_alert = alert.is_some();
         if record.is_some() && alert.is_some() {
-            self.fail(Some(at), "only one of 'record' and 'alert' must be set");
+            self.fail(Some(position), "only one of 'record' and 'alert' must be set");
         }
-        let expr = self.expression(raw.expr, at);
-        let (for_ms, keep) = (self.duration(raw.hold.as_ref()), self.duration(raw.keep.as_ref()));
+        let expr = self.expression(raw.expr, position);
+        let (for_ms, keep) =
+            (self.duration(raw.for_duration.as_ref()), self.duration(raw.keep_firing_for.as_ref()));
         let annotations = label_pairs(raw.annotations);
         for (name, _) in &annotations {
             if name.is_empty() {
-                self.fail(Some(at), format!("invalid annotation name: {name}"));
+                self.fail(Some(position), format!("invalid annotation name: {name}"));
             }
         }
         let rule_labels = label_pairs(raw.labels);
         for (name, _) in &rule_labels {
             if name.is_empty() || name == NAME {
-                self.fail(Some(at), format!("invalid label name: {name}"));
+                self.fail(Some(position), format!("invalid label name: {name}"));
             }
         }
-        let mut labels: Vec<(String, String)> = shared.to_vec();
+        let mut labels: Vec<(String, String)> = group_labels.to_vec();
         labels.retain(|(name, _)| !rule_labels.iter().any(|(o, _)| o == name));
         labels.extend(rule_labels);
-        let labels = self.templates("label", labels, alerts, at);
+        let labels = self.templates("label", labels, is_alert, position);
         let kind = match (record, alert) {
             (Some(record), _) => {
-                self.record(&record, for_ms, keep, !annotations.is_empty());
+                self.validate_recording_rule(&record, for_ms, keep, !annotations.is_empty());
                 RuleKind::Record(record.value)
             }
             (None, Some(alert)) => RuleKind::Alert {
                 name: alert.value,
                 for_ms: for_ms.unwrap_or(0),
                 keep_firing_ms: keep.unwrap_or(0),
-                annotations: self.templates("annotation", annotations, true, at),
+                annotations: self.templates("annotation", annotations, true, position),
             },
             (None, None) => {
-                self.fail(Some(at), "one of 'record' or 'alert' must be set");
+                self.fail(Some(position), "one of 'record' or 'alert' must be set");
                 return None;
             }
         };
-        Some(RuleSpec { kind, expr: expr?, labels, position: at })
+        Some(RuleSpec { kind, expr: expr?, labels, position })
     }
 
-    fn record(
+    fn validate_recording_rule(
         &mut self,
         name: &Spanned<String>,
         for_ms: Option<i64>,
-        keep: Option<i64>,
+        keep_firing_ms: Option<i64>,
         annotated: bool,
     ) {
-        let at = Some(place(name));
+        let position = Some(position_of(name));
         if annotated {
-            self.fail(at, "invalid field 'annotations' in recording rule");
+            self.fail(position, "invalid field 'annotations' in recording rule");
         }
         if for_ms.is_some_and(|h| h != 0) {
-            self.fail(at, "invalid field 'for' in recording rule");
+            self.fail(position, "invalid field 'for' in recording rule");
         }
-        if keep.is_some_and(|k| k != 0) {
-            self.fail(at, "invalid field 'keep_firing_for' in recording rule");
+        if keep_firing_ms.is_some_and(|k| k != 0) {
+            self.fail(position, "invalid field 'keep_firing_for' in recording rule");
         }
         if name.value.contains(['{', '}']) {
             let reason = "braces present in the recording rule name; should it be in expr?";
-            self.fail(at, format!("{reason}: {}", name.value));
+            self.fail(position, format!("{reason}: {}", name.value));
         }
     }
 
-    fn expression(&mut self, text: Option<Spanned<String>>, rule: FilePosition) -> Option<Node> {
+    fn expression(
+        &mut self,
+        text: Option<Spanned<String>>,
+        rule_position: FilePosition,
+    ) -> Option<Node> {
         let Some(text) = text.filter(|t| !t.value.trim().is_empty()) else {
-            self.fail(Some(rule), "field 'expr' must be set in rule");
+            self.fail(Some(rule_position), "field 'expr' must be set in rule");
             return None;
         };
         match parse(&text.value) {
@@ -302,12 +312,12 @@ impl Validator {
             Ok(node) => {
                 let kind = node.kind().name();
                 let reason = format!("an expression of type {kind} cannot be used in a rule");
-                self.fail(Some(place(&text)), reason);
+                self.fail(Some(position_of(&text)), reason);
                 None
             }
             Err(e) => {
                 self.fail(
-                    Some(place(&text)),
+                    Some(position_of(&text)),
                     format!("could not parse expression: {}", e.render(&text.value)),
                 );
                 None
@@ -320,18 +330,18 @@ impl Validator {
         &mut self,
         kind: &str,
         pairs: Vec<(String, String)>,
-        templates: bool,
-        at: FilePosition,
+        is_template: bool,
+        position: FilePosition,
     ) -> Vec<(String, Template)> {
         let mut out = Vec::new();
         for (name, text) in pairs {
-            if !templates {
+            if !is_template {
                 out.push((name, Template::literal(&text)));
                 continue;
             }
             match Template::new(&text) {
                 Ok(template) => out.push((name, template)),
-                Err(e) => self.fail(Some(at), format!("{kind} {name:?}: {e}")),
+                Err(e) => self.fail(Some(position), format!("{kind} {name:?}: {e}")),
             }
         }
         out

@@ -125,9 +125,9 @@ impl Rule {
         let texts = |templates: &[(String, Template)]| -> Vec<(String, String)> {
             templates.iter().map(|(n, t)| (n.clone(), t.text().to_owned())).collect()
         };
-        let alerts = |r: &Rule| matches!(r.spec.kind, RuleKind::Alert { .. });
+        let is_alerting = |r: &Rule| matches!(r.spec.kind, RuleKind::Alert { .. });
         self.spec.name() == other.spec.name()
-            && alerts(self) == alerts(other)
+            && is_alerting(self) == is_alerting(other)
             && texts(&self.spec.labels) == texts(&other.spec.labels)
     }
 }
@@ -207,16 +207,16 @@ impl RuleGroup {
     /// Marks all of the group's series stale when the group is removed.
     pub fn mark_stale(&mut self, eval_ms: i64, store: &dyn RuleStorage) {
         for rule in &mut self.rules {
-            let ended: Vec<(Labels, f64)> =
+            let stale_markers: Vec<(Labels, f64)> =
                 std::mem::take(&mut rule.last_series).into_iter().map(|l| (l, STALE)).collect();
-            if !ended.is_empty() {
-                store.append(eval_ms - self.offset, &ended);
+            if !stale_markers.is_empty() {
+                store.append(eval_ms - self.offset, &stale_markers);
             }
         }
     }
 
-    /// Stops alerting rules from writing series until [`RuleGroup::restore`] has read those from before
-    /// the restart.
+    /// Stops alerting rules from writing series until [`RuleGroup::restore`] has read the series
+    /// written before the restart.
     pub fn await_restore(&mut self) {
         for rule in &mut self.rules {
             rule.restored = !matches!(rule.spec.kind, RuleKind::Alert { .. });
@@ -291,11 +291,11 @@ impl RuleGroup {
         Ok(())
     }
 
-    /// Returns the alerts due for sending, including those last sent more than `resend` ms ago.
-    pub fn take_due(&mut self, eval_ms: i64, resend: i64) -> Vec<(usize, Alert)> {
+    /// Returns the alerts due for sending, including those last sent more than `resend_ms` ago.
+    pub fn take_due(&mut self, eval_ms: i64, resend_ms: i64) -> Vec<(usize, Alert)> {
         let (mut out, interval) = (Vec::new(), self.interval);
         for (index, rule) in self.rules.iter_mut().enumerate() {
-            let alerts = rule.alerts.take_due(eval_ms, resend, interval);
+            let alerts = rule.alerts.take_due(eval_ms, resend_ms, interval);
             out.extend(alerts.into_iter().map(|a| (index, a)));
         }
         out
@@ -361,7 +361,7 @@ impl Rule {
                 value,
                 external_labels: &environment.external_labels,
                 external_url: &environment.external_url,
-                at: eval_ms,
+                timestamp_ms: eval_ms,
                 source,
                 limits,
             };
@@ -373,13 +373,14 @@ impl Rule {
                 labels = labels.with(label, &expand(template));
             }
             let labels = labels.with(ALERTNAME, name);
-            let texts = annotations.iter().map(|(n, t)| (n.clone(), expand(t))).collect();
+            let expanded_annotations =
+                annotations.iter().map(|(n, t)| (n.clone(), expand(t))).collect();
             if !seen.insert(labels.clone()) {
                 return Err("vector contains metrics with the same labelset after applying alert \
                             labels"
                     .into());
             }
-            alerts.push(Alert::new(labels, texts, value, eval_ms));
+            alerts.push(Alert::new(labels, expanded_annotations, value, eval_ms));
         }
         let active = self.alerts.update(eval_ms, alerts);
         if let Err(reason) = check_limit(limit, active, "alerts") {
@@ -407,15 +408,15 @@ impl Rule {
                 continue;
             }
             let since = (last.value as i64).saturating_mul(1_000);
-            let left = for_ms - (last.at - since);
-            alert.active_at = if left <= 0 {
+            let remaining_ms = for_ms - (last.timestamp_ms - since);
+            alert.active_at = if remaining_ms <= 0 {
                 // It was firing, so it fires again at the next evaluation.
                 since
-            } else if left < options.grace {
+            } else if remaining_ms < options.grace {
                 eval_ms + options.grace - for_ms
             } else {
                 // The outage does not count.
-                since + (eval_ms - last.at)
+                since + (eval_ms - last.timestamp_ms)
             };
         }
         Ok(())

@@ -18,16 +18,18 @@ pub fn yaml<T: DeserializeOwned>(text: &str) -> Result<T, FileError> {
     if text.len() > FILE_BYTES_MAX {
         return Err(fail(None, format!("the file is larger than {FILE_BYTES_MAX} bytes")));
     }
-    let mut read = Cow::Borrowed(first_document(text));
-    let mut done = parse_yaml(&read);
+    let mut document = Cow::Borrowed(first_document(text));
+    let mut result = parse_yaml(&document);
     for _ in 0..NULLS_MAX {
-        let Some(next) = done.as_ref().err().and_then(|e| without_null(&read, e)) else { break };
-        read = Cow::Owned(next);
-        done = parse_yaml(&read);
+        let Some(next) = result.as_ref().err().and_then(|e| without_null(&document, e)) else {
+            break;
+        };
+        document = Cow::Owned(next);
+        result = parse_yaml(&document);
     }
-    done.map_err(|e| {
+    result.map_err(|e| {
         let position = e.location().map(|l| FilePosition { line: l.line(), column: l.column() });
-        let line = position.and_then(|at| text.lines().nth((at.line as usize).saturating_sub(1)));
+        let line = position.and_then(|pos| text.lines().nth((pos.line as usize).saturating_sub(1)));
         let line = line.unwrap_or_default();
         let indent = &line[..line.len() - line.trim_start().len()];
         let message = match hidden_mistake(line) {
@@ -50,19 +52,20 @@ fn parse_yaml<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
 /// reads it.
 fn without_null(text: &str, e: &Error) -> Option<String> {
     let Error::NullIntoString { location } = e.without_snippet() else { return None };
-    let line_at: usize =
+    let line_start: usize =
         text.split_inclusive('\n').take(location.line() as usize - 1).map(str::len).sum();
-    let line = text.get(line_at..)?;
+    let line = text.get(line_start..)?;
     let (in_line, _) = line.char_indices().nth((location.column() as usize).checked_sub(1)?)?;
-    let (before, rest) = text.split_at(line_at + in_line);
-    let written = ["~", "null", "Null", "NULL"].into_iter().find(|null| rest.starts_with(null))?;
-    Some(format!("{before}''{}", &rest[written.len()..]))
+    let (before, rest) = text.split_at(line_start + in_line);
+    let null_literal =
+        ["~", "null", "Null", "NULL"].into_iter().find(|null| rest.starts_with(null))?;
+    Some(format!("{before}''{}", &rest[null_literal.len()..]))
 }
 
 /// Describes a hard-to-see mistake in a config line: a no-break space or a Markdown fence.
 pub fn hidden_mistake(line: &str) -> Option<&'static str> {
-    let before_texts = line.split(['"', '\'']).next().unwrap_or_default();
-    if before_texts.contains('\u{a0}') {
+    let before_quotes = line.split(['"', '\'']).next().unwrap_or_default();
+    if before_quotes.contains('\u{a0}') {
         return Some(
             "this line contains a no-break space, often copied from a web page: use a plain space",
         );
@@ -89,7 +92,7 @@ fn describe_error(e: &Error) -> String {
             let reported = e.to_string();
             let reported = reported.lines().next().unwrap_or_default();
             // The position is already printed as a prefix.
-            let reported = reported.rfind(" at line ").map_or(reported, |at| &reported[..at]);
+            let reported = reported.rfind(" at line ").map_or(reported, |pos| &reported[..pos]);
             explain_serde_error(reported).unwrap_or_else(|| {
                 "invalid YAML: check the indentation, quotes and brackets".into()
             })
@@ -100,15 +103,15 @@ fn describe_error(e: &Error) -> String {
 /// Returns a YAML file's first document, which is all that Prometheus reads. Many files end with
 /// `---`.
 pub fn first_document(text: &str) -> &str {
-    let (mut at, mut started) = (0, false);
+    let (mut pos, mut started) = (0, false);
     for line in text.split_inclusive('\n') {
-        let plain = line.trim_end();
-        if started && (plain == "---" || plain == "..." || plain.starts_with("--- ")) {
-            return &text[..at];
+        let trimmed = line.trim_end();
+        if started && (trimmed == "---" || trimmed == "..." || trimmed.starts_with("--- ")) {
+            return &text[..pos];
         }
-        let inner = plain.trim_start();
-        started |= !inner.is_empty() && !inner.starts_with(['#', '%']) && plain != "---";
-        at += line.len();
+        let inner = trimmed.trim_start();
+        started |= !inner.is_empty() && !inner.starts_with(['#', '%']) && trimmed != "---";
+        pos += line.len();
     }
     text
 }
@@ -146,10 +149,10 @@ mod tests {
             let reason = yaml::<Sample>(text).expect_err(text).to_string();
             assert!(reason.contains(wanted) && !reason.contains("hush"), "{text}: {reason}");
         }
-        let read: Sample = yaml("name: a\ncount: 2\nlist: [b]\n---\n").expect("a sample");
+        let read: Sample = yaml("name: a\ncount: 2\nlist: [b]\n---\n").unwrap();
         assert_eq!((read.name.as_deref(), read.count), (Some("a"), Some(2)));
         assert!(read.list.is_some_and(|list| list == ["b"]) && read.inner.is_none());
-        let read: Sample = yaml("name: é\nlist: [~, b, null]\n").expect("a sample");
+        let read: Sample = yaml("name: é\nlist: [~, b, null]\n").unwrap();
         assert!(read.list.is_some_and(|list| list == ["", "b", ""]));
     }
 

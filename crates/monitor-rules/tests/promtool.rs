@@ -140,10 +140,10 @@ fn rule_files() -> Vec<String> {
 
 #[test]
 fn rule_file_validation_matches_promtool() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let (mut right, mut differ) = (0, Vec::new());
     for text in rule_files() {
-        std::fs::write(dir.path().join("rules.yml"), &text).expect("the rules");
+        std::fs::write(dir.path().join("rules.yml"), &text).unwrap();
         let (promtool_ok, argument) =
             argument(dir.path(), &["check", "rules", "--lint=none", "rules.yml"]);
         let synod_result = RuleFile::parse(&text);
@@ -159,7 +159,7 @@ fn rule_file_validation_matches_promtool() {
 /// Covers files that 3.x accepts and 2.42 rejects.
 #[test]
 fn rule_syntax_newer_than_promtool_is_accepted() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let newer = [
         rule("{record: 'a b', expr: up}"),
         rule("{record: a, expr: up, labels: {b-c: x}}"),
@@ -172,14 +172,14 @@ fn rule_syntax_newer_than_promtool_is_accepted() {
         rule("{alert: A, expr: up, annotations: {a: '{{ with 1 }}{{ else with 2 }}{{ end }}'}}"),
     ];
     for text in newer {
-        std::fs::write(dir.path().join("rules.yml"), &text).expect("the rules");
+        std::fs::write(dir.path().join("rules.yml"), &text).unwrap();
         let (promtool_ok, _) =
             argument(dir.path(), &["check", "rules", "--lint=none", "rules.yml"]);
         assert!(!promtool_ok && RuleFile::parse(&text).is_ok(), "{text}");
     }
     // The reverse case: 2.42 accepts this rule, but every evaluation fails.
     let text = rule("{record: a, expr: 'up[5m]'}");
-    std::fs::write(dir.path().join("rules.yml"), &text).expect("the rules");
+    std::fs::write(dir.path().join("rules.yml"), &text).unwrap();
     assert!(argument(dir.path(), &["check", "rules", "rules.yml"]).0);
     assert!(RuleFile::parse(&text).is_err());
 }
@@ -191,7 +191,7 @@ impl SeriesSource for Two {
     fn select(&self, matchers: &[Matcher], _: i64, to: i64) -> Result<Vec<Series>, String> {
         let samples = [("b", 1_234_567.5), ("a", 0.25)].map(|(job, value)| {
             let labels = Labels::new([("__name__", "x"), ("job", job)]);
-            Series::new(labels, vec![Sample { at: to, value }])
+            Series::new(labels, vec![Sample { timestamp_ms: to, value }])
         });
         Ok(samples.into_iter().filter(|s| all_match(matchers, &s.labels)).collect())
     }
@@ -264,7 +264,7 @@ const TEMPLATES: [&str; 62] = [
 
 #[test]
 fn template_output_matches_promtool() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let labels = Labels::new([("__name__", "x"), ("job", "b")]);
     let external = Labels::new([("region", "eu")]);
     let context = TemplateContext {
@@ -272,14 +272,14 @@ fn template_output_matches_promtool() {
         value: 1_234_567.5,
         external_labels: &external,
         external_url: "",
-        at: 0,
+        timestamp_ms: 0,
         source: &Two,
         limits: Limits::default(),
     };
     let (mut rules, mut tests) = (String::from("groups:\n- name: g\n  rules:\n"), String::new());
     for (i, text) in TEMPLATES.iter().enumerate() {
         let template = Template::new(text).unwrap_or_else(|e| panic!("{text}: {e}"));
-        let gives = template.expand(&context).unwrap_or_else(|e| panic!("{text}: {e}"));
+        let expanded = template.expand(&context).unwrap_or_else(|e| panic!("{text}: {e}"));
         let quoted = |t: &str| serde_json::Value::from(t).to_string();
         rules += &format!(
             "  - {{alert: A{i}, expr: 'x{{job=\"b\"}}', annotations: {{a: {}}}}}\n",
@@ -288,7 +288,7 @@ fn template_output_matches_promtool() {
         tests += &format!(
             "    - {{eval_time: 0m, alertname: A{i}, exp_alerts: [{{exp_labels: {{job: b}}, \
              exp_annotations: {{a: {}}}}}]}}\n",
-            quoted(&gives)
+            quoted(&expanded)
         );
     }
     let tests = format!(
@@ -296,8 +296,8 @@ fn template_output_matches_promtool() {
          input_series:\n  - {{series: 'x{{job=\"b\"}}', values: '1234567.5'}}\n  \
          - {{series: 'x{{job=\"a\"}}', values: '0.25'}}\n  alert_rule_test:\n{tests}"
     );
-    std::fs::write(dir.path().join("rules.yml"), &rules).expect("the rules");
-    std::fs::write(dir.path().join("tests.yml"), &tests).expect("the tests");
+    std::fs::write(dir.path().join("rules.yml"), &rules).unwrap();
+    std::fs::write(dir.path().join("tests.yml"), &tests).unwrap();
     let (promtool_ok, argument) = argument(dir.path(), &["test", "rules", "tests.yml"]);
     assert!(promtool_ok, "{argument}");
     // Our own runner passes the same file.
@@ -356,8 +356,8 @@ const TESTS: [&str; 26] = [
 
 #[test]
 fn unit_test_results_match_promtool() {
-    let dir = tempfile::tempdir().expect("a directory");
-    std::fs::write(dir.path().join("rules.yml"), RULES).expect("the rules");
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("rules.yml"), RULES).unwrap();
     let (mut passed, mut failed, mut differ) = (0, 0, Vec::new());
     for test in TESTS {
         let text = format!(
@@ -367,9 +367,9 @@ fn unit_test_results_match_promtool() {
              - {{series: 'x{{job=\"b\", i=\"2\"}}', values: '9x7 _ 30 30 1 1x9'}}\n  \
              - {{series: gone, values: '3x2 stale _x5 5'}}\n  {test}\n"
         );
-        std::fs::write(dir.path().join("tests.yml"), &text).expect("the tests");
+        std::fs::write(dir.path().join("tests.yml"), &text).unwrap();
         let (promtool_ok, argument) = argument(dir.path(), &["test", "rules", "tests.yml"]);
-        let synod_failures = failures(&text, RULES).expect("files");
+        let synod_failures = failures(&text, RULES).unwrap();
         if synod_failures.is_empty() != promtool_ok {
             differ.push(format!("{test}\n{}\npromtool: {argument}", synod_failures.join("\n")));
         }

@@ -47,13 +47,13 @@ fn too_large(max: u64) -> BodyError {
 
 /// Decompresses a protobuf message in Snappy block format, as used by remote-write and remote-read.
 pub(crate) fn decode_snappy(body: &[u8]) -> Result<Vec<u8>, BodyError> {
-    let bad = |e: snap::Error| {
+    let invalid_snappy = |e: snap::Error| {
         (StatusCode::BAD_REQUEST, format!("the body is not valid snappy data: {e}"))
     };
-    if snap::raw::decompress_len(body).map_err(bad)? as u64 > BODY_BYTES_MAX {
+    if snap::raw::decompress_len(body).map_err(invalid_snappy)? as u64 > BODY_BYTES_MAX {
         return Err(too_large(BODY_BYTES_MAX));
     }
-    let message = snap::raw::Decoder::new().decompress_vec(body).map_err(bad)?;
+    let message = snap::raw::Decoder::new().decompress_vec(body).map_err(invalid_snappy)?;
     check_protobuf(&message)?;
     Ok(message)
 }
@@ -67,27 +67,35 @@ mod tests {
     fn bodies_are_decoded_and_bounded() {
         let text = "a 1\n".repeat(100);
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), Default::default());
-        gzip.write_all(text.as_bytes()).expect("write succeeds");
-        let gzip: Bytes = gzip.finish().expect("finish succeeds").into();
+        gzip.write_all(text.as_bytes()).unwrap();
+        let gzip: Bytes = gzip.finish().unwrap().into();
         let mut snappy = snap::write::FrameEncoder::new(Vec::new());
-        snappy.write_all(text.as_bytes()).expect("write succeeds");
-        let snappy: Bytes = snappy.into_inner().expect("into_inner succeeds").into();
-        let of = |encoding: &str, body: &Bytes, max: u64| {
-            let headers = [(header::CONTENT_ENCODING, encoding.parse().expect("a value"))];
+        snappy.write_all(text.as_bytes()).unwrap();
+        let snappy: Bytes = snappy.into_inner().unwrap().into();
+        let try_decode = |encoding: &str, body: &Bytes, max: u64| {
+            let headers = [(header::CONTENT_ENCODING, encoding.parse().unwrap())];
             decode_body(&headers.into_iter().collect(), body, max).map_err(|(status, _)| status)
         };
-        let plain = Bytes::from(text);
+        let uncompressed = Bytes::from(text);
         for (encoding, body) in
-            [("", &plain), ("identity", &plain), ("gzip", &gzip), ("GZIP", &gzip)]
+            [("", &uncompressed), ("identity", &uncompressed), ("gzip", &gzip), ("GZIP", &gzip)]
         {
-            assert_eq!(of(encoding, body, 400).as_ref(), Ok(&plain), "{encoding}");
+            assert_eq!(try_decode(encoding, body, 400).as_ref(), Ok(&uncompressed), "{encoding}");
         }
-        assert_eq!(of("snappy", &snappy, 400).as_ref(), Ok(&plain));
-        assert_eq!(of("gzip", &gzip, u64::MAX).as_ref(), Ok(&plain));
+        assert_eq!(try_decode("snappy", &snappy, 400).as_ref(), Ok(&uncompressed));
+        assert_eq!(try_decode("gzip", &gzip, u64::MAX).as_ref(), Ok(&uncompressed));
         for (encoding, body) in [("gzip", &gzip), ("snappy", &snappy)] {
-            assert_eq!(of(encoding, body, 399), Err(StatusCode::PAYLOAD_TOO_LARGE), "{encoding}");
-            assert_eq!(of(encoding, &plain, 400), Err(StatusCode::BAD_REQUEST), "{encoding}");
+            assert_eq!(
+                try_decode(encoding, body, 399),
+                Err(StatusCode::PAYLOAD_TOO_LARGE),
+                "{encoding}"
+            );
+            assert_eq!(
+                try_decode(encoding, &uncompressed, 400),
+                Err(StatusCode::BAD_REQUEST),
+                "{encoding}"
+            );
         }
-        assert_eq!(of("br", &plain, 400), Err(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+        assert_eq!(try_decode("br", &uncompressed, 400), Err(StatusCode::UNSUPPORTED_MEDIA_TYPE));
     }
 }

@@ -8,21 +8,22 @@ use synod_tsdb::BlockError;
 
 /// A sample takes 16 bytes, and is copied once while series are merged or computed.
 pub(crate) const SAMPLE_BYTES: usize = 32;
-/// A sample in a JSON response, or twice in protobuf, before and after compression.
+/// Bytes per sample in a JSON response, or in protobuf counted twice: before and after compression.
 const ENCODED_SAMPLE_BYTES: usize = 48;
 /// A histogram's buckets are encoded with both of their bounds.
 const ENCODED_HISTOGRAM_FACTOR: usize = 4;
-/// A string in a JSON response, whose buffer is copied once.
+/// Multiplier for a string in a JSON response, whose buffer is copied once.
 const ENCODED_TEXT_FACTOR: usize = 2;
-/// A series besides its labels and samples.
+/// Overhead of a series, excluding its labels and samples.
 pub(crate) const SERIES_BYTES: usize = 160;
-/// A label whose name and value are shared with another label set.
+/// Size of a label that shares its name and value with another label set.
 pub(crate) const SHARED_LABEL_BYTES: usize = 32;
-/// A label with its own name and value, besides their text.
+/// Overhead of a label that owns its name and value, excluding their text.
 pub(crate) const LABEL_BYTES: usize = 96;
-/// The samples that a selection reserves at first, and the factor for each further attempt.
-const FIRST_SAMPLES: usize = 500_000;
-const GROWTH: usize = 8;
+/// The number of samples that a selection initially reserves memory for, and the growth factor for
+/// each retry.
+const INITIAL_SAMPLES: usize = 500_000;
+const GROWTH_FACTOR: usize = 8;
 
 /// Returns 503 if a retry may succeed, and otherwise `permanent`.
 pub(crate) fn status(error: Exhausted, permanent: StatusCode) -> StatusCode {
@@ -58,15 +59,15 @@ pub(crate) fn answer_bytes(answer: &QueryValue) -> usize {
     }
 }
 
-/// Calls `select` with a limit on samples for which memory is reserved. The size of a selection is
-/// unknown in advance, so the limit grows until the selection fits or `samples_max` is reached.
-/// The caller reserves the memory of the result.
+/// Calls `select` with a sample limit, after reserving memory for that many samples. The size of a
+/// selection is unknown in advance, so the limit grows until the selection fits or `samples_max` is
+/// reached. The caller reserves the memory of the result.
 pub(crate) fn select_in_budget(
     memory: &mut Reservation,
     samples_max: usize,
     select: impl Fn(usize) -> Result<Vec<Series>, String>,
 ) -> Result<Vec<Series>, String> {
-    let (before, mut wanted) = (memory.bytes(), FIRST_SAMPLES.min(samples_max));
+    let (before, mut wanted) = (memory.bytes(), INITIAL_SAMPLES.min(samples_max));
     loop {
         let granted = memory.grow_at_most(wanted.saturating_mul(SAMPLE_BYTES)) / SAMPLE_BYTES;
         let found = select(granted);
@@ -79,16 +80,16 @@ pub(crate) fn select_in_budget(
         if granted < wanted {
             return Err(memory.refuse(before + (granted + 1) * SAMPLE_BYTES).to_string());
         }
-        wanted = wanted.saturating_mul(GROWTH).min(samples_max);
+        wanted = wanted.saturating_mul(GROWTH_FACTOR).min(samples_max);
     }
 }
 
-/// The sorted items of a list of series or labels, within the memory budget.
+/// A sorted list of series or labels that stays within the memory budget.
 pub(crate) struct Listing<T> {
     items: BTreeSet<T>,
-    /// One item more is kept, to detect truncation.
+    /// Maximum number of items returned. One extra item is kept to detect truncation.
     limit: usize,
-    /// Returns an item's memory, including its place in the response.
+    /// Returns an item's size in bytes, including its encoding in the response.
     weigh: fn(&T) -> usize,
     bytes: usize,
     memory: Reservation,
@@ -160,7 +161,7 @@ mod tests {
     fn a_listing_keeps_only_the_first_items() {
         let mut listing = Listing::of_strings(2);
         listing.extend(["d", "b", "b", "e", "a", "c"].map(String::from));
-        let items: Vec<&String> = listing.items().expect("the call succeeds").collect();
+        let items: Vec<&String> = listing.items().unwrap().collect();
         assert_eq!(items, ["a", "b"]);
         assert!(listing.is_truncated());
         assert_eq!(listing.bytes, 3 * (LABEL_BYTES + 3));

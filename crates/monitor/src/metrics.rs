@@ -124,8 +124,8 @@ impl Monitor {
         let blocks = self.blocks();
         page.scalar("synod_monitor_blocks", blocks.map_or(0, |b| b.all().len()));
         page.scalar("synod_monitor_block_bytes", blocks.map_or(0, |b| b.bytes()));
-        let cut_short = blocks.map_or(0, |b| b.evicted());
-        page.scalar("synod_monitor_blocks_cut_short_total", cut_short);
+        let evicted = blocks.map_or(0, |b| b.evicted());
+        page.scalar("synod_monitor_blocks_cut_short_total", evicted);
         page.scalar("synod_monitor_blocks_write", u8::from(self.blocks_failure().is_none()));
         page.scalar("synod_monitor_log_writes", u8::from(self.log_failure().is_none()));
         self.write_target_metrics(page);

@@ -128,7 +128,7 @@ pub(crate) struct Shared {
     write_queues: RwLock<Vec<Arc<WriteQueue>>>,
     pub started: SystemTime,
     /// Whether the last configuration load succeeded, and the time of the last successful load.
-    pub loaded: Mutex<(bool, SystemTime)>,
+    pub reload_status: Mutex<(bool, SystemTime)>,
     /// Whether log replay has finished.
     pub ready: AtomicBool,
     /// Number of samples ingested.
@@ -184,7 +184,7 @@ impl Monitor {
             rules: RuleManager::default(),
             write_queues: RwLock::default(),
             started: SystemTime::now(),
-            loaded: Mutex::new((true, SystemTime::now())),
+            reload_status: Mutex::new((true, SystemTime::now())),
             ready: AtomicBool::new(false),
             ingested: AtomicU64::new(0),
             log_error: Mutex::default(),
@@ -224,10 +224,10 @@ impl Monitor {
 
     /// Reloads the configuration and rule files. If any file is invalid, nothing changes.
     pub fn reload(&self) -> Result<(), String> {
-        let done = self.reload_files();
-        let mut loaded = lock_ignoring_poison(&self.0.loaded);
-        *loaded = (done.is_ok(), if done.is_ok() { SystemTime::now() } else { loaded.1 });
-        done
+        let result = self.reload_files();
+        let mut loaded = lock_ignoring_poison(&self.0.reload_status);
+        *loaded = (result.is_ok(), if result.is_ok() { SystemTime::now() } else { loaded.1 });
+        result
     }
 
     fn reload_files(&self) -> Result<(), String> {
@@ -309,23 +309,23 @@ impl Monitor {
             return rejected;
         }
         let (mut accepted, mut rejected) = (Vec::with_capacity(samples.len()), Vec::new());
-        let mut late = Vec::new();
+        let mut out_of_order = Vec::new();
         let mut head = self.head_mut();
         for &(id, value) in samples {
-            match head.append(id, Sample { at: timestamp_ms, value }) {
+            match head.append(id, Sample { timestamp_ms, value }) {
                 Ok(AppendOutcome::InOrder) => accepted.push((id, value)),
-                Ok(AppendOutcome::OutOfOrder) => late.push((id, value)),
+                Ok(AppendOutcome::OutOfOrder) => out_of_order.push((id, value)),
                 Ok(AppendOutcome::Duplicate) => {}
                 Err(reason) => rejected.push((id, reason)),
             }
         }
-        self.0.ingested.fetch_add((accepted.len() + late.len()) as u64, Ordering::Relaxed);
+        self.0.ingested.fetch_add((accepted.len() + out_of_order.len()) as u64, Ordering::Relaxed);
         // Keep the head locked, so that each series' samples reach the log in order.
         let mut buffer = lock_ignoring_poison(&self.0.log_buffer);
         buffer.add(&head, timestamp_ms, &accepted);
-        buffer.add_late(&head, timestamp_ms, &late);
+        buffer.add_late(&head, timestamp_ms, &out_of_order);
         drop(buffer);
-        accepted.append(&mut late);
+        accepted.append(&mut out_of_order);
         for queue in self.write_queues().iter() {
             queue.push_floats(timestamp_ms, &accepted);
         }
@@ -380,9 +380,10 @@ impl Monitor {
 
     /// Stores an exemplar of a series and forwards it to remote-write receivers.
     pub fn add_exemplar(&self, series: &Labels, exemplar: Exemplar) -> Result<(), ExemplarError> {
-        let new = lock_ignoring_poison(&self.0.storage.exemplars).add(series, exemplar.clone())?;
+        let is_new =
+            lock_ignoring_poison(&self.0.storage.exemplars).add(series, exemplar.clone())?;
         let id = self.head().find(series);
-        if let Some(id) = id.filter(|_| new) {
+        if let Some(id) = id.filter(|_| is_new) {
             for queue in self.write_queues().iter() {
                 queue.push_exemplar(id, &exemplar);
             }
@@ -492,7 +493,7 @@ impl Shared {
 }
 
 impl Monitor {
-    /// Loads the configuration and the rules, as [`Monitor::start`] does first.
+    /// Validates the configuration and the rules by loading them, as [`Monitor::start`] does.
     pub fn check(settings: &Settings) -> Result<(), String> {
         rules::load(settings, &read_config(settings)?).map(drop)
     }

@@ -122,7 +122,7 @@ impl Rule {
             action,
             source: Vec::new(),
             separator: ";".into(),
-            pattern: Pattern::new("(.*)").expect("a valid pattern"),
+            pattern: Pattern::new("(.*)").expect("invalid default relabel pattern"),
             modulus: 0,
             target: String::new(),
             replacement: "$1".into(),
@@ -151,27 +151,28 @@ impl Rule {
         if self.action == Action::LabelMap && self.replacement.is_empty() {
             return Err("action labelmap needs a replacement that names labels".into());
         }
-        let other_case = matches!(self.action, Action::Lowercase | Action::Uppercase);
-        if other_case && self.replacement != default.replacement {
+        let changes_case = matches!(self.action, Action::Lowercase | Action::Uppercase);
+        if changes_case && self.replacement != default.replacement {
             return Err(format!("action {name} takes no replacement"));
         }
         if self.action == Action::HashMod && self.modulus == 0 {
             return Err("action hashmod needs a modulus above 0".into());
         }
-        let plain = self.pattern == default.pattern
+        let has_defaults = self.pattern == default.pattern
             && self.modulus == 0
             && self.replacement == default.replacement
             && self.separator == default.separator;
-        if matches!(self.action, Action::KeepEqual | Action::DropEqual) && !plain {
+        if matches!(self.action, Action::KeepEqual | Action::DropEqual) && !has_defaults {
             return Err(format!("action {name} takes source_labels and target_label only"));
         }
-        let nothing_else = sets_only_pattern(self, &default);
-        if matches!(self.action, Action::LabelDrop | Action::LabelKeep) && !nothing_else {
+        let only_pattern = sets_only_pattern(self, &default);
+        if matches!(self.action, Action::LabelDrop | Action::LabelKeep) && !only_pattern {
             return Err(format!("action {name} takes regex only"));
         }
-        let fixed = !self.target.contains('$');
-        let cased = matches!(self.action, Action::Lowercase | Action::Uppercase | Action::HashMod);
-        if cased && (!fixed || self.target.is_empty()) {
+        let is_literal_target = !self.target.contains('$');
+        let needs_literal_target =
+            matches!(self.action, Action::Lowercase | Action::Uppercase | Action::HashMod);
+        if needs_literal_target && (!is_literal_target || self.target.is_empty()) {
             return Err(format!("{:?} is not a valid label name", self.target));
         }
         Ok(())
@@ -185,12 +186,12 @@ impl Rule {
     /// Applies the rule. Returns `None` if the label set is dropped.
     fn apply(&self, labels: Labels) -> Option<Labels> {
         let source = self.source_of(&labels);
-        let kept = |keep: bool, labels| keep.then_some(labels);
+        let keep_if = |keep: bool, labels| keep.then_some(labels);
         match self.action {
-            Action::Keep => kept(self.pattern.is_match(&source), labels),
-            Action::Drop => kept(!self.pattern.is_match(&source), labels),
-            Action::KeepEqual => kept(labels.get(&self.target) == source, labels),
-            Action::DropEqual => kept(labels.get(&self.target) != source, labels),
+            Action::Keep => keep_if(self.pattern.is_match(&source), labels),
+            Action::Drop => keep_if(!self.pattern.is_match(&source), labels),
+            Action::KeepEqual => keep_if(labels.get(&self.target) == source, labels),
+            Action::DropEqual => keep_if(labels.get(&self.target) != source, labels),
             Action::Replace => Some(self.replace(labels, &source)),
             Action::Lowercase => Some(labels.with(&self.target, &source.to_lowercase())),
             Action::Uppercase => Some(labels.with(&self.target, &source.to_uppercase())),
@@ -245,7 +246,7 @@ pub(crate) fn is_label_name(name: &str) -> bool {
 /// to the same shard.
 fn hash(text: &str) -> u64 {
     let digest = md5::compute(text.as_bytes());
-    u64::from_be_bytes(digest[8..].try_into().expect("an MD5 digest has 16 bytes"))
+    u64::from_be_bytes(digest[8..].try_into().expect("MD5 digest is not 16 bytes long"))
 }
 
 /// Applies the rules in order. Returns `None` if any rule drops the label set.
@@ -257,12 +258,18 @@ pub fn relabel(labels: Labels, rules: &[Rule]) -> Option<Labels> {
 mod tests {
     use super::*;
 
-    fn rule(action: Action, source: &[&str], target: &str, pattern: &str, with: &str) -> Rule {
+    fn rule(
+        action: Action,
+        source: &[&str],
+        target: &str,
+        pattern: &str,
+        replacement: &str,
+    ) -> Rule {
         let mut rule = Rule::new(action);
         rule.source = source.iter().map(|s| (*s).to_owned()).collect();
         rule.target = target.into();
-        rule.pattern = Pattern::new(pattern).expect("a pattern");
-        rule.replacement = with.into();
+        rule.pattern = Pattern::new(pattern).unwrap();
+        rule.replacement = replacement.into();
         rule
     }
 
@@ -274,24 +281,32 @@ mod tests {
     #[test]
     fn each_relabel_action_is_applied() {
         let from = [("a", "foo"), ("b", "Bar"), ("c", "foo")];
-        let with = |more: &[(&'static str, &'static str)]| [&from[..], more].concat();
-        let is = |action, source: &[&str], target, pattern, replacement, to: Option<&[_]>| {
-            check(&[rule(action, source, target, pattern, replacement)], &from, to);
-        };
-        is(
+        let with_labels = |more: &[(&'static str, &'static str)]| [&from[..], more].concat();
+        let check_rule =
+            |action, source: &[&str], target, pattern, replacement, to: Option<&[_]>| {
+                check(&[rule(action, source, target, pattern, replacement)], &from, to);
+            };
+        check_rule(
             Action::Replace,
             &["a", "b"],
             "d",
             "f(.*);(.).*",
             "$2-${1}",
-            Some(&with(&[("d", "B-oo")])),
+            Some(&with_labels(&[("d", "B-oo")])),
         );
         // A mismatch changes nothing, an empty value removes the label, and the target may
         // reference a capture group.
-        is(Action::Replace, &["a"], "d", "x", "y", Some(&from));
-        is(Action::Replace, &["a"], "b", "foo", "", Some(&[("a", "foo"), ("c", "foo")]));
-        is(Action::Replace, &["a"], "${1}_x", "(f).*", "v", Some(&with(&[("f_x", "v")])));
-        is(
+        check_rule(Action::Replace, &["a"], "d", "x", "y", Some(&from));
+        check_rule(Action::Replace, &["a"], "b", "foo", "", Some(&[("a", "foo"), ("c", "foo")]));
+        check_rule(
+            Action::Replace,
+            &["a"],
+            "${1}_x",
+            "(f).*",
+            "v",
+            Some(&with_labels(&[("f_x", "v")])),
+        );
+        check_rule(
             Action::Lowercase,
             &["b"],
             "b",
@@ -299,7 +314,7 @@ mod tests {
             "$1",
             Some(&[("a", "foo"), ("b", "bar"), ("c", "foo")]),
         );
-        is(
+        check_rule(
             Action::Uppercase,
             &["a"],
             "a",
@@ -307,31 +322,31 @@ mod tests {
             "$1",
             Some(&[("a", "FOO"), ("b", "Bar"), ("c", "foo")]),
         );
-        is(Action::Keep, &["a"], "", "fo+", "$1", Some(&from));
-        is(Action::Keep, &["a"], "", "fo", "$1", None);
-        is(Action::Drop, &["a"], "", "fo+", "$1", None);
-        is(Action::Drop, &["none"], "", ".+", "$1", Some(&from));
-        is(Action::KeepEqual, &["a"], "c", "(.*)", "$1", Some(&from));
-        is(Action::KeepEqual, &["a"], "b", "(.*)", "$1", None);
-        is(Action::DropEqual, &["a"], "c", "(.*)", "$1", None);
-        is(
+        check_rule(Action::Keep, &["a"], "", "fo+", "$1", Some(&from));
+        check_rule(Action::Keep, &["a"], "", "fo", "$1", None);
+        check_rule(Action::Drop, &["a"], "", "fo+", "$1", None);
+        check_rule(Action::Drop, &["none"], "", ".+", "$1", Some(&from));
+        check_rule(Action::KeepEqual, &["a"], "c", "(.*)", "$1", Some(&from));
+        check_rule(Action::KeepEqual, &["a"], "b", "(.*)", "$1", None);
+        check_rule(Action::DropEqual, &["a"], "c", "(.*)", "$1", None);
+        check_rule(
             Action::LabelMap,
             &[],
             "",
             "(a|b)",
             "x_$1",
-            Some(&with(&[("x_a", "foo"), ("x_b", "Bar")])),
+            Some(&with_labels(&[("x_a", "foo"), ("x_b", "Bar")])),
         );
-        is(Action::LabelDrop, &[], "", "a|b", "$1", Some(&[("c", "foo")]));
-        is(Action::LabelKeep, &[], "", "a|b", "$1", Some(&[("a", "foo"), ("b", "Bar")]));
+        check_rule(Action::LabelDrop, &[], "", "a|b", "$1", Some(&[("c", "foo")]));
+        check_rule(Action::LabelKeep, &[], "", "a|b", "$1", Some(&[("a", "foo"), ("b", "Bar")]));
     }
 
     #[test]
     fn hashmod_matches_prometheus() {
         // The MD5 of "foo" is acbd18db4cc2f85cedef654fccc4a4d8.
-        let mut of = rule(Action::HashMod, &["a"], "shard", "(.*)", "$1");
-        of.modulus = 1 << 32;
-        check(&[of], &[("a", "foo")], Some(&[("a", "foo"), ("shard", "3435439320")]));
+        let mut hash_rule = rule(Action::HashMod, &["a"], "shard", "(.*)", "$1");
+        hash_rule.modulus = 1 << 32;
+        check(&[hash_rule], &[("a", "foo")], Some(&[("a", "foo"), ("shard", "3435439320")]));
     }
 
     #[test]

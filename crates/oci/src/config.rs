@@ -73,7 +73,8 @@ const SIGNAL_MAX: i32 = 64;
 impl ImageConfig {
     /// Parses an image configuration.
     pub fn parse(text: &[u8]) -> Result<ImageConfig, String> {
-        serde_json::from_slice(text).map_err(|e| format!("its configuration cannot be read: {e}"))
+        serde_json::from_slice(text)
+            .map_err(|e| format!("cannot read the image configuration: {e}"))
     }
 
     fn exec_config(&self) -> ExecConfig {
@@ -87,11 +88,11 @@ impl ImageConfig {
         entrypoint: Option<&[String]>,
         overrides: &[String],
     ) -> Result<Vec<String>, String> {
-        let start = self.exec_config();
+        let config = self.exec_config();
         let keeps_cmd = overrides.is_empty() && entrypoint.is_none_or(<[String]>::is_empty);
-        let rest = if keeps_cmd { start.cmd.unwrap_or_default() } else { overrides.to_vec() };
-        let mut argv = entrypoint.map(<[String]>::to_vec).or(start.entrypoint).unwrap_or_default();
-        // Docker's way to say that there is no entry point.
+        let rest = if keeps_cmd { config.cmd.unwrap_or_default() } else { overrides.to_vec() };
+        let mut argv = entrypoint.map(<[String]>::to_vec).or(config.entrypoint).unwrap_or_default();
+        // In Docker, a single empty string means no entry point.
         if argv == [""] {
             argv.clear();
         }
@@ -99,7 +100,7 @@ impl ImageConfig {
         if argv.first().is_some_and(|program| !program.is_empty()) {
             Ok(argv)
         } else {
-            Err("it has no entrypoint or command; use --command".into())
+            Err("the image has no entrypoint or command; use --command".into())
         }
     }
 
@@ -163,24 +164,24 @@ mod tests {
     use super::*;
 
     fn config(text: &str) -> ImageConfig {
-        ImageConfig::parse(format!("{{\"config\":{text}}}").as_bytes()).expect("a configuration")
+        ImageConfig::parse(format!("{{\"config\":{text}}}").as_bytes()).unwrap()
     }
 
     #[test]
     fn entrypoint_and_cmd_combine_as_in_docker_run() {
         let words = |words: &str| words.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        let both = config(r#"{"Entrypoint":["/run","-x"],"Cmd":["a"]}"#);
-        assert_eq!(both.command(None, &[]), Ok(words("/run -x a")));
-        assert_eq!(both.command(None, &words("b c")), Ok(words("/run -x b c")));
-        assert_eq!(both.command(Some(&words("sh")), &[]), Ok(words("sh")));
-        assert_eq!(both.command(Some(&[]), &[]), Ok(words("a")));
-        assert_eq!(both.command(Some(&words("")), &words("b")), Ok(words("b")));
-        let plain = config(r#"{"Entrypoint":null,"Cmd":["a","b"]}"#);
-        assert_eq!(plain.command(None, &[]), Ok(words("a b")));
-        assert_eq!(plain.command(None, &words("sh")), Ok(words("sh")));
-        let none = ImageConfig::parse(b"{}").expect("the input is valid");
-        assert!(none.command(None, &[]).is_err_and(|error| error.contains("--command")));
-        assert_eq!(none.command(None, &words("sh")), Ok(words("sh")));
+        let with_entrypoint = config(r#"{"Entrypoint":["/run","-x"],"Cmd":["a"]}"#);
+        assert_eq!(with_entrypoint.command(None, &[]), Ok(words("/run -x a")));
+        assert_eq!(with_entrypoint.command(None, &words("b c")), Ok(words("/run -x b c")));
+        assert_eq!(with_entrypoint.command(Some(&words("sh")), &[]), Ok(words("sh")));
+        assert_eq!(with_entrypoint.command(Some(&[]), &[]), Ok(words("a")));
+        assert_eq!(with_entrypoint.command(Some(&words("")), &words("b")), Ok(words("b")));
+        let cmd_only = config(r#"{"Entrypoint":null,"Cmd":["a","b"]}"#);
+        assert_eq!(cmd_only.command(None, &[]), Ok(words("a b")));
+        assert_eq!(cmd_only.command(None, &words("sh")), Ok(words("sh")));
+        let empty = ImageConfig::parse(b"{}").expect("the input is valid");
+        assert!(empty.command(None, &[]).is_err_and(|error| error.contains("--command")));
+        assert_eq!(empty.command(None, &words("sh")), Ok(words("sh")));
     }
 
     #[test]

@@ -95,7 +95,7 @@ impl Manifest {
             (None, Some(manifests)) if MEDIA_TYPES[2..].contains(&media_type) => {
                 Ok(Manifest::Index(manifests))
             }
-            _ => Err(format!("the manifest lacks fields that {media_type:?} requires")),
+            _ => Err(format!("the manifest is missing fields that {media_type:?} requires")),
         }
     }
 
@@ -111,10 +111,10 @@ impl Manifest {
     }
 }
 
-/// A manifest that is about another one, such as a signature.
+/// A manifest that refers to another manifest, such as a signature.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Referrer {
-    /// The manifest that it is about, which need not exist.
+    /// The digest of the manifest it refers to, which need not exist.
     pub subject: Digest,
     /// Its entry in the subject's list of referrers.
     pub descriptor: Value,
@@ -141,8 +141,12 @@ impl Referrer {
 impl Descriptor {
     /// Chooses an index's image for Linux on `arch`, or else one that names no platform.
     pub fn select<'a>(index: &'a [Descriptor], arch: &str) -> Option<&'a Descriptor> {
-        let fits = |image: &&Descriptor| image.platform.as_ref().is_some_and(|p| p.matches(arch));
-        index.iter().find(fits).or_else(|| index.iter().find(|image| image.platform.is_none()))
+        let matches_arch =
+            |image: &&Descriptor| image.platform.as_ref().is_some_and(|p| p.matches(arch));
+        index
+            .iter()
+            .find(matches_arch)
+            .or_else(|| index.iter().find(|image| image.platform.is_none()))
     }
 }
 
@@ -179,7 +183,7 @@ mod tests {
             descriptor(1),
             descriptor(2)
         );
-        let image = Manifest::parse(MEDIA_TYPES[1], text.as_bytes()).expect("an image");
+        let image = Manifest::parse(MEDIA_TYPES[1], text.as_bytes()).unwrap();
         assert_eq!(image.required_blobs().len(), 2);
         assert!(Manifest::parse(MEDIA_TYPES[3], text.as_bytes()).is_err());
         assert!(Manifest::parse("text/plain", text.as_bytes()).is_err());
@@ -188,7 +192,7 @@ mod tests {
         else {
             panic!("no list");
         };
-        let platform = manifests[0].platform.clone().expect("a platform");
+        let platform = manifests[0].platform.clone().unwrap();
         assert!(platform.matches("aarch64") && !platform.matches("x86_64"));
         for bad in [
             "{}",
@@ -204,8 +208,9 @@ mod tests {
     #[test]
     fn image_without_a_platform_is_the_fallback() {
         let digest = Digest::from_sha256(&[2; 32]);
-        let any = format!("{{\"digest\":\"{digest}\",\"size\":7,\"urls\":null}}");
-        let text = format!("{{\"schemaVersion\":2,\"manifests\":[{any},{}]}}", descriptor(1));
+        let no_platform = format!("{{\"digest\":\"{digest}\",\"size\":7,\"urls\":null}}");
+        let text =
+            format!("{{\"schemaVersion\":2,\"manifests\":[{no_platform},{}]}}", descriptor(1));
         let Ok(Manifest::Index(manifests)) = Manifest::parse(MEDIA_TYPES[3], text.as_bytes())
         else {
             panic!("no index");

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 /// Maximum number of mounts per container.
 pub const MOUNTS_MAX: usize = 64;
-/// Maximum size of one mount's content, as an archive, bytes.
+/// Maximum size in bytes of the archive with one mount's content.
 pub const CONTENT_BYTES_MAX: u64 = 256 << 20;
 /// The name of the only top-level entry in an archive of [`Content`].
 pub const CONTENT_ENTRY: &str = "content";
@@ -85,11 +85,11 @@ pub struct ContainerOptions {
 pub struct Ulimit {
     /// The limit in effect.
     pub soft: i64,
-    /// The most that a process may raise it to.
+    /// The maximum to which a process may raise the soft limit.
     pub hard: i64,
 }
 
-/// Something that appears at a path in the container.
+/// A file, directory or file system mounted at a path in the container.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Mount {
     /// The absolute path in the container.
@@ -113,7 +113,8 @@ pub enum MountSource {
     File {
         /// Its path in the cluster.
         name: String,
-        /// Its generation at the deployment, so that a new value makes a new version of the job.
+        /// Its generation at deployment time, so that changing the file creates a new version of
+        /// the job.
         generation: i64,
         /// Its owner and mode in the container.
         access: FileAccess,
@@ -137,7 +138,7 @@ pub enum VolumeSeed {
 /// A tar archive among the registry's blobs, whose only top-level entry is [`CONTENT_ENTRY`].
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Content {
-    /// The archive's digest, or `None` until it has been made.
+    /// The archive's digest, or `None` until the archive has been built.
     pub digest: Option<Digest>,
     /// The archive's size, bytes.
     pub size: u64,
@@ -149,9 +150,9 @@ pub struct Content {
 /// The owner and permission bits of a file.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FileAccess {
-    /// The user's number.
+    /// The owner's user ID.
     pub uid: u32,
-    /// The group's number.
+    /// The group ID.
     pub gid: u32,
     /// The permission bits.
     pub mode: u32,
@@ -168,7 +169,7 @@ impl Mount {
         }
     }
 
-    /// Like [`Mount::content`], for filling it in.
+    /// Mutable version of [`Mount::content`].
     pub fn content_mut(&mut self) -> Option<&mut Content> {
         match &mut self.source {
             MountSource::Content(content) | MountSource::Volume(VolumeSeed::Content(content)) => {
@@ -189,7 +190,7 @@ impl Mount {
             ));
         }
         if self.content().is_some_and(|content| content.size > CONTENT_BYTES_MAX) {
-            return Err(format!("mount {path}: it is larger than {} MiB", CONTENT_BYTES_MAX >> 20));
+            return Err(format!("mount {path}: the size exceeds {} MiB", CONTENT_BYTES_MAX >> 20));
         }
         let is_known = |option: &&String| match option.split_once('=') {
             Some((name, value)) => {
@@ -233,7 +234,7 @@ impl ContainerOptions {
     /// Validates the settings. Errors are user-facing messages.
     pub fn validate(&self) -> Result<(), String> {
         if self.mounts.len() > MOUNTS_MAX {
-            return Err(format!("a container has at most {MOUNTS_MAX} mounts"));
+            return Err(format!("a container can have at most {MOUNTS_MAX} mounts"));
         }
         for (index, mount) in self.mounts.iter().enumerate() {
             mount.validate()?;
@@ -250,7 +251,7 @@ impl ContainerOptions {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         let is_network = |name: &&String| name.starts_with("net.") && name.chars().all(is_plain);
         if let Some(name) = self.sysctls.keys().find(|name| !is_network(name)) {
-            return Err(format!("sysctl {name:?}: only those under `net.` can be set"));
+            return Err(format!("sysctl {name:?}: only sysctls under `net.` can be set"));
         }
         match self.ulimits.keys().find(|name| !ULIMITS.contains(&name.as_str())) {
             Some(name) => Err(format!("unknown ulimit {name:?}")),
@@ -265,7 +266,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn options_that_reach_beyond_the_container_are_refused() {
+    fn options_that_break_container_isolation_are_rejected() {
         let tmpfs = |path: &str, option: &str| json!({ "mounts": [{ "path": path, "source": { "tmpfs": [option] } }] });
         let validate = |options: serde_json::Value| {
             serde_json::from_value::<ContainerOptions>(options).expect("known fields").validate()

@@ -73,13 +73,13 @@ impl fmt::Display for Digest {
 
 /// Validates a repository name.
 pub fn validate_name(name: &str) -> Result<(), String> {
-    let part = |part: &str| {
-        let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-        part.starts_with(inner)
-            && part.ends_with(inner)
-            && part.chars().all(|c| inner(c) || "._-".contains(c))
+    let is_valid_part = |part: &str| {
+        let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+        part.starts_with(is_alphanumeric)
+            && part.ends_with(is_alphanumeric)
+            && part.chars().all(|c| is_alphanumeric(c) || "._-".contains(c))
     };
-    if name.len() <= NAME_MAX && name.split('/').all(part) {
+    if name.len() <= NAME_MAX && name.split('/').all(is_valid_part) {
         return Ok(());
     }
     Err(format!(
@@ -90,9 +90,9 @@ pub fn validate_name(name: &str) -> Result<(), String> {
 
 /// Validates a tag.
 pub fn validate_tag(tag: &str) -> Result<(), String> {
-    let inner = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    let is_valid = tag.chars().all(|c| inner(c) || ".-".contains(c));
-    match tag.starts_with(inner) && is_valid && tag.len() <= TAG_MAX {
+    let is_word_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let is_valid = tag.chars().all(|c| is_word_char(c) || ".-".contains(c));
+    match tag.starts_with(is_word_char) && is_valid && tag.len() <= TAG_MAX {
         true => Ok(()),
         false => Err(format!(
             "invalid tag {tag:?}: use letters, digits, dots, hyphens and underscores, and at most \
@@ -104,7 +104,7 @@ pub fn validate_tag(tag: &str) -> Result<(), String> {
 /// An image reference: `shop`, `shop:1.8`, `127.0.0.1:9000/shop:1.8`, `shop@sha256:…`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ImageReference {
-    /// The registry's `HOST` or `HOST::PORT`, if given.
+    /// The registry's `HOST` or `HOST:PORT`, if given.
     pub registry: Option<String>,
     /// The repository name.
     pub name: String,
@@ -124,8 +124,9 @@ impl FromStr for ImageReference {
         };
         // As in Docker, a first component that looks like a host is the registry.
         let is_host = |first: &str| {
-            let begins = first.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '[');
-            begins && (first.contains(['.', ':']) || first == "localhost")
+            let has_valid_start =
+                first.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '[');
+            has_valid_start && (first.contains(['.', ':']) || first == "localhost")
         };
         let (registry, rest) = match rest.split_once('/') {
             Some((first, rest)) if is_host(first) => (Some(first.to_owned()), rest),
@@ -150,19 +151,27 @@ mod tests {
 
     #[test]
     fn parses_docker_image_references() {
-        let of = |text: &str| {
-            let named: ImageReference = text.parse().expect(text);
-            (named.registry.unwrap_or_default(), named.name, named.tag, named.digest.is_some())
+        let parse_parts = |text: &str| {
+            let reference: ImageReference = text.parse().expect(text);
+            (
+                reference.registry.unwrap_or_default(),
+                reference.name,
+                reference.tag,
+                reference.digest.is_some(),
+            )
         };
-        let plain =
+        let tagged =
             |host: &str, name: &str, tag: &str| (host.into(), name.into(), tag.into(), false);
-        assert_eq!(of("shop"), plain("", "shop", "latest"));
-        assert_eq!(of("team/shop:1.8"), plain("", "team/shop", "1.8"));
-        assert_eq!(of("127.0.0.1:9000/shop:1.8"), plain("127.0.0.1:9000", "shop", "1.8"));
-        assert_eq!(of("localhost/a/b"), plain("localhost", "a/b", "latest"));
-        assert_eq!(of("docker.io/library/nginx"), plain("docker.io", "library/nginx", "latest"));
+        assert_eq!(parse_parts("shop"), tagged("", "shop", "latest"));
+        assert_eq!(parse_parts("team/shop:1.8"), tagged("", "team/shop", "1.8"));
+        assert_eq!(parse_parts("127.0.0.1:9000/shop:1.8"), tagged("127.0.0.1:9000", "shop", "1.8"));
+        assert_eq!(parse_parts("localhost/a/b"), tagged("localhost", "a/b", "latest"));
+        assert_eq!(
+            parse_parts("docker.io/library/nginx"),
+            tagged("docker.io", "library/nginx", "latest")
+        );
         let digest = Digest::from_sha256(&[7; 32]);
-        let exact: ImageReference = format!("shop@{digest}").parse().expect("a name");
+        let exact: ImageReference = format!("shop@{digest}").parse().unwrap();
         assert_eq!(exact.digest, Some(digest));
         for bad in ["", "Shop", "a//b", "../x", "shop:", "shop@sha256:1", "a:b:c", "-a"] {
             assert!(bad.parse::<ImageReference>().is_err(), "{bad}");

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 const EPERM: u32 = 1;
 const ENOSYS: u32 = 38;
 
-/// Calls that fail with `EPERM`, by subject.
+/// Calls that fail with `EPERM`, grouped by category.
 const DENIED: [&str; 7] = [
     // The kernel and the machine.
     "acct create_module delete_module finit_module init_module ioperm iopl kexec_file_load \
@@ -45,12 +45,13 @@ pub(crate) fn profile() -> Value {
     };
     let mut rules = vec![
         deny(DENIED.iter().flat_map(|names| names.split_whitespace()).collect(), EPERM),
-        // A filter cannot read its flags. On ENOSYS, the C library falls back to `clone`.
+        // A filter cannot inspect the flags of `clone3`. On ENOSYS, the C library falls back to
+        // `clone`.
         deny(vec!["clone3"], ENOSYS),
         deny_if("socket", u64::from(u32::MAX), AF_VSOCK),
     ];
     rules.extend(NAMESPACE_FLAGS.map(|flag| deny_if("clone", flag, flag)));
-    // Calls by an architecture that is not listed kill the program.
+    // A call made with an unlisted architecture kills the program.
     let architectures: &[&str] = if cfg!(target_arch = "aarch64") {
         &["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"]
     } else {

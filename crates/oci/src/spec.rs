@@ -80,7 +80,8 @@ pub struct RuntimeSpec {
     /// The cgroup path, relative to the runtime's cgroup. With `None`, the container stays in the
     /// runtime's cgroup, where nothing limits its access to devices.
     pub cgroup: Option<String>,
-    /// Mounts besides the standard ones. Of two with the same path, the later one is seen.
+    /// Mounts besides the standard ones. If two have the same path, the later one shadows the
+    /// earlier.
     pub mounts: Vec<RuntimeMount>,
     /// Privileges and limits. Its `mounts`, `entrypoint`, `working_dir` and `group_add` are not read,
     /// since the other fields already reflect them.
@@ -136,7 +137,7 @@ impl RuntimeSpec {
         let size = format!("size={}", self.options.shm_size.unwrap_or(SHM_BYTES));
         let shm = RuntimeMount::tmpfs("/dev/shm", &["mode=1777".into(), size]);
         let mut task_mounts: Vec<&RuntimeMount> = [&shm].into_iter().chain(&self.mounts).collect();
-        // A mount inside another one comes after it.
+        // Order parent mounts before the mounts nested in them.
         task_mounts.sort_by_key(|mount| mount.path.trim_end_matches('/').matches('/').count());
         MOUNTS
             .iter()
@@ -150,10 +151,10 @@ impl RuntimeSpec {
         let env = self.env.iter().map(|(name, value)| format!("{name}={value}"));
         let User { uid, gid, groups, .. } = &self.user;
         let capabilities = self.capabilities();
-        let amount = |limit: i64| u64::try_from(limit).unwrap_or(u64::MAX);
+        let rlimit_value = |limit: i64| u64::try_from(limit).unwrap_or(u64::MAX);
         let rlimits = self.options.ulimits.iter().map(|(name, limit)| {
             let kind = format!("RLIMIT_{}", name.to_ascii_uppercase());
-            json!({ "type": kind, "soft": amount(limit.soft), "hard": amount(limit.hard) })
+            json!({ "type": kind, "soft": rlimit_value(limit.soft), "hard": rlimit_value(limit.hard) })
         });
         let mut document = json!({
             "ociVersion": "1.0.2",
@@ -239,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_follows_the_one_that_contains_it() {
+    fn nested_mounts_come_after_their_parents() {
         let mounts = vec![
             RuntimeMount::bind("/volumes/modules".into(), "/app/lib/modules", false),
             RuntimeMount::bind("/bundle/0".into(), "/app", true),

@@ -14,8 +14,12 @@ pub enum UnknownAccount {
 impl fmt::Display for UnknownAccount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            UnknownAccount::User(name) => write!(f, "it has no user {name:?} in its /etc/passwd"),
-            UnknownAccount::Group(name) => write!(f, "it has no group {name:?} in its /etc/group"),
+            UnknownAccount::User(name) => {
+                write!(f, "user {name:?} not found in the image's /etc/passwd")
+            }
+            UnknownAccount::Group(name) => {
+                write!(f, "group {name:?} not found in the image's /etc/group")
+            }
         }
     }
 }
@@ -43,37 +47,37 @@ fn split_records(text: &str) -> impl Iterator<Item = Vec<&str>> {
 impl User {
     /// Resolves `NAME` or `UID`, optionally with `GROUP`. `passwd` and `group` are the contents of
     /// the image's files, or empty.
-    pub fn resolve(wanted: &str, passwd: &str, group: &str) -> Result<User, UnknownAccount> {
-        let (user, own_group) = wanted.split_once(':').unwrap_or((wanted, ""));
+    pub fn resolve(spec: &str, passwd: &str, group: &str) -> Result<User, UnknownAccount> {
+        let (user, own_group) = spec.split_once(':').unwrap_or((spec, ""));
         let user = if user.is_empty() { "0" } else { user };
         let number = user.parse::<u32>().ok();
         let entry = split_records(passwd).find(|fields| match number {
             Some(number) => fields.get(2).and_then(|uid| uid.parse().ok()) == Some(number),
             None => fields[0] == user,
         });
-        let field = |at: usize| entry.as_ref().and_then(|fields| fields.get(at).copied());
+        let field = |index: usize| entry.as_ref().and_then(|fields| fields.get(index).copied());
         let uid = number.or_else(|| field(2)?.parse().ok());
         let uid = uid.ok_or_else(|| UnknownAccount::User(user.into()))?;
         let name = field(0).unwrap_or_default();
         let gid = match own_group {
             "" => field(3).and_then(|gid| gid.parse().ok()).unwrap_or(0),
-            wanted => {
-                let found = split_records(group).find(|fields| fields[0] == wanted);
+            spec => {
+                let found = split_records(group).find(|fields| fields[0] == spec);
                 let found = found.and_then(|fields| fields.get(2)?.parse().ok());
                 found
-                    .or_else(|| wanted.parse().ok())
-                    .ok_or_else(|| UnknownAccount::Group(wanted.into()))?
+                    .or_else(|| spec.parse().ok())
+                    .ok_or_else(|| UnknownAccount::Group(spec.into()))?
             }
         };
         let is_member = |fields: &Vec<&str>| {
             let members = fields.get(3).copied().unwrap_or_default();
             !name.is_empty() && members.split(',').any(|member| member == name)
         };
-        let of = |fields: Vec<&str>| fields.get(2)?.parse().ok();
+        let parse_gid = |fields: Vec<&str>| fields.get(2)?.parse().ok();
         // An explicit group disables supplementary groups.
         let groups =
             split_records(group).filter(|fields| own_group.is_empty() && is_member(fields));
-        let groups = groups.filter_map(of).filter(|other| *other != gid).collect();
+        let groups = groups.filter_map(parse_gid).filter(|other| *other != gid).collect();
         let home = field(5).filter(|home| !home.is_empty()).unwrap_or("/").to_owned();
         Ok(User { uid, gid, groups, home })
     }
@@ -96,8 +100,8 @@ mod tests {
         assert_eq!(find("33"), Ok((33, 34, vec![40], "/srv".into())));
         assert_eq!(find("web:logs"), Ok((33, 40, vec![], "/srv".into())));
         assert_eq!(find("1000:1000"), Ok((1_000, 1_000, vec![], "/".into())));
-        assert!(find("ann").is_err_and(|error| error.contains("no user \"ann\"")));
-        assert!(find("web:x").is_err_and(|error| error.contains("no group \"x\"")));
+        assert!(find("ann").is_err_and(|error| error.contains("user \"ann\" not found")));
+        assert!(find("web:x").is_err_and(|error| error.contains("group \"x\" not found")));
         assert_eq!(User::resolve("7", "", "").map(|user| (user.uid, user.gid)), Ok((7, 0)));
     }
 }

@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
-/// Searches may take one part in this many of the elapsed time.
+/// Searches may use at most `1 / BUDGET_DIVISOR` of the elapsed time.
 const BUDGET_DIVISOR: u64 = 50;
 /// How much unused time counts towards the budget, in microseconds.
 const BUDGET_WINDOW_US: u64 = 10_000_000;
@@ -45,9 +45,10 @@ pub struct CallerSlot {
 }
 
 impl CallerSlot {
-    /// Makes the connection a subject of searches, if its client is on this machine.
+    /// Enables caller lookup for the connection, if its client is on this machine.
     pub fn set_addresses(&self, client: SocketAddr, server: SocketAddr) {
-        let canonical = |at: SocketAddr| SocketAddr::new(at.ip().to_canonical(), at.port());
+        let canonical =
+            |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
         let (client, server) = (canonical(client), canonical(server));
         if client.ip().is_loopback() || client.ip() == server.ip() {
             let accepted = Instant::now();
@@ -59,28 +60,32 @@ impl CallerSlot {
 /// Finds the callers of a server's connections.
 pub struct Callers {
     started: Instant,
-    /// When the budget has paid for all searches so far. See [`Callers::now_us`].
-    paid_until_us: AtomicU64,
+    /// The time at which the budget allows the next search, on the clock of [`Callers::now_us`].
+    next_search_us: AtomicU64,
     tasks: Arc<Mutex<TaskProcesses>>,
 }
 
 impl Default for Callers {
     fn default() -> Callers {
-        Callers { started: Instant::now(), paid_until_us: AtomicU64::new(0), tasks: Arc::default() }
+        Callers {
+            started: Instant::now(),
+            next_search_us: AtomicU64::new(0),
+            tasks: Arc::default(),
+        }
     }
 }
 
 impl Callers {
-    /// A clock that starts with a full budget.
+    /// Returns the time in microseconds, offset so that the budget is initially full.
     fn now_us(&self) -> u64 {
         BUDGET_WINDOW_US + self.started.elapsed().as_micros() as u64
     }
 
-    /// Returns the calling job, or an empty string. If the search has to wait, a later request on
-    /// the same connection repeats it.
+    /// Returns the calling job, or an empty string. If the search cannot run yet, a later request
+    /// on the same connection retries it.
     pub async fn identify<'a>(&self, slot: &'a CallerSlot) -> &'a str {
         if let (None, Some(connection)) = (slot.job.get(), slot.connection.get())
-            && self.paid_until_us.load(Relaxed) <= self.now_us()
+            && self.next_search_us.load(Relaxed) <= self.now_us()
             // Boxed so that other requests do not pay for this future.
             && let Some(job) = Box::pin(self.search(*connection)).await
         {
@@ -93,8 +98,8 @@ impl Callers {
         let mut tasks = self.tasks.clone().try_lock_owned().ok()?;
         let started = self.now_us();
         let found = tokio::task::spawn_blocking(move || tasks.owner_of(connection)).await;
-        let from = self.paid_until_us.load(Relaxed).max(started - BUDGET_WINDOW_US);
-        self.paid_until_us.store(from + (self.now_us() - started) * BUDGET_DIVISOR, Relaxed);
+        let from = self.next_search_us.load(Relaxed).max(started - BUDGET_WINDOW_US);
+        self.next_search_us.store(from + (self.now_us() - started) * BUDGET_DIVISOR, Relaxed);
         found.ok()?
     }
 }
@@ -103,36 +108,37 @@ impl Callers {
 #[derive(Default)]
 struct TaskProcesses {
     /// Process IDs with their jobs. Recent callers come first.
-    all: Vec<(u32, String)>,
-    scanned: Option<Instant>,
+    processes: Vec<(u32, String)>,
+    scanned_at: Option<Instant>,
 }
 
 impl TaskProcesses {
-    /// Returns the job, an empty string for a stranger, or `None` if it is too early to tell.
+    /// Returns the job, an empty string if no task holds the connection, or `None` if it is too
+    /// early to tell.
     fn owner_of(&mut self, connection: LocalConnection) -> Option<String> {
         let Some(inode) = client_inode(connection) else { return Some(String::new()) };
         let link = format!("socket:[{inode}]");
         if let Some(job) = self.holder_of(&link) {
             return Some(job);
         }
-        match self.scanned {
-            Some(at) if at > connection.accepted => Some(String::new()),
-            Some(at) if at.elapsed() < SCAN_INTERVAL => None,
+        match self.scanned_at {
+            Some(time) if time > connection.accepted => Some(String::new()),
+            Some(time) if time.elapsed() < SCAN_INTERVAL => None,
             _ => {
-                *self = TaskProcesses { scanned: Some(Instant::now()), all: scan() };
+                *self = TaskProcesses { scanned_at: Some(Instant::now()), processes: scan() };
                 Some(self.holder_of(&link).unwrap_or_default())
             }
         }
     }
 
     fn holder_of(&mut self, link: &str) -> Option<String> {
-        let holds = |(pid, _): &(u32, String)| {
+        let has_link = |(pid, _): &(u32, String)| {
             let mut files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
             files.any(|file| fs::read_link(file.path()).is_ok_and(|to| to.as_os_str() == link))
         };
-        let index = self.all.iter().position(holds)?;
-        self.all[..=index].rotate_right(1);
-        Some(self.all[0].1.clone())
+        let index = self.processes.iter().position(has_link)?;
+        self.processes[..=index].rotate_right(1);
+        Some(self.processes[0].1.clone())
     }
 }
 
@@ -170,8 +176,8 @@ fn name_and_parent(stat: &str) -> Option<(&str, u32)> {
 fn job_of_shim(pid: u32) -> Option<String> {
     let dir = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
     let mut parts = dir.file_name()?.to_str()?.rsplitn(3, '.');
-    let is_run = parts.by_ref().take(2).all(|number| number.parse::<u64>().is_ok());
-    parts.next().filter(|_| is_run).map(str::to_owned)
+    let is_task_dir = parts.by_ref().take(2).all(|number| number.parse::<u64>().is_ok());
+    parts.next().filter(|_| is_task_dir).map(str::to_owned)
 }
 
 /// Asks the kernel for the inode of the client's end of a connection.
@@ -215,15 +221,15 @@ mod tests {
 
     #[test]
     fn connection_is_traced_to_the_process_that_holds_it() {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let server = listener.local_addr().expect("an address");
-        let stream = TcpStream::connect(server).expect("a connection");
-        let client = stream.local_addr().expect("an address");
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = listener.local_addr().unwrap();
+        let stream = TcpStream::connect(server).unwrap();
+        let client = stream.local_addr().unwrap();
         let connection = LocalConnection { client, server, accepted: Instant::now() };
         let callers = vec![(u32::MAX, "gone".into()), (std::process::id(), "web".into())];
-        let mut tasks = TaskProcesses { all: callers, scanned: None };
+        let mut tasks = TaskProcesses { processes: callers, scanned_at: None };
         assert_eq!(tasks.owner_of(connection).as_deref(), Some("web"));
-        assert_eq!(tasks.all[0].1, "web");
+        assert_eq!(tasks.processes[0].1, "web");
         assert_eq!(TaskProcesses::default().owner_of(connection).as_deref(), Some(""));
         assert_eq!(name_and_parent("9 (a) b) S 7 9"), Some(("a) b", 7)));
     }

@@ -56,12 +56,12 @@ mod tests {
     fn closing_the_pipe_kills_the_whole_group() {
         let mut shell = Command::new("sh");
         shell.args(["-c", "(sleep 30; echo survived) & echo 1; wait"]);
-        let mut shell = shell.process_group(0).stdout(Stdio::piped()).spawn().expect("a shell");
-        let guard = GroupGuard::new(Pid::from_child(&shell)).expect("a guard");
+        let mut shell = shell.process_group(0).stdout(Stdio::piped()).spawn().unwrap();
+        let guard = GroupGuard::new(Pid::from_child(&shell)).unwrap();
         let mut output = shell.stdout.take().expect("the output is piped");
-        output.read_exact(&mut [0; 2]).expect("a line");
+        output.read_exact(&mut [0; 2]).unwrap();
         drop(guard);
-        assert_eq!(shell.wait().expect("the process exits").signal(), Some(libc::SIGKILL));
+        assert_eq!(shell.wait().unwrap().signal(), Some(libc::SIGKILL));
         let mut rest = String::new();
         output.read_to_string(&mut rest).expect("the end of the output");
         assert_eq!(rest, "");

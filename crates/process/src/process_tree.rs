@@ -191,9 +191,9 @@ pub(crate) fn kill_remaining(group: Pid, others: &[Process]) {
     if kill_process_group(group, Signal::STOP).is_err() && others.is_empty() {
         return;
     }
-    let raw = group.as_raw_pid();
+    let group_id = group.as_raw_pid();
     kill_matching(|ancestry| {
-        ancestry.iter().any(|p| p.group == raw || others.iter().any(|other| other.is_same(p)))
+        ancestry.iter().any(|p| p.group == group_id || others.iter().any(|other| other.is_same(p)))
     });
     signal_group(group, Signal::KILL);
 }
@@ -222,9 +222,10 @@ pub(crate) fn kill_own(others: &[Process], any_group: bool) {
     kill_matching(|ancestry| is_own(ancestry, others, any_group));
 }
 
-/// Kills the descendants of `spared`, and with `adopted` those of this process too, but not `spared`.
-pub(crate) fn kill_descendants(spared: Pid, adopted: bool) {
-    let is_root = |p: &Process| p.pid == spared || adopted && p.pid == getpid();
+/// Kills the descendants of `spared`, but not `spared` itself. With `include_adopted`, also kills
+/// the other descendants of this process.
+pub(crate) fn kill_descendants(spared: Pid, include_adopted: bool) {
+    let is_root = |p: &Process| p.pid == spared || include_adopted && p.pid == getpid();
     kill_matching(|ancestry| {
         ancestry[0].pid != spared && ancestry[1..].iter().copied().any(is_root)
     });
@@ -232,8 +233,8 @@ pub(crate) fn kill_descendants(spared: Pid, adopted: bool) {
 
 /// Kills all matching processes. Stops them and rescans until a scan finds nothing new.
 ///
-/// A child forked between a scan and its parent's death would be untraceable. So nothing is killed
-/// while anything can fork, however long that takes on a starved machine.
+/// A child forked between a scan and its parent's death would be untraceable. So no process is
+/// killed while any of them can still fork, however long that takes on an overloaded machine.
 fn kill_matching(is_target: impl Fn(&[&Process]) -> bool) {
     let mut seen: BTreeSet<(i32, u64)> = BTreeSet::new();
     let mut killed: BTreeSet<(i32, u64)> = BTreeSet::new();
@@ -243,8 +244,9 @@ fn kill_matching(is_target: impl Fn(&[&Process]) -> bool) {
     loop {
         let mut found = find_by_ancestry(|ancestry| {
             // A process that was found stays a target, with its descendants, if its parent exits.
-            let is_orphan =
-                |at: usize| seen.contains(&ancestry[at].id()) && !is_target(&ancestry[at..]);
+            let is_orphan = |index: usize| {
+                seen.contains(&ancestry[index].id()) && !is_target(&ancestry[index..])
+            };
             is_target(ancestry)
                 || ancestry.iter().any(|p| groups.contains(&p.group))
                 || (0..ancestry.len()).any(is_orphan)
@@ -281,7 +283,7 @@ fn lock_started() -> MutexGuard<'static, Vec<Pid>> {
     STARTED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub(crate) fn started() -> Vec<Pid> {
+pub(crate) fn started_pids() -> Vec<Pid> {
     lock_started().clone()
 }
 
@@ -306,8 +308,8 @@ pub fn reap_exited_orphans() {
     let started = lock_started();
     let parent = getpid().as_raw_pid();
     for process in Process::list() {
-        let has_ended = process.parent == parent && process.state == 'Z';
-        if has_ended && !started.contains(&process.pid) {
+        let is_zombie_child = process.parent == parent && process.state == 'Z';
+        if is_zombie_child && !started.contains(&process.pid) {
             let _ = waitpid(Some(process.pid), WaitOptions::NOHANG);
         }
     }
@@ -342,29 +344,29 @@ mod tests {
 
     /// Runs a shell script and kills its process tree after the first line of output. Returns how
     /// long stdout stayed open afterwards, which is as long as any descendant survived.
-    fn open_after_end(script: &str) -> Duration {
-        open_after(script, kill_tree)
+    fn stdout_open_after_tree_kill(script: &str) -> Duration {
+        stdout_open_after(script, kill_tree)
     }
 
-    fn open_after(script: &str, kill: impl Fn(Pid)) -> Duration {
+    fn stdout_open_after(script: &str, kill: impl Fn(Pid)) -> Duration {
         let mut shell = std::process::Command::new("sh");
         let shell = shell.args(["-c", script]).stdout(Stdio::piped()).spawn();
-        let mut shell = shell.expect("startup succeeds");
+        let mut shell = shell.unwrap();
         let mut out = shell.stdout.take().expect("the output is piped");
-        out.read_exact(&mut [0; 2]).expect("a line");
-        let pid = Pid::from_raw(shell.id() as i32).expect("a process");
+        out.read_exact(&mut [0; 2]).unwrap();
+        let pid = Pid::from_raw(shell.id() as i32).unwrap();
         assert!(!descendants(pid).is_empty());
         kill(pid);
         let started = Instant::now();
-        shell.wait().expect("the process exits");
-        out.read_to_end(&mut Vec::new()).expect("read succeeds");
+        shell.wait().unwrap();
+        out.read_to_end(&mut Vec::new()).unwrap();
         started.elapsed()
     }
 
     #[test]
     fn descendants_are_found_and_killed() {
         // The child has its own process group and session.
-        let open = open_after_end("setsid sleep 60 & echo 1; wait");
+        let open = stdout_open_after_tree_kill("setsid sleep 60 & echo 1; wait");
         assert!(open < Duration::from_secs(30), "{open:?}");
     }
 
@@ -373,13 +375,14 @@ mod tests {
     fn children_forked_during_the_kill_do_not_survive() {
         let fork_loop = "while :; do setsid sleep 60 & sleep 0.001; done";
         for _ in 0..10 {
-            let open = open_after_end(&format!("setsid sh -c '{fork_loop}' & echo 1; wait"));
+            let open =
+                stdout_open_after_tree_kill(&format!("setsid sh -c '{fork_loop}' & echo 1; wait"));
             assert!(open < Duration::from_secs(30), "{open:?}");
         }
     }
 
     #[test]
-    fn starved_killer_misses_no_process() {
+    fn kill_misses_no_process_when_starved_of_cpu() {
         // The command keeps forking between each scan and the signals that follow it.
         let starved = |shell: Pid| {
             kill_matching(|ancestry| {
@@ -390,7 +393,8 @@ mod tests {
             });
         };
         let fork_loop = "for i in $(seq 500); do setsid sleep 60 & sleep 0.02; done; wait";
-        let open = open_after(&format!("setsid sh -c '{fork_loop}' & echo 1; wait"), starved);
+        let open =
+            stdout_open_after(&format!("setsid sh -c '{fork_loop}' & echo 1; wait"), starved);
         assert!(open < Duration::from_secs(30), "{open:?}");
     }
 }

@@ -58,7 +58,7 @@ struct State {
     status: Option<ExitStatus>,
     /// The signal that requested termination.
     stop_signal: Option<Signal>,
-    /// Descendants that were in other groups at that time.
+    /// Descendants that were in other groups when termination was requested.
     other_groups: Vec<Process>,
     /// The end of the grace period.
     kill_at: Option<Instant>,
@@ -121,13 +121,14 @@ impl Program {
         state.other_groups.append(&mut new);
     }
 
-    /// Like `request_stop`, but only once, since many programs treat a second signal as a forced exit. After
-    /// [`GRACE_PERIOD`], the next call to [`Program::exited`] kills the program.
+    /// Like `request_stop`, but signals only once, since many programs treat a second signal as a
+    /// forced exit. After [`GRACE_PERIOD`], the next call to [`Program::wait_for_exit`] kills the
+    /// program.
     pub fn terminate(&self, signal: Signal) {
         self.terminate_within(signal, GRACE_PERIOD);
     }
 
-    /// Like [`Program::terminate`], with another grace period.
+    /// Like [`Program::terminate`], with a custom grace period.
     pub fn terminate_within(&self, signal: Signal, grace: Duration) {
         if self.state().kill_at.is_none() {
             self.state().kill_at = Some(Instant::now() + grace);
@@ -162,7 +163,7 @@ impl Program {
 
     /// Returns this process's descendants that do not belong to the program.
     fn unrelated_processes(&self) -> Vec<Process> {
-        let started = process_tree::started().into_iter().filter(|pid| *pid != self.pid);
+        let started = process_tree::started_pids().into_iter().filter(|pid| *pid != self.pid);
         started.filter_map(Process::from_pid).chain(self.inherited.iter().copied()).collect()
     }
 
@@ -186,16 +187,16 @@ impl Program {
     }
 
     /// Waits asynchronously until the main process exits.
-    pub async fn exited(&self) -> io::Result<ExitStatus> {
-        let mut children = signal(SignalKind::child())?;
+    pub async fn wait_for_exit(&self) -> io::Result<ExitStatus> {
+        let mut sigchld = signal(SignalKind::child())?;
         let mut kill_at = self.state().kill_at;
         loop {
             if let Some(status) = self.reap()? {
                 return Ok(status);
             }
             match kill_at {
-                None => drop(children.recv().await),
-                Some(at) if timeout_at(at, children.recv()).await.is_ok() => {}
+                None => drop(sigchld.recv().await),
+                Some(deadline) if timeout_at(deadline, sigchld.recv()).await.is_ok() => {}
                 Some(_) => {
                     self.kill();
                     kill_at = None;

@@ -40,7 +40,7 @@ impl Labels {
     /// Returns a label's value, or an empty string if it is absent.
     pub fn get(&self, name: &str) -> &str {
         match self.0.binary_search_by(|(n, _)| (**n).cmp(name)) {
-            Ok(at) => &self.0[at].1,
+            Ok(index) => &self.0[index].1,
             Err(_) => "",
         }
     }
@@ -75,12 +75,12 @@ impl Labels {
         if self.get(NAME).is_empty() { self.clone() } else { self.filtered(|n| n != NAME) }
     }
 
-    /// Returns a copy with this label set, or removed if the value is empty.
+    /// Returns a copy with label `name` set to `value`, or removed if `value` is empty.
     pub fn with(&self, name: &str, value: &str) -> Labels {
         let mut pairs: Vec<_> = self.0.iter().filter(|(n, _)| &**n != name).cloned().collect();
         if !value.is_empty() {
-            let at = pairs.partition_point(|(n, _)| &**n < name);
-            pairs.insert(at, (name.into(), value.into()));
+            let index = pairs.partition_point(|(n, _)| &**n < name);
+            pairs.insert(index, (name.into(), value.into()));
         }
         Labels(pairs.into())
     }
@@ -277,7 +277,7 @@ mod tests {
             let matcher = Matcher::new("l", "=~", pattern);
             assert_eq!(search.is_ok(), matcher.is_ok(), "{pattern}");
             let (Ok(search), Ok(matcher)) = (search, matcher) else { continue };
-            let not = Matcher::new("l", "!~", pattern).expect("a matcher");
+            let not = Matcher::new("l", "!~", pattern).unwrap();
             for value in values {
                 assert_eq!(matcher.is_match(value), search.is_match(value), "{pattern} {value:?}");
                 assert_eq!(not.is_match(value), !search.is_match(value), "{pattern} {value:?}");
@@ -287,10 +287,15 @@ mod tests {
                 assert!(listed, "{pattern} {value:?}");
             }
         }
-        let of = |pattern: &str| Matcher::new("l", "=~", pattern).expect("a matcher");
-        assert_eq!(of("b|a\\.b").literals(), Some(&["a.b".to_owned(), "b".to_owned()][..]));
+        let make_matcher = |pattern: &str| Matcher::new("l", "=~", pattern).unwrap();
+        assert_eq!(
+            make_matcher("b|a\\.b").literals(),
+            Some(&["a.b".to_owned(), "b".to_owned()][..])
+        );
         assert!(
-            of(".*").matches_all() && !of(".+").matches_all() && of("a.*").literals().is_none()
+            make_matcher(".*").matches_all()
+                && !make_matcher(".+").matches_all()
+                && make_matcher("a.*").literals().is_none()
         );
     }
 }

@@ -30,30 +30,30 @@ const SYMBOLS: [&str; 28] = [
 
 /// Tokenizes `text`. The last token is [`Token::End`].
 pub fn tokenize(text: &str) -> Result<Vec<SpannedToken>, Error> {
-    let mut lexer = Lexer { text, at: 0, brackets: 0 };
+    let mut lexer = Lexer { text, offset: 0, brackets: 0 };
     let mut tokens = Vec::new();
     loop {
         lexer.skip_blank();
-        let from = lexer.at;
+        let from = lexer.offset;
         if from == text.len() {
             tokens.push((Token::End, from..from));
             return Ok(tokens);
         }
         let token = lexer.token()?;
-        tokens.push((token, from..lexer.at));
+        tokens.push((token, from..lexer.offset));
     }
 }
 
 struct Lexer<'a> {
     text: &'a str,
-    at: usize,
+    offset: usize,
     /// Depth of `[` nesting. Inside brackets, a colon is a separator.
     brackets: usize,
 }
 
 impl Lexer<'_> {
     fn rest(&self) -> &str {
-        &self.text[self.at..]
+        &self.text[self.offset..]
     }
 
     fn peek(&self) -> char {
@@ -63,23 +63,23 @@ impl Lexer<'_> {
     fn skip_blank(&mut self) {
         loop {
             let blank = self.rest().len() - self.rest().trim_start().len();
-            self.at += blank;
+            self.offset += blank;
             if self.peek() != '#' {
                 return;
             }
-            self.at += self.rest().find('\n').unwrap_or(self.rest().len());
+            self.offset += self.rest().find('\n').unwrap_or(self.rest().len());
         }
     }
 
-    fn take_while(&mut self, part: impl Fn(char) -> bool) -> String {
-        let end = self.rest().find(|c| !part(c)).unwrap_or(self.rest().len());
-        let taken = self.rest()[..end].to_owned();
-        self.at += end;
-        taken
+    fn take_while(&mut self, predicate: impl Fn(char) -> bool) -> String {
+        let end = self.rest().find(|c| !predicate(c)).unwrap_or(self.rest().len());
+        let text = self.rest()[..end].to_owned();
+        self.offset += end;
+        text
     }
 
     fn fail<T>(&self, from: usize, reason: impl Into<String>) -> Result<T, Error> {
-        Err(Error::parse(from..self.at.max(from + 1).min(self.text.len().max(from)), reason))
+        Err(Error::parse(from..self.offset.max(from + 1).min(self.text.len().max(from)), reason))
     }
 
     fn token(&mut self) -> Result<Token, Error> {
@@ -91,20 +91,20 @@ impl Lexer<'_> {
         if matches!(c, '"' | '\'' | '`') {
             return self.lex_string(c);
         }
-        let colons = self.brackets == 0;
-        if c.is_alphabetic() || c == '_' || colons && c == ':' {
+        let allow_colons = self.brackets == 0;
+        if c.is_alphabetic() || c == '_' || allow_colons && c == ':' {
             // Prometheus 3.17 allows Unicode letters and inner dots without quotes.
-            let part = |c: char| {
+            let is_name_char = |c: char| {
                 c.is_alphabetic()
                     || c.is_ascii_digit()
                     || matches!(c, '_' | '.')
-                    || colons && c == ':'
+                    || allow_colons && c == ':'
             };
-            return Ok(Token::Name(self.take_while(part)));
+            return Ok(Token::Name(self.take_while(is_name_char)));
         }
         match SYMBOLS.iter().find(|s| self.rest().starts_with(**s)) {
             Some(sign) => {
-                self.at += sign.len();
+                self.offset += sign.len();
                 match *sign {
                     "[" => self.brackets += 1,
                     "]" => self.brackets = self.brackets.saturating_sub(1),
@@ -113,8 +113,8 @@ impl Lexer<'_> {
                 Ok(Token::Symbol(sign))
             }
             None => {
-                let from = self.at;
-                self.at += c.len_utf8();
+                let from = self.offset;
+                self.offset += c.len_utf8();
                 self.fail(from, format!("unexpected character {c:?}"))
             }
         }
@@ -125,29 +125,31 @@ impl Lexer<'_> {
         let mut text = String::new();
         loop {
             text += &self.take_while(&digit);
-            let between = self.peek() == '_' && self.rest()[1..].starts_with(&digit);
-            if !between {
+            let at_separator = self.peek() == '_' && self.rest()[1..].starts_with(&digit);
+            if !at_separator {
                 return text;
             }
-            self.at += 1;
+            self.offset += 1;
         }
     }
 
     fn number(&mut self) -> Result<Token, Error> {
-        let from = self.at;
+        let from = self.offset;
         let lower = self.rest().get(..2).unwrap_or_default().to_ascii_lowercase();
         if lower == "0x" {
-            self.at += 2;
+            self.offset += 2;
             let digits = self.digits(|c| c.is_ascii_hexdigit());
             let number = i64::from_str_radix(&digits, 16);
             return match number {
                 Ok(n) => Ok(Token::Number(n as f64)),
-                Err(_) => self.fail(from, format!("bad number {:?}", &self.text[from..self.at])),
+                Err(_) => {
+                    self.fail(from, format!("bad number {:?}", &self.text[from..self.offset]))
+                }
             };
         }
         let integer_part = self.digits(|c| c.is_ascii_digit());
         if self.peek().is_ascii_alphabetic() && !matches!(self.peek(), 'e' | 'E') {
-            self.at = from;
+            self.offset = from;
             let text = self.take_while(|c| c.is_ascii_alphanumeric());
             return match parse_duration(&text) {
                 Some(ms) => Ok(Token::Duration(ms)),
@@ -156,22 +158,22 @@ impl Lexer<'_> {
         }
         let mut text = integer_part;
         if self.peek() == '.' {
-            self.at += 1;
+            self.offset += 1;
             text += ".";
             text += &self.digits(|c| c.is_ascii_digit());
         }
         if matches!(self.peek(), 'e' | 'E') {
-            self.at += 1;
+            self.offset += 1;
             text += "e";
             if matches!(self.peek(), '+' | '-') {
                 text.push(self.peek());
-                self.at += 1;
+                self.offset += 1;
             }
             text += &self.take_while(|c| c.is_ascii_digit());
         }
         if self.peek().is_ascii_alphabetic() || self.peek() == '_' {
             self.take_while(|c| c.is_ascii_alphanumeric() || c == '_');
-            return self.fail(from, format!("bad number {:?}", &self.text[from..self.at]));
+            return self.fail(from, format!("bad number {:?}", &self.text[from..self.offset]));
         }
         // As in Go, an integer with a leading 0 is octal if possible.
         let octal = text.len() > 1 && text.starts_with('0');
@@ -185,14 +187,14 @@ impl Lexer<'_> {
     }
 
     fn lex_string(&mut self, quote: char) -> Result<Token, Error> {
-        let from = self.at;
-        self.at += 1;
+        let from = self.offset;
+        self.offset += 1;
         let mut bytes = Vec::new();
         loop {
             let Some(c) = self.rest().chars().next() else {
                 return self.fail(from, "unterminated quoted string");
             };
-            self.at += c.len_utf8();
+            self.offset += c.len_utf8();
             match c {
                 c if c == quote => break,
                 '\n' if quote != '`' => return self.fail(from, "unterminated quoted string"),
@@ -205,10 +207,10 @@ impl Lexer<'_> {
 
     /// Reads a Go-style escape sequence.
     fn escape(&mut self, quote: char, out: &mut Vec<u8>) -> Result<(), Error> {
-        let from = self.at - 1;
+        let from = self.offset - 1;
         let c = self.peek();
-        self.at += c.len_utf8().min(self.rest().len());
-        let plain = match c {
+        self.offset += c.len_utf8().min(self.rest().len());
+        let simple_escape = match c {
             'a' => Some(7),
             'b' => Some(8),
             'f' => Some(12),
@@ -220,7 +222,7 @@ impl Lexer<'_> {
             c if c == quote => Some(quote as u8),
             _ => None,
         };
-        if let Some(byte) = plain {
+        if let Some(byte) = simple_escape {
             out.push(byte);
             return Ok(());
         }
@@ -229,14 +231,14 @@ impl Lexer<'_> {
             'u' => (4, 16),
             'U' => (8, 16),
             '0'..='7' => {
-                self.at -= 1;
+                self.offset -= 1;
                 (3, 8)
             }
             _ => return self.fail(from, "unknown escape sequence"),
         };
         let code = self.rest().get(..digits.0).and_then(|d| u32::from_str_radix(d, digits.1).ok());
         let Some(code) = code else { return self.fail(from, "bad escape sequence") };
-        self.at += digits.0;
+        self.offset += digits.0;
         match (c, u8::try_from(code), char::from_u32(code)) {
             ('x' | '0'..='7', Ok(byte), _) => out.push(byte),
             ('u' | 'U', _, Some(c)) => out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
@@ -268,12 +270,12 @@ pub fn parse_duration(text: &str) -> Option<i64> {
         let number: i64 = rest[..digits].parse().ok()?;
         let unit = &rest[digits..];
         let end = unit.find(|c: char| c.is_ascii_digit()).unwrap_or(unit.len());
-        let which = UNITS.iter().position(|(name, _)| *name == &unit[..end])?;
-        if last.is_some_and(|l| which <= l) {
+        let unit_index = UNITS.iter().position(|(name, _)| *name == &unit[..end])?;
+        if last.is_some_and(|l| unit_index <= l) {
             return None;
         }
-        last = Some(which);
-        total = total.checked_add(number.checked_mul(UNITS[which].1)?)?;
+        last = Some(unit_index);
+        total = total.checked_add(number.checked_mul(UNITS[unit_index].1)?)?;
         rest = &unit[end..];
     }
     last.filter(|_| total <= DURATION_MAX).map(|_| total)

@@ -4,7 +4,7 @@
 //! ([`Histogram`]). A query is parsed into a [`Node`] and evaluated for all steps of a range at
 //! once: each sub-expression is computed once, as columns with one value per step.
 //!
-//! **Why a crate**: it is pure. Series come from a [`Source`], and time is an argument.
+//! **Why a crate**: it is pure. Series come from a [`SeriesSource`], and time is an argument.
 //!
 //! **Invariants**
 //! - A query never uses more samples than [`Limits`] allows, and the parser bounds its recursion.
@@ -77,9 +77,9 @@ impl Error {
     }
 }
 
-/// Formats a byte offset as `line::column`, both 1-based.
-pub fn line_column(query: &str, at: usize) -> String {
-    let before = query.get(..at).unwrap_or(query);
+/// Formats a byte offset as `line:column`, both 1-based.
+pub fn line_column(query: &str, offset: usize) -> String {
+    let before = query.get(..offset).unwrap_or(query);
     let line = before.matches('\n').count() + 1;
     let column = before.rsplit('\n').next().map_or(0, |l| l.chars().count()) + 1;
     format!("{line}:{column}")

@@ -31,7 +31,7 @@ pub fn parse(text: &str) -> Result<Node, Error> {
         let reason = format!("the query is longer than {QUERY_BYTES_MAX} bytes");
         return Err(Error::parse(0..0, reason));
     }
-    let mut parser = Parser { tokens: tokenize(text)?, at: 0, depth: 0, height: 0 };
+    let mut parser = Parser { tokens: tokenize(text)?, position: 0, depth: 0, height: 0 };
     if *parser.peek() == Token::End {
         return Err(Error::parse(0..0, "no expression found in input"));
     }
@@ -46,9 +46,9 @@ pub fn parse(text: &str) -> Result<Node, Error> {
 pub(crate) fn is_bare_name(name: &str) -> bool {
     let lower = name.to_ascii_lowercase();
     let is_reserved = RESERVED.contains(&&*lower) || ["inf", "nan"].contains(&&*lower);
-    let part = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
-    let first = name.chars().next().is_some_and(|c| part(c) && !c.is_ascii_digit());
-    first && !is_reserved && name.chars().all(part)
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
+    let valid_start = name.chars().next().is_some_and(|c| is_name_char(c) && !c.is_ascii_digit());
+    valid_start && !is_reserved && name.chars().all(is_name_char)
 }
 
 /// Parses a plain series selector, as used in `match[]`.
@@ -72,7 +72,7 @@ fn describe(token: &Token) -> String {
 
 struct Parser {
     tokens: Vec<SpannedToken>,
-    at: usize,
+    position: usize,
     depth: usize,
     /// Height of the last parsed expression. See [`HEIGHT_MAX`].
     height: usize,
@@ -82,22 +82,22 @@ type Parsed = Result<Node, Error>;
 
 impl Parser {
     fn peek(&self) -> &Token {
-        &self.tokens[self.at].0
+        &self.tokens[self.position].0
     }
 
     fn span(&self) -> Range<usize> {
-        self.tokens[self.at].1.clone()
+        self.tokens[self.position].1.clone()
     }
 
     /// Returns the end offset of the last consumed token.
     fn end(&self) -> usize {
-        self.at.checked_sub(1).map_or(0, |i| self.tokens[i].1.end)
+        self.position.checked_sub(1).map_or(0, |i| self.tokens[i].1.end)
     }
 
     fn next(&mut self) -> Token {
-        let token = self.tokens[self.at].0.clone();
-        if self.at + 1 < self.tokens.len() {
-            self.at += 1;
+        let token = self.tokens[self.position].0.clone();
+        if self.position + 1 < self.tokens.len() {
+            self.position += 1;
         }
         token
     }
@@ -106,19 +106,19 @@ impl Parser {
         Err(Error::parse(self.span(), reason))
     }
 
-    fn eat(&mut self, sign: &str) -> bool {
-        let found = matches!(self.peek(), Token::Symbol(s) if *s == sign);
+    fn eat(&mut self, symbol: &str) -> bool {
+        let found = matches!(self.peek(), Token::Symbol(s) if *s == symbol);
         if found {
             self.next();
         }
         found
     }
 
-    fn expect(&mut self, sign: &str, place: &str) -> Result<(), Error> {
-        if self.eat(sign) {
+    fn expect(&mut self, symbol: &str, context: &str) -> Result<(), Error> {
+        if self.eat(symbol) {
             return Ok(());
         }
-        self.fail(format!("unexpected {} in {place}, expected {sign:?}", describe(self.peek())))
+        self.fail(format!("unexpected {} in {context}, expected {symbol:?}", describe(self.peek())))
     }
 
     /// Consumes the next token if it is this keyword, and returns whether it was.
@@ -131,8 +131,8 @@ impl Parser {
     }
 
     /// Adds a level above the last parsed expression, weighted by its stack use.
-    fn add_height(&mut self, by: usize) -> Result<(), Error> {
-        self.height += by;
+    fn add_height(&mut self, levels: usize) -> Result<(), Error> {
+        self.height += levels;
         if self.height > HEIGHT_MAX {
             return self.fail("the expression has too many levels");
         }
@@ -147,23 +147,23 @@ impl Parser {
         }
     }
 
-    fn expr(&mut self, lowest: u8) -> Parsed {
+    fn expr(&mut self, min_precedence: u8) -> Parsed {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return self.fail(format!("the expression nests deeper than {DEPTH_MAX} levels"));
         }
         let mut left = self.unary()?;
-        while let Some(op) = self.binary_op().filter(|op| op.precedence() >= lowest) {
-            let sign = self.span();
+        while let Some(op) = self.binary_op().filter(|op| op.precedence() >= min_precedence) {
+            let op_span = self.span();
             self.next();
             let (returns_bool, matching) = self.modifiers(op)?;
             // Only `^` is right-associative.
-            let next = op.precedence() + u8::from(op != BinaryOp::Pow);
-            let below = self.height;
-            let right = self.expr(next)?;
-            self.height = self.height.max(below);
+            let right_precedence = op.precedence() + u8::from(op != BinaryOp::Pow);
+            let left_height = self.height;
+            let right = self.expr(right_precedence)?;
+            self.height = self.height.max(left_height);
             self.add_height(1)?;
-            left = build_binary(op, left, right, returns_bool, matching, sign)?;
+            left = build_binary(op, left, right, returns_bool, matching, op_span)?;
         }
         self.depth -= 1;
         Ok(left)
@@ -179,9 +179,9 @@ impl Parser {
             self.next();
             returns_bool = true;
         }
-        let on = self.eat_keyword("on");
-        if on || self.eat_keyword("ignoring") {
-            matching.on = on;
+        let is_on = self.eat_keyword("on");
+        if is_on || self.eat_keyword("ignoring") {
+            matching.on = is_on;
             matching.labels = self.label_list()?;
             let left = self.eat_keyword("group_left");
             if left || self.eat_keyword("group_right") {
@@ -193,7 +193,8 @@ impl Parser {
                 if matches!(self.peek(), Token::Symbol("(")) {
                     matching.include = self.label_list()?;
                 }
-                let conflict = matching.include.iter().find(|l| on && matching.labels.contains(l));
+                let conflict =
+                    matching.include.iter().find(|l| is_on && matching.labels.contains(l));
                 if let Some(label) = conflict {
                     return self.fail(format!(
                         "label {label:?} must not occur in ON and GROUP clause at once"
@@ -287,49 +288,49 @@ impl Parser {
 
     fn identifier(&mut self, name: String) -> Result<Expr, Error> {
         let lower = name.to_ascii_lowercase();
-        let from = self.span();
+        let name_span = self.span();
         self.next();
-        let calls = matches!(self.peek(), Token::Symbol("("));
-        let groups = matches!(self.peek(), Token::Name(n)
+        let is_call = matches!(self.peek(), Token::Symbol("("));
+        let has_grouping = matches!(self.peek(), Token::Name(n)
             if n.eq_ignore_ascii_case("by") || n.eq_ignore_ascii_case("without"));
-        if let Some(op) = Aggregation::from_name(&lower).filter(|_| calls || groups) {
+        if let Some(op) = Aggregation::from_name(&lower).filter(|_| is_call || has_grouping) {
             return self.aggregate(op);
         }
         match &*lower {
-            "inf" if !calls => return Ok(Expr::Number(f64::INFINITY)),
-            "nan" if !calls => return Ok(Expr::Number(f64::NAN)),
+            "inf" if !is_call => return Ok(Expr::Number(f64::INFINITY)),
+            "nan" if !is_call => return Ok(Expr::Number(f64::NAN)),
             _ => {}
         }
-        if !calls {
+        if !is_call {
             if RESERVED.contains(&&*lower) {
-                return Err(Error::parse(from, format!("unexpected <{lower}>")));
+                return Err(Error::parse(name_span, format!("unexpected <{lower}>")));
             }
             return Ok(Expr::Vector(self.selector(Some(name))?));
         }
         let Some(function) = functions::lookup(&name) else {
-            return Err(Error::parse(from, format!("unknown function with name {name:?}")));
+            return Err(Error::parse(name_span, format!("unknown function with name {name:?}")));
         };
         let args = match function.name {
             "info" => self.info_args()?,
             _ => self.args("function call")?,
         };
-        check_args(function, &args, from)?;
+        check_args(function, &args, name_span)?;
         Ok(Expr::Call { function, args })
     }
 
-    fn args(&mut self, place: &str) -> Result<Vec<Node>, Error> {
-        self.expect("(", place)?;
+    fn args(&mut self, context: &str) -> Result<Vec<Node>, Error> {
+        self.expect("(", context)?;
         let mut args = Vec::new();
         if self.eat(")") {
             return Ok(args);
         }
-        let mut below = 0;
+        let mut max_height = 0;
         loop {
             args.push(self.expr(1)?);
-            below = self.height.max(below);
+            max_height = self.height.max(max_height);
             if !self.eat(",") {
-                self.expect(")", place)?;
-                self.height = below;
+                self.expect(")", context)?;
+                self.height = max_height;
                 self.add_height(2)?;
                 return Ok(args);
             }
@@ -337,11 +338,11 @@ impl Parser {
     }
 
     fn grouping(&mut self) -> Result<Option<Grouping>, Error> {
-        let without = self.eat_keyword("without");
-        if !without && !self.eat_keyword("by") {
+        let is_without = self.eat_keyword("without");
+        if !is_without && !self.eat_keyword("by") {
             return Ok(None);
         }
-        Ok(Some(Grouping { without, labels: self.label_list()? }))
+        Ok(Some(Grouping { without: is_without, labels: self.label_list()? }))
     }
 
     fn aggregate(&mut self, op: Aggregation) -> Result<Expr, Error> {
@@ -386,14 +387,14 @@ impl Parser {
     fn matchers(&mut self, name: Option<String>) -> Result<Vec<Matcher>, Error> {
         let from = self.span();
         let mut matchers = Vec::new();
-        let mut named = name.is_some();
+        let mut has_name = name.is_some();
         if let Some(name) = name {
             matchers
                 .push(Matcher::new(NAME, "=", &name).map_err(|e| Error::parse(from.clone(), e))?);
         }
         if self.eat("{") {
             while !self.eat("}") {
-                self.matcher(&mut matchers, &mut named)?;
+                self.matcher(&mut matchers, &mut has_name)?;
                 if !self.eat(",") {
                     self.expect("}", "label matching")?;
                     break;
@@ -403,7 +404,7 @@ impl Parser {
         Ok(matchers)
     }
 
-    fn matcher(&mut self, matchers: &mut Vec<Matcher>, named: &mut bool) -> Result<(), Error> {
+    fn matcher(&mut self, matchers: &mut Vec<Matcher>, has_name: &mut bool) -> Result<(), Error> {
         let from = self.span();
         let (label, quoted) = match self.next() {
             Token::Name(n) if !n.contains(':') => (n, false),
@@ -416,8 +417,8 @@ impl Parser {
         let op = match self.peek() {
             Token::Symbol(s @ ("=" | "!=" | "=~" | "!~")) => *s,
             // A lone quoted string is the metric name.
-            Token::Symbol("," | "}") if quoted && !*named => {
-                *named = true;
+            Token::Symbol("," | "}") if quoted && !*has_name => {
+                *has_name = true;
                 let name = Matcher::new(NAME, "=", &label);
                 matchers.push(name.map_err(|e| Error::parse(from, e))?);
                 return Ok(());
@@ -439,7 +440,7 @@ impl Parser {
         };
         let span = self.span();
         self.next();
-        if label == NAME && *named {
+        if label == NAME && *has_name {
             return Err(Error::parse(from, "metric name must not be set twice"));
         }
         let matcher = Matcher::new(&label, op, &value);
@@ -462,13 +463,13 @@ impl Parser {
                 (time.offset, time.duration_expr) = (offset, written);
                 node.span.end = end;
             } else if self.eat("@") {
-                let at = self.at_time()?;
+                let modifier = self.at_time()?;
                 let end = self.end();
                 let time = time_modifiers(&mut node, "@ modifier")?;
                 if time.at.is_some() {
                     return self.fail("@ <timestamp> may not be set multiple times");
                 }
-                time.at = Some(at);
+                time.at = Some(modifier);
                 node.span.end = end;
             } else if self.eat_keyword("anchored") {
                 self.set_range_modifier(&mut node, RangeModifier::Anchored)?;
@@ -525,11 +526,11 @@ impl Parser {
     }
 
     fn at_time(&mut self) -> Result<AtModifier, Error> {
-        for (keyword, at) in [("start", AtModifier::Start), ("end", AtModifier::End)] {
+        for (keyword, modifier) in [("start", AtModifier::Start), ("end", AtModifier::End)] {
             if self.eat_keyword(keyword) {
                 self.expect("(", "@ modifier")?;
                 self.expect(")", "@ modifier")?;
-                return Ok(at);
+                return Ok(modifier);
             }
         }
         let minus = self.eat("-");
@@ -553,14 +554,14 @@ impl Parser {
     }
 }
 
-fn time_modifiers<'a>(node: &'a mut Node, what: &str) -> Result<&'a mut TimeModifiers, Error> {
+fn time_modifiers<'a>(node: &'a mut Node, modifier: &str) -> Result<&'a mut TimeModifiers, Error> {
     let span = node.span.clone();
     match &mut node.expr {
         Expr::Vector(s) | Expr::Matrix { selector: s, .. } => Ok(&mut s.time),
         Expr::Subquery { time, .. } => Ok(time),
         _ => {
             let reason = format!(
-                "{what} must be preceded by an instant vector selector or range vector selector \
+                "{modifier} must be preceded by an instant vector selector or range vector selector \
                  or a subquery"
             );
             Err(Error::parse(span, reason))
@@ -568,12 +569,12 @@ fn time_modifiers<'a>(node: &'a mut Node, what: &str) -> Result<&'a mut TimeModi
     }
 }
 
-fn expect_type(node: &Node, expected: ValueType, place: &str) -> Result<(), Error> {
+fn expect_type(node: &Node, expected: ValueType, context: &str) -> Result<(), Error> {
     if node.kind() == expected {
         return Ok(());
     }
     let (expected, got) = (expected.name(), node.kind().name());
-    let reason = format!("expected type {expected} in {place}, got {got}");
+    let reason = format!("expected type {expected} in {context}, got {got}");
     Err(Error::parse(node.span.clone(), reason))
 }
 
@@ -613,7 +614,7 @@ fn build_binary(
     right: Node,
     returns_bool: bool,
     matching: VectorMatching,
-    sign: Range<usize>,
+    op_span: Range<usize>,
 ) -> Parsed {
     for side in [&left, &right] {
         if !matches!(side.kind(), ValueType::Scalar | ValueType::Vector) {
@@ -634,7 +635,7 @@ fn build_binary(
         None
     };
     if let Some(reason) = reason {
-        return Err(Error::parse(sign, reason));
+        return Err(Error::parse(op_span, reason));
     }
     let span = left.span.start..right.span.end;
     let (left, right) = (Box::new(left), Box::new(right));

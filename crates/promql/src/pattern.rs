@@ -170,7 +170,7 @@ mod tests {
             assert!(!regex.is_match(not), "{pattern} {not:?} as {}", regex.as_str());
         }
         for wrong in ["(", "[a", "a**b)", r"\", "[b-a]", "(?=x)", r"\1", "[a--b]", "+"] {
-            assert!(anchored(wrong).is_err_and(|why| !why.contains('\n')), "{wrong}");
+            assert!(anchored(wrong).is_err_and(|error| !error.contains('\n')), "{wrong}");
         }
         assert_eq!(anchored("(a").err().as_deref(), Some("unclosed group"));
         assert!(unanchored("b").is_ok_and(|r| r.is_match("abc")));

@@ -22,12 +22,21 @@ impl Display for Node {
             Expr::Vector(s) => write!(f, "{s}{}{}", s.modifier, s.time),
             Expr::Matrix { selector, range, duration_expr } => {
                 let (edges, time) = (selector.modifier, &selector.time);
-                write!(f, "{selector}[{}]{edges}{time}", format_length(*range, duration_expr))
+                write!(
+                    f,
+                    "{selector}[{}]{edges}{time}",
+                    format_duration_expr(*range, duration_expr)
+                )
             }
             Expr::Subquery { inner, range, step, time, duration_expr } => {
-                let step =
-                    step.map(|step| format_length(step, &duration_expr.1)).unwrap_or_default();
-                write!(f, "{inner}[{}:{step}]{time}", format_length(*range, &duration_expr.0))
+                let step = step
+                    .map(|step| format_duration_expr(step, &duration_expr.1))
+                    .unwrap_or_default();
+                write!(
+                    f,
+                    "{inner}[{}:{step}]{time}",
+                    format_duration_expr(*range, &duration_expr.0)
+                )
             }
             Expr::Call { function, args } => {
                 let arg = |(i, arg): (usize, &Node)| match &arg.expr {
@@ -118,8 +127,8 @@ impl Display for VectorMatching {
         }
         let unfilled = VectorMatching { fill_left: None, fill_right: None, ..self.clone() };
         if unfilled != VectorMatching::default() {
-            let which = if self.on { "on" } else { "ignoring" };
-            write!(f, " {which} ({})", list(&self.labels))?;
+            let keyword = if self.on { "on" } else { "ignoring" };
+            write!(f, " {keyword} ({})", list(&self.labels))?;
         }
         match self.cardinality {
             Cardinality::OneToOne => {}
@@ -142,14 +151,14 @@ fn list(labels: &[String]) -> String {
 
 fn label(name: &str) -> String {
     let mut chars = name.chars();
-    let first = chars.next().is_some_and(|c| c.is_ascii_alphabetic() || c == '_');
-    let plain = first && chars.all(|c| c.is_ascii_alphanumeric() || c == '_');
-    if plain { name.to_owned() } else { quoted(name) }
+    let valid_start = chars.next().is_some_and(|c| c.is_ascii_alphabetic() || c == '_');
+    let is_identifier = valid_start && chars.all(|c| c.is_ascii_alphanumeric() || c == '_');
+    if is_identifier { name.to_owned() } else { quoted(name) }
 }
 
 /// Formats the duration expression if there is one, otherwise `ms`.
-fn format_length(ms: i64, written: &Option<DurationExpr>) -> String {
-    written.as_ref().map_or_else(|| format_duration(ms), DurationExpr::to_string)
+fn format_duration_expr(ms: i64, expr: &Option<DurationExpr>) -> String {
+    expr.as_ref().map_or_else(|| format_duration(ms), DurationExpr::to_string)
 }
 
 fn in_braces(matchers: &[crate::Matcher]) -> String {

@@ -63,7 +63,7 @@ pub(crate) fn is_match(parts: &[WildcardPart], value: &str) -> bool {
     // Backtracking point after the last `AnyString`, advanced one character at a time.
     let mut backtrack: Option<(usize, &str)> = None;
     loop {
-        let behind = match parts.get(next) {
+        let remainder = match parts.get(next) {
             None if rest.is_empty() => return true,
             None => None,
             Some(WildcardPart::Text(text)) => rest.strip_prefix(&**text),
@@ -74,8 +74,8 @@ pub(crate) fn is_match(parts: &[WildcardPart], value: &str) -> bool {
                 Some(rest)
             }
         };
-        if let Some(behind) = behind {
-            (next, rest) = (next + 1, behind);
+        if let Some(remainder) = remainder {
+            (next, rest) = (next + 1, remainder);
             continue;
         }
         let Some((first, from)) = backtrack else { return false };
@@ -99,15 +99,15 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 2_000, ..ProptestConfig::default() })]
 
         #[test]
-        fn they_take_what_the_regular_expression_takes(
+        fn wildcards_agree_with_regex(
             pattern in r"[ab.é|]{0,4}(\.\*|\.\+|\\.|\+|b)?[ab.|(]{0,3}(\.\*|\)|a)?",
             values in prop::collection::vec("[abé.\n]{0,6}", 8),
         ) {
             if let Some(all) = alternatives(&pattern) {
-                let regex = crate::pattern::anchored(&pattern).expect("a pattern");
+                let regex = crate::pattern::anchored(&pattern).unwrap();
                 for value in &values {
-                    let taken = all.iter().any(|parts| is_match(parts, value));
-                    prop_assert_eq!(taken, regex.is_match(value), "{} {:?}", pattern, value);
+                    let matched = all.iter().any(|parts| is_match(parts, value));
+                    prop_assert_eq!(matched, regex.is_match(value), "{} {:?}", pattern, value);
                 }
             }
         }

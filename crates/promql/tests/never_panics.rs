@@ -13,8 +13,8 @@ impl SeriesSource for Tiny {
         let mut found: Vec<Series> =
             self.0.iter().filter(|s| all_match(matchers, &s.labels)).cloned().collect();
         found.iter_mut().for_each(|s| {
-            s.samples.retain(|s| (from..=to).contains(&s.at));
-            s.histograms.retain(|h| (from..=to).contains(&h.at));
+            s.samples.retain(|s| (from..=to).contains(&s.timestamp_ms));
+            s.histograms.retain(|h| (from..=to).contains(&h.timestamp_ms));
         });
         Ok(found)
     }
@@ -25,7 +25,10 @@ fn tiny() -> Tiny {
     let series = |i: usize, name: &str, label: &str, value: &str| Series {
         labels: Labels::new([("__name__", name), (label, value)]),
         samples: (0..9)
-            .map(|n| Sample { at: n as i64 * 10_000 + 7, value: values[(n * (i + 1) + i) % 9] })
+            .map(|n| Sample {
+                timestamp_ms: n as i64 * 10_000 + 7,
+                value: values[(n * (i + 1) + i) % 9],
+            })
             .collect(),
         histograms: Vec::new(),
     };
@@ -42,12 +45,12 @@ fn tiny() -> Tiny {
     layouts.histograms = (2..)
         .zip(texts)
         .map(|(n, text)| HistogramSample {
-            at: n * 10_000 + 7,
+            timestamp_ms: n * 10_000 + 7,
             value: read_histogram(text).expect(text).0.into(),
         })
         .collect();
-    let mut same = layouts.clone();
-    same.labels = Labels::new([("__name__", "b"), ("x", "2")]);
+    let mut twin = layouts.clone();
+    twin.labels = Labels::new([("__name__", "b"), ("x", "2")]);
     Tiny(vec![
         series(0, "a", "x", "1"),
         series(1, "a", "x", "2"),
@@ -56,12 +59,12 @@ fn tiny() -> Tiny {
         series(4, "b", "le", "+Inf"),
         Series::new(Labels::new([("__name__", "none")]), Vec::new()),
         layouts,
-        same,
+        twin,
     ])
 }
 
-fn one_of(all: &'static [&'static str]) -> BoxedStrategy<String> {
-    prop::sample::select(all).prop_map(str::to_owned).boxed()
+fn one_of(choices: &'static [&'static str]) -> BoxedStrategy<String> {
+    prop::sample::select(choices).prop_map(str::to_owned).boxed()
 }
 
 fn function() -> BoxedStrategy<&'static synod_promql::functions::Function> {
@@ -161,8 +164,8 @@ const AGGREGATIONS: [&str; 14] = [
 ];
 const GROUPINGS: [&str; 5] = ["", " by (x)", " without (x)", " by ()", " without (le)"];
 
-fn select(all: &'static [&'static str]) -> impl Strategy<Value = &'static str> {
-    prop::sample::select(all)
+fn select(choices: &'static [&'static str]) -> impl Strategy<Value = &'static str> {
+    prop::sample::select(choices)
 }
 
 /// Generates queries from the grammar. Most of them parse.
@@ -170,8 +173,8 @@ fn query() -> impl Strategy<Value = String> {
     leaf().prop_recursive(5, 24, 5, |inner| {
         let ranged = (inner.clone(), select(&RANGES), select(&TIMES));
         let ranged = ranged.prop_map(|(q, range, time)| format!("{q}{range}{time}")).boxed();
-        let any = prop_oneof![3 => inner.clone(), 2 => ranged.clone()];
-        let call = (function(), prop::collection::vec(any, 5)).prop_map(|(f, args)| {
+        let argument = prop_oneof![3 => inner.clone(), 2 => ranged.clone()];
+        let call = (function(), prop::collection::vec(argument, 5)).prop_map(|(f, args)| {
             let count = f.arg_types.len();
             let mut args: Vec<String> = args.into_iter().take(count).collect();
             if f.name == "info" {
@@ -180,7 +183,7 @@ fn query() -> impl Strategy<Value = String> {
             format!("{}({})", f.name, args.join(", "))
         });
         // Pass a range vector where the function expects one.
-        let over = (function(), ranged.clone(), leaf(), leaf()).prop_map(|(f, matrix, b, c)| {
+        let range_call = (function(), ranged.clone(), leaf(), leaf()).prop_map(|(f, matrix, b, c)| {
             use synod_promql::ValueType::{Matrix, Scalar};
             let args: Vec<String> = (f.arg_types.iter().zip([b, c, "1".into()]))
                 .map(|(kind, other)| match kind {
@@ -200,7 +203,7 @@ fn query() -> impl Strategy<Value = String> {
             });
         let unary = inner.clone().prop_map(|q| format!("-{q}"));
         let timed = (inner, select(&TIMES)).prop_map(|(q, time)| format!("{q}{time}"));
-        prop_oneof![3 => call, 3 => over, 3 => binary, 3 => aggregate, 1 => unary, 1 => timed, 1 => ranged]
+        prop_oneof![3 => call, 3 => range_call, 3 => binary, 3 => aggregate, 1 => unary, 1 => timed, 1 => ranged]
     })
 }
 
@@ -210,8 +213,8 @@ fn any_bool() -> impl Strategy<Value = bool> {
 
 /// Formats an expression without its source positions.
 fn placeless(node: &synod_promql::Node) -> String {
-    let all = format!("{node:?}");
-    let parts = all.split("span: ").enumerate();
+    let debug_text = format!("{node:?}");
+    let parts = debug_text.split("span: ").enumerate();
     let rest = parts.map(|(i, part)| match i {
         0 => part,
         _ => part.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.'),
@@ -219,14 +222,14 @@ fn placeless(node: &synod_promql::Node) -> String {
     rest.collect()
 }
 
-fn ask(text: &str) -> bool {
+fn check_query(text: &str) -> bool {
     let Ok(node) = parse(text) else { return false };
     let printed = node.to_string();
-    let again = parse(&printed).unwrap_or_else(|e| panic!("{text:?} prints {printed:?}: {e}"));
-    assert_eq!(placeless(&node), placeless(&again), "{text:?} prints {printed:?}");
+    let reparsed = parse(&printed).unwrap_or_else(|e| panic!("{text:?} prints {printed:?}: {e}"));
+    assert_eq!(placeless(&node), placeless(&reparsed), "{text:?} prints {printed:?}");
     let limits = Limits { samples: 20_000, ..Limits::default() };
-    let ends = [i64::MIN, i64::MIN / 5, -1, 85_003, i64::MAX / 5, i64::MAX];
-    for at in ends {
+    let timestamps = [i64::MIN, i64::MIN / 5, -1, 85_003, i64::MAX / 5, i64::MAX];
+    for at in timestamps {
         let _ = evaluate(&node, QueryRange::instant(at), &tiny(), limits);
     }
     let range = QueryRange { start: 3, end: 95_000, step: 9_500 };
@@ -240,8 +243,8 @@ fn ask(text: &str) -> bool {
 fn generator_produces_enough_valid_queries() {
     use proptest::strategy::ValueTree;
     let mut runner = proptest::test_runner::TestRunner::deterministic();
-    let made = (0..300).map(|_| query().new_tree(&mut runner).expect("a query").current());
-    let passed = made.filter(|q| parse(q).is_ok()).count();
+    let queries = (0..300).map(|_| query().new_tree(&mut runner).unwrap().current());
+    let passed = queries.filter(|q| parse(q).is_ok()).count();
     assert!(passed >= 100, "only {passed} of 300 are queries");
 }
 
@@ -250,12 +253,12 @@ proptest! {
 
     #[test]
     fn made_queries_have_an_answer_or_an_error(text in query()) {
-        ask(&text);
+        check_query(&text);
     }
 
     #[test]
     fn any_text_is_read_or_refused(text in any::<String>()) {
-        ask(&text);
+        check_query(&text);
     }
 
     #[test]
@@ -269,6 +272,6 @@ proptest! {
         ]), 0..14),
         between in select(&["", " "]),
     ) {
-        ask(&words.join(between));
+        check_query(&words.join(between));
     }
 }

@@ -52,7 +52,7 @@ pub struct PickRequest<'a> {
 pub enum PickError {
     /// The in-flight limit, given here, has been reached.
     Full(u32),
-    /// None of this many instances is available.
+    /// No instance is available. Holds the total number of instances.
     NoneAvailable(usize),
     /// All available endpoints have been tried.
     AllTried,
@@ -83,7 +83,7 @@ pub struct Balancer {
     /// Indexes of the endpoints that receive requests.
     eligible: Vec<usize>,
     panic: bool,
-    /// The time until which `offered` is valid.
+    /// The time until which `eligible` is valid.
     valid_until: Tick,
     /// The Maglev table for `hash`: an endpoint index per slot.
     table: Vec<u32>,
@@ -119,16 +119,16 @@ impl Balancer {
     pub fn set_members(&mut self, mut members: Vec<Member>, exclusive: bool, now: Tick) {
         members.sort_by(|a, b| (&a.name, &a.address).cmp(&(&b.name, &b.address)));
         // The initial instances were already running, so they skip slow start.
-        let warm_from = Some(now).filter(|_| !self.endpoints.is_empty());
+        let slow_start_from = Some(now).filter(|_| !self.endpoints.is_empty());
         let mut before = std::mem::take(&mut self.endpoints);
         for member in members {
-            let same = |e: &EndpointState| {
+            let is_same_member = |e: &EndpointState| {
                 e.member.name == member.name && e.member.address == member.address
             };
-            let state = match before.iter().position(same) {
-                Some(at) => {
-                    let mut state = before.swap_remove(at);
-                    if state.update(member, warm_from) {
+            let state = match before.iter().position(is_same_member) {
+                Some(index) => {
+                    let mut state = before.swap_remove(index);
+                    if state.update(member, slow_start_from) {
                         let instance = state.member.name.clone();
                         self.emit(BalancerEvent::Returned { instance, recovered: true });
                     }
@@ -136,7 +136,7 @@ impl Balancer {
                 }
                 None => {
                     self.next_id += 1;
-                    EndpointState::new(EndpointId(self.next_id), member, warm_from)
+                    EndpointState::new(EndpointId(self.next_id), member, slow_start_from)
                 }
             };
             self.endpoints.push(state);
@@ -145,18 +145,20 @@ impl Balancer {
         // deposed.
         self.exclusive = exclusive || (self.exclusive && self.endpoints.is_empty());
         if self.options.policy == Policy::Hash {
-            let walk = |e: &EndpointState| Permutation::new(&e.member.name, e.member.weight);
-            self.table =
-                maglev::build_table(&self.endpoints.iter().map(walk).collect::<Vec<_>>(), SLOTS);
+            let permutation = |e: &EndpointState| Permutation::new(&e.member.name, e.member.weight);
+            self.table = maglev::build_table(
+                &self.endpoints.iter().map(permutation).collect::<Vec<_>>(),
+                SLOTS,
+            );
         }
         self.refresh(now);
     }
 
     /// Recomputes which endpoints receive requests.
     fn refresh(&mut self, now: Tick) {
-        for at in 0..self.endpoints.len() {
-            if self.endpoints[at].expire_ejection(now) {
-                let instance = self.endpoints[at].member.name.clone();
+        for pos in 0..self.endpoints.len() {
+            if self.endpoints[pos].expire_ejection(now) {
+                let instance = self.endpoints[pos].member.name.clone();
                 self.emit(BalancerEvent::Returned { instance, recovered: false });
             }
         }
@@ -166,7 +168,7 @@ impl Balancer {
         let panic = !self.exclusive && free * 2 < serving;
         if panic != std::mem::replace(&mut self.panic, panic) {
             self.emit(if panic {
-                BalancerEvent::Panic { usable: free, all: serving }
+                BalancerEvent::Panic { usable: free, total: serving }
             } else {
                 BalancerEvent::PanicEnded
             });
@@ -183,8 +185,8 @@ impl Balancer {
                 self.eligible.push(index);
             }
         }
-        let returns = self.endpoints.iter().filter_map(EndpointState::ejection_end).min();
-        self.valid_until = returns.unwrap_or(Tick(u64::MAX));
+        let next_expiry = self.endpoints.iter().filter_map(EndpointState::ejection_end).min();
+        self.valid_until = next_expiry.unwrap_or(Tick(u64::MAX));
     }
 
     /// Admits a request, which counts as in flight until [`Balancer::finish`].
@@ -220,18 +222,18 @@ impl Balancer {
         let picked = if request.tried.is_empty() {
             self.choose(&candidates, now, request)
         } else {
-            let fresh = |n: &usize| !request.tried.contains(&self.endpoints[*n].id);
-            let left: Vec<usize> = candidates.iter().copied().filter(fresh).collect();
+            let is_untried = |n: &usize| !request.tried.contains(&self.endpoints[*n].id);
+            let untried: Vec<usize> = candidates.iter().copied().filter(is_untried).collect();
             // Avoid suspected endpoints for a retry if there are others.
-            let free = |n: &usize| self.endpoints[*n].is_healthy();
-            let best: Vec<usize> = left.iter().copied().filter(free).collect();
-            self.choose(if best.is_empty() { &left } else { &best }, now, request)
+            let is_healthy = |n: &usize| self.endpoints[*n].is_healthy();
+            let healthy: Vec<usize> = untried.iter().copied().filter(is_healthy).collect();
+            self.choose(if healthy.is_empty() { &untried } else { &healthy }, now, request)
         };
         self.eligible = candidates;
         let index = picked.ok_or(PickError::AllTried)?;
         self.picks += 1;
         let endpoint = &mut self.endpoints[index];
-        endpoint.picked = self.picks;
+        endpoint.last_pick = self.picks;
         endpoint.in_flight += 1;
         Ok(endpoint.id)
     }
@@ -247,11 +249,11 @@ impl Balancer {
             ([one], _) => Some(*one),
             (_, Policy::Random) => self.random(candidates, now),
             (_, Policy::RoundRobin) => self.round_robin(candidates, now),
-            (_, Policy::Least) => self.least(candidates, now),
+            (_, Policy::Least) => self.pick_least_loaded(candidates, now),
             (_, Policy::PeakEwma) => self.lowest_latency(candidates, now),
-            (_, Policy::Hash) => {
-                self.by_hash(candidates.len(), request).or_else(|| self.least(candidates, now))
-            }
+            (_, Policy::Hash) => self
+                .by_hash(candidates.len(), request)
+                .or_else(|| self.pick_least_loaded(candidates, now)),
         }
     }
 
@@ -280,10 +282,10 @@ impl Balancer {
                 weight: i64::try_from(e.weight(now, slow_start_ms)).unwrap_or(i64::MAX),
                 credit: &mut e.credit,
             });
-        round_robin::next(chosen).map(|at| candidates[at])
+        round_robin::next(chosen).map(|index| candidates[index])
     }
 
-    fn least(&mut self, candidates: &[usize], now: Tick) -> Option<usize> {
+    fn pick_least_loaded(&mut self, candidates: &[usize], now: Tick) -> Option<usize> {
         let mut two;
         let candidates = if candidates.len() > LEAST_SCAN_MAX {
             let first = self.rng.below(candidates.len() as u64) as usize;
@@ -298,8 +300,8 @@ impl Balancer {
         // too.
         let (mut tied, mut count) = ([0; LEAST_SCAN_MAX], 0);
         for index in candidates.iter().copied() {
-            let load = |of: usize, by: usize| {
-                u64::from(self.endpoints[of].in_flight) * self.weight(by, now)
+            let load = |endpoint: usize, weighted_by: usize| {
+                u64::from(self.endpoints[endpoint].in_flight) * self.weight(weighted_by, now)
             };
             let best = tied[0];
             match load(index, best).cmp(&load(best, index)) {
@@ -324,14 +326,14 @@ impl Balancer {
             let e = &self.endpoints[n];
             e.ewma.cost(now, e.in_flight) / self.weight(n, now) as f64
         };
-        let costs = sample.map(|n| (n, cost(n), self.endpoints[n].picked));
+        let costs = sample.map(|n| (n, cost(n), self.endpoints[n].last_pick));
         costs.min_by(|a, b| a.1.total_cmp(&b.1).then(a.2.cmp(&b.2))).map(|(index, _, _)| index)
     }
 
     /// Returns the key's endpoint, or the next one in the table with spare capacity.
-    fn by_hash(&self, offered: usize, request: PickRequest<'_>) -> Option<usize> {
-        let open = self.endpoints.iter().map(|e| e.in_flight).sum();
-        let capacity = maglev::capacity(open, offered).max(HASH_CAPACITY_MIN);
+    fn by_hash(&self, candidate_count: usize, request: PickRequest<'_>) -> Option<usize> {
+        let total_in_flight = self.endpoints.iter().map(|e| e.in_flight).sum();
+        let capacity = maglev::capacity(total_in_flight, candidate_count).max(HASH_CAPACITY_MIN);
         let (before, after) = self.table.split_at((request.key % SLOTS as u64) as usize);
         let mut slots = after.iter().chain(before).map(|n| *n as usize);
         slots.find(|n| {
@@ -342,18 +344,18 @@ impl Balancer {
 
     /// Records a request's outcome, and ejects the endpoint after repeated failures.
     pub fn record_outcome(&mut self, id: EndpointId, now: Tick, outcome: Outcome) {
-        let Some(at) = self.endpoints.iter().position(|e| e.id == id) else { return };
-        if !self.endpoints[at].record_outcome(now, outcome) || self.exclusive {
+        let Some(index) = self.endpoints.iter().position(|e| e.id == id) else { return };
+        if !self.endpoints[index].record_outcome(now, outcome) || self.exclusive {
             return;
         }
         let serving = self.endpoints.iter().filter(|e| e.can_serve()).count();
         let ejected = self.endpoints.iter().filter(|e| e.can_serve() && e.is_ejected()).count();
-        let others = self.endpoints.iter().filter(|e| e.id != id && e.is_healthy()).count();
-        if ejected >= serving.div_ceil(EJECT_DIVISOR) || others == 0 {
+        let healthy_others = self.endpoints.iter().filter(|e| e.id != id && e.is_healthy()).count();
+        if ejected >= serving.div_ceil(EJECT_DIVISOR) || healthy_others == 0 {
             return;
         }
-        let (failures, ms) = self.endpoints[at].eject(now);
-        let instance = self.endpoints[at].member.name.clone();
+        let (failures, ms) = self.endpoints[index].eject(now);
+        let instance = self.endpoints[index].member.name.clone();
         self.emit(BalancerEvent::Ejected { instance, failures, seconds: ms / 1_000 });
         self.refresh(now);
     }

@@ -76,8 +76,8 @@ pub(crate) struct EndpointState {
     pub member: Member,
     /// Requests whose response is not complete.
     pub in_flight: u32,
-    /// The sequence number of the last pick that chose it; 0 if none did.
-    pub picked: u64,
+    /// The sequence number of the last pick that chose it; 0 if it was never picked.
+    pub last_pick: u64,
     /// Its round-robin credit.
     pub credit: i64,
     pub ewma: Ewma,
@@ -99,7 +99,7 @@ impl EndpointState {
             id,
             member,
             in_flight: 0,
-            picked: 0,
+            last_pick: 0,
             credit: 0,
             ewma: Ewma::default(),
             eligible: false,
@@ -145,12 +145,12 @@ impl EndpointState {
 
     /// Ends an expired ejection. One more failure ejects the endpoint again.
     pub fn expire_ejection(&mut self, now: Tick) -> bool {
-        let over = self.ejected && now >= self.ejected_until;
-        if over {
+        let has_expired = self.ejected && now >= self.ejected_until;
+        if has_expired {
             self.ejected = false;
             self.failures = EJECT_AFTER - 1;
         }
-        over
+        has_expired
     }
 
     /// Records an outcome. Returns whether the endpoint should be ejected.
@@ -181,24 +181,24 @@ impl EndpointState {
 
     /// Returns the effective weight under slow start, in thousandths.
     pub fn weight(&self, now: Tick, slow_start_ms: u64) -> u64 {
-        let part = match self.slow_start_from {
+        let ramp = match self.slow_start_from {
             Some(from) if now.since(from) < slow_start_ms => {
                 (now.since(from) * FULL_WEIGHT / slow_start_ms).max(SLOW_START_MIN)
             }
             _ => FULL_WEIGHT,
         };
-        u64::from(self.member.weight) * part
+        u64::from(self.member.weight) * ramp
     }
 
     pub fn availability(&self, now: Tick, slow_start_ms: u64) -> Availability {
-        let warm = self.slow_start_from.map_or(slow_start_ms, |from| now.since(from));
+        let elapsed_ms = self.slow_start_from.map_or(slow_start_ms, |from| now.since(from));
         match self.member.status {
             RegistryStatus::Out => Availability::Out,
             _ if self.member.weight == 0 => Availability::Drained,
             _ if self.ejected => Availability::Ejected(self.ejected_until.since(now)),
             RegistryStatus::Silent => Availability::Silent,
-            RegistryStatus::Active if warm < slow_start_ms => {
-                Availability::Warming(slow_start_ms - warm)
+            RegistryStatus::Active if elapsed_ms < slow_start_ms => {
+                Availability::Warming(slow_start_ms - elapsed_ms)
             }
             RegistryStatus::Active => Availability::Up,
         }

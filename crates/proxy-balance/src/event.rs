@@ -26,7 +26,7 @@ pub enum BalancerEvent {
         /// Endpoints that are neither silent nor ejected.
         usable: usize,
         /// All endpoints that could serve.
-        all: usize,
+        total: usize,
     },
     /// Panic mode ended.
     PanicEnded,
@@ -62,14 +62,14 @@ impl fmt::Display for BalancerEvent {
                 "{instance} is ejected for {seconds} s after {failures} consecutive failures"
             ),
             BalancerEvent::Returned { instance, recovered: true } => {
-                write!(f, "{instance} gets requests again: its health checks have recovered")
+                write!(f, "{instance} receives requests again: its health checks have recovered")
             }
             BalancerEvent::Returned { instance, recovered: false } => {
-                write!(f, "{instance} gets requests again: its ejection has expired")
+                write!(f, "{instance} receives requests again: its ejection has expired")
             }
-            BalancerEvent::Panic { usable, all } => write!(
+            BalancerEvent::Panic { usable, total: all } => write!(
                 f,
-                "panic mode: only {usable} of {all} instances are healthy, so all get requests"
+                "panic mode: only {usable} of {all} instances are healthy, so all instances receive requests"
             ),
             BalancerEvent::PanicEnded => {
                 f.write_str("panic mode ended: unhealthy instances are excluded again")

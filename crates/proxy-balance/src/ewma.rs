@@ -21,12 +21,12 @@ impl Ewma {
     /// Returns the decayed estimate. It decays while idle too; otherwise one slow response would
     /// keep all requests away, and a recovery would go unnoticed.
     fn estimate_at(&self, now: Tick) -> f64 {
-        self.estimate * weight(now.since(self.sampled_at))
+        self.estimate * decay_factor(now.since(self.sampled_at))
     }
 
     /// Records a response's latency.
     pub fn record_response(&mut self, now: Tick, us: u64) {
-        let (us, w) = (us as f64, weight(now.since(self.sampled_at)));
+        let (us, w) = (us as f64, decay_factor(now.since(self.sampled_at)));
         self.estimate = if us > self.estimate { us } else { self.estimate * w + us * (1.0 - w) };
         self.sampled_at = now;
     }
@@ -48,7 +48,7 @@ impl Ewma {
     }
 }
 
-fn weight(ms: u64) -> f64 {
+fn decay_factor(ms: u64) -> f64 {
     (-(ms as f64) / DECAY_MS).exp()
 }
 
@@ -60,8 +60,8 @@ mod tests {
     fn peak_applies_immediately_and_decays_slowly() {
         let mut e = Ewma::default();
         e.record_response(Tick(0), 10_000);
-        let mut after = |at, us| {
-            e.record_response(Tick(at), us);
+        let mut after = |now, us| {
+            e.record_response(Tick(now), us);
             (e.estimate / 10.0).round() / 100.0
         };
         assert_eq!(after(1_000, 100_000), 100.0);

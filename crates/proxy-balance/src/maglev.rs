@@ -33,7 +33,7 @@ pub(crate) fn build_table(permutations: &[Permutation], slots: usize) -> Vec<u32
         return Vec::new();
     }
     let (mut table, mut left) = (vec![FREE; slots], slots);
-    let mut at: Vec<usize> = permutations.iter().map(|w| w.offset % slots).collect();
+    let mut cursors: Vec<usize> = permutations.iter().map(|w| w.offset % slots).collect();
     let mut credit = vec![0u64; permutations.len()];
     loop {
         for (number, permutation) in permutations.iter().enumerate() {
@@ -44,10 +44,10 @@ pub(crate) fn build_table(permutations: &[Permutation], slots: usize) -> Vec<u32
                 continue;
             }
             credit[number] -= u64::from(heaviest);
-            while table[at[number]] != FREE {
-                at[number] = (at[number] + permutation.skip) % slots;
+            while table[cursors[number]] != FREE {
+                cursors[number] = (cursors[number] + permutation.skip) % slots;
             }
-            table[at[number]] = number as u32;
+            table[cursors[number]] = number as u32;
             left -= 1;
             if left == 0 {
                 return table;
@@ -85,12 +85,15 @@ mod tests {
         let full_table = build_table(&permutations, SLOTS);
         for (number, permutation) in permutations.iter().enumerate() {
             let share = full_table.iter().filter(|n| **n == number as u32).count() as f64;
-            let wanted = SLOTS as f64 * f64::from(permutation.weight) / 10.0;
-            assert!((share / wanted - 1.0).abs() < 0.01, "{number}: {share} of {wanted}");
+            let expected = SLOTS as f64 * f64::from(permutation.weight) / 10.0;
+            assert!((share / expected - 1.0).abs() < 0.01, "{number}: {share} of {expected}");
         }
-        let without = build_table(&permutations[1..], SLOTS);
-        let moved =
-            full_table.iter().zip(&without).filter(|(a, b)| **a != 0 && **a != **b + 1).count();
+        let reduced_table = build_table(&permutations[1..], SLOTS);
+        let moved = full_table
+            .iter()
+            .zip(&reduced_table)
+            .filter(|(a, b)| **a != 0 && **a != **b + 1)
+            .count();
         assert!(moved < SLOTS / 10, "{moved}");
     }
 

@@ -37,13 +37,13 @@ impl RetryBudget {
         self.current_bucket(now).0 += 1;
     }
 
-    /// Takes one retry from the budget, given `open` in-flight requests. Returns whether it is
-    /// allowed.
-    pub fn try_retry(&mut self, now: Tick, open: u32) -> bool {
+    /// Takes one retry from the budget, given the number of in-flight requests. Returns whether the
+    /// retry is allowed.
+    pub fn try_retry(&mut self, now: Tick, in_flight: u32) -> bool {
         self.current_bucket(now);
         let (requests, retries) =
             self.seconds.iter().fold((0, 0), |sum, s| (sum.0 + s.0, sum.1 + s.1));
-        let allowed = retries < allowed_retries(requests.max(u64::from(open)));
+        let allowed = retries < allowed_retries(requests.max(u64::from(in_flight)));
         if allowed {
             self.current_bucket(now).1 += 1;
         }
@@ -72,8 +72,8 @@ mod tests {
     fn recent_requests_fund_a_burst_of_retries() {
         let mut budget = RetryBudget::default();
         (0..1_000).for_each(|n| budget.record_request(Tick(50_000 + n)));
-        let granted = |budget: &mut RetryBudget, at| {
-            (0..500).filter(|_| budget.try_retry(Tick(at), 64)).count()
+        let granted = |budget: &mut RetryBudget, now| {
+            (0..500).filter(|_| budget.try_retry(Tick(now), 64)).count()
         };
         assert_eq!(granted(&mut budget.clone(), 51_000), 200);
         assert_eq!(granted(&mut budget, 70_000), 12, "it is forgotten");

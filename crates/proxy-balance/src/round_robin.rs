@@ -34,7 +34,7 @@ mod tests {
         let mut pick_next = |_| {
             let candidates = weights.into_iter().zip(&mut credit);
             let number = next(candidates.map(|(weight, credit)| Candidate { weight, credit }));
-            ["a", "b", "c"][number.expect("the call succeeds")]
+            ["a", "b", "c"][number.unwrap()]
         };
         (0..weights.iter().sum()).map(&mut pick_next).collect::<Vec<_>>().join(" ")
     }

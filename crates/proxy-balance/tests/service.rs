@@ -23,25 +23,25 @@ fn service(policy: Policy, members: &[(&str, u32)]) -> Balancer {
 }
 
 fn name(b: &Balancer, id: EndpointId) -> String {
-    b.endpoints(NOW).find(|e| e.id == id).expect("an endpoint").member.name
+    b.endpoints(NOW).find(|e| e.id == id).unwrap().member.name
 }
 
 /// Picks endpoints sequentially, releasing each before the next pick.
 fn sequence(b: &mut Balancer, count: usize) -> Vec<String> {
     let mut send_request = || {
-        let id = b.pick(NOW, PickRequest::default()).expect("an available endpoint");
+        let id = b.pick(NOW, PickRequest::default()).unwrap();
         b.release(id);
         name(b, id)
     };
     (0..count).map(|_| send_request()).collect()
 }
 
-fn share(names: &[String], of: &str) -> usize {
-    names.iter().filter(|n| *n == of).count()
+fn share(names: &[String], name: &str) -> usize {
+    names.iter().filter(|n| *n == name).count()
 }
 
-fn fail(b: &mut Balancer, of: &str, times: u32, now: Tick) {
-    let id = b.endpoints(now).find(|e| e.member.name == of).expect("an endpoint").id;
+fn fail(b: &mut Balancer, name: &str, times: u32, now: Tick) {
+    let id = b.endpoints(now).find(|e| e.member.name == name).unwrap().id;
     (0..times).for_each(|_| b.record_outcome(id, now, Outcome::Failed(100)));
 }
 
@@ -78,8 +78,11 @@ fn large_pool_uses_power_of_two_choices() {
     let members: Vec<_> = names.iter().map(|n| (&**n, 1)).collect();
     let mut b = service(Policy::Least, &members);
     (0..2_000).for_each(|_| assert!(b.pick(NOW, PickRequest::default()).is_ok()));
-    let most = b.endpoints(NOW).map(|e| e.in_flight).max();
-    assert!(most.is_some_and(|m| m <= 104), "{most:?}: by chance alone it would be 120");
+    let max_in_flight = b.endpoints(NOW).map(|e| e.in_flight).max();
+    assert!(
+        max_in_flight.is_some_and(|m| m <= 104),
+        "{max_in_flight:?}: by chance alone it would be 120"
+    );
 }
 
 #[test]
@@ -101,17 +104,17 @@ fn slow_endpoint_gets_fewer_requests() {
 fn hash_key_is_sticky_until_its_endpoint_is_full() {
     let mut b = service(Policy::Hash, &[("a", 1), ("b", 1), ("c", 1), ("d", 1)]);
     let key = PickRequest { key: 4_711, tried: &[] };
-    let home = b.pick(NOW, key).expect("an instance is picked");
-    b.release(home);
+    let preferred = b.pick(NOW, key).expect("an instance is picked");
+    b.release(preferred);
     assert!((0..20).all(|_| {
         let id = b.pick(NOW, key).expect("an instance is picked");
         b.release(id);
-        id == home
+        id == preferred
     }));
     // A hot key spills over to other endpoints, and none exceeds 1.25 times its share.
     (0..100).for_each(|_| assert!(b.pick(NOW, key).is_ok()));
-    let most = b.endpoints(NOW).map(|e| e.in_flight).max();
-    assert!(most.is_some_and(|m| (25..=32).contains(&m)), "{most:?}");
+    let max_in_flight = b.endpoints(NOW).map(|e| e.in_flight).max();
+    assert!(max_in_flight.is_some_and(|m| (25..=32).contains(&m)), "{max_in_flight:?}");
 }
 
 #[test]
@@ -177,20 +180,20 @@ fn recovered_health_check_ends_an_ejection() {
 fn panic_mode_ignores_suspicion_but_not_failed_checks() {
     let mut b = service(Policy::Least, &[("a", 1)]);
     let words = |c| {
-        let silent = member("b", 1, RegistryStatus::Silent);
+        let silent_member = member("b", 1, RegistryStatus::Silent);
         vec![
             member("a", 1, RegistryStatus::Active),
-            silent,
+            silent_member,
             member("c", 1, c),
             member("d", 1, RegistryStatus::Out),
         ]
     };
     b.set_members(words(RegistryStatus::Silent), false, NOW);
-    assert_eq!(b.take_events(), [BalancerEvent::Panic { usable: 1, all: 3 }]);
+    assert_eq!(b.take_events(), [BalancerEvent::Panic { usable: 1, total: 3 }]);
     let names = sequence(&mut b, 6);
     assert_eq!(["a", "b", "c", "d"].map(|n| share(&names, n)), [2, 2, 2, 0]);
     // A retry after a failure at a suspected endpoint goes to the unsuspected one.
-    let id = b.endpoints(NOW).find(|e| e.member.name == "b").expect("a match exists").id;
+    let id = b.endpoints(NOW).find(|e| e.member.name == "b").unwrap().id;
     for _ in 0..4 {
         let second =
             b.pick(NOW, PickRequest { key: 0, tried: &[id] }).expect("an instance is picked");

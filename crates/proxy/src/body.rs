@@ -123,7 +123,7 @@ pub(crate) struct ResponseStream {
     pub body: UpstreamBody,
     pub pick: PickedInstance,
     pub _in_flight: InFlight,
-    /// The trace's sequence number and the directory that stores it.
+    /// The trace's sequence number and the catalog that stores the trace.
     pub trace: (u64, Arc<Catalog>),
 }
 

@@ -43,7 +43,7 @@ fn first_index() -> u64 {
 
 type Services = BTreeMap<String, Arc<Service>>;
 
-/// Where a request goes.
+/// The result of routing a request.
 pub(crate) struct Resolved {
     pub service: Arc<Service>,
     /// The length of the path prefix that selected the service.
@@ -99,7 +99,7 @@ pub(crate) enum RegistryState {
 }
 
 impl Catalog {
-    /// Creates an empty directory.
+    /// Creates an empty catalog.
     pub fn new(settings: Settings) -> Arc<Catalog> {
         let loop_token = format!("synod-{:016x}", RandomState::new().hash_one(first_index()));
         Arc::new(Catalog {
@@ -201,12 +201,12 @@ impl Catalog {
                     .any(|new| (&old.service, &old.instance) == (&new.service, &new.instance))
             };
             // An active/passive instance may no longer be the active one.
-            let served =
+            let active_active =
                 before.map(|(i, _)| i).filter(|i| i.record.mode == ServiceMode::ActiveActive);
-            let returning: Vec<Instance> = served.filter(is_gone).collect();
-            let actual_table = (!returning.is_empty()).then(|| current.clone());
+            let retained: Vec<Instance> = active_active.filter(is_gone).collect();
+            let actual_table = (!retained.is_empty()).then(|| current.clone());
             *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = actual_table;
-            current.extend(returning);
+            current.extend(retained);
         }
         self.replace(current);
     }
@@ -289,7 +289,7 @@ impl Catalog {
         match state {
             // If all members are stalled, no error arrives.
             RegistryState::Synced if contact.elapsed() > PROBE_TIMEOUT => {
-                RegistryState::Stale(contact, "the cluster does not answer".into())
+                RegistryState::Stale(contact, "the cluster is not responding".into())
             }
             state => state,
         }
@@ -337,7 +337,7 @@ impl Catalog {
     }
 
     /// Returns the requests and latency of each instance, in the Prometheus text format. Call it
-    /// every few seconds: it also forgets the instances that are gone.
+    /// every few seconds: it also drops the series of removed instances.
     pub fn request_series(&self) -> String {
         self.requests.render(Instant::now())
     }
@@ -376,7 +376,7 @@ impl Catalog {
         }
     }
 
-    /// Like [`Self::find`], but by routes alone.
+    /// Like [`Self::find`], but uses only the route table.
     pub(crate) fn find_routed(
         &self,
         host: Option<&str>,
@@ -403,20 +403,20 @@ impl Catalog {
                 None => (String::new(), self.route(&services, host, path)),
             },
         };
-        let named = match found {
+        let service_name = match found {
             Ok(RouteMatch { service, prefix }) => match services.get(&service) {
                 Some(found) => return Ok(Resolved { service: found.clone(), prefix, route }),
                 None => Some(service),
             },
-            Err(named) => named,
+            Err(requested) => requested,
         };
         if let RegistryState::Unknown(reason) = self.state() {
             return Err(ProxyError::no_table(&reason));
         }
-        if let Some(service) = named.as_ref().filter(|_| !route.is_empty()) {
+        if let Some(service) = service_name.as_ref().filter(|_| !route.is_empty()) {
             return Err(ProxyError::dangling_route(&route, service));
         }
         let service_names: Vec<String> = services.keys().cloned().collect();
-        Err(ProxyError::no_service(named.as_deref(), &service_names))
+        Err(ProxyError::no_service(service_name.as_deref(), &service_names))
     }
 }

@@ -156,8 +156,8 @@ impl AsyncRead for ClientStream {
             self.counters.bytes_in.add(count as u64);
             let (client, now) = (&self.client, self.client.clock.now().0);
             client.last_activity.store(now, Relaxed);
-            let free = !client.http2 && client.in_flight.load(Relaxed) == 0;
-            if free && client.head_started.load(Relaxed) == 0 {
+            let is_idle = !client.http2 && client.in_flight.load(Relaxed) == 0;
+            if is_idle && client.head_started.load(Relaxed) == 0 {
                 client.head_started.store(now, Relaxed);
             }
         }

@@ -21,7 +21,7 @@ pub(crate) struct ProxyError {
     close: bool,
     /// Redirect location.
     location: Option<String>,
-    /// The service that the request is for, if the error is that it is not registered.
+    /// The requested service's name, if the request failed because the service is not registered.
     pub unregistered: Option<Box<str>>,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct ProxyError {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct AttemptFailure {
     pub kind: FailureKind,
-    pub why: String,
+    pub reason: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -89,17 +89,17 @@ impl ProxyError {
     }
 
     /// The request names no registered service.
-    pub fn no_service(named: Option<&str>, known: &[String]) -> ProxyError {
+    pub fn no_service(requested: Option<&str>, known: &[String]) -> ProxyError {
         const SHOWN: usize = 10;
-        let mut message = match named {
+        let mut message = match requested {
             Some(name) => format!("no service {name:?} is registered"),
             None => "the request specifies no service".into(),
         };
         match known {
             [] => message.push_str("; there are no services yet, see `synod service register`"),
             known => {
-                let shown: Vec<_> = known.iter().take(SHOWN).map(String::as_str).collect();
-                let _ = write!(message, "; there are: {}", shown.join(", "));
+                let listed: Vec<_> = known.iter().take(SHOWN).map(String::as_str).collect();
+                let _ = write!(message, "; there are: {}", listed.join(", "));
                 if known.len() > SHOWN {
                     let _ = write!(message, " and {} more", known.len() - SHOWN);
                 }
@@ -108,13 +108,13 @@ impl ProxyError {
         }
         let status = StatusCode::SERVICE_UNAVAILABLE;
         let error = ProxyError::new(status, "destination_unavailable", message);
-        ProxyError { unregistered: named.map(Box::from), ..error }
+        ProxyError { unregistered: requested.map(Box::from), ..error }
     }
 
     /// No route matches a request to a public listener.
     pub fn no_route() -> ProxyError {
         let message =
-            "no route matches the request, and a public listener serves only routes".into();
+            "no route matches the request (a public listener forwards only requests that match a route)".into();
         ProxyError::new(StatusCode::NOT_FOUND, "destination_not_found", message)
     }
 
@@ -141,10 +141,10 @@ impl ProxyError {
     }
 
     /// An instance forwards requests back to this proxy.
-    pub fn looped(service: &str, times: usize) -> ProxyError {
+    pub fn looped(service: &str, passes: usize) -> ProxyError {
         let message = format!(
-            "the request has passed this proxy {times} times: is an instance of service {service:?} registered \
-             with this proxy's own address?"
+            "the request has passed through this proxy {passes} times: check whether an \
+             instance of service {service:?} is registered with this proxy's own address"
         );
         ProxyError::new(StatusCode::LOOP_DETECTED, "proxy_loop_detected", message)
     }
@@ -176,11 +176,11 @@ impl ProxyError {
             FailureKind::Broken => (StatusCode::BAD_GATEWAY, "connection_terminated"),
             FailureKind::TimedOut => (StatusCode::GATEWAY_TIMEOUT, "http_response_timeout"),
         };
-        let reason = &failure.why;
+        let reason = &failure.reason;
         let message = match times {
             0 | 1 => format!("service {service:?}: {reason}"),
             times => {
-                format!("service {service:?}: {times} attempts failed, the last one: {reason}")
+                format!("service {service:?}: {times} attempts failed; last error: {reason}")
             }
         };
         ProxyError::new(status, kind, message)
@@ -192,9 +192,9 @@ impl ProxyError {
 
     /// Renders a gRPC response: HTTP 200, with the error in `grpc-status`.
     pub fn to_grpc(&self) -> (Response, Bytes) {
-        let plain = |b: u8| (b' '..=b'~').contains(&b) && b != b'%';
+        let is_safe = |b: u8| (b' '..=b'~').contains(&b) && b != b'%';
         let message = self.message.bytes().fold(String::from("synod proxy: "), |mut text, b| {
-            if plain(b) {
+            if is_safe(b) {
                 text.push(char::from(b));
             } else {
                 let _ = write!(text, "%{b:02X}");

@@ -21,8 +21,8 @@ use std::time::Duration;
 use synod_proxy_balance::{PickError, Policy};
 use tokio::time::timeout;
 
-/// Passes through this proxy after which a request counts as a loop. A few are legitimate, because
-/// some programs forward all incoming headers.
+/// The number of passes through this proxy at which a request counts as a loop. A few are
+/// legitimate, because some programs forward all incoming headers.
 const PASSES_MAX: usize = 10;
 
 /// Handles a client request. `interim_to` is the client's connection, if it accepts 1xx responses.
@@ -42,17 +42,18 @@ pub(crate) async fn exchange(
         return (response, body);
     }
     let grpc = headers::is_grpc(&request);
-    let mut open = catalog.traces.begin(start_trace(catalog, &mut request));
-    let trace = &mut open.trace;
+    let mut active_trace = catalog.traces.begin(start_trace(catalog, &mut request));
+    let trace = &mut active_trace.trace;
     let (service, result) = match resolve_service(catalog, client.audience, &mut request).await {
         Ok(Resolved { service, prefix, route }) => {
             service.name.clone_into(&mut trace.service);
             // A gRPC path is the method name, so strip nothing.
             let prefix = if grpc { 0 } else { prefix };
-            let to = Destination { catalog, client, service: &service, prefix, interim_to };
+            let destination =
+                Destination { catalog, client, service: &service, prefix, interim_to };
             let caller = catalog.callers.identify(&client.caller).await;
             let mut record = catalog.requests.record(&service.unassigned, caller, &route);
-            let result = to.forward(&mut request, body, trace, &mut record).await;
+            let result = destination.forward(&mut request, body, trace, &mut record).await;
             record.finish(match &result {
                 Ok((response, _)) => response.status,
                 Err(error) => error.status,
@@ -78,7 +79,7 @@ pub(crate) async fn exchange(
         response.fields.add(Name::RequestId, &trace.id);
     }
     catalog.frontend.responses.add(response.status);
-    let elapsed = open.finish(response.status);
+    let elapsed = active_trace.finish(response.status);
     if let Some(service) = service {
         service.counters.responses.add(response.status);
         service.latency.observe_us(elapsed.as_micros() as u64);
@@ -162,8 +163,8 @@ impl Destination<'_> {
             return Err(ProxyError::malformed("an upgrade request cannot have a body"));
         }
         let _in_flight = service.admit().map_err(|refusal| pick_error(service, refusal))?;
-        let mut routing = Dispatcher::new(catalog, service, key, &mut trace.attempts);
-        let (mut response, body, pick) = routing.run(request, body, interim_to, record).await?;
+        let mut dispatcher = Dispatcher::new(catalog, service, key, &mut trace.attempts);
+        let (mut response, body, pick) = dispatcher.run(request, body, interim_to, record).await?;
         headers::rewrite_response(&mut response);
         if let Some(prefix) = request.fields.text(Name::ForwardedPrefix) {
             let host = request.fields.text(Name::Host).unwrap_or_default();
@@ -194,17 +195,17 @@ pub(crate) async fn find_service(
     if found.is_ok() || !matches!(catalog.state(), RegistryState::Unknown(_)) {
         return found;
     }
-    let mut news = catalog.subscribe();
+    let mut changes = catalog.subscribe();
     // The table may have arrived just before we subscribed.
     if matches!(catalog.state(), RegistryState::Unknown(_)) {
-        let _ = timeout(catalog.settings.timeouts.wait, news.changed()).await;
+        let _ = timeout(catalog.settings.timeouts.wait, changes.changed()).await;
     }
     catalog.find(host, path)
 }
 
 /// Computes the key for the `hash` policy.
-fn hash_key(by: &HashBy, client: &ClientConnection, request: &Request) -> u64 {
-    let text = match by {
+fn hash_key(hash_by: &HashBy, client: &ClientConnection, request: &Request) -> u64 {
+    let text = match hash_by {
         HashBy::Address => None,
         HashBy::Header(name) => request.fields.get_by_name(name),
         HashBy::Cookie(name) => headers::cookie(&request.fields, name).map(str::as_bytes),
@@ -212,8 +213,8 @@ fn hash_key(by: &HashBy, client: &ClientConnection, request: &Request) -> u64 {
     text.map_or_else(|| client.hash_key(), |text| synod_base::hash64(&[text]))
 }
 
-pub(crate) fn pick_error(service: &Service, refusal: PickError) -> ProxyError {
-    match refusal {
+pub(crate) fn pick_error(service: &Service, error: PickError) -> ProxyError {
+    match error {
         PickError::Full(limit) => ProxyError::overloaded(&service.name, limit),
         PickError::NoneAvailable(_) | PickError::AllTried => ProxyError::no_instance_available(
             &service.name,

@@ -20,7 +20,7 @@ macro_rules! names {
         }
 
         impl Name {
-            fn of(text: &[u8]) -> Option<Name> {
+            fn from_bytes(text: &[u8]) -> Option<Name> {
                 match text {
                     $($text => Some(Name::$name),)*
                     _ => None,
@@ -73,7 +73,7 @@ names! {
 pub(crate) struct NameSet(u32);
 
 impl NameSet {
-    pub const fn of(mut names: &[Name]) -> NameSet {
+    pub const fn from_names(mut names: &[Name]) -> NameSet {
         let mut bits = 0;
         while let [first, rest @ ..] = names {
             bits |= 1 << *first as u32;
@@ -119,13 +119,13 @@ pub(crate) struct Fields {
 
 impl Fields {
     /// Copies the headers parsed from a head of length `bytes`.
-    pub fn from_parsed(found: &[httparse::Header<'_>], bytes: usize) -> Fields {
+    pub fn from_parsed(headers: &[httparse::Header<'_>], bytes: usize) -> Fields {
         let mut fields = Fields {
             text: Vec::with_capacity(bytes + EXTRA_CAPACITY.1),
-            lines: Vec::with_capacity(found.len() + EXTRA_CAPACITY.0),
+            lines: Vec::with_capacity(headers.len() + EXTRA_CAPACITY.0),
             present: NameSet::default(),
         };
-        found.iter().for_each(|field| fields.push(field.name.as_bytes(), field.value));
+        headers.iter().for_each(|field| fields.push(field.name.as_bytes(), field.value));
         fields
     }
 
@@ -155,16 +155,16 @@ impl Fields {
     fn push(&mut self, name: &[u8], value: &[u8]) {
         let from = self.text.len();
         self.text.extend(name.iter().map(u8::to_ascii_lowercase));
-        let name = Name::of(&self.text[from..]).map(NameSet::from).unwrap_or_default();
+        let name = Name::from_bytes(&self.text[from..]).map(NameSet::from).unwrap_or_default();
         self.end_line(name, from, |text| text.extend_from_slice(value));
     }
 
     /// Completes the line whose name starts at `from`.
     fn end_line(&mut self, name: NameSet, from: usize, value: impl FnOnce(&mut Vec<u8>)) {
         self.text.extend_from_slice(b": ");
-        let begin = self.text.len();
+        let value_start = self.text.len();
         value(&mut self.text);
-        self.lines.push(Line { name, from, value: begin..self.text.len() });
+        self.lines.push(Line { name, from, value: value_start..self.text.len() });
         self.text.extend_from_slice(b"\r\n");
         self.present = self.present.union(name);
     }
@@ -176,9 +176,9 @@ impl Fields {
         self.end_line(name.into(), from, |text| text.extend_from_slice(value.as_ref()));
     }
 
-    /// Appends header `to` with the first value of header `of`.
-    pub fn copy(&mut self, of: Name, to: Name) {
-        let Some(value) = self.lines_named(of).next().map(|line| line.value.clone()) else {
+    /// Appends header `to` with the first value of header `source`.
+    pub fn copy(&mut self, source: Name, to: Name) {
+        let Some(value) = self.lines_named(source).next().map(|line| line.value.clone()) else {
             return;
         };
         let from = self.text.len();
@@ -277,7 +277,7 @@ impl Fields {
 
 #[cfg(test)]
 impl Fields {
-    pub fn of(pairs: &[(&str, &str)]) -> Fields {
+    pub fn from_pairs(pairs: &[(&str, &str)]) -> Fields {
         let mut fields = Fields::default();
         pairs.iter().for_each(|(name, value)| fields.push(name.as_bytes(), value.as_bytes()));
         fields
@@ -296,7 +296,8 @@ mod tests {
 
     #[test]
     fn headers_keep_their_order_and_are_lowercased() {
-        let mut fields = Fields::of(&[("Host", "X"), ("A", "1"), ("TE", "a, B"), ("te", "c")]);
+        let mut fields =
+            Fields::from_pairs(&[("Host", "X"), ("A", "1"), ("TE", "a, B"), ("te", "c")]);
         assert!(fields.has_token(Name::Te, "b") && fields.has_token(Name::Te, "C"));
         fields.copy(Name::Host, Name::ForwardedHost);
         fields.set(Name::Te, "");
@@ -308,7 +309,8 @@ mod tests {
     #[test]
     fn headers_listed_in_connection_are_removed() {
         let list = ("connection", "close, A,host , Date");
-        let mut fields = Fields::of(&[("host", "x"), ("a", "1"), ("date", "2"), list, ("b", "3")]);
+        let mut fields =
+            Fields::from_pairs(&[("host", "x"), ("a", "1"), ("date", "2"), list, ("b", "3")]);
         fields.remove_listed(Name::Connection, Name::Host.into());
         assert!(!fields.has(Name::Date) && fields.has(Name::Connection));
         fields.remove(Name::Connection);

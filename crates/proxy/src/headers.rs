@@ -6,7 +6,7 @@ use crate::message::{Request, Response};
 use http::{Method, StatusCode, Version};
 
 /// Hop-by-hop headers (RFC 9110, section 7.6.1) and proxy credentials.
-pub(crate) const HOP_BY_HOP: NameSet = NameSet::of(&[
+pub(crate) const HOP_BY_HOP: NameSet = NameSet::from_names(&[
     Name::Connection,
     Name::KeepAlive,
     Name::ProxyConnection,
@@ -19,7 +19,7 @@ pub(crate) const HOP_BY_HOP: NameSet = NameSet::of(&[
 ]);
 
 /// Forwarding headers that are not trusted from clients.
-pub(crate) const FORWARDING_HEADERS: NameSet = NameSet::of(&[
+pub(crate) const FORWARDING_HEADERS: NameSet = NameSet::from_names(&[
     Name::Forwarded,
     Name::ForwardedFor,
     Name::ForwardedHost,
@@ -29,7 +29,7 @@ pub(crate) const FORWARDING_HEADERS: NameSet = NameSet::of(&[
 ]);
 
 /// Headers that `Connection` cannot remove, because the proxy relies on them or wrote them.
-const PROTECTED: NameSet = NameSet::of(&[Name::Host, Name::CdnLoop, Name::RequestId]);
+const PROTECTED: NameSet = NameSet::from_names(&[Name::Host, Name::CdnLoop, Name::RequestId]);
 
 /// gRPC status `UNAVAILABLE`: the call may be retried.
 pub(crate) const GRPC_UNAVAILABLE: &str = "14";
@@ -37,9 +37,9 @@ pub(crate) const GRPC_UNAVAILABLE: &str = "14";
 /// Checks that a request has one `Host` (RFC 9112, section 3.2).
 pub(crate) fn check_hosts(count: usize, version: Version) -> Result<(), &'static str> {
     match count {
-        0 if version == Version::HTTP_11 => Err("there is no Host header"),
+        0 if version == Version::HTTP_11 => Err("missing Host header"),
         0 | 1 => Ok(()),
-        _ => Err("there are several Host headers"),
+        _ => Err("multiple Host headers"),
     }
 }
 
@@ -54,12 +54,14 @@ pub(crate) fn validate(request: &mut Request) -> Result<(), ProxyError> {
     }
     let is_http2 = request.version == Version::HTTP_2;
     match (&request.authority, fields.get(Name::Host)) {
-        (Some(named), Some(host)) if is_http2 && !host.eq_ignore_ascii_case(named.as_bytes()) => {
+        (Some(authority), Some(host))
+            if is_http2 && !host.eq_ignore_ascii_case(authority.as_bytes()) =>
+        {
             return Err(ProxyError::malformed("Host and :authority differ"));
         }
         // The host in the request target takes precedence.
-        (Some(named), _) => fields.set(Name::Host, named),
-        (None, None) if is_http2 => return Err(ProxyError::malformed("there is no :authority")),
+        (Some(authority), _) => fields.set(Name::Host, authority),
+        (None, None) if is_http2 => return Err(ProxyError::malformed("missing :authority")),
         (None, None) => fields.add(Name::Host, ""),
         (None, Some(_)) => {}
     }
@@ -86,11 +88,11 @@ pub(crate) fn apply_max_forwards(request: &mut Request) -> Result<(), ProxyError
 /// Returns the protocol that the client wants to upgrade to, such as WebSocket.
 fn upgrade_protocol(request: &Request) -> Option<Vec<u8>> {
     let protocol = request.fields.get(Name::Upgrade)?;
-    let asks = request.fields.has_token(Name::Connection, "upgrade");
+    let wants_upgrade = request.fields.has_token(Name::Connection, "upgrade");
     // An HTTP/2 tunnel would carry further requests unchecked.
     let is_http2 = |token: &[u8]| token.get(..2).is_some_and(|two| two.eq_ignore_ascii_case(b"h2"));
-    let tunnel = !request.fields.tokens(Name::Upgrade).any(is_http2);
-    (request.version == Version::HTTP_11 && asks && tunnel).then(|| protocol.to_vec())
+    let is_allowed = !request.fields.tokens(Name::Upgrade).any(is_http2);
+    (request.version == Version::HTTP_11 && wants_upgrade && is_allowed).then(|| protocol.to_vec())
 }
 
 /// Returns whether this is a gRPC call, which needs HTTP/2 end to end.
@@ -105,8 +107,8 @@ pub(crate) fn is_unavailable(response: &Response) -> bool {
         || response.fields.get(Name::GrpcStatus) == Some(GRPC_UNAVAILABLE.as_bytes())
 }
 
-/// Counts a request's passes through the proxy with this mark (RFC 8586). `Via` would work too, but
-/// it makes nginx disable compression.
+/// Counts a request's passes through the proxy identified by `loop_token` (RFC 8586). `Via` would
+/// work too, but it makes nginx disable compression.
 pub(crate) fn count_passes(fields: &Fields, loop_token: &str) -> usize {
     fields.tokens(Name::CdnLoop).filter(|token| *token == loop_token.as_bytes()).count()
 }
@@ -166,9 +168,9 @@ pub(crate) fn rewrite_request(
 pub(crate) fn rewrite_response(response: &mut Response) {
     let Response { status, fields } = response;
     // With these statuses, `Upgrade` names the new or required protocol.
-    let names_one =
+    let keeps_upgrade =
         matches!(*status, StatusCode::SWITCHING_PROTOCOLS | StatusCode::UPGRADE_REQUIRED);
-    let protocol = fields.get(Name::Upgrade).filter(|_| names_one).map(<[u8]>::to_vec);
+    let protocol = fields.get(Name::Upgrade).filter(|_| keeps_upgrade).map(<[u8]>::to_vec);
     drop_hop_by_hop(fields);
     if status.is_informational() {
         fields.remove(Name::ContentLength);
@@ -188,8 +190,8 @@ pub(crate) fn trailing_slash_redirect(request: &Request, prefix: usize) -> Optio
         return None;
     }
     let (path, query) = request.target.split_at(prefix);
-    let mut kinds = request.fields.tokens(Name::Accept);
-    kinds.any(|kind| kind.starts_with(b"text/html")).then(|| format!("{path}/{query}"))
+    let mut media_types = request.fields.tokens(Name::Accept);
+    media_types.any(|kind| kind.starts_with(b"text/html")).then(|| format!("{path}/{query}"))
 }
 
 /// Adds the stripped path prefix to an instance's redirects to itself.
@@ -207,9 +209,9 @@ pub(crate) fn rewrite_location(fields: &mut Fields, prefix: &str, host: &str) {
         None => return,
     };
     // The instance may already honor `X-Forwarded-Prefix`.
-    let knows =
+    let has_prefix =
         path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-    if !knows {
+    if !has_prefix {
         fields.set(Name::Location, format!("{before}{prefix}{path}"));
     }
 }
@@ -227,16 +229,16 @@ mod tests {
     use super::*;
     use crate::http1::MessageReader;
 
-    fn parts(uri: &str, headers: &[(&str, &str)]) -> Request {
+    fn make_request(uri: &str, headers: &[(&str, &str)]) -> Request {
         let mut inbox = MessageReader::default();
-        let lines = Fields::of(headers).written();
+        let lines = Fields::from_pairs(headers).written();
         inbox.extend(format!("GET {uri} HTTP/1.1\r\n{lines}\r\n").as_bytes());
-        inbox.request().expect("a request").expect("the request is complete").0
+        inbox.request().unwrap().expect("the request is complete").0
     }
 
-    fn sent(uri: &str, headers: &[(&str, &str)], prefix: usize) -> (String, Vec<String>) {
-        let mut request = parts(uri, headers);
-        validate(&mut request).expect("validate succeeds");
+    fn rewritten(uri: &str, headers: &[(&str, &str)], prefix: usize) -> (String, Vec<String>) {
+        let mut request = make_request(uri, headers);
+        validate(&mut request).unwrap();
         rewrite_request(&mut request, ("10.0.0.9", "http"), prefix, true);
         let mut lines: Vec<_> = request.fields.written().lines().map(str::to_owned).collect();
         lines.sort();
@@ -255,19 +257,19 @@ mod tests {
             ("https://other/dir", "https://other/dir"),
             ("dir/", "dir/"),
         ] {
-            let mut fields = Fields::of(&[("location", location)]);
+            let mut fields = Fields::from_pairs(&[("location", location)]);
             rewrite_location(&mut fields, "/files", "x:8080");
             assert_eq!(fields.text(Name::Location), Some(wanted), "{location}");
         }
-        let browser = parts("/files?a=b", &[("accept", "text/html,*/*")]);
+        let browser = make_request("/files?a=b", &[("accept", "text/html,*/*")]);
         assert_eq!(trailing_slash_redirect(&browser, 6).as_deref(), Some("/files/?a=b"));
         assert_eq!(trailing_slash_redirect(&browser, 0), None);
-        assert_eq!(trailing_slash_redirect(&parts("/files", &[("accept", "*/*")]), 6), None);
+        assert_eq!(trailing_slash_redirect(&make_request("/files", &[("accept", "*/*")]), 6), None);
     }
 
     #[test]
     fn hop_by_hop_headers_are_not_forwarded() {
-        let (uri, lines) = sent(
+        let (uri, lines) = rewritten(
             "/web/a?b=/c",
             &[
                 ("host", "x:80"),
@@ -282,7 +284,7 @@ mod tests {
             4,
         );
         assert_eq!(uri, "/a?b=/c");
-        let wanted = [
+        let expected = [
             "accept: */*",
             "connection: te",
             "host: x:80",
@@ -292,16 +294,16 @@ mod tests {
             "x-forwarded-prefix: /web",
             "x-forwarded-proto: http",
         ];
-        assert_eq!(lines, wanted);
+        assert_eq!(lines, expected);
     }
 
     #[test]
     fn request_target_is_forwarded_in_origin_form() {
-        let path = |uri, prefix| sent(uri, &[("host", "x")], prefix).0;
+        let path = |uri, prefix| rewritten(uri, &[("host", "x")], prefix).0;
         assert_eq!(path("/web", 4), "/");
         assert_eq!(path("/web?q", 4), "/?q");
         assert_eq!(path("//a", 0), "//a");
-        let (uri, lines) = sent("http://web:80/p?q", &[("host", "other")], 0);
+        let (uri, lines) = rewritten("http://web:80/p?q", &[("host", "other")], 0);
         assert!(uri == "/p?q" && lines.contains(&"host: web:80".into()), "{uri} {lines:?}");
     }
 
@@ -309,18 +311,18 @@ mod tests {
     fn missing_or_ambiguous_host_is_rejected() {
         let host = ("host", "x");
         for bad in [vec![], vec![host, ("host", "y")], vec![("host", "me@x")]] {
-            assert!(validate(&mut parts("/", &bad)).is_err(), "{bad:?}");
+            assert!(validate(&mut make_request("/", &bad)).is_err(), "{bad:?}");
         }
         for (authority, good) in [("http://X/", true), ("http://y/", false)] {
-            let mut two = parts(authority, &[host]);
-            two.version = Version::HTTP_2;
-            assert_eq!(validate(&mut two).is_ok(), good, "{authority}");
+            let mut http2_request = make_request(authority, &[host]);
+            http2_request.version = Version::HTTP_2;
+            assert_eq!(validate(&mut http2_request).is_ok(), good, "{authority}");
         }
     }
 
     #[test]
     fn cookies_are_found() {
-        let parts = parts("/", &[("cookie", "a=1; sid=x=y"), ("cookie", "b=2")]);
+        let parts = make_request("/", &[("cookie", "a=1; sid=x=y"), ("cookie", "b=2")]);
         let find = |name| cookie(&parts.fields, name);
         assert_eq!((find("sid"), find("b"), find("c")), (Some("x=y"), Some("2"), None));
     }

@@ -60,7 +60,7 @@ async fn handle(
     client: Arc<ClientConnection>,
     request: http::Request<Incoming>,
 ) -> Result<http::Response<TrackedBody>, Infallible> {
-    let mut busy = RequestGuard::new(&client);
+    let mut guard = RequestGuard::new(&client);
     let (parts, body) = request.into_parts();
     let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
     let request = Request {
@@ -74,8 +74,8 @@ async fn handle(
     };
     let upload = if request.has_body() { RequestBody::Http2(body) } else { RequestBody::Empty };
     let (response, body) = exchange(&catalog, &client, request, upload, None).await;
-    busy.mark_answered();
-    let mut reply = http::Response::new(TrackedBody { body, deferred_error: None, _busy: busy });
+    guard.mark_answered();
+    let mut reply = http::Response::new(TrackedBody { body, deferred_error: None, _guard: guard });
     (*reply.status_mut(), *reply.headers_mut()) = (response.status, response.fields.to_map());
     Ok(reply)
 }
@@ -85,7 +85,7 @@ struct TrackedBody {
     body: ResponseBody,
     /// An error deferred to the next poll.
     deferred_error: Option<io::Error>,
-    _busy: RequestGuard,
+    _guard: RequestGuard,
 }
 
 impl Body for TrackedBody {
@@ -134,7 +134,7 @@ pub(crate) fn grpc_request(
     let mut call = http::Request::new(body);
     (*call.method_mut(), *call.uri_mut()) = (request.method.clone(), uri);
     (*call.version_mut(), *call.headers_mut()) = (request.version, request.fields.to_map());
-    // `authority` replaces `Host`.
+    // `:authority` replaces `Host`.
     call.headers_mut().remove(http::header::HOST);
     call
 }

@@ -75,10 +75,10 @@ pub(crate) async fn accept(
     listener: &TcpListener,
     permits: &Arc<Semaphore>,
 ) -> Option<(TcpStream, SocketAddr, tokio::sync::OwnedSemaphorePermit)> {
-    let room = permits.clone().acquire_owned().await.ok()?;
+    let permit = permits.clone().acquire_owned().await.ok()?;
     loop {
         match listener.accept().await {
-            Ok((stream, from)) => return Some((stream, from, room)),
+            Ok((stream, from)) => return Some((stream, from, permit)),
             Err(e) => {
                 tracing::warn!(target: "synod::proxy", error = %e, "cannot accept a connection");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -88,12 +88,12 @@ pub(crate) async fn accept(
 }
 
 impl Proxy {
-    /// Listens on `HOST::PORT`.
+    /// Listens on `HOST:PORT`.
     pub async fn start(address: &str, catalog: Arc<Catalog>) -> io::Result<Proxy> {
         Proxy::listen(address, catalog, Audience::Internal, None).await
     }
 
-    /// Listens on `HOST::PORT` for untrusted clients: it serves routes only, and its errors name no
+    /// Listens on `HOST:PORT` for untrusted clients: it serves routes only, and its errors name no
     /// service or instance.
     pub async fn start_public(address: &str, catalog: Arc<Catalog>) -> io::Result<Proxy> {
         if catalog.settings.tcp || catalog.settings.service.is_some() {
@@ -116,7 +116,7 @@ impl Proxy {
         address: &str,
         catalog: Arc<Catalog>,
         audience: Audience,
-        by_name: Option<TlsAcceptor>,
+        sni_acceptor: Option<TlsAcceptor>,
     ) -> io::Result<Proxy> {
         let (listener, address) = bind(address).await?;
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX as usize));
@@ -130,19 +130,25 @@ impl Proxy {
                     _ = stop.changed() => None,
                 };
                 let Some((stream, from, permit)) = accepted else { return };
-                let serving =
-                    serve(stream, from, audience, by_name.clone(), services.clone(), stop.clone());
+                let serving = serve(
+                    stream,
+                    from,
+                    audience,
+                    sni_acceptor.clone(),
+                    services.clone(),
+                    stop.clone(),
+                );
                 tokio::spawn(async move {
                     serving.await;
                     drop(permit);
                 });
             }
         });
-        let services = catalog.clone();
+        let sweep_catalog = catalog.clone();
         let sweeping = tokio::spawn(async move {
             loop {
                 tokio::time::sleep(SWEEP_INTERVAL).await;
-                services.services().values().for_each(|service| service.sweep());
+                sweep_catalog.services().values().for_each(|service| service.sweep());
             }
         });
         Ok(Proxy { address, catalog, stopping, permits, tasks: [listening, sweeping] })
@@ -168,29 +174,30 @@ impl Drop for Proxy {
     }
 }
 
-/// Serves a client connection until it closes. `by_name` chooses a certificate by the client's SNI.
+/// Serves a client connection until it closes. `sni_acceptor` chooses a certificate by the client's
+/// SNI.
 async fn serve(
     stream: TcpStream,
     from: SocketAddr,
     audience: Audience,
-    by_name: Option<TlsAcceptor>,
+    sni_acceptor: Option<TlsAcceptor>,
     catalog: Arc<Catalog>,
     mut stop: watch::Receiver<bool>,
 ) {
     let _ = stream.set_nodelay(true);
-    let finds_caller = catalog.settings.record && !catalog.settings.proxy_protocol;
-    let own_address = finds_caller.then(|| stream.local_addr().ok()).flatten();
+    let identifies_caller = catalog.settings.record && !catalog.settings.proxy_protocol;
+    let own_address = identifies_caller.then(|| stream.local_addr().ok()).flatten();
     let (counters, timeouts) = (catalog.frontend.clone(), catalog.settings.timeouts);
     counters.connections.inc();
-    let held = counters.clone();
-    let _open = held.open.track();
+    let task_counters = counters.clone();
+    let _open = task_counters.open.track();
     let mut from = from;
     let established = async {
         let mut stream = stream;
         if catalog.settings.proxy_protocol {
             from = proxy_protocol::read(&mut stream, from).await.ok()?;
         }
-        if let Some(acceptor) = &by_name {
+        if let Some(acceptor) = &sni_acceptor {
             let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
             let stream = Stream::Accepted(Box::new(accepted.ok()?.ok()?));
             let http2 = stream.protocol() == Some(b"h2");
@@ -215,7 +222,7 @@ async fn serve(
         () = tokio::time::sleep(timeouts.idle) => return,
     };
     let Some((stream, http2)) = established else { return counters.malformed.inc() };
-    let secure = by_name.is_some() || catalog.settings.tls.is_some();
+    let secure = sni_acceptor.is_some() || catalog.settings.tls.is_some();
     let client = ClientConnection::new(from.ip(), http2, secure, audience, catalog.clock);
     if catalog.settings.tcp {
         return proxy_tcp(ClientStream { stream, client, counters }, &catalog).await;
@@ -223,14 +230,14 @@ async fn serve(
     if let Some(own_address) = own_address.filter(|_| audience == Audience::Internal) {
         client.caller.set_addresses(from, own_address);
     }
-    let watched = ClientStream { stream, client: client.clone(), counters };
+    let client_stream = ClientStream { stream, client: client.clone(), counters };
     if http2 {
         // Boxed so that HTTP/1.1 connections do not pay for this large future.
-        let mut connection = Box::pin(crate::http2::serve(watched, &catalog));
+        let mut connection = Box::pin(crate::http2::serve(client_stream, &catalog));
         drive_connection(connection.as_mut(), &client, &timeouts, stop).await;
         return;
     }
-    let connection = pin!(crate::http1::server::serve(watched, &catalog));
+    let connection = pin!(crate::http1::server::serve(client_stream, &catalog));
     if let Some(Some(tunnel)) = drive_connection(connection, &client, &timeouts, stop).await {
         // Tunnels have their own timeout, and shutdown does not wait for them.
         tokio::spawn(tunnel);
@@ -288,7 +295,7 @@ pub struct AdminServer {
 }
 
 impl AdminServer {
-    /// Listens on `HOST::PORT`.
+    /// Listens on `HOST:PORT`.
     pub async fn start(address: &str, catalog: Arc<Catalog>) -> io::Result<AdminServer> {
         AdminServer::start_with(address, catalog, None).await
     }

@@ -58,8 +58,9 @@ impl Catalog {
     /// case-insensitive.
     pub(crate) fn list_instances(&self, service: &str) -> Option<Vec<ListedInstance>> {
         let services = self.services();
-        let same = || services.values().find(|s| s.name.eq_ignore_ascii_case(service));
-        let found = services.get(service).or_else(same)?;
+        let find_ignoring_case =
+            || services.values().find(|s| s.name.eq_ignore_ascii_case(service));
+        let found = services.get(service).or_else(find_ignoring_case)?;
         let listed = |(instance, routable): (Instance, bool)| {
             let (host, port) = host_port(&instance.record.address).ok()?.rsplit_once(':')?;
             let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();

@@ -7,7 +7,7 @@ pub(crate) struct Request {
     pub method: Method,
     /// Path and query, or `*`.
     pub target: String,
-    /// The host from the request target or `authority`.
+    /// The host from the request target or `:authority`.
     pub authority: Option<String>,
     pub version: Version,
     pub fields: Fields,

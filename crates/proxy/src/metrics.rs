@@ -15,7 +15,7 @@ impl StatusCounters {
         self.0[class.min(CLASSES.len() - 1)].inc();
     }
 
-    pub fn each(&self) -> impl Iterator<Item = (&'static str, u64)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
         CLASSES.into_iter().zip(self.0.iter().map(Counter::get))
     }
 }
@@ -63,16 +63,16 @@ impl ServerCounters {
     /// Returns the requests, failures and 5xx responses since the last call. Failures include the
     /// 5xx responses.
     pub fn take_deltas(&self) -> [u64; 3] {
-        let answered = self.responses.each().filter(|(class, _)| *class == "5xx");
-        let answered = answered.map(|(_, count)| count).sum::<u64>();
-        let failed = answered + self.connection_errors.get() + self.response_errors.get();
-        let new = |totals: u64, reported: &Counter| {
+        let class_5xx = self.responses.iter().filter(|(class, _)| *class == "5xx");
+        let server_errors = class_5xx.map(|(_, count)| count).sum::<u64>();
+        let failed = server_errors + self.connection_errors.get() + self.response_errors.get();
+        let take_delta = |totals: u64, reported: &Counter| {
             let new = totals.saturating_sub(reported.get());
             reported.add(new);
             new
         };
-        let totals = [self.requests.get(), failed, answered];
-        std::array::from_fn(|i| new(totals[i], &self.reported[i]))
+        let totals = [self.requests.get(), failed, server_errors];
+        std::array::from_fn(|i| take_delta(totals[i], &self.reported[i]))
     }
 }
 
@@ -84,9 +84,9 @@ mod tests {
     fn any_status_has_a_class() {
         let responses = StatusCounters::default();
         for status in [100, 204, 302, 404, 503, 599, 600, 999] {
-            responses.add(StatusCode::from_u16(status).expect("a status"));
+            responses.add(StatusCode::from_u16(status).unwrap());
         }
-        let counts: Vec<_> = responses.each().map(|(_, count)| count).collect();
+        let counts: Vec<_> = responses.iter().map(|(_, count)| count).collect();
         assert_eq!(counts, [1, 1, 1, 1, 2, 2]);
     }
 }

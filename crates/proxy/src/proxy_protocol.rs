@@ -29,25 +29,25 @@ pub(crate) async fn read(stream: &mut TcpStream, direct: SocketAddr) -> io::Resu
         let mut line = first.to_vec();
         while !line.ends_with(b"\r\n") {
             if line.len() == LINE_MAX {
-                return Err(invalid("its line is not terminated"));
+                return Err(invalid("the header line is not terminated"));
             }
             // Read byte by byte so as not to consume the data after the header.
             line.push(stream.read_u8().await?);
         }
         return Ok(parse_v1(&line)
-            .ok_or_else(|| invalid("its line cannot be read"))?
+            .ok_or_else(|| invalid("cannot parse the header line"))?
             .unwrap_or(direct));
     }
     let mut head = [0; V2_HEADER_BYTES - SIGNATURE.len()];
     stream.read_exact(&mut head).await?;
     let length = usize::from(u16::from_be_bytes([head[2], head[3]]));
     if length > V2_PAYLOAD_MAX {
-        return Err(invalid("it is too long"));
+        return Err(invalid("the header is too long"));
     }
     let mut rest = vec![0; length];
     stream.read_exact(&mut rest).await?;
     let client = parse_v2(head[0], head[1], &rest);
-    Ok(client.ok_or_else(|| invalid("its addresses cannot be read"))?.unwrap_or(direct))
+    Ok(client.ok_or_else(|| invalid("cannot parse the addresses in the header"))?.unwrap_or(direct))
 }
 
 /// Parses `PROXY TCP4 CLIENT SERVER PORT PORT`. Returns `None` if invalid, `Some(None)` if the
@@ -59,8 +59,8 @@ fn parse_v1(line: &[u8]) -> Option<Option<SocketAddr>> {
         ["PROXY", "UNKNOWN", ..] => Some(None),
         ["PROXY", family @ ("TCP4" | "TCP6"), client, _, port, _] => {
             let client: IpAddr = client.parse().ok()?;
-            let fits = client.is_ipv4() == (family == "TCP4");
-            fits.then_some(Some(SocketAddr::new(client, port.parse().ok()?)))
+            let family_matches = client.is_ipv4() == (family == "TCP4");
+            family_matches.then_some(Some(SocketAddr::new(client, port.parse().ok()?)))
         }
         _ => None,
     }
@@ -68,7 +68,8 @@ fn parse_v1(line: &[u8]) -> Option<Option<SocketAddr>> {
 
 /// Parses a version 2 header, with results as for `parse_v1`.
 fn parse_v2(command: u8, family: u8, rest: &[u8]) -> Option<Option<SocketAddr>> {
-    let port = |at: usize| Some(u16::from_be_bytes(rest.get(at..at + 2)?.try_into().ok()?));
+    let port =
+        |offset: usize| Some(u16::from_be_bytes(rest.get(offset..offset + 2)?.try_into().ok()?));
     match (command, family >> 4) {
         // LOCAL: the load balancer's own connection, such as a health check.
         (0x20, _) => Some(None),
@@ -97,7 +98,7 @@ mod tests {
         client.write_all(&[bytes, b"rest"].concat()).await?;
         drop(client);
         let (mut stream, _) = listener.accept().await?;
-        let found = read(&mut stream, "9.9.9.9:9".parse().expect("an address")).await?;
+        let found = read(&mut stream, "9.9.9.9:9".parse().unwrap()).await?;
         let mut rest = Vec::new();
         stream.read_to_end(&mut rest).await?;
         Ok((found, rest))
@@ -119,7 +120,7 @@ mod tests {
             (v2(0x21, 0x21, &v6), "[::1]:80"),
             (v2(0x20, 0, &[]), "9.9.9.9:9"),
         ] {
-            let (found, rest) = parse_header(&bytes).await.expect("parse_header succeeds");
+            let (found, rest) = parse_header(&bytes).await.unwrap();
             assert_eq!((found.to_string().as_str(), &rest[..]), (client, &b"rest"[..]));
         }
         for bad in [

@@ -17,7 +17,7 @@ use synod_metrics::{Counter, Format, Histogram, MetricsPage};
 
 /// Maximum rows. Each instance has one, and so does each service.
 const ROWS_MAX: usize = 1_000;
-/// Maximum sources of all rows together. Further requests are counted without caller and route.
+/// Maximum sources across all rows. Further requests are counted without caller and route.
 const SOURCES_MAX: usize = 500;
 /// Maximum bytes of a route's pattern in a label.
 const ROUTE_BYTES_MAX: usize = 100;
@@ -52,7 +52,7 @@ impl Counts {
     }
 }
 
-/// The requests of a row that came from one caller by one route.
+/// A row's requests from one caller through one route.
 struct Source {
     counts: Arc<Counts>,
     /// The number of requests at the last report, and when it last changed.
@@ -99,7 +99,7 @@ pub(crate) struct RequestRecord<'a> {
     unassigned: &'a RequestCounters,
     /// The caller and the route. Either may be empty.
     source: (&'a str, &'a str),
-    /// The instance tried last, and since when.
+    /// The last instance tried, and the attempt's start time.
     attempt: Option<(Arc<RequestCounters>, Instant)>,
     /// Known once an instance has answered.
     latency_us: Option<u64>,
@@ -114,7 +114,7 @@ impl RequestRecord<'_> {
         }
     }
 
-    /// Sets the time that the last attempt took. Without it, the attempt lasts until the drop.
+    /// Sets the last attempt's latency. If unset, latency is measured when the record is dropped.
     pub fn set_latency(&mut self, us: u64) {
         self.latency_us = Some(us);
     }
@@ -136,8 +136,8 @@ impl RequestRecord<'_> {
             return sources[index].1.counts.add(self.status, latency_us);
         }
         drop(sources);
-        let has_room = |count: usize| (count < SOURCES_MAX).then_some(count + 1);
-        if self.series.sources.fetch_update(Relaxed, Relaxed, has_room).is_err() {
+        let try_increment = |count: usize| (count < SOURCES_MAX).then_some(count + 1);
+        if self.series.sources.fetch_update(Relaxed, Relaxed, try_increment).is_err() {
             return row.plain.add(self.status, latency_us);
         }
         let mut sources = row.sources.write().unwrap_or_else(PoisonError::into_inner);
@@ -165,7 +165,7 @@ impl Drop for RequestRecord<'_> {
 struct Row {
     counters: Arc<RequestCounters>,
     /// The last time the row was known to be in use.
-    used: Instant,
+    last_used: Instant,
 }
 
 /// Rows by service and instance. The instance is empty for requests that reached none.
@@ -175,17 +175,22 @@ type Rows = BTreeMap<(String, String), Row>;
 pub(crate) struct RequestSeries {
     rows: Mutex<Rows>,
     /// The only service that the proxy serves, if any.
-    only: Option<String>,
-    /// A proxy that carries raw connections sees no requests.
+    only_service: Option<String>,
+    /// False for a TCP proxy, which sees no requests, and when recording is off.
     is_enabled: bool,
-    /// The number of sources, as of the last report and those added since.
+    /// The number of sources at the last report, plus those added since.
     sources: AtomicUsize,
 }
 
 impl RequestSeries {
     pub fn new(settings: &Settings) -> RequestSeries {
         let (only, is_enabled) = (settings.service.clone(), settings.record && !settings.tcp);
-        RequestSeries { rows: Mutex::default(), only, is_enabled, sources: AtomicUsize::new(0) }
+        RequestSeries {
+            rows: Mutex::default(),
+            only_service: only,
+            is_enabled,
+            sources: AtomicUsize::new(0),
+        }
     }
 
     /// Starts a record that goes to `unassigned` unless an instance is tried.
@@ -204,9 +209,9 @@ impl RequestSeries {
         self.rows.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a row's counters. An instance that restarts under the same name continues them.
+    /// Returns a row's counters. An instance that restarts under the same name keeps its counters.
     pub fn counters(&self, service: &str, instance: &str) -> Arc<RequestCounters> {
-        if !self.is_enabled || self.only.as_ref().is_some_and(|only| only != service) {
+        if !self.is_enabled || self.only_service.as_ref().is_some_and(|only| only != service) {
             return RequestCounters::new();
         }
         let (key, mut rows) = ((service.to_owned(), instance.to_owned()), self.lock());
@@ -216,11 +221,11 @@ impl RequestSeries {
                 service,
                 instance,
                 limit = ROWS_MAX,
-                "too many services and instances; requests to this one are not recorded"
+                "too many services and instances; request metrics are not recorded for this instance"
             );
             return RequestCounters::new();
         }
-        let new = || Row { counters: RequestCounters::new(), used: Instant::now() };
+        let new = || Row { counters: RequestCounters::new(), last_used: Instant::now() };
         rows.entry(key).or_insert_with(new).counters.clone()
     }
 
@@ -228,7 +233,7 @@ impl RequestSeries {
     pub fn record_unregistered(&self, service: &str, status: StatusCode) {
         if let Some(row) = self.lock().get_mut(&(service.to_owned(), String::new())) {
             row.counters.plain.add(status.as_u16(), None);
-            row.used = Instant::now();
+            row.last_used = Instant::now();
         }
     }
 
@@ -237,11 +242,11 @@ impl RequestSeries {
         let (mut series, mut sources) = (Vec::new(), 0);
         self.lock().retain(|(service, instance), row| {
             if Arc::strong_count(&row.counters) > 1 {
-                row.used = now;
+                row.last_used = now;
             }
             let is_instance = !instance.is_empty();
             let retention = if is_instance { INSTANCE_RETENTION } else { SERVICE_RETENTION };
-            let is_live = now.saturating_duration_since(row.used) <= retention;
+            let is_live = now.saturating_duration_since(row.last_used) <= retention;
             if is_live {
                 let (service, task) = (escape_label(service), escape_label(instance));
                 let labels = format!("service=\"{service}\",task=\"{task}\"");
@@ -307,15 +312,15 @@ mod tests {
     }
 
     #[test]
-    fn requests_beyond_the_limit_of_sources_are_counted_without_one() {
+    fn requests_over_the_source_limit_omit_caller_and_route() {
         let series = RequestSeries::new(&Settings::default());
         let row = series.counters("web", "");
         for caller in (0..SOURCES_MAX + 2).chain([0]) {
             series.record(&row, &format!("job{caller}"), "a/b").finish(StatusCode::OK);
         }
-        let all = counts(&series, Instant::now());
-        assert_eq!(all[0], "{service=web,task=,caller=job0,route=a/b,code_class=2xx} 2");
-        assert_eq!(all[SOURCES_MAX..], ["{service=web,task=,code_class=2xx} 2"]);
+        let lines = counts(&series, Instant::now());
+        assert_eq!(lines[0], "{service=web,task=,caller=job0,route=a/b,code_class=2xx} 2");
+        assert_eq!(lines[SOURCES_MAX..], ["{service=web,task=,code_class=2xx} 2"]);
         assert_eq!(counts(&series, Instant::now() + 2 * SOURCE_RETENTION).len(), 1);
         assert_eq!(series.sources.load(Relaxed), 0);
     }

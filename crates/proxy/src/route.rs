@@ -33,8 +33,8 @@ pub(crate) fn route(
         });
         service.map(|service| RouteMatch { service, prefix: 0 })
     };
-    let at = host.len().saturating_sub(SUFFIX.len());
-    if let (Some(name), Some(end)) = (host.get(..at), host.get(at..))
+    let suffix_start = host.len().saturating_sub(SUFFIX.len());
+    if let (Some(name), Some(end)) = (host.get(..suffix_start), host.get(suffix_start..))
         && end.eq_ignore_ascii_case(SUFFIX)
     {
         return by_host(name).ok_or_else(|| Some(name.to_owned()));
@@ -49,8 +49,8 @@ pub(crate) fn route(
     Err(Some(first.to_owned()).filter(|first| !first.is_empty()))
 }
 
-/// Strips the port from a host such as `[::1]:80` or `a::80`.
-/// An IPv6 address has a port only after brackets.
+/// Strips the port from a host such as `[::1]:80` or `a:80`. An IPv6 address has a port only after
+/// brackets.
 pub(crate) fn without_port(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, _)) if name.contains(':') && !name.ends_with(']') => host,

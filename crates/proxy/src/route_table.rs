@@ -32,16 +32,16 @@ pub fn route_key(pattern: &str) -> Result<String, String> {
         return Err(format!("{pattern:?} is a URL; expected HOST/PATH"));
     }
     let host = without_port(host);
-    let plain = |c: char| c.is_ascii_alphanumeric() || ".-_:[]".contains(c);
-    if host != ANY_HOST && (host.is_empty() || !host.chars().all(plain)) {
+    let is_host_char = |c: char| c.is_ascii_alphanumeric() || ".-_:[]".contains(c);
+    if host != ANY_HOST && (host.is_empty() || !host.chars().all(is_host_char)) {
         return Err(format!(
-            "{pattern:?} does not begin with a host, or * for all; expected HOST/PATH"
+            "{pattern:?} does not begin with a host name or * (any host); expected HOST/PATH"
         ));
     }
     let path = path.trim_end_matches('/');
     if pattern.len() > PATTERN_MAX || path.chars().any(|c| c.is_control() || c == '?' || c == '#') {
         return Err(format!(
-            "the path in {pattern:?} has ?, # or a control character, or it is longer than {PATTERN_MAX} bytes"
+            "the path in {pattern:?} contains ?, # or a control character, or is longer than {PATTERN_MAX} bytes"
         ));
     }
     let slash = if path.is_empty() { "" } else { "/" };
@@ -87,10 +87,10 @@ impl RouteTable {
             return None;
         }
         let host = host.to_ascii_lowercase();
-        [host.as_str(), ANY_HOST].into_iter().find_map(|host| self.longest(host, path))
+        [host.as_str(), ANY_HOST].into_iter().find_map(|host| self.longest_match(host, path))
     }
 
-    fn longest(&self, host: &str, path: &str) -> Option<(String, RouteMatch)> {
+    fn longest_match(&self, host: &str, path: &str) -> Option<(String, RouteMatch)> {
         let mut end = path.trim_end_matches('/').len();
         loop {
             let pattern = format!("{host}{}", &path[..end]);
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn most_specific_route_wins() {
         let target = |service: &str, strip| {
-            serde_json::to_vec(&RouteTarget { service: service.into(), strip }).expect("JSON")
+            serde_json::to_vec(&RouteTarget { service: service.into(), strip }).unwrap()
         };
         let set = [
             ("shop.example.com", target("shop", false)),

@@ -139,22 +139,22 @@ impl RequestTrace {
             || self.took >= SLOW_THRESHOLD
     }
 
-    fn to_json(&self, directory: &Catalog) -> Value {
+    fn to_json(&self, catalog: &Catalog) -> Value {
         let attempts = self.attempts.iter().map(|attempt| {
             let ms = millis(attempt.took.unwrap_or_default());
             json!({"instance": attempt.instance, "ms": ms, "failure": attempt.failure})
         });
-        let services = directory.services();
-        let view = services.get(&self.service).map(|service| service.snapshot());
-        let instances = view.iter().flat_map(|view| &view.endpoints).map(|status| {
+        let services = catalog.services();
+        let snapshot = services.get(&self.service).map(|service| service.snapshot());
+        let instances = snapshot.iter().flat_map(|snapshot| &snapshot.endpoints).map(|status| {
             let (name, open) = (&status.target.name, status.endpoint.in_flight);
             json!({"instance": name, "open": open, "state": describe_availability(status)})
         });
         json!({
             "id": self.id, "ago_ms": millis(self.started.elapsed()), "method": self.method.as_str(),
             "host": self.host, "path": self.path, "service": self.service,
-            "route": directory.explain_route(&self.host, &self.path),
-            "policy": directory.settings.balance.policy.name(), "status": self.status.as_u16(),
+            "route": catalog.explain_route(&self.host, &self.path),
+            "policy": catalog.settings.balance.policy.name(), "status": self.status.as_u16(),
             "took_ms": millis(self.took), "refused": self.rejection,
             "attempts": attempts.collect::<Vec<_>>(), "instances": instances.collect::<Vec<_>>(),
         })
@@ -176,22 +176,22 @@ struct TraceQueues {
 pub(crate) struct TraceStore {
     /// Makes generated IDs unguessable.
     seed: RandomState,
-    count: AtomicU64,
-    opened: AtomicU64,
+    generated_ids: AtomicU64,
+    next_number: AtomicU64,
     queues: Mutex<TraceQueues>,
 }
 
 impl TraceStore {
     /// Returns the client's request ID if it is short printable ASCII; otherwise generates one.
     pub fn request_id(&self, fields: &mut Fields) -> String {
-        let plain = |id: &&str| {
+        let is_valid_id = |id: &&str| {
             (1..=TEXT_MAX).contains(&id.len()) && id.bytes().all(|b| b.is_ascii_graphic())
         };
-        if let Some(given) = fields.text(Name::RequestId).filter(plain) {
+        if let Some(given) = fields.text(Name::RequestId).filter(is_valid_id) {
             return given.to_owned();
         }
-        let number = self.seed.hash_one(self.count.fetch_add(1, Relaxed));
-        let digit = |at: u32| char::from(b"0123456789abcdef"[(number >> (4 * at)) as usize & 15]);
+        let number = self.seed.hash_one(self.generated_ids.fetch_add(1, Relaxed));
+        let digit = |pos: u32| char::from(b"0123456789abcdef"[(number >> (4 * pos)) as usize & 15]);
         let id: String = (0..16).map(digit).collect();
         fields.set(Name::RequestId, &id);
         id
@@ -199,7 +199,7 @@ impl TraceStore {
 
     /// Begins tracking a request.
     pub fn begin(&self, mut trace: RequestTrace) -> ActiveTrace<'_> {
-        trace.number = self.opened.fetch_add(1, Relaxed);
+        trace.number = self.next_number.fetch_add(1, Relaxed);
         ActiveTrace { store: self, trace, finished: false }
     }
 
@@ -220,8 +220,8 @@ impl TraceStore {
     pub fn mark_truncated(&self, number: u64) {
         let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
         let TraceQueues { latest, problems } = &mut *queues;
-        let at = latest.iter().rposition(|trace| trace.number == number);
-        if let Some(trace) = at.and_then(|at| latest.remove(at)) {
+        let index = latest.iter().rposition(|trace| trace.number == number);
+        if let Some(trace) = index.and_then(|index| latest.remove(index)) {
             if problems.len() == TRACES_MAX {
                 problems.pop_front();
             }
@@ -229,15 +229,15 @@ impl TraceStore {
         }
         let trace = problems.iter_mut().rfind(|trace| trace.number == number);
         if let Some(attempt) = trace.and_then(|trace| trace.attempts.last_mut()) {
-            attempt.finish("its response was truncated");
+            attempt.finish("the instance's response was truncated");
         }
     }
 
     /// Returns the latest trace with this ID as JSON.
-    pub fn lookup(&self, directory: &Catalog, id: &str) -> Option<Value> {
+    pub fn lookup(&self, catalog: &Catalog, id: &str) -> Option<Value> {
         let queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
         let traces = queues.latest.iter().chain(&queues.problems).filter(|trace| trace.id == id);
-        traces.max_by_key(|trace| trace.started).map(|trace| trace.to_json(directory))
+        traces.max_by_key(|trace| trace.started).map(|trace| trace.to_json(catalog))
     }
 }
 
@@ -249,7 +249,8 @@ mod tests {
     fn request_id_is_kept_or_generated() {
         let store = TraceStore::default();
         let id = |given: Option<&'static str>| {
-            let mut fields = Fields::of(given.map(|given| ("x-request-id", given)).as_slice());
+            let mut fields =
+                Fields::from_pairs(given.map(|given| ("x-request-id", given)).as_slice());
             let id = store.request_id(&mut fields);
             assert_eq!(fields.written(), format!("x-request-id: {id}\r\n"));
             id

@@ -20,8 +20,8 @@ pub struct Traffic {
 
 /// Rounds a latency down to limit the number of buckets.
 pub(crate) fn round_latency(us: u64) -> u64 {
-    let cut = (u64::BITS - us.leading_zeros()).saturating_sub(SIGNIFICANT_BITS);
-    us >> cut << cut
+    let shift = (u64::BITS - us.leading_zeros()).saturating_sub(SIGNIFICANT_BITS);
+    us >> shift << shift
 }
 
 #[cfg(test)]

@@ -42,13 +42,13 @@ async fn try_proxy_tcp(
     catalog: &Catalog,
 ) -> Result<(), ProxyError> {
     let service = find_service(catalog, None, "").await?.service;
-    let visit = service.admit().map_err(|refusal| pick_error(&service, refusal))?;
+    let in_flight = service.admit().map_err(|refusal| pick_error(&service, refusal))?;
     let key = client.hash_key();
     let mut attempts = Vec::new();
     let (instance, pick) = Dispatcher::new(catalog, &service, key, &mut attempts).connect().await?;
-    let open = TunnelGuards { pick, _in_flight: visit, changes: catalog.subscribe() };
+    let guards = TunnelGuards { pick, _in_flight: in_flight, changes: catalog.subscribe() };
     let directions = Default::default();
-    tunnel(stream, instance, directions, client, catalog.settings.timeouts.tunnel, open).await;
+    tunnel(stream, instance, directions, client, catalog.settings.timeouts.tunnel, guards).await;
     Ok(())
 }
 
@@ -66,8 +66,8 @@ impl UpgradedConnection {
         let (from_instance, instance) = self.instance.into_parts();
         let directions = [from_client, from_instance]
             .map(|first| Direction { pending: first.buffered().to_vec(), ..Direction::default() });
-        let side = client.client.clone();
-        tunnel(client, instance, directions, &side, self.idle, self.guards).await;
+        let connection = client.client.clone();
+        tunnel(client, instance, directions, &connection, self.idle, self.guards).await;
     }
 }
 
@@ -85,9 +85,9 @@ async fn tunnel(
     mut client: ClientStream,
     mut instance: TcpStream,
     [mut upstream, mut downstream]: [Direction; 2],
-    side: &ClientConnection,
+    connection: &ClientConnection,
     idle: Duration,
-    open: TunnelGuards,
+    guards: TunnelGuards,
 ) {
     let copied = poll_fn(|cx| {
         let upstream = upstream.poll(cx, &mut client, &mut instance)?;
@@ -101,12 +101,12 @@ async fn tunnel(
     tokio::select! {
         // A broken connection is routine, and closes the other side too.
         _ = copied => {}
-        () = side.wait_until_idle(idle) => {
-            let instance = &open.pick.target().name;
+        () = connection.wait_until_idle(idle) => {
+            let instance = &guards.pick.target().name;
             tracing::info!(target: "synod::proxy", instance, "closing an idle tunnel");
         }
-        () = open.pick.until_deposed(open.changes) => {
-            let instance = &open.pick.target().name;
+        () = guards.pick.until_deposed(guards.changes) => {
+            let instance = &guards.pick.target().name;
             tracing::info!(target: "synod::proxy", instance, "closing a tunnel: its instance is no longer active");
         }
     }

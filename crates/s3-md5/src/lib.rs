@@ -145,11 +145,11 @@ impl Md5State {
             if buffered + head.len() < BLOCK_BYTES {
                 return;
             }
-            add(&mut self.state, &[self.buffer]);
+            compress_blocks(&mut self.state, &[self.buffer]);
             data = tail;
         }
         let (blocks, rest) = data.as_chunks();
-        add(&mut self.state, blocks);
+        compress_blocks(&mut self.state, blocks);
         self.buffer[..rest.len()].copy_from_slice(rest);
     }
 
@@ -157,37 +157,34 @@ impl Md5State {
     pub fn finish(mut self) -> [u8; 16] {
         let bits = (self.bytes * 8).to_le_bytes();
         // Pad with a one bit, then zeros until eight bytes remain for the length.
-        let mut end = [0; BLOCK_BYTES];
-        end[0] = 0x80;
+        let mut padding = [0; BLOCK_BYTES];
+        padding[0] = 0x80;
         let zeros = (2 * BLOCK_BYTES - 9 - self.buffered_len()) % BLOCK_BYTES;
-        self.update(&end[..=zeros]);
+        self.update(&padding[..=zeros]);
         self.update(&bits);
-        let mut sum = [0; 16];
-        sum.as_chunks_mut()
+        let mut digest = [0; 16];
+        digest
+            .as_chunks_mut()
             .0
             .iter_mut()
             .zip(self.state)
             .for_each(|(to, part)| *to = part.0.to_le_bytes());
-        sum
+        digest
     }
 }
 
 /// Returns the MD5 digest of `data`.
 pub fn md5(data: &[u8]) -> [u8; 16] {
-    let mut sum = Md5State::default();
-    sum.update(data);
-    sum.finish()
+    let mut hasher = Md5State::default();
+    hasher.update(data);
+    hasher.finish()
 }
 
-fn add(state: &mut [Wrapping<u32>; 4], blocks: &[[u8; BLOCK_BYTES]]) {
+fn compress_blocks(state: &mut [Wrapping<u32>; 4], blocks: &[[u8; BLOCK_BYTES]]) {
     let constants = black_box(&CONSTANTS);
     for block in blocks {
         let (words, _) = block.as_chunks();
-        compress(
-            state,
-            std::array::from_fn(|at| Wrapping(u32::from_le_bytes(words[at]))),
-            constants,
-        );
+        compress(state, std::array::from_fn(|i| Wrapping(u32::from_le_bytes(words[i]))), constants);
     }
 }
 
@@ -214,9 +211,9 @@ fn load_transposed<S: Simd>(
     // Three perfect shuffles transpose an 8×8 matrix.
     for _ in 0..3 {
         let previous = rows;
-        for at in 0..4 {
-            let (first, other) = (previous[at], previous[at + 4]);
-            (rows[2 * at], rows[2 * at + 1]) = (first.zip_low(other), first.zip_high(other));
+        for i in 0..4 {
+            let (first, other) = (previous[i], previous[i + 4]);
+            (rows[2 * i], rows[2 * i + 1]) = (first.zip_low(other), first.zip_high(other));
         }
     }
     rows
@@ -225,18 +222,18 @@ fn load_transposed<S: Simd>(
 #[inline(always)]
 fn compress_lanes<S: Simd>(
     simd: S,
-    sums: &mut [Md5State; LANES],
+    hashers: &mut [Md5State; LANES],
     blocks: [&[[u8; BLOCK_BYTES]]; LANES],
 ) {
     let mut vectors = [u32x8::splat(simd, 0); 4];
     for (part, lanes) in vectors.iter_mut().enumerate() {
-        *lanes = u32x8::simd_from(simd, sums.map(|sum| sum.state[part].0));
+        *lanes = u32x8::simd_from(simd, hashers.map(|sum| sum.state[part].0));
     }
     let constants = black_box(&CONSTANTS);
     let count = blocks.map(<[_]>::len).into_iter().min().unwrap_or(0);
     let blocks = blocks.map(|lane_blocks| &lane_blocks[..count]);
-    for at in 0..count {
-        let block = blocks.map(|lane_blocks| &lane_blocks[at]);
+    for i in 0..count {
+        let block = blocks.map(|lane_blocks| &lane_blocks[i]);
         let (low, high) = (load_transposed(simd, block, 0), load_transposed(simd, block, 32));
         compress(
             &mut vectors,
@@ -246,9 +243,9 @@ fn compress_lanes<S: Simd>(
     }
     for (part, lanes) in vectors.into_iter().enumerate() {
         let lanes: [u32; LANES] = lanes.into();
-        sums.iter_mut().zip(lanes).for_each(|(sum, lane)| sum.state[part] = Wrapping(lane));
+        hashers.iter_mut().zip(lanes).for_each(|(sum, lane)| sum.state[part] = Wrapping(lane));
     }
-    sums.iter_mut().for_each(|sum| sum.bytes += (count * BLOCK_BYTES) as u64);
+    hashers.iter_mut().for_each(|sum| sum.bytes += (count * BLOCK_BYTES) as u64);
 }
 
 #[cfg(test)]
@@ -257,7 +254,7 @@ mod tests {
 
     #[test]
     fn digests_match_the_reference_implementation() {
-        let data: Vec<u8> = (0..40_000_u32).map(|at| (at * at / 7) as u8).collect();
+        let data: Vec<u8> = (0..40_000_u32).map(|i| (i * i / 7) as u8).collect();
         for length in (0..200).chain([4_095, 4_096, 40_000]) {
             let (begin, end) = data[..length].split_at(length / 3);
             let mut sum = Md5State::default();
@@ -269,7 +266,7 @@ mod tests {
 
     #[test]
     fn simd_and_baseline_digests_agree() {
-        let data: Vec<u8> = (0..8 * 6_400_u32).map(|at| (at * at / 5) as u8).collect();
+        let data: Vec<u8> = (0..8 * 6_400_u32).map(|i| (i * i / 5) as u8).collect();
         let lanes: [&[u8]; LANES] = std::array::from_fn(|lane| &data[lane * 6_400..][..6_400]);
         for level in [Level::new(), Level::baseline()] {
             let mut sums = [Md5State::default(); LANES];

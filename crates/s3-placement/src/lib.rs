@@ -49,10 +49,10 @@ impl Redundancy {
         size: Option<u64>,
         is_allowed: impl Fn(Redundancy) -> bool,
     ) -> Redundancy {
-        let large = size.is_some_and(|size| size >= MIN_ERASURE_BYTES);
+        let is_large = size.is_some_and(|size| size >= MIN_ERASURE_BYTES);
         let codes = DEFAULT_ERASURE_CODES
             .into_iter()
-            .filter(|(min_nodes, ..)| large && nodes >= *min_nodes);
+            .filter(|(min_nodes, ..)| is_large && nodes >= *min_nodes);
         let replicas = Redundancy { data: 1, parity: nodes.clamp(1, REPLICATION_FACTOR) - 1 };
         let mut codes = codes.map(|(_, data, parity)| Redundancy { data, parity });
         codes.find(|code| is_allowed(*code)).unwrap_or(replicas)
@@ -65,11 +65,11 @@ impl Redundancy {
         nodes: &[Candidate<'_>],
         size: Option<u64>,
     ) -> Redundancy {
-        let large = size.is_some_and(|size| size >= MIN_ERASURE_BYTES);
-        let fits = |code| spread::fits_zones(code, nodes);
+        let is_large = size.is_some_and(|size| size >= MIN_ERASURE_BYTES);
+        let fits_zones = |code| spread::fits_zones(code, nodes);
         configured
-            .filter(|scheme| large && scheme.total_shards() <= nodes.len())
-            .unwrap_or_else(|| Redundancy::widest_default(nodes.len(), size, fits))
+            .filter(|scheme| is_large && scheme.total_shards() <= nodes.len())
+            .unwrap_or_else(|| Redundancy::widest_default(nodes.len(), size, fits_zones))
     }
 
     /// Returns the total number of shards or replicas.
@@ -117,7 +117,7 @@ pub struct Candidate<'a> {
     pub zone: &'a str,
     /// The node's rack within its zone, or empty.
     pub rack: &'a str,
-    /// Whether the node hands its data to others and takes no more.
+    /// Whether the node is moving its data to other nodes and accepts no new data.
     pub draining: bool,
 }
 
@@ -193,7 +193,7 @@ mod tests {
 
     const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-    fn places(down: &str) -> Vec<Candidate<'static>> {
+    fn make_candidates(down: &str) -> Vec<Candidate<'static>> {
         NAMES
             .map(|node| Candidate { reachable: !down.contains(node), ..Candidate::new(node) })
             .into()
@@ -214,9 +214,9 @@ mod tests {
 
     #[test]
     fn configured_layout_applies_only_with_enough_nodes() {
-        let configured = Some("2+2".parse().expect("a choice"));
+        let configured = Some("2+2".parse().unwrap());
         let parts = |nodes: usize, size| {
-            let scheme = Redundancy::select(configured, &places("")[..nodes], Some(size));
+            let scheme = Redundancy::select(configured, &make_candidates("")[..nodes], Some(size));
             (scheme.data, scheme.parity)
         };
         assert_eq!([parts(4, 1 << 20), parts(6, 1 << 20)], [(2, 2), (2, 2)]);
@@ -229,28 +229,28 @@ mod tests {
 
     #[test]
     fn placement_is_balanced_and_stable() {
-        let mut kept = [0; 6];
+        let mut counts = [0; 6];
         for n in 0..3_000_u32 {
             let blob = n.to_be_bytes();
-            let chosen = choose_holders(&blob, &places(""), 3);
+            let chosen = choose_holders(&blob, &make_candidates(""), 3);
             assert_eq!(chosen.len(), 3);
-            for (node, kept) in NAMES.iter().zip(&mut kept) {
-                *kept += usize::from(chosen.contains(node));
+            for (node, counts) in NAMES.iter().zip(&mut counts) {
+                *counts += usize::from(chosen.contains(node));
             }
             // Losing a node that is not a holder changes nothing.
             let other = NAMES.iter().find(|node| !chosen.contains(node)).expect("three of six");
-            assert_eq!(choose_holders(&blob, &places(other), 3), chosen);
+            assert_eq!(choose_holders(&blob, &make_candidates(other), 3), chosen);
         }
-        assert!(kept.iter().all(|kept| (1_300..1_700).contains(kept)), "{kept:?}");
+        assert!(counts.iter().all(|counts| (1_300..1_700).contains(counts)), "{counts:?}");
     }
 
     #[test]
     fn unresponsive_nodes_are_ordered_last() {
-        let chosen = choose_holders(b"x", &places("abc"), 3);
+        let chosen = choose_holders(b"x", &make_candidates("abc"), 3);
         assert!(chosen.iter().all(|node| "def".contains(node)), "{chosen:?}");
-        let three = &places("b")[..3];
-        assert_eq!(choose_holders(b"x", three, 3).last(), Some(&"b"));
-        let order = read_order(b"x", "c", three);
+        let three_nodes = &make_candidates("b")[..3];
+        assert_eq!(choose_holders(b"x", three_nodes, 3).last(), Some(&"b"));
+        let order = read_order(b"x", "c", three_nodes);
         assert_eq!((order[0], order[2]), ("c", "b"));
     }
 

@@ -1,6 +1,6 @@
 //! Spreads a blob's holders over failure domains: zones first, then the racks within them.
 //!
-//! Nodes without a zone form one zone, and so do the nodes of a zone without a rack.
+//! Nodes without a zone count as one zone. Within a zone, nodes without a rack count as one rack.
 
 use crate::{Candidate, Redundancy, rendezvous_weight};
 use std::cmp::Reverse;
@@ -23,26 +23,28 @@ pub(crate) fn crowding(node: &Candidate<'_>, holders: &[Candidate<'_>]) -> Crowd
     crowding
 }
 
-/// Chooses up to `count` of the candidates to join the holders in `kept`. Each is the reachable node
-/// in the least used zone and rack that has the highest rendezvous weight.
+/// Chooses up to `count` candidates to join `holders`. Each choice is the reachable node with the
+/// highest rendezvous weight in the least used zone and rack.
 pub(crate) fn choose<'a>(
     blob: &[u8],
-    kept: &[Candidate<'_>],
+    holders: &[Candidate<'_>],
     candidates: impl Iterator<Item = Candidate<'a>>,
     count: usize,
 ) -> Vec<Candidate<'a>> {
     let rank = |candidate: Candidate<'a>| {
-        (crowding(&candidate, kept), rendezvous_weight(blob, candidate.node), candidate)
+        (crowding(&candidate, holders), rendezvous_weight(blob, candidate.node), candidate)
     };
-    let mut left: Vec<_> = candidates.filter(|candidate| !candidate.draining).map(rank).collect();
+    let mut remaining: Vec<_> =
+        candidates.filter(|candidate| !candidate.draining).map(rank).collect();
     let mut chosen = Vec::new();
     while chosen.len() < count {
-        let best = left.iter().min_by_key(|(crowding, weight, candidate)| {
+        let best = remaining.iter().min_by_key(|(crowding, weight, candidate)| {
             (!candidate.reachable, *crowding, Reverse(*weight), candidate.node)
         });
         let Some(&(_, _, best)) = best else { break };
-        left.retain(|(_, _, candidate)| candidate.node != best.node);
-        left.iter_mut()
+        remaining.retain(|(_, _, candidate)| candidate.node != best.node);
+        remaining
+            .iter_mut()
             .for_each(|(crowding, _, candidate)| add_neighbor(crowding, candidate, &best));
         chosen.push(best);
     }
@@ -54,8 +56,8 @@ pub(crate) fn choose<'a>(
 pub(crate) fn fits_zones(scheme: Redundancy, nodes: &[Candidate<'_>]) -> bool {
     let mut sizes = BTreeMap::<&str, usize>::new();
     nodes.iter().for_each(|node| *sizes.entry(node.zone).or_default() += 1);
-    let room: usize = sizes.values().map(|size| scheme.parity.min(*size)).sum();
-    sizes.len() < 2 || room >= scheme.total_shards()
+    let capacity: usize = sizes.values().map(|size| scheme.parity.min(*size)).sum();
+    sizes.len() < 2 || capacity >= scheme.total_shards()
 }
 
 #[cfg(test)]
@@ -64,12 +66,13 @@ pub(crate) mod tests {
     use crate::choose_holders;
 
     /// Builds candidates from names such as `a1x`: zone `a`, rack `1`.
-    pub(crate) fn located(names: &[String]) -> Vec<Candidate<'_>> {
-        let mut all: Vec<Candidate<'_>> = names.iter().map(|name| Candidate::new(name)).collect();
-        for one in &mut all {
+    pub(crate) fn zoned_candidates(names: &[String]) -> Vec<Candidate<'_>> {
+        let mut candidates: Vec<Candidate<'_>> =
+            names.iter().map(|name| Candidate::new(name)).collect();
+        for one in &mut candidates {
             (one.zone, one.rack) = (&one.node[..1], &one.node[1..2]);
         }
-        all
+        candidates
     }
 
     /// Names the nodes of zones with these sizes. Each zone has two racks.
@@ -80,7 +83,8 @@ pub(crate) mod tests {
         ('a'..).zip(sizes).flat_map(zone).collect()
     }
 
-    /// Returns the most holders whose names share their first `length` characters.
+    /// Returns the size of the largest group of holders whose names share their first `length`
+    /// characters.
     pub(crate) fn most_in_domain<S: AsRef<str>>(holders: &[S], length: usize) -> usize {
         let domains: Vec<&str> = holders.iter().map(|holder| &holder.as_ref()[..length]).collect();
         let count = |domain: &&str| domains.iter().filter(|other| *other == domain).count();
@@ -90,7 +94,7 @@ pub(crate) mod tests {
     #[test]
     fn holders_spread_over_zones_and_then_racks() {
         let names = zones(&[8, 4, 4]);
-        let (all, mut held) = (located(&names), BTreeMap::<&str, usize>::new());
+        let (all, mut held) = (zoned_candidates(&names), BTreeMap::<&str, usize>::new());
         for number in 0..1_200_u32 {
             let blob = number.to_be_bytes();
             let (replicas, shards) =
@@ -112,11 +116,11 @@ pub(crate) mod tests {
     #[test]
     fn unreachable_zone_and_draining_nodes_get_no_new_blobs() {
         let names = zones(&[3, 3, 3]);
-        let mut all = located(&names);
-        all[..3].iter_mut().for_each(|one| one.reachable = false);
-        all[3].draining = true;
+        let mut candidates = zoned_candidates(&names);
+        candidates[..3].iter_mut().for_each(|one| one.reachable = false);
+        candidates[3].draining = true;
         for number in 0..100_u32 {
-            let chosen = choose_holders(&number.to_be_bytes(), &all, 4);
+            let chosen = choose_holders(&number.to_be_bytes(), &candidates, 4);
             assert!(chosen.iter().all(|node| !node.starts_with('a') && *node != names[3]));
             assert_eq!(most_in_domain(&chosen, 1), 2, "{chosen:?}");
         }
@@ -135,11 +139,12 @@ pub(crate) mod tests {
         ];
         for (sizes, expected) in cases {
             let names = zones(sizes);
-            let all = located(&names);
-            let scheme = Redundancy::select(None, &all, Some(1 << 20));
+            let candidates = zoned_candidates(&names);
+            let scheme = Redundancy::select(None, &candidates, Some(1 << 20));
             assert_eq!((scheme.data, scheme.parity), expected, "{sizes:?}");
             for number in 0..50_u32 {
-                let holders = choose_holders(&number.to_be_bytes(), &all, scheme.total_shards());
+                let holders =
+                    choose_holders(&number.to_be_bytes(), &candidates, scheme.total_shards());
                 assert!(sizes.len() == 1 || most_in_domain(&holders, 1) <= scheme.parity);
             }
         }

@@ -17,17 +17,17 @@ pub enum StrayAction {
     Undecided,
 }
 
-/// Decides what to do with a stray replica on node `local_node`. `states` has one entry per holder, and
-/// `wanted` is the target replica count.
+/// Decides what to do with a stray replica on node `local_node`. `states` has one entry per holder,
+/// and `target_count` is the target replica count.
 pub fn classify_stray_replica(
     local_node: &str,
     holders: &[String],
     states: &[ReplicaState],
-    wanted: usize,
+    target_count: usize,
 ) -> StrayAction {
     let mut next = holders.to_vec();
-    match states.iter().position(|state| is_lacking(*state)) {
-        _ if holders.len() < wanted.max(1) => next.push(local_node.to_owned()),
+    match states.iter().position(|state| is_missing_or_damaged(*state)) {
+        _ if holders.len() < target_count.max(1) => next.push(local_node.to_owned()),
         Some(lacking) => local_node.clone_into(&mut next[lacking]),
         None if states.contains(&ReplicaState::Unknown) => return StrayAction::Undecided,
         None => return StrayAction::Surplus,
@@ -46,19 +46,19 @@ pub fn classify_stray_shard(
     if state == ReplicaState::Whole {
         return StrayAction::Surplus;
     }
-    if !is_lacking(state) || shard >= holders.len() {
+    if !is_missing_or_damaged(state) || shard >= holders.len() {
         return StrayAction::Undecided;
     }
     let mut next = holders.to_vec();
     // A node holds at most one shard, so the former holder takes over this node's other shard.
     match holders.iter().position(|holder| holder == local_node) {
-        Some(own) => next.swap(own, shard),
+        Some(own_slot) => next.swap(own_slot, shard),
         None => local_node.clone_into(&mut next[shard]),
     }
     StrayAction::Adopt(next)
 }
 
-fn is_lacking(state: ReplicaState) -> bool {
+fn is_missing_or_damaged(state: ReplicaState) -> bool {
     matches!(state, ReplicaState::Missing | ReplicaState::Damaged)
 }
 
@@ -73,15 +73,15 @@ mod tests {
 
     #[test]
     fn stray_replica_is_surplus_only_with_enough_intact_holders() {
-        let of = |holders, states: &[ReplicaState]| {
+        let classify = |holders, states: &[ReplicaState]| {
             classify_stray_replica("x", &names(holders), states, 3)
         };
-        assert_eq!(of("abc", &[Whole, Whole, Whole]), StrayAction::Surplus);
-        assert_eq!(of("abc", &[Whole, Unknown, Whole]), StrayAction::Undecided);
-        assert_eq!(of("abc", &[Unknown, Missing, Whole]), StrayAction::Adopt(names("axc")));
-        assert_eq!(of("abc", &[Whole, Whole, Damaged]), StrayAction::Adopt(names("abx")));
-        assert_eq!(of("ab", &[Whole, Whole]), StrayAction::Adopt(names("abx")));
-        assert_eq!(of("", &[]), StrayAction::Adopt(names("x")));
+        assert_eq!(classify("abc", &[Whole, Whole, Whole]), StrayAction::Surplus);
+        assert_eq!(classify("abc", &[Whole, Unknown, Whole]), StrayAction::Undecided);
+        assert_eq!(classify("abc", &[Unknown, Missing, Whole]), StrayAction::Adopt(names("axc")));
+        assert_eq!(classify("abc", &[Whole, Whole, Damaged]), StrayAction::Adopt(names("abx")));
+        assert_eq!(classify("ab", &[Whole, Whole]), StrayAction::Adopt(names("abx")));
+        assert_eq!(classify("", &[]), StrayAction::Adopt(names("x")));
     }
 
     #[test]

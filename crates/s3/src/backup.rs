@@ -62,7 +62,7 @@ pub struct BlobRef {
     pub encryption: Option<BlobEncryption>,
 }
 
-/// The mark of an encrypted blob in its files. It holds no unsealed key.
+/// The encryption record in an encrypted blob's label. It never holds an unsealed key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BlobEncryption(Encryption);
 
@@ -72,7 +72,7 @@ pub fn may_refer_to_blobs(key: &[u8]) -> bool {
     ["object/", "version/", "part/"].iter().any(|kind| rest.starts_with(kind.as_bytes()))
 }
 
-/// Returns the blobs that a pair refers to. The key must pass [`may_refer_to_blobs`].
+/// Returns the blobs that a key-value pair refers to. The key must pass [`may_refer_to_blobs`].
 pub fn referenced_blobs(key: &[u8], value: &[u8]) -> Result<Vec<BlobRef>, String> {
     let text = String::from_utf8_lossy(key);
     let invalid = |e: serde_json::Error| format!("the record {text:?} cannot be read: {e}");
@@ -83,7 +83,8 @@ pub fn referenced_blobs(key: &[u8], value: &[u8]) -> Result<Vec<BlobRef>, String
         let part: PartRecord = serde_json::from_slice(value).map_err(invalid)?;
         let upload = name.parse::<u32>().ok().map(|number| (parent.to_owned(), number));
         let (bucket, key, size) = (String::new(), String::new(), part.size);
-        // The key is in the upload's record. A label without one makes a recovery refuse the blob.
+        // The encryption key is in the upload's record. Recovery rejects a blob whose label has no
+        // key.
         let encryption = part.encrypted.then(|| Encryption::Managed { key: String::new() });
         let encryption = encryption.map(BlobEncryption);
         let found = part.blob.map(|blob| BlobRef { blob, size, bucket, key, upload, encryption });
@@ -138,7 +139,7 @@ pub enum BackupRequest {
     },
 }
 
-/// A backup's claim on the trash. Times are in Unix ms.
+/// A backup's hold on the trash. Times are in Unix ms.
 #[derive(Serialize, Deserialize)]
 struct HoldRecord {
     since: u64,
@@ -189,7 +190,7 @@ fn checked_length(ranges: &[BlobRange]) -> Option<u64> {
 async fn read(call: &S3Request, ranges: Vec<BlobRange>) -> S3Result<Response<Body>> {
     let Some(length) = checked_length(&ranges) else {
         return Err(invalid_request(format!(
-            "name at most {READ_RANGES_MAX} ranges within their blobs, and {READ_BYTES_MAX} bytes"
+            "invalid ranges: the limits are {READ_RANGES_MAX} ranges and {READ_BYTES_MAX} bytes, and each range must be within its blob"
         )));
     };
     let ctx = &call.ctx;
@@ -255,7 +256,7 @@ pub struct BlobRestorer {
 }
 
 impl BlobRestorer {
-    /// Opens the directory of objects of the member `local`.
+    /// Opens the object directory of the member `local`.
     pub fn open(dir: &Path, local: &str, mut members: Vec<String>) -> io::Result<BlobRestorer> {
         members.sort();
         members.dedup();
@@ -263,8 +264,8 @@ impl BlobRestorer {
         Ok(BlobRestorer { dir: dir.to_owned(), store, local: local.to_owned(), members })
     }
 
-    /// Returns a registration without an address for each member. Without them, the first node to
-    /// start would take the others for lost, and assign their blobs to itself.
+    /// Returns a node record without an address for each member. Without these records, the first
+    /// node to start would consider the others lost and assign their blobs to itself.
     pub fn node_records(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let mut batch = WriteBatch::default();
         for name in &self.members {
@@ -275,7 +276,7 @@ impl BlobRestorer {
 
     /// Appends a blob's new record to `records`. Returns a writer for its data if this member is
     /// among the holders.
-    pub fn place(
+    pub fn place_blob(
         &self,
         blob: &BlobRef,
         records: &mut Vec<(Vec<u8>, Vec<u8>)>,
@@ -286,7 +287,7 @@ impl BlobRestorer {
         let holders = choose_holders(&blob.blob.0, &candidates, replicas);
         let nodes: Vec<String> = holders.into_iter().map(str::to_owned).collect();
         let is_local = nodes.contains(&self.local);
-        let record = BlobRecord { size: blob.size, nodes, data: 1, object: None };
+        let record = BlobRecord { size: blob.size, nodes, data_shards: 1, object: None };
         records.push((keys::blob(blob.blob), serde_json::to_vec(&record)?));
         if !is_local {
             return Ok(None);
@@ -327,7 +328,7 @@ impl RestoredFile {
         Ok(())
     }
 
-    /// Completes the file and gives it its name. [`BlobRestorer::sync`] makes it durable.
+    /// Completes the file and renames it into place. [`BlobRestorer::sync`] makes it durable.
     pub fn finish(self) -> io::Result<()> {
         let RestoredFile { mut file, encoder, temp, path } = self;
         for piece in encoder.finish() {
@@ -345,7 +346,7 @@ impl RestoredFile {
 pub struct RestoredBlobs(BlobStore);
 
 impl RestoredBlobs {
-    /// Opens a member's directory of objects.
+    /// Opens a member's object directory.
     pub fn open(dir: &Path) -> io::Result<RestoredBlobs> {
         BlobStore::open(dir).map(RestoredBlobs)
     }
@@ -355,12 +356,12 @@ impl RestoredBlobs {
         Ok(self.0.read(blob)?.size)
     }
 
-    /// Verifies a blob's checksums, and passes its data to `take`.
-    pub fn read(&self, blob: BlobId, mut take: impl FnMut(&[u8])) -> io::Result<()> {
+    /// Verifies a blob's checksums, and passes its data to `on_data`.
+    pub fn read(&self, blob: BlobId, mut on_data: impl FnMut(&[u8])) -> io::Result<()> {
         let file = self.0.read(blob)?;
         for index in 0..frames(file.size) {
             for frame in file.frames(index, 1)? {
-                take(&frame[..data_length(&frame)]);
+                on_data(&frame[..data_length(&frame)]);
             }
         }
         Ok(())
@@ -449,7 +450,7 @@ mod tests {
     use crate::test_nodes::TestCluster;
 
     async fn send(nodes: &TestCluster, request: &BackupRequest) -> (u16, String) {
-        let body = serde_json::to_string(request).expect("JSON");
+        let body = serde_json::to_string(request).unwrap();
         let (status, _, body) = nodes.request_text("POST", "/?synod-backup=", &[], &body).await;
         (status, body)
     }
@@ -457,40 +458,40 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn hold_keeps_deleted_data_readable_until_it_is_released() {
         let nodes = TestCluster::start().await;
-        let store = BlobStore::open(&nodes.node_dir("e")).expect("a store");
+        let store = BlobStore::open(&nodes.node_dir("e")).unwrap();
         let leader = StoreContext::new("e", nodes.keys.clone(), PeerConnector(None), store).0;
         nodes.put("/b/x", b"data").await;
-        let pair = leader.keys.get(keys::object("b", "x")).await.expect("a read").expect("a pair");
+        let pair = leader.keys.get(keys::object("b", "x")).await.unwrap().unwrap();
         assert!(may_refer_to_blobs(&pair.key) && !may_refer_to_blobs(&keys::bucket("b")));
-        let found = referenced_blobs(&pair.key, &pair.value).expect("a record").remove(0);
+        let found = referenced_blobs(&pair.key, &pair.value).unwrap().remove(0);
         assert_eq!((&*found.bucket, &*found.key, found.size), ("b", "x", 4));
         let range = BlobRange { blob: found.blob, size: 4, from: 1, to: 4 };
         let (id, read) = (BlobId::new(0), BackupRequest::Read { ranges: vec![range, range] });
 
         assert_eq!(send(&nodes, &BackupRequest::Hold { id, age_ms: 0 }).await.0, 200);
         nodes.request(0, Method::DELETE, "/b/x", &[], b"").await;
-        leader.empty_trash(time::now() + 1).await.expect("emptied");
+        leader.empty_trash(time::now() + 1).await.unwrap();
         assert_eq!(send(&nodes, &read).await, (200, "ataata".to_owned()));
 
         assert_eq!(send(&nodes, &BackupRequest::Release { id }).await.0, 200);
         let mut expired = WriteBatch::default();
         expired.put(hold_key(id), &HoldRecord { since: 0, expires: 1 });
         assert!(nodes.keys.apply(expired));
-        leader.empty_trash(time::now() + 1).await.expect("emptied");
+        leader.empty_trash(time::now() + 1).await.unwrap();
         assert_eq!(send(&nodes, &read).await.0, 500);
         assert_eq!(nodes.count(&hold_prefix()), 0);
     }
 
     #[test]
     fn restored_files_are_labelled_as_encrypted() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let restorer = BlobRestorer::open(dir.path(), "a", vec!["a".into()]).expect("a store");
+        let dir = tempfile::tempdir().unwrap();
+        let restorer = BlobRestorer::open(dir.path(), "a", vec!["a".into()]).unwrap();
         let restore = |key: Vec<u8>, record: serde_json::Value| {
-            let found = referenced_blobs(&key, record.to_string().as_bytes()).expect("a record");
-            let file = restorer.place(&found[0], &mut Vec::new()).expect("space");
+            let found = referenced_blobs(&key, record.to_string().as_bytes()).unwrap();
+            let file = restorer.place_blob(&found[0], &mut Vec::new()).unwrap();
             let mut file = file.expect("the only member holds every blob");
-            file.write(Bytes::from_static(b"data")).and_then(|()| file.finish()).expect("space");
-            restorer.store.read(found[0].blob).expect("a file").label.encryption.clone()
+            file.write(Bytes::from_static(b"data")).and_then(|()| file.finish()).unwrap();
+            restorer.store.read(found[0].blob).unwrap().label.encryption.clone()
         };
         let object = |encryption: Option<Encryption>| {
             let pieces = vec![(BlobId::new(0), 4)];

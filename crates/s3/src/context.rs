@@ -36,7 +36,7 @@ pub struct StoreContext {
     pub erasure_code: Option<Redundancy>,
     /// This node's repair counters and state.
     pub repair: Arc<RepairState>,
-    /// When this node's state was created or restored, in ms since 1970.
+    /// When this node's state was created or restored, in Unix ms.
     pub state_created_ms: u64,
     /// When this process opened the store, in Unix ms.
     pub started_ms: u64,
@@ -47,7 +47,7 @@ pub struct StoreContext {
 }
 
 impl StoreContext {
-    /// Creates the hub and a receiver of blobs that were found corrupt.
+    /// Creates the context and a receiver of blobs that were found corrupt.
     pub fn new(
         name: &str,
         keys: Arc<dyn Keyspace>,
@@ -91,7 +91,7 @@ impl StoreContext {
         self.keys.as_remote().is_some()
     }
 
-    /// Returns whether a name is that of a member or a storage worker, or may be one.
+    /// Returns whether `name` is a member or a storage worker. A failed lookup counts as true.
     pub async fn is_storage_node(&self, name: &str) -> bool {
         self.keys.is_member(name) || !matches!(self.worker_record(name).await, Ok(None))
     }

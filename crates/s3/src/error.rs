@@ -42,12 +42,16 @@ impl S3Error {
     }
 
     pub fn no_such_bucket(name: &str) -> S3Error {
-        let message = format!("There is no bucket {name:?}.");
+        let message = format!("The bucket {name:?} does not exist.");
         S3Error::new(StatusCode::NOT_FOUND, "NoSuchBucket", message)
     }
 
     pub fn no_such_key(key: &str) -> S3Error {
-        S3Error::new(StatusCode::NOT_FOUND, "NoSuchKey", format!("There is no object {key:?}."))
+        S3Error::new(
+            StatusCode::NOT_FOUND,
+            "NoSuchKey",
+            format!("The object {key:?} does not exist."),
+        )
     }
 
     pub fn no_such_version(key: &str, version: &str) -> S3Error {
@@ -56,12 +60,12 @@ impl S3Error {
     }
 
     pub fn no_such_upload(id: &str) -> S3Error {
-        let message = format!("There is no upload {id:?}: it was completed or aborted.");
+        let message = format!("The upload {id:?} does not exist: it was completed or aborted.");
         S3Error::new(StatusCode::NOT_FOUND, "NoSuchUpload", message)
     }
 
-    pub fn not_implemented(what: &str) -> S3Error {
-        let message = format!("Synod does not support {what}.");
+    pub fn not_implemented(feature: &str) -> S3Error {
+        let message = format!("Synod does not support {feature}.");
         S3Error::new(StatusCode::NOT_IMPLEMENTED, "NotImplemented", message)
     }
 
@@ -101,8 +105,8 @@ impl S3Error {
             xml.text("Code", self.code).text("Message", &self.message);
             xml.text("Resource", resource).text("RequestId", request_id);
             *response.body_mut() = xml.finish().into();
-            let kind = HeaderValue::from_static("application/xml");
-            response.headers_mut().insert(CONTENT_TYPE, kind);
+            let content_type = HeaderValue::from_static("application/xml");
+            response.headers_mut().insert(CONTENT_TYPE, content_type);
         }
         response
     }
@@ -117,8 +121,8 @@ impl std::fmt::Display for S3Error {
 impl std::error::Error for S3Error {}
 
 impl From<KeyspaceError> for S3Error {
-    fn from(fault: KeyspaceError) -> S3Error {
-        match fault {
+    fn from(error: KeyspaceError) -> S3Error {
+        match error {
             KeyspaceError::Unavailable(reason) => {
                 S3Error::unavailable(format!("The keyspace is unavailable: {reason}."))
             }

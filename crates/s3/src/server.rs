@@ -119,11 +119,11 @@ impl ObjectStore {
         let (ctx, jobs, lost_after) = (self.ctx.clone(), self.jobs_prefix.clone(), self.lost_after);
         async move {
             let images = registry::gc::run(ctx.clone(), jobs);
-            let others = async {
+            let maintenance = async {
                 let lost = lost_nodes::watch(ctx.clone(), lost_after);
                 tokio::join!(repairer::run_trash_gc(ctx.clone()), lost)
             };
-            tokio::join!(expiration::run(ctx.clone()), images, others);
+            tokio::join!(expiration::run(ctx.clone()), images, maintenance);
         }
     }
 }
@@ -160,24 +160,24 @@ pub async fn start(
     let serving =
         router.serve(&settings.listen, CONNECTION_LIMITS).await.map_err(|e| e.to_string())?;
     let listening = settings.listen.iter().zip(&serving.addresses);
-    let first =
+    let default_url =
         listening.min_by_key(|(listen, _)| listen.tls.is_some()).map(|(listen, address)| {
             format!("{}://{address}", if listen.tls.is_some() { "https" } else { "http" })
         });
-    let url = settings.url.or(first).ok_or("the object store has no listen address")?;
-    let (own, location) = (ctx.clone(), settings.location);
+    let url = settings.url.or(default_url).ok_or("the object store has no listen address")?;
+    let (task_ctx, location) = (ctx.clone(), settings.location);
     tokio::spawn(async move {
-        own.register(&url, &location).await;
+        task_ctx.register(&url, &location).await;
         tracing::info!(url, "ready to serve objects");
         let reregister = async {
             loop {
                 tokio::time::sleep(REGISTER_INTERVAL).await;
                 // A client may have deleted all keys.
-                own.register(&url, &location).await;
+                task_ctx.register(&url, &location).await;
             }
         };
-        let probes = lost_nodes::probe_unreachable(&own);
-        tokio::join!(reregister, probes, repairer::run(own.clone(), corrupt));
+        let probes = lost_nodes::probe_unreachable(&task_ctx);
+        tokio::join!(reregister, probes, repairer::run(task_ctx.clone(), corrupt));
     });
     let runtime = tokio::runtime::Handle::current();
     let (jobs_prefix, lost_after) = (settings.jobs_prefix, settings.lost_after);

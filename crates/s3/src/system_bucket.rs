@@ -40,7 +40,12 @@ impl SystemBucket {
     }
 
     /// Writes an object.
-    pub async fn put(&self, key: String, bytes: Bytes, kind: &'static str) -> io::Result<()> {
+    pub async fn put(
+        &self,
+        key: String,
+        bytes: Bytes,
+        content_type: &'static str,
+    ) -> io::Result<()> {
         let (ctx, name) = (self.ctx.clone(), self.name);
         self.run(async move {
             if ctx.keys.get(keys::bucket(name)).await?.is_none() {
@@ -52,7 +57,7 @@ impl SystemBucket {
                 ctx.keys.commit(change).await?;
                 ctx.keys.barrier().await?;
             }
-            blobs::write_in(&ctx, (name, key.as_str()), bytes, kind).await
+            blobs::write_in(&ctx, (name, key.as_str()), bytes, content_type).await
         })
         .await
     }

@@ -42,47 +42,48 @@ impl MemoryKeyspace {
     /// Sets a user's permissions on a bucket. An empty bucket name only creates the user, and
     /// `None` deletes the user.
     pub fn allow(&self, user: &str, bucket: &str, permissions: Option<Rights>) {
-        let mut all = self.1.lock().expect("the lock is not poisoned");
+        let mut grants = self.1.lock().expect("the lock is not poisoned");
         match permissions {
             Some(permissions) => {
-                let none = Rights { number: permissions.number, ..Rights::default() };
-                all.entry((user.to_owned(), String::new())).or_insert(none);
-                all.insert((user.to_owned(), bucket.to_owned()), permissions);
+                let no_rights = Rights { number: permissions.number, ..Rights::default() };
+                grants.entry((user.to_owned(), String::new())).or_insert(no_rights);
+                grants.insert((user.to_owned(), bucket.to_owned()), permissions);
             }
-            None => all.retain(|(known, _), _| known != user),
+            None => grants.retain(|(known, _), _| known != user),
         }
     }
 
     /// Applies a change, and returns whether its conditions held.
     pub fn apply(&self, change: WriteBatch) -> bool {
-        let mut all = self.0.lock().expect("the lock is not poisoned");
-        let (pairs, revision) = &mut *all;
-        let inside = |range: &KeyRange, key: &[u8]| {
+        let mut state = self.0.lock().expect("the lock is not poisoned");
+        let (pairs, revision) = &mut *state;
+        let in_range = |range: &KeyRange, key: &[u8]| {
             if range.end.is_empty() {
                 *key == range.key[..]
             } else {
                 *key >= range.key[..] && *key < range.end[..]
             }
         };
-        let holds = |condition: &Compare| {
-            let all = pairs.iter().filter(|(key, _)| inside(&condition.range, key));
-            let all: Vec<i64> = all.map(|(_, (_, at))| *at).collect();
+        let is_satisfied = |condition: &Compare| {
+            let revisions = pairs.iter().filter(|(key, _)| in_range(&condition.range, key));
+            let revisions: Vec<i64> =
+                revisions.map(|(_, (_, mod_revision))| *mod_revision).collect();
             match (&condition.target, condition.result) {
-                (CompareTarget::Mod(at), CompareResult::Equal) => {
-                    all.first().copied().unwrap_or_default() == *at
+                (CompareTarget::Mod(mod_revision), CompareResult::Equal) => {
+                    revisions.first().copied().unwrap_or_default() == *mod_revision
                 }
-                (CompareTarget::Create(0), CompareResult::Greater) => !all.is_empty(),
-                (CompareTarget::Create(1), CompareResult::Less) => all.is_empty(),
+                (CompareTarget::Create(0), CompareResult::Greater) => !revisions.is_empty(),
+                (CompareTarget::Create(1), CompareResult::Less) => revisions.is_empty(),
                 other => panic!("unexpected condition {other:?}"),
             }
         };
-        if !change.conditions.iter().all(holds) {
+        if !change.conditions.iter().all(is_satisfied) {
             return false;
         }
         *revision += 1;
         let pairs = Arc::make_mut(pairs);
         for range in &change.deletes {
-            pairs.retain(|key, _| !inside(range, key));
+            pairs.retain(|key, _| !in_range(range, key));
         }
         pairs.extend(change.puts.into_iter().map(|(key, value)| (key, (value, *revision))));
         true
@@ -95,8 +96,8 @@ fn pair((key, (value, revision)): (&Vec<u8>, &(Vec<u8>, i64))) -> KvPair {
 
 impl Snapshot for Arc<Pairs> {
     fn page(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<KvPair>, KeyspaceError> {
-        let all = (from < to).then(|| self.range(from.to_vec()..to.to_vec()));
-        Ok(all.into_iter().flatten().take(limit).map(pair).collect())
+        let entries = (from < to).then(|| self.range(from.to_vec()..to.to_vec()));
+        Ok(entries.into_iter().flatten().take(limit).map(pair).collect())
     }
 }
 
@@ -292,8 +293,8 @@ impl TestCluster {
     pub async fn assert_responses(&self, cases: &[(&str, &str, &str, u16, &str)]) {
         for (method, path, body, status, expected) in cases {
             let (found, _, text) = self.request_text(method, path, &[], body).await;
-            let right = found == *status && text.contains(expected);
-            assert!(right, "{method} {path} {body}: {found}: {text}");
+            let is_expected = found == *status && text.contains(expected);
+            assert!(is_expected, "{method} {path} {body}: {found}: {text}");
         }
     }
 
@@ -315,10 +316,13 @@ pub fn element_text<'a>(text: &'a str, name: &str) -> &'a str {
     rest.split("</").next().unwrap_or_default()
 }
 
-pub async fn wait_until(what: &str, done: impl Fn() -> bool) {
+pub async fn wait_until(description: &str, done: impl Fn() -> bool) {
     let started = Instant::now();
     while !done() {
-        assert!(started.elapsed() < synod_testkit::scaled(Duration::from_secs(60)), "no {what}");
+        assert!(
+            started.elapsed() < synod_testkit::scaled(Duration::from_secs(60)),
+            "no {description}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -7,8 +7,8 @@ pub const DAY_MS: u64 = DAY_SECS * 1_000;
 
 /// Returns the Unix time in ms.
 pub fn now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Formats Unix ms as `Sun, 06 Nov 1994 08:49:37 GMT`.
@@ -24,8 +24,11 @@ pub fn parse_http(text: &str) -> Option<u64> {
     let text = text.replace("+0000", "GMT").replace("-0000", "GMT");
     // Some clients send the wrong weekday, which is redundant anyway.
     let rest = text.split_once(", ").map(|(_, rest)| rest);
-    let with = |day: &&str| httpdate::parse_http_date(&format!("{day}, {}", rest?)).ok();
-    let time = httpdate::parse_http_date(&text).ok().or_else(|| WEEKDAYS.iter().find_map(with))?;
+    let parse_with_weekday =
+        |day: &&str| httpdate::parse_http_date(&format!("{day}, {}", rest?)).ok();
+    let time = httpdate::parse_http_date(&text)
+        .ok()
+        .or_else(|| WEEKDAYS.iter().find_map(parse_with_weekday))?;
     time.duration_since(UNIX_EPOCH).ok().map(|since| since.as_secs())
 }
 
@@ -73,8 +76,8 @@ pub fn parse_compact(text: &str) -> Option<u64> {
 /// Adds calendar years. 29 February becomes 1 March in a common year.
 pub fn years_after(ms: u64, years: u64) -> u64 {
     let (year, month, day) = civil_from_days(ms / DAY_MS);
-    let same = days_from_civil(year + years, month, day);
-    same.map_or(u64::MAX, |days| days * DAY_MS + ms % DAY_MS)
+    let target_days = days_from_civil(year + years, month, day);
+    target_days.map_or(u64::MAX, |days| days * DAY_MS + ms % DAY_MS)
 }
 
 /// Returns the days before a month, in a year that starts in March so that the leap day comes last.
@@ -129,9 +132,9 @@ mod tests {
         ] {
             assert_eq!(parse_iso(text), ms, "{text}");
         }
-        let later = |text, years| iso(years_after(parse_iso(text).expect("a time"), years));
-        assert_eq!(later("2024-02-29T01:02:03Z", 1), "2025-03-01T01:02:03.000Z");
-        assert_eq!(later("2024-02-29T01:02:03Z", 4), "2028-02-29T01:02:03.000Z");
+        let add_years = |text, years| iso(years_after(parse_iso(text).unwrap(), years));
+        assert_eq!(add_years("2024-02-29T01:02:03Z", 1), "2025-03-01T01:02:03.000Z");
+        assert_eq!(add_years("2024-02-29T01:02:03Z", 4), "2028-02-29T01:02:03.000Z");
         for day in 0..60_000 {
             let second = day * DAY_SECS + 12_345;
             assert_eq!(parse_compact(&compact(second)), Some(second));

@@ -19,11 +19,11 @@ pub(crate) fn wants_all_nodes(uri: &http::Uri) -> bool {
 
 /// Adds the other members' alerts to this node's response.
 pub(crate) async fn with_peer_alerts(
-    own: (&str, Response<Bytes>),
+    local: (&str, Response<Bytes>),
     others: Vec<Peer>,
     fetch: &FetchFn,
 ) -> Response<Bytes> {
-    let (name, mut response) = own;
+    let (name, mut response) = local;
     if response.status().is_success() {
         let fetched =
             join_all(others.iter().map(|peer| fetch(format!("{}{ALERTS_PATH}", peer.url)))).await;
@@ -76,13 +76,15 @@ mod tests {
         let response = |all: &[Value]| Some(json!({"data": {"alerts": all}}).to_string().into());
         let n1 = response(&[alert("a", "pending")]);
         let n2 = response(&[alert("a", "firing"), alert("b", "pending")]);
-        let all = merge([("n1", n1), ("n2", n2), ("n3", None)].into_iter());
+        let merged = merge([("n1", n1), ("n2", n2), ("n3", None)].into_iter());
         let reply =
-            |n: usize| ["state", "nodes"].map(|field| all["data"]["alerts"][n][field].clone());
+            |n: usize| ["state", "nodes"].map(|field| merged["data"]["alerts"][n][field].clone());
         assert_eq!(reply(0), [json!("firing"), json!(["n1", "n2"])]);
         assert_eq!(reply(1), [json!("pending"), json!(["n2"])]);
         assert!(
-            all["warnings"][0].as_str().is_some_and(|why| why.starts_with("n3 did not respond"))
+            merged["warnings"][0]
+                .as_str()
+                .is_some_and(|warning| warning.starts_with("n3 did not respond"))
         );
     }
 }

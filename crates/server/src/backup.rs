@@ -1,5 +1,5 @@
-//! The endpoint `/synod/backup`, which streams all cells as of one moment. The stream's format is
-//! in [`synod_backup::stream`]. The submodules run scheduled backups and report on them.
+//! The endpoint `/synod/backup`, which streams a point-in-time snapshot of all cells. The stream's
+//! format is in [`synod_backup::stream`]. The submodules run scheduled backups and report on them.
 
 pub(crate) mod schedule;
 pub(crate) mod status;
@@ -16,7 +16,7 @@ use synod_kv_services::access::{CallerContext, run_as_caller};
 use synod_kv_services::cut::{CellStates, pin_all_cells};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// The maximum number of streams per node. Each keeps old tables of the state on the disk.
+/// The maximum number of streams per node. Each stream pins old state tables on disk.
 const STREAMS_MAX: usize = 4;
 static STREAM_PERMITS: Semaphore = Semaphore::const_new(STREAMS_MAX);
 

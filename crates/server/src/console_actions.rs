@@ -4,12 +4,12 @@
 //! - An action requires the same permission as its command. Jobs are written on behalf of the
 //!   caller.
 //! - Cross-origin pages cannot trigger an action, whatever `cors` says. The request must carry
-//!   [`CSRF_HEADER`], and browsers send that header cross-origin only if the server allows it, which none
+//!   [`CSRF_HEADER`], which browsers send cross-origin only if the server allows it, and no node
 //!   does.
 
 use crate::monitor::members_job;
 use crate::settings::Settings;
-use crate::{Outcome, dashboards};
+use crate::{CliResult, dashboards};
 use http::{Method, StatusCode};
 use serde_json::json;
 use std::str::FromStr;
@@ -62,7 +62,7 @@ fn permission(request: &Request) -> RequiredAccess {
 /// The arguments of an action, from its query string.
 struct Arguments {
     count: Option<u32>,
-    /// The range of a service that scales by load.
+    /// The minimum and maximum size of an autoscaled service.
     range: Option<(u32, u32)>,
     version: Option<u64>,
     title: String,
@@ -70,13 +70,13 @@ struct Arguments {
     unit: String,
 }
 
-fn number<T: FromStr>(request: &Request, name: &str) -> Outcome<Option<T>> {
+fn number<T: FromStr>(request: &Request, name: &str) -> CliResult<Option<T>> {
     let parse = |text: String| text.parse::<T>().map_err(|_| format!("invalid {name} {text:?}"));
     query_param(request, name).map(parse).transpose()
 }
 
 impl Arguments {
-    fn parse(request: &Request) -> Outcome<Arguments> {
+    fn parse(request: &Request) -> CliResult<Arguments> {
         let text = |name: &str| query_param(request, name).unwrap_or_default();
         Ok(Arguments {
             count: number(request, "count")?,
@@ -88,9 +88,9 @@ impl Arguments {
         })
     }
 
-    /// Returns a service with its new size. It keeps scaling by load if it did.
-    fn resize(&self, job: Option<&Job>) -> Outcome<Job> {
-        let mut job = job.ok_or("there is no such service")?.clone();
+    /// Returns the service with its new size. An autoscaled service stays autoscaled.
+    fn resize(&self, job: Option<&Job>) -> CliResult<Job> {
+        let mut job = job.ok_or("service not found")?.clone();
         match (&mut job.scaling, self.count, self.range) {
             (None, Some(count @ 1..), None) => job.count = count,
             (Some(scaling), None, Some((min, max))) if min <= max => {
@@ -156,7 +156,8 @@ impl ConsoleActions {
             "restart" => (RESTART_TIMEOUT, "the restart continues in the background"),
             _ => (ACTION_TIMEOUT, "the action may or may not have taken effect"),
         };
-        // A batch job would stay stopped if its restart ended with the request.
+        // Run in a separate task: a batch job would stay stopped if its restart were cancelled with
+        // the request.
         let work = self.clone().perform(caller, action, name, arguments);
         let task = tokio::spawn(tokio::time::timeout(limit, work));
         let Ok(Ok(Ok(done))) = tokio::time::timeout(ACTION_TIMEOUT, task).await else {
@@ -173,7 +174,7 @@ impl ConsoleActions {
         action: String,
         name: String,
         arguments: Arguments,
-    ) -> Outcome {
+    ) -> CliResult {
         match &*action {
             LEAD => self.transfer_leadership(&name).await?,
             _ => self.run_as(caller.clone(), &action, &name, &arguments).await?,
@@ -197,7 +198,7 @@ impl ConsoleActions {
         action: &str,
         name: &str,
         arguments: &Arguments,
-    ) -> Outcome {
+    ) -> CliResult {
         let in_process = self.in_process.get().ok_or("this node is still starting")?.clone();
         let access = Access::default().with_inside(move || in_process.connect_for(&caller));
         // The address is a placeholder and is never dialed.
@@ -208,21 +209,21 @@ impl ConsoleActions {
             return dashboards::add_panel(&client, name, title, query, unit).await;
         }
         let jobs = JobClient::new(client);
-        let done = match action {
+        let result = match action {
             "stop" => jobs.stop(name).await,
             "restart" => jobs.restart(name).await.map(drop),
             "scale" => jobs.deploy(name, false, |job| arguments.resize(job)).await.map(drop),
             "revert" => jobs.revert(name, arguments.version).await.map(drop),
             _ => jobs.drain(name, (action == "drain").then(Drain::default)).await,
         };
-        done.map_err(|e| e.to_string())
+        result.map_err(|e| e.to_string())
     }
 
     /// Forwards a leadership transfer to the leader, since the browser reaches only this node.
-    async fn transfer_leadership(&self, name: &str) -> Outcome {
+    async fn transfer_leadership(&self, name: &str) -> CliResult {
         let members = self.handle.published().members().clone();
         let to = members.values().find(|member| member.name == name);
-        let to = to.ok_or_else(|| format!("there is no member {name:?}"))?;
+        let to = to.ok_or_else(|| format!("member {name:?} not found"))?;
         let leader = self.handle.leader().and_then(|id| members.get(&id));
         let url =
             leader.and_then(|leader| leader.client_urls.first()).ok_or("there is no leader")?;
@@ -231,7 +232,7 @@ impl ConsoleActions {
         let request = http::Request::post(url).body(body.into()).map_err(|e| e.to_string())?;
         let client = members_job(&self.settings, ACTION_TIMEOUT).client()?;
         let response = client.send(request, RESPONSE_BYTES_MAX).await;
-        let response = response.map_err(|e| format!("the leader does not answer: {e}"))?;
+        let response = response.map_err(|e| format!("the leader is not responding: {e}"))?;
         if response.status().is_success() {
             return Ok(());
         }

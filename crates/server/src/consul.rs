@@ -11,8 +11,8 @@ use synod_proxy::{Catalog, ConsulHandler};
 use tokio::sync::watch;
 
 /// Adds the console's page to the `shared` router, since every node has the catalog. If the node
-/// `listens` for Consul's clients, also starts the API and returns a router of its own. That one
-/// shares the node's connection limits, and closes when the node drains its clients.
+/// `listens` for Consul's clients, also starts the API and returns a separate router, which shares
+/// the node's connection limits and closes when the node drains its clients.
 pub fn start(
     settings: &Settings,
     etcd: &EtcdApi,

@@ -2,7 +2,7 @@
 //! register`, each gets a session and health checks. Registrations are persisted in a directory for
 //! the next start.
 
-use crate::Outcome;
+use crate::CliResult;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -54,16 +54,16 @@ pub struct ConsulRegistrar {
 }
 
 struct State {
-    all: BTreeMap<String, Entry>,
+    entries: BTreeMap<String, Entry>,
     /// Channel to the agent thread; `None` during shutdown.
     agents: Option<mpsc::Sender<AgentStart>>,
 }
 
 /// Returns a registration's file, escaping the ID, which may contain anything.
 fn registration_file(dir: &Path, id: &str) -> PathBuf {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b == b'-';
-    let byte = |b: u8| if plain(b) { char::from(b).to_string() } else { format!("%{b:02x}") };
-    dir.join(format!("{}.json", id.bytes().map(byte).collect::<String>()))
+    let is_safe = |b: u8| b.is_ascii_alphanumeric() || b == b'-';
+    let escape = |b: u8| if is_safe(b) { char::from(b).to_string() } else { format!("%{b:02x}") };
+    dir.join(format!("{}.json", id.bytes().map(escape).collect::<String>()))
 }
 
 /// Returns the file for the last health report. It is not synced: a lost or torn one leaves the
@@ -79,7 +79,7 @@ fn last_report(file: &Path, ttl: Duration) -> Option<HealthReport> {
 }
 
 /// Removes a file if it exists.
-fn remove(file: &Path) -> Outcome {
+fn remove(file: &Path) -> CliResult {
     match std::fs::remove_file(file) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
             Err(format!("{}: {e}", file.display()))
@@ -95,18 +95,18 @@ impl ConsulRegistrar {
         dir: &Path,
         client: &Client,
         endpoints: &[String],
-    ) -> Outcome<(Arc<ConsulRegistrar>, JoinHandle<()>)> {
+    ) -> CliResult<(Arc<ConsulRegistrar>, JoinHandle<()>)> {
         let describe = |e: std::io::Error| format!("--register {}: {e}", dir.display());
         std::fs::create_dir_all(dir).map_err(describe)?;
         let (agents, starts) = mpsc::channel(REGISTRATIONS_MAX);
         let (name, endpoints) = ("registrar".to_owned(), endpoints.to_vec());
         let thread = std::thread::Builder::new().name(name).spawn(|| run_agents(starts, endpoints));
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let registered = Arc::new(ConsulRegistrar {
+        let registrar = Arc::new(ConsulRegistrar {
             dir: dir.to_owned(),
             host,
             client: client.clone(),
-            state: Mutex::new(State { all: BTreeMap::new(), agents: Some(agents) }),
+            state: Mutex::new(State { entries: BTreeMap::new(), agents: Some(agents) }),
         });
         for entry in std::fs::read_dir(dir).map_err(describe)? {
             let path = entry.map_err(describe)?.path();
@@ -114,12 +114,12 @@ impl ConsulRegistrar {
                 continue;
             }
             let text = std::fs::read(&path).map_err(describe)?;
-            let read = serde_json::from_slice(&text).map_err(|e| e.to_string());
-            if let Err(e) = read.and_then(|registration| registered.start_agent(registration)) {
+            let parsed = serde_json::from_slice(&text).map_err(|e| e.to_string());
+            if let Err(e) = parsed.and_then(|registration| registrar.start_agent(registration)) {
                 tracing::warn!(file = %path.display(), error = e, "cannot restore a registration");
             }
         }
-        Ok((registered, thread.map_err(describe)?))
+        Ok((registrar, thread.map_err(describe)?))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -131,7 +131,7 @@ impl ConsulRegistrar {
         format!("{id}@{}", self.host)
     }
 
-    fn start_agent(&self, registration: Registration) -> Outcome {
+    fn start_agent(&self, registration: Registration) -> CliResult {
         let instance = self.instance(&registration.id);
         check_service_name("service", &registration.service)?;
         check_service_name("instance", &instance)?;
@@ -139,31 +139,31 @@ impl ConsulRegistrar {
             .checks
             .iter()
             .map(|check| check.parse())
-            .collect::<Outcome<Vec<Check>>>()?;
+            .collect::<CliResult<Vec<Check>>>()?;
         // Anyone who reaches the admin port may register, and must not be able to run programs
         // here.
         if checks.iter().any(|check| matches!(check, Check::Command(_))) {
             return Err("only HTTP, TCP and TTL checks are supported".into());
         }
         let mut state = self.lock();
-        match state.all.get(&registration.id) {
+        match state.entries.get(&registration.id) {
             // Programs often repeat their registration as a precaution.
             Some(known)
                 if known.registration == registration && known.rejection.get().is_none() =>
             {
                 return Ok(());
             }
-            None if state.all.len() == REGISTRATIONS_MAX => {
-                return Err(format!("a proxy registers at most {REGISTRATIONS_MAX} instances"));
+            None if state.entries.len() == REGISTRATIONS_MAX => {
+                return Err(format!("a proxy can register at most {REGISTRATIONS_MAX} instances"));
             }
             _ => {}
         }
-        let reports = report_file(&self.dir, &registration.id);
+        let report_path = report_file(&self.dir, &registration.id);
         // A report for the previous checks does not apply to the new ones.
-        if state.all.contains_key(&registration.id) {
-            remove(&reports)?;
+        if state.entries.contains_key(&registration.id) {
+            remove(&report_path)?;
         }
-        let checks = CheckFlags::new(checks, registration.every)
+        let checks = CheckFlags::new(checks, registration.interval)
             .with_rules(CheckRules::Consul { follow_redirects: !registration.no_redirects });
         let config = InstanceConfig {
             service: registration.service.clone(),
@@ -174,7 +174,7 @@ impl ConsulRegistrar {
             tags: registration.tags.clone(),
             dependencies: Vec::new(),
             mode: ServiceMode::ActiveActive,
-            reported: checks.ttl().and_then(|ttl| last_report(&reports, ttl)),
+            initial_report: checks.ttl().and_then(|ttl| last_report(&report_path, ttl)),
             checks,
             phi: PhiFlags::off(),
             on_promote: None,
@@ -188,20 +188,25 @@ impl ConsulRegistrar {
         let agents = state.agents.clone().ok_or("the proxy is stopping")?;
         let permit =
             agents.try_reserve().map_err(|e| format!("cannot start the registration: {e}"))?;
-        state.all.remove(&registration.id);
+        state.entries.remove(&registration.id);
         let rejection = RejectionSlot::default();
         permit.send((config, stopped, rejection.clone()));
-        state.all.insert(registration.id.clone(), Entry { registration, rejection, _stop: stop });
+        state
+            .entries
+            .insert(registration.id.clone(), Entry { registration, rejection, _stop: stop });
         Ok(())
     }
 
     /// Waits until the cluster lists the instance. A rejected registration is removed.
-    async fn until_listed(&self, registration: &Registration) -> Outcome {
+    async fn wait_until_listed(&self, registration: &Registration) -> CliResult {
         let name = self.instance(&registration.id);
         loop {
-            let entry =
-                self.lock().all.get(&registration.id).map(|entry| entry.rejection.get().cloned());
-            if let Some(reason) = entry.ok_or("it was deregistered concurrently")? {
+            let entry = self
+                .lock()
+                .entries
+                .get(&registration.id)
+                .map(|entry| entry.rejection.get().cloned());
+            if let Some(reason) = entry.ok_or("the instance was deregistered concurrently")? {
                 self.deregister(&registration.id)?;
                 return Err(format!("the cluster refused the registration: {reason}"));
             }
@@ -222,22 +227,22 @@ impl ConsulRegistrar {
 
     /// Stops all agents. The registrations are restored at the next start.
     pub fn stop(&self) {
-        *self.lock() = State { all: BTreeMap::new(), agents: None };
+        *self.lock() = State { entries: BTreeMap::new(), agents: None };
     }
 
-    /// Deregisters instances that have been failing for longer than their `gone_after`.
+    /// Deregisters instances that have been failing for longer than their `deregister_after`.
     pub async fn sweep(&self) {
         loop {
             tokio::time::sleep(SWEEP_INTERVAL).await;
-            let mut registrations = self.all();
-            registrations.retain(|registration| registration.gone_after.is_some());
+            let mut registrations = self.registrations();
+            registrations.retain(|registration| registration.deregister_after.is_some());
             if registrations.is_empty() {
                 continue;
             }
             // Without a response, their health is unknown.
             let Ok(found) = self.client.instances(None).await else { continue };
             for registration in registrations {
-                let Some(after) = registration.gone_after else { continue };
+                let Some(after) = registration.deregister_after else { continue };
                 let name = self.instance(&registration.id);
                 let failing = found.iter().find(|i| {
                     i.service == registration.service
@@ -272,7 +277,7 @@ impl Registrar for ConsulRegistrar {
         self.start_agent(registration)?;
         synod_kv_runtime::write_atomically(&path, &text).map_err(|e| {
             format!(
-                "it is registered, but cannot be saved for the next start: {}: {e}",
+                "the instance is registered, but cannot be saved for the next start: {}: {e}",
                 path.display()
             )
         })
@@ -281,11 +286,11 @@ impl Registrar for ConsulRegistrar {
     fn confirm(self: Arc<Self>, registration: Registration) -> RegistrarFuture {
         Box::pin(async move {
             let listed =
-                tokio::time::timeout(CONFIRM_TIMEOUT, self.until_listed(&registration)).await;
+                tokio::time::timeout(CONFIRM_TIMEOUT, self.wait_until_listed(&registration)).await;
             listed.unwrap_or_else(|_| {
                 Err(format!(
-                    "the cluster has not accepted it within {} s; the proxy keeps retrying; see \
-                     its log for the reason",
+                    "the cluster has not accepted the registration within {} \
+                     s; the proxy keeps retrying, and its log shows the reason",
                     CONFIRM_TIMEOUT.as_secs()
                 ))
             })
@@ -298,7 +303,7 @@ impl Registrar for ConsulRegistrar {
             .and_then(|()| remove(&registration_file(&self.dir, id)))?;
         synod_kv_runtime::sync_dir(&self.dir)
             .map_err(|e| format!("{}: {e}", self.dir.display()))?;
-        Ok(self.lock().all.remove(id).is_some())
+        Ok(self.lock().entries.remove(id).is_some())
     }
 
     fn report(&self, registration: &Registration, report: HealthReport) -> RegistrarFuture {
@@ -306,25 +311,25 @@ impl Registrar for ConsulRegistrar {
         if let Err(e) = std::fs::write(&file, report.encode()) {
             tracing::warn!(target: "synod::proxy", file = %file.display(), error = %e, "cannot save a check's status");
         }
-        let HealthReport { healthy, why } = report;
+        let HealthReport { healthy, message } = report;
         let (client, service, instance) =
             (self.client.clone(), registration.service.clone(), self.instance(&registration.id));
         Box::pin(async move {
-            let mut done = client.report_with(&service, &instance, healthy, &why).await;
+            let mut result = client.report_with(&service, &instance, healthy, &message).await;
             // Programs report right after registering, before the instance may exist.
             for _ in 0..REPORT_RETRIES {
-                if done.is_ok() {
+                if result.is_ok() {
                     break;
                 }
                 tokio::time::sleep(REPORT_RETRY_DELAY).await;
-                done = client.report_with(&service, &instance, healthy, &why).await;
+                result = client.report_with(&service, &instance, healthy, &message).await;
             }
-            done.map_err(|e| e.to_string())
+            result.map_err(|e| e.to_string())
         })
     }
 
-    fn all(&self) -> Vec<Registration> {
-        self.lock().all.values().map(|entry| entry.registration.clone()).collect()
+    fn registrations(&self) -> Vec<Registration> {
+        self.lock().entries.values().map(|entry| entry.registration.clone()).collect()
     }
 }
 

@@ -3,32 +3,32 @@
 //! **Invariant**: a dashboard's JSON and its index entry are written in one transaction. They are
 //! ordinary keys, so the caller's key permissions apply.
 
-use crate::Outcome;
+use crate::CliResult;
 use synod_client::{Change, Client, Condition};
 pub use synod_console::{BUILTIN_DASHBOARDS, Dashboard, DashboardSummary};
 use synod_console::{builtin_summaries, check_dashboard_name};
 
 /// Maximum stored dashboards.
 const DASHBOARDS_MAX: usize = 200;
-/// The prefix of the dashboards' JSON, and of their summaries, which are cheap to list.
+/// The key prefixes of the dashboards' JSON and of their summaries, which are cheap to list.
 const JSON: &str = "synod/dashboard/json/";
 const INDEX: &str = "synod/dashboard/index/";
 /// Maximum attempts to add a panel while others change the dashboard.
 const ATTEMPTS_MAX: usize = 5;
 
 fn not_found(name: &str) -> String {
-    format!("there is no dashboard {name:?}; `synod dashboard list` shows the names")
+    format!("dashboard {name:?} not found; `synod dashboard list` shows the names")
 }
 
 /// Returns the stored dashboards, followed by the built-in ones.
-pub async fn list(client: &Client) -> Outcome<Vec<DashboardSummary>> {
+pub async fn list(client: &Client) -> CliResult<Vec<DashboardSummary>> {
     let stored = client.list(INDEX).await.map_err(|e| e.to_string())?;
     let stored = stored.iter().filter_map(|(_, value)| serde_json::from_slice(value).ok());
     Ok(stored.chain(builtin_summaries()).collect())
 }
 
 /// Returns a stored or built-in dashboard.
-pub async fn get(client: &Client, name: &str) -> Outcome<Dashboard> {
+pub async fn get(client: &Client, name: &str) -> CliResult<Dashboard> {
     if let Some((_, text)) = BUILTIN_DASHBOARDS.iter().find(|(builtin, _)| *builtin == name) {
         return Dashboard::parse(text.as_bytes()).map_err(|e| e.to_string());
     }
@@ -36,8 +36,9 @@ pub async fn get(client: &Client, name: &str) -> Outcome<Dashboard> {
     Dashboard::parse(&text.ok_or_else(|| not_found(name))?).map_err(|e| e.to_string())
 }
 
-/// Returns the revision at which a dashboard was last written, or 0 if there is room for a new one.
-async fn revision(client: &Client, name: &str) -> Outcome<i64> {
+/// Returns the revision at which a dashboard was last written, or 0 if it is new. Fails if a new
+/// one would exceed the limit.
+async fn revision(client: &Client, name: &str) -> CliResult<i64> {
     check_dashboard_name(name).map_err(|e| e.to_string())?;
     let (_, index) = client.read_all(INDEX).await.map_err(|e| e.to_string())?;
     match index.get(format!("{INDEX}{name}").as_bytes()) {
@@ -50,7 +51,7 @@ async fn revision(client: &Client, name: &str) -> Outcome<i64> {
 }
 
 /// Writes a dashboard, and returns `false` if it has changed since revision `seen`.
-async fn write(client: &Client, name: &str, dashboard: &Dashboard, seen: i64) -> Outcome<bool> {
+async fn write(client: &Client, name: &str, dashboard: &Dashboard, seen: i64) -> CliResult<bool> {
     let text = dashboard.encode().map_err(|e| e.to_string())?;
     let summary = serde_json::to_vec(&dashboard.summary(name)).map_err(|e| e.to_string())?;
     let unchanged = vec![Condition::Modified(format!("{INDEX}{name}"), seen)];
@@ -63,7 +64,12 @@ async fn write(client: &Client, name: &str, dashboard: &Dashboard, seen: i64) ->
 }
 
 /// Stores a dashboard. Fails if the name is taken, unless `replace` is set.
-pub async fn import(client: &Client, name: &str, dashboard: &Dashboard, replace: bool) -> Outcome {
+pub async fn import(
+    client: &Client,
+    name: &str,
+    dashboard: &Dashboard,
+    replace: bool,
+) -> CliResult {
     let seen = revision(client, name).await?;
     if seen != 0 && !replace {
         return Err(format!("the dashboard {name} exists; pass --replace, or another --name"));
@@ -76,7 +82,7 @@ pub async fn import(client: &Client, name: &str, dashboard: &Dashboard, replace:
 }
 
 /// Deletes a stored dashboard.
-pub async fn remove(client: &Client, name: &str) -> Outcome {
+pub async fn remove(client: &Client, name: &str) -> CliResult {
     check_dashboard_name(name).map_err(|e| e.to_string())?;
     let keys = [INDEX, JSON].map(|prefix| format!("{prefix}{name}"));
     client.get(&keys[0]).await.map_err(|e| e.to_string())?.ok_or_else(|| not_found(name))?;
@@ -91,7 +97,7 @@ pub(crate) async fn add_panel(
     title: &str,
     query: &str,
     unit: &str,
-) -> Outcome {
+) -> CliResult {
     synod_promql::parse(query).map_err(|e| format!("invalid query: {e}"))?;
     for _ in 0..ATTEMPTS_MAX {
         let seen = revision(client, name).await?;

@@ -8,8 +8,8 @@ use synod_kv_runtime::MemberHandle;
 use synod_kv_services::registry;
 use synod_promql::Labels;
 
-/// The variable by which a service names its metrics path, or opts out with `off`.
-const VARIABLE: &str = "SYNOD_METRICS";
+/// The environment variable that sets a service's metrics path, or opts out with `off`.
+const METRICS_VARIABLE: &str = "SYNOD_METRICS";
 
 /// Returns the labels of each instance, from this node's replica.
 pub(crate) fn list(handle: &MemberHandle) -> Vec<Labels> {
@@ -36,10 +36,9 @@ pub(crate) fn list(handle: &MemberHandle) -> Vec<Labels> {
     targets
 }
 
-/// Returns the path that a job names, an empty one if it has to be probed, or `None` to leave the
-/// job alone.
+/// Returns a job's metrics path: empty if it has to be probed, or `None` if the job is not scraped.
 fn metrics_path(job: &Job) -> Option<String> {
-    match job.env.get(VARIABLE) {
+    match job.env.get(METRICS_VARIABLE) {
         Some(path) => path.starts_with('/').then(|| path.clone()),
         // An isolated container without a published port registers its relay, which speaks no HTTP.
         None if job.tcp || job.extras.ports.first()?.name == synod_jobs::RELAY_PORT => None,

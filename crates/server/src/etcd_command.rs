@@ -3,7 +3,7 @@
 //! rejected because ignoring it would be unsafe. [`FLAGS`] is the table, from which a test
 //! generates `docs/reference/etcd-flags.md`.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::config::etcd_file::EtcdFile;
 use crate::config::etcd_flags::FLAGS;
 use crate::config::etcd_flags::FlagHandling::{self, Applied, Ignored, Rejected};
@@ -31,7 +31,7 @@ fn help() -> String {
 }
 
 /// Runs `synod etcd`. `known` lists the variables that Synod's commands read.
-pub fn run(args: &[String], known: &BTreeSet<String>) -> Outcome {
+pub fn run(args: &[String], known: &BTreeSet<String>) -> CliResult {
     if args.iter().any(|a| matches!(a.as_str(), "--version" | "-version")) {
         println!("etcd Version: {ETCD_VERSION}");
         println!("Git SHA: synod-{}", env!("CARGO_PKG_VERSION"));
@@ -43,21 +43,21 @@ pub fn run(args: &[String], known: &BTreeSet<String>) -> Outcome {
         print!("{}", help());
         return Ok(());
     }
-    let mut given = from_environment(utf8_only(std::env::vars_os()));
-    given.extend(from_flags(args)?);
+    let mut flag_values = from_environment(utf8_only(std::env::vars_os()));
+    flag_values.extend(from_flags(args)?);
     let mut unknown = Vec::new();
-    if let Some(path) = given.get("config-file").filter(|path| !path.is_empty()) {
+    if let Some(path) = flag_values.get("config-file").filter(|path| !path.is_empty()) {
         let file = EtcdFile::read(path.as_ref())?;
-        (given, unknown) = (file.flags, file.unknown);
+        (flag_values, unknown) = (file.flags, file.unknown);
     }
-    let (settings, ignored) = to_settings(&given)?;
+    let (settings, ignored) = to_settings(&flag_values)?;
     node::start_logging(&settings)?;
     // etcd reads this variable to allow unsupported architectures.
     let extra = ["UNSUPPORTED_ARCH"];
     let flags = FLAGS.iter().map(|(name, _, _)| (*name).to_owned());
-    let before = FLAGS.iter().map(|(name, _, _)| format!("experimental-{name}"));
-    let flags = flags.chain(before).chain(extra.map(str::to_owned));
-    env_vars::warn_unknown("ETCD_", &flags.map(|name| variable(&name)).collect());
+    let experimental_names = FLAGS.iter().map(|(name, _, _)| format!("experimental-{name}"));
+    let flags = flags.chain(experimental_names).chain(extra.map(str::to_owned));
+    env_vars::warn_unknown("ETCD_", &flags.map(|name| env_var_name(&name)).collect());
     env_vars::warn_unknown("SYNOD_", known);
     let unknown = unknown.iter().map(|name| (&**name, "etcd has no such setting"));
     for (flag, reason) in ignored.into_iter().chain(unknown) {
@@ -66,7 +66,7 @@ pub fn run(args: &[String], known: &BTreeSet<String>) -> Outcome {
     node::run_node(&settings)
 }
 
-fn variable(flag: &str) -> String {
+fn env_var_name(flag: &str) -> String {
     format!("ETCD_{}", flag.replace('-', "_").to_uppercase())
 }
 
@@ -82,12 +82,12 @@ fn from_environment(
 ) -> BTreeMap<&'static str, String> {
     // As in etcd, an empty value counts as unset.
     let vars: BTreeMap<String, String> = vars.filter(|(_, value)| !value.is_empty()).collect();
-    let value = |name: &str| vars.get(&variable(name)).cloned();
-    let named = FLAGS.iter().filter_map(|(name, _, _)| {
-        let before = || value(&format!("experimental-{name}"));
-        Some((*name, value(name).or_else(before)?))
+    let value = |name: &str| vars.get(&env_var_name(name)).cloned();
+    let found_flags = FLAGS.iter().filter_map(|(name, _, _)| {
+        let experimental_value = || value(&format!("experimental-{name}"));
+        Some((*name, value(name).or_else(experimental_value)?))
     });
-    named.collect()
+    found_flags.collect()
 }
 
 /// Looks up a flag by its current or former `experimental-` name.
@@ -96,8 +96,8 @@ pub(crate) fn find_flag(name: &str) -> Option<&'static (&'static str, &'static s
     find(name).or_else(|| find(name.strip_prefix("experimental-")?))
 }
 
-fn from_flags(args: &[String]) -> Outcome<BTreeMap<&'static str, String>> {
-    let mut given = BTreeMap::new();
+fn from_flags(args: &[String]) -> CliResult<BTreeMap<&'static str, String>> {
+    let mut flags = BTreeMap::new();
     let mut args = args.iter().peekable();
     while let Some(arg) = args.next() {
         let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
@@ -121,16 +121,16 @@ fn from_flags(args: &[String]) -> Outcome<BTreeMap<&'static str, String>> {
             None if is_bool_flag(default) => "true".into(),
             None => args.next().cloned().ok_or_else(|| format!("--{name} needs a value"))?,
         };
-        given.insert(*name, value);
+        flags.insert(*name, value);
     }
-    Ok(given)
+    Ok(flags)
 }
 
 /// Ignored flags, each with the reason.
 type IgnoredFlags = Vec<(&'static str, &'static str)>;
 
 /// Parses a boolean as Go does.
-fn parse_bool(name: &str, value: &str) -> Outcome<bool> {
+fn parse_bool(name: &str, value: &str) -> CliResult<bool> {
     match value {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
         "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(false),
@@ -144,21 +144,21 @@ fn is_bool_flag(default: &str) -> bool {
 }
 
 /// Converts etcd flags to node settings, and lists the ignored flags.
-fn to_settings(given: &BTreeMap<&'static str, String>) -> Outcome<(Settings, IgnoredFlags)> {
-    let mut given = given.clone();
+fn to_settings(flags: &BTreeMap<&'static str, String>) -> CliResult<(Settings, IgnoredFlags)> {
+    let mut flags = flags.clone();
     for (name, ..) in FLAGS.iter().filter(|(_, default, _)| is_bool_flag(default)) {
-        if let Some(value) = given.get_mut(name) {
+        if let Some(value) = flags.get_mut(name) {
             *value = parse_bool(name, value)?.to_string();
         }
     }
-    let given = &given;
+    let flags = &flags;
     let mut partial = PartialSettings::default();
     let mut ignored = Vec::new();
     for (name, default, handling) in FLAGS {
-        let Some(value) = given.get(name) else { continue };
+        let Some(value) = flags.get(name) else { continue };
         match handling {
-            Applied(_) if apply_tls_flag(&mut partial, name, value, given)? => {}
-            Applied(_) => apply_flag(&mut partial, name, value, given)?,
+            Applied(_) if apply_tls_flag(&mut partial, name, value, flags)? => {}
+            Applied(_) => apply_flag(&mut partial, name, value, flags)?,
             Ignored(reason) => ignored.push((*name, *reason)),
             Rejected(_) if value == default => {}
             Rejected(reason) => return Err(format!("--{name}={value} is refused: {reason}")),
@@ -177,9 +177,9 @@ fn to_settings(given: &BTreeMap<&'static str, String>) -> Outcome<(Settings, Ign
     partial.client_cert_users.get_or_insert(false);
     partial.open_metrics.get_or_insert(true);
     partial.initial_cluster_token.get_or_insert_with(|| "etcd-cluster".into());
-    let mut settings = partial.over(PartialSettings::default());
+    let mut settings = partial.merge_over(PartialSettings::default());
     if let Some((advertise, listen)) = settings.missing_advertise_setting() {
-        // etcd's message, though etcd gives it for any listen address.
+        // Same message as etcd, although etcd reports it for any listen address.
         return Err(format!("--{advertise} is required when --{listen} is set explicitly"));
     }
     settings.fill_derived();
@@ -192,15 +192,15 @@ fn apply_tls_flag(
     p: &mut PartialSettings,
     name: &str,
     value: &str,
-    given: &BTreeMap<&'static str, String>,
-) -> Outcome<bool> {
+    flags: &BTreeMap<&'static str, String>,
+) -> CliResult<bool> {
     match name {
         "client-cert-auth" | "peer-client-cert-auth" => {
             let authority = match name {
                 "client-cert-auth" => "trusted-ca-file",
                 _ => "peer-trusted-ca-file",
             };
-            if value == "true" && !given.contains_key(authority) {
+            if value == "true" && !flags.contains_key(authority) {
                 return Err(format!("--{name} needs --{authority} to verify certificates"));
             }
             if name == "client-cert-auth" {
@@ -239,8 +239,8 @@ fn apply_flag(
     p: &mut PartialSettings,
     name: &str,
     value: &str,
-    given: &BTreeMap<&'static str, String>,
-) -> Outcome {
+    flags: &BTreeMap<&'static str, String>,
+) -> CliResult {
     let text = || Some(value.to_owned());
     let number =
         || value.parse::<u64>().map_err(|_| format!("--{name}: {value:?} is not a number"));
@@ -305,7 +305,7 @@ fn apply_flag(
             return Err(format!("--{name} is {value:?}; expected periodic or revision"));
         }
         "auto-compaction-retention" => {
-            if given.get("auto-compaction-mode").is_some_and(|mode| mode == "revision") {
+            if flags.get("auto-compaction-mode").is_some_and(|mode| mode == "revision") {
                 p.auto_compaction_revisions = Some(number()?);
             } else {
                 // A bare number means hours. Round up, because 0 seconds means never.
@@ -329,13 +329,14 @@ fn log_level(value: &str) -> String {
 }
 
 /// Parses a Go duration, such as `1h30m` or `500ms`, into milliseconds.
-pub(crate) fn parse_duration_ms(name: &str, text: &str) -> Outcome<u64> {
-    let bad = || format!("--{name}: {text:?} is not a duration such as 10m or 1h30m");
+pub(crate) fn parse_duration_ms(name: &str, text: &str) -> CliResult<u64> {
+    let invalid_duration = || format!("--{name}: {text:?} is not a duration such as 10m or 1h30m");
     let mut rest = text;
     let mut total = 0.0;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(bad)?;
-        let number: f64 = rest[..digits].parse().map_err(|_| bad())?;
+        let digits =
+            rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid_duration)?;
+        let number: f64 = rest[..digits].parse().map_err(|_| invalid_duration())?;
         let unit_end =
             rest[digits..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |i| i + digits);
         total += number
@@ -346,7 +347,7 @@ pub(crate) fn parse_duration_ms(name: &str, text: &str) -> Outcome<u64> {
                 "ms" => 1.0,
                 "us" | "µs" => 0.001,
                 "ns" => 0.000_001,
-                _ => return Err(bad()),
+                _ => return Err(invalid_duration()),
             };
         rest = &rest[unit_end..];
     }
@@ -358,7 +359,7 @@ pub(crate) fn parse_duration_ms(name: &str, text: &str) -> Outcome<u64> {
 mod tests {
     use super::*;
 
-    fn of(args: &[&str]) -> Outcome<(Settings, IgnoredFlags)> {
+    fn parse_args(args: &[&str]) -> CliResult<(Settings, IgnoredFlags)> {
         let args: Vec<String> = args.iter().map(|a| (*a).to_owned()).collect();
         to_settings(&from_flags(&args)?)
     }
@@ -366,59 +367,56 @@ mod tests {
     #[test]
     fn flags_are_applied_ignored_or_refused() {
         let (s, ignored) =
-            of(&["--name=x", "-election-timeout", "500", "--max-wals", "3", "--pre-vote"])
-                .expect("the call succeeds");
+            parse_args(&["--name=x", "-election-timeout", "500", "--max-wals", "3", "--pre-vote"])
+                .unwrap();
         assert_eq!((s.name.as_str(), s.election_ms), ("x", 500));
         assert_eq!(s.data_dir.to_str(), Some("x.etcd"));
         assert_eq!(ignored.iter().map(|n| n.0).collect::<Vec<_>>(), ["max-wals", "pre-vote"]);
         // Ignoring these is safe.
-        let (_, ignored) =
-            of(&["--pre-vote=false", "--unsafe-no-fsync"]).expect("the call succeeds");
+        let (_, ignored) = parse_args(&["--pre-vote=false", "--unsafe-no-fsync"]).unwrap();
         assert_eq!(
             ignored.iter().map(|n| n.0).collect::<Vec<_>>(),
             ["pre-vote", "unsafe-no-fsync"]
         );
-        let (s, _) =
-            of(&["--auto-tls", "--self-signed-cert-validity=2"]).expect("the call succeeds");
+        let (s, _) = parse_args(&["--auto-tls", "--self-signed-cert-validity=2"]).unwrap();
         assert_eq!(s.cert_file.to_str(), Some("default.etcd/tls/clients.pem"));
         assert!(s.auto_tls && !s.peer_auto_tls && s.self_signed_cert_validity == 2);
-        let (s, _) =
-            of(&["--auto-tls", "--cert-file=x", "--key-file=y"]).expect("the call succeeds");
+        let (s, _) = parse_args(&["--auto-tls", "--cert-file=x", "--key-file=y"]).unwrap();
         assert!(!s.auto_tls && s.cert_file.to_str() == Some("x"), "there are certificates");
-        assert!(of(&["--peer-auto-tls", "--peer-trusted-ca-file=x"]).is_err());
-        let (s, _) = of(&["--peer-crl-file=x", "--auth-token-ttl=60"]).expect("the call succeeds");
+        assert!(parse_args(&["--peer-auto-tls", "--peer-trusted-ca-file=x"]).is_err());
+        let (s, _) = parse_args(&["--peer-crl-file=x", "--auth-token-ttl=60"]).unwrap();
         assert_eq!((s.peer_crl_file.to_str(), s.auth_token_ttl_s), (Some("x"), 60));
-        assert!(of(&["--bcrypt-cost=3"]).expect_err("refused").contains("4 to 31"));
-        let (s, _) =
-            of(&["--trusted-ca-file=ca", "--client-cert-auth"]).expect("the call succeeds");
+        assert!(parse_args(&["--bcrypt-cost=3"]).expect_err("refused").contains("4 to 31"));
+        let (s, _) = parse_args(&["--trusted-ca-file=ca", "--client-cert-auth"]).unwrap();
         assert_eq!(s.trusted_ca_file.to_str(), Some("ca"));
-        assert!(of(&["--client-cert-auth"]).expect_err("refused").contains("--trusted-ca-file"));
-        assert!(of(&["--nonsense"]).is_err());
-        assert!(of(&["gateway", "start"]).expect_err("refused").contains("--endpoints"));
+        assert!(
+            parse_args(&["--client-cert-auth"]).expect_err("refused").contains("--trusted-ca-file")
+        );
+        assert!(parse_args(&["--nonsense"]).is_err());
+        assert!(parse_args(&["gateway", "start"]).expect_err("refused").contains("--endpoints"));
         // As kubeadm writes them.
-        let (s, _) = of(&[
+        let (s, _) = parse_args(&[
             "--feature-gates=InitialCorruptCheck=true",
             "--watch-progress-notify-interval=5s",
         ])
-        .expect("the call succeeds");
+        .unwrap();
         assert_eq!(s.watch_progress_ms, 5_000);
-        assert!(of(&["--strict-reconfig-check=false"]).is_ok());
-        let (s, _) = of(&["--auto-compaction-retention=1h30m"]).expect("the call succeeds");
+        assert!(parse_args(&["--strict-reconfig-check=false"]).is_ok());
+        let (s, _) = parse_args(&["--auto-compaction-retention=1h30m"]).unwrap();
         assert_eq!(s.auto_compaction_s, 5_400);
         for (retention, seconds) in
             [("500ms", 1), ("1ns", 1), ("1500ms", 2), ("2", 7_200), ("0", 0), ("0s", 0)]
         {
-            let (s, _) =
-                of(&["--auto-compaction-retention", retention]).expect("the call succeeds");
+            let (s, _) = parse_args(&["--auto-compaction-retention", retention]).unwrap();
             assert_eq!(s.auto_compaction_s, seconds, "{retention}");
         }
-        let (s, _) = of(&["--experimental-corrupt-check-time=10ms"]).expect("the call succeeds");
+        let (s, _) = parse_args(&["--experimental-corrupt-check-time=10ms"]).unwrap();
         assert_eq!(s.corrupt_check_s, 1);
         for args in [&["--auto-compaction-mode=foo"][..], &["--auto-compaction-retention=soon"]] {
-            assert!(of(args).is_err(), "{args:?}");
+            assert!(parse_args(args).is_err(), "{args:?}");
         }
         let mode = "--auto-compaction-mode=revision";
-        let (s, _) = of(&[mode, "--auto-compaction-retention=1000"]).expect("the call succeeds");
+        let (s, _) = parse_args(&[mode, "--auto-compaction-retention=1000"]).unwrap();
         assert_eq!(s.auto_compaction_revisions, 1_000);
     }
 
@@ -426,36 +424,38 @@ mod tests {
     fn boolean_flags_accept_go_spellings() {
         let ca = "--trusted-ca-file=ca";
         for yes in ["1", "t", "T", "TRUE", "true", "True"] {
-            let given = from_environment(
+            let flags = from_environment(
                 [("ETCD_CLIENT_CERT_AUTH", yes), ("ETCD_TRUSTED_CA_FILE", "ca")]
                     .map(|(name, value)| (name.to_owned(), value.to_owned()))
                     .into_iter(),
             );
             assert!(
-                to_settings(&given).expect("the settings are valid").0.client_cert_users,
+                to_settings(&flags).expect("the settings are valid").0.client_cert_users,
                 "{yes}"
             );
-            assert!(of(&[&format!("--force-new-cluster={yes}")]).is_err(), "{yes}");
+            assert!(parse_args(&[&format!("--force-new-cluster={yes}")]).is_err(), "{yes}");
         }
         for no in ["0", "f", "F", "FALSE", "false", "False"] {
-            let (s, _) = of(&[
+            let (s, _) = parse_args(&[
                 &format!("--client-cert-auth={no}"),
                 ca,
                 &format!("--force-new-cluster={no}"),
             ])
-            .expect("the call succeeds");
+            .unwrap();
             assert!(!s.client_cert_users, "{no}");
         }
         assert!(
-            of(&["--client-cert-auth=yes", ca]).expect_err("refused").contains("true or false")
+            parse_args(&["--client-cert-auth=yes", ca])
+                .expect_err("refused")
+                .contains("true or false")
         );
         // Certificate names identify users only when explicitly enabled.
-        assert!(!of(&[ca]).expect("the call succeeds").0.client_cert_users);
+        assert!(!parse_args(&[ca]).unwrap().0.client_cert_users);
     }
 
     #[test]
     fn metrics_address_serves_nothing_else() {
-        let (s, _) = of(&["--listen-metrics-urls=http://0.0.0.0:2381"]).expect("the call succeeds");
+        let (s, _) = parse_args(&["--listen-metrics-urls=http://0.0.0.0:2381"]).unwrap();
         assert_eq!((&*s.listen_metrics_urls, &*s.listen_http_urls), ("http://0.0.0.0:2381", ""));
     }
 
@@ -465,8 +465,8 @@ mod tests {
         let not_utf8 = || OsString::from_vec(vec![0xff]);
         let vars =
             [("ETCD_NAME".into(), "n1".into()), ("A".into(), not_utf8()), (not_utf8(), "b".into())];
-        let kept: Vec<_> = utf8_only(vars.into_iter()).collect();
-        assert_eq!(kept, [("ETCD_NAME".to_owned(), "n1".to_owned())]);
+        let valid_vars: Vec<_> = utf8_only(vars.into_iter()).collect();
+        assert_eq!(valid_vars, [("ETCD_NAME".to_owned(), "n1".to_owned())]);
     }
 
     #[test]
@@ -478,32 +478,31 @@ mod tests {
             (&["--quota-backend-bytes=-1"], 0),
             (&["--quota-backend-bytes", "-5"], 0),
         ] {
-            assert_eq!(of(args).expect("the call succeeds").0.quota_bytes, bytes, "{args:?}");
+            assert_eq!(parse_args(args).unwrap().0.quota_bytes, bytes, "{args:?}");
         }
-        assert!(of(&["--quota-backend-bytes=-x"]).is_err());
-        assert!(of(&["--quota-backend-bytes=2G"]).is_err());
+        assert!(parse_args(&["--quota-backend-bytes=-x"]).is_err());
+        assert!(parse_args(&["--quota-backend-bytes=2G"]).is_err());
     }
 
     #[test]
     fn unspecified_address_is_never_advertised() {
-        let everywhere = "--listen-client-urls=http://0.0.0.0:2379";
+        let wildcard_flag = "--listen-client-urls=http://0.0.0.0:2379";
         assert_eq!(
-            of(&[everywhere]).expect_err("refused"),
+            parse_args(&[wildcard_flag]).expect_err("refused"),
             "--advertise-client-urls is required when --listen-client-urls is set explicitly"
         );
-        let (s, _) =
-            of(&[everywhere, "--advertise-client-urls=http://h:2379"]).expect("the call succeeds");
+        let (s, _) = parse_args(&[wildcard_flag, "--advertise-client-urls=http://h:2379"]).unwrap();
         assert_eq!(s.advertise_client_urls, "http://h:2379");
-        assert!(of(&["--listen-peer-urls=http://[::]:2380"]).is_err());
-        let (s, _) = of(&["--listen-client-urls=http://10.0.0.1:2379"]).expect("the call succeeds");
+        assert!(parse_args(&["--listen-peer-urls=http://[::]:2380"]).is_err());
+        let (s, _) = parse_args(&["--listen-client-urls=http://10.0.0.1:2379"]).unwrap();
         assert_eq!(s.advertise_client_urls, "http://10.0.0.1:2379");
     }
 
     #[test]
     fn environment_variables_map_to_flags() {
         let vars = [("ETCD_INITIAL_CLUSTER_STATE".to_owned(), "existing".to_owned())];
-        let given = from_environment(vars.into_iter());
-        assert_eq!(given.get("initial-cluster-state").map(String::as_str), Some("existing"));
+        let flags = from_environment(vars.into_iter());
+        assert_eq!(flags.get("initial-cluster-state").map(String::as_str), Some("existing"));
     }
 
     /// `SYNOD_REWRITE=1` regenerates the table.
@@ -517,15 +516,15 @@ mod tests {
         for (name, default, handling) in FLAGS {
             let handling = match handling {
                 Applied(setting) => format!("applied: `{setting}`"),
-                Ignored(why) => format!("no effect: {why}"),
-                Rejected(why) => format!("refused: {why}"),
+                Ignored(reason) => format!("no effect: {reason}"),
+                Rejected(reason) => format!("refused: {reason}"),
             };
             page += &format!("| `--{name}` | `{default}` | {handling} |\n");
         }
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("../../docs/reference/etcd-flags.md");
         if std::env::var_os("SYNOD_REWRITE").is_some() {
-            std::fs::write(&path, &page).expect("write");
+            std::fs::write(&path, &page).unwrap();
         }
         let written = std::fs::read_to_string(&path).unwrap_or_default();
         assert_eq!(written, page, "run again with SYNOD_REWRITE=1");

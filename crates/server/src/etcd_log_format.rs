@@ -16,12 +16,12 @@ pub struct ZapFormat;
 #[derive(Default)]
 struct Fields {
     message: String,
-    others: String,
+    extra_json: String,
 }
 
 impl Fields {
     fn add(&mut self, field: &Field, value: Value) {
-        let _ = write!(self.others, ",{}:{value}", Value::from(field.name()));
+        let _ = write!(self.extra_json, ",{}:{value}", Value::from(field.name()));
     }
 }
 
@@ -74,6 +74,10 @@ where
             (metadata.file().unwrap_or_default(), metadata.line().unwrap_or_default());
         let caller = Value::from(format!("{}:{line}", file.trim_start_matches("crates/")));
         let (logger, message) = (Value::from(metadata.target()), Value::from(fields.message));
-        writeln!(out, r#"","logger":{logger},"caller":{caller},"msg":{message}{}}}"#, fields.others)
+        writeln!(
+            out,
+            r#"","logger":{logger},"caller":{caller},"msg":{message}{}}}"#,
+            fields.extra_json
+        )
     }
 }

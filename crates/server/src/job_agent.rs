@@ -4,7 +4,7 @@ use crate::job_api::status::JOBS_PATH;
 use crate::security::certificates::own_address;
 use crate::series_reports::Reporter;
 use crate::settings::{Settings, split_list};
-use crate::{Outcome, job_api::logs, sd_notify};
+use crate::{CliResult, job_api::logs, sd_notify};
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use std::fs::{File, TryLockError};
@@ -63,11 +63,11 @@ pub(crate) fn cluster_file_error(cluster_file: &Path) -> String {
 
 /// Keeps a node that runs jobs unready until its agent sets the returned flag.
 pub fn add_readiness_check(settings: &Settings, etcd: &EtcdApi) -> Arc<AtomicBool> {
-    let offered = Arc::<AtomicBool>::default();
+    let is_ready = Arc::<AtomicBool>::default();
     if settings.jobs {
-        etcd.require_jobs_ready(offered.clone());
+        etcd.require_jobs_ready(is_ready.clone());
     }
-    offered
+    is_ready
 }
 
 /// Starts the node's job agent, if enabled.
@@ -77,31 +77,31 @@ pub fn start(
     listening: &[ListenConfig],
     in_process: InProcess,
     offered: Arc<AtomicBool>,
-) -> Outcome<Option<AgentHandle>> {
-    let Some(own) = listening.first().filter(|_| settings.jobs) else { return Ok(None) };
+) -> CliResult<Option<AgentHandle>> {
+    let Some(listen_address) = listening.first().filter(|_| settings.jobs) else { return Ok(None) };
     if handle.published().users().enabled {
         tracing::warn!(
             "jobs run as this node's OS user, so anyone who can submit a job can read the node's \
              keys and data; run `synod worker` as a separate user instead"
         );
     }
-    let own = own_address(settings, own);
+    let advertised = own_address(settings, listen_address);
     let access = Access::default().with_inside(move || in_process.connect());
     let address =
         split_list(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
     let overrides = MachineSettings::parse(&settings.job_offer, &settings.job_attributes)?;
     let session_ttl = synod_jobs::session_ttl(settings.job_session_ttl_s)?;
-    let (name, own) = (settings.name.clone(), vec![own]);
+    let (name, advertised) = (settings.name.clone(), vec![advertised]);
     spawn_agent(
         AgentConfig {
             name,
-            endpoints: own,
+            endpoints: advertised,
             access,
             address,
             overrides,
             session_ttl,
             offered,
-            schedules: true,
+            may_schedule: true,
         },
         &settings.data_dir,
     )
@@ -109,7 +109,8 @@ pub fn start(
 }
 
 /// Lets this member run the scheduler, without running jobs, as soon as a worker has joined with a
-/// token. Such a worker lacks the permissions to do so. Awaiting the result stops the scheduler.
+/// token. Token workers lack the permissions to run the scheduler. Awaiting the result stops the
+/// scheduler.
 pub fn start_scheduler(
     settings: &Settings,
     keyspace: &Keyspace,
@@ -160,14 +161,14 @@ pub struct AgentConfig {
     pub overrides: MachineSettings,
     /// Time without contact after which the node counts as lost.
     pub session_ttl: Duration,
-    /// Set once the node takes jobs.
+    /// Set once the node accepts jobs.
     pub offered: Arc<AtomicBool>,
     /// Whether the node may become the scheduler.
-    pub schedules: bool,
+    pub may_schedule: bool,
 }
 
 /// Starts a job agent.
-pub fn spawn_agent(node: AgentConfig, data_dir: &Path) -> Outcome<AgentHandle> {
+pub fn spawn_agent(config: AgentConfig, data_dir: &Path) -> CliResult<AgentHandle> {
     let dir = jobs_dir(data_dir);
     std::fs::create_dir_all(&dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
     // Paths passed to a task's shim must not depend on its working directory.
@@ -180,8 +181,8 @@ pub fn spawn_agent(node: AgentConfig, data_dir: &Path) -> Outcome<AgentHandle> {
         overrides,
         session_ttl,
         offered,
-        schedules,
-    } = node;
+        may_schedule: schedules,
+    } = config;
     let lock = lock_dir(&dir)?;
     let settings = NodeSettings {
         name,
@@ -211,13 +212,13 @@ pub fn spawn_agent(node: AgentConfig, data_dir: &Path) -> Outcome<AgentHandle> {
     Ok(AgentHandle { stop, task, _lock: lock })
 }
 
-fn lock_dir(dir: &Path) -> Outcome<File> {
+fn lock_dir(dir: &Path) -> CliResult<File> {
     let path = dir.join(LOCK_FILE);
-    let failed = |e| format!("{}: {e}", path.display());
-    let file = File::create(&path).map_err(failed)?;
+    let describe_error = |e| format!("{}: {e}", path.display());
+    let file = File::create(&path).map_err(describe_error)?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(TryLockError::Error(e)) => Err(failed(e)),
+        Err(TryLockError::Error(e)) => Err(describe_error(e)),
         Err(TryLockError::WouldBlock) => Err(format!(
             "another process is already running jobs in {}: use a different --data-dir",
             dir.display()
@@ -225,8 +226,8 @@ fn lock_dir(dir: &Path) -> Outcome<File> {
     }
 }
 
-/// Returns whether this process dies with its parent, as the nodes of `synod up` do. Nothing
-/// restarts those.
+/// Returns whether this process dies with its parent, as the nodes of `synod up` do. Those nodes
+/// are never restarted.
 fn dies_with_parent() -> bool {
     rustix::process::parent_process_death_signal().is_ok_and(|signal| signal.is_some())
 }
@@ -254,9 +255,9 @@ impl AgentHandle {
     /// only on failure.
     pub async fn reexec(self, program: &Path) -> String {
         self.stop(AgentStop::Reload).await;
-        let mut next = std::process::Command::new(program);
-        next.args(std::env::args_os().skip(1)).envs(sd_notify::variable());
-        format!("cannot run {}: {}", program.display(), next.exec())
+        let mut command = std::process::Command::new(program);
+        command.args(std::env::args_os().skip(1)).envs(sd_notify::variable());
+        format!("cannot run {}: {}", program.display(), command.exec())
     }
 }
 
@@ -314,8 +315,9 @@ fn read_output(dir: &Path, query: &str) -> Response<Bytes> {
     };
     let from = value("from").map_or(Some(0), |from| from.parse().ok());
     // Allow only a single file name, to prevent path traversal.
-    let plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-    let (Some(from), true) = (from, task.chars().all(plain) && !task.starts_with('.')) else {
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    let (Some(from), true) = (from, task.chars().all(is_name_char) && !task.starts_with('.'))
+    else {
         return not_found("task must be JOB.NUMBER.TOKEN, and from must be a byte offset");
     };
     if task.is_empty() {
@@ -334,12 +336,13 @@ fn read_output(dir: &Path, query: &str) -> Response<Bytes> {
             Ok(json) => Response::new(Bytes::from(json)),
             Err(reason) => return not_found(&reason),
         };
-        let kind = http::HeaderValue::from_static("application/json");
-        response.headers_mut().insert("content-type", kind);
+        let content_type = http::HeaderValue::from_static("application/json");
+        response.headers_mut().insert("content-type", content_type);
         return response;
     }
-    let end = last.and_then(|last: u64| Some(length(&dir, stream).ok()?.saturating_sub(last)));
-    match read(&dir, stream, end.map_or(from, |end| end.max(from))) {
+    let tail_start =
+        last.and_then(|last: u64| Some(length(&dir, stream).ok()?.saturating_sub(last)));
+    match read(&dir, stream, tail_start.map_or(from, |tail_start| tail_start.max(from))) {
         Ok((from, bytes)) => {
             let mut response = Response::new(Bytes::from(bytes));
             let headers = response.headers_mut();
@@ -358,11 +361,11 @@ mod tests {
 
     #[test]
     fn output_endpoint_serves_only_task_output() {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::create_dir_all(dir.path().join("jobs/a.0.7")).expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(dir.path().join("jobs/a.0.7")).unwrap();
         let first = format!("stdout.{:020}", 0);
-        std::fs::write(dir.path().join(&first), "secret").expect("a file");
-        std::fs::write(dir.path().join("jobs/a.0.7").join(&first), "hello").expect("a file");
+        std::fs::write(dir.path().join(&first), "secret").unwrap();
+        std::fs::write(dir.path().join("jobs/a.0.7").join(&first), "hello").unwrap();
         let get = |query: &str| {
             let answer = read_output(&dir.path().join("jobs"), query);
             (answer.status().as_u16(), String::from_utf8_lossy(answer.body()).into_owned())
@@ -379,8 +382,8 @@ mod tests {
             "task=a.0.8",
             "task=a.0.7&from=x",
         ] {
-            let (status, why) = get(bad);
-            assert!(status == 404 && !why.contains("secret"), "{bad}: {why}");
+            let (status, message) = get(bad);
+            assert!(status == 404 && !message.contains("secret"), "{bad}: {message}");
         }
     }
 }

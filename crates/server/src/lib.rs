@@ -55,7 +55,7 @@ pub use worker::{WorkerArgs, run as run_worker};
 pub use zones::{ZONES_PATH, ZoneLoss, ZoneReport};
 
 use synod_metrics::Family;
-use synod_supervisor::Outcome;
+use synod_supervisor::CliResult;
 
 /// All of a node's metric families, grouped by component.
 pub const METRICS: [&[Family]; 12] = [

@@ -1,7 +1,7 @@
 //! Listen addresses and who may use them. This is the source for the listeners, the startup log,
 //! the warning about open addresses and the manual's table.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::config::url_lists::{resolve_urls, socket_file, split_list};
 use crate::settings::Settings;
 use std::path::PathBuf;
@@ -16,9 +16,9 @@ pub struct ListenerKind {
     /// Default port.
     pub port: &'static str,
     /// The APIs served.
-    pub serves: &'static str,
+    pub apis: &'static str,
     /// The clients admitted.
-    pub admits: &'static str,
+    pub audience: &'static str,
 }
 
 const CLIENT_URLS: &str = "listen-client-urls";
@@ -34,88 +34,88 @@ pub const LISTENER_KINDS: [ListenerKind; 14] = [
     ListenerKind {
         setting: CLIENT_URLS,
         port: "2379",
-        serves: "gRPC, JSON and the pages below, for clients and other nodes",
-        admits: "authenticated users; without users, clients with a certificate signed by `trusted-ca-file`; with neither, everybody",
+        apis: "gRPC, JSON and the pages below, for clients and other nodes",
+        audience: "authenticated users; without users, clients with a certificate signed by `trusted-ca-file`; with neither, everybody",
     },
     ListenerKind {
         setting: HTTP_URLS,
         port: "7070",
-        serves: "the same APIs and pages, for browsers and monitoring",
-        admits: "the same clients as `listen-client-urls`",
+        apis: "the same APIs and pages, for browsers and monitoring",
+        audience: "the same clients as `listen-client-urls`",
     },
     ListenerKind {
         setting: METRICS_URLS,
         port: "none",
-        serves: "only `/metrics`, `/health`, `/livez` and `/readyz`",
-        admits: "everybody",
+        apis: "only `/metrics`, `/health`, `/livez` and `/readyz`",
+        audience: "everybody",
     },
     ListenerKind {
         setting: PEER_URLS,
         port: "2380",
-        serves: "the peer protocol",
-        admits: "peers with a certificate signed by `peer-trusted-ca-file` or the cluster file; with neither, everybody",
+        apis: "the peer protocol",
+        audience: "peers with a certificate signed by `peer-trusted-ca-file` or the cluster file; with neither, everybody",
     },
     ListenerKind {
         setting: S3_URLS,
         port: "none, 9000 is usual",
-        serves: "the [S3 API](../use/objects.md) and, below `/v2/`, the registry for \
+        apis: "the [S3 API](../use/objects.md) and, below `/v2/`, the registry for \
                  [container images](../use/containers.md)",
-        admits: "requests signed with [a key pair](../use/objects.md#who-may-do-what)",
+        audience: "requests signed with [a key pair](../use/objects.md#who-may-do-what)",
     },
     ListenerKind {
         setting: ZOOKEEPER_URLS,
         port: "none, 2181 is usual",
-        serves: "[ZooKeeper's clients](../use/zookeeper.md)",
-        admits: "users, identified only by certificate; without users, as for `listen-client-urls`",
+        apis: "[ZooKeeper's clients](../use/zookeeper.md)",
+        audience: "users, identified only by certificate; without users, as for `listen-client-urls`",
     },
     ListenerKind {
         setting: CONSUL_URLS,
         port: "none, 8500 is usual",
-        serves: "[Consul's clients](../use/consul.md)",
-        admits: "authenticated users; without users, as for `listen-client-urls`",
+        apis: "[Consul's clients](../use/consul.md)",
+        audience: "authenticated users; without users, as for `listen-client-urls`",
     },
     ListenerKind {
         setting: "`synod cell create --port-offset`",
         port: "the client and HTTP ports plus the offset",
-        serves: "etcd's API for one [cell](../use/cells.md)",
-        admits: "the same clients as `listen-client-urls`",
+        apis: "etcd's API for one [cell](../use/cells.md)",
+        audience: "the same clients as `listen-client-urls`",
     },
     ListenerKind {
         setting: "`synod proxy --listen`",
         port: "8080",
-        serves: "[your services](../use/balancing.md)",
-        admits: "everybody",
+        apis: "[your services](../use/balancing.md)",
+        audience: "everybody",
     },
     ListenerKind {
         setting: "`synod proxy --public-listen`",
         port: "none",
-        serves: "only [routes](../use/balancing.md#a-listener-for-the-public), \
+        apis: "only [routes](../use/balancing.md#a-listener-for-the-public), \
                  for untrusted clients",
-        admits: "everybody",
+        audience: "everybody",
     },
     ListenerKind {
         setting: "`synod proxy --https-listen`",
         port: "none",
-        serves: "the same routes by [HTTPS](../use/balancing.md#https)",
-        admits: "everybody",
+        apis: "the same routes by [HTTPS](../use/balancing.md#https)",
+        audience: "everybody",
     },
     ListenerKind {
         setting: "`synod proxy --pages`",
         port: "8404",
-        serves: "the status page, metrics and Consul's service API, which is read-only without `--register`",
-        admits: "everybody",
+        apis: "the status page, metrics and Consul's service API, which is read-only without `--register`",
+        audience: "everybody",
     },
     ListenerKind {
         setting: "`synod proxy --dns`",
         port: "8600",
-        serves: "DNS for service names",
-        admits: "everybody",
+        apis: "DNS for service names",
+        audience: "everybody",
     },
     ListenerKind {
         setting: "`synod worker --listen`",
         port: "2378",
-        serves: "the output of [jobs](../use/jobs.md), for the nodes",
-        admits: "requests with a node's ticket for the task; without users, requests with the key from the task's record",
+        apis: "the output of [jobs](../use/jobs.md), for the nodes",
+        audience: "requests with a node's ticket for the task; without users, requests with the key from the task's record",
     },
 ];
 
@@ -131,7 +131,7 @@ enum Audience {
 }
 
 impl Audience {
-    fn of(listen: &ListenConfig, auth_enabled: bool) -> Audience {
+    fn for_listener(listen: &ListenConfig, auth_enabled: bool) -> Audience {
         match &listen.tls {
             _ if auth_enabled => Audience::Users,
             Some(tls) if tls.requires_client_cert() => Audience::Certified,
@@ -142,7 +142,7 @@ impl Audience {
     fn description(self) -> &'static str {
         match self {
             Audience::Users => "users",
-            Audience::Certified => "who has a certificate",
+            Audience::Certified => "clients with a certificate",
             Audience::Everybody => "everybody",
         }
     }
@@ -151,15 +151,18 @@ impl Audience {
 /// Logs each listen address and who may use it.
 pub fn log_listeners(settings: &Settings, listening: &[ListenConfig], auth_enabled: bool) {
     for listen in listening {
-        let audience = match listen.serves {
-            ServedPaths::All => Audience::of(listen, auth_enabled),
-            ServedPaths::Only(_) => Audience::of(listen, false),
+        let audience = match listen.served_paths {
+            ServedPaths::All => Audience::for_listener(listen, auth_enabled),
+            ServedPaths::Only(_) => Audience::for_listener(listen, false),
         };
         log_listener(listen.setting, &listen.address.to_string(), audience.description());
     }
     for file in settings.socket_files() {
-        let audience =
-            if auth_enabled { Audience::Users.description() } else { "who may open the file" };
+        let audience = if auth_enabled {
+            Audience::Users.description()
+        } else {
+            "clients that can open the socket file"
+        };
         log_listener(CLIENT_URLS, &file.to_string_lossy(), audience);
     }
     let audience =
@@ -169,9 +172,9 @@ pub fn log_listeners(settings: &Settings, listening: &[ListenConfig], auth_enabl
         let is_certified = settings.requires_client_certs()
             && split_list(&settings.listen_s3_urls).iter().all(|url| url.starts_with("https://"));
         let audience = if is_certified {
-            "who has a certificate and a key pair"
+            "clients with a certificate and a key pair"
         } else {
-            "who has a key pair"
+            "clients with a key pair"
         };
         log_listener(S3_URLS, &settings.listen_s3_urls, audience);
     }
@@ -198,9 +201,11 @@ pub fn exposed_addresses(
     if settings.allow_everybody {
         return Vec::new();
     }
-    let full_listeners = || listening.iter().filter(|listen| listen.serves == ServedPaths::All);
-    let is_open =
-        |listen: &&ListenConfig| Audience::of(listen, auth_enabled) == Audience::Everybody;
+    let full_listeners =
+        || listening.iter().filter(|listen| listen.served_paths == ServedPaths::All);
+    let is_open = |listen: &&ListenConfig| {
+        Audience::for_listener(listen, auth_enabled) == Audience::Everybody
+    };
     let some_authenticate = full_listeners().any(|listen| !is_open(&listen));
     let open = full_listeners().filter(is_open);
     let open = open.filter(|listen| some_authenticate || !listen.address.ip().is_loopback());
@@ -208,30 +213,32 @@ pub fn exposed_addresses(
         open.map(|listen| format!("{} ({})", listen.address, listen.setting)).collect();
     let peers = resolve_urls(PEER_URLS, &settings.listen_peer_urls).unwrap_or_default();
     if is_peer_open(settings) {
-        let reached = peers
+        let exposed_peers = peers
             .iter()
             .filter(|address| auth_enabled || some_authenticate || !address.ip().is_loopback());
-        found.extend(reached.map(|address| format!("{address} ({PEER_URLS})")));
+        found.extend(exposed_peers.map(|address| format!("{address} ({PEER_URLS})")));
     }
     found
 }
 
 /// Loads the TLS configuration, if certificates are configured.
-fn load_tls(setting: &str, options: TlsOptions) -> Outcome<Option<Arc<Tls>>> {
+fn load_tls(setting_prefix: &str, options: TlsOptions) -> CliResult<Option<Arc<Tls>>> {
     let is_set = |path: &PathBuf| !path.as_os_str().is_empty();
     match (is_set(&options.cert), is_set(&options.key)) {
         (false, false) if is_set(&options.ca) => Err(format!(
-            "{setting}trusted-ca-file needs {setting}cert-file and {setting}key-file as well"
+            "{setting_prefix}trusted-ca-file needs {setting_prefix}cert-file and {setting_prefix}key-file as well"
         )),
         (false, false) => Ok(None),
         (true, true) => Tls::open(options).map(Some),
-        _ => Err(format!("{setting}cert-file and {setting}key-file must be set together")),
+        _ => Err(format!(
+            "{setting_prefix}cert-file and {setting_prefix}key-file must be set together"
+        )),
     }
 }
 
 impl Settings {
     /// Returns the client listeners and their TLS configuration.
-    pub fn listen(&self) -> Outcome<Vec<ListenConfig>> {
+    pub fn listen(&self) -> CliResult<Vec<ListenConfig>> {
         let mut tcp_urls = split_list(&self.listen_client_urls);
         tcp_urls.retain(|url| socket_file(url).is_none());
         self.listen_on(&[
@@ -253,24 +260,24 @@ impl Settings {
     }
 
     /// Returns the S3 listeners.
-    pub fn listen_s3(&self) -> Outcome<Vec<ListenConfig>> {
+    pub fn listen_s3(&self) -> CliResult<Vec<ListenConfig>> {
         self.listen_on(&[(S3_URLS, &self.listen_s3_urls, ServedPaths::All)])
     }
 
     /// Returns the ZooKeeper listeners.
-    pub fn listen_zookeeper(&self) -> Outcome<Vec<ListenConfig>> {
+    pub fn listen_zookeeper(&self) -> CliResult<Vec<ListenConfig>> {
         self.listen_on(&[(ZOOKEEPER_URLS, &self.listen_zookeeper_urls, ServedPaths::All)])
     }
 
     /// Returns the Consul listeners.
-    pub fn listen_consul(&self) -> Outcome<Vec<ListenConfig>> {
+    pub fn listen_consul(&self) -> CliResult<Vec<ListenConfig>> {
         self.listen_on(&[(CONSUL_URLS, &self.listen_consul_urls, ServedPaths::All)])
     }
 
     fn listen_on(
         &self,
         lists: &[(&'static str, &String, ServedPaths)],
-    ) -> Outcome<Vec<ListenConfig>> {
+    ) -> CliResult<Vec<ListenConfig>> {
         let options = TlsOptions {
             cert: self.cert_file.clone(),
             key: self.key_file.clone(),
@@ -297,14 +304,14 @@ impl Settings {
                         return Err(format!("{setting}: {url} needs cert-file and key-file"));
                     }
                 };
-                listeners.push(ListenConfig { address, tls, setting, serves: *serves });
+                listeners.push(ListenConfig { address, tls, setting, served_paths: *serves });
             }
         }
         Ok(listeners)
     }
 
     /// Returns the TLS configuration for peer connections.
-    pub(crate) fn peer_tls(&self) -> Outcome<Option<Arc<Tls>>> {
+    pub(crate) fn peer_tls(&self) -> CliResult<Option<Arc<Tls>>> {
         let secure =
             split_list(&self.listen_peer_urls).iter().any(|url| url.starts_with("https://"));
         let (cert, key) = (&self.peer_client_cert_file, &self.peer_client_key_file);
@@ -359,7 +366,7 @@ mod tests {
     fn documented_address_table_is_current() {
         let path =
             std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/http.md");
-        let page = std::fs::read_to_string(&path).expect("the page");
+        let page = std::fs::read_to_string(&path).unwrap();
         let head = "| setting | port | what it serves | who is admitted |\n|---|---|---|---|\n";
         let row = |kind: &ListenerKind| {
             let setting = if kind.setting.starts_with('`') {
@@ -367,14 +374,14 @@ mod tests {
             } else {
                 format!("`{}`", kind.setting)
             };
-            format!("| {setting} | {} | {} | {} |\n", kind.port, kind.serves, kind.admits)
+            format!("| {setting} | {} | {} | {} |\n", kind.port, kind.apis, kind.audience)
         };
         let table = LISTENER_KINDS.iter().map(row).fold(head.to_owned(), |table, row| table + &row);
         let (before, rest) = page.split_once("\n| setting |").expect("the table's head");
         let (_, after) = rest.split_once("\n\n").expect("the table's end");
         let written = format!("{before}\n{table}\n{after}");
         if std::env::var_os("SYNOD_REWRITE").is_some() {
-            std::fs::write(&path, &written).expect("written");
+            std::fs::write(&path, &written).unwrap();
         } else {
             assert_eq!(written, page, "run again with SYNOD_REWRITE=1");
         }
@@ -386,20 +393,20 @@ mod tests {
             let mut settings = Settings::default();
             change(&mut settings);
             settings.fill_derived();
-            let listening = settings.listen().expect("addresses");
+            let listening = settings.listen().unwrap();
             exposed_addresses(&settings, &listening, auth_enabled)
         };
         assert_eq!(open(&|_| {}, false), [""; 0]);
-        let everywhere = |s: &mut Settings| {
+        let use_wildcard = |s: &mut Settings| {
             s.listen_client_urls = "http://0.0.0.0:2379".into();
             s.listen_peer_urls = "http://0.0.0.0:2380".into();
             s.listen_metrics_urls = "http://0.0.0.0:2381".into();
         };
-        let both = ["0.0.0.0:2379 (listen-client-urls)", "0.0.0.0:2380 (listen-peer-urls)"];
-        assert_eq!(open(&everywhere, false), both);
-        assert_eq!(open(&everywhere, true), both[1..]);
+        let expected = ["0.0.0.0:2379 (listen-client-urls)", "0.0.0.0:2380 (listen-peer-urls)"];
+        assert_eq!(open(&use_wildcard, false), expected);
+        assert_eq!(open(&use_wildcard, true), expected[1..]);
         let meant = |s: &mut Settings| {
-            everywhere(s);
+            use_wildcard(s);
             s.allow_everybody = true;
         };
         assert_eq!(open(&meant, false), [""; 0]);

@@ -1,6 +1,6 @@
 //! Parses the `log-level` setting.
 
-use crate::Outcome;
+use crate::CliResult;
 use tracing_subscriber::EnvFilter;
 
 /// The log targets of version 0.1, and the crates and modules that they map to.
@@ -65,7 +65,7 @@ const FORMER_TARGETS: &[(&str, &str)] = &[
 ];
 
 /// Parses a level, or per-module directives such as `synod_kv_runtime=debug`.
-pub(crate) fn parse(text: &str) -> Outcome<EnvFilter> {
+pub(crate) fn parse(text: &str) -> CliResult<EnvFilter> {
     let levels = ["error", "warn", "info", "debug", "trace", "off"];
     // Any other word would be taken as a module name and silence everything else.
     let is_valid = |part: &str| {
@@ -79,7 +79,7 @@ pub(crate) fn parse(text: &str) -> Outcome<EnvFilter> {
         .ok_or_else(|| format!("log-level is {text:?}; expected error, warn, info, debug or trace"))
 }
 
-/// Replaces the longest former target that a directive begins with.
+/// Replaces the longest legacy target that prefixes `directive` with its current name.
 fn with_current_target(directive: &str) -> String {
     let renamed = FORMER_TARGETS.iter().filter_map(|(former, current)| {
         let rest = directive.trim_start().strip_prefix(former)?;

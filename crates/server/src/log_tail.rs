@@ -24,9 +24,9 @@ impl Tail {
         if self.0.len() == LINES_MAX {
             self.0.pop_front();
         }
-        let kept = String::from_utf8_lossy(&entry[..entry.len().min(LINE_BYTES_MAX)]);
-        let end = if entry.len() > LINE_BYTES_MAX { "…\n" } else { "" };
-        self.0.push_back(format!("{kept}{end}"));
+        let text = String::from_utf8_lossy(&entry[..entry.len().min(LINE_BYTES_MAX)]);
+        let suffix = if entry.len() > LINE_BYTES_MAX { "…\n" } else { "" };
+        self.0.push_back(format!("{text}{suffix}"));
     }
 
     fn text(&self) -> String {

@@ -2,7 +2,7 @@
 
 use crate::node::MEMBER_TOKEN;
 use crate::settings::{Settings, split_list};
-use crate::{Outcome, alerts, series_reports};
+use crate::{CliResult, alerts, series_reports};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -35,15 +35,15 @@ const REQUEST_BYTES_MAX: usize = 40 << 20;
 /// Returns the permission that a monitor path requires.
 pub fn permission(request: &Request) -> RequiredAccess {
     let path = request.uri().path();
-    let below = |prefix: &str| path.starts_with(prefix);
+    let has_prefix = |prefix: &str| path.starts_with(prefix);
     match path {
         "/-/healthy" | "/-/ready" => RequiredAccess::Public,
         "/api/v1/write" | "/api/v1/otlp/v1/metrics" => RequiredAccess::WRITE_SERIES,
         _ if synod_monitor::TRACE_PATHS.contains(&path) => RequiredAccess::WRITE_SERIES,
-        _ if below("/metrics/job") => RequiredAccess::WRITE_SERIES,
-        _ if below("/api/v1/admin/") => RequiredAccess::Root,
+        _ if has_prefix("/metrics/job") => RequiredAccess::WRITE_SERIES,
+        _ if has_prefix("/api/v1/admin/") => RequiredAccess::Root,
         "/federate" | "/graph" => RequiredAccess::READ_SERIES,
-        _ if below("/api/v1/") => RequiredAccess::READ_SERIES,
+        _ if has_prefix("/api/v1/") => RequiredAccess::READ_SERIES,
         _ => RequiredAccess::Root,
     }
 }
@@ -53,8 +53,8 @@ pub fn permission(request: &Request) -> RequiredAccess {
 pub fn route(router: &mut Router, monitor: &Monitor, local_node: (&str, &MemberHandle, &FetchFn)) {
     let local_node =
         Arc::new((local_node.0.to_owned(), local_node.1.clone(), local_node.2.clone()));
-    let shown = monitor.clone();
-    router.register_metrics(move |page| shown.write_metrics(page));
+    let metrics_monitor = monitor.clone();
+    router.register_metrics(move |page| metrics_monitor.write_metrics(page));
     series_reports::route(router, monitor);
     crate::service_usage::route(router, monitor);
     for path in Monitor::PATHS {
@@ -82,7 +82,7 @@ pub fn route(router: &mut Router, monitor: &Monitor, local_node: (&str, &MemberH
 }
 
 /// Starts the node's monitor, if enabled.
-pub fn start(settings: &Settings, handle: &MemberHandle) -> Outcome<Option<Monitor>> {
+pub fn start(settings: &Settings, handle: &MemberHandle) -> CliResult<Option<Monitor>> {
     if !settings.monitor {
         return Ok(None);
     }
@@ -90,7 +90,7 @@ pub fn start(settings: &Settings, handle: &MemberHandle) -> Outcome<Option<Monit
     let interval = Duration::from_millis(settings.monitor_scrape_ms);
     let (looks, registered, others) = (handle.clone(), handle.clone(), handle.clone());
     let (data, deployed) = (settings.data_dir.clone(), handle.clone());
-    let environment = ClusterContext {
+    let cluster_context = ClusterContext {
         node: settings.name.clone(),
         job: members_job(settings, interval),
         members: Arc::new(move || members(&looks, interval)),
@@ -99,15 +99,15 @@ pub fn start(settings: &Settings, handle: &MemberHandle) -> Outcome<Option<Monit
         peers: Arc::new(move || peers(&others)),
         disk: Arc::new(move || synod_kv_runtime::machine::disk(&data)),
     };
-    Monitor::start(options, environment).map(Some).map_err(|e| e.to_string())
+    Monitor::start(options, cluster_context).map(Some).map_err(|e| e.to_string())
 }
 
 /// Fails if the monitor's configuration or rules would keep the node from starting.
-pub(crate) fn check(settings: &Settings) -> Outcome {
+pub(crate) fn check(settings: &Settings) -> CliResult {
     if settings.monitor { Monitor::check(&monitor_settings(settings)?) } else { Ok(()) }
 }
 
-fn monitor_settings(settings: &Settings) -> Outcome<MonitorSettings> {
+fn monitor_settings(settings: &Settings) -> CliResult<MonitorSettings> {
     let mut options = MonitorSettings::in_dir(&settings.data_dir.join("series"));
     options.limits.retention = settings.monitor_retention_s as i64 * 1_000;
     options.limits.retention_bytes = settings.monitor_retention_bytes;
@@ -138,7 +138,7 @@ pub fn members_job(settings: &Settings, interval: Duration) -> Job {
 }
 
 /// Returns a function that fetches a page from another member with the monitor's credentials.
-pub fn peer_fetcher(settings: &Settings) -> Outcome<FetchFn> {
+pub fn peer_fetcher(settings: &Settings) -> CliResult<FetchFn> {
     let (settings, cached) = (settings.clone(), members_job(settings, FETCH_TIMEOUT).client()?);
     let cached = Mutex::new((Instant::now(), cached));
     Ok(Arc::new(move |url| {
@@ -146,8 +146,8 @@ pub fn peer_fetcher(settings: &Settings) -> Outcome<FetchFn> {
             let mut cached = cached.lock().unwrap_or_else(PoisonError::into_inner);
             if cached.0.elapsed() > CLIENT_REBUILD_INTERVAL {
                 // Pick up renewed certificates.
-                let new = members_job(&settings, FETCH_TIMEOUT).client();
-                *cached = (Instant::now(), new.unwrap_or_else(|_| cached.1.clone()));
+                let rebuilt = members_job(&settings, FETCH_TIMEOUT).client();
+                *cached = (Instant::now(), rebuilt.unwrap_or_else(|_| cached.1.clone()));
             }
             cached.1.clone()
         };
@@ -161,20 +161,20 @@ pub fn peer_fetcher(settings: &Settings) -> Outcome<FetchFn> {
 }
 
 /// Returns the rule files and alert receivers.
-fn rules(settings: &Settings) -> Outcome<RuleSettings> {
+fn rules(settings: &Settings) -> CliResult<RuleSettings> {
     let mut rules = RuleSettings {
         files: settings.monitor_rules.value().clone(),
         alertmanagers: settings.monitor_alertmanagers.value().clone(),
         webhooks: settings.monitor_webhooks.value().clone(),
         ..RuleSettings::default()
     };
-    let named =
+    let url_settings =
         [("monitor-alertmanagers", &rules.alertmanagers), ("monitor-webhooks", &rules.webhooks)];
-    for (name, urls) in named {
-        let bad = |url: &String| !url.starts_with("http://") && !url.starts_with("https://");
-        if let Some(at) = urls.iter().position(bad) {
+    for (name, urls) in url_settings {
+        let is_invalid = |url: &String| !url.starts_with("http://") && !url.starts_with("https://");
+        if let Some(index) = urls.iter().position(is_invalid) {
             // Do not print the URL: it may contain a secret.
-            let number = at + 1;
+            let number = index + 1;
             return Err(format!("{name}: URL {number} does not begin with http:// or https://"));
         }
     }
@@ -189,15 +189,19 @@ fn rules(settings: &Settings) -> Outcome<RuleSettings> {
         rules.builtin.push((BUILTIN_ALERTS.0.to_owned(), BUILTIN_ALERTS.1.to_owned()));
     }
     // Use the advertised client URL, which also serves the pages and is reachable by others.
-    let shown = split_list(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
-    rules.external_url = shown.trim_end_matches('/').to_owned();
+    let client_url =
+        split_list(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
+    rules.external_url = client_url.trim_end_matches('/').to_owned();
     Ok(rules)
 }
 
 /// Reloads the monitor's configuration, if any, and logs errors.
 pub fn reload(monitor: Option<&Monitor>) {
     if let Some(Err(reason)) = monitor.map(Monitor::reload) {
-        tracing::error!(error = reason, "keeping the monitor's previous configuration");
+        tracing::error!(
+            error = reason,
+            "cannot reload the monitor's configuration; keeping the previous one"
+        );
     }
 }
 
@@ -233,7 +237,7 @@ fn peers(handle: &MemberHandle) -> Vec<Peer> {
 /// Returns a service's instances from the local registry replica as scrape targets.
 fn instances(handle: &MemberHandle, service: &str) -> Result<Vec<Labels>, String> {
     let found = registry::list_local(handle, service);
-    let found = found.map_err(|e| format!("the registry of {service}: {e}"))?;
+    let found = found.map_err(|e| format!("cannot list the instances of {service}: {e}"))?;
     let labels = |instance: Instance| {
         let record = instance.record;
         let healthy = match record.healthy {

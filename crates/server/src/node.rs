@@ -7,7 +7,7 @@ use crate::job_api::status::{self, JobScanner};
 use crate::security::guard::guard;
 use crate::settings::{LogFormat, ServerArgs, Settings};
 use crate::{
-    Outcome, cell_listeners, consul, job_agent, listeners, monitor, object_store, sd_notify,
+    CliResult, cell_listeners, consul, job_agent, listeners, monitor, object_store, sd_notify,
     security::certificates, timeline, zookeeper,
 };
 use std::collections::BTreeSet;
@@ -37,12 +37,12 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Renewal interval of the member token, which is valid for a day.
 const TOKEN_RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Runs `synod server`. `known` lists the variables that Synod's commands read.
-pub fn run(args: &ServerArgs, known: &BTreeSet<String>) -> Outcome {
-    start(args, known).map_err(|error| origins::annotate(error, args.config.as_deref()))
+/// Runs `synod server`. `known_vars` lists the environment variables that Synod's commands read.
+pub fn run(args: &ServerArgs, known_vars: &BTreeSet<String>) -> CliResult {
+    start(args, known_vars).map_err(|error| origins::annotate(error, args.config.as_deref()))
 }
 
-fn start(args: &ServerArgs, known: &BTreeSet<String>) -> Outcome {
+fn start(args: &ServerArgs, known_vars: &BTreeSet<String>) -> CliResult {
     let settings = args.resolve()?;
     if args.print_config {
         preflight::check(&settings)?;
@@ -53,7 +53,7 @@ fn start(args: &ServerArgs, known: &BTreeSet<String>) -> Outcome {
     if args.with_parent {
         die_with_parent();
     }
-    env_vars::warn_unknown("SYNOD_", known);
+    env_vars::warn_unknown("SYNOD_", known_vars);
     run_node(&settings)
 }
 
@@ -68,7 +68,7 @@ pub fn die_with_parent() {
 }
 
 /// Initializes logging to stderr.
-pub fn start_logging(settings: &Settings) -> Outcome {
+pub fn start_logging(settings: &Settings) -> CliResult {
     let filter = crate::log_filter::parse(&settings.log_level)?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -97,7 +97,7 @@ fn abort_on_panic() {
 }
 
 /// Runs a node until it is signaled to stop or fails.
-pub fn run_node(settings: &Settings) -> Outcome {
+pub fn run_node(settings: &Settings) -> CliResult {
     abort_on_panic();
     // This thread runs API tasks if the runtime has no workers.
     contain_panics();
@@ -116,16 +116,16 @@ pub fn run_node(settings: &Settings) -> Outcome {
     builder.on_thread_start(contain_panics);
     let runtime =
         builder.enable_all().build().map_err(|e| format!("cannot start a runtime: {e}"))?;
-    let done = runtime.block_on(serve(settings));
+    let result = runtime.block_on(serve(settings));
     // Do not let a running query delay the exit.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
-    done
+    result
 }
 
-async fn serve(settings: &Settings) -> Outcome {
+async fn serve(settings: &Settings) -> CliResult {
     certificates::prepare(settings)?;
     let listening = settings.listen()?;
-    let mut config = settings.host_config()?;
+    let mut config = settings.checked_member_config()?;
     config.cell.leases_paused = true;
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
@@ -141,10 +141,11 @@ async fn serve(settings: &Settings) -> Outcome {
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     }
-    let token = settings.data_dir.join(MEMBER_TOKEN);
-    write_secret(&token, "").map_err(|e| format!("cannot write {}: {e}", token.display()))?;
+    let token_path = settings.data_dir.join(MEMBER_TOKEN);
+    write_secret(&token_path, "")
+        .map_err(|e| format!("cannot write {}: {e}", token_path.display()))?;
     let monitor = monitor::start(settings, &handle)?;
-    let shown = object_store::ObjectStoreSlot::default();
+    let object_slot = object_store::ObjectStoreSlot::default();
     let etcd = start_etcd(settings, &handle)?;
     let offered = job_agent::add_readiness_check(settings, &etcd);
     let (keyspace, clients) = (etcd.keyspace().clone(), etcd.connections().clone());
@@ -155,16 +156,16 @@ async fn serve(settings: &Settings) -> Outcome {
         keyspace: &keyspace,
         clients: &clients,
         monitor: monitor.as_ref(),
-        objects: &shown,
+        objects: &object_slot,
     };
     let (serving, recording) = start_apis(context, &etcd, &listening).await?;
     handle.client_ports_opened();
-    let objects = object_store::start(settings, &keyspace, &clients, &shown).await?;
+    let objects = object_store::start(settings, &keyspace, &clients, &object_slot).await?;
     let jobs = job_agent::start(settings, &handle, &listening, serving.in_process(), offered)?;
     let scheduler = job_agent::start_scheduler(settings, &keyspace, serving.in_process());
     crate::backup::schedule::start(settings, &handle, &listening, serving.in_process())?;
     let (mut ready, mut stop) = (false, synod_jobs::AgentStop::Shutdown);
-    let end = loop {
+    let member_exit = loop {
         tokio::select! {
             () = wait_until_ready(&handle), if !ready => {
                 ready = true;
@@ -179,13 +180,13 @@ async fn serve(settings: &Settings) -> Outcome {
             _ = hangup.recv() => monitor::reload(monitor.as_ref()),
         }
     };
-    let reason = match &end {
+    let reason = match &member_exit {
         None => synod_diagnose::GRACEFUL_STOP,
-        Some(Ok(())) => "it stopped unexpectedly",
+        Some(Ok(())) => "the node stopped unexpectedly",
         Some(Err(reason)) => reason,
     };
     recording.record_shutdown(reason).await;
-    if end.is_none() {
+    if member_exit.is_none() {
         tracing::info!("stopping");
         sd_notify::stopping();
         if let Some(jobs) = jobs {
@@ -209,7 +210,7 @@ async fn serve(settings: &Settings) -> Outcome {
     if let Some(monitor) = monitor {
         monitor.close();
     }
-    end.unwrap_or(Ok(()))
+    member_exit.unwrap_or(Ok(()))
 }
 
 /// Reports in the log and to systemd that the node serves clients.
@@ -249,7 +250,7 @@ struct ApiContext<'a> {
 }
 
 /// Creates the etcd API, and with it the keyspace that all APIs share.
-fn start_etcd(settings: &Settings, handle: &MemberHandle) -> Outcome<EtcdApi> {
+fn start_etcd(settings: &Settings, handle: &MemberHandle) -> CliResult<EtcdApi> {
     let master_keys = crate::security::sealing::master_keys(settings)?;
     Ok(EtcdApi::new(handle.clone(), EtcdConfig { master_keys, ..settings.etcd_config()? }))
 }
@@ -268,7 +269,7 @@ async fn start_apis(
     context: ApiContext<'_>,
     etcd: &EtcdApi,
     listening: &[ListenConfig],
-) -> Outcome<(ServerHandle, Recording)> {
+) -> CliResult<(ServerHandle, Recording)> {
     let ApiContext { settings, handle, keyspace, clients, monitor, objects } = context;
     let guard = guard(keyspace, etcd.login(), settings.open_metrics);
     let mut router = Router::new(guard, settings.cors.value().clone(), clients.clone());
@@ -291,7 +292,7 @@ async fn start_apis(
     let zookeeper = zookeeper::open(settings, &zookeeper_listeners, keyspace, clients).await?;
     zookeeper::route(&mut router, keyspace);
     let consul_listeners = settings.listen_consul()?;
-    let everywhere = [listening, &zookeeper_listeners, &consul_listeners].concat();
+    let all_listeners = [listening, &zookeeper_listeners, &consul_listeners].concat();
     let load = JobScanner::watch(handle.clone());
     status::route(&mut router, handle.clone());
     let job_api = crate::job_api::service::JobApi::route(&mut router, keyspace, settings);
@@ -302,9 +303,10 @@ async fn start_apis(
     crate::join::routes::route(&mut router, keyspace, settings);
     crate::log_tail::route(&mut router);
     let actions = ConsoleActions::route(&mut router, handle, settings);
-    let config = collector_config(context, load.clone(), zookeeper.clone(), everywhere.clone());
-    crate::service_ranking::publish(&router, monitor, &config.findings);
-    let recording = synod_diagnose_collector::start(handle, fetch, &config);
+    let diagnosis_config =
+        collector_config(context, load.clone(), zookeeper.clone(), all_listeners.clone());
+    crate::service_ranking::publish(&router, monitor, &diagnosis_config.findings);
+    let recording = synod_diagnose_collector::start(handle, fetch, &diagnosis_config);
     synod_console::add_routes(&mut router, &recording);
     etcd.set_disk_space_probe(disk_space_check(settings, &recording));
     let scanner = load.clone();
@@ -320,8 +322,14 @@ async fn start_apis(
     let limits = connection_limits(settings);
     let consul = consul::start(settings, etcd, &mut router, !consul_listeners.is_empty());
     let page_options = (settings.cors.value().clone(), settings.open_metrics);
-    let own = (handle.clone(), etcd.clone(), listening.to_vec());
-    tokio::spawn(cell_listeners::listen(own.0, own.1, own.2, page_options, limits));
+    let listen_args = (handle.clone(), etcd.clone(), listening.to_vec());
+    tokio::spawn(cell_listeners::listen(
+        listen_args.0,
+        listen_args.1,
+        listen_args.2,
+        page_options,
+        limits,
+    ));
     let serving = listen(router, settings, listening, limits).await?;
     if let Some(consul) = consul {
         consul.serve(&consul_listeners, limits).await.map_err(|e| e.to_string())?;
@@ -329,7 +337,7 @@ async fn start_apis(
     actions.connect(serving.in_process());
     job_api.connect(serving.in_process());
     scanner.connect(serving.in_process());
-    listeners::log_listeners(settings, &everywhere, handle.published().users().enabled);
+    listeners::log_listeners(settings, &all_listeners, handle.published().users().enabled);
     Ok((serving, recording))
 }
 
@@ -378,7 +386,7 @@ fn collector_config(
 /// Returns the limits on client connections. Raises the open-file limit if they derive from it.
 fn connection_limits(settings: &Settings) -> ConnectionLimits {
     let connections = match settings.max_connections {
-        0 => reserve_descriptors(raise_descriptors()),
+        0 => reserve_descriptors(raise_open_file_limit()),
         max => max,
     };
     let connections_per_address = match settings.max_connections_per_address {
@@ -398,7 +406,7 @@ async fn listen(
     settings: &Settings,
     ports: &[ListenConfig],
     limits: ConnectionLimits,
-) -> Outcome<ServerHandle> {
+) -> CliResult<ServerHandle> {
     let mut serving = router.serve(ports, limits).await.map_err(|e| e.to_string())?;
     for file in settings.socket_files() {
         let failed = |e| format!("listen-client-urls: cannot listen on {}: {e}", file.display());
@@ -434,7 +442,7 @@ async fn refresh_member_token(keyspace: Keyspace, path: PathBuf) {
         let secret = keyspace.sealer().signing_secret(&users).ok().filter(|_| users.enabled);
         let is_current = written
             .as_ref()
-            .is_some_and(|(used, at)| *used == secret && at.elapsed() < TOKEN_RENEWAL_INTERVAL);
+            .is_some_and(|(used, time)| *used == secret && time.elapsed() < TOKEN_RENEWAL_INTERVAL);
         if !is_current {
             let token = secret.as_deref().map(synod_kv_services::login::member_token);
             written = Some((secret, Instant::now()));
@@ -455,7 +463,7 @@ pub(crate) fn write_secret(path: &Path, text: &str) -> std::io::Result<()> {
 }
 
 /// Raises the open-file limit to the hard limit, and returns the limit in effect.
-pub fn raise_descriptors() -> u64 {
+pub fn raise_open_file_limit() -> u64 {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
@@ -466,10 +474,10 @@ pub fn raise_descriptors() -> u64 {
 
 /// Transfers the leadership of all cells before shutdown, to avoid waiting for elections.
 async fn transfer_leadership(handle: &MemberHandle) {
-    let leads = |cell: &MemberHandle| {
+    let can_transfer = |cell: &MemberHandle| {
         cell.is_leader() && cell.status().consensus.membership.voters.len() > 1
     };
-    let cells: Vec<MemberHandle> = handle.all_cells().into_iter().filter(leads).collect();
+    let cells: Vec<MemberHandle> = handle.all_cells().into_iter().filter(can_transfer).collect();
     let transfers = futures_util::future::join_all(cells.iter().map(|cell| cell.transfer(None)));
     let _ = tokio::time::timeout(TRANSFER_TIMEOUT, transfers).await;
 }
@@ -485,15 +493,15 @@ mod tests {
     const CONTAINED: &str = "recorder";
 
     /// Reruns the test in a child process in which the named thread panics.
-    fn ends(thread: &str) -> std::process::Output {
-        let test = std::env::current_exe().expect("a test");
+    fn run_with_panic(thread: &str) -> std::process::Output {
+        let test = std::env::current_exe().unwrap();
         let name = "node::tests::panic_in_the_core_aborts_the_process";
         let mut command = Command::new(test);
         command
             .args(["--exact", name, "--nocapture"])
             .env(THREAD_VARIABLE, thread)
             .output()
-            .expect("the command runs")
+            .unwrap()
     }
 
     #[test]
@@ -507,18 +515,18 @@ mod tests {
                 }
                 panic!("a bug")
             });
-            assert!(panics.expect("a thread").join().is_err());
+            assert!(panics.unwrap().join().is_err());
             return;
         }
         // A name alone exempts no thread.
         for thread in ["core", "journal", "state-flush", "state-compact", "tokio-impostor"] {
-            let out = ends(thread);
+            let out = run_with_panic(thread);
             let printed = String::from_utf8_lossy(&out.stderr);
             assert!(
                 out.status.signal().is_some() && printed.contains("aborting the node"),
                 "{printed}"
             );
         }
-        assert!(ends(CONTAINED).status.success());
+        assert!(run_with_panic(CONTAINED).status.success());
     }
 }

@@ -1,7 +1,7 @@
 //! Connects a node's object store to the cluster. The store has its own threads, so that bulk data
 //! does not delay heartbeats.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::settings::Settings;
 use http::{Response, StatusCode};
 use std::sync::{Arc, OnceLock};
@@ -29,7 +29,7 @@ const NICE: i32 = 5;
 /// Maximum value bytes per page of a range read. The metadata of large objects lists many pieces.
 const PAGE_BYTES: usize = 4 << 20;
 const NO_STORE: &str = "this node has no object store: it was started without --listen-s3-urls";
-/// Path of the calls of storage workers.
+/// Path of the endpoint that storage workers call.
 pub(crate) const WORKER_PATH: &str = "/synod/objects/worker";
 
 /// The object store's metric families.
@@ -55,7 +55,10 @@ pub const METRICS: &[Family] = &[
         "synod_object_worker_copies",
         "On a leader: replica and shard files on each storage worker.",
     ),
-    gauge("synod_object_worker_bytes", "On a leader: size of those files."),
+    gauge(
+        "synod_object_worker_bytes",
+        "On a leader: size of the replica and shard files on each storage worker.",
+    ),
     gauge(
         "synod_object_worker_free_bytes",
         "On a leader: bytes that objects may still use on each storage worker.",
@@ -150,8 +153,8 @@ impl ObjectStoreSlot {
             ("synod_object_quarantined_files", now.quarantined),
             ("synod_object_quarantined_bytes", now.quarantined_bytes),
             ("synod_object_unreadable", now.unreadable),
-            ("synod_object_made_copies_total", now.made),
-            ("synod_object_made_bytes_total", now.made_bytes),
+            ("synod_object_made_copies_total", now.rebuilt),
+            ("synod_object_made_bytes_total", now.rebuilt_bytes),
             ("synod_object_moved_copies_total", now.moved),
         ] {
             page.scalar(name, value);
@@ -168,8 +171,9 @@ fn write_worker_metrics(page: &mut MetricsPage, workers: &[synod_s3::NodeStatus]
         return;
     }
     let label = |worker: &synod_s3::NodeStatus| format!("worker={}", quoted(&worker.name));
-    let up = workers.iter().map(|worker| (label(worker), u8::from(worker.status.is_some())));
-    page.samples("synod_object_worker_up", up);
+    let up_samples =
+        workers.iter().map(|worker| (label(worker), u8::from(worker.status.is_some())));
+    page.samples("synod_object_worker_up", up_samples);
     let mut write = |name: &str, value: fn(&StorageStatus) -> u64| {
         let rows = workers
             .iter()
@@ -218,7 +222,7 @@ impl ObjectStore {
 
 /// Returns the TLS configuration for calling other nodes, given a certificate and either a CA or
 /// `auto-tls`.
-fn peer_tls(settings: &Settings) -> Outcome<Option<Arc<Tls>>> {
+fn peer_tls(settings: &Settings) -> CliResult<Option<Arc<Tls>>> {
     let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
     let ca = authorities.into_iter().find(|path| !path.as_os_str().is_empty()).cloned();
     if ca.is_none() && !settings.auto_tls || settings.cert_file.as_os_str().is_empty() {
@@ -239,7 +243,7 @@ fn peer_tls(settings: &Settings) -> Outcome<Option<Arc<Tls>>> {
 /// Returns when this node's state was created or restored, in Unix ms; 0 if unknown.
 fn created_ms(settings: &Settings) -> u64 {
     let written = settings.data_dir.join("member.json").metadata().and_then(|file| file.modified());
-    let since = written.ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
+    let since = written.ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
     since.map_or(0, |since| since.as_millis() as u64)
 }
 
@@ -250,7 +254,7 @@ pub(crate) fn location(machine: &MachineSettings) -> Location {
 }
 
 /// Starts the threads for bulk data.
-pub(crate) fn build_runtime() -> Outcome<tokio::runtime::Runtime> {
+pub(crate) fn build_runtime() -> CliResult<tokio::runtime::Runtime> {
     let threads = std::thread::available_parallelism().map_or(2, usize::from).div_ceil(2).max(2);
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
@@ -270,7 +274,7 @@ pub async fn start(
     keyspace: &Keys,
     clients: &Arc<ServerStats>,
     slot: &ObjectStoreSlot,
-) -> Outcome<Option<ObjectStore>> {
+) -> CliResult<Option<ObjectStore>> {
     let listen = settings.listen_s3()?;
     if listen.is_empty() {
         return Ok(None);
@@ -298,8 +302,8 @@ pub async fn start(
             let store = Arc::new(store);
             // Cannot fail: the store starts only once.
             let _ = slot.0.set(store.clone());
-            let leading = LeaderTask(store.clone(), runtime.handle().clone());
-            keyspace.jobs().add(leading);
+            let leader_task = LeaderTask(store.clone(), runtime.handle().clone());
+            keyspace.jobs().add(leader_task);
             Ok(Some(ObjectStore { runtime, store }))
         }
         Err(e) => {
@@ -309,10 +313,10 @@ pub async fn start(
     }
 }
 
-/// The key that exists once all members have supported encrypted objects, so that later requests need
-/// not reach all of them.
+/// Marker key, written once all members support encrypted objects, so that later requests need not
+/// contact every member.
 const ENCRYPTION_ENABLED: &str = "synod/s3/_encryption";
-/// The name under which the keys of objects are sealed.
+/// The name under which object encryption keys are sealed.
 const OBJECT_KEY: &[u8] = b"the key of an object";
 
 /// The object store's view of this member's keyspace.
@@ -336,8 +340,8 @@ impl<V: StoreView + 'static> Snapshot for MemberSnapshot<V> {
 impl Keyspace for MemberKeyspace {
     fn barrier(&self) -> KeyspaceFuture<'_, ()> {
         Box::pin(async {
-            self.0.reject_on_learner().map_err(to_fault)?;
-            self.0.handle().barrier().await.map_err(|e| to_fault(e.into()))
+            self.0.reject_on_learner().map_err(to_keyspace_error)?;
+            self.0.handle().barrier().await.map_err(|e| to_keyspace_error(e.into()))
         })
     }
 
@@ -346,7 +350,7 @@ impl Keyspace for MemberKeyspace {
         Box::pin(async move {
             let mut found = MemberSnapshot(self.0.handle().published()).page(&key, &[], 1)?.pop();
             if let Some(pair) = found.as_mut().filter(|_| synod_kv_coordination::is_secret(&key)) {
-                pair.value = self.0.sealer().open(&key, &pair.value).map_err(to_fault)?;
+                pair.value = self.0.sealer().open(&key, &pair.value).map_err(to_keyspace_error)?;
             }
             Ok(found)
         })
@@ -358,24 +362,25 @@ impl Keyspace for MemberKeyspace {
 
     fn commit(&self, mut change: WriteBatch) -> KeyspaceFuture<'_, bool> {
         Box::pin(async move {
-            let by = change.author.take();
+            let credentials = change.author.take();
             for (key, value) in
                 change.puts.iter_mut().filter(|put| synod_kv_coordination::is_secret(&put.0))
             {
-                *value = self.0.sealer().seal(key, value).map_err(to_fault)?.to_vec();
+                *value = self.0.sealer().seal(key, value).map_err(to_keyspace_error)?.to_vec();
             }
-            let permit = |users: &AuthStore| match &by {
+            let permit = |users: &AuthStore| match &credentials {
                 Some((user, bucket)) if !synod_s3::may_write(users, user, bucket) => {
                     Err(Refusal::Denied)
                 }
                 _ => Ok(()),
             };
             let command = Command::Txn(change.into_txn());
-            let done = self.0.commit_if_permitted(&command, permit).await.map_err(to_fault)?;
-            let author = || by.as_ref().map_or(String::new(), |(user, _)| user.clone());
-            self.0.rare_writes().observe(&command, &done.0, &author);
-            match done {
-                (Done::Txn(done), _) => Ok(done.succeeded),
+            let outcome =
+                self.0.commit_if_permitted(&command, permit).await.map_err(to_keyspace_error)?;
+            let author = || credentials.as_ref().map_or(String::new(), |(user, _)| user.clone());
+            self.0.rare_writes().observe(&command, &outcome.0, &author);
+            match outcome {
+                (Done::Txn(outcome), _) => Ok(outcome.succeeded),
                 (other, _) => {
                     Err(KeyspaceError::Corrupt(format!("unexpected transaction result: {other:?}")))
                 }
@@ -409,11 +414,16 @@ impl Keyspace for MemberKeyspace {
     }
 
     fn seal_key(&self, key: &[u8]) -> Result<Vec<u8>, KeyspaceError> {
-        Ok(self.0.sealer().seal(OBJECT_KEY, key).map_err(to_fault)?.to_vec())
+        Ok(self.0.sealer().seal(OBJECT_KEY, key).map_err(to_keyspace_error)?.to_vec())
     }
 
     fn open_key(&self, sealed: &[u8]) -> Result<Vec<u8>, KeyspaceError> {
-        Ok(self.0.sealer().open(OBJECT_KEY, &sealed.to_vec().into()).map_err(to_fault)?.to_vec())
+        Ok(self
+            .0
+            .sealer()
+            .open(OBJECT_KEY, &sealed.to_vec().into())
+            .map_err(to_keyspace_error)?
+            .to_vec())
     }
 
     fn users(&self) -> Arc<AuthStore> {
@@ -431,7 +441,7 @@ fn to_pair(kv: KeyValue) -> KvPair {
     KvPair { key: kv.key, value: kv.value, revision: kv.mod_revision }
 }
 
-fn to_fault(e: Refusal) -> KeyspaceError {
+fn to_keyspace_error(e: Refusal) -> KeyspaceError {
     match e {
         Refusal::Cell(RequestError::Failed(RequestFailure::State(Error::NoSpace))) => {
             KeyspaceError::QuotaExceeded

@@ -1,7 +1,7 @@
 //! Turns the metrics that deployed programs export into values for the ranker.
 //!
-//! A metric's name says what it is, as Prometheus's conventions have it: a counter becomes a rate,
-//! a histogram or summary a mean, and anything else is a gauge.
+//! A metric's type is inferred from its name, following Prometheus conventions: a counter becomes a
+//! rate, a histogram or summary becomes a mean, and anything else is a gauge.
 
 use crate::service_signals::SERVICE;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use synod_promql::{Labels, Matcher, NAME, Sample, Series, SeriesSource};
 const WINDOW_MS: i64 = 35_000;
 /// Maximum values of one service, so that one program cannot use up the ranker's series.
 const SERVICE_VALUES_MAX: usize = 500;
-/// Names of what the scrape adds, of constants and timestamps, and of histogram buckets.
+/// Regex of metric names to ignore: scrape metadata, constants, timestamps and histogram buckets.
 const IGNORED_NAMES: &str =
     "up|scrape_.*|.*_(bucket|info|created)|.*(timestamp|start_time|uptime).*";
 /// Labels that tell a service's instances apart, and are aggregated away.
@@ -35,7 +35,7 @@ pub(crate) enum Derived {
 /// A service, and a metric's name with its labels.
 pub(crate) type MetricId = (String, String);
 
-fn describe(name: &str, labels: &Labels) -> String {
+fn format_series_name(name: &str, labels: &Labels) -> String {
     let pairs = labels.iter().filter(|(label, _)| !INSTANCE_LABELS.contains(label));
     let pairs: Vec<String> = pairs.map(|(label, value)| format!("{label}={value:?}")).collect();
     if pairs.is_empty() { name.to_owned() } else { format!("{name}{{{}}}", pairs.join(", ")) }
@@ -45,16 +45,16 @@ fn describe(name: &str, labels: &Labels) -> String {
 fn rate(samples: &[Sample]) -> Option<f64> {
     let [.., before, last] = samples else { return None };
     let increase = if last.value < before.value { last.value } else { last.value - before.value };
-    Some(increase * 1e3 / (last.at - before.at) as f64)
+    Some(increase * 1e3 / (last.timestamp_ms - before.timestamp_ms) as f64)
 }
 
 fn derive(series: &[Series]) -> BTreeMap<(Derived, MetricId), f64> {
     let (mut values, mut counts) = (BTreeMap::new(), BTreeMap::new());
     for Series { labels, samples, .. } in series {
-        // The staleness marker of a stopped instance is not a number either.
+        // This also skips stopped instances, whose staleness marker is NaN.
         let Some(last) = samples.last().filter(|last| last.value.is_finite()) else { continue };
         let name = labels.get(NAME);
-        let id = |name| (labels.get(SERVICE).to_owned(), describe(name, labels));
+        let id = |name| (labels.get(SERVICE).to_owned(), format_series_name(name, labels));
         let rate = rate(samples).filter(|rate| rate.is_finite());
         let mut add = |key| {
             if let Some(rate) = rate {
@@ -109,7 +109,10 @@ mod tests {
         let labels = Labels::new([(NAME, name), (SERVICE, "web"), ("task", task), ("pool", "db")]);
         Series::new(
             labels,
-            vec![Sample { at: 0, value: before }, Sample { at: 10_000, value: last }],
+            vec![
+                Sample { timestamp_ms: 0, value: before },
+                Sample { timestamp_ms: 10_000, value: last },
+            ],
         )
     }
 
@@ -140,7 +143,8 @@ mod tests {
 
     #[test]
     fn one_service_has_a_bounded_number_of_values() {
-        let many: Vec<Series> = (0..900).map(|i| series(&format!("g{i}"), "0", [1.0; 2])).collect();
-        assert_eq!(derive(&many).len(), SERVICE_VALUES_MAX);
+        let many_series: Vec<Series> =
+            (0..900).map(|i| series(&format!("g{i}"), "0", [1.0; 2])).collect();
+        assert_eq!(derive(&many_series).len(), SERVICE_VALUES_MAX);
     }
 }

@@ -3,7 +3,7 @@
 use crate::consul_registrar::ConsulRegistrar;
 use crate::series_reports::Reporter;
 use crate::settings::{LogFormat, Parsed, Settings as NodeSettings};
-use crate::{Outcome, consul, node, proxy_load, sd_notify};
+use crate::{CliResult, consul, node, proxy_load, sd_notify};
 use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::SocketAddr;
@@ -125,8 +125,8 @@ pub struct ProxyArgs {
 
 /// Validates and lowercases a DNS label.
 fn parse_dns_label(text: &str) -> Result<String, String> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    if (1..=63).contains(&text.len()) && text.chars().all(plain) {
+    let is_label_char = |c: char| c.is_ascii_alphanumeric() || c == '-';
+    if (1..=63).contains(&text.len()) && text.chars().all(is_label_char) {
         Ok(text.to_ascii_lowercase())
     } else {
         Err("expected a single DNS label: letters, digits and hyphens".into())
@@ -134,7 +134,7 @@ fn parse_dns_label(text: &str) -> Result<String, String> {
 }
 
 /// Runs `synod proxy`.
-pub fn run(args: ProxyArgs) -> Outcome {
+pub fn run(args: ProxyArgs) -> CliResult {
     let (log_level, log_format) = (args.log_level.clone(), args.log_format.clone());
     node::start_logging(&NodeSettings { log_level, log_format, ..NodeSettings::default() })?;
     if args.with_parent {
@@ -160,7 +160,7 @@ fn raise_file_limit() {
     }
 }
 
-fn settings(args: &ProxyArgs) -> Outcome<Settings> {
+fn settings(args: &ProxyArgs) -> CliResult<Settings> {
     let tls_options =
         args.tls_cert.clone().zip(args.tls_key.clone()).map(|(cert, key)| TlsOptions {
             cert,
@@ -189,7 +189,7 @@ fn settings(args: &ProxyArgs) -> Outcome<Settings> {
     })
 }
 
-async fn serve(args: ProxyArgs) -> Outcome {
+async fn serve(args: ProxyArgs) -> CliResult {
     if args.hash_by != HashBy::default() && args.policy != Policy::Hash {
         return Err("--hash-by requires --policy hash".into());
     }
@@ -198,7 +198,7 @@ async fn serve(args: ProxyArgs) -> Outcome {
     let client = synod_supervisor::access::connect(&args.members.endpoints).await?;
     let serves_all = args.service.is_none();
     let catalog = Catalog::new(settings(&args)?);
-    let _names = start_dns(args.dns.as_deref(), &catalog).await?;
+    let _dns_server = start_dns(args.dns.as_deref(), &catalog).await?;
     let opened =
         args.register.map(|dir| ConsulRegistrar::open(&dir, &client, &args.members.endpoints));
     let (registered, agents) = opened.transpose()?.unzip();
@@ -210,7 +210,7 @@ async fn serve(args: ProxyArgs) -> Outcome {
         }
     };
     let registrar = registered.clone().map(|registered| registered as Arc<dyn Registrar>);
-    let _pages = start_admin(args.pages.as_deref(), &catalog, registrar).await?;
+    let _admin_server = start_admin(args.pages.as_deref(), &catalog, registrar).await?;
     let proxy = Proxy::start(&args.listen, catalog.clone()).await.map_err(|e| e.to_string())?;
     let public = start_public(args.public_listen.as_deref(), &catalog).await?;
     let acme =
@@ -233,7 +233,7 @@ async fn serve(args: ProxyArgs) -> Outcome {
         () = proxy_load::report_load(&client, &catalog, &args.listen, exposed) => {}
         () = reporter.report_requests(catalog.clone(), proxy.address()) => {}
         () = sweep => {}
-        () = keep_certificates(acme, &catalog, &client) => {}
+        () = run_acme(acme, &catalog, &client) => {}
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
@@ -248,16 +248,16 @@ async fn serve(args: ProxyArgs) -> Outcome {
     };
     let stop_all = async { tokio::join!(proxy.stop(), stop(public), stop(https)) };
     // A second signal skips the drain.
-    let all_answered = tokio::select! {
+    let drained = tokio::select! {
         answered = stop_all => answered == (true, true, true),
         _ = terminate.recv() => false,
         _ = interrupt.recv() => false,
     };
-    if !all_answered {
+    if !drained {
         tracing::warn!("stopped with requests still in flight");
     }
-    let until = Instant::now() + AGENT_STOP_TIMEOUT;
-    while agents.as_ref().is_some_and(|agents| !agents.is_finished()) && Instant::now() < until {
+    let deadline = Instant::now() + AGENT_STOP_TIMEOUT;
+    while agents.as_ref().is_some_and(|agents| !agents.is_finished()) && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     Ok(())
@@ -268,38 +268,40 @@ fn exposed_address(address: SocketAddr, serves_all: bool) -> Option<SocketAddr> 
     (serves_all && !address.ip().to_canonical().is_loopback()).then_some(address)
 }
 
-async fn start_public(wanted: Option<&str>, catalog: &Arc<Catalog>) -> Outcome<Option<Proxy>> {
-    let Some(address) = wanted else { return Ok(None) };
+async fn start_public(
+    configured: Option<&str>,
+    catalog: &Arc<Catalog>,
+) -> CliResult<Option<Proxy>> {
+    let Some(address) = configured else { return Ok(None) };
     let public = Proxy::start_public(address, catalog.clone()).await.map_err(|e| e.to_string())?;
     tracing::info!(address = %public.address(), "the public listener serves routes");
     Ok(Some(public))
 }
 
-async fn start_https(wanted: Option<&str>, catalog: &Arc<Catalog>) -> Outcome<Option<Proxy>> {
-    let Some(address) = wanted else { return Ok(None) };
+async fn start_https(configured: Option<&str>, catalog: &Arc<Catalog>) -> CliResult<Option<Proxy>> {
+    let Some(address) = configured else { return Ok(None) };
     let https = Proxy::start_https(address, catalog.clone()).await.map_err(|e| e.to_string())?;
     tracing::info!(address = %https.address(), "serving routes by HTTPS");
     Ok(Some(https))
 }
 
-async fn keep_certificates(
-    acme: Option<AcmeSettings>,
-    catalog: &Catalog,
-    client: &synod_client::Client,
-) {
+async fn run_acme(acme: Option<AcmeSettings>, catalog: &Catalog, client: &synod_client::Client) {
     match acme {
         Some(settings) => maintain_certificates(catalog, client, &settings).await,
         None => std::future::pending().await,
     }
 }
 
-async fn start_dns(wanted: Option<&str>, catalog: &Arc<Catalog>) -> Outcome<Option<DnsServer>> {
-    match DnsServer::start(wanted.unwrap_or(DEFAULT_DNS), catalog.clone()).await {
+async fn start_dns(
+    configured: Option<&str>,
+    catalog: &Arc<Catalog>,
+) -> CliResult<Option<DnsServer>> {
+    match DnsServer::start(configured.unwrap_or(DEFAULT_DNS), catalog.clone()).await {
         Ok(names) => {
             tracing::info!(address = %names.address(), "serving DNS");
             Ok(Some(names))
         }
-        Err(e) if wanted.is_some() => Err(e.to_string()),
+        Err(e) if configured.is_some() => Err(e.to_string()),
         // Another proxy on this machine may have the default port.
         Err(e) => {
             tracing::warn!(error = %e, "cannot serve DNS; choose another address with --dns HOST:PORT");
@@ -309,17 +311,19 @@ async fn start_dns(wanted: Option<&str>, catalog: &Arc<Catalog>) -> Outcome<Opti
 }
 
 async fn start_admin(
-    wanted: Option<&str>,
+    configured: Option<&str>,
     catalog: &Arc<Catalog>,
     registrar: Option<Arc<dyn Registrar>>,
-) -> Outcome<Option<AdminServer>> {
+) -> CliResult<Option<AdminServer>> {
     let consul = Some(consul::proxy_handler(catalog, registrar));
-    match AdminServer::start_with(wanted.unwrap_or(DEFAULT_ADMIN), catalog.clone(), consul).await {
+    match AdminServer::start_with(configured.unwrap_or(DEFAULT_ADMIN), catalog.clone(), consul)
+        .await
+    {
         Ok(pages) => {
             tracing::info!(address = %pages.address(), "serving metrics and the status page");
             Ok(Some(pages))
         }
-        Err(e) if wanted.is_some() => Err(e.to_string()),
+        Err(e) if configured.is_some() => Err(e.to_string()),
         // Another proxy on this machine may have the default port.
         Err(e) => {
             tracing::warn!(error = %e, "cannot serve metrics; choose another address with --pages HOST:PORT");
@@ -342,7 +346,7 @@ mod tests {
             ("127.0.0.1:80", true, false),
             ("[::ffff:127.0.0.1]:80", true, false),
         ] {
-            let found = exposed_address(address.parse().expect("an address"), serves_all);
+            let found = exposed_address(address.parse().unwrap(), serves_all);
             assert_eq!(found.is_some(), is_exposed, "{address}");
         }
     }

@@ -15,7 +15,8 @@ const SAMPLES_MAX: usize = 60;
 /// Samples in the latency window, and the minimum number of responses in it.
 const LATENCY_SAMPLES: usize = 30;
 const RESPONSES_MIN: u64 = 20;
-/// Samples between reports if the load changed, and if errors occur during a rollout.
+/// Number of samples between reports: normally (if the load changed), and while requests fail
+/// during a rollout.
 const REPORT_EVERY_SAMPLES: usize = 10;
 const ERROR_REPORT_SAMPLES: usize = 2;
 /// Minimum errors to report an instance as failing. The balancer ejects an instance after this many
@@ -37,13 +38,13 @@ const SERVICES_MAX: usize = 1_000;
 #[derive(Default)]
 struct Samples(VecDeque<(Duration, BTreeMap<String, Traffic>)>);
 
-fn hundredths(number: f64) -> f64 {
+fn round_to_hundredths(number: f64) -> f64 {
     (number * 100.0).round() / 100.0
 }
 
 impl Samples {
-    fn push(&mut self, time: Duration, traffic: BTreeMap<String, Traffic>) {
-        self.0.push_back((time, traffic));
+    fn push(&mut self, duration: Duration, traffic: BTreeMap<String, Traffic>) {
+        self.0.push_back((duration, traffic));
         if self.0.len() > SAMPLES_MAX {
             self.0.pop_front();
         }
@@ -64,7 +65,7 @@ impl Samples {
         sums.sort_by_key(|(_, sum)| std::cmp::Reverse(*sum));
         let mut load = BalancerLoad::default();
         for (service, sum) in sums.into_iter().take(SERVICES_MAX) {
-            let mean = hundredths(sum as f64 / self.0.len() as f64);
+            let mean = round_to_hundredths(sum as f64 / self.0.len() as f64);
             load.in_flight.extend((sum > 0).then(|| (service.clone(), mean)));
             load.latency.extend(self.latency(service).map(|seen| (service.clone(), seen)));
             let failing = self.failing(service);
@@ -94,27 +95,28 @@ impl Samples {
     }
 
     fn latency(&self, service: &str) -> Option<Latency> {
-        let last = || self.0.iter().rev().take(LATENCY_SAMPLES);
-        let samples = last().filter_map(|(_, by_service)| by_service.get(service));
-        let mut took: Vec<(&u64, &u64)> = samples.flat_map(|traffic| &traffic.latencies).collect();
-        took.sort_unstable();
-        let responses: u64 = took.iter().map(|(_, count)| **count).sum();
+        let window = || self.0.iter().rev().take(LATENCY_SAMPLES);
+        let samples = window().filter_map(|(_, by_service)| by_service.get(service));
+        let mut latencies: Vec<(&u64, &u64)> =
+            samples.flat_map(|traffic| &traffic.latencies).collect();
+        latencies.sort_unstable();
+        let responses: u64 = latencies.iter().map(|(_, count)| **count).sum();
         let mut cumulative = 0;
         let (us, _) =
-            took.into_iter().filter(|_| responses >= RESPONSES_MIN).find(|(_, count)| {
+            latencies.into_iter().filter(|_| responses >= RESPONSES_MIN).find(|(_, count)| {
                 cumulative += **count;
                 cumulative * 100 >= responses * 95
             })?;
-        let seconds = last().map(|(time, _)| time.as_secs_f64()).sum::<f64>();
+        let seconds = window().map(|(time, _)| time.as_secs_f64()).sum::<f64>();
         let (p95_ms, per_s) = (*us as f64 / 1e3, responses as f64 / seconds);
-        Some(Latency { p95_ms: hundredths(p95_ms), per_s: hundredths(per_s) })
+        Some(Latency { p95_ms: round_to_hundredths(p95_ms), per_s: round_to_hundredths(per_s) })
     }
 }
 
-fn differs(old: &BalancerLoad, new: &BalancerLoad) -> bool {
-    let moved = |before: f64, now: f64| (now - before).abs() > TOLERANCE * before.max(1.0);
-    let slower = |(before, now): (&Latency, &Latency)| {
-        moved(before.p95_ms, now.p95_ms) || moved(before.per_s, now.per_s)
+fn has_changed(old: &BalancerLoad, new: &BalancerLoad) -> bool {
+    let differs = |before: f64, now: f64| (now - before).abs() > TOLERANCE * before.max(1.0);
+    let latency_differs = |(before, now): (&Latency, &Latency)| {
+        differs(before.p95_ms, now.p95_ms) || differs(before.per_s, now.per_s)
     };
     old.responses != new.responses
         || old.failing != new.failing
@@ -123,9 +125,9 @@ fn differs(old: &BalancerLoad, new: &BalancerLoad) -> bool {
             .in_flight
             .values()
             .zip(new.in_flight.values())
-            .any(|(before, now)| moved(*before, *now))
+            .any(|(before, now)| differs(*before, *now))
         || old.latency.keys().ne(new.latency.keys())
-        || old.latency.values().zip(new.latency.values()).any(slower)
+        || old.latency.values().zip(new.latency.values()).any(latency_differs)
 }
 
 /// Reports load for as long as the future is polled. `name` is the proxy's listen address, and
@@ -182,7 +184,7 @@ async fn report_in_session(
     catalog.traffic();
     let (mut reported, mut counted) = (None, Instant::now());
     loop {
-        let count = async {
+        let collect_samples = async {
             for number in 1..=REPORT_EVERY_SAMPLES {
                 tokio::time::sleep(SAMPLE_INTERVAL).await;
                 let last = std::mem::replace(&mut counted, Instant::now());
@@ -193,11 +195,11 @@ async fn report_in_session(
             }
         };
         tokio::select! {
-            () = count => {}
+            () = collect_samples => {}
             () = session.over() => return Error::SessionOver,
         }
         let load = samples.load();
-        if reported.as_ref().is_some_and(|reported| !differs(reported, &load)) {
+        if reported.as_ref().is_some_and(|reported| !has_changed(reported, &load)) {
             continue;
         }
         // Proxies in different networks may share a listen address.
@@ -225,9 +227,10 @@ mod tests {
         counts(SAMPLES_MAX / 2, &mut all, &open(3));
         let load = all.load();
         assert_eq!(load.in_flight["web"], 6.0);
-        let with = |mean| BalancerLoad { in_flight: [("web".into(), mean)].into(), ..load.clone() };
-        assert!(!differs(&load, &with(6.2)) && differs(&load, &with(7.0)));
-        assert!(differs(&load, &BalancerLoad::default()));
+        let with_mean =
+            |mean| BalancerLoad { in_flight: [("web".into(), mean)].into(), ..load.clone() };
+        assert!(!has_changed(&load, &with_mean(6.2)) && has_changed(&load, &with_mean(7.0)));
+        assert!(has_changed(&load, &BalancerLoad::default()));
         (0..SAMPLES_MAX).for_each(|_| all.push(SAMPLE_INTERVAL, BTreeMap::new()));
         assert_eq!(all.load(), BalancerLoad::default());
     }
@@ -238,13 +241,13 @@ mod tests {
             latencies: [(1_000, 19), (80_000, slow)].into(),
             ..Traffic::default()
         };
-        let mut all = Samples::default();
-        counts(1, &mut all, &took(0));
-        assert_eq!(all.latency("web"), None, "too few answers");
-        counts(SAMPLES_MAX, &mut all, &took(1));
-        assert_eq!(all.load().latency["web"], Latency { p95_ms: 1.0, per_s: 40.0 });
-        counts(1, &mut all, &took(2));
-        assert_eq!(all.load().latency["web"].p95_ms, 80.0);
+        let mut samples = Samples::default();
+        counts(1, &mut samples, &took(0));
+        assert_eq!(samples.latency("web"), None, "too few answers");
+        counts(SAMPLES_MAX, &mut samples, &took(1));
+        assert_eq!(samples.load().latency["web"], Latency { p95_ms: 1.0, per_s: 40.0 });
+        counts(1, &mut samples, &took(2));
+        assert_eq!(samples.load().latency["web"].p95_ms, 80.0);
     }
 
     #[test]
@@ -255,23 +258,23 @@ mod tests {
         counts(2, &mut all, &traffic);
         assert_eq!(all.load().failing, [].into());
         counts(8, &mut all, &traffic);
-        let most = RequestCounts { requests: 20, failed: 20 };
-        assert_eq!(all.load().failing["web"], [("most".into(), most)].into());
+        let most_counts = RequestCounts { requests: 20, failed: 20 };
+        assert_eq!(all.load().failing["web"], [("most".into(), most_counts)].into());
     }
 
     #[test]
     fn responses_are_summed_by_version() {
-        let of = |failed| Traffic {
+        let make_traffic = |failed| Traffic {
             versions: [(1, (6, 0)), (2, (2, failed))].into(),
             ..Traffic::default()
         };
-        let mut all = Samples::default();
-        counts(3, &mut all, &of(1));
-        counts(2, &mut all, &of(0));
-        assert!(all.has_errors(3) && !all.has_errors(2));
+        let mut samples = Samples::default();
+        counts(3, &mut samples, &make_traffic(1));
+        counts(2, &mut samples, &make_traffic(0));
+        assert!(samples.has_errors(3) && !samples.has_errors(2));
         let responses = |requests, failed| RequestCounts { requests, failed };
         assert_eq!(
-            all.load().responses["web"],
+            samples.load().responses["web"],
             [(1, responses(30, 0)), (2, responses(10, 3))].into()
         );
     }

@@ -20,22 +20,27 @@ pub(crate) fn watch(
 ) -> Arc<dyn Fn() -> Option<SeriesUsage> + Send + Sync> {
     let Some(monitor) = monitor else { return Arc::new(|| None) };
     let latest = Arc::<Mutex<Option<SeriesUsage>>>::default();
-    let watched = Arc::downgrade(&latest);
+    let weak_latest = Arc::downgrade(&latest);
     tokio::spawn(async move {
         let mut refused_before = 0;
-        while let Some(latest) = watched.upgrade() {
+        while let Some(latest) = weak_latest.upgrade() {
             let (count, limit, refused) = monitor.series_usage();
-            let refuses = std::mem::replace(&mut refused_before, refused) < refused;
-            let threshold = if refuses { REJECTING_THRESHOLD } else { THRESHOLD };
-            let mut found = None;
+            let is_rejecting = std::mem::replace(&mut refused_before, refused) < refused;
+            let threshold = if is_rejecting { REJECTING_THRESHOLD } else { THRESHOLD };
+            let mut usage = None;
             if limit > 0 && count as f64 >= limit as f64 * threshold {
                 let monitor = monitor.clone();
-                let widest = tokio::task::spawn_blocking(move || monitor.top_cardinality()).await;
-                found =
-                    widest.ok().map(|[metric, label]| SeriesUsage { count, limit, metric, label });
+                let top_cardinality =
+                    tokio::task::spawn_blocking(move || monitor.top_cardinality()).await;
+                usage = top_cardinality.ok().map(|[metric, label]| SeriesUsage {
+                    count,
+                    limit,
+                    metric,
+                    label,
+                });
             }
-            let delay = if found.is_some() { SCAN_INTERVAL } else { POLL_INTERVAL };
-            *latest.lock().unwrap_or_else(PoisonError::into_inner) = found;
+            let delay = if usage.is_some() { SCAN_INTERVAL } else { POLL_INTERVAL };
+            *latest.lock().unwrap_or_else(PoisonError::into_inner) = usage;
             drop(latest);
             tokio::time::sleep(delay).await;
         }

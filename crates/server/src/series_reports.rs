@@ -29,10 +29,10 @@ const DENIED_PAUSE: Duration = Duration::from_secs(60);
 const FAILURES_BEFORE_WARNING: u64 = 3;
 /// Maximum characters logged of a node's response.
 const REASON_MAX: usize = 200;
-/// Timeout for one node to store a log segment, and the pause after none has.
+/// Timeout for one node to store a log segment, and the retry delay after all nodes have failed.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
 const ARCHIVE_PAUSE: Duration = Duration::from_secs(20);
-/// Maximum pairs of a container and a called instance in a node's report.
+/// Maximum number of (calling container, called instance) pairs in a node's report.
 const CALL_ROWS_MAX: usize = 1_000;
 
 const EXIT_CODE: &str = "synod_task_last_exit_code";
@@ -46,14 +46,21 @@ const MACHINE_METRICS: &[Family] = &[
     gauge("synod_worker_load1", "The load average of a worker's machine over one minute."),
     gauge("synod_worker_memory_bytes", "Memory of a worker's machine."),
     gauge("synod_worker_memory_available_bytes", "Available memory of a worker's machine."),
-    gauge("synod_worker_disk_bytes", "Size of the file system with a worker's data."),
-    gauge("synod_worker_disk_free_bytes", "Free space in that file system."),
+    gauge("synod_worker_disk_bytes", "Size of the file system that holds a worker's data."),
+    gauge(
+        "synod_worker_disk_free_bytes",
+        "Free space in the file system that holds a worker's data.",
+    ),
 ];
 const RESTARTS: &str = "synod_task_restarts_total";
-/// The families of [`resource_values`] in the same order, and then those about exits.
+/// The families of [`resource_values`] in the same order, followed by the restart and exit code
+/// families.
 const TASK_METRICS: &[Family] = &[
     counter("synod_task_cpu_seconds_total", "CPU time of a task's current run."),
-    counter("synod_task_cpu_waiting_seconds_total", "Time that the run has waited for a CPU."),
+    counter(
+        "synod_task_cpu_waiting_seconds_total",
+        "Time that a task's current run has waited for a CPU.",
+    ),
     gauge("synod_task_memory_bytes", "Memory that a task uses."),
     gauge("synod_task_memory_limit_bytes", "Memory that a task may use."),
     gauge("synod_task_threads", "Threads of a task's processes."),
@@ -82,7 +89,8 @@ fn machine_values(dir: &Path) -> [Option<f64>; 7] {
     [Some(machine.cores as f64), busy, machine.load, memory, available, disk, free]
 }
 
-/// Adds up the user, nice, system, IRQ and soft IRQ times of `/proc/stat`, in hundredths of a second.
+/// Returns the sum of the user, nice, system, IRQ and soft IRQ times in seconds. `/proc/stat`
+/// counts in hundredths of a second.
 fn busy_seconds(stat: &str) -> Option<f64> {
     let times: Vec<&str> = stat.lines().next()?.split_whitespace().collect();
     let ticks = [1, 2, 3, 6, 7].into_iter().map(|i: usize| times.get(i)?.parse::<f64>().ok());
@@ -105,7 +113,7 @@ pub(crate) fn route(router: &mut Router, monitor: &Monitor) {
                 let worker =
                     caller.identity.user().and_then(|user| user.strip_prefix(&worker_user("")));
                 if worker.is_some_and(|worker| worker != query_param(&request, "sender")) {
-                    let reason = "a worker reports only under its own name\n";
+                    let reason = "a worker can report only under its own name\n";
                     return synod_http::respond(StatusCode::FORBIDDEN, "text/plain", reason);
                 }
                 let (head, body) = request.into_parts();
@@ -215,7 +223,8 @@ impl Reporter {
         loop {
             ticker.tick().await;
             let Ok(page) = tokio::task::spawn_blocking(render.clone()).await else { continue };
-            // One empty report ends the series of the previous one.
+            // Send only the first of consecutive empty reports; it ends the previous report's
+            // series.
             if std::mem::replace(&mut was_empty, page.is_empty()) && page.is_empty() {
                 continue;
             }

@@ -40,12 +40,12 @@ type Calls = Vec<(String, String)>;
 pub(crate) fn watch(monitor: Option<Monitor>, handle: MemberHandle) -> FindingsFn {
     let Some(monitor) = monitor else { return Arc::new(MonitorFindings::default) };
     let latest = Arc::<Mutex<MonitorFindings>>::default();
-    let watched = Arc::downgrade(&latest);
+    let weak_latest = Arc::downgrade(&latest);
     tokio::spawn(async move {
         let mut state: Option<(Tracker, IncidentMemory)> = None;
         loop {
             tokio::time::sleep(Duration::from_millis(ROUND_MS)).await;
-            let Some(latest) = watched.upgrade() else { return };
+            let Some(latest) = weak_latest.upgrade() else { return };
             if !monitor.is_ready() {
                 continue;
             }
@@ -114,7 +114,8 @@ fn declared_calls(handle: &MemberHandle) -> Calls {
     calls.into_iter().collect()
 }
 
-/// Returns a tracker that has seen the stored series, so that a restart does not lose their past.
+/// Returns a tracker warmed up with the stored series, so that a restart does not lose their
+/// history.
 fn replay(source: &dyn SeriesSource, now_ms: u64) -> Tracker {
     let mut tracker = Tracker::new(service_signals::all());
     if !Reader::new(source, now_ms).values(&tracker).is_empty() {
@@ -181,16 +182,16 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Runs the round at `at_ms`. `declared` is called only if any service has signals.
+/// Runs the round at `at_ms`. `declared_calls` is called only if any service has signals.
 fn run_round(
     tracker: &mut Tracker,
     source: &dyn SeriesSource,
     at_ms: u64,
-    declared: impl FnOnce() -> Calls,
+    declared_calls: impl FnOnce() -> Calls,
 ) -> MonitorFindings {
     let mut reader = Reader::new(source, at_ms);
     let values = reader.values(tracker);
-    let mut calls = if values.is_empty() { Vec::new() } else { declared() };
+    let mut calls = if values.is_empty() { Vec::new() } else { declared_calls() };
     for (labels, _) in reader.query(CALLS) {
         calls.push((labels.get(CALLER).to_owned(), labels.get(SERVICE).to_owned()));
     }
@@ -210,7 +211,7 @@ fn run_round(
     }
     MonitorFindings {
         verdicts,
-        unusual: report.unusual,
+        anomalies: report.anomalies,
         calls: report.calls,
         alerts: alerts.into_iter().collect(),
         problem: reader.problem.or(over_limit),
@@ -221,10 +222,10 @@ fn to_record(verdict: Verdict) -> ServiceVerdict {
     ServiceVerdict {
         origin: verdict.origin,
         is_probable: verdict.is_probable,
-        suffering: verdict.suffering,
+        affected: verdict.affected,
         since_ms: verdict.since_ms,
         summary: verdict.summary,
-        harm: verdict.harm,
+        impact: verdict.impact,
         evidence: verdict.evidence,
         runners_up: verdict.runners_up,
         blind_spots: verdict.blind_spots,
@@ -246,8 +247,9 @@ mod tests {
     impl SeriesSource for Counters {
         fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
             let series = |(labels, rate): &(Labels, f64)| {
-                let times = (0..=to).step_by(5_000).filter(|at| *at >= from);
-                let samples = times.map(|at| Sample { at, value: rate * at as f64 / 1e3 });
+                let times = (0..=to).step_by(5_000).filter(|time| *time >= from);
+                let samples = times
+                    .map(|time| Sample { timestamp_ms: time, value: rate * time as f64 / 1e3 });
                 Series::new(labels.clone(), samples.collect())
             };
             Ok(self.0.iter().filter(|one| all_match(matchers, &one.0)).map(series).collect())
@@ -281,8 +283,8 @@ mod tests {
             requests("web", "db", "5xx", 2.0),
         ]);
         let [verdict] = &found.verdicts[..] else { panic!("{found:?}") };
-        assert_eq!(verdict.summary, "Requests to web fail. It probably begins at db");
-        assert!(verdict.harm.starts_with("the 5xx share of web is 25 %"), "{verdict:?}");
+        assert_eq!(verdict.summary, "Requests to web fail. The problem probably begins at db");
+        assert!(verdict.impact.starts_with("the 5xx share of web is 25 %"), "{verdict:?}");
     }
 
     #[test]

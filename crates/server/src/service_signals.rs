@@ -1,4 +1,4 @@
-//! The signals that the ranker judges. A new signal needs only an entry here.
+//! The signals that the ranker evaluates. A new signal needs only an entry here.
 
 use crate::program_signals::Derived;
 use synod_diagnose_ranker::{Kind, Signal, Thresholds, Unit};
@@ -14,36 +14,40 @@ pub(crate) const CALLS: &str =
 const TASK: &str = "task";
 const REQUESTS: &str = "synod_service_requests_total";
 const RESOURCE_REQUESTS: &str = "synod_resource_requests_total";
-/// The window of rates, and the one used while a service has too few requests for the first.
+/// The rate window, and a longer fallback for services with too few requests in the first.
 const WINDOWS: [&str; 2] = ["20s", "2m"];
 /// Minimum counts in a window, so that a few requests do not make an incident.
 const FAILURES_MIN: u32 = 3;
 const SHARE_REQUESTS_MIN: u32 = 5;
 const LATENCY_REQUESTS_MIN: u32 = 20;
 
-const SERVER_ERRORS: Thresholds = Thresholds { harm: 0.01, ceiling: 0.05, ..Thresholds::NONE };
+const SERVER_ERRORS: Thresholds =
+    Thresholds { impact_threshold: 0.01, ceiling: 0.05, ..Thresholds::NONE };
 /// Clients cause some 4xx responses themselves, so only a large shift counts.
-const CLIENT_ERRORS: Thresholds = Thresholds { harm: 0.2, resolution: 0.05, ..Thresholds::NONE };
-const LATENCY: Thresholds = Thresholds { harm: 0.05, ..Thresholds::NONE };
+const CLIENT_ERRORS: Thresholds =
+    Thresholds { impact_threshold: 0.2, resolution: 0.05, ..Thresholds::NONE };
+const LATENCY: Thresholds = Thresholds { impact_threshold: 0.05, ..Thresholds::NONE };
 
 /// Returns a query for a counter's increase, by service or by instance.
 fn increase(metric: &str, matchers: &str, instance: Option<&str>, window: &str) -> String {
     // Requests that reached no instance count only for the service.
-    let (by, known) = match instance {
+    let (group_by, known) = match instance {
         Some(label) => (format!("{SERVICE}, {label}"), label),
         None => (SERVICE.to_owned(), SERVICE),
     };
-    format!(r#"sum by ({by}) (increase({metric}{{{known}!=""{matchers}}}[{window}]))"#)
+    format!(r#"sum by ({group_by}) (increase({metric}{{{known}!=""{matchers}}}[{window}]))"#)
 }
 
 /// Returns the signals about requests, either of whole services or of their instances.
 fn request_signals(instance: Option<&'static str>) -> [Signal; 3] {
     let share = |class: &str| {
         WINDOWS.map(|window| {
-            let all = increase(REQUESTS, "", instance, window);
+            let total = increase(REQUESTS, "", instance, window);
             let of_class =
                 increase(REQUESTS, &format!(r#", code_class="{class}""#), instance, window);
-            format!("({of_class} >= {FAILURES_MIN} or 0 * {all}) / ({all} >= {SHARE_REQUESTS_MIN})")
+            format!(
+                "({of_class} >= {FAILURES_MIN} or 0 * {total}) / ({total} >= {SHARE_REQUESTS_MIN})"
+            )
         })
     };
     let latency = WINDOWS.map(|window| {
@@ -79,12 +83,12 @@ fn task_signals() -> [Signal; 7] {
         thresholds: Thresholds { resolution, ..Thresholds::NONE },
     };
     let (cores, count) = (Unit::Number(" cores"), Unit::Number(""));
-    let of_limit = "synod_task_memory_bytes / (synod_task_memory_limit_bytes > 0)";
+    let memory_limit_share = "synod_task_memory_bytes / (synod_task_memory_limit_bytes > 0)";
     [
         signal("the CPU use", "rate(synod_task_cpu_seconds_total[20s])", cores, 0.05),
         signal("the CPU wait", "rate(synod_task_cpu_waiting_seconds_total[20s])", cores, 0.1),
         signal("the memory use", "synod_task_memory_bytes", Unit::Bytes, 16e6),
-        signal("the used share of the memory limit", of_limit, Unit::Share, 0.5),
+        signal("the used share of the memory limit", memory_limit_share, Unit::Share, 0.5),
         signal("the thread count", "synod_task_threads", count, 10.0),
         signal("the open file count", "synod_task_open_files", count, 20.0),
         signal("the restart count", "round(increase(synod_task_restarts_total[2m]))", count, 0.2),
@@ -116,7 +120,7 @@ pub(crate) fn used_resources(service: &str) -> String {
 }
 
 /// Returns a signal whose series are named by the label `thing`.
-fn detail(name: &'static str, query: String, unit: Unit, resolution: f64) -> Signal {
+fn detail_signal(name: &'static str, query: String, unit: Unit, resolution: f64) -> Signal {
     Signal {
         name,
         query,
@@ -128,7 +132,7 @@ fn detail(name: &'static str, query: String, unit: Unit, resolution: f64) -> Sig
     }
 }
 
-/// Returns the signals about what a service asks of other services and of Synod.
+/// Returns the signals about a service's requests to other services and to Synod.
 fn demand_signals() -> [Signal; 3] {
     let served = format!("sum by ({SERVICE}) (rate({REQUESTS}[20s])) >= 1");
     let calls = format!(
@@ -138,9 +142,9 @@ fn demand_signals() -> [Signal; 3] {
     let calls = format!(r#"label_join({calls}, "{SERVICE}", "", "{CALLER}")"#);
     let by_resource = |metric: &str| {
         let rates = format!(r#"rate({metric}{{{SERVICE}!=""}}[30s])"#);
-        let named =
+        let labeled =
             format!(r#"label_join({rates}, "thing", " ", "operation", "resource", "name")"#);
-        format!("sum by ({SERVICE}, thing) ({named})")
+        format!("sum by ({SERVICE}, thing) ({labeled})")
     };
     let (requests, seconds) =
         (by_resource(RESOURCE_REQUESTS), by_resource("synod_resource_request_seconds_total"));
@@ -148,10 +152,15 @@ fn demand_signals() -> [Signal; 3] {
     [
         Signal {
             kind: Kind::Demand,
-            ..detail("the number of calls per request to", per_request, Unit::Number(""), 0.2)
+            ..detail_signal(
+                "the number of calls per request to",
+                per_request,
+                Unit::Number(""),
+                0.2,
+            )
         },
-        detail("the rate of requests to", requests.clone(), Unit::Number("/s"), 1.0),
-        detail("the time to", format!("{seconds} / ({requests} > 0)"), Unit::Seconds, 0.05),
+        detail_signal("the rate of requests to", requests.clone(), Unit::Number("/s"), 1.0),
+        detail_signal("the time to", format!("{seconds} / ({requests} > 0)"), Unit::Seconds, 0.05),
     ]
 }
 
@@ -167,7 +176,7 @@ fn program_signals() -> [Signal; 5] {
                 Derived::Count => ("the gauge", number, 1.0),
                 Derived::Level => ("the level", number, 0.05),
             };
-            detail(name, String::new(), unit, resolution)
+            detail_signal(name, String::new(), unit, resolution)
         },
     )
 }

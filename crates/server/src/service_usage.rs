@@ -76,13 +76,15 @@ pub struct CallUsage {
     pub error_share: f64,
 }
 
-/// Stores a query's value in an instance's row.
+/// Stores a query result in an instance's row.
 type Setter = fn(&mut InstanceUsage, f64);
 
-/// Returns the query for each field. They add up the balancers.
+/// Returns the query for each field. Request metrics are summed over all balancers.
 fn queries(service: &str) -> [(Setter, String); 7] {
-    let rate = |name: &str, extra_matchers: &str, by: &str| {
-        format!("sum by ({by}) (rate({name}{{service={service}{extra_matchers}}}[{WINDOW_SECS}s]))")
+    let rate = |name: &str, extra_matchers: &str, group_by: &str| {
+        format!(
+            "sum by ({group_by}) (rate({name}{{service={service}{extra_matchers}}}[{WINDOW_SECS}s]))"
+        )
     };
     let requests =
         |extra_matchers: &str| rate("synod_service_requests_total", extra_matchers, "task");
@@ -112,11 +114,13 @@ fn mark_slow(rows: &mut [InstanceUsage]) {
     };
     let mut medians: Vec<f64> = rows.iter().filter_map(comparable).collect();
     medians.sort_by(f64::total_cmp);
-    // The siblings' median: removing a slow instance does not shift the faster ones.
+    // Compute the median as if one slow instance were removed, which leaves the indexes of the
+    // faster ones unchanged.
     let Some(usual) = medians.len().checked_sub(2).map(|last| medians[last / 2]) else { return };
     for row in rows {
-        let is_slow = |own: &f64| *own >= SLOW_FACTOR * usual && own - usual >= SLOW_MARGIN_SECS;
-        row.times_slower = comparable(row).filter(is_slow).map(|own| own / usual);
+        let is_slow =
+            |latency: &f64| *latency >= SLOW_FACTOR * usual && latency - usual >= SLOW_MARGIN_SECS;
+        row.times_slower = comparable(row).filter(is_slow).map(|latency| latency / usual);
     }
 }
 
@@ -154,19 +158,22 @@ fn report(source: &dyn SeriesSource, service: String, at_ms: u64) -> ServiceUsag
         }
     }
     rows.retain(|name, row| !name.is_empty() || row.requests_per_second > Some(0.0));
-    let named = rows.into_iter().map(|(instance, row)| InstanceUsage { instance, ..row });
-    let mut instances: Vec<InstanceUsage> = named.collect();
+    let usages = rows.into_iter().map(|(instance, row)| InstanceUsage { instance, ..row });
+    let mut instances: Vec<InstanceUsage> = usages.collect();
     mark_slow(&mut instances);
     let calls = calls(&mut reader, &quoted);
     let warnings = reader.problem.into_iter().collect();
     ServiceUsage { service, window_seconds: WINDOW_SECS, instances, calls, warnings }
 }
 
-async fn answer(monitor: Monitor, request: Request) -> Result<ServiceUsage, (StatusCode, String)> {
+async fn handle_request(
+    monitor: Monitor,
+    request: Request,
+) -> Result<ServiceUsage, (StatusCode, String)> {
     let invalid = |reason: &str| (StatusCode::BAD_REQUEST, reason.to_owned());
     let service = query_param(&request, "service");
     let service = service.ok_or_else(|| invalid("the query parameter `service` is missing"))?;
-    let at_ms = match query_param(&request, "at").map(|at| at.parse::<u64>()) {
+    let at_ms = match query_param(&request, "at").map(|text| text.parse::<u64>()) {
         None => synod_jobs::now_ms(),
         Some(Ok(at_ms)) if at_ms < 1 << 53 => at_ms,
         Some(_) => return Err(invalid("`at` is not a Unix time in milliseconds")),
@@ -178,13 +185,13 @@ async fn answer(monitor: Monitor, request: Request) -> Result<ServiceUsage, (Sta
     found.map_err(|e| (StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
 }
 
-/// Registers the report, which has the envelope of Prometheus's API.
+/// Registers the report's route. Responses use the JSON envelope of the Prometheus API.
 pub(crate) fn route(router: &mut Router, monitor: &Monitor) {
     let monitor = monitor.clone();
     let handler = move |request: Request, _: Caller| {
         let monitor = monitor.clone();
         async move {
-            let (status, body) = match answer(monitor, request).await {
+            let (status, body) = match handle_request(monitor, request).await {
                 Ok(usage) => (StatusCode::OK, json!({"status": "success", "data": usage})),
                 Err((status, reason)) => (status, json!({"status": "error", "error": reason})),
             };
@@ -199,13 +206,13 @@ mod tests {
     use super::*;
 
     /// Returns which instances are slow, given each one's request rate and median.
-    fn slow(all: &[(f64, f64)]) -> Vec<bool> {
+    fn slow(stats: &[(f64, f64)]) -> Vec<bool> {
         let row = |&(requests, p50): &(f64, f64)| InstanceUsage {
             requests_per_second: Some(requests),
             p50_seconds: Some(p50),
             ..InstanceUsage::default()
         };
-        let mut rows: Vec<InstanceUsage> = all.iter().map(row).collect();
+        let mut rows: Vec<InstanceUsage> = stats.iter().map(row).collect();
         mark_slow(&mut rows);
         rows.iter().map(|row| row.times_slower.is_some()).collect()
     }

@@ -1,7 +1,7 @@
 //! Types for the settings that are choices or lists. They are parsed when a flag, variable or file
 //! is read, so a mistake is reported before the node starts.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::config::url_lists::split_list;
 use crate::etcd_command::parse_duration_ms;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -17,7 +17,7 @@ const JWT_TTL_MS: u64 = 300_000;
 /// A type that a setting's text can be parsed into.
 pub trait SettingValue: Sized {
     /// Parses the text, or returns a message for the user.
-    fn parse(text: &str) -> Outcome<Self>;
+    fn parse(text: &str) -> CliResult<Self>;
 }
 
 /// A setting's value together with its original text. It is serialized as that text, because
@@ -50,7 +50,7 @@ impl<T> Parsed<T> {
 impl<T: SettingValue> FromStr for Parsed<T> {
     type Err = String;
 
-    fn from_str(text: &str) -> Outcome<Parsed<T>> {
+    fn from_str(text: &str) -> CliResult<Parsed<T>> {
         Ok(Parsed::new(text, T::parse(text)?))
     }
 }
@@ -69,7 +69,7 @@ impl<'de, T: SettingValue> Deserialize<'de> for Parsed<T> {
 
 /// An empty text leaves the setting unset.
 impl<T: SettingValue> SettingValue for Option<T> {
-    fn parse(text: &str) -> Outcome<Option<T>> {
+    fn parse(text: &str) -> CliResult<Option<T>> {
         if text.is_empty() { Ok(None) } else { T::parse(text).map(Some) }
     }
 }
@@ -78,7 +78,7 @@ impl<T: SettingValue> SettingValue for Option<T> {
 pub type List = Parsed<Vec<String>>;
 
 impl SettingValue for Vec<String> {
-    fn parse(text: &str) -> Outcome<Vec<String>> {
+    fn parse(text: &str) -> CliResult<Vec<String>> {
         Ok(split_list(text))
     }
 }
@@ -90,31 +90,31 @@ impl From<&str> for List {
 }
 
 impl SettingValue for Redundancy {
-    fn parse(text: &str) -> Outcome<Redundancy> {
+    fn parse(text: &str) -> CliResult<Redundancy> {
         text.parse::<Redundancy>().map_err(|e| format!("s3-parts: {e}"))
     }
 }
 
 impl SettingValue for synod_jobs::Schedule {
-    fn parse(text: &str) -> Outcome<synod_jobs::Schedule> {
+    fn parse(text: &str) -> CliResult<synod_jobs::Schedule> {
         synod_jobs::Schedule::new(text).with_zone_rules()
     }
 }
 
 impl SettingValue for synod_backup::Retention {
-    fn parse(text: &str) -> Outcome<synod_backup::Retention> {
+    fn parse(text: &str) -> CliResult<synod_backup::Retention> {
         text.parse()
     }
 }
 
 impl SettingValue for Protocol {
-    fn parse(text: &str) -> Outcome<Protocol> {
+    fn parse(text: &str) -> CliResult<Protocol> {
         text.parse()
     }
 }
 
 impl SettingValue for ClusterState {
-    fn parse(text: &str) -> Outcome<ClusterState> {
+    fn parse(text: &str) -> CliResult<ClusterState> {
         match text {
             "new" => Ok(ClusterState::New),
             "existing" => Ok(ClusterState::Existing),
@@ -135,7 +135,7 @@ pub enum LogFormat {
 }
 
 impl SettingValue for LogFormat {
-    fn parse(text: &str) -> Outcome<LogFormat> {
+    fn parse(text: &str) -> CliResult<LogFormat> {
         match text {
             "text" => Ok(LogFormat::Text),
             "json" => Ok(LogFormat::Json),
@@ -164,7 +164,7 @@ pub enum AuthToken {
 }
 
 impl SettingValue for AuthToken {
-    fn parse(text: &str) -> Outcome<AuthToken> {
+    fn parse(text: &str) -> CliResult<AuthToken> {
         let Some(options) = text.strip_prefix("jwt") else {
             return match text {
                 "simple" => Ok(AuthToken::Simple),
@@ -196,8 +196,8 @@ mod tests {
     use crate::config::toml_file;
     use crate::settings::{PartialSettings, Settings};
 
-    fn read(text: &str) -> Outcome<Settings> {
-        Ok(toml_file::parse::<PartialSettings>(text)?.over(PartialSettings::default()))
+    fn read(text: &str) -> CliResult<Settings> {
+        Ok(toml_file::parse::<PartialSettings>(text)?.merge_over(PartialSettings::default()))
     }
 
     #[test]
@@ -221,14 +221,14 @@ mod tests {
         assert_eq!(*settings.s3_parts.value(), Some(Redundancy { data: 4, parity: 2 }));
         assert_eq!(*settings.cors.value(), ["a", "b"]);
         assert_eq!(*settings.protocol.value(), None);
-        let printed = toml::to_string(&settings).expect("TOML");
+        let printed = toml::to_string(&settings).unwrap();
         assert!(text.lines().all(|line| printed.contains(line)), "{printed}");
     }
 
     #[test]
     fn defaults_agree_with_their_text() {
         let defaults = Settings::default();
-        let parsed = read(&toml::to_string(&defaults).expect("TOML")).expect("valid settings");
+        let parsed = read(&toml::to_string(&defaults).unwrap()).expect("valid settings");
         assert_eq!(parsed.initial_cluster_state.value(), defaults.initial_cluster_state.value());
         assert_eq!(parsed.log_format.value(), defaults.log_format.value());
         assert_eq!(parsed.auth_token.value(), defaults.auth_token.value());

@@ -5,7 +5,7 @@
 use crate::config::url_lists::{any_unspecified, reaches_listener, without_loopback};
 pub use crate::config::url_lists::{parse_initial_cluster, resolve_urls, split_list};
 pub use crate::setting_value::{AuthToken, List, LogFormat, Parsed, SettingValue};
-use crate::{Outcome, config::toml_file, security::certificates};
+use crate::{CliResult, config::toml_file, security::certificates};
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use serde::{Deserialize, Serialize};
@@ -74,7 +74,7 @@ macro_rules! settings {
             pub(crate) const VARIABLES: &'static [&'static str] = &[$($env),*];
 
             /// Resolves each setting from `self`, then `below`, then its default.
-            pub fn over(self, below: PartialSettings) -> Settings {
+            pub fn merge_over(self, below: PartialSettings) -> Settings {
                 let default = Settings::default();
                 Settings { $($name: self.$name.or(below.$name).unwrap_or(default.$name),)* }
             }
@@ -309,8 +309,8 @@ impl fmt::Debug for Settings {
 /// Lets a boolean flag omit its value: `--rebuild` means `--rebuild true`. Also accepts `TRUE`,
 /// `yes`, `on` and `1`, and their opposites.
 pub fn allow_bare_bool(arg: clap::Arg) -> clap::Arg {
-    let switch = arg.get_value_names().is_some_and(|names| names[0] == "BOOL");
-    if !switch {
+    let is_bool_flag = arg.get_value_names().is_some_and(|names| names[0] == "BOOL");
+    if !is_bool_flag {
         return arg;
     }
     arg.num_args(0..=1).default_missing_value("true").value_parser(BoolishValueParser::new())
@@ -318,14 +318,14 @@ pub fn allow_bare_bool(arg: clap::Arg) -> clap::Arg {
 
 impl ServerArgs {
     /// Merges and validates the settings from all sources.
-    pub fn resolve(&self) -> Outcome<Settings> {
+    pub fn resolve(&self) -> CliResult<Settings> {
         let file = match &self.config {
             Some(path) => toml_file::read(path)?,
             None => PartialSettings::default(),
         };
         let is_explicit =
             self.settings.listen_http_urls.is_some() || file.listen_http_urls.is_some();
-        let mut settings = self.settings.clone().over(file);
+        let mut settings = self.settings.clone().merge_over(file);
         // The default HTTP address must not bypass the client certificates.
         let is_secure = |url: &String| url.starts_with("https://");
         if !is_explicit && split_list(&settings.listen_client_urls).iter().all(is_secure) {
@@ -383,7 +383,7 @@ impl Settings {
                 peers.into_iter().filter(|(name, _)| *name == self.name).map(|(_, url)| url);
             let listed_urls: Vec<String> = listed_urls.collect();
             let listening = resolve_urls("", &self.listen_peer_urls).unwrap_or_default();
-            // If they do not lead here, `listen-peer-urls` was probably forgotten.
+            // If they do not reach this node's listener, `listen-peer-urls` was probably forgotten.
             if listed_urls.iter().all(|url| reaches_listener(url, &listening)) {
                 self.initial_advertise_peer_urls = listed_urls.join(",");
             }
@@ -399,7 +399,7 @@ impl Settings {
     }
 
     /// Rejects inconsistent settings.
-    pub fn validate(&self) -> Outcome {
+    pub fn validate(&self) -> CliResult {
         if !self.advertise_s3_url.is_empty()
             && !["http://", "https://"].iter().any(|s| self.advertise_s3_url.starts_with(s))
         {
@@ -422,7 +422,7 @@ impl Settings {
         }
         if self.monitor && (self.monitor_scrape_ms < 100 || self.monitor_retention_s == 0) {
             return Err(
-                "monitor-scrape-ms must be at least 100, monitor-retention-s at least 1".into()
+                "monitor-scrape-ms must be at least 100, and monitor-retention-s must be at least 1".into()
             );
         }
         if self.monitor && self.monitor_block_s == 0 {
@@ -442,11 +442,9 @@ impl Settings {
             return Err("self-signed-cert-validity must be at least 1".into());
         }
         if self.peer_auto_tls && !self.peer_trusted_ca_file.as_os_str().is_empty() {
-            return Err(
-                "peer-auto-tls creates self-signed certificates: remove peer-trusted-ca-file, or \
-                 set peer-cert-file and peer-key-file"
-                    .into(),
-            );
+            return Err("peer-auto-tls cannot be used with peer-trusted-ca-file: remove \
+                 peer-trusted-ca-file, or set peer-cert-file and peer-key-file"
+                .into());
         }
         if !(4..=31).contains(&self.bcrypt_cost) {
             return Err("bcrypt-cost must be from 4 to 31".into());
@@ -454,19 +452,20 @@ impl Settings {
         if !self.peer_cert_allowed_cn.text().is_empty()
             && !self.peer_cert_allowed_hostname.text().is_empty()
         {
-            return Err("give peer-cert-allowed-cn or peer-cert-allowed-hostname, not both".into());
+            return Err("set peer-cert-allowed-cn or peer-cert-allowed-hostname, not both".into());
         }
         Ok(())
     }
 
-    /// Returns the host configuration.
-    pub fn host_config(&self) -> Outcome<MemberConfig> {
+    /// Returns the member configuration. On a first start, also rejects settings that must be a
+    /// mistake.
+    pub fn checked_member_config(&self) -> CliResult<MemberConfig> {
         crate::config::bootstrap::check(self)?;
         self.member_config()
     }
 
-    /// Like [`Settings::host_config`], without a look at the data directory.
-    pub(crate) fn member_config(&self) -> Outcome<MemberConfig> {
+    /// Like [`Settings::checked_member_config`], but does not inspect the data directory.
+    pub(crate) fn member_config(&self) -> CliResult<MemberConfig> {
         let consensus = Limits {
             heartbeat_ms: self.heartbeat_ms,
             election_ms: self.election_ms,
@@ -498,7 +497,7 @@ impl Settings {
     }
 
     /// Returns the token signer if user tokens are JSON Web Tokens.
-    fn jwt(&self) -> Outcome<Option<Arc<Jwt>>> {
+    fn jwt(&self) -> CliResult<Option<Arc<Jwt>>> {
         let AuthToken::Jwt { method, public, private, ttl_ms } = self.auth_token.value() else {
             return Ok(None);
         };
@@ -508,7 +507,7 @@ impl Settings {
     }
 
     /// Returns the etcd API configuration.
-    pub fn etcd_config(&self) -> Outcome<EtcdConfig> {
+    pub fn etcd_config(&self) -> CliResult<EtcdConfig> {
         Ok(EtcdConfig {
             request_bytes_max: self.max_request_bytes,
             txn_ops_max: self.max_txn_ops,
@@ -536,9 +535,9 @@ mod tests {
     fn printed_settings_can_be_read_back() {
         let mut settings = Settings::default();
         settings.fill_derived();
-        let text = toml::to_string(&settings).expect("TOML");
-        let read: PartialSettings = toml::from_str(&text).expect("the same names");
-        assert_eq!(text, toml::to_string(&read.over(PartialSettings::default())).expect("TOML"));
+        let text = toml::to_string(&settings).unwrap();
+        let read: PartialSettings = toml::from_str(&text).unwrap();
+        assert_eq!(text, toml::to_string(&read.merge_over(PartialSettings::default())).unwrap());
     }
 
     #[test]
@@ -546,14 +545,14 @@ mod tests {
         let file: PartialSettings =
             toml::from_str("name = \"file\"\nheartbeat-ms = 50").expect("the input is valid");
         let flags = PartialSettings { name: Some("flag".into()), ..Default::default() };
-        let settings = flags.over(file);
+        let settings = flags.merge_over(file);
         assert_eq!((settings.name.as_str(), settings.heartbeat_ms), ("flag", 50));
     }
 
     #[test]
     fn http_listener_defaults_to_tls_with_client_listener() {
         let people = |text: &str| {
-            let settings = toml::from_str(text).expect("TOML");
+            let settings = toml::from_str(text).unwrap();
             let args = ServerArgs { settings, ..ServerArgs::default() };
             args.resolve().expect("the settings are valid").listen_http_urls
         };
@@ -566,38 +565,45 @@ mod tests {
 
     #[test]
     fn advertised_urls_must_name_a_host() {
-        let of = |text: &str| {
-            let settings = toml::from_str(text).expect("TOML");
+        let resolve = |text: &str| {
+            let settings = toml::from_str(text).unwrap();
             let args = ServerArgs { settings, ..ServerArgs::default() };
             args.resolve()
         };
-        let everywhere =
+        let wildcard_urls =
             ["http://0.0.0.0:2379", "http://[::]:2379/", "http://127.0.0.1:1,http://0.0.0.0:2"];
-        for url in everywhere {
+        for url in wildcard_urls {
             let listen = format!("listen-client-urls = \"{url}\"\n");
-            let e = of(&listen).expect_err("the call fails");
+            let e = resolve(&listen).expect_err("the call fails");
             assert!(e.contains("advertise-client-urls") && e.contains("listen-client-urls"), "{e}");
-            let reply = of(&format!("{listen}advertise-client-urls = \"http://h:2379\""))
-                .expect("the call succeeds");
+            let reply =
+                resolve(&format!("{listen}advertise-client-urls = \"http://h:2379\"")).unwrap();
             assert_eq!(reply.advertise_client_urls, "http://h:2379");
-            let e = of(&listen.replace("client", "peer")).expect_err("the call fails");
+            let e = resolve(&listen.replace("client", "peer")).expect_err("the call fails");
             assert!(e.contains("initial-advertise-peer-urls"), "{e}");
         }
-        let some = of("listen-client-urls = \"http://10.0.0.1:2379\"").expect("the call succeeds");
+        let some = resolve("listen-client-urls = \"http://10.0.0.1:2379\"").unwrap();
         assert_eq!(some.advertise_client_urls, "http://10.0.0.1:2379");
-        let both = of("listen-client-urls = \"http://10.0.0.1:2379,http://localhost:2379\"");
-        assert_eq!(both.expect("the call succeeds").advertise_client_urls, "http://10.0.0.1:2379");
+        let with_loopback =
+            resolve("listen-client-urls = \"http://10.0.0.1:2379,http://localhost:2379\"");
+        assert_eq!(with_loopback.unwrap().advertise_client_urls, "http://10.0.0.1:2379");
     }
 
     #[test]
     fn s3_needs_a_reachable_advertised_url() {
-        let of = |text: &str| {
-            let settings = toml::from_str(text).expect("TOML");
+        let resolve_error = |text: &str| {
+            let settings = toml::from_str(text).unwrap();
             ServerArgs { settings, ..ServerArgs::default() }.resolve().err().unwrap_or_default()
         };
-        let everywhere = "listen-s3-urls = \"http://0.0.0.0:9000\"\n";
-        assert!(of(everywhere).contains("advertise-s3-url"));
-        assert_eq!(of(&format!("{everywhere}advertise-s3-url = \"http://h:9000\"")), "");
-        assert!(of(&format!("{everywhere}advertise-s3-url = \"h:9000\"")).contains("http://"));
+        let wildcard_config = "listen-s3-urls = \"http://0.0.0.0:9000\"\n";
+        assert!(resolve_error(wildcard_config).contains("advertise-s3-url"));
+        assert_eq!(
+            resolve_error(&format!("{wildcard_config}advertise-s3-url = \"http://h:9000\"")),
+            ""
+        );
+        assert!(
+            resolve_error(&format!("{wildcard_config}advertise-s3-url = \"h:9000\""))
+                .contains("http://")
+        );
     }
 }

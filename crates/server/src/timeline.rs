@@ -14,7 +14,7 @@ use synod_kv_state::RangeRequest;
 const BUCKETS: &str = "synod/s3/bucket/";
 /// Maximum keys read per kind.
 const KEYS_MAX: i64 = 5_000;
-/// Only jobs submitted within this time are tracked, since finished ones may be many, ms.
+/// Maximum age of a tracked job since its submission, in ms. There may be many finished jobs.
 const JOB_AGE_MS_MAX: u64 = 600_000;
 
 /// Returns a node's settings in the form that is compared across restarts.
@@ -29,34 +29,34 @@ pub(crate) fn settings(settings: &Settings) -> BTreeMap<String, String> {
 /// Returns this node's view of routes, buckets, deployments, jobs and drains, omitting kinds that cannot
 /// be read.
 pub(crate) fn tracked_objects(handle: &MemberHandle) -> TrackedObjects {
-    let below = |prefix: &str| {
+    let list_prefix = |prefix: &str| {
         let range = prefix_range(prefix.as_bytes());
-        let all =
+        let listing =
             RangeRequest { range, limit: KEYS_MAX, keys_only: true, ..RangeRequest::default() };
-        let all = handle.published().range(&all).ok()?.ok()?.kvs.into_iter();
+        let listing = handle.published().range(&listing).ok()?.ok()?.kvs.into_iter();
         let name = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
-        Some(all.map(|kv| (name(&kv.key), format!("revision {}", kv.version))).collect())
+        Some(listing.map(|kv| (name(&kv.key), format!("revision {}", kv.version))).collect())
     };
     let kinds =
         [(ChangeKind::Route, synod_proxy::ROUTES), (ChangeKind::Bucket, BUCKETS)].into_iter();
-    let mut all: TrackedObjects =
-        kinds.filter_map(|(kind, prefix)| Some((kind, below(prefix)?))).collect();
+    let mut objects: TrackedObjects =
+        kinds.filter_map(|(kind, prefix)| Some((kind, list_prefix(prefix)?))).collect();
     if let Some((view, _)) = status::read_snapshot(handle) {
         let services = view.jobs.iter().filter(|(_, stored)| stored.record.job.is_service);
         let services = services.map(|(name, stored)| (name.clone(), deployment(&stored.record)));
-        all.push((ChangeKind::Deployment, services.collect()));
+        objects.push((ChangeKind::Deployment, services.collect()));
         let records = || view.jobs.iter().map(|(name, stored)| (name, &stored.record));
         let rollbacks =
             records().filter_map(|(name, record)| Some((name.clone(), rollback(record)?)));
-        all.push((ChangeKind::Rollback, rollbacks.collect()));
+        objects.push((ChangeKind::Rollback, rollbacks.collect()));
         let oldest_ms = now_ms().saturating_sub(JOB_AGE_MS_MAX);
         let jobs = records().filter(|(_, one)| !one.job.is_service && one.submitted_ms > oldest_ms);
         let jobs = jobs.map(|(name, record)| (name.clone(), record.submitted_ms.to_string()));
-        all.push((ChangeKind::Job, jobs.collect()));
+        objects.push((ChangeKind::Job, jobs.collect()));
         let drains = view.drains.keys().map(|node| (node.clone(), "it gets no tasks".to_owned()));
-        all.push((ChangeKind::Drain, drains.collect()));
+        objects.push((ChangeKind::Drain, drains.collect()));
     }
-    all
+    objects
 }
 
 /// Summarizes a deployment without its command, which requires permission to see jobs.
@@ -72,5 +72,5 @@ fn deployment(record: &JobRecord) -> String {
 fn rollback(record: &JobRecord) -> Option<String> {
     let current = record.rollout.version;
     let failed = record.rollout.failed.as_ref().filter(|failed| failed.version > current)?;
-    Some(format!("was rolled back from version {} to {current}: {}", failed.version, failed.why))
+    Some(format!("was rolled back from version {} to {current}: {}", failed.version, failed.reason))
 }

@@ -4,7 +4,7 @@ use crate::join::worker_args::{JoinArgs, Presence};
 use crate::security::worker_guard::{OutputGuard, Verifier};
 use crate::settings::{LogFormat, Parsed, Settings};
 use crate::worker_storage::{StorageArgs, WorkerContext};
-use crate::{Outcome, job_agent, node, sd_notify};
+use crate::{CliResult, job_agent, node, sd_notify};
 use clap::Args;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub struct WorkerArgs {
 
 /// Loads or creates the worker's key, for clusters without tickets. Like task records, it survives
 /// restarts.
-fn load_or_create_key(data_dir: &Path) -> Outcome<String> {
+fn load_or_create_key(data_dir: &Path) -> CliResult<String> {
     let path = data_dir.join("key");
     let failed = |e: std::io::Error| format!("{}: {e}", path.display());
     std::fs::create_dir_all(data_dir).map_err(failed)?;
@@ -60,21 +60,21 @@ fn load_or_create_key(data_dir: &Path) -> Outcome<String> {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(failed(e)),
         _ => {}
     }
-    let number = || getrandom::u64().map_err(|e| format!("no entropy: {e}"));
-    let key = format!("{:016x}{:016x}", number()?, number()?);
+    let random_u64 = || getrandom::u64().map_err(|e| format!("no entropy: {e}"));
+    let key = format!("{:016x}{:016x}", random_u64()?, random_u64()?);
     node::write_secret(&path, &key).map_err(failed)?;
     Ok(key)
 }
 
 /// Runs jobs until signaled to stop.
-pub fn run(args: WorkerArgs) -> Outcome {
+pub fn run(args: WorkerArgs) -> CliResult {
     let (log_level, log_format) = (args.log_level.clone(), args.log_format.clone());
     node::start_logging(&Settings { log_level, log_format, ..Settings::default() })?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     runtime.map_err(|e| format!("cannot start a runtime: {e}"))?.block_on(serve(args))
 }
 
-async fn serve(mut args: WorkerArgs) -> Outcome {
+async fn serve(mut args: WorkerArgs) -> CliResult {
     if let Some(file) = args.members.access.cluster_file() {
         return Err(job_agent::cluster_file_error(file));
     }
@@ -82,9 +82,10 @@ async fn serve(mut args: WorkerArgs) -> Outcome {
         args.join.resolve(&mut args.members, &args.data_dir).await?;
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
-    let mut renew = signal(SignalKind::user_defined2()).map_err(|e| e.to_string())?;
+    let mut restart_signal = signal(SignalKind::user_defined2()).map_err(|e| e.to_string())?;
     // Resolve the path now: an upgrade may replace the file later.
-    let program = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
+    let program =
+        std::env::current_exe().map_err(|e| format!("cannot find the current executable: {e}"))?;
     let tls_options = args.members.access.client_cert().map(|(cert, key)| TlsOptions {
         cert: cert.into(),
         key: key.into(),
@@ -98,15 +99,18 @@ async fn serve(mut args: WorkerArgs) -> Outcome {
     let url = advertise_url.unwrap_or_else(|| format!("{scheme}://{address}"));
     let (scheme, host) = url.split_once("://").unwrap_or((scheme, &url));
     let key = load_or_create_key(&args.data_dir)?;
-    let with_key = format!("{scheme}://worker:{key}@{host}");
-    let key_header = Access::default().header_at(&with_key).unwrap_or_default();
+    let url_with_key = format!("{scheme}://worker:{key}@{host}");
+    let key_header = Access::default().header_at(&url_with_key).unwrap_or_default();
     let verifier = Arc::new(Verifier::new(args.members.endpoints.clone(), access().clone()));
     // A user name in the URL keeps clients from sending their own passwords there.
-    let url =
-        if verifier.uses_tickets().await { format!("{scheme}://worker@{host}") } else { with_key };
+    let url = if verifier.uses_tickets().await {
+        format!("{scheme}://worker@{host}")
+    } else {
+        url_with_key
+    };
     let mut router = Router::new(OutputGuard { verifier, key_header }, Vec::new(), Arc::default());
     job_agent::route(&mut router, &args.data_dir, None);
-    let connections = reserve_descriptors(node::raise_descriptors());
+    let connections = reserve_descriptors(node::raise_open_file_limit());
     let limits = ConnectionLimits {
         connections,
         connections_per_address: connections,
@@ -123,7 +127,7 @@ async fn serve(mut args: WorkerArgs) -> Outcome {
         machine: &overrides,
     };
     let _storage = args.storage.start(context).await?;
-    let node = job_agent::AgentConfig {
+    let agent_config = job_agent::AgentConfig {
         name: name.clone(),
         endpoints: args.members.endpoints.clone(),
         access: access().clone(),
@@ -131,9 +135,9 @@ async fn serve(mut args: WorkerArgs) -> Outcome {
         address: url,
         overrides,
         session_ttl,
-        schedules: identity.is_none(),
+        may_schedule: identity.is_none(),
     };
-    let running = job_agent::spawn_agent(node, &args.data_dir)?;
+    let agent = job_agent::spawn_agent(agent_config, &args.data_dir)?;
     tracing::info!(node = name, %address, "ready for jobs");
     sd_notify::ready();
     let revoked = async {
@@ -144,19 +148,19 @@ async fn serve(mut args: WorkerArgs) -> Outcome {
     };
     let stop = tokio::select! {
         reason = revoked => {
-            running.stop(AgentStop::Shutdown).await;
+            agent.stop(AgentStop::Shutdown).await;
             return Err(reason);
         }
         _ = terminate.recv() => job_agent::sigterm_reason(),
         _ = interrupt.recv() => AgentStop::Shutdown,
-        _ = renew.recv() => {
+        _ = restart_signal.recv() => {
             tracing::info!(file = %program.display(), "restarting with the current binary");
-            return Err(running.reexec(&program).await);
+            return Err(agent.reexec(&program).await);
         }
     };
     tracing::info!("stopping");
     sd_notify::stopping();
-    running.stop(stop).await;
+    agent.stop(stop).await;
     serving.close();
     Ok(())
 }

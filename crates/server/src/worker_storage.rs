@@ -1,6 +1,7 @@
-//! The storage of `synod worker --listen-storage`, which holds objects without a vote.
+//! The storage of `synod worker --listen-storage`, which holds objects but takes no part in
+//! consensus.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::object_store::{WORKER_PATH, build_runtime, location};
 use bytes::Bytes;
 use clap::Args;
@@ -60,7 +61,10 @@ impl Drop for WorkerStorage {
 impl StorageArgs {
     /// Starts the storage, if enabled. It has its own threads, so that bulk data does not delay the
     /// renewal of the worker's session.
-    pub(crate) async fn start(&self, worker: WorkerContext<'_>) -> Outcome<Option<WorkerStorage>> {
+    pub(crate) async fn start(
+        &self,
+        worker: WorkerContext<'_>,
+    ) -> CliResult<Option<WorkerStorage>> {
         let Some(address) = self.listen_storage else { return Ok(None) };
         if address.ip().is_unspecified() && self.advertise_storage_url.is_none() {
             return Err(format!("--listen-storage {address} needs --advertise-storage-url"));
@@ -99,7 +103,7 @@ impl ClusterLink for MemberLink {
             let hint = match reply.status {
                 200 => return Ok(reply.body),
                 401 | 403 | 404 => {
-                    "; a storage worker needs WRITE on synod/api/storage, and members of this release"
+                    "; a storage worker needs WRITE on synod/api/storage, and the members must run this release"
                 }
                 _ => "",
             };

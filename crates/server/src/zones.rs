@@ -1,4 +1,4 @@
-//! `GET /synod/zones`: what the loss of each zone would cost. A node answers from its own state, so the
+//! `GET /synod/zones`: the impact of losing each zone. A node answers from its own state, so the
 //! report needs no quorum.
 
 use crate::job_api::status::read_snapshot;
@@ -20,12 +20,13 @@ use synod_s3::{ObjectLoss, ObjectsByZone};
 
 /// Path of the [`ZoneReport`].
 pub const ZONES_PATH: &str = "/synod/zones";
-/// The prefix of the members' zones. A member may run neither jobs nor objects, whose records have them.
+/// Key prefix of the members' zones. Job and object records also contain the zone, but a member may
+/// run neither.
 const MEMBER_ZONES: &str = "synod/zone/";
 const MEMBER_ZONES_MAX: usize = 1_000;
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The cost of losing each zone.
+/// The impact of losing each zone.
 #[derive(Default, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ZoneReport {
@@ -33,7 +34,7 @@ pub struct ZoneReport {
     pub zones: Vec<ZoneLoss>,
     /// The number of voters of the cell `main`.
     pub voters: usize,
-    /// The voters without a zone, which are taken to survive.
+    /// The voters without a zone, which are assumed to survive.
     pub voters_without_zone: Vec<String>,
     /// The number of objects and older versions that were examined.
     pub objects_examined: u64,
@@ -41,7 +42,7 @@ pub struct ZoneReport {
     pub objects_partial: bool,
 }
 
-/// The cost of losing one zone.
+/// The impact of losing one zone.
 #[derive(Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ZoneLoss {
@@ -59,7 +60,7 @@ pub struct ZoneLoss {
     pub services_down: Vec<String>,
 }
 
-/// The zones of the cluster's parts. An empty name means none.
+/// The zones of the cluster's voters, workers, instances and objects. An empty name means no zone.
 #[derive(Default)]
 struct Topology {
     /// The name and zone of each voter.
@@ -91,9 +92,11 @@ impl Topology {
     }
 
     fn loss(&self, zone: &str) -> ZoneLoss {
-        let voters = self.voters.iter().filter(|(_, own)| own == zone).count();
-        let confined =
-            self.instances.iter().filter(|(_, zones)| zones.keys().all(|own| own == zone));
+        let voters = self.voters.iter().filter(|(_, other_zone)| other_zone == zone).count();
+        let confined = self
+            .instances
+            .iter()
+            .filter(|(_, zones)| zones.keys().all(|other_zone| other_zone == zone));
         ZoneLoss {
             zone: zone.to_owned(),
             voters,
@@ -112,11 +115,11 @@ impl Topology {
         zones.extend(&self.workers);
         zones.extend(self.objects.iter().flat_map(|objects| objects.zones.keys()));
         zones.retain(|zone| !zone.is_empty());
-        let unplaced = self.voters.iter().filter(|(_, zone)| zone.is_empty());
+        let without_zone = self.voters.iter().filter(|(_, zone)| zone.is_empty());
         ZoneReport {
             zones: zones.into_iter().map(|zone| self.loss(zone)).collect(),
             voters: self.voters.len(),
-            voters_without_zone: unplaced.map(|(name, _)| name.clone()).collect(),
+            voters_without_zone: without_zone.map(|(name, _)| name.clone()).collect(),
             objects_examined: self.objects.as_ref().map_or(0, |objects| objects.examined),
             objects_partial: self.objects.as_ref().is_some_and(|objects| objects.is_partial),
         }
@@ -155,7 +158,7 @@ async fn build_report(handle: MemberHandle, objects: ObjectStoreSlot) -> Result<
     serde_json::to_string(&Topology { objects, ..topology }.report()).map_err(|e| e.to_string())
 }
 
-/// Keeps this member's key equal to its zone. A member without a zone writes nothing.
+/// Keeps this member's zone up to date in the keyspace. A member without a zone has no key.
 async fn publish(keyspace: Keyspace, name: String, zone: String) {
     let key = format!("{MEMBER_ZONES}{name}");
     loop {
@@ -185,12 +188,12 @@ pub(crate) fn start(
     let machine = MachineSettings::parse("", &settings.job_attributes).unwrap_or_default();
     tokio::spawn(publish(keyspace.clone(), settings.name.clone(), location(&machine).zone));
     let (handle, objects) = (keyspace.handle().clone(), objects.clone());
-    let turn = Arc::new(tokio::sync::Mutex::new(()));
+    let report_lock = Arc::new(tokio::sync::Mutex::new(()));
     router.route(ZONES_PATH, node_permission, move |_: Request, _: Caller| {
-        let (handle, objects, turn) = (handle.clone(), objects.clone(), turn.clone());
+        let (handle, objects, report_lock) = (handle.clone(), objects.clone(), report_lock.clone());
         async move {
             // A report reads all jobs and many objects, so only one is built at a time.
-            let _turn = turn.lock().await;
+            let _guard = report_lock.lock().await;
             match build_report(handle, objects).await {
                 Ok(json) => respond(StatusCode::OK, "application/json", json),
                 Err(reason) => {

@@ -1,6 +1,6 @@
 //! A node's ZooKeeper listener, and the page that shows the znode tree.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::security::sealing::read_private;
 use crate::settings::Settings;
 use http::{Response, StatusCode};
@@ -23,8 +23,8 @@ const DATA_MAX: usize = 16 << 10;
 /// The shortest session timeout that a lease can represent.
 const SESSION_MS_MIN: u32 = 1_000;
 
-/// Returns the limits that the settings choose.
-pub(crate) fn limits(settings: &Settings) -> Outcome<Limits> {
+/// Validates and returns the configured ZooKeeper limits.
+pub(crate) fn limits(settings: &Settings) -> CliResult<Limits> {
     let timeout_ms = (settings.zookeeper_min_session_ms, settings.zookeeper_max_session_ms);
     if !(SESSION_MS_MIN..=timeout_ms.1).contains(&timeout_ms.0) || timeout_ms.1 > i32::MAX as u32 {
         return Err(format!(
@@ -39,8 +39,8 @@ pub(crate) fn limits(settings: &Settings) -> Outcome<Limits> {
     Ok(Limits { message_bytes, timeout_ms, ..default })
 }
 
-/// Reads the users of SASL.
-pub(crate) fn sasl(settings: &Settings) -> Outcome<SaslConfig> {
+/// Reads the SASL users from the JAAS file.
+pub(crate) fn sasl(settings: &Settings) -> CliResult<SaslConfig> {
     let (file, is_required) = (&settings.zookeeper_jaas_file, settings.zookeeper_require_sasl);
     if file.as_os_str().is_empty() {
         if is_required {
@@ -59,7 +59,7 @@ pub async fn open(
     listening: &[ListenConfig],
     keyspace: &Keyspace,
     clients: &Arc<ServerStats>,
-) -> Outcome<Option<Arc<Server>>> {
+) -> CliResult<Option<Arc<Server>>> {
     if listening.is_empty() {
         return Ok(None);
     }
@@ -76,15 +76,15 @@ pub fn signals(server: &Server) -> ZooKeeperSignals {
         listens: true,
         sessions,
         watches,
-        no_session,
+        refusal_reason: no_session,
         ..ZooKeeperSignals::default()
     };
     for (client, trouble, count) in troubles.recent() {
         match trouble {
-            ClientProblem::Unsupported(what) => {
-                report.unsupported.push((client.to_string(), what.into()))
+            ClientProblem::Unsupported(feature) => {
+                report.unsupported.push((client.to_string(), feature.into()))
             }
-            ClientProblem::Unauthenticated => report.unknown.push(client.to_string()),
+            ClientProblem::Unauthenticated => report.unauthenticated.push(client.to_string()),
             ClientProblem::Expired => report.expired.push((client.to_string(), count)),
         }
     }
@@ -110,9 +110,10 @@ pub fn route(router: &mut Router, keyspace: &Keyspace) {
 }
 
 async fn page(keyspace: Keyspace, path: String) -> Response<Body> {
-    let refuse = |status, why: String| respond(status, "text/plain; charset=utf-8", why + "\n");
+    let error_response =
+        |status, message: String| respond(status, "text/plain; charset=utf-8", message + "\n");
     if !path.starts_with('/') || path.contains('\0') {
-        return refuse(
+        return error_response(
             StatusCode::BAD_REQUEST,
             format!("invalid path {path:?}: it must begin with /"),
         );
@@ -121,16 +122,16 @@ async fn page(keyspace: Keyspace, path: String) -> Response<Body> {
     let path = Some(path.trim_end_matches('/')).filter(|path| !path.is_empty()).unwrap_or("/");
     match describe_znode(&keyspace, path).await {
         Ok(Some(found)) => respond(StatusCode::OK, "application/json", found.to_string()),
-        Ok(None) => refuse(StatusCode::NOT_FOUND, format!("there is no node {path:?}")),
+        Ok(None) => error_response(StatusCode::NOT_FOUND, format!("there is no node {path:?}")),
         Err(e) if e.kind() == ErrorCode::PermissionDenied => {
-            refuse(StatusCode::FORBIDDEN, e.to_string())
+            error_response(StatusCode::FORBIDDEN, e.to_string())
         }
-        Err(e) => refuse(StatusCode::SERVICE_UNAVAILABLE, e.to_string()),
+        Err(e) => error_response(StatusCode::SERVICE_UNAVAILABLE, e.to_string()),
     }
 }
 
-/// Describes a znode from the local replica. Only `root` sees what its ACL hides from anonymous
-/// clients.
+/// Describes a znode from the local replica. If its ACL denies anonymous reads, only `root` sees
+/// its data, child names and ACL.
 async fn describe_znode(
     keyspace: &Keyspace,
     path: &str,

@@ -14,28 +14,29 @@ const BACKLOG: u64 = 150;
 const STEP_US: u64 = 50;
 
 fn status(world: &World, node: usize) -> CellStatus {
-    world.machines[node].up.as_ref().expect("the process is running").cell.status()
+    world.machines[node].process.as_ref().expect("the process is running").cell.status()
 }
 
-/// Runs until `done`, for less than the timeout of a stalled transfer.
-fn until(world: &mut World, what: &str, done: impl Fn(&World) -> bool) {
+/// Runs until `done` returns true. The time limit is shorter than the timeout of a stalled
+/// transfer.
+fn step_until(world: &mut World, description: &str, done: impl Fn(&World) -> bool) {
     let end = world.now + 9_000_000;
     while !done(world) {
-        assert!(world.now < end, "{}: never: {what}", world.scenario.protocol);
+        assert!(world.now < end, "{}: never: {description}", world.scenario.protocol);
         let next = world.now + STEP_US;
         world.run_until(next).expect("no rule is broken");
     }
 }
 
 fn scenario(protocol: Protocol) -> Scenario {
-    let calm = |seed| Scenario {
+    let fault_free = |seed| Scenario {
         faults: Faults::default(),
         clients: 10,
         file_clients: 0,
         ..Scenario::from_seed(protocol, 3, seed)
     };
     let short_log = |s: &Scenario| limits(s).consensus.retained_entries_max == 20;
-    (0..100).map(calm).find(short_log).expect("a seed with a short log")
+    (0..100).map(fault_free).find(short_log).expect("a seed with a short log")
 }
 
 fn one_snapshot_is_enough(protocol: Protocol) {
@@ -47,22 +48,24 @@ fn one_snapshot_is_enough(protocol: Protocol) {
 
     let left_at = status(&world, leader).consensus.last;
     world.kill(member, false);
-    until(&mut world, "the log moves on", |w| status(w, leader).consensus.first > left_at + 50);
+    step_until(&mut world, "the log moves on", |w| {
+        status(w, leader).consensus.first > left_at + 50
+    });
     world.start_process(member).expect("the member starts");
-    until(&mut world, "a transfer begins", |w| !status(w, leader).snapshots.is_empty());
+    step_until(&mut world, "a transfer begins", |w| !status(w, leader).snapshots.is_empty());
 
     let index = status(&world, leader).snapshots[0].index;
     world.network.keep_only(3, |from, to| from != member && to != member);
-    until(&mut world, "the backlog leaves the sender's memory", |w| {
+    step_until(&mut world, "the backlog leaves the sender's memory", |w| {
         status(w, leader).consensus.first > index + BACKLOG
     });
     assert_eq!(status(&world, leader).snapshots[0].index, index, "the same transfer continues");
 
     world.network.heal();
     let target = status(&world, other).applied + BACKLOG;
-    until(&mut world, "the member catches up", |w| status(w, member).applied >= target);
+    step_until(&mut world, "the member catches up", |w| status(w, member).applied >= target);
     let lines = world.tracer.into_lines();
-    let count = |what: &str| lines.iter().filter(|line| line.contains(what)).count();
+    let count = |needle: &str| lines.iter().filter(|line| line.contains(needle)).count();
     assert_eq!(count("installed a snapshot from"), 1, "{protocol}");
     assert!(count("reads a backlog from its journal") > 0, "{protocol}");
 }

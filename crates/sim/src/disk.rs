@@ -56,8 +56,8 @@ impl SimDisk {
     /// Simulates power loss: each unsynced sector may or may not survive.
     pub fn lose_power(&self, rng: &mut Rng) {
         let mut inner = self.inner();
-        let share = rng.between(1, 4);
-        inner.files.crash(|_, _| rng.below(4) < share);
+        let surviving_quarters = rng.between(1, 4);
+        inner.files.crash(|_, _| rng.below(4) < surviving_quarters);
         inner.ops_until_power_loss = None;
         inner.fails = None;
     }
@@ -73,8 +73,8 @@ impl SimDisk {
     }
 
     /// Makes the next operation of this kind fail.
-    pub fn fail_next(&self, what: FailingOp) {
-        self.inner().fails = Some(what);
+    pub fn fail_next(&self, op: FailingOp) {
+        self.inner().fails = Some(op);
     }
 
     /// Misdirects the next segment write, which still reports success.
@@ -84,7 +84,7 @@ impl SimDisk {
 
     /// Prepares for a process start. A misdirected write at the very end of the journal is also
     /// written to its proper location, because no journal could detect its loss.
-    pub fn settle(&self) {
+    pub fn prepare_for_start(&self) {
         let mut inner = self.inner();
         inner.misdirect = None;
         if let Some(missing) = inner.misdirected.take() {
@@ -101,7 +101,7 @@ impl SimDisk {
         names.sort();
         let name = names.get(position as usize % names.len().max(1))?.clone();
         let bytes = inner.files.bytes_mut(&name)?;
-        let at = (position >> 16) as usize % (bytes.len() * 8).max(1);
+        let bit = (position >> 16) as usize % (bytes.len() * 8).max(1);
         match position >> 61 {
             _ if bytes.is_empty() => {}
             0 => {
@@ -109,14 +109,14 @@ impl SimDisk {
                 return Some(format!("{name} is gone"));
             }
             1 => {
-                bytes.truncate(at / 8 % 3 * (at / 16));
+                bytes.truncate(bit / 8 % 3 * (bit / 16));
                 return Some(format!("{name} ends after {} bytes", bytes.len()));
             }
             2 => {
                 bytes.fill(0);
                 return Some(format!("{name} is full of zeros"));
             }
-            _ => bytes[at / 8] ^= 1 << (at % 8),
+            _ => bytes[bit / 8] ^= 1 << (bit % 8),
         }
         Some(format!("a bit of {name} flips"))
     }
@@ -136,9 +136,9 @@ impl Inner {
         names.sort();
         let victim = names[position as usize % names.len()].clone();
         let sectors = self.files.read(&victim)?.len() as u64 / SECTOR_BYTES as u64;
-        let at = (position >> 16) % sectors.max(1) * SECTOR_BYTES as u64;
+        let wrong_offset = (position >> 16) % sectors.max(1) * SECTOR_BYTES as u64;
         let missing = MisdirectedWrite { file: file.to_owned(), offset, bytes: bytes.to_vec() };
-        self.files.overwrite(&victim, at, bytes);
+        self.files.overwrite(&victim, wrong_offset, bytes);
         self.misdirected = Some(missing);
         Ok(())
     }

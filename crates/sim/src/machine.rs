@@ -31,7 +31,7 @@ const CELL: u32 = 1;
 /// A request to the journal.
 pub enum JournalJob {
     Write { seq: WriteSeq, record: Bytes, span: Option<(u64, u64)>, last: u64 },
-    Forget { upto: u64 },
+    TruncateUpto { upto: u64 },
 }
 
 /// A running process.
@@ -50,15 +50,15 @@ pub struct Process {
     pub inbox: Vec<CellInput>,
     pub out: Vec<CellOutput>,
     /// Whether a turn is scheduled.
-    pub woken: bool,
+    pub turn_scheduled: bool,
     pub paused: bool,
     pub syncing: Option<(u64, Syncer)>,
-    /// A long command, with the state that it applies to.
-    pub work: Option<BackgroundApply<MemStore>>,
-    /// Whether the long command has finished. The next turn gets the state back.
-    pub work_done: bool,
-    /// Snapshot pieces that were read but not yet delivered.
-    pub read: VecDeque<SnapshotChunks>,
+    /// A long-running command, with the state that it applies to.
+    pub background_apply: Option<BackgroundApply<MemStore>>,
+    /// Whether the long-running command has finished. The next turn gets the state back.
+    pub background_apply_done: bool,
+    /// Snapshot chunks that were read but not yet delivered.
+    pub pending_chunks: VecDeque<SnapshotChunks>,
     pub hub: WatchHub,
 }
 
@@ -67,22 +67,22 @@ pub struct Process {
 pub struct Clock {
     offset: u64,
     ppm: u64,
-    jumped: u64,
+    total_jump_us: u64,
 }
 
 impl Clock {
     pub fn draw(rng: &mut Rng, drifts: bool) -> Clock {
         // Runs up to 0.4% fast, a hundred times the drift of a quartz clock.
         let ppm = if drifts { rng.below(4_000) } else { 0 };
-        Clock { offset: rng.below(1 << 40), ppm, jumped: 0 }
+        Clock { offset: rng.below(1 << 40), ppm, total_jump_us: 0 }
     }
 
-    pub fn jump(&mut self, by: u64) {
-        self.jumped += by;
+    pub fn jump(&mut self, delta_us: u64) {
+        self.total_jump_us += delta_us;
     }
 
     pub fn read(&self, now: u64) -> Tick {
-        Tick((self.offset + self.jumped + now + now / 1_000 * self.ppm / 1_000) / 1_000)
+        Tick((self.offset + self.total_jump_us + now + now / 1_000 * self.ppm / 1_000) / 1_000)
     }
 }
 
@@ -92,7 +92,7 @@ pub struct Machine {
     pub disk: SimDisk,
     /// The state while no process is running.
     store: Option<MemStore>,
-    pub up: Option<Process>,
+    pub process: Option<Process>,
     pub clock: Clock,
     /// Number of process starts so far.
     pub incarnation: u64,
@@ -147,11 +147,11 @@ pub fn peer_url(number: usize) -> Vec<String> {
 /// Returns limits that vary by seed and are small enough for runs to hit them all.
 pub fn limits(scenario: &Scenario) -> CellLimits {
     let seed = scenario.seed;
-    let steady = !scenario.faults.has(crate::scenario::Fault::Clock);
-    let drifts = scenario.faults.has(crate::scenario::Fault::Drift);
-    let pick = |of: [usize; 3], salt: u64| of[Rng::new(seed ^ salt).below(3) as usize];
-    // The state is only a few KiB, but its snapshot should have many pieces.
-    let pieces = if uses_newer_faults(seed) { pick([64, 300, 2 << 10], 5) } else { 256 << 10 };
+    let no_clock_jumps = !scenario.faults.contains(crate::scenario::Fault::Clock);
+    let drifts = scenario.faults.contains(crate::scenario::Fault::Drift);
+    let pick = |choices: [usize; 3], salt: u64| choices[Rng::new(seed ^ salt).below(3) as usize];
+    // The state is only a few KiB, but its snapshot should have many chunks.
+    let chunk_bytes = if uses_newer_faults(seed) { pick([64, 300, 2 << 10], 5) } else { 256 << 10 };
     let inline_keys_max = if uses_newer_faults(seed) { pick([3, 20, 1_000], 6) } else { 1_000 };
     CellLimits {
         consensus: Limits {
@@ -162,12 +162,12 @@ pub fn limits(scenario: &Scenario) -> CellLimits {
             retained_entries_max: pick([20, 150, 2_000], 3),
             retained_bytes_max: 64 << 10,
             // Lease reads assume little clock drift and no jumps.
-            lease_reads: steady && pick([0, 1, 1], 4) == 1,
+            lease_reads: no_clock_jumps && pick([0, 1, 1], 4) == 1,
             // With drifting clocks, keep the bound close to the actual drift.
             lease_drift_percent: if drifts { 1 } else { 10 },
             ..Limits::default()
         },
-        snapshot_chunk_bytes: pieces,
+        snapshot_chunk_bytes: chunk_bytes,
         request_timeout_ms: 1_500,
         sync_bytes: 6 << 10,
         sync_ms: 400,
@@ -187,7 +187,7 @@ impl Machine {
             rot: store.rot(),
             corrupt_reads_until: 0,
             store: Some(store),
-            up: None,
+            process: None,
             clock,
             incarnation: 0,
             founder: true,
@@ -239,7 +239,7 @@ impl Machine {
 
     /// Gives the machine an empty disk and a new member ID.
     pub fn wipe(&mut self, id: NodeId) {
-        self.up = None;
+        self.process = None;
         self.disk = SimDisk::default();
         let store = MemStore::new();
         self.rot = store.rot();
@@ -260,7 +260,7 @@ impl Machine {
         seed: u64,
     ) -> Result<Vec<Bytes>, StartError> {
         self.incarnation += 1;
-        self.disk.settle();
+        self.disk.prepare_for_start();
         let options = JournalOptions { segment_bytes: SEGMENT_BYTES, ..JournalOptions::default() };
         let (mut live, mut segments) = (LiveRecords::default(), SegmentIndex::default());
         let mut records = Vec::new();
@@ -278,17 +278,17 @@ impl Machine {
         })?;
         journal.set_version(self.version);
         let store = self.store.take().unwrap_or_default();
-        let limits_of_state = StateLimits { lease_ttl_min: TTL_MIN };
+        let state_limits = StateLimits { lease_ttl_min: TTL_MIN };
         let is_corrupt = self.rot.is_set();
-        let other = |e: &dyn std::fmt::Display| {
+        let to_start_error = |e: &dyn std::fmt::Display| {
             if is_corrupt {
                 StartError::CorruptState(e.to_string())
             } else {
                 StartError::Other(e.to_string())
             }
         };
-        let mut state = StateMachine::open(store, limits_of_state).map_err(|e| other(&e))?;
-        // The runs with the shortest inline commands also pack all deletions but the first.
+        let mut state = StateMachine::open(store, state_limits).map_err(|e| to_start_error(&e))?;
+        // Runs with the lowest `inline_keys_max` also pack all deletions but the first.
         if limits(scenario).inline_keys_max <= 3 {
             state.set_pack_threshold(1);
         }
@@ -298,7 +298,7 @@ impl Machine {
             let membership = Membership::of_voters(voters);
             snapshot = SnapshotMeta { index: 1, term: 1, membership, ..snapshot };
             if state.applied() == 0 {
-                bootstrap(&mut state, scenario).map_err(|e| other(&e))?;
+                bootstrap(&mut state, scenario).map_err(|e| to_start_error(&e))?;
             }
         }
         let recovered = Recovered { snapshot, records: live.into_records(), applied: 0 };
@@ -312,11 +312,11 @@ impl Machine {
             seed,
             tick,
         )
-        .map_err(|e| other(&e))?;
+        .map_err(|e| to_start_error(&e))?;
         cell.observe();
         let retention = SegmentRetention::new(journal.segments(), cell.last_index());
         let hub = WatchHub::new(cell.published().revision());
-        self.up = Some(Process {
+        self.process = Some(Process {
             id: self.id,
             cell,
             journal,
@@ -328,22 +328,22 @@ impl Machine {
             batch: Vec::new(),
             inbox: Vec::new(),
             out: Vec::new(),
-            woken: false,
+            turn_scheduled: false,
             paused: false,
             syncing: None,
-            work: None,
-            work_done: false,
-            read: VecDeque::new(),
+            background_apply: None,
+            background_apply_done: false,
+            pending_chunks: VecDeque::new(),
             hub,
         });
         Ok(records)
     }
 
-    /// Kills the process, losing everything not durable. With `power`, the whole machine goes down
-    /// and in-flight writes are torn.
-    pub fn crash(&mut self, rng: &mut Rng, power: bool) {
-        let Some(mut up) = self.up.take() else { return };
-        if power {
+    /// Kills the process, losing everything not durable. With `power_loss`, the whole machine goes
+    /// down and in-flight writes are torn.
+    pub fn crash(&mut self, rng: &mut Rng, power_loss: bool) {
+        let Some(mut up) = self.process.take() else { return };
+        if power_loss {
             if !up.batch.is_empty() {
                 self.disk.cut_power_after(rng.below(4));
                 // The result no longer matters.
@@ -356,7 +356,7 @@ impl Machine {
         {
             let _ = syncer();
         }
-        let work = up.work.take().map(BackgroundApply::into_state);
+        let work = up.background_apply.take().map(BackgroundApply::into_state);
         let Some(state) = up.cell.into_state().or(work) else { return };
         let mut store = state.into_store();
         store.lose_unsynced();
@@ -375,7 +375,9 @@ fn bootstrap(state: &mut StateMachine<MemStore>, scenario: &Scenario) -> Result<
     state.skip(1, 1);
     for (revision, change) in (1..).zip(initial_changes(scenario.writers)) {
         let command = Box::new(Command::Users(change));
-        state.apply(1, 1, &Command::Checked { revision, command })?.expect("the change is applied");
+        state
+            .apply(1, 1, &Command::Checked { revision, command })?
+            .expect("bootstrap auth change failed");
     }
     state.commit()?;
     state.store_mut().sync()
@@ -385,9 +387,9 @@ fn bootstrap(state: &mut StateMachine<MemStore>, scenario: &Scenario) -> Result<
 const MILESTONE: i64 = 64;
 
 impl Process {
-    /// Returns the HashKV of the last milestone revision in `made`, if any.
-    pub fn milestone_hash(&self, made: &[Revision]) -> Result<Option<HashKv>, RuleViolation> {
-        let last = made.iter().rev().map(|r| r.revision).find(|r| r % MILESTONE == 0);
+    /// Returns the HashKV of the last milestone revision in `revisions`, if any.
+    pub fn milestone_hash(&self, revisions: &[Revision]) -> Result<Option<HashKv>, RuleViolation> {
+        let last = revisions.iter().rev().map(|r| r.revision).find(|r| r % MILESTONE == 0);
         let Some(revision) = last else { return Ok(None) };
         let hash = self.cell.reader().published().hash_kv(revision);
         // The revision may already be compacted.
@@ -410,13 +412,13 @@ impl Process {
         for job in &batch {
             match job {
                 JournalJob::Write { seq, last: l, .. } => (done, last) = (Some(*seq), last.max(*l)),
-                JournalJob::Forget { upto } => forget = Some(*upto),
+                JournalJob::TruncateUpto { upto } => forget = Some(*upto),
             }
         }
         if done.is_some() {
             let records = batch.iter().filter_map(|job| match job {
                 JournalJob::Write { record, .. } => Some((CELL, record.as_ref())),
-                JournalJob::Forget { .. } => None,
+                JournalJob::TruncateUpto { .. } => None,
             });
             let segment = self.journal.append(records)?;
             self.retention.record_write(segment, last);

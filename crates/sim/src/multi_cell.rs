@@ -38,7 +38,7 @@ const DECISION_TIMEOUT_MS: u64 = 2_000;
 const TIMEOUT_US: u64 = 1_500_000;
 /// Interval of the leaders' transaction cleanup.
 const CLEANUP_INTERVAL_US: u64 = 50_000;
-/// A coordinator dies at one step in this many.
+/// A coordinator crashes at each step with a probability of 1 in this value.
 const CRASH_ODDS: u64 = 50;
 
 /// Fault kinds that affect all cells on a machine alike.
@@ -96,7 +96,7 @@ struct Client {
     /// One slot per outstanding request.
     responses: Vec<Option<CellResponse>>,
     /// Time of its next step.
-    next: u64,
+    next_step_at: u64,
     started: u64,
     txn: serializability::Txn,
     /// The lists that the success and failure branches read.
@@ -121,7 +121,7 @@ struct MultiCellSim {
     /// Each cell's leader and its orphaned-transaction tracker.
     orphans: BTreeMap<u32, (usize, OrphanTracker)>,
     history: Vec<serializability::Txn>,
-    numbers: u64,
+    last_number: u64,
     report: CellsReport,
 }
 
@@ -142,7 +142,7 @@ fn get(list: usize) -> Op {
     Op::Range(RangeRequest { range: range(list), ..RangeRequest::default() })
 }
 
-fn numbers(value: &[u8]) -> Vec<u64> {
+fn parse_list(value: &[u8]) -> Vec<u64> {
     let text = std::str::from_utf8(value).unwrap_or_default();
     text.split_terminator(',').filter_map(|number| number.parse().ok()).collect()
 }
@@ -174,7 +174,7 @@ impl MultiCellSim {
             incarnation: 0,
             state: ClientState::Idle,
             responses: Vec::new(),
-            next: 400_000,
+            next_step_at: 400_000,
             started: 0,
             txn: serializability::Txn::default(),
             branch_reads: [Vec::new(), Vec::new()],
@@ -187,7 +187,7 @@ impl MultiCellSim {
             waiting: BTreeMap::new(),
             orphans: BTreeMap::new(),
             history: Vec::new(),
-            numbers: 0,
+            last_number: 0,
             report: CellsReport::default(),
         }
     }
@@ -197,14 +197,14 @@ impl MultiCellSim {
     }
 
     fn published(&self, cell: u32, node: usize) -> Option<std::sync::Arc<PublishedState<MemView>>> {
-        Some(self.worlds[cell as usize - 1].machines[node].up.as_ref()?.cell.published())
+        Some(self.worlds[cell as usize - 1].machines[node].process.as_ref()?.cell.published())
     }
 
     /// Submits a command, or a read barrier for `None`, to machine `node`'s member of a cell.
     fn submit(&mut self, cell: u32, node: usize, command: Option<Command>, requester: Requester) {
         let world = self.world(cell);
-        world.tickets += 1;
-        let ticket = world.tickets;
+        world.last_ticket += 1;
+        let ticket = world.last_ticket;
         world.waiting.insert(ticket, Waiter::MultiCell);
         let input = match command {
             Some(command) => {
@@ -240,16 +240,16 @@ impl MultiCellSim {
         for (cell, prefix) in (2..).zip(["b/", "c/"]) {
             let has_cell =
                 |published: &PublishedState<MemView>| published.cells().get(cell).is_some();
-            let mut asked = u64::MAX;
+            let mut requested_at = u64::MAX;
             while !self.published(1, 0).is_some_and(|published| has_cell(&published)) {
-                if asked == u64::MAX || self.now > asked + TIMEOUT_US {
-                    asked = self.now;
+                if requested_at == u64::MAX || self.now > requested_at + TIMEOUT_US {
+                    requested_at = self.now;
                     let name = prefix[..1].to_owned();
-                    let new = CellInfo { name, prefix: prefix.into(), ..CellInfo::default() };
+                    let cell_info = CellInfo { name, prefix: prefix.into(), ..CellInfo::default() };
                     self.submit(
                         1,
                         0,
-                        Some(Command::Cells(CellsChange::Add(new))),
+                        Some(Command::Cells(CellsChange::Add(cell_info))),
                         Requester::Nobody,
                     );
                 }
@@ -272,16 +272,16 @@ impl MultiCellSim {
             }
         }
         let now = self.now;
-        let late: Vec<_> =
+        let expired: Vec<_> =
             self.waiting.iter().filter(|(_, (_, until))| *until < now).map(|(k, _)| *k).collect();
-        for key in late {
+        for key in expired {
             if let Some((requester, _)) = self.waiting.remove(&key) {
                 self.on_response(key.0, requester, Err(RequestFailure::Unknown))?;
             }
         }
         for client in 0..CLIENTS {
-            let Client { machine, next, .. } = self.clients[client];
-            if self.worlds[0].machines[machine].up.is_none() {
+            let Client { machine, next_step_at: next, .. } = self.clients[client];
+            if self.worlds[0].machines[machine].process.is_none() {
                 self.crash_client(client);
             } else if next <= now && self.clients[client].responses.is_empty() {
                 self.step_client(client, busy)?;
@@ -356,11 +356,11 @@ impl MultiCellSim {
     fn crash_client(&mut self, client: usize) {
         self.clients[client].state = ClientState::Idle;
         self.record_unknown(client);
-        let (at, wait) = (self.rng.below(MACHINES) as usize, self.rng.between(1_000, 200_000));
+        let (machine, wait) = (self.rng.below(MACHINES) as usize, self.rng.between(1_000, 200_000));
         let now = self.now;
         let c = &mut self.clients[client];
         c.responses.clear();
-        (c.incarnation, c.machine, c.next) = (c.incarnation + 1, at, now + wait);
+        (c.incarnation, c.machine, c.next_step_at) = (c.incarnation + 1, machine, now + wait);
     }
 
     /// Runs the client's next step.
@@ -374,24 +374,25 @@ impl MultiCellSim {
 
     /// Starts a transaction that reads or appends to some lists, in one or more cells.
     fn begin_txn(&mut self, client: usize) -> Result<(), RuleViolation> {
-        let at = self.clients[client].machine;
+        let node = self.clients[client].machine;
         let mut lists: Vec<usize> = (0..LISTS.len()).filter(|_| self.rng.one_in(3)).collect();
         if lists.is_empty() {
             lists.push(self.rng.below(LISTS.len() as u64) as usize);
         }
-        let reads = self.rng.one_in(3);
-        self.numbers += 1;
+        let is_read_only = self.rng.one_in(3);
+        self.last_number += 1;
         let mut txn = TxnRequest::default();
-        let mut seen = serializability::Txn { start: self.now, ..serializability::Txn::default() };
+        let mut history_entry =
+            serializability::Txn { start: self.now, ..serializability::Txn::default() };
         for &list in &lists {
-            if reads {
+            if is_read_only {
                 txn.success.push(get(list));
                 continue;
             }
             // Read from the local member. If it is stale, the comparison fails and the failure
             // branch reads the latest value.
             let cell = list as u32 / 2 + 1;
-            let Some(published) = self.published(cell, at) else { return Ok(()) };
+            let Some(published) = self.published(cell, node) else { return Ok(()) };
             let request = RangeRequest { range: range(list), ..RangeRequest::default() };
             let found = published.range(&request).map_err(|e| store_error(&e))?;
             let found = found.ok().and_then(|found| found.kvs.into_iter().next());
@@ -399,7 +400,7 @@ impl MultiCellSim {
                 found.map_or((0, Bytes::new()), |kv| (kv.mod_revision, kv.value));
             let target = CompareTarget::Mod(revision);
             txn.compare.push(Compare { range: range(list), target, result: CompareResult::Equal });
-            let appended = [&value[..], format!("{},", self.numbers).as_bytes()].concat();
+            let appended = [&value[..], format!("{},", self.last_number).as_bytes()].concat();
             let key = range(list).key;
             txn.success.push(Op::Put(PutRequest {
                 key,
@@ -407,25 +408,25 @@ impl MultiCellSim {
                 ..PutRequest::default()
             }));
             txn.failure.push(get(list));
-            seen.reads.push((list as u64, numbers(&value)));
-            seen.appends.push((list as u64, self.numbers));
+            history_entry.reads.push((list as u64, parse_list(&value)));
+            history_entry.appends.push((list as u64, self.last_number));
         }
-        if !reads && self.rng.one_in(3) {
-            self.add_cell_read(at, &mut txn, &mut seen)?;
+        if !is_read_only && self.rng.one_in(3) {
+            self.add_cell_read(node, &mut txn, &mut history_entry)?;
         }
-        let Some(directory) = self.published(1, at).map(|p| p.cells().clone()) else {
+        let Some(directory) = self.published(1, node).map(|p| p.cells().clone()) else {
             return Ok(());
         };
         let plan = split(&txn, &directory).map_err(|e| ("cells", e.to_string()))?;
-        let home = &self.worlds[plan.coordinator() as usize - 1];
-        let machine = &home.machines[at];
-        let Some(up) = &machine.up else { return Ok(()) };
-        let until = up.cell.lease_clock(machine.clock.read(home.now)) + DECISION_TIMEOUT_MS;
+        let coordinator = &self.worlds[plan.coordinator() as usize - 1];
+        let machine = &coordinator.machines[node];
+        let Some(up) = &machine.process else { return Ok(()) };
+        let until = up.cell.lease_clock(machine.clock.read(coordinator.now)) + DECISION_TIMEOUT_MS;
         let id = TxnId(u128::from(self.rng.next_u64()));
         let c = &mut self.clients[client];
-        (c.started, c.txn) = (self.now, seen);
-        c.branch_reads = if reads { [lists, Vec::new()] } else { [Vec::new(), lists] };
-        c.state = match reads {
+        (c.started, c.txn) = (self.now, history_entry);
+        c.branch_reads = if is_read_only { [lists, Vec::new()] } else { [Vec::new(), lists] };
+        c.state = match is_read_only {
             true => ClientState::Reading(plan, None),
             false if plan.parts.len() == 1 => ClientState::SingleCell(plan.coordinator(), txn),
             false => ClientState::Coordinating(Box::new(TwoPhaseDriver::new(id, until, plan))),
@@ -436,18 +437,18 @@ impl MultiCellSim {
     /// Makes the transaction also depend on all lists of a random cell, without adding writes.
     fn add_cell_read(
         &mut self,
-        at: usize,
+        node: usize,
         txn: &mut TxnRequest,
-        seen: &mut serializability::Txn,
+        history_entry: &mut serializability::Txn,
     ) -> Result<(), RuleViolation> {
         let cell = 1 + self.rng.below(CELLS.into()) as u32;
-        let Some(published) = self.published(cell, at) else { return Ok(()) };
+        let Some(published) = self.published(cell, node) else { return Ok(()) };
         let first = (cell as usize - 1) * 2;
         for list in [first, first + 1] {
             let request = RangeRequest { range: range(list), ..RangeRequest::default() };
             let found = published.range(&request).map_err(|e| store_error(&e))?;
             let value = found.ok().and_then(|f| f.kvs.into_iter().next()).map(|kv| kv.value);
-            seen.reads.push((list as u64, numbers(&value.unwrap_or_default())));
+            history_entry.reads.push((list as u64, parse_list(&value.unwrap_or_default())));
         }
         let key = range(first).key.slice(..2);
         // `0` follows `/` in ASCII.
@@ -463,12 +464,13 @@ impl MultiCellSim {
             self.crash_client(client);
             return Ok(());
         }
-        let late = self.now > self.clients[client].started + TIMEOUT_US;
-        let (incarnation, at) = (self.clients[client].incarnation, self.clients[client].machine);
+        let timed_out = self.now > self.clients[client].started + TIMEOUT_US;
+        let (incarnation, machine) =
+            (self.clients[client].incarnation, self.clients[client].machine);
         let mut requests: Vec<(u32, Option<Command>)> = Vec::new();
         match std::mem::replace(&mut self.clients[client].state, ClientState::Idle) {
             ClientState::Idle => {}
-            ClientState::Reading(..) if late => {}
+            ClientState::Reading(..) if timed_out => {}
             ClientState::Reading(plan, first) => {
                 let cells = plan.parts.keys().copied();
                 let seen =
@@ -494,9 +496,11 @@ impl MultiCellSim {
                     requests.push((cell, Some(Command::Txn(txn.clone()))));
                     self.clients[client].state = ClientState::SingleCell(cell, txn);
                 }
-                Some(CellResponse::Applied(ProposalResult::Rejected(Error::Locked))) if !late => {
+                Some(CellResponse::Applied(ProposalResult::Rejected(Error::Locked)))
+                    if !timed_out =>
+                {
                     self.clients[client].state = ClientState::SingleCell(cell, txn);
-                    self.clients[client].next = self.now + self.rng.between(500, 20_000);
+                    self.clients[client].next_step_at = self.now + self.rng.between(500, 20_000);
                 }
                 Some(CellResponse::Applied(ProposalResult::Applied(Outcome::Txn(result)))) => {
                     let TxnResult { succeeded, responses } = result;
@@ -515,10 +519,10 @@ impl MultiCellSim {
                     CellResponse::Applied(answer) => answer,
                     _ => ProposalResult::Unknown,
                 });
-                let mut step = driver.next(answers.collect(), late);
+                let mut step = driver.next(answers.collect(), timed_out);
                 if let DriverStep::Respond(result) = step {
                     self.record_outcome(client, result);
-                    step = driver.next(Vec::new(), late);
+                    step = driver.next(Vec::new(), timed_out);
                 }
                 match step {
                     DriverStep::Propose(commands) => {
@@ -527,7 +531,8 @@ impl MultiCellSim {
                     }
                     DriverStep::Wait => {
                         self.clients[client].state = ClientState::Coordinating(driver);
-                        self.clients[client].next = self.now + self.rng.between(1_000, 20_000);
+                        self.clients[client].next_step_at =
+                            self.now + self.rng.between(1_000, 20_000);
                     }
                     DriverStep::Respond(_) | DriverStep::End => {}
                 }
@@ -535,15 +540,15 @@ impl MultiCellSim {
         }
         self.clients[client].responses = vec![None; requests.len()];
         for (place, (cell, command)) in requests.into_iter().enumerate() {
-            self.submit(cell, at, command, Requester::Client(client, incarnation, place));
+            self.submit(cell, machine, command, Requester::Client(client, incarnation, place));
         }
         Ok(())
     }
 
     /// Records the outcome of the client's transaction.
     fn record_outcome(&mut self, client: usize, result: Result<CommittedTxn, TxnFailure>) {
-        self.clients[client].next = self.now + self.rng.between(1_000, 30_000);
-        let done = match result {
+        self.clients[client].next_step_at = self.now + self.rng.between(1_000, 30_000);
+        let committed = match result {
             Ok(done) => done,
             Err(TxnFailure::Unknown) => return self.record_unknown(client),
             // The transaction had no effect.
@@ -556,17 +561,17 @@ impl MultiCellSim {
         let (c, now) = (&mut self.clients[client], self.now);
         let mut txn = std::mem::take(&mut c.txn);
         txn.end = Some(now);
-        if !done.succeeded || txn.appends.is_empty() {
+        if !committed.succeeded || txn.appends.is_empty() {
             txn.appends.clear();
-            let lists = &c.branch_reads[usize::from(!done.succeeded)];
+            let lists = &c.branch_reads[usize::from(!committed.succeeded)];
             let read = |(list, response): (&usize, OpResult)| match response {
                 OpResult::Range(found) => {
                     let value = found.kvs.into_iter().next().map(|kv| kv.value);
-                    (*list as u64, numbers(&value.unwrap_or_default()))
+                    (*list as u64, parse_list(&value.unwrap_or_default()))
                 }
                 other => (*list as u64, vec![u64::MAX, format!("{other:?}").len() as u64]),
             };
-            txn.reads = lists.iter().zip(done.responses).map(read).collect();
+            txn.reads = lists.iter().zip(committed.responses).map(read).collect();
         }
         self.history.push(txn);
     }
@@ -594,13 +599,13 @@ impl MultiCellSim {
                 self.submit(part.coordinator, leader, Some(resolve_command(&part)), requester);
             }
             let machine = &self.worlds[cell as usize - 1].machines[leader];
-            let Some(up) = &machine.up else { continue };
+            let Some(up) = &machine.process else { continue };
             let clock = up.cell.lease_clock(machine.clock.read(self.now));
-            let decided = published.decided().map_err(|e| store_error(&e))?;
+            let decided = published.decisions().map_err(|e| store_error(&e))?;
             // Learn another cell's state only from a member that has applied every committed entry.
             let is_done = |other: u32, id: TxnId| {
                 let world = &self.worlds[other as usize - 1];
-                let newest = world.machines.iter().filter_map(|machine| machine.up.as_ref());
+                let newest = world.machines.iter().filter_map(|machine| machine.process.as_ref());
                 let newest = newest.max_by_key(|up| up.cell.applied());
                 newest.is_some_and(|up| {
                     up.cell.applied() == world.oracle.committed()
@@ -621,11 +626,11 @@ impl MultiCellSim {
         }
         for world in &self.worlds {
             for machine in &world.machines {
-                let Some(up) = &machine.up else { return Ok(false) };
+                let Some(up) = &machine.process else { return Ok(false) };
                 let published = up.cell.published();
-                let decided = published.decided().map_err(|e| store_error(&e))?;
-                let behind = up.cell.applied() != world.oracle.committed();
-                if behind || !published.prepared_txns().is_empty() || !decided.is_empty() {
+                let decided = published.decisions().map_err(|e| store_error(&e))?;
+                let is_behind = up.cell.applied() != world.oracle.committed();
+                if is_behind || !published.prepared_txns().is_empty() || !decided.is_empty() {
                     return Ok(false);
                 }
             }
@@ -636,7 +641,7 @@ impl MultiCellSim {
     fn describe_state(&self) -> String {
         let cells = self.worlds.iter().zip(1..).map(|(world, cell)| {
             let parts = world.leader().and_then(|leader| self.published(cell, leader));
-            format!("cell {cell}: {:?}", parts.map(|p| (p.prepared_txns().clone(), p.decided())))
+            format!("cell {cell}: {:?}", parts.map(|p| (p.prepared_txns().clone(), p.decisions())))
         });
         cells.collect::<Vec<_>>().join("; ")
     }
@@ -648,7 +653,7 @@ impl MultiCellSim {
             let Some(published) = self.published(list as u32 / 2 + 1, 0) else { continue };
             let found = published.range(&request).map_err(|e| store_error(&e))?;
             let value = found.ok().and_then(|f| f.kvs.into_iter().next()).map(|kv| kv.value);
-            lists.insert(list as u64, numbers(&value.unwrap_or_default()));
+            lists.insert(list as u64, parse_list(&value.unwrap_or_default()));
         }
         Ok(lists)
     }

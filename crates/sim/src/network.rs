@@ -10,7 +10,7 @@ pub struct Network {
     slow: BTreeMap<(usize, usize), u64>,
     storm: Option<(u64, u64, u64)>,
     /// Arrival time of each link's last message, which later messages cannot overtake.
-    last: BTreeMap<(usize, usize), u64>,
+    last_arrival: BTreeMap<(usize, usize), u64>,
     /// Time at which each connection closed. Messages sent earlier are dropped.
     closed: BTreeMap<(usize, usize), u64>,
 }
@@ -34,16 +34,16 @@ impl Network {
     pub fn close(&mut self, now: u64, a: usize, b: usize) {
         for link in [(a, b), (b, a)] {
             self.closed.insert(link, now);
-            self.last.remove(&link);
+            self.last_arrival.remove(&link);
         }
     }
 
     /// Returns whether a message sent at `sent` was lost with its connection.
     pub fn was_closed(&self, from: usize, to: usize, sent: u64) -> bool {
-        self.closed.get(&(from, to)).is_some_and(|at| sent <= *at)
+        self.closed.get(&(from, to)).is_some_and(|closed_at| sent <= *closed_at)
     }
 
-    pub fn slow(&mut self, from: usize, to: usize, delay: u64) {
+    pub fn set_delay(&mut self, from: usize, to: usize, delay: u64) {
         self.slow.insert((from, to), delay);
     }
 
@@ -51,13 +51,14 @@ impl Network {
         self.slow.remove(&(from, to));
     }
 
-    pub fn storm(&mut self, storm: Option<(u64, u64, u64)>) {
+    pub fn set_storm(&mut self, storm: Option<(u64, u64, u64)>) {
         self.storm = storm;
     }
 
     pub fn heal(&mut self) {
-        let (last, closed) = (std::mem::take(&mut self.last), std::mem::take(&mut self.closed));
-        *self = Network { last, closed, ..Network::default() };
+        let (last, closed) =
+            (std::mem::take(&mut self.last_arrival), std::mem::take(&mut self.closed));
+        *self = Network { last_arrival: last, closed, ..Network::default() };
     }
 
     pub fn is_connected(&self, from: usize, to: usize) -> bool {
@@ -70,18 +71,18 @@ impl Network {
             return [None, None];
         }
         let slow = self.slow.get(&(from, to)).copied().unwrap_or(0);
-        let mut at = now + 80 + rng.below(120) + slow;
+        let mut arrival_time = now + 80 + rng.below(120) + slow;
         if let Some((loss, twice, late)) = self.storm {
             if rng.one_in(loss) {
                 return [None, None];
             }
-            at += rng.below(late) * rng.below(2);
-            let duplicate = rng.one_in(twice).then(|| at + rng.below(late));
-            return [Some(at), duplicate];
+            arrival_time += rng.below(late) * rng.below(2);
+            let duplicate = rng.one_in(twice).then(|| arrival_time + rng.below(late));
+            return [Some(arrival_time), duplicate];
         }
-        let last = self.last.entry((from, to)).or_default();
-        at = at.max(*last);
-        *last = at;
-        [Some(at), None]
+        let last = self.last_arrival.entry((from, to)).or_default();
+        arrival_time = arrival_time.max(*last);
+        *last = arrival_time;
+        [Some(arrival_time), None]
     }
 }

@@ -69,9 +69,9 @@ pub fn run_traced(scenario: &Scenario, from_ms: u64, to_ms: u64) -> (Report, Vec
 
 fn run_with(scenario: &Scenario, tracer: Tracer) -> (Report, Tracer) {
     let mut world = World::new(scenario.clone(), tracer);
-    let done = catch_unwind(AssertUnwindSafe(|| run_phases(&mut world)));
-    let found = match done {
-        Ok(done) => done.err(),
+    let result = catch_unwind(AssertUnwindSafe(|| run_phases(&mut world)));
+    let found = match result {
+        Ok(result) => result.err(),
         Err(panic) => {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
@@ -88,7 +88,7 @@ fn run_with(scenario: &Scenario, tracer: Tracer) -> (Report, Tracer) {
         faults: world.faults_injected,
         messages: world.messages,
         watched: world.watchers.iter().map(|w| w.received).sum(),
-        cached: world.file_clients.iter().map(|f| f.cached).sum(),
+        cached: world.file_clients.iter().map(|f| f.cache_hits).sum(),
         jeopardy_recoveries: world.jeopardy_recoveries,
         revoked_writes: world.oracle.revoked_writes(),
         packed_deletions: world.oracle.packed_events,
@@ -125,26 +125,28 @@ fn run_phases(world: &mut World) -> Result<(), RuleViolation> {
 
 /// Checks that all clients are served within the bound. In short runs, clients stop once served:
 /// the goal is to find starved clients, and without faults the others reveal little.
-fn check_liveness(world: &mut World, what: &'static str) -> Result<(), RuleViolation> {
+fn check_liveness(world: &mut World, description: &'static str) -> Result<(), RuleViolation> {
     let end = world.now + QUIESCE_US;
-    let clients: Vec<u64> =
+    let client_targets: Vec<u64> =
         world.clients.iter().map(|c| c.answered + REQUESTS_AFTER_FAULTS).collect();
-    let file_counts: Vec<(u64, u64)> = world
+    let file_client_targets: Vec<(u64, u64)> = world
         .file_clients
         .iter()
         .map(|f| (f.answered + REQUESTS_AFTER_FAULTS, f.written + REQUESTS_AFTER_FAULTS))
         .collect();
-    let short = world.scenario.is_short();
+    let is_short = world.scenario.is_short();
     loop {
         let mut all_progressed = true;
-        for (client, enough) in world.clients.iter_mut().zip(&clients) {
+        for (client, enough) in world.clients.iter_mut().zip(&client_targets) {
             let served = client.answered >= *enough;
-            client.stopped = short && served;
+            client.stopped = is_short && served;
             all_progressed &= served;
         }
-        for (file_client, (answered, written)) in world.file_clients.iter_mut().zip(&file_counts) {
+        for (file_client, (answered, written)) in
+            world.file_clients.iter_mut().zip(&file_client_targets)
+        {
             let served = file_client.answered >= *answered && file_client.written >= *written;
-            file_client.stopped = short && served;
+            file_client.stopped = is_short && served;
             all_progressed &= served;
         }
         if all_progressed {
@@ -152,15 +154,15 @@ fn check_liveness(world: &mut World, what: &'static str) -> Result<(), RuleViola
             world.file_clients.iter_mut().for_each(|f| f.stopped = false);
             return Ok(());
         }
-        advance(world, end, what)?;
+        advance(world, end, description)?;
     }
 }
 
 /// Advances the simulation a little, or fails if the deadline has passed.
-fn advance(world: &mut World, end: u64, what: &'static str) -> Result<(), RuleViolation> {
+fn advance(world: &mut World, end: u64, description: &'static str) -> Result<(), RuleViolation> {
     if world.now >= end {
         let rule = "progress once the faults are over";
-        return Err((rule, format!("not: {what}; {}", describe_state(world))));
+        return Err((rule, format!("not: {description}; {}", describe_state(world))));
     }
     let next = world.now + 20_000;
     world.run_until(next)
@@ -170,17 +172,17 @@ fn advance(world: &mut World, end: u64, what: &'static str) -> Result<(), RuleVi
 fn run_until_true(
     world: &mut World,
     end: u64,
-    what: &'static str,
+    description: &'static str,
     holds: impl Fn(&World) -> bool,
 ) -> Result<(), RuleViolation> {
     while !holds(world) {
-        advance(world, end, what)?;
+        advance(world, end, description)?;
     }
     Ok(())
 }
 
 fn describe_state(world: &World) -> String {
-    let describe = |m: &crate::machine::Machine| match &m.up {
+    let describe = |m: &crate::machine::Machine| match &m.process {
         Some(up) => {
             let s = up.cell.consensus_status();
             format!(
@@ -202,26 +204,26 @@ fn describe_state(world: &World) -> String {
 }
 
 fn has_converged(world: &World) -> bool {
-    let agreed = world.oracle.committed();
+    let committed = world.oracle.committed();
     world.expected_members().all(|m| {
-        let Some(up) = &m.up else { return false };
+        let Some(up) = &m.process else { return false };
         let members = up.cell.membership();
-        up.cell.applied() == agreed && members.voters.contains(&m.id) && !members.is_joint()
+        up.cell.applied() == committed && members.voters.contains(&m.id) && !members.is_joint()
     })
 }
 
 fn check_hashes(world: &World) -> Result<(), RuleViolation> {
     let mut first = None;
     for machine in &world.machines {
-        let Some(up) = &machine.up else { continue };
+        let Some(up) = &machine.process else { continue };
         let published = up.cell.reader().published();
         let hash = published.hash_kv(0).map_err(|e| ("store", e.to_string()))?;
         let hash = hash.map_err(|e| ("equal hashes", format!("{}: {e:?}", machine.id)))?;
         match &first {
             None => first = Some(hash),
             Some(known) if *known != hash => {
-                let what = format!("{} has {hash:?}, others have {known:?}", machine.id);
-                return Err(("equal hashes", what));
+                let details = format!("{} has {hash:?}, others have {known:?}", machine.id);
+                return Err(("equal hashes", details));
             }
             Some(_) => {}
         }

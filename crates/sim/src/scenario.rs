@@ -105,7 +105,7 @@ impl Faults {
     }
 
     /// Returns whether this kind is enabled.
-    pub fn has(&self, fault: Fault) -> bool {
+    pub fn contains(&self, fault: Fault) -> bool {
         self.0.contains(&fault)
     }
 }
@@ -118,7 +118,7 @@ impl fmt::Display for Faults {
         if *self == Faults::all() {
             return f.write_str("all");
         }
-        let names = NAMES.iter().filter(|(k, _)| self.has(*k)).map(|(_, n)| *n);
+        let names = NAMES.iter().filter(|(k, _)| self.contains(*k)).map(|(_, n)| *n);
         f.write_str(&names.collect::<Vec<_>>().join(","))
     }
 }
@@ -136,8 +136,8 @@ impl FromStr for Faults {
         let parse_name = |word: &str| {
             let found = NAMES.iter().find(|(_, n)| *n == word).map(|(f, _)| *f);
             found.ok_or_else(|| {
-                let all: Vec<_> = NAMES.iter().map(|(_, n)| *n).collect();
-                format!("no kind of fault {word:?}: all, none, light, or of {}", all.join(", "))
+                let names: Vec<_> = NAMES.iter().map(|(_, n)| *n).collect();
+                format!("no kind of fault {word:?}: all, none, light, or of {}", names.join(", "))
             })
         };
         Ok(Faults(s.split(',').map(parse_name).collect::<Result<_, _>>()?))
@@ -170,12 +170,12 @@ pub struct Scenario {
 /// Returns whether a seed uses the newer fault kinds and limits. The other seeds do not, so that
 /// regression seeds stay reproducible.
 pub fn uses_newer_faults(seed: u64) -> bool {
-    seed >= SHORT_FROM || matches!(seed % 13, 0 | 1 | 2 | 5)
+    seed >= FIRST_SHORT_SEED || matches!(seed % 13, 0 | 1 | 2 | 5)
 }
 
 /// Runs from this seed on are shorter and have fewer clients, which covers more interleavings in
 /// the same time.
-const SHORT_FROM: u64 = 10_000;
+const FIRST_SHORT_SEED: u64 = 10_000;
 
 impl Scenario {
     /// Returns a seed's scenario. It has all fault kinds or a subset, so that each kind also runs
@@ -194,14 +194,14 @@ impl Scenario {
             faults.0.retain(|f| *f < Fault::Close);
         }
         // Disabled for low seeds, to keep them reproducible.
-        if seed < SHORT_FROM {
+        if seed < FIRST_SHORT_SEED {
             faults.0.remove(&Fault::Members);
         }
         let mut rng = Rng::new(seed ^ 0x5a7a_7a75);
         if !seed.is_multiple_of(4) {
             faults.0.retain(|_| rng.one_in(2));
         }
-        if seed >= SHORT_FROM && matches!(seed % 16, 9 | 12) {
+        if seed >= FIRST_SHORT_SEED && matches!(seed % 16, 9 | 12) {
             faults.0.insert(Fault::OldCopy);
         }
         if uses_newer_faults(seed) && !seed.is_multiple_of(2) {
@@ -210,10 +210,10 @@ impl Scenario {
         }
         let file_clients = if matches!(seed % 7, 4 | 5) { 3 } else { 0 };
         let (mut clients, mut ms, skipped_faults) = (5, 10_000, BTreeSet::new());
-        if seed >= SHORT_FROM {
+        if seed >= FIRST_SHORT_SEED {
             (clients, ms) = (rng.between(2, 4), [2_500, 4_000, 6_000][rng.below(3) as usize]);
         }
-        let writers = if seed >= SHORT_FROM && seed % 16 == 5 { 3 } else { 0 };
+        let writers = if seed >= FIRST_SHORT_SEED && seed % 16 == 5 { 3 } else { 0 };
         Scenario {
             protocol,
             nodes,
@@ -230,13 +230,13 @@ impl Scenario {
     /// Returns whether this is a short run. Only short runs have the membership fault and twin
     /// keys.
     pub(crate) fn is_short(&self) -> bool {
-        self.seed >= SHORT_FROM
+        self.seed >= FIRST_SHORT_SEED
     }
 
     /// Returns the number of initial members. The other machines join later and leave again.
     pub(crate) fn founders(&self) -> u64 {
         let grows =
-            self.is_short() && self.faults.has(Fault::Members) && self.seed.is_multiple_of(3);
+            self.is_short() && self.faults.contains(Fault::Members) && self.seed.is_multiple_of(3);
         if grows && self.nodes > 3 { self.nodes - 2 } else { self.nodes }
     }
 
@@ -254,8 +254,8 @@ impl Scenario {
             self.ms
         );
         if !self.skipped_faults.is_empty() {
-            let all: Vec<_> = self.skipped_faults.iter().map(ToString::to_string).collect();
-            line += &format!(" --without {}", all.join(","));
+            let skipped: Vec<_> = self.skipped_faults.iter().map(ToString::to_string).collect();
+            line += &format!(" --without {}", skipped.join(","));
         }
         line
     }

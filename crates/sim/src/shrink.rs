@@ -8,17 +8,17 @@ use crate::scenario::{Faults, Scenario};
 /// Returns the smallest failing scenario found within `budget` runs, with its violation.
 pub fn shrink(scenario: &Scenario, budget: usize) -> Option<(Scenario, Violation)> {
     let mut best = (scenario.clone(), run(scenario).violation?);
-    let mut left = budget;
+    let mut runs_left = budget;
     loop {
         let mut smaller = false;
         for candidate in candidates(&best.0, best.1.at_ms) {
-            if left == 0 {
+            if runs_left == 0 {
                 return Some(best);
             }
-            left -= 1;
+            runs_left -= 1;
             // A different rule would indicate a different bug.
-            let same = run(&candidate).violation.filter(|v| v.rule == best.1.rule);
-            if let Some(violation) = same {
+            let reproduced = run(&candidate).violation.filter(|v| v.rule == best.1.rule);
+            if let Some(violation) = reproduced {
                 best = (candidate, violation);
                 smaller = true;
                 break;
@@ -58,8 +58,9 @@ fn candidates(s: &Scenario, failed_ms: u64) -> Vec<Scenario> {
             });
         }
     }
-    let acts = draw(s).len();
-    let remaining: Vec<usize> = (0..acts).filter(|n| !s.skipped_faults.contains(n)).collect();
+    let fault_count = draw(s).len();
+    let remaining: Vec<usize> =
+        (0..fault_count).filter(|n| !s.skipped_faults.contains(n)).collect();
     let mut size = remaining.len().div_ceil(2);
     while size > 0 {
         for chunk in remaining.chunks(size) {
@@ -71,10 +72,10 @@ fn candidates(s: &Scenario, failed_ms: u64) -> Vec<Scenario> {
 }
 
 #[test]
-fn a_smaller_one_has_fewer_of_everything() {
+fn candidates_shrink_every_dimension() {
     let scenario = Scenario::from_seed(synod_consensus::Protocol::Raft, 5, 4);
     let smaller = candidates(&scenario, 3_000);
-    for what in [
+    for predicate in [
         &(|c: &Scenario| c.nodes < 5) as &dyn Fn(&Scenario) -> bool,
         &|c| c.ms <= 3_001,
         &|c| c.clients < scenario.clients,
@@ -82,7 +83,7 @@ fn a_smaller_one_has_fewer_of_everything() {
         &|c| c.faults.0.len() < scenario.faults.0.len(),
         &|c| !c.skipped_faults.is_empty(),
     ] {
-        assert!(smaller.iter().any(what));
+        assert!(smaller.iter().any(predicate));
     }
     assert!(!smaller.contains(&scenario));
     // A passing scenario cannot be shrunk.

@@ -21,8 +21,8 @@ use synod_kv_state::KeyRange;
 const TICK_US: u64 = 5_000;
 /// Delay from an input's arrival to the turn that processes it, in µs.
 const TURN_US: u64 = 20;
-/// Maximum duration of a long command, in µs. Only a few may outlast an election, or other requests
-/// would starve.
+/// Maximum duration of a long-running command, in µs. Only a few may outlast an election, or other
+/// requests would starve.
 const WORK_US_MAX: u64 = 1_000;
 const RARE_WORK_US_MAX: u64 = 1_500_000;
 const RARE_WORK_ODDS: u64 = 200;
@@ -137,7 +137,7 @@ pub struct World {
     pub file_clients: Vec<FileClient>,
     /// Includes the administrator, unless empty.
     pub writers: Vec<Writer>,
-    pub tickets: u64,
+    pub last_ticket: u64,
     /// Requesters by ticket.
     pub waiting: BTreeMap<u64, Waiter>,
     /// Responses for [`Waiter::MultiCell`], by ticket.
@@ -148,10 +148,11 @@ pub struct World {
     pub schedule: Vec<(u64, FaultAction)>,
     pub faults_injected: usize,
     pub faults_stopped: bool,
-    /// One decision in this many kills the process; 0 disables this fault.
+    /// Each decision kills the process with a probability of 1 in this value; 0 disables this
+    /// fault.
     pub crash_odds: u64,
     pub tracer: Tracer,
-    pub ids: u64,
+    pub last_node_id: u64,
     pub messages: u64,
     /// Sessions that recovered from jeopardy.
     pub jeopardy_recoveries: u64,
@@ -188,7 +189,8 @@ fn is_decision(event: &CellEvent) -> bool {
 impl World {
     pub fn new(scenario: Scenario, tracer: Tracer) -> World {
         let mut rng = Rng::new(scenario.seed);
-        let drifts = scenario.faults.has(Fault::Clock) || scenario.faults.has(Fault::Drift);
+        let drifts =
+            scenario.faults.contains(Fault::Clock) || scenario.faults.contains(Fault::Drift);
         let machines = (0..scenario.nodes as usize)
             .map(|n| Machine::new(n, Clock::draw(&mut rng, drifts)))
             .collect();
@@ -214,14 +216,14 @@ impl World {
             queue: EventQueue::default(),
             machines,
             network: Network::default(),
-            tickets: 0,
+            last_ticket: 0,
             waiting: BTreeMap::new(),
             multi_cell_responses: Vec::new(),
             faults_injected: 0,
             faults_stopped: false,
             crash_odds: 0,
             tracer,
-            ids: 100,
+            last_node_id: 100,
             messages: 0,
             jeopardy_recoveries: 0,
         };
@@ -273,7 +275,7 @@ impl World {
         while let Some((when, event)) = self.queue.pop(end) {
             self.now = when;
             match self.handle_event(event) {
-                Err(("store", what)) => self.store_failed(what)?,
+                Err(("store", problem)) => self.store_failed(problem)?,
                 done => done?,
             }
         }
@@ -324,8 +326,8 @@ impl World {
             Event::EndFault { act } => self.end_fault(act),
             Event::CrashOnDecision { node, incarnation } => {
                 if self.is_running(node, incarnation) && !self.faults_stopped {
-                    let power = self.rng.one_in(2);
-                    self.kill(node, power);
+                    let power_loss = self.rng.one_in(2);
+                    self.kill(node, power_loss);
                     let wait = self.rng.between(100, 20_000);
                     self.schedule_in(wait, Event::Start { node });
                 }
@@ -348,12 +350,12 @@ impl World {
     }
 
     pub fn is_running(&self, node: usize, incarnation: u64) -> bool {
-        self.machines[node].up.is_some() && self.machines[node].incarnation == incarnation
+        self.machines[node].process.is_some() && self.machines[node].incarnation == incarnation
     }
 
     /// Queues an input for a process's next turn.
     pub fn input(&mut self, node: usize, input: CellInput) {
-        if let Some(up) = &mut self.machines[node].up {
+        if let Some(up) = &mut self.machines[node].process {
             up.inbox.push(input);
             self.wake(node);
         }
@@ -361,25 +363,25 @@ impl World {
 
     fn wake(&mut self, node: usize) {
         let incarnation = self.machines[node].incarnation;
-        let Some(up) = &mut self.machines[node].up else { return };
-        if !up.woken && !up.paused {
-            up.woken = true;
+        let Some(up) = &mut self.machines[node].process else { return };
+        if !up.turn_scheduled && !up.paused {
+            up.turn_scheduled = true;
             self.schedule_in(TURN_US, Event::Turn { node, incarnation });
         }
     }
 
     fn turn(&mut self, node: usize) -> Result<(), RuleViolation> {
         let now = self.machines[node].clock.read(self.now);
-        let Some(up) = &mut self.machines[node].up else { return Ok(()) };
-        up.woken = false;
+        let Some(up) = &mut self.machines[node].process else { return Ok(()) };
+        up.turn_scheduled = false;
         if up.paused {
             return Ok(());
         }
         let mut out = std::mem::take(&mut up.out);
         // Run the work and report it in the same turn, so the oracle sees everything that is
         // applied.
-        if std::mem::take(&mut up.work_done)
-            && let Some(work) = up.work.take()
+        if std::mem::take(&mut up.background_apply_done)
+            && let Some(work) = up.background_apply.take()
         {
             up.cell.finish_background_apply(now, work.run(), &mut out);
         }
@@ -388,7 +390,7 @@ impl World {
         }
         up.cell.turn(&mut out);
         let id = self.machines[node].id;
-        if let Some(up) = &mut self.machines[node].up {
+        if let Some(up) = &mut self.machines[node].process {
             let ballot = up.cell.consensus_status().term;
             for entry in up.cell.take_observed() {
                 self.tracer.committed(self.now, node, entry.index);
@@ -399,7 +401,7 @@ impl World {
         for output in out.drain(..) {
             self.handle_output(node, output)?;
         }
-        if let Some(up) = &mut self.machines[node].up {
+        if let Some(up) = &mut self.machines[node].process {
             up.out = out;
             if up.begin_batch() {
                 self.start_sync(node);
@@ -409,14 +411,16 @@ impl World {
     }
 
     fn handle_output(&mut self, node: usize, output: CellOutput) -> Result<(), RuleViolation> {
-        let Some(up) = &mut self.machines[node].up else { return Ok(()) };
+        let Some(up) = &mut self.machines[node].process else { return Ok(()) };
         match output {
             CellOutput::Write { seq, record } => {
                 let (span, last) = (record.span(), up.cell.last_index());
                 up.jobs.push_back(JournalJob::Write { seq, record: record.to_bytes(), span, last });
                 self.oracle.logs.on_write(up.id, &record.view())?;
             }
-            CellOutput::TruncateJournal { upto } => up.jobs.push_back(JournalJob::Forget { upto }),
+            CellOutput::TruncateJournal { upto } => {
+                up.jobs.push_back(JournalJob::TruncateUpto { upto })
+            }
             CellOutput::KeepJournal { from } => up.segments.keep_from(from),
             CellOutput::ReadJournal { to, from, upto } => {
                 up.journal_reads.push_back((to, up.segments.plan(from, upto)));
@@ -446,7 +450,7 @@ impl World {
                 self.schedule_in(took, Event::Synced { node, incarnation });
             }
             CellOutput::BackgroundApply => {
-                up.work = up.cell.take_background_apply();
+                up.background_apply = up.cell.take_background_apply();
                 let rare = self.rng.one_in(RARE_WORK_ODDS);
                 let max_us = if rare { RARE_WORK_US_MAX } else { WORK_US_MAX };
                 let (incarnation, took) =
@@ -455,7 +459,7 @@ impl World {
             }
             CellOutput::CountKeys(count) => self.input(node, CellInput::KeysCounted(count.run())),
             CellOutput::ReadSnapshot(job) => {
-                up.read.push_back(job.run());
+                up.pending_chunks.push_back(job.run());
                 let (incarnation, took) =
                     (self.machines[node].incarnation, 100 + self.rng.below(READ_US_MAX - 100));
                 self.schedule_in(took, Event::SnapshotRead { node, incarnation });
@@ -476,14 +480,14 @@ impl World {
         self.log(node, || event.to_string());
         match event {
             CellEvent::Consensus(synod_consensus::Event::BecameLeader { term, index }) => {
-                self.tracer.leads(self.now, node);
-                let Machine { id, up, .. } = &self.machines[node];
+                self.tracer.became_leader(self.now, node);
+                let Machine { id, process: up, .. } = &self.machines[node];
                 let applied = up.as_ref().map_or(0, |up| up.cell.applied());
                 self.oracle.check_leader(*id, *term)?;
                 self.oracle.logs.on_elected(*id, *term, *index, applied)?;
             }
             CellEvent::Consensus(synod_consensus::Event::StoodDown { .. }) => {
-                self.tracer.steps_down(self.now, node);
+                self.tracer.stepped_down(self.now, node);
             }
             _ => {}
         }
@@ -507,16 +511,19 @@ impl World {
         let times = self.network.send(self.now, from, target, &mut self.rng);
         self.messages += 1;
         self.tracer.message(self.now, from, target, times[0], message);
-        for at in times.into_iter().flatten() {
+        for arrival_time in times.into_iter().flatten() {
             let bytes = bytes.clone();
             let link = (from, self.now, target);
-            self.schedule_at(at, Event::Arrive(Arrival { from: sender, link, id: to, bytes }));
+            self.schedule_at(
+                arrival_time,
+                Event::Arrive(Arrival { from: sender, link, id: to, bytes }),
+            );
         }
     }
 
     fn arrive(&mut self, arrival: Arrival) -> Result<(), RuleViolation> {
         let Arrival { from, link: (sender, sent, to), id, bytes } = arrival;
-        let is_up = self.machines[to].up.is_some() && self.machines[to].id == id;
+        let is_up = self.machines[to].process.is_some() && self.machines[to].id == id;
         if !is_up || self.network.was_closed(sender, to, sent) {
             return Ok(());
         }
@@ -529,12 +536,12 @@ impl World {
     fn start_sync(&mut self, node: usize) {
         let machine = &self.machines[node];
         let (incarnation, min_us) = (machine.incarnation, machine.sync_us);
-        let took = 100 + self.rng.below(300) + min_us;
-        self.schedule_in(took, Event::Written { node, incarnation });
+        let duration_us = 100 + self.rng.below(300) + min_us;
+        self.schedule_in(duration_us, Event::Written { node, incarnation });
     }
 
     fn on_written(&mut self, node: usize) {
-        let Some(up) = &mut self.machines[node].up else { return };
+        let Some(up) = &mut self.machines[node].process else { return };
         match up.write_batch() {
             Ok(done) => {
                 if up.begin_batch() {
@@ -555,7 +562,7 @@ impl World {
     }
 
     fn on_synced(&mut self, node: usize) -> Result<(), RuleViolation> {
-        let Some(up) = &mut self.machines[node].up else { return Ok(()) };
+        let Some(up) = &mut self.machines[node].process else { return Ok(()) };
         if let Some((index, syncer)) = up.syncing.take() {
             syncer().map_err(|e| ("store", e.to_string()))?;
             self.input(node, CellInput::StateSynced(index));
@@ -563,17 +570,18 @@ impl World {
         Ok(())
     }
 
-    /// Marks a long command as finished. The cell gets its state back in the next turn.
+    /// Marks a long-running command as finished. The cell gets its state back in the next turn.
     fn on_work_done(&mut self, node: usize) {
-        if let Some(up) = &mut self.machines[node].up {
-            up.work_done = true;
+        if let Some(up) = &mut self.machines[node].process {
+            up.background_apply_done = true;
             self.wake(node);
         }
     }
 
     fn journal_read(&mut self, node: usize, incarnation: u64) {
         if self.is_running(node, incarnation)
-            && let Some(response) = self.machines[node].up.as_mut().and_then(Process::read_journal)
+            && let Some(response) =
+                self.machines[node].process.as_mut().and_then(Process::read_journal)
         {
             self.log(node, || "reads a backlog from its journal".into());
             self.input(node, response);
@@ -581,15 +589,15 @@ impl World {
     }
 
     fn snapshot_read(&mut self, node: usize) {
-        let up = self.machines[node].up.as_mut();
-        if let Some(pieces) = up.and_then(|up| up.read.pop_front()) {
+        let running = self.machines[node].process.as_mut();
+        if let Some(pieces) = running.and_then(|running| running.pending_chunks.pop_front()) {
             self.input(node, CellInput::SnapshotRead(pieces));
         }
     }
 
     fn start(&mut self, node: usize) -> Result<(), RuleViolation> {
         let machine = &self.machines[node];
-        if machine.up.is_some() || machine.wiped || machine.held_down {
+        if machine.process.is_some() || machine.wiped || machine.held_down {
             return Ok(());
         }
         self.start_process(node)
@@ -606,61 +614,64 @@ impl World {
                     self.replace(node, 10_000);
                     return Ok(());
                 }
-                let Machine { id, up, .. } = &self.machines[node];
+                let Machine { id, process: up, .. } = &self.machines[node];
                 let applied = up.as_ref().map_or(0, |up| up.cell.applied());
                 self.oracle.logs.on_start(*id, applied, &records)?;
-                self.tracer.up(now, node, self.machines[node].id);
+                self.tracer.node_started(now, node, self.machines[node].id);
                 let incarnation = self.machines[node].incarnation;
                 let phase = self.rng.below(TICK_US);
                 self.schedule_in(phase, Event::Tick { node, incarnation });
             }
-            Err(StartError::Damaged(what)) if self.machines[node].journal_corrupted => {
-                self.log(node, || format!("refuses to start: {what}; it is rebuilt"));
+            Err(StartError::Damaged(problem)) if self.machines[node].journal_corrupted => {
+                self.log(node, || format!("refuses to start: {problem}; it is rebuilt"));
                 self.replace(node, 10_000);
             }
-            Err(StartError::CorruptState(what)) => {
-                self.log(node, || format!("cannot start: {what}; it is rebuilt"));
+            Err(StartError::CorruptState(problem)) => {
+                self.log(node, || format!("cannot start: {problem}; it is rebuilt"));
                 self.replace(node, 10_000);
             }
-            Err(StartError::Disk(what)) => {
-                self.log(node, || format!("cannot start: {what}"));
+            Err(StartError::Disk(problem)) => {
+                self.log(node, || format!("cannot start: {problem}"));
                 self.schedule_in(50_000, Event::Start { node });
             }
-            Err(StartError::Damaged(what) | StartError::Other(what)) => {
+            Err(StartError::Damaged(problem) | StartError::Other(problem)) => {
                 return Err((
                     "a node starts with what it wrote",
-                    format!("{}: {what}", self.name(node)),
+                    format!("{}: {problem}", self.name(node)),
                 ));
             }
         }
         Ok(())
     }
 
-    /// Kills the process. With `power`, the whole machine loses power.
-    pub fn kill(&mut self, node: usize, power: bool) {
-        if self.machines[node].up.is_none() {
+    /// Kills the process. With `power_loss`, the whole machine loses power.
+    pub fn kill(&mut self, node: usize, power_loss: bool) {
+        if self.machines[node].process.is_none() {
             return;
         }
-        self.log(node, || if power { "loses power".into() } else { "dies".into() });
-        self.tracer.down(self.now, node);
+        self.log(node, || if power_loss { "loses power".into() } else { "dies".into() });
+        self.tracer.node_stopped(self.now, node);
         let id = self.machines[node].id;
-        self.machines[node].crash(&mut self.rng, power);
+        self.machines[node].crash(&mut self.rng, power_loss);
         for watcher in self.watchers.iter_mut().filter(|w| w.machine == Some(node)) {
             watcher.machine = None;
         }
         // A dead process's connections close, whereas those of a dead machine may hang.
         for to in 0..self.machines.len() {
-            if to != node && (!power || self.rng.one_in(2)) && self.network.is_connected(node, to) {
+            if to != node
+                && (!power_loss || self.rng.one_in(2))
+                && self.network.is_connected(node, to)
+            {
                 self.schedule_in(400, Event::Disconnect { from: id, to });
             }
         }
     }
 
     pub fn leader(&self) -> Option<usize> {
-        let leads = |m: &&Machine| {
-            m.up.as_ref().is_some_and(|u| u.cell.consensus_status().role == Role::Leader)
+        let is_leader = |m: &&Machine| {
+            m.process.as_ref().is_some_and(|u| u.cell.consensus_status().role == Role::Leader)
         };
-        let term = |m: &&Machine| m.up.as_ref().map(|u| u.cell.consensus_status().term);
-        self.machines.iter().filter(leads).max_by_key(term).map(|m| m.number)
+        let term = |m: &&Machine| m.process.as_ref().map(|u| u.cell.consensus_status().term);
+        self.machines.iter().filter(is_leader).max_by_key(term).map(|m| m.number)
     }
 }

@@ -12,7 +12,7 @@ const EACH: [Protocol; 3] = [Protocol::Raft, Protocol::Paxos, Protocol::Zab];
 #[cfg(not(feature = "planted"))]
 #[test]
 fn cross_shard_transactions_are_strictly_serializable() {
-    let seeds: u64 = std::env::var("SYNOD_SEEDS").map_or(12, |n| n.parse().expect("a number"));
+    let seeds: u64 = std::env::var("SYNOD_SEEDS").map_or(12, |n| n.parse().unwrap());
     let sweep = |protocol: Protocol| {
         let (mut answered, mut unknown) = (0, 0);
         for seed in 0..seeds {

@@ -140,8 +140,8 @@ fn look_for(bug: &'static str, protocol: Protocol) -> Option<(u64, &'static str)
         let report = run(&scenario);
         synod_base::plant("");
         let violation = report.violation?;
-        let without = run(&scenario).violation;
-        match without {
+        let baseline = run(&scenario).violation;
+        match baseline {
             None => Some((seed + 1, violation.rule)),
             Some(v) => {
                 println!("seed {seed} ({} nodes) fails by itself: {v:?}", scenario.nodes);
@@ -168,24 +168,25 @@ fn every_planted_bug_is_found() {
         }
         found
     };
-    let mut all = std::thread::scope(|s| {
+    let mut results = std::thread::scope(|s| {
         let other = s.spawn(work);
-        let mut all = work();
-        all.extend(other.join().expect("the other half"));
-        all
+        let mut results = work();
+        results.extend(other.join().unwrap());
+        results
     });
-    all.sort_by_key(|(bug, _)| BUGS.iter().position(|(b, ..)| b == bug));
+    results.sort_by_key(|(bug, _)| BUGS.iter().position(|(b, ..)| b == bug));
     let _ = std::panic::take_hook();
     let mut table = String::from(
-        "# Planted bugs\n\nThe feature `planted` compiles in each of these bugs, one at a time. The test \
-         searches for the bug in simulated\nclusters under all faults or, for a few bugs, under the \
-         faults that expose them. It fails if a bug is not found\nwithin 4,000 seeds. This command \
-         writes the table:\n`SYNOD_REWRITE=1 cargo test --profile sim -p synod-sim --features planted \
+        "# Planted bugs\n\nThe Cargo feature `planted` adds these deliberate bugs to the code. \
+         The test enables one bug at a time, and searches for it in\nsimulated clusters. It injects \
+         all kinds of faults or, for a few bugs, only the faults that expose the bug. The test fails \
+         if a bug\nis not found within 4,000 seeds (simulation runs). The last column names the \
+         simulator's check that found the bug. This command writes the table:\n`SYNOD_REWRITE=1 cargo test --profile sim -p synod-sim --features planted \
          --test planted`.\n\n\
          | planted bug | protocol | seeds needed | violated invariant |\n|---|---|---|---|\n",
     );
     let mut missed = Vec::new();
-    for (bug, seen) in all {
+    for (bug, seen) in results {
         let (mut cells, mut needed, mut rules) = (Vec::new(), Vec::new(), Vec::new());
         for (protocol, found) in seen {
             match found {
@@ -212,8 +213,8 @@ fn every_planted_bug_is_found() {
     let mut written = std::fs::read_to_string(&path).unwrap_or_default();
     if std::env::var_os("SYNOD_REWRITE").is_some() {
         // Preserve the handwritten sections below the table.
-        let below = written.find("\n## ").map_or("", |at| &written[at..]);
-        written = format!("{table}{below}");
+        let remainder = written.find("\n## ").map_or("", |at| &written[at..]);
+        written = format!("{table}{remainder}");
         std::fs::write(&path, &written).expect("the table can be written");
     }
     let names = |t: &str| -> Vec<String> {

@@ -27,7 +27,7 @@ fn check_scenario(scenario: Scenario) -> Report {
     let (protocol, seed) = (scenario.protocol, scenario.seed);
     let report = run(&scenario);
     if let Some(violation) = &report.violation {
-        let (small, why) = shrink(&scenario, 60).expect("shrink succeeds");
+        let (small, why) = shrink(&scenario, 60).unwrap();
         panic!(
             "{protocol} seed {seed}: {violation:?}\nsmaller: {}: {}\nrun it again: {}",
             why.rule,
@@ -48,8 +48,8 @@ fn sweep(protocol: Protocol) {
     }
     let seeds = number("SYNOD_SEEDS").unwrap_or(24);
     // Seeds below 10,000 are long runs, and the rest are short.
-    let all = number("SYNOD_FROM").map_or(vec![0, 10_000], |from| vec![from]);
-    for from in all {
+    let first_seeds = number("SYNOD_FROM").map_or(vec![0, 10_000], |from| vec![from]);
+    for from in first_seeds {
         let half =
             |first: u64| (first..from + seeds).step_by(2).map(|s| check(protocol, s)).sum::<u64>();
         let (a, b) = std::thread::scope(|s| {
@@ -76,7 +76,7 @@ fn regressions() {
     let faults = "storm,slow-link,isolate,ambush,blackout,pause,clock,slow-disk,bad-disk,state-rot,\
         astray,upgrade,replace,transfer,close,partial,members";
     let faults = faults.parse().expect("the input is valid");
-    let all = Scenario::from_seed(Protocol::Raft, 5, 300_486);
+    let base = Scenario::from_seed(Protocol::Raft, 5, 300_486);
     check_scenario(Scenario {
         faults,
         ms: 2_500,
@@ -84,7 +84,7 @@ fn regressions() {
         clients: 5,
         file_clients: 0,
         writers: 0,
-        ..all
+        ..base
     });
 }
 
@@ -141,12 +141,12 @@ fn sessions_outlive_jeopardy() {
 #[test]
 fn packed_deletions_under_all_faults() {
     let mut packed = 0;
-    let enough = (10_000..10_100).any(|seed| {
+    let has_enough = (10_000..10_100).any(|seed| {
         let scenario = Scenario::from_seed(Protocol::Raft, 3, seed);
         packed += check_scenario(scenario).packed_deletions;
         packed >= 30
     });
-    assert!(enough, "only {packed} deletions were packed");
+    assert!(has_enough, "only {packed} deletions were packed");
 }
 
 /// The rarer faults must occur and be handled, or their runs test nothing.
@@ -185,8 +185,8 @@ fn diagrams_show_faults_and_commits() {
         ..Scenario::from_seed(Protocol::Raft, 3, 5)
     };
     for (from, to) in [(0, 0), (5_000, 100), (900_000, 5), (u64::MAX, 1), (u64::MAX, u64::MAX)] {
-        let short = Scenario { ms: 1_000, ..scenario.clone() };
-        assert!(run_traced(&short, from, to).2.ends_with("</svg>\n"), "{from} {to}");
+        let short_scenario = Scenario { ms: 1_000, ..scenario.clone() };
+        assert!(run_traced(&short_scenario, from, to).2.ends_with("</svg>\n"), "{from} {to}");
     }
     let (_, lines, svg) = run_traced(&scenario, 0, 30_000);
     for what in ["n1 ", "n2 ", "n3 ", "is paused", "cut n", "slow disk of", "storm", "crashes"] {
@@ -277,11 +277,11 @@ fn clusters_grow_and_shrink() {
             let (report, lines, _) = run_traced(&scenario, 0, 0);
             assert_eq!(report.violation, None, "{}", scenario.command());
             // `took the membership of INDEX: voters [..]`
-            let grown = |line: &String| {
+            let has_grown = |line: &String| {
                 let voters = line.split_once("voters [").and_then(|(_, all)| all.split_once(']'));
                 voters.is_some_and(|(all, _)| all.split(',').count() as u64 == nodes)
             };
-            joined += usize::from(lines.iter().any(grown));
+            joined += usize::from(lines.iter().any(has_grown));
             left += lines.iter().filter(|line| line.contains("has left")).count();
         }
     }

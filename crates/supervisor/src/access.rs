@@ -1,6 +1,6 @@
 //! Command-line options for client authentication and TLS server verification.
 
-use crate::Outcome;
+use crate::CliResult;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Args, Command, FromArgMatches};
@@ -75,13 +75,15 @@ impl AccessArgs {
     }
 
     /// Makes all later connections use these files: the CAs, a certificate and its key.
-    pub fn use_certificate(&mut self, files: [PathBuf; 3]) -> Outcome {
+    pub fn use_certificate(&mut self, files: [PathBuf; 3]) -> CliResult {
         let [cacert, own_cert, own_key] = files.map(Some);
         *self = AccessArgs { cacert, own_cert, own_key, ..AccessArgs::default() };
-        OBTAINED_ACCESS.set(self.open()?).map_err(|_| "a certificate is already in use".into())
+        OBTAINED_ACCESS
+            .set(self.open()?)
+            .map_err(|_| "this process has already loaded a client certificate".into())
     }
 
-    fn open(&self) -> Outcome<Access> {
+    fn open(&self) -> CliResult<Access> {
         let mut access = Access::default();
         if let (Some(file), None, None) = (&self.cluster_file, &self.cacert, &self.own_cert) {
             let user = self.user.as_deref().unwrap_or("root");
@@ -111,7 +113,7 @@ impl AccessArgs {
 }
 
 static ACCESS: OnceLock<Access> = OnceLock::new();
-/// The access with a certificate that the program has obtained. It replaces [`ACCESS`].
+/// Access settings with a certificate obtained at run time. They override [`ACCESS`].
 static OBTAINED_ACCESS: OnceLock<Access> = OnceLock::new();
 /// Whether the endpoints were given explicitly.
 static EXPLICIT_ENDPOINTS: OnceLock<bool> = OnceLock::new();
@@ -159,11 +161,11 @@ pub fn access() -> &'static Access {
 /// Parses the command line, and stores its access settings for all later connections.
 pub fn parse<C: FromArgMatches>(
     mut command: clap::Command,
-    words: impl IntoIterator<Item = OsString>,
+    args_os: impl IntoIterator<Item = OsString>,
     with_tip: fn(clap::Error) -> clap::Error,
-) -> Outcome<C> {
+) -> CliResult<C> {
     let matches =
-        command.try_get_matches_from_mut(words).unwrap_or_else(|e| exit_with_usage(&with_tip(e)));
+        command.try_get_matches_from_mut(args_os).unwrap_or_else(|e| exit_with_usage(&with_tip(e)));
     let (mut innermost, mut command) = (&matches, &command);
     while let Some((name, inner)) = innermost.subcommand() {
         innermost = inner;
@@ -206,13 +208,13 @@ fn reword_number_errors(message: &str) -> String {
     })
 }
 
-/// Returns whether a command defines an argument. `ArgMatches` knows only in debug builds.
+/// Returns whether a command defines an argument. `ArgMatches` can tell only in debug builds.
 fn has_argument(command: &Command, argument: &str) -> bool {
     command.get_arguments().any(|known| known.get_id() == argument)
 }
 
 /// Connects a client to the endpoints.
-pub async fn connect<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Outcome<Client> {
+pub async fn connect<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> CliResult<Client> {
     Client::connect_as(endpoints, access()).await.map_err(|e| e.to_string())
 }
 

@@ -4,7 +4,7 @@ use super::print;
 use super::signals::{Signals, came_from_terminal, is_termination};
 use super::terminal::{Dispositions, Terminal};
 use super::watchdog::{PidLine, Watchdog};
-use crate::Outcome;
+use crate::CliResult;
 use rustix::process::Signal;
 use std::io::ErrorKind;
 use std::io::IsTerminal;
@@ -42,7 +42,7 @@ pub async fn run_held(
     session: Option<&Session>,
     signals: &mut Signals,
     in_doubt: impl Future<Output = String>,
-) -> Outcome<i32> {
+) -> CliResult<i32> {
     match run_until(command, resource, session, signals, in_doubt, std::future::pending()).await? {
         CommandEnd::Exited(code) => Ok(code),
         CommandEnd::Stopped(error) | CommandEnd::Lost(error) => Err(error),
@@ -58,11 +58,11 @@ pub async fn run_until(
     signals: &mut Signals,
     in_doubt: impl Future<Output = String>,
     stop: impl Future<Output = String>,
-) -> Outcome<CommandEnd> {
+) -> CliResult<CommandEnd> {
     tokio::pin!(in_doubt, stop);
     // This process may have been paused since it acquired the resource.
-    if let Ok(why) = tokio::time::timeout(Duration::ZERO, in_doubt.as_mut()).await {
-        return Ok(CommandEnd::Lost(format!("the command was not started: {why}")));
+    if let Ok(reason) = tokio::time::timeout(Duration::ZERO, in_doubt.as_mut()).await {
+        return Ok(CommandEnd::Lost(format!("the command was not started: {reason}")));
     }
     let Some((program, args)) = command.split_first() else {
         print::out(&resource.message);
@@ -71,19 +71,19 @@ pub async fn run_until(
             print::note("no command was given; holding until Ctrl-C");
         }
         return Ok(tokio::select! {
-            why = in_doubt => CommandEnd::Lost(why),
-            why = stop => CommandEnd::Stopped(why),
+            reason = in_doubt => CommandEnd::Lost(reason),
+            reason = stop => CommandEnd::Stopped(reason),
             _ = signals.termination() => CommandEnd::Exited(0),
         });
     };
-    let listen = |e| format!("cannot listen for signals: {e}");
-    let mut children = signal(SignalKind::child()).map_err(listen)?;
-    let mut held =
+    let listen_error = |e| format!("cannot listen for signals: {e}");
+    let mut sigchld = signal(SignalKind::child()).map_err(listen_error)?;
+    let mut guarded =
         match GuardedCommand::start(program, args, resource, session, Terminal::controlling()) {
             Ok(held) => held,
-            Err(StartError::Lost(why)) => return Ok(CommandEnd::Lost(why)),
-            Err(StartError::Spawn { code, why }) => {
-                print::note(&why);
+            Err(StartError::Lost(reason)) => return Ok(CommandEnd::Lost(reason)),
+            Err(StartError::Spawn { code, reason }) => {
+                print::note(&reason);
                 return Ok(CommandEnd::Exited(code));
             }
         };
@@ -91,43 +91,43 @@ pub async fn run_until(
     let mut terminating = false;
     loop {
         tokio::select! {
-            status = held.program.exited() => {
+            status = guarded.program.wait_for_exit() => {
                 let status = status.map_err(|e| format!("{program}: {e}"))?;
                 // Leftover descendants must not outlive the lock either.
                 let lost = tokio::select! {
                     biased;
-                    () = held.wait_for_descendants(&status, session) => None,
-                    why = &mut in_doubt => Some(why),
+                    () = guarded.wait_for_descendants(&status, session) => None,
+                    reason = &mut in_doubt => Some(reason),
                     _ = signals.termination() => None,
                 };
-                held.program.kill_remaining();
-                if let Some(why) = lost {
-                    return Ok(CommandEnd::Lost(format!("the child processes of {program} were killed: {why}")));
+                guarded.program.kill_remaining();
+                if let Some(reason) = lost {
+                    return Ok(CommandEnd::Lost(format!("the child processes of {program} were killed: {reason}")));
                 }
                 return Ok(match stop_reason {
                     // If a termination signal arrived as well, this process should exit too.
-                    Some(why) if !terminating => CommandEnd::Stopped(why),
-                    _ => match held.loss_reason(status, in_doubt.as_mut()).await {
-                        Some(why) => CommandEnd::Lost(format!("{program} was killed: {why}")),
+                    Some(reason) if !terminating => CommandEnd::Stopped(reason),
+                    _ => match guarded.loss_reason(status, in_doubt.as_mut()).await {
+                        Some(reason) => CommandEnd::Lost(format!("{program} was killed: {reason}")),
                         None => CommandEnd::Exited(code_of(status)),
                     },
                 });
             }
-            why = &mut in_doubt => {
+            reason = &mut in_doubt => {
                 // The command must not act on a lock that others may hold.
-                held.kill().await;
-                return Ok(CommandEnd::Lost(format!("{program} was killed: {why}")));
+                guarded.kill().await;
+                return Ok(CommandEnd::Lost(format!("{program} was killed: {reason}")));
             }
-            why = &mut stop, if stop_reason.is_none() => {
-                held.program.terminate(Signal::TERM);
-                stop_reason = Some(why);
+            reason = &mut stop, if stop_reason.is_none() => {
+                guarded.program.terminate(Signal::TERM);
+                stop_reason = Some(reason);
             }
-            () = held.watchdog.feed(session) => {}
+            () = guarded.watchdog.feed(session) => {}
             signal = signals.next() => {
                 terminating |= stop_reason.is_some() && is_termination(signal);
-                held.forward_signal(signal);
+                guarded.forward_signal(signal);
             }
-            _ = children.recv() => held.on_sigchld().await,
+            _ = sigchld.recv() => guarded.on_sigchld().await,
         }
     }
 }
@@ -139,14 +139,14 @@ fn code_of(status: ExitStatus) -> i32 {
 /// The reason a command did not start.
 enum StartError {
     /// Spawning failed; `code` is the exit code to report.
-    Spawn { code: i32, why: String },
+    Spawn { code: i32, reason: String },
     /// The session's deadline passed just before the command would have started.
     Lost(String),
 }
 
 impl From<String> for StartError {
     fn from(reason: String) -> StartError {
-        StartError::Spawn { code: 1, why: reason }
+        StartError::Spawn { code: 1, reason }
     }
 }
 
@@ -157,12 +157,12 @@ impl StartError {
                 "{program} was not started: the session's deadline had passed"
             ));
         }
-        StartError::Spawn { code: exit_code_of(e), why: format!("cannot run {program}: {e}") }
+        StartError::Spawn { code: exit_code_of(e), reason: format!("cannot run {program}: {e}") }
     }
 
     fn into_message(self) -> String {
         match self {
-            StartError::Spawn { why: reason, .. } | StartError::Lost(reason) => reason,
+            StartError::Spawn { reason, .. } | StartError::Lost(reason) => reason,
         }
     }
 }
@@ -184,7 +184,7 @@ impl GuardedCommand {
         args: &[String],
         resource: &HeldResource,
         session: Option<&Session>,
-    ) -> Outcome<GuardedCommand> {
+    ) -> CliResult<GuardedCommand> {
         GuardedCommand::start(program, args, resource, session, None)
             .map_err(StartError::into_message)
     }
@@ -207,27 +207,27 @@ impl GuardedCommand {
         let dispositions = terminal.as_ref().map(Terminal::original_dispositions);
         let deadline = session.map_or(u64::MAX, Session::may_run_until_ms);
         install_pre_exec(&mut command, watchdog.input(), deadline, dispositions);
-        let reach = if terminal.is_some() { Tracking::Terminal } else { Tracking::Group };
+        let tracking = if terminal.is_some() { Tracking::Terminal } else { Tracking::Group };
         let program =
-            Program::start(&mut command, reach).map_err(|e| StartError::from_io(program, &e))?;
+            Program::start(&mut command, tracking).map_err(|e| StartError::from_io(program, &e))?;
         watchdog.set_pid(program.pid());
         Ok(GuardedCommand { program, watchdog, terminal })
     }
 
     /// Terminates the command and its descendants, and waits for them. Kills them on timeout, when
-    /// the session is in doubt, or when `at_once` resolves.
-    pub async fn terminate(mut self, session: &Session, at_once: impl Future<Output = ()>) {
+    /// the session is in doubt, or when `force_kill` resolves.
+    pub async fn terminate(mut self, session: &Session, force_kill: impl Future<Output = ()>) {
         self.program.request_stop(Signal::TERM);
-        let too_late = async {
+        let must_kill = async {
             tokio::select! {
                 () = tokio::time::sleep(GRACE_PERIOD) => {}
                 () = session.closer_than(session.kill_margin()) => {}
-                () = at_once => {}
+                () = force_kill => {}
             }
         };
         tokio::select! {
             () = self.wait_for_exit(session) => self.program.kill_remaining(),
-            () = too_late => self.kill().await,
+            () = must_kill => self.kill().await,
         }
     }
 
@@ -235,7 +235,7 @@ impl GuardedCommand {
     async fn wait_for_exit(&mut self, session: &Session) {
         loop {
             tokio::select! {
-                status = self.program.exited() => {
+                status = self.program.wait_for_exit() => {
                     if let Ok(status) = status {
                         self.wait_for_descendants(&status, Some(session)).await;
                     }
@@ -249,26 +249,27 @@ impl GuardedCommand {
     /// Kills the command and its descendants, in any process group, and waits for it to exit.
     pub async fn kill(&mut self) {
         self.program.kill();
-        let _ = self.program.exited().await;
+        let _ = self.program.wait_for_exit().await;
     }
 
     /// After a requested termination, gives the command's descendants time to exit too.
     async fn wait_for_descendants(&mut self, status: &ExitStatus, session: Option<&Session>) {
         let ended_by = |s: &Signal| came_from_terminal(*s) && code_of(*status) == 128 + s.as_raw();
-        let typed = [Signal::INT, Signal::QUIT].into_iter().find(ended_by);
-        let rest = self.program.wait_for_descendants(typed.filter(|_| self.terminal.is_some()));
-        tokio::pin!(rest);
+        let keyboard_signal = [Signal::INT, Signal::QUIT].into_iter().find(ended_by);
+        let descendants_exited =
+            self.program.wait_for_descendants(keyboard_signal.filter(|_| self.terminal.is_some()));
+        tokio::pin!(descendants_exited);
         loop {
             tokio::select! {
                 biased;
-                () = &mut rest => return,
+                () = &mut descendants_exited => return,
                 () = self.watchdog.feed(session) => {}
             }
         }
     }
 
-    /// Returns the reason if the command was killed for losing the resource. The watchdog does that
-    /// when this process is too late.
+    /// Returns the reason if the command was killed because the resource was lost. The watchdog
+    /// kills the command when this process does not react in time.
     async fn loss_reason(
         &mut self,
         status: ExitStatus,
@@ -280,7 +281,7 @@ impl GuardedCommand {
         match tokio::time::timeout(Duration::ZERO, in_doubt).await {
             Ok(reason) => Some(reason),
             Err(_) if self.watchdog.has_killed().await => {
-                Some("its watchdog's deadline was not renewed in time".to_owned())
+                Some("the watchdog's deadline was not renewed in time".to_owned())
             }
             Err(_) => None,
         }
@@ -289,8 +290,8 @@ impl GuardedCommand {
     /// Forwards a signal. Termination signals go to the descendants too, and application-defined
     /// signals only to the command.
     fn forward_signal(&mut self, signal: Signal) {
-        let has_it = self.terminal.is_some() && came_from_terminal(signal);
-        if signal == Signal::CONT || (has_it && is_termination(signal)) {
+        let already_delivered = self.terminal.is_some() && came_from_terminal(signal);
+        if signal == Signal::CONT || (already_delivered && is_termination(signal)) {
             self.program.resume();
         } else if is_termination(signal) {
             self.program.request_stop(signal);
@@ -313,12 +314,12 @@ impl GuardedCommand {
 #[allow(unsafe_code)]
 fn install_pre_exec(
     command: &mut Command,
-    watchdog: i32,
+    watchdog_fd: i32,
     deadline: u64,
     dispositions: Option<Dispositions>,
 ) {
     let prepare = move || {
-        PidLine::write_own(watchdog)?;
+        PidLine::write_own(watchdog_fd)?;
         // Everything may have been paused since the holder last checked.
         if deadline <= since_boot_ms() {
             return Err(std::io::Error::from_raw_os_error(libc::ETIMEDOUT));
@@ -341,16 +342,15 @@ mod tests {
 
     #[tokio::test]
     async fn command_does_not_start_after_its_deadline() {
-        let watchdog =
-            std::fs::File::options().write(true).open("/dev/null").expect("open succeeds");
-        let begin = |deadline| {
+        let watchdog = std::fs::File::options().write(true).open("/dev/null").unwrap();
+        let start = |deadline| {
             let mut command = Command::new("true");
             install_pre_exec(&mut command, watchdog.as_raw_fd(), deadline, None);
             Program::start(&mut command, Tracking::Group)
                 .map_err(|e| StartError::from_io("true", &e))
         };
-        assert!(matches!(begin(since_boot_ms()), Err(StartError::Lost(_))));
-        let Ok(begun) = begin(u64::MAX) else { panic!("it did not begin") };
-        assert!(begun.exited().await.is_ok_and(|status| status.success()));
+        assert!(matches!(start(since_boot_ms()), Err(StartError::Lost(_))));
+        let Ok(begun) = start(u64::MAX) else { panic!("it did not begin") };
+        assert!(begun.wait_for_exit().await.is_ok_and(|status| status.success()));
     }
 }

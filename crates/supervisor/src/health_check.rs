@@ -2,7 +2,7 @@
 
 use super::heartbeats::HealthReports;
 use super::shell::{self, Leftovers};
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use http_body_util::Empty;
 use hyper_util::rt::TokioIo;
@@ -174,31 +174,31 @@ impl CheckFlags {
 
     /// Runs the checks periodically and sends each round's result. Checks run twice as often while
     /// a healthy instance is failing. `reports` feeds the `ttl` checks. If this process runs the
-    /// command that serves the ports, `command` says whether it is running.
+    /// command that serves the ports, `command_running` says whether it is running.
     pub fn run(
         &self,
         reports: Option<HealthReports>,
-        command: Option<watch::Receiver<bool>>,
+        command_running: Option<watch::Receiver<bool>>,
     ) -> mpsc::Receiver<CheckResult> {
         let (tx, rx) = mpsc::channel(1);
         let (checks, interval) = (self.check.clone(), Duration::from_millis(self.every.max(10)));
         let mut schedule = CheckSchedule::new(interval, self.fixed_timeout, self.health());
         // Ports that respond before the command starts belong to another process, and must stay up.
-        let (mut ran, mut foreign_ports) = (false, command.is_none());
+        let (mut ran, mut foreign_ports) = (false, command_running.is_none());
         let rules = self.rules;
         tokio::spawn(async move {
-            let runs = || command.as_ref().is_some_and(|runs| *runs.borrow());
+            let is_running = || command_running.as_ref().is_some_and(|runs| *runs.borrow());
             loop {
                 let started = Instant::now();
                 let result = run_round(
                     &checks,
-                    foreign_ports || runs(),
+                    foreign_ports || is_running(),
                     schedule.timeout(),
                     rules,
                     reports.as_ref(),
                 )
                 .await;
-                ran |= runs();
+                ran |= is_running();
                 foreign_ports |= !ran && result == Ok(CheckPass::All);
                 for _ in 0..schedule.record(result.is_ok(), started.elapsed()) {
                     if tx.send(result.clone()).await.is_err() {
@@ -273,10 +273,10 @@ impl CheckSchedule {
     }
 }
 
-/// Runs the checks up to the first failure. `runs` means that port checks must pass.
+/// Runs the checks up to the first failure. `require_ports` means that port checks must pass.
 async fn run_round(
     checks: &[Check],
-    runs: bool,
+    require_ports: bool,
     timeout: Duration,
     rules: CheckRules,
     reports: Option<&HealthReports>,
@@ -284,7 +284,7 @@ async fn run_round(
     let mut passed = CheckPass::All;
     for check in checks {
         match check.run(timeout, rules, reports).await {
-            Err(_) if !runs && check.is_port_check() => passed = CheckPass::PortsPending,
+            Err(_) if !require_ports && check.is_port_check() => passed = CheckPass::PortsPending,
             Ok(CheckPass::All) => {}
             other => passed = other?,
         }
@@ -295,8 +295,8 @@ async fn run_round(
 impl FromStr for Check {
     type Err = String;
 
-    fn from_str(text: &str) -> Outcome<Check> {
-        let bad = || {
+    fn from_str(text: &str) -> CliResult<Check> {
+        let invalid_check = || {
             format!(
                 "{text:?} is not a valid check: use tcp:HOST:PORT, http://HOST:PORT/PATH, \
                  exec:COMMAND or ttl:SECONDS"
@@ -309,16 +309,16 @@ impl FromStr for Check {
             return Ok(Check::Http { authority, path: format!("/{path}") });
         }
         match text.split_once(':') {
-            Some(("tcp", at)) if at.contains(':') => Ok(Check::Tcp(at.into())),
+            Some(("tcp", address)) if address.contains(':') => Ok(Check::Tcp(address.into())),
             Some(("exec", command)) if !command.is_empty() => Ok(Check::Command(command.into())),
             Some(("ttl", seconds)) => match seconds.parse::<f64>() {
                 Ok(s) if (0.01..=86_400.0).contains(&s) => {
                     Ok(Check::Ttl(Duration::from_secs_f64(s)))
                 }
-                _ => Err(bad()),
+                _ => Err(invalid_check()),
             },
             Some(("https", _)) => Err("https checks are not supported: use exec:curl".into()),
-            _ => Err(bad()),
+            _ => Err(invalid_check()),
         }
     }
 }
@@ -353,10 +353,10 @@ impl Check {
                     _ => CheckPass::All,
                 })
             }
-            Check::Tcp(at) => TcpStream::connect(at)
+            Check::Tcp(address) => TcpStream::connect(address)
                 .await
                 .map(|_| CheckPass::All)
-                .map_err(|e| CheckFailure::connecting(at, &e)),
+                .map_err(|e| CheckFailure::connecting(address, &e)),
             Check::Http { authority, path } => {
                 check_http(authority.clone(), path.clone(), rules).await
             }
@@ -390,7 +390,7 @@ async fn check_http(mut authority: String, mut path: String, rules: CheckRules) 
             ) => {
                 let next = resolve_redirect(&authority, &path, location);
                 (authority, path) =
-                    next.ok_or(format!("{message}, to a URL that is not http://"))?;
+                    next.ok_or(format!("{message}: redirected to a URL that is not http://"))?;
             }
             _ => return Err(message.into()),
         }
@@ -441,12 +441,15 @@ async fn get(
 mod tests {
     use super::*;
 
-    /// Returns the timing of a healthy check with a failure threshold of three.
-    fn healthy_schedule(every: u64, usual: u64) -> CheckSchedule {
+    /// Returns the schedule of a healthy check with a failure threshold of three.
+    fn healthy_schedule(interval_ms: u64, duration_ms: u64) -> CheckSchedule {
         let mut health = HealthTracker::new(1, 3);
         assert_eq!(health.record_check(true), Some(true));
         let ms = Duration::from_millis;
-        CheckSchedule { last_duration: ms(usual), ..CheckSchedule::new(ms(every), None, health) }
+        CheckSchedule {
+            last_duration: ms(duration_ms),
+            ..CheckSchedule::new(ms(interval_ms), None, health)
+        }
     }
 
     /// Returns the time from the first failing check until the instance is marked unhealthy. Each
@@ -500,17 +503,16 @@ mod tests {
     /// Starts a server whose response is set by the path: `/302/503` redirects to `/503`.
     async fn server() -> String {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("its address").to_string();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let mut request = [0; 1_000];
-                let length = stream.read(&mut request).await.expect("a request");
+                let length = stream.read(&mut request).await.unwrap();
                 let request = String::from_utf8_lossy(&request[..length]);
-                let (status, location) =
-                    request.split(' ').nth(1).expect("a path")[1..].split_at(3);
+                let (status, location) = request.split(' ').nth(1).unwrap()[1..].split_at(3);
                 let response = format!("HTTP/1.1 {status} X\r\nlocation: {location}\r\n\r\n");
-                stream.write_all(response.as_bytes()).await.expect("sent");
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         });
         address
@@ -518,7 +520,7 @@ mod tests {
 
     #[tokio::test]
     async fn consul_checks_follow_redirects_and_can_warn() {
-        let at = server().await;
+        let address = server().await;
         let (follows, stays) = (
             CheckRules::Consul { follow_redirects: true },
             CheckRules::Consul { follow_redirects: false },
@@ -533,24 +535,25 @@ mod tests {
             ("/304/200", follows, "fails"),
             ("/302?again", follows, "fails"),
         ] {
-            let found = match check_http(at.clone(), path.into(), rules).await {
+            let found = match check_http(address.clone(), path.into(), rules).await {
                 Ok(CheckPass::Warning(_)) => "warns",
                 Ok(_) => "passes",
                 Err(_) => "fails",
             };
             assert_eq!(found, wanted, "{path} by {rules:?}");
         }
-        let to =
-            |location| resolve_redirect("a:1", "/b/c?d", location).map(|(at, path)| at + &path);
-        let all = ["e#f", "//g/h", "http://i:2", "https://j/", "exec:true/"].map(to);
-        let wanted =
+        let to = |location| {
+            resolve_redirect("a:1", "/b/c?d", location).map(|(address, path)| address + &path)
+        };
+        let resolved = ["e#f", "//g/h", "http://i:2", "https://j/", "exec:true/"].map(to);
+        let expected =
             [Some("a:1/b/e"), Some("g:80/h"), Some("i:2/"), None, Some("a:1/b/exec:true/")];
-        assert_eq!(all, wanted.map(|url| url.map(String::from)));
+        assert_eq!(resolved, expected.map(|url| url.map(String::from)));
     }
 
     #[tokio::test]
     async fn refused_connection_is_distinguished_from_other_failures() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let closed = listener.local_addr().expect("the listener is bound").to_string();
         drop(listener);
         let http =

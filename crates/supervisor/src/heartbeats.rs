@@ -1,7 +1,7 @@
 //! Tracks an instance's health reports. They double as heartbeats for a phi accrual failure
 //! detector.
 
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -52,7 +52,7 @@ struct ReportState {
     started: Instant,
     last: Option<(u64, HealthReport)>,
     /// The failure message, if the instance has stopped reporting.
-    silent: Option<String>,
+    silence_message: Option<String>,
     detector: PhiDetector,
 }
 
@@ -64,13 +64,14 @@ impl HealthReports {
     /// Starts watching an instance's reports. Earlier reports are ignored.
     pub fn watch(client: &Client, service: &str, instance: &str, phi: &PhiFlags) -> HealthReports {
         let detector = PhiDetector::new(phi.options());
-        let state = ReportState { started: Instant::now(), last: None, silent: None, detector };
+        let state =
+            ReportState { started: Instant::now(), last: None, silence_message: None, detector };
         let reports = HealthReports(Arc::new(Mutex::new(state)));
-        let mut written = client.follow(&report_key(service, instance));
+        let mut updates = client.follow(&report_key(service, instance));
         let shared_reports = reports.clone();
         tokio::spawn(async move {
             loop {
-                match written.next().await {
+                match updates.next().await {
                     Ok(value) => shared_reports.record(HealthReport::decode(&value)),
                     Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                 }
@@ -89,7 +90,7 @@ impl HealthReports {
         let now = state.started.elapsed().as_millis() as u64;
         state.detector.record_heartbeat(now);
         state.last = Some((now, report));
-        state.silent = None;
+        state.silence_message = None;
     }
 
     /// Returns a channel that receives a message each time the instance stops reporting, or never
@@ -103,9 +104,9 @@ impl HealthReports {
             let mut notified = false;
             while !tx.is_closed() {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                let silent = heartbeats.state().silence(ttl);
-                let before = std::mem::replace(&mut notified, silent.is_some());
-                if let Some(error) = silent.filter(|_| !before)
+                let silence = heartbeats.state().silence(ttl);
+                let was_notified = std::mem::replace(&mut notified, silence.is_some());
+                if let Some(error) = silence.filter(|_| !was_notified)
                     && tx.send(error).await.is_err()
                 {
                     return;
@@ -116,19 +117,19 @@ impl HealthReports {
     }
 
     /// Returns the last report's message if that report is healthy and recent, or else an error.
-    pub fn verdict(&self, ttl: Duration) -> Outcome<String> {
+    pub fn verdict(&self, ttl: Duration) -> CliResult<String> {
         let mut state = self.state();
         let Some((_, report)) = &state.last else {
-            return Err("it has not reported yet".into());
+            return Err("no report received yet".into());
         };
         if !report.healthy {
-            return Err(if report.why.is_empty() {
-                "it reports that it is unhealthy".into()
+            return Err(if report.message.is_empty() {
+                "the instance reports that it is unhealthy".into()
             } else {
-                format!("it reports: {}", report.why)
+                format!("it reports: {}", report.message)
             });
         }
-        let message = report.why.clone();
+        let message = report.message.clone();
         state.silence(ttl).map_or(Ok(message), Err)
     }
 }
@@ -137,16 +138,17 @@ impl ReportState {
     /// Returns why the instance counts as silent, if it does. The first message is kept.
     fn silence(&mut self, ttl: Duration) -> Option<String> {
         let now = self.started.elapsed().as_millis() as u64;
-        let silence = now.saturating_sub(self.last.as_ref()?.0);
-        if self.silent.is_none() {
-            if u128::from(silence) > ttl.as_millis() {
-                self.silent = Some(format!("no report for {silence} ms"));
+        let silence_ms = now.saturating_sub(self.last.as_ref()?.0);
+        if self.silence_message.is_none() {
+            if u128::from(silence_ms) > ttl.as_millis() {
+                self.silence_message = Some(format!("no report for {silence_ms} ms"));
             } else if self.detector.is_suspect(now) {
                 let phi = self.detector.phi(now);
-                self.silent =
-                    Some(format!("its reports have stopped for {silence} ms (phi {phi:.1})"));
+                self.silence_message = Some(format!(
+                    "the instance has sent no report for {silence_ms} ms (phi {phi:.1})"
+                ));
             }
         }
-        self.silent.clone()
+        self.silence_message.clone()
     }
 }

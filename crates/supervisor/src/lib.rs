@@ -21,4 +21,4 @@ pub use synod_client::reason as words;
 pub use synod_process::process_tree;
 
 /// A result whose error is a message for the user.
-pub type Outcome<T = ()> = Result<T, String>;
+pub type CliResult<T = ()> = Result<T, String>;

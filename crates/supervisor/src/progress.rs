@@ -28,7 +28,8 @@ impl Progress {
     }
 
     fn render(&self, done: u64, total: u64, format_total: impl Fn(u64) -> String) {
-        let due = self.last_shown.get().is_none_or(|at| at.elapsed() > Duration::from_millis(200));
+        let due =
+            self.last_shown.get().is_none_or(|time| time.elapsed() > Duration::from_millis(200));
         if self.visible && due {
             self.last_shown.set(Some(Instant::now()));
             let percent = (done * 100).checked_div(total).unwrap_or(100);

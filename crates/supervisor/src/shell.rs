@@ -1,7 +1,7 @@
 //! Runs check and hook commands with `sh -c`. Each gets its own process group, which is killed as a
 //! whole along with descendants in other groups.
 
-use crate::Outcome;
+use crate::CliResult;
 use std::process::{Command, Stdio};
 use synod_process::{Program, Tracking};
 
@@ -21,12 +21,12 @@ pub async fn run(
     environment: &[(&'static str, String)],
     stdout: Stdio,
     leftovers: Leftovers,
-) -> Outcome {
+) -> CliResult {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).stdin(Stdio::null()).stdout(stdout);
     shell.envs(environment.iter().map(|(name, value)| (name, value)));
     let shell = Program::start(&mut shell, Tracking::Group).map_err(|e| format!("sh: {e}"))?;
-    let status = shell.exited().await.map_err(|e| format!("sh: {e}"))?;
+    let status = shell.wait_for_exit().await.map_err(|e| format!("sh: {e}"))?;
     if !status.success() || leftovers == Leftovers::Kill {
         shell.kill_remaining();
     }
@@ -42,11 +42,11 @@ mod tests {
     const SOON: Duration = Duration::from_millis(300);
 
     /// Returns a command whose grandchild appends heartbeats to a file.
-    fn busy(beats: &Path, then: &str) -> String {
+    fn heartbeat_command(beats: &Path, then: &str) -> String {
         format!("sh -c 'while :; do echo >>{}; sleep 0.02; done' {then}", beats.display())
     }
 
-    async fn beats_on(beats: &Path) -> bool {
+    async fn is_still_beating(beats: &Path) -> bool {
         let read = || std::fs::read_to_string(beats).unwrap_or_default();
         // Let writes that were in flight at the kill finish first.
         tokio::time::sleep(SOON).await;
@@ -55,40 +55,41 @@ mod tests {
         read() != before
     }
 
-    async fn ends(then: &str, leftovers: Leftovers) -> (bool, bool) {
-        ends_below("", then, leftovers).await
+    async fn run_outcome(then: &str, leftovers: Leftovers) -> (bool, bool) {
+        wrapped_outcome("", then, leftovers).await
     }
 
-    async fn ends_below(above: &str, then: &str, leftovers: Leftovers) -> (bool, bool) {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+    async fn wrapped_outcome(wrapper: &str, then: &str, leftovers: Leftovers) -> (bool, bool) {
+        let dir = tempfile::tempdir().unwrap();
         let beats = dir.path().join("beats");
-        let command = format!("{above} {}", busy(&beats, then));
+        let command = format!("{wrapper} {}", heartbeat_command(&beats, then));
         let done = tokio::time::timeout(SOON, run(&command, &[], Stdio::null(), leftovers)).await;
-        let seen = (done.is_ok_and(|d| d.is_ok()), beats_on(&beats).await);
-        std::fs::remove_dir_all(dir.path()).expect("removed");
+        let seen = (done.is_ok_and(|d| d.is_ok()), is_still_beating(&beats).await);
+        std::fs::remove_dir_all(dir.path()).unwrap();
         seen
     }
 
     #[tokio::test]
     async fn descendants_are_killed_with_the_command() {
-        assert_eq!(ends("; true", Leftovers::Kill).await, (false, false), "given up");
+        assert_eq!(run_outcome("; true", Leftovers::Kill).await, (false, false), "given up");
         // `timeout` creates its own process group.
-        let below = ends_below("timeout 60", "; true", Leftovers::Kill).await;
-        assert_eq!(below, (false, false), "given up below another");
-        assert_eq!(ends("& exit 3", Leftovers::Keep).await, (false, false), "failed");
-        assert_eq!(ends("& sleep 0.1", Leftovers::Kill).await, (true, false), "a check's");
+        let nested = wrapped_outcome("timeout 60", "; true", Leftovers::Kill).await;
+        assert_eq!(nested, (false, false), "given up below another");
+        assert_eq!(run_outcome("& exit 3", Leftovers::Keep).await, (false, false), "failed");
+        assert_eq!(run_outcome("& sleep 0.1", Leftovers::Kill).await, (true, false), "a check's");
     }
 
     #[tokio::test]
     async fn hook_may_leave_a_server_running() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().unwrap();
         let beats = dir.path().join("beats");
-        let command = format!("echo $$ >{}.pid; {}", beats.display(), busy(&beats, "&"));
+        let command =
+            format!("echo $$ >{}.pid; {}", beats.display(), heartbeat_command(&beats, "&"));
         assert!(run(&command, &[], Stdio::null(), Leftovers::Keep).await.is_ok());
-        assert!(beats_on(&beats).await);
+        assert!(is_still_beating(&beats).await);
         let pid =
             std::fs::read_to_string(dir.path().join("beats.pid")).expect("the file is readable");
-        let group = rustix::process::Pid::from_raw(pid.trim().parse().expect("a number"));
-        synod_process::process_tree::kill_tree(group.expect("a group"));
+        let group = rustix::process::Pid::from_raw(pid.trim().parse().unwrap());
+        synod_process::process_tree::kill_tree(group.unwrap());
     }
 }

@@ -1,7 +1,7 @@
 //! Signal handling for a process that holds a resource. Signals are meant for the command it runs,
 //! and must not make it exit without releasing the resource.
 
-use crate::Outcome;
+use crate::CliResult;
 use rustix::process::Signal;
 use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,14 +19,14 @@ pub struct Signals(Vec<(Signal, tokio::signal::unix::Signal)>);
 impl Signals {
     /// Starts listening. Signals ignored at startup, as under `nohup`, stay ignored for the command
     /// too.
-    pub fn listen() -> Outcome<Signals> {
+    pub fn listen() -> CliResult<Signals> {
         track_origins();
         let handled_signals = TERMINATION.into_iter().chain(FORWARDED).filter(|s| !is_ignored(*s));
         let open = |s: Signal| match signal(SignalKind::from_raw(s.as_raw())) {
             Ok(stream) => Ok((s, stream)),
             Err(e) => Err(format!("cannot listen for signals: {e}")),
         };
-        handled_signals.map(open).collect::<Outcome<_>>().map(Signals)
+        handled_signals.map(open).collect::<CliResult<_>>().map(Signals)
     }
 
     /// Waits for the next signal.
@@ -74,7 +74,7 @@ fn track_origins() {
     ONCE.call_once(|| {
         for signal in [Signal::INT, Signal::QUIT].into_iter().filter(|s| !is_ignored(*s)) {
             let bit = 1 << signal.as_raw();
-            let note = move |info: &libc::siginfo_t| {
+            let record_origin = move |info: &libc::siginfo_t| {
                 // `si_code` is positive only for signals sent by the kernel.
                 if info.si_code > 0 {
                     FROM_TERMINAL.fetch_or(bit, Ordering::Relaxed)
@@ -84,7 +84,8 @@ fn track_origins() {
             };
             // SAFETY: the handler only updates an atomic, which is async-signal-safe. If
             // registration fails, all signals count as sent by processes.
-            let _ = unsafe { signal_hook_registry::register_sigaction(signal.as_raw(), note) };
+            let _ =
+                unsafe { signal_hook_registry::register_sigaction(signal.as_raw(), record_origin) };
         }
     });
 }

@@ -66,8 +66,8 @@ impl Dispositions {
 fn is_stopped(child: Pid) -> bool {
     let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     let status = waitid(WaitId::Pid(child), options).ok().flatten();
-    let by = status.and_then(|s| s.stopping_signal());
-    STOP_SIGNALS.iter().any(|signal| by == Some(*signal))
+    let stop_signal = status.and_then(|s| s.stopping_signal());
+    STOP_SIGNALS.iter().any(|signal| stop_signal == Some(*signal))
 }
 
 /// Exits with the command's exit code. If Ctrl-C killed the command, this process dies of `SIGINT`
@@ -81,8 +81,8 @@ pub fn exit(code: i32) -> ! {
 }
 
 #[allow(unsafe_code)]
-fn set_disposition(signal: i32, to: libc::sighandler_t) -> libc::sighandler_t {
+fn set_disposition(signal: i32, handler: libc::sighandler_t) -> libc::sighandler_t {
     // SAFETY: the disposition is `SIG_IGN`, `SIG_DFL` or the previous one, so it never points to
     // invalid code.
-    unsafe { libc::signal(signal, to) }
+    unsafe { libc::signal(signal, handler) }
 }

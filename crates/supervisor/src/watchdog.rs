@@ -7,7 +7,7 @@
 
 use super::print;
 use super::signals::Signals;
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use rustix::process::{Pid, Signal, getppid};
 use std::ffi::CString;
@@ -41,7 +41,7 @@ pub struct WatchdogArgs {}
 
 impl WatchdogArgs {
     /// Guards a command until its holder exits or its deadline passes.
-    pub async fn run(self) -> Outcome {
+    pub async fn run(self) -> CliResult {
         let _ = CString::new(PROCESS_NAME).map(|name| rustix::thread::set_name(&name));
         let holder = getppid();
         // Ignore termination signals meant for the command; the watchdog must outlive it.
@@ -56,14 +56,14 @@ impl WatchdogArgs {
                     // If the watchdog itself was paused, newer deadlines may be in the pipe.
                     let open = input.drain(|pipe, bytes| Ok(rustix::io::read(pipe, bytes)?));
                     if input.is_expired() {
-                        break "its holder did not renew the deadline in time";
+                        break "the supervising process did not renew the deadline in time";
                     }
                     open
                 }
             };
             if !open {
                 wait_until_orphaned(holder).await;
-                break "its holder has exited";
+                break "the supervising process has exited";
             }
         };
         if let Some(pid) = input.pid {
@@ -78,8 +78,8 @@ impl WatchdogArgs {
 /// stopped when it is orphaned gets `HUP` and `CONT`. That would kill the command and make its
 /// descendants in other groups untraceable.
 async fn wait_until_orphaned(holder: Option<Pid>) {
-    let late = Instant::now() + HOLDER_EXIT_TIMEOUT;
-    while getppid() == holder && Instant::now() < late {
+    let exit_deadline = Instant::now() + HOLDER_EXIT_TIMEOUT;
+    while getppid() == holder && Instant::now() < exit_deadline {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -94,7 +94,7 @@ struct HolderInput {
 }
 
 impl HolderInput {
-    fn from_stdin() -> Outcome<HolderInput> {
+    fn from_stdin() -> CliResult<HolderInput> {
         let stdin = std::io::stdin().as_fd().try_clone_to_owned();
         let pipe = stdin.and_then(Receiver::from_owned_fd);
         let pipe =
@@ -162,16 +162,17 @@ pub struct Watchdog {
 
 impl Watchdog {
     /// Starts a watchdog and sends it the initial deadline.
-    pub fn start(session: Option<&Session>) -> Outcome<Watchdog> {
+    pub fn start(session: Option<&Session>) -> CliResult<Watchdog> {
         // `/proc/self/exe` works even if the binary was replaced. The name and command line omit
         // `synod`, so that killing all holders by that name does not kill the watchdog.
         let mut command = Command::new("/proc/self/exe");
         command.arg0(PROCESS_NAME).arg("watchdog");
         command.stdin(Stdio::piped()).stdout(Stdio::null());
-        let failed = |e| format!("cannot start the watchdog: {e}");
+        let start_error = |e| format!("cannot start the watchdog: {e}");
         // Use a separate process group, so that signals for the holder miss the watchdog.
-        let mut process = Program::start(&mut command, Tracking::Group).map_err(failed)?;
-        let input = process.stdin.take().map(ChildStdin::from_std).transpose().map_err(failed)?;
+        let mut process = Program::start(&mut command, Tracking::Group).map_err(start_error)?;
+        let input =
+            process.stdin.take().map(ChildStdin::from_std).transpose().map_err(start_error)?;
         let watchdog = Watchdog { process, input, pid: None, has_killed: false };
         watchdog.send_deadline(session);
         Ok(watchdog)
@@ -182,11 +183,12 @@ impl Watchdog {
         self.input.as_ref().map_or(-1, |input| input.as_raw_fd())
     }
 
-    /// Returns whether the watchdog killed the command. Only then does it promptly exit with 0.
+    /// Returns whether the watchdog killed the command. That is the only case in which the watchdog
+    /// promptly exits with 0.
     pub async fn has_killed(&mut self) -> bool {
         if !self.has_killed {
-            let end = tokio::time::timeout(EXIT_TIMEOUT, self.process.exited()).await;
-            self.has_killed = end.is_ok_and(|status| status.is_ok_and(|s| s.success()));
+            let exit = tokio::time::timeout(EXIT_TIMEOUT, self.process.wait_for_exit()).await;
+            self.has_killed = exit.is_ok_and(|status| status.is_ok_and(|s| s.success()));
         }
         self.has_killed
     }
@@ -209,7 +211,7 @@ impl Watchdog {
         tokio::select! {
             () = tokio::time::sleep(next_update) => {}
             () = jeopardy => {}
-            status = self.process.exited() => {
+            status = self.process.wait_for_exit() => {
                 self.has_killed |= status.is_ok_and(|s| s.success());
                 if self.has_killed { tokio::time::sleep(UPDATE_INTERVAL_MIN).await } else { self.replace(session).await }
             }

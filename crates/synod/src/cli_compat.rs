@@ -12,8 +12,11 @@ const SYNONYMS: [&[&str]; 4] =
 /// Recursively adds synonyms as aliases to a command and its subcommands.
 pub fn add_synonyms(command: Command) -> Command {
     let name = command.get_name().to_owned();
-    let row = SYNONYMS.into_iter().find(|row| row.contains(&name.as_str())).unwrap_or_default();
-    command.aliases(row.iter().copied().filter(|arg| *arg != name)).mut_subcommands(add_synonyms)
+    let synonyms =
+        SYNONYMS.into_iter().find(|row| row.contains(&name.as_str())).unwrap_or_default();
+    command
+        .aliases(synonyms.iter().copied().filter(|arg| *arg != name))
+        .mut_subcommands(add_synonyms)
 }
 
 /// Normalizes the command line before parsing.
@@ -26,13 +29,13 @@ const WITH_PROGRAM: [&[&str]; 3] = [&["job", "run"], &["job", "plan"], &["deploy
 
 /// Treats `--` as `--command`, unless a job file follows it.
 fn rewrite_double_dash(mut args: Vec<OsString>, build_command: fn() -> Command) -> Vec<OsString> {
-    let is_it = |names: &&[&str]| args.iter().skip(1).take(names.len()).eq(names.iter());
-    if WITH_PROGRAM.iter().any(is_it)
-        && let Some(at) = args.iter().position(|arg| arg == "--" || arg == "--command")
-        && args[at] == "--"
+    let matches_command = |names: &&[&str]| args.iter().skip(1).take(names.len()).eq(names.iter());
+    if WITH_PROGRAM.iter().any(matches_command)
+        && let Some(index) = args.iter().position(|arg| arg == "--" || arg == "--command")
+        && args[index] == "--"
         && build_command().try_get_matches_from(&args).is_err()
     {
-        args[at] = "--command".into();
+        args[index] = "--command".into();
     }
     args
 }
@@ -42,22 +45,22 @@ fn move_leading_flags(mut args: Vec<OsString>, build_command: fn() -> Command) -
     let is_flag = |arg: &&str| {
         arg.starts_with('-') && !["-h", "--help", "-V", "--version", "--"].contains(arg)
     };
-    let mut begins = 1;
+    let mut command_index = 1;
     // All shared flags take a value.
-    while let Some(flag) = args.get(begins).and_then(|arg| arg.to_str()).filter(is_flag) {
-        begins +=
+    while let Some(flag) = args.get(command_index).and_then(|arg| arg.to_str()).filter(is_flag) {
+        command_index +=
             if flag.contains('=') || flag.len() > 2 && !flag.starts_with("--") { 1 } else { 2 };
     }
-    if begins == 1 || begins >= args.len() {
+    if command_index == 1 || command_index >= args.len() {
         return args;
     }
     let build_command = build_command();
-    let (mut command, mut ends) = (&build_command, begins);
+    let (mut command, mut ends) = (&build_command, command_index);
     while let Some(inner) = args.get(ends).and_then(|arg| command.find_subcommand(arg)) {
         (command, ends) = (inner, ends + 1);
     }
     // Also move them past an unknown subcommand, so that the error names it.
-    args[1..ends.max(begins + 1)].rotate_left(begins - 1);
+    args[1..ends.max(command_index + 1)].rotate_left(command_index - 1);
     args
 }
 
@@ -86,7 +89,7 @@ const TIPS: [(&[&str], &str); 11] = [
         "`synod session list` shows sessions and their locks, and `synod lock NAME --show` shows \
          one lock",
     ),
-    (&["-w", "--write-out"], "write `--output json`; its fields differ from etcdctl's"),
+    (&["-w", "--write-out"], "use `--output json`; its fields differ from etcdctl's"),
 ];
 
 /// Replaces clap's spelling suggestions with a tip, if one applies.
@@ -110,11 +113,13 @@ pub fn with_tip(mut error: clap::Error) -> clap::Error {
     error
 }
 
-/// Names the variable that holds an invalid value. The parser would name only its flag.
+/// Returns a tip that names the environment variable with the invalid value. clap would name only
+/// the flag.
 fn variable_tip(error: &clap::Error) -> Option<String> {
     let value = error.get(ContextKind::InvalidValue)?.to_string();
     let argument = error.get(ContextKind::InvalidArg)?.to_string();
     let flag = argument.strip_prefix("--")?.split([' ', '[', '=']).next()?;
     let variable = format!("SYNOD_{}", flag.to_ascii_uppercase().replace('-', "_"));
-    (std::env::var(&variable).ok()? == value).then(|| format!("this is the value of {variable}"))
+    (std::env::var(&variable).ok()? == value)
+        .then(|| format!("the invalid value comes from the environment variable {variable}"))
 }

@@ -159,11 +159,10 @@ fn main() -> ExitCode {
     set_purge_delay();
     #[cfg(target_os = "linux")]
     disable_huge_pages();
-    let message =
-        cli_compat::normalize_args(hadoop::expand_alias(std::env::args_os()), Cli::command);
+    let argv = cli_compat::normalize_args(hadoop::expand_alias(std::env::args_os()), Cli::command);
     let command = match access::parse::<Cli>(
         help::group_commands(Cli::command()),
-        message,
+        argv,
         cli_compat::with_tip,
     ) {
         Ok(cli) => cli.command,
@@ -189,7 +188,7 @@ fn main() -> ExitCode {
         Command::Mapreduce(_) | Command::Hadoop { .. } => {}
         _ => exit_on_broken_pipe(),
     }
-    let done = match command {
+    let result = match command {
         Command::Demo(args) => demo::run(args),
         Command::Up(args) => up::run(args),
         Command::Bench(args) => synod_bench::run(args),
@@ -201,7 +200,7 @@ fn main() -> ExitCode {
         Command::Job(args) => job::run(*args),
         Command::Volume(args) => job::run_volume(args),
         Command::Mapreduce(args) => mapreduce::run(args),
-        Command::Hadoop { words: message } => hadoop::run(&message),
+        Command::Hadoop { words: argv } => hadoop::run(&argv),
         Command::Proxy(args) => synod_server::run_proxy(args),
         Command::Worker(args) => synod_server::run_worker(args),
         Command::Object(args) => object::run(args),
@@ -220,7 +219,7 @@ fn main() -> ExitCode {
         }
         Command::Server(args) => synod_server::run_server(&args, &known_env_vars()),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             note(&e);

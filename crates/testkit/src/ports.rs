@@ -19,7 +19,8 @@ pub fn free_ports(count: usize) -> Vec<u16> {
         let parse = |(first, last): (&str, &str)| first.parse().ok().zip(last.parse().ok());
         range.split_once('-').and_then(parse).expect("TEST_PORTS must be FIRST-LAST")
     });
-    // Processes start at different ports, so a new test rarely meets the clients of an earlier one.
+    // Processes start at different ports, so clients of an earlier test rarely connect to a new
+    // test's servers.
     let size = u32::from(last - first) + 1;
     let offset = std::process::id().wrapping_mul(101) % size;
     let candidates = (0..size).map(|step| first + ((offset + step) % size) as u16);
@@ -33,7 +34,7 @@ fn reserve(port: u16) -> bool {
     let Ok(reservation) = name.and_then(|name| UnixDatagram::bind_addr(&name)) else {
         return false;
     };
-    RESERVATIONS.lock().expect("the lock is not poisoned").push(reservation);
+    RESERVATIONS.lock().expect("lock poisoned").push(reservation);
     TcpListener::bind(("127.0.0.1", port)).is_ok()
 }
 

@@ -1,8 +1,8 @@
-//! A child process that ends with the test.
+//! A child process that is killed when the test ends.
 
 use std::process::{Child, Command};
 
-/// Kills and reaps the child when dropped, also if the test fails.
+/// Kills and reaps the child when dropped, even if the test fails.
 pub struct Process(pub Child);
 
 impl Process {

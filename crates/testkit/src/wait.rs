@@ -20,7 +20,7 @@ fn time_scale() -> f64 {
     *SCALE
 }
 
-/// Stretches a timeout for a slow machine.
+/// Multiplies a timeout by `TEST_TIME_SCALE`, for slow machines.
 pub fn scaled(timeout: Duration) -> Duration {
     timeout.mul_f64(time_scale())
 }
@@ -28,7 +28,7 @@ pub fn scaled(timeout: Duration) -> Duration {
 /// Polls until the probe returns a value. Panics with the probe's last error after the timeout.
 #[track_caller]
 pub fn wait_for<T, E: Display>(
-    what: &str,
+    description: &str,
     timeout: Duration,
     mut probe: impl FnMut() -> Result<T, E>,
 ) -> T {
@@ -37,19 +37,19 @@ pub fn wait_for<T, E: Display>(
         match probe() {
             Ok(value) => return value,
             Err(last) => {
-                assert!(started.elapsed() < timeout, "timed out waiting for {what}: {last}")
+                assert!(started.elapsed() < timeout, "timed out waiting for {description}: {last}")
             }
         }
-        // Most probes start a process. Without a backoff, a long wait takes the CPU from the
-        // servers that it waits for.
+        // Most probes start a process. Without a backoff, a long wait would starve the servers
+        // under test of CPU.
         std::thread::sleep((started.elapsed() / 5).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }
 
 /// Polls until the condition holds. Panics after 30 scaled seconds.
 #[track_caller]
-pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    wait_for(what, DEFAULT_TIMEOUT, || condition().then_some(()).ok_or("it never held"));
+pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    wait_for(description, DEFAULT_TIMEOUT, || condition().then_some(()).ok_or("it never held"));
 }
 
 #[cfg(test)]

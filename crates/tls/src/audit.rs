@@ -1,4 +1,4 @@
-//! Writes the audit log's entries for refusals and for changes of access. They are here, below every
+//! Writes audit log entries for denied requests and access changes. This code lives below every
 //! API, so that all APIs share one format and one rate limit.
 
 use crate::LogLimiter;
@@ -24,7 +24,7 @@ pub struct Entry<'a> {
 
 impl Entry<'_> {
     /// Logs that the request failed authentication or authorization.
-    pub fn refused(self, reason: Option<&str>) {
+    pub fn log_refusal(self, reason: Option<&str>) {
         let left_out = REFUSALS.lock().unwrap_or_else(PoisonError::into_inner).admit();
         let Some(left_out) = left_out else { return };
         tracing::warn!(
@@ -42,7 +42,7 @@ impl Entry<'_> {
     }
 
     /// Logs a change to users, roles, secrets, members or cells.
-    pub fn changed(self) {
+    pub fn log_change(self) {
         tracing::info!(
             target: "synod::audit",
             event = "changed",

@@ -14,8 +14,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-/// The common name in member certificates. No user has this name, and only its bearers act as
-/// members.
+/// The common name in member certificates. No user has this name, and only certificates with this
+/// name can act as members.
 pub const MEMBER_COMMON_NAME: &str = "synod member";
 const CA_COMMON_NAME: &str = "synod cluster";
 /// The common name in self-signed certificates.
@@ -90,21 +90,24 @@ impl ClusterCa {
 
     /// Loads the CA from a cluster file. The error describes what is wrong with the file.
     pub fn open(path: &Path) -> Result<ClusterCa, String> {
-        let at = path.display();
+        let display_path = path.display();
         let read = || Ok((std::fs::metadata(path)?.permissions().mode(), std::fs::read(path)?));
         let (mode, pem) = read().map_err(|e: std::io::Error| match e.kind() {
             std::io::ErrorKind::PermissionDenied => {
-                format!("cannot read {at}: {e}; check the file's owner and permissions")
+                format!("cannot read {display_path}: {e}; check the file's owner and permissions")
             }
             _ => format!(
-                "cannot read {at}: {e}; create one with `synod cluster-file {at}`, and copy it \
-                 to every node"
+                "cannot read {display_path}: {e}; create a cluster file with \
+                 `synod cluster-file {display_path}`, and copy it to every node"
             ),
         })?;
         if mode & 0o007 != 0 {
-            return Err(format!("{at} is world-readable: run `chmod 600 {at}`"));
+            return Err(format!(
+                "{display_path} is world-readable: run `chmod 600 {display_path}`"
+            ));
         }
-        let not_one = |e: &dyn fmt::Display| format!("{at} is not a cluster file: {e}");
+        let invalid_file =
+            |e: &dyn fmt::Display| format!("{display_path} is not a cluster file: {e}");
         // Keep only the certificate blocks.
         let cert_pem = String::from_utf8_lossy(&pem);
         let cert_pem: String = cert_pem
@@ -114,10 +117,10 @@ impl ClusterCa {
             })
             .collect();
         if cert_pem.is_empty() {
-            return Err(not_one(&"it has no certificate"));
+            return Err(invalid_file(&"no certificate found"));
         }
-        let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|e| not_one(&e))?;
-        let key = KeyPair::try_from(&key).map_err(|e| not_one(&e))?;
+        let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|e| invalid_file(&e))?;
+        let key = KeyPair::try_from(&key).map_err(|e| invalid_file(&e))?;
         Ok(ClusterCa { issuer: Issuer::new(ca_params()?, key), cert_pem })
     }
 
@@ -139,8 +142,8 @@ impl ClusterCa {
         Ok(CertPair { cert, key: key.serialize_pem() })
     }
 
-    /// Like [`ClusterCa::issue`], for a private key that stays elsewhere. A deletion of the user after
-    /// `issued` invalidates the certificate. Returns PEM.
+    /// Like [`ClusterCa::issue`], but for an existing public key whose private key stays elsewhere.
+    /// Deleting the user after `issued` invalidates the certificate. Returns PEM.
     pub fn certify(
         &self,
         name: &str,
@@ -160,10 +163,10 @@ impl ClusterCa {
         issued: SystemTime,
         key: &impl PublicKeyData,
     ) -> Result<String, String> {
-        let serves = !hosts.is_empty();
+        let is_server = !hosts.is_empty();
         let mut params = params(name, hosts, lifetime)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        if serves {
+        if is_server {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         let serial = crate::serial::generate(issued)?;

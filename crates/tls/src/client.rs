@@ -25,11 +25,11 @@ pub struct ClientTls {
     cached: Arc<Mutex<CachedConfig>>,
 }
 
-/// A file's inode, size and time of change; `None` if it cannot be read.
+/// A file's inode, size and ctime; `None` if it cannot be read.
 type FileVersion = Option<(u64, u64, i64, i64)>;
 
 struct CachedConfig {
-    at: SystemTime,
+    built_at: SystemTime,
     /// The versions of the files just before they were read; empty if they must be read again.
     versions: Vec<FileVersion>,
     config: Arc<ClientConfig>,
@@ -37,8 +37,8 @@ struct CachedConfig {
 
 fn versions(files: &[PathBuf]) -> Vec<FileVersion> {
     let version = |file: &PathBuf| {
-        let found = std::fs::metadata(file).ok()?;
-        Some((found.ino(), found.size(), found.ctime(), found.ctime_nsec()))
+        let metadata = std::fs::metadata(file).ok()?;
+        Some((metadata.ino(), metadata.size(), metadata.ctime(), metadata.ctime_nsec()))
     };
     files.iter().map(version).collect()
 }
@@ -78,7 +78,8 @@ impl ClientTls {
         build: impl Fn() -> Result<ClientConfig, String> + Send + Sync + 'static,
     ) -> Result<ClientTls, String> {
         let versions = versions(&files);
-        let first = CachedConfig { at: SystemTime::now(), versions, config: Arc::new(build()?) };
+        let first =
+            CachedConfig { built_at: SystemTime::now(), versions, config: Arc::new(build()?) };
         let (files, cached) = (files.into(), Arc::new(Mutex::new(first)));
         Ok(ClientTls { build: Arc::new(build), files, cached })
     }
@@ -97,11 +98,11 @@ impl ClientTls {
         let versions = versions(&self.files);
         // If the clock was set back, the age is unknown, so rebuild.
         if cached.versions == versions
-            && cached.at.elapsed().is_ok_and(|age| age < REBUILD_INTERVAL)
+            && cached.built_at.elapsed().is_ok_and(|age| age < REBUILD_INTERVAL)
         {
             return cached.config.clone();
         }
-        cached.at = SystemTime::now();
+        cached.built_at = SystemTime::now();
         cached.versions = versions;
         if let Ok(new) = (self.build)() {
             cached.config = Arc::new(new);
@@ -127,21 +128,21 @@ impl ClientTls {
 }
 
 /// Builds a client configuration from PEM data.
-pub(crate) fn config(ca: &[u8], own: Option<(&[u8], &[u8])>) -> Result<ClientConfig, String> {
+pub(crate) fn config(ca: &[u8], identity: Option<(&[u8], &[u8])>) -> Result<ClientConfig, String> {
     let provider = Arc::new(crate::provider::provider());
-    let servers = crate::verify::server_verifier(&parse_certificates(ca)?, &provider)?;
+    let verifier = crate::verify::server_verifier(&parse_certificates(ca)?, &provider)?;
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|e| e.to_string())?
         .dangerous()
-        .with_custom_certificate_verifier(servers);
-    Ok(match own {
+        .with_custom_certificate_verifier(verifier);
+    Ok(match identity {
         None => config.with_no_client_auth(),
         Some((cert, key)) => {
             let (cert, secret) = (parse_certificates(cert)?, crate::pem::parse_private_key(key)?);
-            let fitted = crate::pem::certified_key(cert, &secret);
+            let certified_key = crate::pem::certified_key(cert, &secret);
             config.with_client_cert_resolver(
-                fitted.map_err(|e| crate::pem::explain_mismatch(&e).to_owned())?,
+                certified_key.map_err(|e| crate::pem::explain_mismatch(&e).to_owned())?,
             )
         }
     })
@@ -151,19 +152,19 @@ pub(crate) fn config(ca: &[u8], own: Option<(&[u8], &[u8])>) -> Result<ClientCon
 fn explain_error(e: &io::Error) -> io::Error {
     use CertificateError as Bad;
     let reason = match e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) {
-        Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS".into(),
+        Some(rustls::Error::InvalidMessage(_)) => "the server does not speak TLS".into(),
         Some(rustls::Error::AlertReceived(_)) => {
-            "it rejected the handshake: the client certificate may be missing or not trusted".into()
+            "the server rejected the handshake: the client certificate may be missing or not trusted".into()
         }
         Some(rustls::Error::InvalidCertificate(bad)) => match bad {
-            Bad::Expired | Bad::ExpiredContext { .. } => "its certificate has expired".into(),
+            Bad::Expired | Bad::ExpiredContext { .. } => "the server's certificate has expired".into(),
             Bad::UnknownIssuer | Bad::BadSignature => {
-                "its certificate is signed by an untrusted authority".into()
+                "the server's certificate is signed by an untrusted authority".into()
             }
             Bad::NotValidForName | Bad::NotValidForNameContext { .. } => {
-                "its certificate is not valid for this address".into()
+                "the server's certificate is not valid for this address".into()
             }
-            _ => "its certificate cannot be used".into(),
+            _ => "the server's certificate cannot be used".into(),
         },
         Some(_) => "no TLS version or cipher suite in common".into(),
         None => e.to_string(),

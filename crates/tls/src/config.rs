@@ -46,7 +46,7 @@ pub struct Tls {
     reloads: watch::Sender<()>,
     failures: Mutex<BTreeMap<&'static str, u64>>,
     log_limiter: Mutex<LogLimiter>,
-    /// Makes the task that polls the files look at once.
+    /// Wakes the polling task so that it checks the files immediately.
     handshake_failed: Arc<Notify>,
 }
 
@@ -60,7 +60,7 @@ impl Tls {
     /// Loads the files and spawns a task on the current runtime that polls them while the result is
     /// in use. The error names the faulty file and the problem.
     pub fn open(options: TlsOptions) -> Result<Arc<Tls>, String> {
-        let loaded = RwLock::new(load(&options, contents(&options)?)?);
+        let loaded = RwLock::new(load(&options, read_files(&options)?)?);
         let (reloads, failures) = (watch::Sender::new(()), Mutex::default());
         let tls = Arc::new(Tls {
             options,
@@ -75,8 +75,8 @@ impl Tls {
         Ok(tls)
     }
 
-    /// Warns of an expired certificate, because clients would reject it without any trace on this
-    /// side.
+    /// Logs a warning if the certificate has expired, because clients would reject it without any
+    /// trace on this side.
     fn warn_if_expired(&self) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         if self.expires() <= now as i64 {
@@ -88,14 +88,14 @@ impl Tls {
         }
     }
 
-    fn loaded(&self) -> Loaded {
+    fn current(&self) -> Loaded {
         self.loaded.read().unwrap_or_else(|e| e.into_inner()).clone()
     }
 
     /// Reloads the files and returns whether they had changed.
     pub fn reload(&self) -> Result<bool, String> {
-        let contents = contents(&self.options)?;
-        if *self.loaded().contents == contents[..] {
+        let contents = read_files(&self.options)?;
+        if *self.current().contents == contents[..] {
             return Ok(false);
         }
         let loaded = match load(&self.options, contents.clone()) {
@@ -126,14 +126,14 @@ impl Tls {
 
     /// Returns the expiry of this side's certificate, in Unix seconds.
     pub fn expires(&self) -> i64 {
-        self.loaded().expires
+        self.current().expires
     }
 
     /// Returns the number of failed incoming handshakes for every possible reason.
     pub fn failures(&self) -> BTreeMap<&'static str, u64> {
-        let counted = self.failures.lock().unwrap_or_else(|e| e.into_inner());
+        let counts = self.failures.lock().unwrap_or_else(|e| e.into_inner());
         FAILURE_REASONS
-            .map(|reason| (reason, counted.get(reason).copied().unwrap_or_default()))
+            .map(|reason| (reason, counts.get(reason).copied().unwrap_or_default()))
             .into()
     }
 
@@ -156,9 +156,9 @@ impl Tls {
         if let Err(e) = &accepted {
             self.handshake_failed.notify_one();
             let reason = failure_reason(e);
-            let mut counted = self.failures.lock().unwrap_or_else(|e| e.into_inner());
-            *counted.entry(reason).or_default() += 1;
-            drop(counted);
+            let mut counts = self.failures.lock().unwrap_or_else(|e| e.into_inner());
+            *counts.entry(reason).or_default() += 1;
+            drop(counts);
             // Do not log probes, which connect and close without sending anything.
             let is_refusal = !["not_tls", "timed_out", "broken"].contains(&reason);
             if let Some(left_out) = is_refusal.then(|| self.admit_log_line()).flatten() {
@@ -176,13 +176,13 @@ impl Tls {
                 return Ok((Stream::Plain(stream), PeerCertificate::default()));
             }
         }
-        let loaded = self.loaded();
+        let loaded = self.current();
         let stream = TlsAcceptor::from(loaded.server.clone()).accept(stream).await?;
-        let peer = self.check(stream.get_ref().1.peer_certificates(), &loaded)?;
+        let peer = self.check_peer(stream.get_ref().1.peer_certificates(), &loaded)?;
         Ok((Stream::Accepted(Box::new(stream)), peer))
     }
 
-    fn check(
+    fn check_peer(
         &self,
         chain: Option<&[CertificateDer<'static>]>,
         loaded: &Loaded,
@@ -203,12 +203,12 @@ impl Tls {
     }
 
     /// Waits until the peer's certificate is revoked.
-    pub async fn revoked(&self, peer: &PeerCertificate) {
+    pub async fn wait_revoked(&self, peer: &PeerCertificate) {
         if peer.is_absent() {
             return pending().await;
         }
         let mut reloads = self.reloads.subscribe();
-        while !peer.is_revoked(&self.loaded().revoked) {
+        while !peer.is_revoked(&self.current().revoked) {
             // This cannot fail, because `self` owns the sender.
             let _ = reloads.changed().await;
         }
@@ -216,11 +216,11 @@ impl Tls {
 
     /// Performs the client handshake with `host`, a DNS name or IP address.
     pub async fn connect(&self, host: &str, stream: TcpStream) -> io::Result<Stream> {
-        let loaded = self.loaded();
+        let loaded = self.current();
         let stream = handshake(loaded.client.clone(), host, stream).await;
         let stream = stream.inspect_err(|_| self.handshake_failed.notify_one())?;
         if let Stream::Dialled(dialled) = &stream {
-            self.check(dialled.get_ref().1.peer_certificates(), &loaded)?;
+            self.check_peer(dialled.get_ref().1.peer_certificates(), &loaded)?;
         }
         Ok(stream)
     }
@@ -305,7 +305,7 @@ async fn watch_files(tls: Weak<Tls>, handshake_failed: Arc<Notify>) {
     }
 }
 
-fn contents(options: &TlsOptions) -> Result<Vec<Vec<u8>>, String> {
+fn read_files(options: &TlsOptions) -> Result<Vec<Vec<u8>>, String> {
     let TlsOptions { cert, key, ca, crl, .. } = options;
     let read = |path: &PathBuf| {
         if path.as_os_str().is_empty() { Ok(Vec::new()) } else { crate::pem::read(path) }
@@ -319,26 +319,26 @@ fn load(options: &TlsOptions, contents: Vec<Vec<u8>>) -> Result<Loaded, String> 
     let [cert, key, dialling_cert, dialling_key, ca, crl] = &contents[..] else {
         return Err("TLS needs a certificate and its private key".into());
     };
-    let named = |path: &Path, pem: &[u8]| {
+    let parse_file = |path: &Path, pem: &[u8]| {
         parse_certificates(pem).map_err(|e| format!("{}: {e}", path.display()))
     };
     let load_pair = |(cert_file, key_file): (&PathBuf, &PathBuf), cert: &[u8], key: &[u8]| {
-        let chain = named(cert_file, cert)?;
+        let chain = parse_file(cert_file, cert)?;
         let secret = crate::pem::parse_private_key(key)
             .map_err(|e| format!("{}: {e}", key_file.display()))?;
         let expires = expiry(&chain);
-        let fitted = crate::pem::certified_key(chain, &secret).map_err(|e| {
+        let certified_key = crate::pem::certified_key(chain, &secret).map_err(|e| {
             let reason = crate::pem::explain_mismatch(&e);
             format!("{} and {} do not match: {reason}", cert_file.display(), key_file.display())
         })?;
-        Ok::<_, String>((fitted, expires))
+        Ok::<_, String>((certified_key, expires))
     };
-    let (own, expires) = load_pair((cert_file, key_file), cert, key)?;
+    let (resolver, expires) = load_pair((cert_file, key_file), cert, key)?;
     let files = options.outgoing.as_ref().map_or((cert_file, key_file), |(cert, key)| (cert, key));
     let (dialling, dialling_expires) = load_pair(files, dialling_cert, dialling_key)?;
     let expires = expires.min(dialling_expires);
-    let roots = if ca_file.as_os_str().is_empty() { Vec::new() } else { named(ca_file, ca)? };
-    let of_ca = |reason: String| format!("{}: {reason}", ca_file.display());
+    let roots = if ca_file.as_os_str().is_empty() { Vec::new() } else { parse_file(ca_file, ca)? };
+    let ca_error = |reason: String| format!("{}: {reason}", ca_file.display());
     let revoked =
         if crl_file.as_os_str().is_empty() { BTreeSet::new() } else { parse_crl(crl_file, crl)? };
     let ResolvedCiphers { provider, versions } = options.cipher_policy.resolve()?;
@@ -348,11 +348,11 @@ fn load(options: &TlsOptions, contents: Vec<Vec<u8>>) -> Result<Loaded, String> 
     let server = if roots.is_empty() {
         server.with_no_client_auth()
     } else {
-        let clients = verify::client_verifier(&roots, options.client_cert_optional, &provider)
-            .map_err(of_ca)?;
-        server.with_client_cert_verifier(clients)
+        let verifier = verify::client_verifier(&roots, options.client_cert_optional, &provider)
+            .map_err(ca_error)?;
+        server.with_client_cert_verifier(verifier)
     };
-    let mut server = server.with_cert_resolver(own);
+    let mut server = server.with_cert_resolver(resolver);
     server.alpn_protocols = options.protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
     server.send_tls13_tickets = 0;
     server.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
@@ -365,8 +365,8 @@ fn load(options: &TlsOptions, contents: Vec<Vec<u8>>) -> Result<Loaded, String> 
             .with_custom_certificate_verifier(Arc::new(InsecureVerifier(provider))),
         false if roots.is_empty() => client.with_root_certificates(RootCertStore::empty()),
         false => {
-            let servers = verify::server_verifier(&roots, &provider).map_err(of_ca)?;
-            client.dangerous().with_custom_certificate_verifier(servers)
+            let verifier = verify::server_verifier(&roots, &provider).map_err(ca_error)?;
+            client.dangerous().with_custom_certificate_verifier(verifier)
         }
     };
     let client = client.with_client_cert_resolver(dialling);
@@ -386,15 +386,11 @@ pub fn expires(path: &Path) -> Option<i64> {
 }
 
 /// The error message for a malformed certificate in a PEM file.
-pub(crate) const DAMAGED_CERTIFICATE: &str = "a certificate in it is damaged";
+pub(crate) const DAMAGED_CERTIFICATE: &str = "a certificate in the file is damaged";
 
 /// Parses the certificates in PEM data, and fails if there are none.
 pub(crate) fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let certificates = certificates.map_err(|_| DAMAGED_CERTIFICATE.to_owned())?;
-    if certificates.is_empty() {
-        Err("it contains no PEM certificate".into())
-    } else {
-        Ok(certificates)
-    }
+    if certificates.is_empty() { Err("no PEM certificate found".into()) } else { Ok(certificates) }
 }

@@ -1,4 +1,5 @@
-//! Certificates for keys that are made on another machine, and the first contact with a cluster.
+//! Enrollment: certificates for keys generated on another machine, and the first connection to a
+//! cluster.
 
 use crate::client::ClientTls;
 use crate::config::parse_certificates;
@@ -23,7 +24,7 @@ impl PublicKey {
     }
 
     /// Returns the public half of a private key (PEM) from [`generate_key`].
-    pub fn of(private_key: &str) -> Result<PublicKey, String> {
+    pub fn from_private_key(private_key: &str) -> Result<PublicKey, String> {
         let pair = KeyPair::from_pem(private_key).map_err(|e| e.to_string())?;
         PublicKey::from_bytes(pair.der_bytes().to_vec()).ok_or_else(|| "not a P-256 key".into())
     }
@@ -50,8 +51,7 @@ pub fn generate_key() -> Result<String, String> {
     Ok(pair.serialize_pem())
 }
 
-/// Returns the SHA-256 hash of each certificate in PEM text, with the text that holds only that
-/// certificate.
+/// Splits PEM text into certificates, and returns the SHA-256 hash and the PEM text of each.
 pub fn fingerprints(pem: &str) -> Vec<(Vec<u8>, &str)> {
     let hash = |part: &str| match &parse_certificates(part.as_bytes()).ok()?[..] {
         [only] => Some(digest(&SHA256, only.as_ref()).as_ref().to_vec()),
@@ -61,7 +61,7 @@ pub fn fingerprints(pem: &str) -> Vec<(Vec<u8>, &str)> {
 }
 
 impl ClientTls {
-    /// Accepts any server. Use it only to fetch what is public, and is verified in another way.
+    /// Accepts any server. Use it only to fetch public data that is verified in another way.
     pub fn unverified() -> Result<ClientTls, String> {
         ClientTls::with_builder(Vec::new(), || {
             let provider = Arc::new(crate::provider::provider());
@@ -86,19 +86,19 @@ mod tests {
     use crate::ClusterCa;
 
     #[test]
-    fn each_authority_of_a_bundle_has_its_own_fingerprint() {
-        let [old, new] = [(); 2].map(|()| ClusterCa::generate().expect("entropy"));
+    fn each_ca_in_a_bundle_has_its_own_fingerprint() {
+        let [old, new] = [(); 2].map(|()| ClusterCa::generate().unwrap());
         let bundle = format!("{old}{new}");
-        let both = fingerprints(&bundle);
-        assert_eq!(both.len(), 2);
-        assert_ne!(both[0].0, both[1].0);
-        assert_eq!(fingerprints(both[1].1)[0].0, fingerprints(&new)[0].0);
+        let digests = fingerprints(&bundle);
+        assert_eq!(digests.len(), 2);
+        assert_ne!(digests[0].0, digests[1].0);
+        assert_eq!(fingerprints(digests[1].1)[0].0, fingerprints(&new)[0].0);
         assert!(fingerprints("no certificate").is_empty());
     }
 
     #[test]
     fn public_key_must_be_a_point() {
-        let key = PublicKey::of(&generate_key().expect("entropy")).expect("a key");
+        let key = PublicKey::from_private_key(&generate_key().unwrap()).unwrap();
         assert!(PublicKey::from_bytes(key.as_bytes().to_vec()).is_some());
         assert!(PublicKey::from_bytes(key.as_bytes()[1..].to_vec()).is_none());
     }

@@ -55,19 +55,23 @@ impl JwtSigner {
         let read = |path: &Path| {
             std::fs::read(path).map_err(|e| format!("cannot read {}: {e}", path.display()))
         };
-        let secret = [
+        let hmac_algorithms = [
             ("HS256", hmac::HMAC_SHA256),
             ("HS384", hmac::HMAC_SHA384),
             ("HS512", hmac::HMAC_SHA512),
         ];
-        if let Some((method, algorithm)) = secret.into_iter().find(|(name, _)| *name == method) {
-            let secret = read(private.ok_or("it needs priv-key, a file with a secret")?)?;
-            if secret.is_empty() {
-                return Err("the file of priv-key is empty".into());
+        if let Some((method, algorithm)) =
+            hmac_algorithms.into_iter().find(|(name, _)| *name == method)
+        {
+            let hmac_algorithms = read(
+                private.ok_or("this signing method requires priv-key, a file with a secret")?,
+            )?;
+            if hmac_algorithms.is_empty() {
+                return Err("the priv-key file is empty".into());
             }
             return Ok(JwtSigner {
                 algorithm: method,
-                key: Key::Secret(hmac::Key::new(algorithm, &secret)),
+                key: Key::Secret(hmac::Key::new(algorithm, &hmac_algorithms)),
             });
         }
         let Some((method, scheme, scalar_bytes)) = ALGORITHMS.into_iter().find(|m| m.0 == method)
@@ -85,14 +89,15 @@ impl JwtSigner {
             .as_ref()
             .and_then(|key| key.public_key())
             .and_then(|key| public_key_bits(&key));
-        let given = public.map(|path| public_key(path, &crate::pem::read(path)?)).transpose()?;
-        let public = match (given, derived_public) {
-            (Some(given), Some(derived)) if given != derived => {
+        let configured_public =
+            public.map(|path| public_key(path, &crate::pem::read(path)?)).transpose()?;
+        let public = match (configured_public, derived_public) {
+            (Some(configured_public), Some(derived)) if configured_public != derived => {
                 return Err("pub-key does not match priv-key".into());
             }
-            (given, derived) => {
-                given.or(derived).ok_or("it needs priv-key, or pub-key for verification only")?
-            }
+            (configured_public, derived) => configured_public
+                .or(derived)
+                .ok_or("this signing method requires priv-key, or pub-key for verification only")?,
         };
         Ok(JwtSigner {
             algorithm: method,
@@ -145,14 +150,14 @@ fn load_private_key(
     pem: &[u8],
     scheme: SignatureScheme,
 ) -> Result<Arc<dyn SigningKey>, String> {
-    let bad = |e: &dyn std::fmt::Display| {
+    let invalid_key = |e: &dyn std::fmt::Display| {
         format!("{} has no key for this signing method: {e}", path.display())
     };
-    let key = PrivateKeyDer::from_pem_slice(pem).map_err(|e| bad(&e))?;
-    let key = any_key(&key).map_err(|e| bad(&e))?;
+    let key = PrivateKeyDer::from_pem_slice(pem).map_err(|e| invalid_key(&e))?;
+    let key = any_key(&key).map_err(|e| invalid_key(&e))?;
     match key.choose_scheme(&[scheme]) {
         Some(_) => Ok(key),
-        None => Err(bad(&"wrong key type")),
+        None => Err(invalid_key(&"wrong key type")),
     }
 }
 
@@ -197,9 +202,9 @@ fn fixed_to_der(signature: &[u8], scalar_bytes: usize) -> Vec<u8> {
     for value in signature.chunks(scalar_bytes) {
         let zeros = value.iter().take_while(|byte| **byte == 0).count().min(scalar_bytes - 1);
         let value = &value[zeros..];
-        let sign = usize::from(value[0] >= 0x80);
-        body.extend([2, (value.len() + sign) as u8]);
-        body.resize(body.len() + sign, 0);
+        let sign_padding = usize::from(value[0] >= 0x80);
+        body.extend([2, (value.len() + sign_padding) as u8]);
+        body.resize(body.len() + sign_padding, 0);
         body.extend_from_slice(value);
     }
     // Lengths of 128 and above use DER's long form.
@@ -219,27 +224,27 @@ mod tests {
     #[test]
     fn signatures_verify_only_for_signed_message() {
         let (cert, key) = (pem("server.pem"), pem("server.key"));
-        let pair = JwtSigner::open("ES256", Some(&cert), Some(&key)).expect("a pair");
+        let pair = JwtSigner::open("ES256", Some(&cert), Some(&key)).unwrap();
         let public = JwtSigner::open("ES256", Some(&cert), None).expect("the key files are valid");
         let secret = JwtSigner::open("HS512", None, Some(&key)).expect("any file will do");
         for _ in 0..50 {
-            let signature = pair.sign(b"message").expect("a key");
+            let signature = pair.sign(b"message").unwrap();
             assert_eq!(signature.len(), 64);
             assert!(public.verify(b"message", &signature) && !public.verify(b"x", &signature));
         }
         assert!(public.sign(b"message").is_none() && !public.verify(b"message", b"short"));
-        let signature = secret.sign(b"message").expect("a key");
+        let signature = secret.sign(b"message").unwrap();
         assert!(secret.verify(b"message", &signature) && !secret.verify(b"m", &signature));
     }
 
     #[test]
     fn p521_key_signs_and_verifies() {
-        let own =
+        let fixture =
             |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/openssl").join(name);
-        let (cert, key) = (own("node.pem"), own("node.key"));
+        let (cert, key) = (fixture("node.pem"), fixture("node.key"));
         let pair = JwtSigner::open("ES512", Some(&cert), Some(&key)).expect("a pair on P-521");
         for _ in 0..50 {
-            let signature = pair.sign(b"message").expect("a key");
+            let signature = pair.sign(b"message").unwrap();
             assert_eq!(signature.len(), 2 * P521_SCALAR_BYTES);
             assert!(pair.verify(b"message", &signature) && !pair.verify(b"x", &signature));
         }
@@ -251,8 +256,7 @@ mod tests {
             for scalar_bytes in [32, 48, P521_SCALAR_BYTES] {
                 let signature = vec![byte; 2 * scalar_bytes];
                 assert_eq!(
-                    der_to_fixed(&fixed_to_der(&signature, scalar_bytes), scalar_bytes)
-                        .expect("the path exists"),
+                    der_to_fixed(&fixed_to_der(&signature, scalar_bytes), scalar_bytes).unwrap(),
                     signature
                 );
             }
@@ -264,7 +268,7 @@ mod tests {
     #[test]
     fn signer_configuration_errors_name_the_problem() {
         let refused = |method: &str, public: Option<&Path>, private: Option<&Path>| {
-            JwtSigner::open(method, public, private).err().expect("refused")
+            JwtSigner::open(method, public, private).err().unwrap()
         };
         let (cert, key, other) = (pem("server.pem"), pem("server.key"), pem("client.pem"));
         assert!(refused("none", None, None).contains("unknown signing method \"none\""));

@@ -62,14 +62,14 @@ fn is_tls13(suite: &SupportedCipherSuite) -> bool {
 impl CipherPolicy {
     /// Resolves the settings. The error names the invalid setting and its allowed values.
     pub(crate) fn resolve(&self) -> Result<ResolvedCiphers, String> {
-        let level = |what: &str, text: &str, default: u8| match text {
+        let parse_version = |setting: &str, text: &str, default: u8| match text {
             "" => Ok(default),
             "TLS1.2" => Ok(2),
             "TLS1.3" => Ok(3),
-            other => Err(format!("{what} is {other:?}; expected TLS1.2 or TLS1.3")),
+            other => Err(format!("{setting} is {other:?}; expected TLS1.2 or TLS1.3")),
         };
-        let min = level("tls-min-version", &self.min, 2)?;
-        let max = level("tls-max-version", &self.max, 3)?;
+        let min = parse_version("tls-min-version", &self.min, 2)?;
+        let max = parse_version("tls-max-version", &self.max, 3)?;
         if min > max {
             return Err("tls-min-version is greater than tls-max-version".into());
         }
@@ -81,7 +81,9 @@ impl CipherPolicy {
             );
         }
         let supported = [(2, &TLS12), (3, &TLS13)].into_iter();
-        let versions = supported.filter(|(level, _)| (min..=max).contains(level)).map(|(_, v)| v);
+        let versions = supported
+            .filter(|(parse_version, _)| (min..=max).contains(parse_version))
+            .map(|(_, v)| v);
         Ok(ResolvedCiphers { provider: Arc::new(self.provider()?), versions: versions.collect() })
     }
 
@@ -92,13 +94,13 @@ impl CipherPolicy {
         }
         let name = |s: &SupportedCipherSuite| format!("{:?}", s.suite()).replace("TLS13_", "TLS_");
         let is_named = |s: &SupportedCipherSuite, wanted: &str| {
-            // Go has an older name for some, without the hash.
+            // Go has an older name for some suites, without the hash suffix.
             name(s).strip_prefix(wanted).is_some_and(|rest| ["", "_SHA256"].contains(&rest))
         };
         for wanted in &self.suites {
             if !provider.cipher_suites.iter().any(|s| is_named(s, wanted)) {
-                let of_12 = provider.cipher_suites.iter().filter(|s| !is_tls13(s));
-                let supported: Vec<_> = of_12.map(name).collect();
+                let tls12_suites = provider.cipher_suites.iter().filter(|s| !is_tls13(s));
+                let supported: Vec<_> = tls12_suites.map(name).collect();
                 let supported = supported.join(", ");
                 return Err(format!("cipher-suites: {wanted:?} is not one of {supported}"));
             }
@@ -127,18 +129,19 @@ mod tests {
             Ok::<_, String>((of_12, chosen.versions.len()))
         };
         assert_eq!(chosen(CipherPolicy::default()), Ok((6, 2)));
-        let two = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"];
-        assert_eq!(chosen(cipher_policy(&two, "TLS1.2", "")), Ok((2, 2)));
-        assert_eq!(chosen(cipher_policy(&two, "", "TLS1.2")), Ok((2, 1)));
+        let suites =
+            ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"];
+        assert_eq!(chosen(cipher_policy(&suites, "TLS1.2", "")), Ok((2, 2)));
+        assert_eq!(chosen(cipher_policy(&suites, "", "TLS1.2")), Ok((2, 1)));
         assert_eq!(chosen(cipher_policy(&[], "TLS1.3", "")), Ok((6, 1)));
-        for (wrong, why) in [
+        for (wrong, expected) in [
             (cipher_policy(&["TLS_RSA_WITH_RC4_128_SHA"], "", ""), "is not one of TLS_ECDHE"),
-            (cipher_policy(&two, "TLS1.3", ""), "excludes"),
+            (cipher_policy(&suites, "TLS1.3", ""), "excludes"),
             (cipher_policy(&[], "TLS1.3", "TLS1.2"), "greater"),
             (cipher_policy(&[], "SSL3", ""), "expected TLS1.2 or TLS1.3"),
         ] {
-            let error = chosen(wrong).expect_err(why);
-            assert!(error.contains(why), "{error}");
+            let error = chosen(wrong).expect_err(expected);
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

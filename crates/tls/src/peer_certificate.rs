@@ -89,34 +89,34 @@ impl PeerCertificate {
         if self.is_revoked(revoked) {
             return Err(CertRejection::Revoked);
         }
-        let named = |name: &String| self.name.as_deref() == Some(name);
+        let matches_name = |name: &String| self.name.as_deref() == Some(name);
         let leaf = chain.first().and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
-        let hosted = |host: &String| {
+        let matches_host = |host: &String| {
             let name = ServerName::try_from(host.as_str()).ok();
             leaf.as_ref()
                 .zip(name)
                 .is_some_and(|(leaf, name)| verify_server_name(leaf, &name).is_ok())
         };
-        let by_name = options.names.is_empty() || options.names.iter().any(named);
-        let by_host = options.hosts.is_empty() || options.hosts.iter().any(hosted);
-        if by_name && by_host { Ok(()) } else { Err(CertRejection::Name) }
+        let name_allowed = options.names.is_empty() || options.names.iter().any(matches_name);
+        let host_allowed = options.hosts.is_empty() || options.hosts.iter().any(matches_host);
+        if name_allowed && host_allowed { Ok(()) } else { Err(CertRejection::Name) }
     }
 }
 
 /// Returns the serial numbers in a revocation list. As in etcd, the list applies to all CAs, even
 /// after it expires.
 pub(crate) fn parse_crl(path: &Path, contents: &[u8]) -> Result<BTreeSet<Serial>, String> {
-    let bad = |e: &dyn std::fmt::Display| {
+    let invalid_crl = |e: &dyn std::fmt::Display| {
         format!("{} is not a certificate revocation list: {e}", path.display())
     };
     let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(contents).collect();
-    let mut lists = lists.map_err(|e| bad(&e))?;
+    let mut lists = lists.map_err(|e| invalid_crl(&e))?;
     if lists.is_empty() {
         lists.push(CertificateRevocationListDer::from(contents));
     }
     let mut serials = BTreeSet::new();
     for list in &lists {
-        let (_, list) = CertificateRevocationList::from_der(list).map_err(|e| bad(&e))?;
+        let (_, list) = CertificateRevocationList::from_der(list).map_err(|e| invalid_crl(&e))?;
         serials.extend(list.iter_revoked_certificates().map(|r| serial(r.raw_serial())));
     }
     Ok(serials)
@@ -124,6 +124,6 @@ pub(crate) fn parse_crl(path: &Path, contents: &[u8]) -> Result<BTreeSet<Serial>
 
 /// Returns the earliest expiry of these certificates, in Unix seconds.
 pub(crate) fn expiry(chain: &[CertificateDer<'_>]) -> i64 {
-    let ends = chain.iter().filter_map(parse_x509).map(|c| c.validity().not_after.timestamp());
-    ends.min().unwrap_or_default()
+    let expiries = chain.iter().filter_map(parse_x509).map(|c| c.validity().not_after.timestamp());
+    expiries.min().unwrap_or_default()
 }

@@ -23,9 +23,9 @@ pub(crate) fn parse_private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, St
     PrivateKeyDer::from_pem_slice(pem).map_err(|_| {
         let encrypted = String::from_utf8_lossy(pem).contains("ENCRYPTED");
         if encrypted {
-            "its key is password-protected; decrypt it with `openssl pkey -in FILE -out NEW`"
+            "the key is password-protected; decrypt it with `openssl pkey -in FILE -out NEW`"
         } else {
-            "it contains no PEM private key"
+            "no PEM private key found"
         }
         .into()
     })
@@ -35,9 +35,9 @@ pub(crate) fn parse_private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, St
 /// webpki, which rejects X.509 version 1.
 pub fn certified_key(
     chain: Vec<CertificateDer<'static>>,
-    secret: &PrivateKeyDer<'_>,
+    private_key: &PrivateKeyDer<'_>,
 ) -> Result<Arc<SingleCertAndKey>, rustls::Error> {
-    let key = crate::provider::load_signing_key(secret)?;
+    let key = crate::provider::load_signing_key(private_key)?;
     let leaf = chain.first().ok_or(rustls::Error::NoCertificatesPresented)?;
     let (_, parsed_cert) =
         X509Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
@@ -63,34 +63,33 @@ mod tests {
     fn unusable_key_error_gives_the_reason() {
         let encrypted =
             "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAA==\n-----END ENCRYPTED PRIVATE KEY-----\n";
-        let why = |pem: &str| parse_private_key(pem.as_bytes()).expect_err("no key");
-        assert!(why(encrypted).contains("password-protected"), "{}", why(encrypted));
-        assert!(why("hello").contains("no PEM private key"), "{}", why("hello"));
+        let error_of = |pem: &str| parse_private_key(pem.as_bytes()).expect_err("no key");
+        assert!(error_of(encrypted).contains("password-protected"), "{}", error_of(encrypted));
+        assert!(error_of("hello").contains("no PEM private key"), "{}", error_of("hello"));
         let pair =
             |name: &str| crate::self_signed(vec![name.into()], std::time::Duration::from_secs(60));
-        let (a, b) = (pair("a").expect("a pair"), pair("b").expect("a pair"));
-        let own = Some((a.cert.as_bytes(), b.key.as_bytes()));
-        let why = crate::client::config(a.cert.as_bytes(), own).expect_err("no pair");
-        assert!(why.ends_with("the key belongs to another certificate"), "{why}");
+        let (a, b) = (pair("a").unwrap(), pair("b").unwrap());
+        let identity = Some((a.cert.as_bytes(), b.key.as_bytes()));
+        let error = crate::client::config(a.cert.as_bytes(), identity).expect_err("no pair");
+        assert!(error.ends_with("the key belongs to another certificate"), "{error}");
     }
     use crate::config::parse_certificates;
 
     #[test]
     fn certificate_with_bom_crlf_or_utf16_is_read() {
-        let key = rcgen::KeyPair::generate().expect("a key");
-        let cert = rcgen::CertificateParams::default().self_signed(&key).expect("a certificate");
+        let key = rcgen::KeyPair::generate().unwrap();
+        let cert = rcgen::CertificateParams::default().self_signed(&key).unwrap();
         let pem = cert.pem();
         let utf16 = [0xfeff].into_iter().chain(pem.encode_utf16()).flat_map(u16::to_le_bytes);
-        let file = tempfile::NamedTempFile::new().expect("a file");
+        let file = tempfile::NamedTempFile::new().unwrap();
         for saved in [
             pem.clone().into_bytes(),
             format!("\u{feff}{pem}").into_bytes(),
             pem.replace('\n', "\r\n").into_bytes(),
             utf16.collect(),
         ] {
-            std::fs::write(file.path(), saved).expect("written");
-            let found =
-                parse_certificates(&read(file.path()).expect("readable")).expect("a certificate");
+            std::fs::write(file.path(), saved).unwrap();
+            let found = parse_certificates(&read(file.path()).unwrap()).unwrap();
             assert_eq!(&found[..], [cert.der().clone()]);
         }
     }

@@ -24,11 +24,12 @@ const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
 /// All supported verification algorithms, built once and leaked.
 static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     let ring = default_provider().signature_verification_algorithms;
-    let all = ring.all.iter().copied().chain(P521_VERIFIERS);
-    let own: &'static [&'static dyn SignatureVerificationAlgorithm] = &[P521_VERIFIERS[2]];
-    let mapping = ring.mapping.iter().copied().chain([(SCHEME, own)]);
+    let algorithms = ring.all.iter().copied().chain(P521_VERIFIERS);
+    let p521_algorithms: &'static [&'static dyn SignatureVerificationAlgorithm] =
+        &[P521_VERIFIERS[2]];
+    let mapping = ring.mapping.iter().copied().chain([(SCHEME, p521_algorithms)]);
     WebPkiSupportedAlgorithms {
-        all: Vec::leak(all.collect()),
+        all: Vec::leak(algorithms.collect()),
         mapping: Vec::leak(mapping.collect()),
     }
 });
@@ -71,8 +72,9 @@ impl SignatureVerificationAlgorithm for P521Verifier {
         let signature = Signature::from_der(signature).map_err(|_| InvalidSignature)?;
         // Left-pad the hash to the scalar size, because the `p521` crate rejects short ones.
         let mut hash = [0; P521_SCALAR_BYTES];
-        let short = digest::digest(self.hash, message);
-        hash[P521_SCALAR_BYTES - short.as_ref().len()..].copy_from_slice(short.as_ref());
+        let message_hash = digest::digest(self.hash, message);
+        hash[P521_SCALAR_BYTES - message_hash.as_ref().len()..]
+            .copy_from_slice(message_hash.as_ref());
         key.verify_prehash(&hash, &signature).map_err(|_| InvalidSignature)
     }
 
@@ -107,9 +109,9 @@ pub(crate) fn load_signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn Signin
         let secret = secret.ok_or(unknown)?;
         let public = secret.public_key().to_public_key_der();
         let public = public.map_err(|e| Error::General(e.to_string()))?.into_vec();
-        let own =
+        let signing_key =
             OwnKey::from_slice(&secret.to_bytes()).map_err(|e| Error::General(e.to_string()))?;
-        Ok(Arc::new(P521Key { private: own.into(), public }) as Arc<dyn SigningKey>)
+        Ok(Arc::new(P521Key { private: signing_key.into(), public }) as Arc<dyn SigningKey>)
     })
 }
 

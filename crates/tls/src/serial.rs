@@ -1,13 +1,15 @@
 //! Serial numbers of certificates.
 //!
-//! A certificate's validity starts an hour early because clocks differ, so it does not tell whether
-//! the certificate is older than the deletion of a user. Synod's serial numbers carry the exact time.
+//! A certificate's validity is backdated by an hour to tolerate clock skew, so it cannot show
+//! whether the certificate was issued before a user was deleted. Synod's serial numbers carry the
+//! exact time.
 
 use ring::rand::{SecureRandom, SystemRandom};
 use std::fmt::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Followed by eight bytes of Unix time in ms, and eight random bytes: RFC 5280 allows 20 in all.
+/// The serial number's prefix. Eight bytes of Unix time in ms and eight random bytes follow it; RFC
+/// 5280 allows 20 bytes in total.
 const MAGIC: &[u8] = b"SYND";
 const RANDOM_BYTES: usize = 8;
 
@@ -41,7 +43,7 @@ mod tests {
 
     #[test]
     fn only_synod_serial_numbers_contain_issue_time() {
-        let serial = generate(UNIX_EPOCH + Duration::from_millis(1_234)).expect("entropy");
+        let serial = generate(UNIX_EPOCH + Duration::from_millis(1_234)).unwrap();
         assert_eq!((serial.len(), issued_ms(&serial)), (20, Some(1_234)));
         assert_eq!([issued_ms(&serial[..19]), issued_ms(&[7; 20])], [None, None]);
         assert_eq!(hex(&[0x0a, 0x00, 0xff]), "a00ff");

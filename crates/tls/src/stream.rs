@@ -21,7 +21,7 @@ pub enum Stream {
 
 impl Stream {
     /// Returns the local and peer addresses of an open TCP connection.
-    pub fn ends(&self) -> Option<(SocketAddr, SocketAddr)> {
+    pub fn socket_addrs(&self) -> Option<(SocketAddr, SocketAddr)> {
         let stream = match self {
             Stream::Plain(stream) => stream,
             Stream::Local(_) => return None,
@@ -34,8 +34,8 @@ impl Stream {
     /// Returns the TLS version of an accepted connection: `1.2` or `1.3`.
     pub fn tls_version(&self) -> Option<&'static str> {
         let Stream::Accepted(stream) = self else { return None };
-        let is_latest = stream.get_ref().1.protocol_version()? == rustls::ProtocolVersion::TLSv1_3;
-        Some(if is_latest { "1.3" } else { "1.2" })
+        let is_tls13 = stream.get_ref().1.protocol_version()? == rustls::ProtocolVersion::TLSv1_3;
+        Some(if is_tls13 { "1.3" } else { "1.2" })
     }
 
     /// Returns the negotiated ALPN protocol, if any.

@@ -1,5 +1,5 @@
-//! A certificate's subject as text, exactly as Java's `X500Principal` writes it, so that the `x509`
-//! entries of ACLs that come from ZooKeeper keep matching.
+//! Formats a certificate's subject exactly as Java's `X500Principal` does, so that `x509` ACL
+//! entries from ZooKeeper keep matching.
 
 use x509_parser::x509::{AttributeTypeAndValue, X509Name};
 
@@ -18,13 +18,14 @@ const KEYWORDS: [(&str, &str); 9] = [
 
 /// Formats a name by RFC 2253, which puts its last component first.
 pub(crate) fn rfc2253(name: &X509Name<'_>) -> String {
-    let components = name.iter().map(|set| set.iter().map(attribute).collect::<Vec<_>>().join("+"));
+    let components =
+        name.iter().map(|set| set.iter().map(format_attribute).collect::<Vec<_>>().join("+"));
     let mut components: Vec<String> = components.collect();
     components.reverse();
     components.join(",")
 }
 
-fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
+fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
     let oid = attribute.attr_type().to_id_string();
     let keyword = KEYWORDS.iter().find(|(known, _)| *known == oid).map(|(_, keyword)| *keyword);
     if let (Some(keyword), Ok(text)) = (keyword, attribute.as_str()) {
@@ -42,10 +43,11 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
 }
 
 fn escape(text: &str) -> String {
-    let inner = text.len() - text.trim_start_matches(' ').len()..text.trim_end_matches(' ').len();
+    let trimmed_range =
+        text.len() - text.trim_start_matches(' ').len()..text.trim_end_matches(' ').len();
     let mut escaped = String::new();
-    for (at, c) in text.char_indices() {
-        if ",=+<>#;\"\\".contains(c) || !inner.contains(&at) {
+    for (pos, c) in text.char_indices() {
+        if ",=+<>#;\"\\".contains(c) || !trimmed_range.contains(&pos) {
             escaped.push('\\');
         }
         escaped.push(c);
@@ -67,8 +69,7 @@ mod tests {
         name.push(DnType::CommonName, "kafka 1");
         let mut params = CertificateParams::default();
         params.distinguished_name = name;
-        let issued =
-            params.self_signed(&KeyPair::generate().expect("a key")).expect("self_signed succeeds");
+        let issued = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
         let (_, parsed) = X509Certificate::from_der(issued.der()).expect("valid DER");
         assert_eq!(rfc2253(parsed.subject()), r"CN=kafka 1,O=Shop\, Inc.\ ,2.5.4.5=#0c0137");
     }

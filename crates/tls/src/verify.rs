@@ -35,7 +35,7 @@ enum Purpose {
     Server,
 }
 
-fn read<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+fn parse_x509<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     X509Certificate::from_der(certificate).ok().map(|(_, read)| read)
 }
 
@@ -47,43 +47,48 @@ fn is_valid_at(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
 
 /// Checks the extended key usage. A certificate without that extension is valid for any purpose.
 fn allows_purpose(certificate: &X509Certificate<'_>, purpose: Purpose) -> bool {
-    let Ok(named) = certificate.extended_key_usage() else { return false };
-    named.map(|named| named.value).is_none_or(|named| {
-        named.any
-            || matches!(purpose, Purpose::Client) && named.client_auth
-            || matches!(purpose, Purpose::Server) && named.server_auth
+    let Ok(usage) = certificate.extended_key_usage() else { return false };
+    usage.map(|usage| usage.value).is_none_or(|usage| {
+        usage.any
+            || matches!(purpose, Purpose::Client) && usage.client_auth
+            || matches!(purpose, Purpose::Server) && usage.server_auth
     })
 }
 
 impl TrustAnchors {
-    fn has_signed(&self, own: &X509Certificate<'_>, authority: &X509Certificate<'_>) -> bool {
-        let method = own.signature_algorithm.algorithm.as_bytes();
+    fn has_signed(&self, leaf: &X509Certificate<'_>, authority: &X509Certificate<'_>) -> bool {
+        let method = leaf.signature_algorithm.algorithm.as_bytes();
         // Compare the OID, skipping its DER tag and length.
         let matches_method = |id: &[u8]| id.get(2..).is_some_and(|id| id.starts_with(method));
         let key = &authority.public_key().subject_public_key.data;
-        let text = own.tbs_certificate.as_ref();
+        let signed_bytes = leaf.tbs_certificate.as_ref();
         let mut methods =
             self.algorithms.all.iter().filter(|m| matches_method(m.signature_alg_id().as_ref()));
-        own.issuer().as_raw() == authority.subject().as_raw()
-            && methods.any(|m| m.verify_signature(key, text, &own.signature_value.data).is_ok())
+        leaf.issuer().as_raw() == authority.subject().as_raw()
+            && methods
+                .any(|m| m.verify_signature(key, signed_bytes, &leaf.signature_value.data).is_ok())
     }
 
     /// Returns whether the fallback accepts a certificate that webpki rejected.
     fn accepts(&self, leaf: &CertificateDer<'_>, purpose: Purpose, now: UnixTime) -> bool {
         let Some(parsed_leaf) =
-            read(leaf).filter(|leaf| is_valid_at(leaf, now) && allows_purpose(leaf, purpose))
+            parse_x509(leaf).filter(|leaf| is_valid_at(leaf, now) && allows_purpose(leaf, purpose))
         else {
             return false;
         };
         if self.certificates.iter().any(|trusted| trusted == leaf) {
             return true;
         }
-        let signs = |authority: &X509Certificate<'_>| {
-            let may = authority.version() == X509Version::V1 || authority.is_ca();
-            may && is_valid_at(authority, now) && self.has_signed(&parsed_leaf, authority)
+        let is_valid_issuer = |authority: &X509Certificate<'_>| {
+            let can_sign = authority.version() == X509Version::V1 || authority.is_ca();
+            can_sign && is_valid_at(authority, now) && self.has_signed(&parsed_leaf, authority)
         };
         parsed_leaf.version() == X509Version::V1
-            && self.certificates.iter().filter_map(read).any(|authority| signs(&authority))
+            && self
+                .certificates
+                .iter()
+                .filter_map(parse_x509)
+                .any(|authority| is_valid_issuer(&authority))
     }
 
     /// Verifies a TLS 1.2 handshake signature with a certificate that webpki cannot parse.
@@ -93,7 +98,7 @@ impl TrustAnchors {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let leaf = read(leaf).ok_or(CertificateError::BadEncoding)?;
+        let leaf = parse_x509(leaf).ok_or(CertificateError::BadEncoding)?;
         let key = &leaf.public_key().subject_public_key.data;
         let methods = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
         let mut methods = methods.flat_map(|(_, algorithms)| *algorithms);
@@ -110,7 +115,7 @@ impl TrustAnchors {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let leaf = read(leaf).ok_or(CertificateError::BadEncoding)?;
+        let leaf = parse_x509(leaf).ok_or(CertificateError::BadEncoding)?;
         let key = SubjectPublicKeyInfoDer::from(leaf.public_key().raw);
         verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
     }
@@ -121,42 +126,42 @@ macro_rules! signatures {
         fn verify_tls12_signature(
             &self,
             message: &[u8],
-            own: &CertificateDer<'_>,
+            cert: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            let usual = self.usual.verify_tls12_signature(message, own, signed);
-            usual.or_else(|_| self.trusted.verify_12(message, own, signed))
+            let usual = self.webpki.verify_tls12_signature(message, cert, signed);
+            usual.or_else(|_| self.trusted.verify_12(message, cert, signed))
         }
 
         fn verify_tls13_signature(
             &self,
             message: &[u8],
-            own: &CertificateDer<'_>,
+            cert: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            let usual = self.usual.verify_tls13_signature(message, own, signed);
-            usual.or_else(|_| self.trusted.verify_13(message, own, signed))
+            let usual = self.webpki.verify_tls13_signature(message, cert, signed);
+            usual.or_else(|_| self.trusted.verify_13(message, cert, signed))
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            self.usual.supported_verify_schemes()
+            self.webpki.supported_verify_schemes()
         }
     };
 }
 
 #[derive(Debug)]
 struct ClientVerifier {
-    usual: Arc<dyn ClientCertVerifier>,
+    webpki: Arc<dyn ClientCertVerifier>,
     trusted: TrustAnchors,
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.usual.client_auth_mandatory()
+        self.webpki.client_auth_mandatory()
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.usual.root_hint_subjects()
+        self.webpki.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -165,7 +170,7 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.usual.verify_client_cert(leaf, intermediates, now).or_else(|reason| {
+        self.webpki.verify_client_cert(leaf, intermediates, now).or_else(|reason| {
             if self.trusted.accepts(leaf, Purpose::Client, now) {
                 Ok(ClientCertVerified::assertion())
             } else {
@@ -179,7 +184,7 @@ impl ClientCertVerifier for ClientVerifier {
 
 #[derive(Debug)]
 struct ServerVerifier {
-    usual: Arc<WebPkiServerVerifier>,
+    webpki: Arc<WebPkiServerVerifier>,
     trusted: TrustAnchors,
 }
 
@@ -192,7 +197,7 @@ impl ServerCertVerifier for ServerVerifier {
         status: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.usual.verify_server_cert(leaf, intermediates, name, status, now).or_else(|reason| {
+        self.webpki.verify_server_cert(leaf, intermediates, name, status, now).or_else(|reason| {
             if !self.trusted.accepts(leaf, Purpose::Server, now) {
                 return Err(reason);
             }
@@ -221,11 +226,11 @@ pub(crate) fn client_verifier(
     optional: bool,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, String> {
-    let usual =
+    let webpki =
         WebPkiClientVerifier::builder_with_provider(root_store(authorities)?, provider.clone());
-    let usual = if optional { usual.allow_unauthenticated() } else { usual };
-    let usual = usual.build().map_err(|e| e.to_string())?;
-    Ok(Arc::new(ClientVerifier { usual, trusted: trust_anchors(authorities, provider) }))
+    let webpki = if optional { webpki.allow_unauthenticated() } else { webpki };
+    let webpki = webpki.build().map_err(|e| e.to_string())?;
+    Ok(Arc::new(ClientVerifier { webpki, trusted: trust_anchors(authorities, provider) }))
 }
 
 /// Returns a verifier for server certificates from these CAs.
@@ -233,10 +238,10 @@ pub fn server_verifier(
     authorities: &[CertificateDer<'static>],
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, String> {
-    let usual =
+    let webpki =
         WebPkiServerVerifier::builder_with_provider(root_store(authorities)?, provider.clone());
-    let usual = usual.build().map_err(|e| e.to_string())?;
-    Ok(Arc::new(ServerVerifier { usual, trusted: trust_anchors(authorities, provider) }))
+    let webpki = webpki.build().map_err(|e| e.to_string())?;
+    Ok(Arc::new(ServerVerifier { webpki, trusted: trust_anchors(authorities, provider) }))
 }
 
 fn trust_anchors(

@@ -24,18 +24,15 @@ struct Files {
 
 fn write_secret(path: &Path, text: &str) {
     use std::os::unix::fs::PermissionsExt;
-    std::fs::write(path, text).expect("a file");
+    std::fs::write(path, text).unwrap();
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))
         .expect("the file mode is set");
 }
 
 impl Files {
     fn new() -> Files {
-        let dir = tempfile::tempdir().expect("a directory");
-        write_secret(
-            &dir.path().join("cluster.pem"),
-            &ClusterCa::generate().expect("an authority"),
-        );
+        let dir = tempfile::tempdir().unwrap();
+        write_secret(&dir.path().join("cluster.pem"), &ClusterCa::generate().unwrap());
         let authority =
             ClusterCa::open(&dir.path().join("cluster.pem")).expect("the key files are valid");
         let files = Files { dir, authority };
@@ -43,42 +40,42 @@ impl Files {
         files
     }
 
-    fn at(&self, name: &str) -> PathBuf {
+    fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
     fn certify(&self, file: &str, name: &str, hosts: &[&str], life: Duration) {
         let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
-        let CertPair { cert, key } = self.authority.issue(name, hosts, life).expect("a pair");
-        std::fs::write(self.at(&format!("{file}.pem")), cert).expect("a file");
-        std::fs::write(self.at(&format!("{file}.key")), key).expect("a file");
+        let CertPair { cert, key } = self.authority.issue(name, hosts, life).unwrap();
+        std::fs::write(self.path(&format!("{file}.pem")), cert).unwrap();
+        std::fs::write(self.path(&format!("{file}.key")), key).unwrap();
     }
 
     fn options(&self) -> TlsOptions {
         TlsOptions {
-            cert: self.at("server.pem"),
-            key: self.at("server.key"),
-            ca: self.at("cluster.pem"),
+            cert: self.path("server.pem"),
+            key: self.path("server.key"),
+            ca: self.path("cluster.pem"),
             ..TlsOptions::default()
         }
     }
 
     fn caller(&self, name: &str) -> ClientTls {
-        let (cert, key) = (self.at(&format!("{name}.pem")), self.at(&format!("{name}.key")));
-        let own = (!name.is_empty()).then_some((&*cert, &*key));
-        ClientTls::open(&self.at("cluster.pem"), own).expect("a caller")
+        let (cert, key) = (self.path(&format!("{name}.pem")), self.path(&format!("{name}.key")));
+        let identity = (!name.is_empty()).then_some((&*cert, &*key));
+        ClientTls::open(&self.path("cluster.pem"), identity).unwrap()
     }
 
     /// Writes a CRL that lists the named certificate. The issuer is arbitrary, because only the
     /// serial number matters.
     fn revoke(&self, name: &str) {
-        let pem = std::fs::read(self.at(&format!("{name}.pem"))).expect("a certificate");
-        let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).expect("PEM");
-        let serial = pem.parse_x509().expect("a certificate").raw_serial().to_vec();
+        let pem = std::fs::read(self.path(&format!("{name}.pem"))).unwrap();
+        let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).unwrap();
+        let serial = pem.parse_x509().unwrap().raw_serial().to_vec();
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "another");
         params.key_usages = vec![KeyUsagePurpose::CrlSign];
-        let issuer = Issuer::new(params, KeyPair::generate().expect("a key"));
+        let issuer = Issuer::new(params, KeyPair::generate().unwrap());
         let (then, now) = (SystemTime::now() - 2 * DAY, SystemTime::now() - DAY);
         let list = CertificateRevocationListParams {
             this_update: then.into(),
@@ -93,8 +90,8 @@ impl Files {
             }],
             key_identifier_method: rcgen::KeyIdMethod::Sha256,
         };
-        let list = list.signed_by(&issuer).expect("a list");
-        std::fs::write(self.at("revoked.crl"), list.der()).expect("a file");
+        let list = list.signed_by(&issuer).unwrap();
+        std::fs::write(self.path("revoked.crl"), list.der()).unwrap();
     }
 }
 
@@ -104,10 +101,10 @@ async fn handshake_with(
     tls: &Arc<Tls>,
     dial: impl AsyncFnOnce(TcpStream) -> io::Result<Stream>,
 ) -> (io::Result<(Stream, PeerCertificate)>, bool) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let at = listener.local_addr().expect("its address");
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
     let listen = async {
-        let (stream, _) = listener.accept().await.expect("a connection");
+        let (stream, _) = listener.accept().await.unwrap();
         let mut accepted = tls.accept(stream).await;
         if let Ok((stream, _)) = &mut accepted {
             let mut received = [0; 5];
@@ -118,7 +115,7 @@ async fn handshake_with(
         accepted
     };
     let call = async {
-        let stream = TcpStream::connect(at).await.expect("the server accepts the connection");
+        let stream = TcpStream::connect(address).await.expect("the server accepts the connection");
         let mut stream = dial(stream).await?;
         stream.write_all(b"hello").await?;
         stream.flush().await?;
@@ -140,7 +137,7 @@ async fn rejected_handshakes_are_counted_by_reason() {
     let untrusted = Files::new();
     untrusted.certify("ann", "ann", &["ann.test"], DAY);
     files.revoke("server");
-    let named = TlsOptions { names: vec!["bob".into(), "ann".into()], ..files.options() };
+    let name_options = TlsOptions { names: vec!["bob".into(), "ann".into()], ..files.options() };
     let hosted = TlsOptions { hosts: vec!["*.test".into()], ..files.options() };
     for (options, caller, expected) in [
         (files.options(), files.caller("ann"), None),
@@ -148,8 +145,8 @@ async fn rejected_handshakes_are_counted_by_reason() {
         (TlsOptions { client_cert_optional: true, ..files.options() }, files.caller(""), None),
         (files.options(), files.caller("late"), Some("expired")),
         (files.options(), untrusted.caller("ann"), Some("ours_refused")),
-        (named.clone(), files.caller("ann"), None),
-        (named, files.caller("server"), Some("not_allowed")),
+        (name_options.clone(), files.caller("ann"), None),
+        (name_options, files.caller("server"), Some("not_allowed")),
         (TlsOptions { hosts: vec!["ann.test".into()], ..hosted }, files.caller("ann"), None),
         (
             TlsOptions { hosts: vec!["bob.test".into()], ..files.options() },
@@ -157,7 +154,7 @@ async fn rejected_handshakes_are_counted_by_reason() {
             Some("not_allowed"),
         ),
         (
-            TlsOptions { crl: files.at("revoked.crl"), ..files.options() },
+            TlsOptions { crl: files.path("revoked.crl"), ..files.options() },
             files.caller("server"),
             Some("revoked"),
         ),
@@ -192,50 +189,50 @@ async fn connection_ends_when_certificate_is_revoked() {
     let files = Files::new();
     files.certify("ann", "ann", &[], DAY);
     files.revoke("server");
-    let tls = Tls::open(TlsOptions { crl: files.at("revoked.crl"), ..files.options() })
+    let tls = Tls::open(TlsOptions { crl: files.path("revoked.crl"), ..files.options() })
         .expect("the key files are valid");
     let caller = files.caller("ann");
     let dial = async |stream| caller.connect("127.0.0.1", "h2", stream).await;
     let (_stream, shown) = handshake_with(&tls, dial).await.0.expect("the connection is accepted");
     assert_eq!(shown.name.as_deref(), Some("ann"));
-    let revoked = tls.revoked(&shown);
+    let revoked = tls.wait_revoked(&shown);
     tokio::pin!(revoked);
     assert!(tokio::time::timeout(Duration::from_millis(50), &mut revoked).await.is_err());
     files.revoke("ann");
     assert_eq!(tls.reload(), Ok(true));
     revoked.await;
     // An invalid CRL leaves the configuration unchanged.
-    std::fs::write(files.at("revoked.crl"), "x").expect("a file");
+    std::fs::write(files.path("revoked.crl"), "x").unwrap();
     assert!(tls.reload().expect_err("no list").contains("revocation list"));
 }
 
 #[tokio::test]
 async fn plaintext_is_accepted_only_when_allowed() {
     let files = Files::new();
-    let plain = async |stream| Ok(Stream::Plain(stream));
+    let connect_plain = async |stream| Ok(Stream::Plain(stream));
     let strict = Tls::open(files.options()).expect("the key files are valid");
-    assert!(!handshake_with(&strict, plain).await.1);
+    assert!(!handshake_with(&strict, connect_plain).await.1);
     assert_eq!(strict.failures()["not_tls"], 1);
-    let both = Tls::open(TlsOptions { allow_plain: true, ..files.options() })
+    let permissive = Tls::open(TlsOptions { allow_plain: true, ..files.options() })
         .expect("the key files are valid");
-    let (accepted, exchanged) = handshake_with(&both, plain).await;
+    let (accepted, exchanged) = handshake_with(&permissive, connect_plain).await;
     assert!(
         exchanged && matches!(accepted.expect("the connection is accepted").0, Stream::Plain(_))
     );
-    let members = async |stream| both.connect("127.0.0.1", stream).await;
-    assert!(handshake_with(&both, members).await.1);
+    let members = async |stream| permissive.connect("127.0.0.1", stream).await;
+    assert!(handshake_with(&permissive, members).await.1);
     // A member verifies the host name that it dials.
-    let elsewhere = async |stream| both.connect("127.0.0.2", stream).await;
-    assert!(!handshake_with(&both, elsewhere).await.1);
+    let connect_wrong_host = async |stream| permissive.connect("127.0.0.2", stream).await;
+    assert!(!handshake_with(&permissive, connect_wrong_host).await.1);
 }
 
 #[tokio::test]
 async fn client_uses_replaced_cluster_file_immediately() {
     let (old, new) = (Files::new(), Files::new());
-    let caller = ClusterCa::client_tls(&old.at("cluster.pem"), "ann").expect("a caller");
+    let caller = ClusterCa::client_tls(&old.path("cluster.pem"), "ann").unwrap();
     let node = Tls::open(new.options()).expect("the key files are valid");
-    std::fs::copy(new.at("cluster.pem"), old.at("next.pem")).expect("a copy");
-    std::fs::rename(old.at("next.pem"), old.at("cluster.pem")).expect("renamed");
+    std::fs::copy(new.path("cluster.pem"), old.path("next.pem")).unwrap();
+    std::fs::rename(old.path("next.pem"), old.path("cluster.pem")).unwrap();
     let dial = async |stream| caller.connect("127.0.0.1", "h2", stream).await;
     assert!(handshake_with(&node, dial).await.1);
 }
@@ -246,9 +243,9 @@ async fn failed_handshake_makes_a_listener_reload() {
     let node = Tls::open(old.options()).expect("the key files are valid");
     let started = std::time::Instant::now();
     for file in ["cluster.pem", "server.pem", "server.key"] {
-        std::fs::copy(new.at(file), old.at(file)).expect("a copy");
+        std::fs::copy(new.path(file), old.path(file)).unwrap();
     }
-    let caller = ClusterCa::client_tls(&new.at("cluster.pem"), "ann").expect("a caller");
+    let caller = ClusterCa::client_tls(&new.path("cluster.pem"), "ann").unwrap();
     while !handshake_with(&node, async |stream| caller.connect("127.0.0.1", "h2", stream).await)
         .await
         .1
@@ -261,14 +258,14 @@ async fn failed_handshake_makes_a_listener_reload() {
 #[tokio::test]
 async fn nodes_stay_connected_during_ca_rotation() {
     let (old, new) = (Files::new(), Files::new());
-    let read = |files: &Files| std::fs::read_to_string(files.at("cluster.pem")).expect("a file");
+    let read = |files: &Files| std::fs::read_to_string(files.path("cluster.pem")).unwrap();
     let (first, last) = (read(&old), read(&new));
     // Builds a node's certificate and trust roots from this cluster file content.
     let node = |content: &str| {
         let mut files = Files::new();
-        write_secret(&files.at("cluster.pem"), content);
+        write_secret(&files.path("cluster.pem"), content);
         files.authority =
-            ClusterCa::open(&files.at("cluster.pem")).expect("the key files are valid");
+            ClusterCa::open(&files.path("cluster.pem")).expect("the key files are valid");
         files.certify("server", MEMBER_COMMON_NAME, &["127.0.0.1"], DAY);
         let options = TlsOptions { names: vec![MEMBER_COMMON_NAME.into()], ..files.options() };
         (Tls::open(options).expect("the key files are valid"), files)
@@ -287,14 +284,14 @@ async fn nodes_stay_connected_during_ca_rotation() {
 fn cluster_file_must_be_private_and_contain_key() {
     use std::os::unix::fs::PermissionsExt;
     let files = Files::new();
-    let path = files.at("cluster.pem");
+    let path = files.path("cluster.pem");
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644))
         .expect("the file mode is set");
     assert!(ClusterCa::open(&path).expect_err("too open").contains("chmod 600"));
     write_secret(&path, &files.authority.pem());
     assert!(ClusterCa::open(&path).expect_err("no key").contains("not a cluster file"));
     assert!(!files.authority.pem().contains("PRIVATE"));
-    let missing = ClusterCa::open(&files.at("none.pem")).expect_err("open fails");
+    let missing = ClusterCa::open(&files.path("none.pem")).expect_err("open fails");
     assert!(missing.contains("synod cluster-file"), "{missing}");
 }
 
@@ -303,11 +300,11 @@ fn cluster_file_must_be_private_and_contain_key() {
 #[tokio::test]
 async fn certificates_accepted_by_go_are_accepted() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/openssl");
-    let at = |name: &str| dir.join(name);
+    let path_of = |name: &str| dir.join(name);
     let listens = |name: &str, ca: &str| TlsOptions {
-        cert: at(&format!("{name}.pem")),
-        key: at(&format!("{name}.key")),
-        ca: at(ca),
+        cert: path_of(&format!("{name}.pem")),
+        key: path_of(&format!("{name}.key")),
+        ca: path_of(ca),
         ..TlsOptions::default()
     };
     for (node, user, ca, let_in) in [
@@ -321,8 +318,8 @@ async fn certificates_accepted_by_go_are_accepted() {
             let mut options = listens(node, ca);
             options.cipher_policy.max = version.into();
             let tls = Tls::open(options).expect("the key files are valid");
-            let (cert, key) = (at(&format!("{user}.pem")), at(&format!("{user}.key")));
-            let caller = ClientTls::open(&at(ca), Some((&cert, &key))).expect("a caller");
+            let (cert, key) = (path_of(&format!("{user}.pem")), path_of(&format!("{user}.key")));
+            let caller = ClientTls::open(&path_of(ca), Some((&cert, &key))).unwrap();
             let dial = async |stream| caller.connect("127.0.0.1", "h2", stream).await;
             let (accepted, exchanged) = handshake_with(&tls, dial).await;
             let name = accepted.as_ref().ok().and_then(|(_, shown)| shown.name.clone());

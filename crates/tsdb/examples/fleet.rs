@@ -100,7 +100,7 @@ fn main() {
     let limits = Limits { series: count, ..Limits::default() };
     let dir = std::env::temp_dir().join(format!("fleet-{}", std::process::id()));
     if words.iter().any(|word| word == "again") {
-        again(&dir, limits, minutes);
+        measure_restart(&dir, limits, minutes);
         std::fs::remove_dir_all(&dir).expect("the directory is removed");
         return;
     }
@@ -109,18 +109,20 @@ fn main() {
     let mut head = Head::new(limits);
     for host in 0..hosts {
         for n in 0..SERIES {
-            fleet.ids.push(head.series(&labels(host, n)).expect("within the limit"));
+            fleet
+                .ids
+                .push(head.series(&labels(host, n)).expect("the series count is within the limit"));
         }
     }
     let rate = per(started.elapsed(), count);
-    println!("{count} series: {rate:.0} new ones a second");
-    println!("{:.0} bytes a series without samples", (memory() - before) / count as f64);
+    println!("{count} series: {rate:.0} created per second");
+    println!("{:.0} bytes per series without samples", (memory() - before) / count as f64);
     let started = Watch::start();
     for n in 0..count {
         assert_eq!(head.series(&labels(n / SERIES, n % SERIES)), Ok(fleet.ids[n]));
     }
     println!(
-        "{:.0} known ones found a second (with making the labels)",
+        "{:.0} lookups of existing series per second (including label construction)",
         per(started.elapsed(), count)
     );
     let (rounds, head) = (minutes * 4, RwLock::new(head));
@@ -130,32 +132,35 @@ fn main() {
         let started = Watch::start();
         for n in 0..count {
             // Stagger the hosts' scrapes.
-            let at = BEGIN + round as i64 * EVERY + (n / SERIES) as i64 * 15;
-            let sample = Sample { at, value: fleet.step(n) };
-            let taken =
+            let timestamp_ms = BEGIN + round as i64 * EVERY + (n / SERIES) as i64 * 15;
+            let sample = Sample { timestamp_ms, value: fleet.step(n) };
+            let outcome =
                 head.write().expect("the lock is not poisoned").append(fleet.ids[n], sample);
-            assert_eq!(taken, Ok(AppendOutcome::InOrder));
+            assert_eq!(outcome, Ok(AppendOutcome::InOrder));
         }
         took += started.elapsed();
         let started = Watch::start();
         chunks += spill.run(&head).expect("the chunks are spilled");
         spilling += started.elapsed();
     }
-    println!("{:.2} million samples made and appended a second", per(took, count * rounds) / 1e6);
+    println!(
+        "{:.2} million samples generated and appended per second",
+        per(took, count * rounds) / 1e6
+    );
     let memory = (memory() - before) / count as f64;
-    println!("{memory:.0} bytes of memory a series after {minutes} minutes");
+    println!("{memory:.0} bytes of memory per series after {minutes} minutes");
     let stats = head.read().expect("the lock is not poisoned").stats();
     let bytes = (stats.chunk_bytes as u64 + spill.bytes()) as f64 / (count * rounds) as f64;
-    println!("{bytes:.2} bytes of chunks a sample, {chunks} chunks in files");
-    println!("{:.2} s for moving them there", spilling.as_secs_f64());
-    ask(&head, rounds);
+    println!("{bytes:.2} bytes of chunks per sample, {chunks} chunks in files");
+    println!("{:.2} s to spill the chunks to files", spilling.as_secs_f64());
+    measure_queries(&head, rounds);
     replay(&head.read().expect("the lock is not poisoned"), &fleet);
-    again(&dir, limits, minutes);
-    cut(&head, &dir.join("blocks"), &fleet, rounds);
+    measure_restart(&dir, limits, minutes);
+    measure_cut(&head, &dir.join("blocks"), &fleet, rounds);
     std::fs::remove_dir_all(&dir).expect("the directory is removed");
 }
 
-fn ask(head: &RwLock<Head>, rounds: usize) {
+fn measure_queries(head: &RwLock<Head>, rounds: usize) {
     let name = Matcher::new("__name__", "=", "node_part0_seconds_total").expect("a matcher");
     let started = Watch::start();
     let end = BEGIN + rounds as i64 * EVERY;
@@ -163,7 +168,7 @@ fn ask(head: &RwLock<Head>, rounds: usize) {
         synod_tsdb::select(head, &[name], BEGIN, end, usize::MAX).expect("the series are readable");
     let samples: usize = found.iter().map(|s| s.samples.len()).sum();
     let rate = per(started.elapsed(), samples) / 1e6;
-    println!("{:.0} million samples read a second, {} series", rate, found.len());
+    println!("{:.0} million samples read per second, {} series", rate, found.len());
 }
 
 /// Measures the speed of WAL replay.
@@ -171,7 +176,7 @@ fn replay(head: &Head, fleet: &Fleet) {
     let options = JournalOptions { segment_bytes: 4 << 20, spares_max: 0 };
     let mut other = Head::new(head.limits());
     let opened = SeriesLog::open(MemDisk::default(), options.clone(), &mut other);
-    let (mut log, mut gather) = (opened.expect("the call succeeds").0, LogBuffer::default());
+    let (mut log, mut gather) = (opened.expect("the series log opens").0, LogBuffer::default());
     for round in 0..20 {
         for host in fleet.ids.chunks(SERIES) {
             let samples: Vec<_> = host.iter().map(|id| (*id, round as f64)).collect();
@@ -184,36 +189,40 @@ fn replay(head: &Head, fleet: &Fleet) {
     let opened = SeriesLog::open(log.into_disk(), options, &mut Head::new(head.limits()));
     let samples = opened.expect("the data is intact").1.samples as usize;
     let rate = per(started.elapsed(), samples) / 1e6;
-    println!("{rate:.2} million samples a second come back from the log");
+    println!("{rate:.2} million samples replayed from the log per second");
 }
 
 /// Measures startup after a crash, with and without the files of full chunks.
-fn again(dir: &Path, limits: Limits, minutes: usize) {
+fn measure_restart(dir: &Path, limits: Limits, minutes: usize) {
     let options = JournalOptions { segment_bytes: 4 << 20, spares_max: 0 };
     let (directory, mut fresh) = (dir.join("left"), Head::new(limits));
     let mut spill = ChunkSpiller::open(&directory).expect("a directory");
     let opened = SeriesLog::open(MemDisk::default(), options.clone(), &mut fresh);
-    let (mut log, mut gather) = (opened.expect("the call succeeds").0, LogBuffer::default());
+    let (mut log, mut gather) = (opened.expect("the series log opens").0, LogBuffer::default());
     let count = limits.series;
     let mut fleet = Fleet { ids: Vec::new(), values: vec![1.0; count], rng: Rng::new(1) };
     for n in 0..count {
-        fleet.ids.push(fresh.series(&labels(n / SERIES, n % SERIES)).expect("within the limit"));
+        fleet.ids.push(
+            fresh
+                .series(&labels(n / SERIES, n % SERIES))
+                .expect("the series count is within the limit"),
+        );
     }
     let head = RwLock::new(fresh);
     let mut spilling = Duration::ZERO;
     for round in 0..minutes {
         // Use one sample per minute, so that most data is in the newest chunk.
-        let at = BEGIN + round as i64 * 60_000;
+        let timestamp_ms = BEGIN + round as i64 * 60_000;
         for host in 0..count / SERIES {
             let mut samples = Vec::with_capacity(SERIES);
             for n in host * SERIES..(host + 1) * SERIES {
-                let sample = Sample { at, value: fleet.step(n) };
-                let taken =
+                let sample = Sample { timestamp_ms, value: fleet.step(n) };
+                let outcome =
                     head.write().expect("the lock is not poisoned").append(fleet.ids[n], sample);
-                assert_eq!(taken, Ok(AppendOutcome::InOrder));
+                assert_eq!(outcome, Ok(AppendOutcome::InOrder));
                 samples.push((fleet.ids[n], sample.value));
             }
-            gather.add(&head.read().expect("the lock is not poisoned"), at, &samples);
+            gather.add(&head.read().expect("the lock is not poisoned"), timestamp_ms, &samples);
         }
         log.write(&gather.take(), 0).expect("memory");
         let started = Watch::start();
@@ -223,7 +232,7 @@ fn again(dir: &Path, limits: Limits, minutes: usize) {
         spilling += started.elapsed();
     }
     let bytes = spill.bytes() as f64 / (count * minutes) as f64;
-    println!("{bytes:.2} bytes a sample in files, {:.2} s for them", spilling.as_secs_f64());
+    println!("{bytes:.2} bytes per sample in files, written in {:.2} s", spilling.as_secs_f64());
     drop((head, spill));
     let disk = log.into_disk();
     for what in ["files", "no files"] {
@@ -233,7 +242,7 @@ fn again(dir: &Path, limits: Limits, minutes: usize) {
         let opened = SeriesLog::open_spilling(disk, options.clone(), &mut head, Some(&mut spill));
         let recovered = opened.expect("the data is intact").1;
         println!(
-            "{} samples, {} in {what}, are back in {:.2} s, {:.2} s of processors",
+            "{} samples ({} from {what}) recovered in {:.2} s, using {:.2} s of CPU time",
             recovered.samples,
             recovered.from_spill,
             started.elapsed().as_secs_f64(),
@@ -253,14 +262,15 @@ fn all_busy() -> Duration {
 }
 
 /// Measures the size and cost of a block.
-fn cut(head: &RwLock<Head>, dir: &Path, fleet: &Fleet, rounds: usize) {
+fn measure_cut(head: &RwLock<Head>, dir: &Path, fleet: &Fleet, rounds: usize) {
     let blocks =
         BlockSet::open(dir, Arc::new(OsFileSystem), 1, Box::new(|_| {})).expect("a directory");
     // Advance the time until a block is due.
-    let late = Sample { at: BEGIN + rounds as i64 * EVERY + 4 * 3_600_000, value: 1.0 };
+    let future_sample =
+        Sample { timestamp_ms: BEGIN + rounds as i64 * EVERY + 4 * 3_600_000, value: 1.0 };
     head.write()
         .expect("the lock is not poisoned")
-        .append(fleet.ids[0], late)
+        .append(fleet.ids[0], future_sample)
         .expect("the sample is accepted");
     let (before, started) = (memory(), Watch::start());
     while blocks.cut(head, 1).expect("the head is cut into blocks").is_some() {}
@@ -268,12 +278,12 @@ fn cut(head: &RwLock<Head>, dir: &Path, fleet: &Fleet, rounds: usize) {
     let samples: u64 = blocks.all().iter().map(|b| b.meta().stats.samples).sum();
     let bytes = blocks.bytes() as f64;
     println!(
-        "{} blocks in {:.1} s, {:.2} bytes a sample with their index",
+        "{} blocks in {:.1} s, {:.2} bytes per sample including the index",
         blocks.all().len(),
         took.as_secs_f64(),
         bytes / samples as f64
     );
-    println!("{:.0} MB more memory after it", (memory() - before) / 1e6);
+    println!("{:.0} MB of additional memory afterwards", (memory() - before) / 1e6);
     let name = Matcher::new("__name__", "=", "node_part0_seconds_total").expect("a matcher");
     for _ in 0..2 {
         let started = Watch::start();
@@ -281,7 +291,7 @@ fn cut(head: &RwLock<Head>, dir: &Path, fleet: &Fleet, rounds: usize) {
         let count: usize =
             found.expect("the data is intact").iter().flatten().map(|s| s.samples.len()).sum();
         println!(
-            "{:.1} million samples read from blocks a second",
+            "{:.1} million samples read from blocks per second",
             per(started.elapsed(), count) / 1e6
         );
     }

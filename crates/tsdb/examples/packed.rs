@@ -66,14 +66,14 @@ fn main() {
     fill(&blocks, &limits, hosts, hours);
     let samples: u64 = blocks.all().iter().map(|b| b.meta().stats.samples).sum();
     println!("{} blocks, {samples} samples", blocks.all().len());
-    let plain = measure("plain", &blocks, samples, hours);
+    let plain_rates = measure("plain", &blocks, samples, hours);
     let started = busy();
     while blocks.pack(&limits, i64::MAX).expect("the blocks are packed") {}
     let took = (busy() - started).as_secs_f64();
-    println!("packed {:.1} million samples a second", samples as f64 / took / 1e6);
+    println!("packed {:.1} million samples per second", samples as f64 / took / 1e6);
     let packed = measure("packed", &blocks, samples, hours);
-    for (what, (plain, packed)) in QUERIES.iter().zip(plain.iter().zip(packed)) {
-        println!("{what}: packed blocks take {:.2} times as long", packed / plain);
+    for (what, (plain_rates, packed)) in QUERIES.iter().zip(plain_rates.iter().zip(packed)) {
+        println!("{what}: packed blocks take {:.2} times as long", packed / plain_rates);
     }
     fs::remove_dir_all(&dir).expect("the directory is removed");
 }
@@ -85,15 +85,20 @@ fn fill(blocks: &BlockSet, limits: &Limits, hosts: usize, hours: usize) {
     for host in 0..hosts {
         for n in 0..SERIES {
             let size = 10.0 + (chance(host, n, 0xff_ffff) * 1_000.0).floor();
-            series.push((head.series(&labels(host, n)).expect("within the limit"), host, n, size));
+            series.push((
+                head.series(&labels(host, n)).expect("the series count is within the limit"),
+                host,
+                n,
+                size,
+            ));
         }
     }
     let head = RwLock::new(head);
     for step in 0..hours * 60 {
-        let at = BEGIN + step as i64 * EVERY;
+        let timestamp_ms = BEGIN + step as i64 * EVERY;
         let mut open = head.write().expect("the lock is not poisoned");
         for (id, host, n, size) in &series {
-            let sample = Sample { at, value: value(*host, *n, step, *size) };
+            let sample = Sample { timestamp_ms, value: value(*host, *n, step, *size) };
             open.append(*id, sample).expect("the sample is accepted");
         }
         drop(open);
@@ -101,10 +106,10 @@ fn fill(blocks: &BlockSet, limits: &Limits, hosts: usize, hours: usize) {
     }
     // Advance the time until the last block is due and all blocks can be compacted.
     for hour in [hours as i64 + 2, hours as i64 + 6] {
-        let late = Sample { at: BEGIN + hour * HOUR, value: 1.0 };
+        let future_sample = Sample { timestamp_ms: BEGIN + hour * HOUR, value: 1.0 };
         head.write()
             .expect("the lock is not poisoned")
-            .append(series[0].0, late)
+            .append(series[0].0, future_sample)
             .expect("the sample is accepted");
         while blocks.cut(&head, 1).expect("the head is cut into blocks").is_some() {}
     }
@@ -112,33 +117,34 @@ fn fill(blocks: &BlockSet, limits: &Limits, hosts: usize, hours: usize) {
 }
 
 /// Measures the bytes per sample, and the query times in seconds.
-fn measure(what: &str, blocks: &BlockSet, samples: u64, hours: usize) -> [f64; 4] {
-    let of = |file: &str| -> u64 {
-        let all = blocks.all();
-        all.iter()
+fn measure(label: &str, blocks: &BlockSet, samples: u64, hours: usize) -> [f64; 4] {
+    let file_bytes = |file: &str| -> u64 {
+        let open_blocks = blocks.all();
+        open_blocks
+            .iter()
             .filter_map(|b| fs::metadata(Path::new(b.dir()).join(file)).ok())
             .map(|m| m.len())
             .sum()
     };
     println!(
-        "{what}: {:.3} bytes a sample, {:.3} of them index",
+        "{label}: {:.3} bytes per sample, of which {:.3} are index",
         blocks.bytes() as f64 / samples as f64,
-        of("index") as f64 / samples as f64
+        file_bytes("index") as f64 / samples as f64
     );
     let names = Matcher::new("__name__", "=~", "fleet_.*_[0-9](_total)?").expect("a matcher");
     let end = BEGIN + hours as i64 * HOUR;
-    let whole = reads(blocks, &[vec![names.clone()]], BEGIN, end);
+    let full_range = reads(blocks, &[vec![names.clone()]], BEGIN, end);
     let hour = reads(blocks, &[vec![names]], end - 2 * HOUR, end - HOUR);
     let equal = |(name, value): (&str, &str)| Matcher::new(name, "=", value).expect("a matcher");
     let host = |n: usize| vec![equal(("instance", labels(n, 0).get("instance")))];
     let hosts = reads(blocks, &(0..50).map(host).collect::<Vec<_>>(), BEGIN, end);
     let single = |n: usize| labels(n % 100, n * 7 % SERIES).iter().map(equal).collect();
     let single = reads(blocks, &(0..500).map(single).collect::<Vec<_>>(), BEGIN, end);
-    let all = [whole, hour, hosts, single];
-    for ((rate, _), query) in all.iter().zip(QUERIES) {
-        println!("{what}: {rate:.1} million samples read a second, {query}");
+    let results = [full_range, hour, hosts, single];
+    for ((rate, _), query) in results.iter().zip(QUERIES) {
+        println!("{label}: {rate:.1} million samples read per second, {query}");
     }
-    all.map(|(_, seconds)| seconds)
+    results.map(|(_, seconds)| seconds)
 }
 
 /// Returns the best of five runs, in million samples per second and in seconds.

@@ -21,20 +21,20 @@ impl XorState {
 
     /// Writes `value` XORed with the previous value.
     #[inline]
-    pub fn write(&mut self, bits: &mut BitWriter, before: f64, value: f64) {
-        let differs = value.to_bits() ^ before.to_bits();
-        if differs == 0 {
+    pub fn write(&mut self, bits: &mut BitWriter, previous: f64, value: f64) {
+        let xor = value.to_bits() ^ previous.to_bits();
+        if xor == 0 {
             bits.put(0, 1);
             return;
         }
         // The leading zero count is stored in five bits.
-        let leading = (differs.leading_zeros() as u8).min(31);
-        let trailing = differs.trailing_zeros() as u8;
+        let leading = (xor.leading_zeros() as u8).min(31);
+        let trailing = xor.trailing_zeros() as u8;
         let has_window = self.leading != XorState::NONE.leading;
         if has_window && leading >= self.leading && trailing >= self.trailing {
             bits.put(0b10, 2);
             let width = 64 - self.leading - self.trailing;
-            bits.put(differs >> self.trailing, u32::from(width));
+            bits.put(xor >> self.trailing, u32::from(width));
             return;
         }
         (self.leading, self.trailing) = (leading, trailing);
@@ -42,17 +42,17 @@ impl XorState {
         // A width of 64 is stored as 0, since a width of 0 cannot occur.
         let window = u64::from(leading) << 6 | u64::from(width) & 63;
         bits.put(0b11 << 11 | window, 13);
-        bits.put(differs >> trailing, u32::from(width));
+        bits.put(xor >> trailing, u32::from(width));
     }
 
-    /// Reads the value that follows `before`.
+    /// Reads the value that follows `previous`.
     #[inline]
-    pub fn read(&mut self, read: &mut BitReader<'_>, before: f64) -> Result<f64, CorruptChunk> {
-        if read.get(1)? == 0 {
-            return Ok(before);
+    pub fn read(&mut self, reader: &mut BitReader<'_>, previous: f64) -> Result<f64, CorruptChunk> {
+        if reader.get(1)? == 0 {
+            return Ok(previous);
         }
-        if read.get(1)? == 1 {
-            let window = read.get(11)?;
+        if reader.get(1)? == 1 {
+            let window = reader.get(11)?;
             self.leading = (window >> 6) as u8;
             let width = match window as u8 & 63 {
                 0 => 64,
@@ -61,8 +61,8 @@ impl XorState {
             self.trailing = 64u8.checked_sub(self.leading + width).ok_or(CorruptChunk)?;
         }
         let width = u32::from(64 - self.leading - self.trailing);
-        let differs = read.get(width)? << self.trailing;
-        Ok(f64::from_bits(before.to_bits() ^ differs))
+        let xor = reader.get(width)? << self.trailing;
+        Ok(f64::from_bits(previous.to_bits() ^ xor))
     }
 }
 
@@ -120,25 +120,25 @@ impl BitWriter {
 
 impl BitWriter {
     /// Writes a signed integer in a variable-length code that favours small values.
-    pub fn signed(&mut self, value: i64) {
+    pub fn put_signed(&mut self, value: i64) {
         let fits = |bits: u32| (-(1i64 << (bits - 1)) + 1..=1i64 << (bits - 1)).contains(&value);
         self.put_varbit(value as u64, fits);
     }
 
     /// Writes an unsigned integer in the same variable-length code.
-    pub fn unsigned(&mut self, value: u64) {
+    pub fn put_unsigned(&mut self, value: u64) {
         self.put_varbit(value, |bits| value >> bits == 0);
     }
 
     /// Writes an Exp-Golomb code. A value that fits in `width` bits takes one extra bit, and each
     /// further bit costs about two. `value` must be below 2^62.
     pub fn golomb(&mut self, value: u64, width: u32) {
-        let beyond = (value >> width) + 1;
-        let zeros = beyond.ilog2();
+        let prefix = (value >> width) + 1;
+        let zeros = prefix.ilog2();
         if zeros > 0 {
             self.put(0, zeros);
         }
-        self.put(beyond, zeros + 1);
+        self.put(prefix, zeros + 1);
         if width > 0 {
             self.put(value, width);
         }
@@ -163,23 +163,23 @@ impl BitWriter {
 pub(crate) struct BitReader<'a> {
     bytes: &'a [u8],
     /// Position in bits.
-    at: usize,
+    position: usize,
 }
 
 impl<'a> BitReader<'a> {
     /// Creates a reader at the given byte offset.
-    pub fn at(bytes: &'a [u8], byte: usize) -> BitReader<'a> {
-        BitReader { bytes, at: byte * 8 }
+    pub fn at_offset(bytes: &'a [u8], byte: usize) -> BitReader<'a> {
+        BitReader { bytes, position: byte * 8 }
     }
 
     /// Reads `count` bits, at most 64.
     pub fn get(&mut self, count: u32) -> Result<u64, CorruptChunk> {
-        let (byte, shift) = (self.at / 8, (self.at % 8) as u32);
+        let (byte, shift) = (self.position / 8, (self.position % 8) as u32);
         if count > 0
             && shift + count <= 64
             && let Some(next) = self.bytes.get(byte..).and_then(|b| b.first_chunk::<8>())
         {
-            self.at += count as usize;
+            self.position += count as usize;
             return Ok((u64::from_be_bytes(*next) << shift) >> (64 - count));
         }
         self.get_slow(count)
@@ -189,13 +189,13 @@ impl<'a> BitReader<'a> {
     fn get_slow(&mut self, count: u32) -> Result<u64, CorruptChunk> {
         let (mut value, mut left) = (0u64, count);
         while left > 0 {
-            let byte = *self.bytes.get(self.at / 8).ok_or(CorruptChunk)?;
-            let free = 8 - (self.at % 8) as u32;
-            let visit = left.min(free);
-            let part = (u64::from(byte) >> (free - visit)) & ((1 << visit) - 1);
-            value = value << visit | part;
-            self.at += visit as usize;
-            left -= visit;
+            let byte = *self.bytes.get(self.position / 8).ok_or(CorruptChunk)?;
+            let free = 8 - (self.position % 8) as u32;
+            let take = left.min(free);
+            let part = (u64::from(byte) >> (free - take)) & ((1 << take) - 1);
+            value = value << take | part;
+            self.position += take as usize;
+            left -= take;
         }
         Ok(value)
     }
@@ -233,7 +233,7 @@ impl<'a> BitReader<'a> {
         Ok(if raw > 1 << (width - 1) { raw - (1 << width) } else { raw })
     }
 
-    fn width(&mut self) -> Result<u32, CorruptChunk> {
+    fn read_width(&mut self) -> Result<u32, CorruptChunk> {
         let mut ones = 0;
         while ones < 8 && self.get(1)? == 1 {
             ones += 1;
@@ -245,9 +245,9 @@ impl<'a> BitReader<'a> {
         })
     }
 
-    /// See [`BitWriter::signed`].
-    pub fn signed(&mut self) -> Result<i64, CorruptChunk> {
-        match self.width()? {
+    /// See [`BitWriter::put_signed`].
+    pub fn get_signed(&mut self) -> Result<i64, CorruptChunk> {
+        match self.read_width()? {
             0 => Ok(0),
             64 => Ok(self.get(64)? as i64),
             width => {
@@ -257,9 +257,9 @@ impl<'a> BitReader<'a> {
         }
     }
 
-    /// See [`BitWriter::unsigned`].
-    pub fn unsigned(&mut self) -> Result<u64, CorruptChunk> {
-        match self.width()? {
+    /// See [`BitWriter::put_unsigned`].
+    pub fn get_unsigned(&mut self) -> Result<u64, CorruptChunk> {
+        match self.read_width()? {
             0 => Ok(0),
             width => self.get(width),
         }
@@ -268,12 +268,12 @@ impl<'a> BitReader<'a> {
     /// See [`BitWriter::golomb`].
     #[inline]
     pub fn golomb(&mut self, width: u32) -> Result<u64, CorruptChunk> {
-        let (byte, shift) = (self.at / 8, (self.at % 8) as u32);
+        let (byte, shift) = (self.position / 8, (self.position % 8) as u32);
         if let Some(next) = self.bytes.get(byte..).and_then(|b| b.first_chunk::<8>()) {
             let word = u64::from_be_bytes(*next) << shift;
             let len = 2 * word.leading_zeros() + 1 + width;
             if shift + len <= 64 {
-                self.at += len as usize;
+                self.position += len as usize;
                 return Ok((word >> (64 - len)) - (1 << width));
             }
         }

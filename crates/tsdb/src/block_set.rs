@@ -169,14 +169,14 @@ impl BlockSet {
     /// Removes a block from the queried set if it is corrupt or the disk cannot read it.
     fn quarantine(&self, block: &Arc<Block>, error: &BlockError) {
         let is_listed = self.all().iter().any(|b| Arc::ptr_eq(b, block));
-        let lost = match error {
+        let is_lost = match error {
             BlockError::Damaged(_) => true,
             BlockError::Io(e) => {
                 e.kind() == ErrorKind::UnexpectedEof || e.raw_os_error() == Some(EIO)
             }
             _ => false,
         };
-        if is_listed && lost {
+        if is_listed && is_lost {
             self.replace(std::slice::from_ref(block), Vec::new());
             self.handle_unreadable(block.dir(), error);
         }
@@ -211,16 +211,16 @@ impl BlockSet {
     /// samples are now in blocks. On error the head is left with all its samples.
     pub fn cut(&self, head: &RwLock<Head>, now: i64) -> Result<Option<i64>, BlockError> {
         let _changes = self.change_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let due = head.read().unwrap_or_else(PoisonError::into_inner).next_cut();
-        let Some(until) = due else { return Ok(None) };
-        let picked = HeadCut::new(head, until);
-        for begin in picked.blocks() {
-            let output = picked.write(head, begin, self.new_dest(now, false))?;
+        let cut_until = head.read().unwrap_or_else(PoisonError::into_inner).next_cut();
+        let Some(until) = cut_until else { return Ok(None) };
+        let head_cut = HeadCut::new(head, until);
+        for begin in head_cut.blocks() {
+            let output = head_cut.write(head, begin, self.new_dest(now, false))?;
             let Some(path) = output else { continue };
             self.replace(&[], vec![Arc::new(Block::open(&path)?)]);
             (self.on_event)(BlockEvent::Cut(path));
         }
-        picked.trim_head(head);
+        head_cut.trim_head(head);
         Ok(Some(until))
     }
 
@@ -230,15 +230,16 @@ impl BlockSet {
     fn next_compaction(&self, limits: &Limits) -> Option<(Vec<Arc<Block>>, bool)> {
         let (blocks, until) = (self.all(), limits.pack_cutoff(self.end()?));
         let metas: Vec<_> = blocks.iter().map(|b| b.meta()).collect();
-        let pack = |group: &[usize]| group.iter().any(|n| blocks[*n].is_packed());
-        let old = |n: &usize| until.is_some_and(|until| metas[*n].max_time <= until);
+        let has_packed = |group: &[usize]| group.iter().any(|n| blocks[*n].is_packed());
+        let is_old = |n: &usize| until.is_some_and(|until| metas[*n].max_time <= until);
         let unreadable = self.unreadable.lock().unwrap_or_else(PoisonError::into_inner);
-        let reads = |n: &usize| !unreadable.contains(blocks[*n].dir());
-        let allowed =
-            |group: &[usize]| group.iter().all(reads) && (!pack(group) || group.iter().all(old));
+        let is_readable = |n: &usize| !unreadable.contains(blocks[*n].dir());
+        let allowed = |group: &[usize]| {
+            group.iter().all(is_readable) && (!has_packed(group) || group.iter().all(is_old))
+        };
         let mut group = compact::plan(&metas, &compact::level_ranges(limits), allowed)?;
         group.sort_by_key(|n| metas[*n].oldest_source());
-        Some((group.iter().map(|n| blocks[*n].clone()).collect(), pack(&group)))
+        Some((group.iter().map(|n| blocks[*n].clone()).collect(), has_packed(&group)))
     }
 
     /// Returns an upper bound on the extra disk space that [`BlockSet::compact`] needs, or 0 if no
@@ -247,9 +248,9 @@ impl BlockSet {
         let Some((blocks, pack)) = self.next_compaction(limits) else { return 0 };
         let bytes = |block: &Arc<Block>| {
             // If the block is unreadable, compaction reports it.
-            let plain = block.plain_bytes().unwrap_or(block.bytes());
+            let plain_bytes = block.plain_bytes().unwrap_or(block.bytes());
             // The plain and packed forms coexist until the final rename.
-            plain + if pack { block.bytes() } else { 0 }
+            plain_bytes + if pack { block.bytes() } else { 0 }
         };
         blocks.iter().map(bytes).sum()
     }
@@ -287,20 +288,20 @@ impl BlockSet {
     }
 
     /// Applies retention: drops expired blocks, and the oldest blocks while their total size plus
-    /// `other` bytes exceeds the size limit.
-    pub fn apply_retention(&self, limits: &Limits, newest: i64, other: u64) {
+    /// `other_bytes` exceeds the size limit.
+    pub fn apply_retention(&self, limits: &Limits, newest: i64, other_bytes: u64) {
         let _changes = self.change_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let newest = self.end().unwrap_or(newest).max(newest);
-        let mut bytes = self.bytes() + other;
+        let mut bytes = self.bytes() + other_bytes;
         for block in self.all().iter() {
-            let old = block.meta().max_time <= newest.saturating_sub(limits.retention);
+            let expired = block.meta().max_time <= newest.saturating_sub(limits.retention);
             let over_size = limits.retention_bytes > 0 && bytes > limits.retention_bytes;
-            if old || over_size {
+            if expired || over_size {
                 bytes -= block.bytes();
                 self.replace(std::slice::from_ref(block), Vec::new());
                 self.delete(block.dir());
                 let path = block.dir().to_owned();
-                (self.on_event)(if old {
+                (self.on_event)(if expired {
                     BlockEvent::Expired(path)
                 } else {
                     self.evicted.fetch_add(1, Ordering::Relaxed);
@@ -353,8 +354,8 @@ impl BlockSet {
         found: &mut impl Extend<Labels>,
     ) -> Result<(), String> {
         for block in self.all().iter().filter(|b| b.overlaps(from, to)) {
-            let read = block.labels_of(sets, from, to, found);
-            read.map_err(|error| self.query_error(block, &error))?;
+            let result = block.labels_of(sets, from, to, found);
+            result.map_err(|error| self.query_error(block, &error))?;
         }
         Ok(())
     }

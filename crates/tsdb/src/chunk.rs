@@ -42,9 +42,9 @@ impl Chunk {
     /// Creates a chunk with its first sample.
     pub fn new(first: Sample) -> Chunk {
         let mut bits = BitWriter::with_header(&[0, 0]);
-        bits.varint(first.at);
+        bits.varint(first.timestamp_ms);
         bits.put(first.value.to_bits(), 64);
-        let first_at = first.at;
+        let first_at = first.timestamp_ms;
         Chunk {
             bits,
             last: first,
@@ -67,7 +67,7 @@ impl Chunk {
     }
 
     /// Returns the number of samples not yet spilled to a file.
-    pub(crate) fn unspilled(&self) -> usize {
+    pub(crate) fn unspilled_len(&self) -> usize {
         self.len() - usize::from(self.spilled)
     }
 
@@ -103,14 +103,14 @@ impl Chunk {
     /// Makes the chunk immutable and frees its spare capacity.
     pub fn seal(mut self) -> SealedChunk {
         self.bits.bytes[..2].copy_from_slice(&self.count.to_be_bytes());
-        let (first, last) = (self.first_at, self.last.at);
+        let (first, last) = (self.first_at, self.last.timestamp_ms);
         SealedChunk { first, last, data: self.bits.bytes.into_boxed_slice() }
     }
 
     /// Appends a sample, which must be later than the last. A chunk holds at most 65,535 samples.
     pub fn push(&mut self, sample: Sample) {
-        debug_assert!(sample.at > self.last.at && self.len() < COUNT_MAX);
-        let delta = sample.at.wrapping_sub(self.last.at);
+        debug_assert!(sample.timestamp_ms > self.last.timestamp_ms && self.len() < COUNT_MAX);
+        let delta = sample.timestamp_ms.wrapping_sub(self.last.timestamp_ms);
         if self.count == 1 {
             self.bits.uvarint(delta as u64);
         } else {
@@ -122,25 +122,26 @@ impl Chunk {
         self.count += 1;
     }
 
-    fn put_timestamp(&mut self, change: i64) {
-        let fits = |bits: u32| (-(1i64 << (bits - 1)) + 1..=1i64 << (bits - 1)).contains(&change);
-        match change {
+    fn put_timestamp(&mut self, delta_of_delta: i64) {
+        let fits =
+            |bits: u32| (-(1i64 << (bits - 1)) + 1..=1i64 << (bits - 1)).contains(&delta_of_delta);
+        match delta_of_delta {
             0 => self.bits.put(0, 1),
             _ if fits(14) => {
                 self.bits.put(0b10, 2);
-                self.bits.put(change as u64, 14);
+                self.bits.put(delta_of_delta as u64, 14);
             }
             _ if fits(17) => {
                 self.bits.put(0b110, 3);
-                self.bits.put(change as u64, 17);
+                self.bits.put(delta_of_delta as u64, 17);
             }
             _ if fits(20) => {
                 self.bits.put(0b1110, 4);
-                self.bits.put(change as u64, 20);
+                self.bits.put(delta_of_delta as u64, 20);
             }
             _ => {
                 self.bits.put(0b1111, 4);
-                self.bits.put(change as u64, 64);
+                self.bits.put(delta_of_delta as u64, 64);
             }
         }
     }
@@ -170,19 +171,19 @@ pub fn for_each_sample(data: &[u8], mut visit: impl FnMut(Sample)) -> Result<(),
     if count == 0 {
         return if data.len() < 2 { Err(CorruptChunk) } else { Ok(()) };
     }
-    let mut read = BitReader::at(data, 2);
-    let at = read.varint()?;
-    let mut sample = Sample { at, value: f64::from_bits(read.get(64)?) };
+    let mut reader = BitReader::at_offset(data, 2);
+    let timestamp_ms = reader.varint()?;
+    let mut sample = Sample { timestamp_ms, value: f64::from_bits(reader.get(64)?) };
     visit(sample);
     let (mut delta, mut window) = (0i64, XorState::default());
     for number in 1..count {
         delta = if number == 1 {
-            read.uvarint()? as i64
+            reader.uvarint()? as i64
         } else {
-            delta.wrapping_add(read.delta_of_delta()?)
+            delta.wrapping_add(reader.delta_of_delta()?)
         };
-        sample.at = sample.at.wrapping_add(delta);
-        sample.value = window.read(&mut read, sample.value)?;
+        sample.timestamp_ms = sample.timestamp_ms.wrapping_add(delta);
+        sample.value = window.read(&mut reader, sample.value)?;
         visit(sample);
     }
     Ok(())
@@ -195,29 +196,29 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_goes_in_comes_out(
+        fn samples_round_trip(
             start in -1i64 << 45..1i64 << 45,
             steps in prop::collection::vec((1i64..1 << 22, prop::num::f64::ANY), 0..200),
             steady in 0usize..50,
         ) {
-            let mut sample = Sample { at: start, value: 1.5 };
-            let mut all = vec![sample];
+            let mut sample = Sample { timestamp_ms: start, value: 1.5 };
+            let mut expected = vec![sample];
             let mut chunk = Chunk::new(sample);
-            let quiet = std::iter::repeat_n((1_000, 1.5), steady);
-            for (step, value) in quiet.chain(steps) {
-                sample = Sample { at: sample.at + step, value };
-                all.push(sample);
+            let steady_steps = std::iter::repeat_n((1_000, 1.5), steady);
+            for (step, value) in steady_steps.chain(steps) {
+                sample = Sample { timestamp_ms: sample.timestamp_ms + step, value };
+                expected.push(sample);
                 chunk.push(sample);
             }
             let read = chunk.samples().expect("the data is intact");
-            prop_assert_eq!(read.len(), all.len());
-            for (a, b) in read.iter().zip(&all) {
-                prop_assert_eq!((a.at, a.value.to_bits()), (b.at, b.value.to_bits()));
+            prop_assert_eq!(read.len(), expected.len());
+            for (a, b) in read.iter().zip(&expected) {
+                prop_assert_eq!((a.timestamp_ms, a.value.to_bits()), (b.timestamp_ms, b.value.to_bits()));
             }
         }
 
         #[test]
-        fn damaged_bytes_are_told_or_read_but_never_panic(
+        fn corrupt_bytes_never_panic(
             bytes in prop::collection::vec(any::<u8>(), 2..200)
         ) {
             let _ = samples(&bytes);
@@ -226,9 +227,9 @@ mod tests {
 
     #[test]
     fn constant_series_takes_two_bits_per_sample() {
-        let mut chunk = Chunk::new(Sample { at: 0, value: 7.0 });
+        let mut chunk = Chunk::new(Sample { timestamp_ms: 0, value: 7.0 });
         for i in 1..=1_000 {
-            chunk.push(Sample { at: i * 1_000, value: 7.0 });
+            chunk.push(Sample { timestamp_ms: i * 1_000, value: 7.0 });
         }
         assert!(chunk.data().len() < 270, "{}", chunk.data().len());
     }

@@ -18,8 +18,8 @@ const SPAN_MAX: i64 = 31 * 86_400_000;
 /// Returns the block time ranges, smallest first.
 pub(crate) fn level_ranges(limits: &Limits) -> Vec<i64> {
     let max = (limits.retention / 10).min(SPAN_MAX).max(limits.block_range);
-    let grown = |span: &i64| span.checked_mul(LEVEL_RATIO);
-    std::iter::successors(Some(limits.block_range), grown).take_while(|s| *s <= max).collect()
+    let next_span = |span: &i64| span.checked_mul(LEVEL_RATIO);
+    std::iter::successors(Some(limits.block_range), next_span).take_while(|s| *s <= max).collect()
 }
 
 /// Chooses the blocks to compact: overlapping blocks first, otherwise the oldest group that fills a
@@ -46,17 +46,17 @@ pub(crate) fn plan(
     // Exclude the newest block, since out-of-order samples probably belong to it.
     let (newest, older) = metas.split_last()?;
     for span in spans.iter().skip(1) {
-        let place = |meta: &BlockMeta| meta.min_time.div_euclid(*span);
-        let mut at = 0;
-        for run in older.chunk_by(|a, b| place(a) == place(b)) {
-            let fitting: Vec<usize> = (at..at + run.len())
-                .filter(|n| (older[*n].max_time - 1).div_euclid(*span) == place(older[*n]))
+        let window_of = |meta: &BlockMeta| meta.min_time.div_euclid(*span);
+        let mut run_start = 0;
+        for run in older.chunk_by(|a, b| window_of(a) == window_of(b)) {
+            let fitting: Vec<usize> = (run_start..run_start + run.len())
+                .filter(|n| (older[*n].max_time - 1).div_euclid(*span) == window_of(older[*n]))
                 .collect();
-            at += run.len();
+            run_start += run.len();
             let ([first, .., last], Some(begin)) = (&fitting[..], run.first()) else { continue };
-            let full = older[*last].max_time - older[*first].min_time == *span;
-            let past = (place(begin) + 1).saturating_mul(*span) <= newest.min_time;
-            if (full || past) && allowed(&fitting) {
+            let is_full = older[*last].max_time - older[*first].min_time == *span;
+            let is_past = (window_of(begin) + 1).saturating_mul(*span) <= newest.min_time;
+            if (is_full || is_past) && allowed(&fitting) {
                 return Some(fitting);
             }
         }
@@ -89,20 +89,21 @@ struct CursorSeries {
 }
 
 impl MergeCursor<'_> {
-    /// Advances to the next series, which must sort after `before`.
-    fn advance(&mut self, before: &[(u32, u32)]) -> Result<(), BlockError> {
+    /// Advances to the next series, which must sort after `previous`.
+    fn advance(&mut self, previous: &[(u32, u32)]) -> Result<(), BlockError> {
         let symbols = &self.symbols;
-        let of = |symbol: u32| symbols.get(symbol as usize).copied();
+        let map_symbol = |symbol: u32| symbols.get(symbol as usize).copied();
         self.series = match self.contents.next()? {
             None => None,
             Some((number, entry)) => {
-                let labels = entry.labels.iter().map(|(n, v)| Some((of(*n)?, of(*v)?)));
+                let labels =
+                    entry.labels.iter().map(|(n, v)| Some((map_symbol(*n)?, map_symbol(*v)?)));
                 let Some(labels) = labels.collect::<Option<Vec<_>>>() else {
                     return Err(BlockError::Damaged(format!(
                         "series {number} has unknown symbols"
                     )));
                 };
-                if *before >= *labels {
+                if *previous >= *labels {
                     return Err(BlockError::Damaged(format!("series {number} is not in order")));
                 }
                 Some(CursorSeries { labels, number, entry })
@@ -120,33 +121,33 @@ pub(crate) fn merge(
 ) -> Result<Option<PathBuf>, CompactionError> {
     let symbols =
         merge_symbols(blocks).map_err(|(number, error)| CompactionError::Block(number, error))?;
-    let mut heads = Vec::new();
+    let mut cursors = Vec::new();
     for (number, (block, symbols)) in blocks.iter().zip(symbols.mappings).enumerate() {
-        let broken = |error| CompactionError::Block(number, error);
-        let mut next =
-            MergeCursor { contents: block.contents().map_err(broken)?, symbols, series: None };
-        next.advance(&[]).map_err(broken)?;
-        heads.push(next);
+        let block_error = |error| CompactionError::Block(number, error);
+        let mut cursor =
+            MergeCursor { contents: block.contents().map_err(block_error)?, symbols, series: None };
+        cursor.advance(&[]).map_err(block_error)?;
+        cursors.push(cursor);
     }
-    let started = BlockWriter::begin(dest, symbols.list);
-    let mut writer = started.map_err(|e| CompactionError::Writing(e.into()))?;
+    let created = BlockWriter::create(dest, symbols.list);
+    let mut writer = created.map_err(|e| CompactionError::Writing(e.into()))?;
     let labels_of = |next: &MergeCursor<'_>| next.series.as_ref().map(|s| s.labels.clone());
-    while let Some(min) = heads.iter().filter_map(labels_of).min() {
+    while let Some(min) = cursors.iter().filter_map(labels_of).min() {
         let mut chunks: Vec<ChunkData> = Vec::new();
-        for (number, next) in heads.iter_mut().enumerate() {
-            let broken = |error| CompactionError::Block(number, error);
+        for (number, next) in cursors.iter_mut().enumerate() {
+            let block_error = |error| CompactionError::Block(number, error);
             let Some(series) = next.series.take_if(|s| s.labels == min) else { continue };
-            let read = next.contents.chunks(series.number, &series.entry);
-            chunks.append(&mut read.map_err(broken)?);
-            next.advance(&min).map_err(broken)?;
+            let result = next.contents.chunks(series.number, &series.entry);
+            chunks.append(&mut result.map_err(block_error)?);
+            next.advance(&min).map_err(block_error)?;
         }
         writer.add(&min, &merge_chunks(chunks)).map_err(CompactionError::Writing)?;
     }
     let metas: Vec<&BlockMeta> = blocks.iter().map(|b| b.meta()).collect();
-    let begin = metas.iter().map(|m| m.min_time).min().unwrap_or(0);
+    let start = metas.iter().map(|m| m.min_time).min().unwrap_or(0);
     let end = metas.iter().map(|m| m.max_time).max().unwrap_or(0);
-    let meta = writer.finish((begin, end), merged_history(&metas));
-    meta.map_err(CompactionError::Writing)
+    let result = writer.finish((start, end), merged_history(&metas));
+    result.map_err(CompactionError::Writing)
 }
 
 fn merged_history(metas: &[&BlockMeta]) -> Compaction {
@@ -181,7 +182,7 @@ mod tests {
         }
     }
 
-    fn planned(blocks: &[(i64, i64)]) -> Option<Vec<usize>> {
+    fn plan_for(blocks: &[(i64, i64)]) -> Option<Vec<usize>> {
         let metas: Vec<BlockMeta> = blocks.iter().map(|(from, to)| meta(*from, *to)).collect();
         let metas: Vec<&BlockMeta> = metas.iter().collect();
         plan(&metas, &level_ranges(&Limits::default()), |_| true)
@@ -200,14 +201,14 @@ mod tests {
 
     #[test]
     fn full_or_closed_ranges_are_compacted() {
-        assert_eq!(planned(&[]), None);
-        assert_eq!(planned(&[(0, 2), (2, 4), (4, 6)]), None, "the newest stays");
-        assert_eq!(planned(&[(0, 2), (2, 4), (4, 6), (6, 8)]), Some(vec![0, 1, 2]));
+        assert_eq!(plan_for(&[]), None);
+        assert_eq!(plan_for(&[(0, 2), (2, 4), (4, 6)]), None, "the newest stays");
+        assert_eq!(plan_for(&[(0, 2), (2, 4), (4, 6), (6, 8)]), Some(vec![0, 1, 2]));
         // There is a gap, but no more blocks will arrive before hour 6.
-        assert_eq!(planned(&[(0, 2), (4, 6), (6, 8)]), Some(vec![0, 1]));
-        assert_eq!(planned(&[(2, 4), (6, 8), (12, 14)]), None);
-        assert_eq!(planned(&[(0, 6), (6, 12), (12, 18), (18, 20)]), Some(vec![0, 1, 2]));
-        assert_eq!(planned(&[(0, 18), (18, 36), (36, 54), (54, 56)]), None, "large enough");
+        assert_eq!(plan_for(&[(0, 2), (4, 6), (6, 8)]), Some(vec![0, 1]));
+        assert_eq!(plan_for(&[(2, 4), (6, 8), (12, 14)]), None);
+        assert_eq!(plan_for(&[(0, 6), (6, 12), (12, 18), (18, 20)]), Some(vec![0, 1, 2]));
+        assert_eq!(plan_for(&[(0, 18), (18, 36), (36, 54), (54, 56)]), None, "large enough");
     }
 
     #[test]
@@ -221,10 +222,10 @@ mod tests {
 
     #[test]
     fn overlapping_blocks_are_compacted_first() {
-        assert_eq!(planned(&[(0, 2), (2, 4), (3, 4), (4, 6), (6, 8)]), Some(vec![1, 2]));
-        assert_eq!(planned(&[(0, 2), (0, 2)]), Some(vec![0, 1]));
+        assert_eq!(plan_for(&[(0, 2), (2, 4), (3, 4), (4, 6), (6, 8)]), Some(vec![1, 2]));
+        assert_eq!(plan_for(&[(0, 2), (0, 2)]), Some(vec![0, 1]));
         // An imported block that crosses a range boundary is merged into a larger range.
-        assert_eq!(planned(&[(0, 5), (5, 7), (7, 9), (14, 16)]), None);
-        assert_eq!(planned(&[(0, 5), (5, 7), (7, 9), (20, 22)]), Some(vec![0, 1, 2]));
+        assert_eq!(plan_for(&[(0, 5), (5, 7), (7, 9), (14, 16)]), None);
+        assert_eq!(plan_for(&[(0, 5), (5, 7), (7, 9), (20, 22)]), Some(vec![0, 1, 2]));
     }
 }

@@ -49,11 +49,11 @@ impl HeadCut {
             let mut head = write(head);
             end = head.slots();
             head.visit_mut(slot..slot + SCAN_BATCH, |id, entry, index| {
-                let begins = cut.block_starts(entry);
-                if begins.is_empty() {
+                let starts = cut.block_starts(entry);
+                if starts.is_empty() {
                     return;
                 }
-                for begin in begins {
+                for begin in starts {
                     cut.blocks.entry(begin).or_default().push(cut.series.len() as u32);
                 }
                 for pair in &entry.pairs {
@@ -72,19 +72,21 @@ impl HeadCut {
 
     /// Returns the start times of the blocks that a series contributes to.
     fn block_starts(&self, entry: &mut MemSeries) -> BTreeSet<i64> {
-        let begin = |at: i64| at.div_euclid(self.range).saturating_mul(self.range);
+        let block_start =
+            |timestamp: i64| timestamp.div_euclid(self.range).saturating_mul(self.range);
         let sealed = entry.sealed.iter().map(|c| c.first);
         let native = entry.native.iter().flat_map(|n| n.chunk_starts());
         let firsts = sealed.chain(entry.open.iter().map(|c| c.first_at())).chain(native);
-        let mut begins: BTreeSet<i64> = firsts.filter(|at| *at < self.until).map(begin).collect();
+        let mut starts: BTreeSet<i64> =
+            firsts.filter(|timestamp| *timestamp < self.until).map(block_start).collect();
         for chunk in entry.out_of_order.iter_mut().flat_map(|late| late.begin_cut()) {
-            let mut at = begin(chunk.first);
-            while at < self.until && at <= chunk.last {
-                begins.insert(at);
-                at += self.range;
+            let mut start = block_start(chunk.first);
+            while start < self.until && start <= chunk.last {
+                starts.insert(start);
+                start += self.range;
             }
         }
-        begins
+        starts
     }
 
     fn sort(&mut self) {
@@ -114,32 +116,33 @@ impl HeadCut {
         dest: BlockDest<'_>,
     ) -> Result<Option<PathBuf>, BlockError> {
         let series = &self.blocks[&begin];
-        let of = |number: &u32| &self.series[*number as usize];
-        let pairs: BTreeSet<PairId> = series.iter().flat_map(|n| of(n).1.iter().copied()).collect();
+        let series_at = |number: &u32| &self.series[*number as usize];
+        let pairs: BTreeSet<PairId> =
+            series.iter().flat_map(|n| series_at(n).1.iter().copied()).collect();
         let texts = pairs.iter().map(|pair| &self.pair_strings[pair]);
         let symbols: BTreeSet<&Arc<str>> = texts.flat_map(|(n, v)| [n, v]).collect();
-        let numbers: HashMap<&str, u32> = symbols.iter().map(|s| &***s).zip(0..).collect();
+        let symbol_refs: HashMap<&str, u32> = symbols.iter().map(|s| &***s).zip(0..).collect();
         let labels: HashMap<PairId, (u32, u32)> = pairs
             .iter()
             .map(|pair| {
                 let (name, value) = &self.pair_strings[pair];
-                (*pair, (numbers[&**name], numbers[&**value]))
+                (*pair, (symbol_refs[&**name], symbol_refs[&**value]))
             })
             .collect();
         let symbols = symbols.into_iter().cloned().collect();
-        let mut writer = BlockWriter::begin(dest, symbols)?;
+        let mut writer = BlockWriter::create(dest, symbols)?;
         let end = begin.saturating_add(self.range).min(self.until);
         for batch in series.chunks(COPY_BATCH) {
             let mut copied = Vec::with_capacity(batch.len());
             let locked = read(head);
             for number in batch {
-                let Some(entry) = locked.get(of(number).0) else { continue };
+                let Some(entry) = locked.get(series_at(number).0) else { continue };
                 copied.push((number, copy_for_cut(entry, begin, end)?));
             }
             drop(locked);
             for (number, copied) in copied {
-                let chunks = chunks(copied, self.range)?;
-                let labels: Vec<_> = of(number).1.iter().map(|pair| labels[pair]).collect();
+                let chunks = to_block_chunks(copied, self.range)?;
+                let labels: Vec<_> = series_at(number).1.iter().map(|pair| labels[pair]).collect();
                 writer.add(&labels, &chunks)?;
             }
         }
@@ -167,39 +170,46 @@ pub fn trim(head: &RwLock<Head>, until: i64, written: bool) -> usize {
 
 /// Copies the data of a series in `from..to` that belongs to the current cut.
 fn copy_for_cut(entry: &MemSeries, from: i64, to: i64) -> Result<SeriesSnapshot, BlockError> {
-    let within = |c: &&HeadChunk| c.first >= from && c.last < to;
-    let mut chunks: Vec<HeadChunk> = entry.sealed.iter().filter(within).cloned().collect();
-    let open = entry.open.iter().map(|c| HeadChunk::new(c.first_at(), c.last().at, &c.data()));
-    chunks.extend(open.filter(|c| within(&c)));
+    let in_range = |c: &&HeadChunk| c.first >= from && c.last < to;
+    let mut chunks: Vec<HeadChunk> = entry.sealed.iter().filter(in_range).cloned().collect();
+    let open =
+        entry.open.iter().map(|c| HeadChunk::new(c.first_at(), c.last().timestamp_ms, &c.data()));
+    chunks.extend(open.filter(|c| in_range(&c)));
     let native = entry.native.as_ref().map_or(Vec::new(), |n| n.chunks(from, to - 1, true));
-    let mut late = Vec::new();
-    match entry.out_of_order.as_ref().map_or(Ok(()), |l| l.cut_samples(from, to, &mut late)) {
-        Ok(()) => Ok(SeriesSnapshot { chunks, late, native }),
+    let mut out_of_order = Vec::new();
+    match entry.out_of_order.as_ref().map_or(Ok(()), |l| l.cut_samples(from, to, &mut out_of_order))
+    {
+        Ok(()) => Ok(SeriesSnapshot { chunks, out_of_order, native }),
         Err(_) => damaged("cannot decode an out-of-order chunk"),
     }
 }
 
 /// Converts copied data to block chunks, re-encoding only if out-of-order samples must be merged
 /// in.
-fn chunks(mut copied: SeriesSnapshot, range: i64) -> Result<Vec<ChunkData>, BlockError> {
+fn to_block_chunks(mut copied: SeriesSnapshot, range: i64) -> Result<Vec<ChunkData>, BlockError> {
     let native = std::mem::take(&mut copied.native);
     let mut buffer = Vec::new();
-    let mut coded = Vec::with_capacity(native.len());
+    let mut histogram_chunks = Vec::with_capacity(native.len());
     for (encoding, chunk) in &native {
         let data = chunk.bytes(&mut buffer)?.into();
-        coded.push(ChunkData { min: chunk.first, max: chunk.last, encoding: *encoding, data });
+        histogram_chunks.push(ChunkData {
+            min: chunk.first,
+            max: chunk.last,
+            encoding: *encoding,
+            data,
+        });
     }
-    if !copied.late.is_empty() {
-        let numbers = encode_floats(copied.into_samples(i64::MIN, i64::MAX)?, range);
-        return Ok(merge_chunks(numbers.chain(coded).collect()));
+    if !copied.out_of_order.is_empty() {
+        let float_chunks = encode_floats(copied.into_samples(i64::MIN, i64::MAX)?, range);
+        return Ok(merge_chunks(float_chunks.chain(histogram_chunks).collect()));
     }
     let mut chunks = Vec::with_capacity(copied.chunks.len());
     for chunk in &copied.chunks {
         let data = chunk.bytes(&mut buffer)?.into();
         chunks.push(ChunkData { min: chunk.first, max: chunk.last, encoding: XOR, data });
     }
-    if !coded.is_empty() {
-        chunks.append(&mut coded);
+    if !histogram_chunks.is_empty() {
+        chunks.append(&mut histogram_chunks);
         chunks.sort_by_key(|c| c.min);
     }
     Ok(chunks)

@@ -14,12 +14,12 @@ pub struct Exemplar {
     /// The observed value.
     pub value: f64,
     /// Timestamp in milliseconds.
-    pub at: i64,
+    pub timestamp_ms: i64,
 }
 
 impl PartialEq for Exemplar {
     fn eq(&self, other: &Exemplar) -> bool {
-        let bits = |e: &Exemplar| (e.value.to_bits(), e.at);
+        let bits = |e: &Exemplar| (e.value.to_bits(), e.timestamp_ms);
         bits(self) == bits(other) && self.labels == other.labels
     }
 }
@@ -60,7 +60,7 @@ pub struct ExemplarStore {
 }
 
 impl ExemplarStore {
-    /// Creates an empty store with a capacity of `capacity`.
+    /// Creates an empty store that holds up to `capacity` exemplars.
     pub fn new(capacity: usize) -> ExemplarStore {
         ExemplarStore { capacity, ring: VecDeque::new(), newest: BTreeMap::new() }
     }
@@ -76,7 +76,7 @@ impl ExemplarStore {
             if *newest == exemplar {
                 return Ok(false);
             }
-            if exemplar.at < newest.at {
+            if exemplar.timestamp_ms < newest.timestamp_ms {
                 return Err(ExemplarError::OutOfOrder);
             }
         }
@@ -100,8 +100,8 @@ impl ExemplarStore {
         to: i64,
     ) -> Vec<(Labels, Vec<Exemplar>)> {
         let mut found = BTreeMap::<&Labels, Vec<Exemplar>>::new();
-        let within = self.ring.iter().filter(|(_, e)| (from..=to).contains(&e.at));
-        for (series, exemplar) in within {
+        let in_range = self.ring.iter().filter(|(_, e)| (from..=to).contains(&e.timestamp_ms));
+        for (series, exemplar) in in_range {
             if sets.iter().any(|set| all_match(set, series)) {
                 found.entry(series).or_default().push(exemplar.clone());
             }
@@ -124,40 +124,44 @@ impl ExemplarStore {
 mod tests {
     use super::*;
 
-    fn exemplar(trace: &str, at: i64) -> Exemplar {
-        Exemplar { labels: Labels::new([("trace_id", trace)]), value: 1.5, at }
+    fn exemplar(trace: &str, timestamp: i64) -> Exemplar {
+        Exemplar { labels: Labels::new([("trace_id", trace)]), value: 1.5, timestamp_ms: timestamp }
     }
 
     #[test]
     fn newest_exemplars_are_kept_and_selected_by_series() {
-        let mut all = ExemplarStore::new(3);
+        let mut store = ExemplarStore::new(3);
         let series = |n: &str| Labels::new([("__name__", "m"), ("n", n)]);
-        for at in 0..5 {
-            let one = exemplar(&format!("t{at}"), at);
-            assert_eq!(all.add(&series(if at % 2 == 0 { "a" } else { "b" }), one), Ok(true));
+        for timestamp in 0..5 {
+            let item = exemplar(&format!("t{timestamp}"), timestamp);
+            assert_eq!(
+                store.add(&series(if timestamp % 2 == 0 { "a" } else { "b" }), item),
+                Ok(true)
+            );
         }
-        assert_eq!(all.add(&series("a"), exemplar("t4", 4)), Ok(false), "the same again");
-        assert_eq!(all.add(&series("a"), exemplar("x", 3)), Err(ExemplarError::OutOfOrder));
-        let long = exemplar(&"x".repeat(121), 9);
-        assert_eq!(all.add(&series("a"), long), Err(ExemplarError::TooLong));
-        assert_eq!(all.len(), 3);
-        let of = |value: &str, from, to| {
-            let set = vec![Matcher::new("n", "=~", value).expect("a matcher")];
-            let found = all.select(&[set], from, to);
-            let times = |(_, e): (Labels, Vec<Exemplar>)| e.iter().map(|e| e.at).collect();
+        assert_eq!(store.add(&series("a"), exemplar("t4", 4)), Ok(false), "the same again");
+        assert_eq!(store.add(&series("a"), exemplar("x", 3)), Err(ExemplarError::OutOfOrder));
+        let oversized = exemplar(&"x".repeat(121), 9);
+        assert_eq!(store.add(&series("a"), oversized), Err(ExemplarError::TooLong));
+        assert_eq!(store.len(), 3);
+        let timestamps = |value: &str, from, to| {
+            let set = vec![Matcher::new("n", "=~", value).unwrap()];
+            let found = store.select(&[set], from, to);
+            let times =
+                |(_, e): (Labels, Vec<Exemplar>)| e.iter().map(|e| e.timestamp_ms).collect();
             found.into_iter().map(times).collect::<Vec<Vec<i64>>>()
         };
-        assert_eq!(of(".*", 0, 9), [vec![2, 4], vec![3]]);
-        assert_eq!(of("a", 3, 9), [vec![4]]);
-        assert!(of("c", 0, 9).is_empty());
+        assert_eq!(timestamps(".*", 0, 9), [vec![2, 4], vec![3]]);
+        assert_eq!(timestamps("a", 3, 9), [vec![4]]);
+        assert!(timestamps("c", 0, 9).is_empty());
     }
 
     #[test]
     fn eviction_resets_the_out_of_order_check() {
-        let mut all = ExemplarStore::new(1);
+        let mut store = ExemplarStore::new(1);
         let (a, b) = (Labels::new([("n", "a")]), Labels::new([("n", "b")]));
-        all.add(&a, exemplar("late", 100)).expect("the exemplar is accepted");
-        all.add(&b, exemplar("t", 1)).expect("the exemplar is accepted");
-        assert_eq!(all.add(&a, exemplar("early", 5)), Ok(true));
+        store.add(&a, exemplar("late", 100)).expect("the exemplar is accepted");
+        store.add(&b, exemplar("t", 1)).expect("the exemplar is accepted");
+        assert_eq!(store.add(&a, exemplar("early", 5)), Ok(true));
     }
 }

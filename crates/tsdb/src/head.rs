@@ -148,11 +148,11 @@ impl Head {
     }
 
     fn find_hashed(&self, hash: u64, labels: &Labels) -> Option<SeriesId> {
-        let same = |number: &u32| {
+        let has_labels = |number: &u32| {
             let entry = self.slots[*number as usize].entry.as_deref();
             entry.is_some_and(|e| self.index.has_labels(&e.pairs, labels))
         };
-        let number = *self.by_labels.find(hash, same)?;
+        let number = *self.by_labels.find(hash, has_labels)?;
         Some(SeriesId { slot: number, generation: self.slots[number as usize].generation })
     }
 
@@ -192,29 +192,29 @@ impl Head {
         Ok(SeriesId { slot: number, generation })
     }
 
-    /// Creates an empty replay shard, whose series have no labels. See [`Head::unlabelled`]. It has no
-    /// age limit, since its samples were already accepted once and one series may be far ahead of
-    /// another.
+    /// Creates an empty replay shard, whose series have no labels. See [`Head::unlabelled_series`].
+    /// It has no age limit, since its samples were already accepted once and one series may be far
+    /// ahead of another.
     pub(crate) fn new_shard(limits: Limits, floor: i64) -> Head {
         Head { floor, span: -NEVER, ..Head::new(limits) }
     }
 
     /// Returns the unlabelled series in slot `number`, creating it if needed. It gets its labels in
     /// [`Head::merge_shard`].
-    pub(crate) fn unlabelled(&mut self, number: u32) -> SeriesId {
-        let number_at = number as usize;
-        if number_at >= self.slots.len() {
-            self.slots.resize_with(number_at + 1, Slot::default);
+    pub(crate) fn unlabelled_series(&mut self, number: u32) -> SeriesId {
+        let slot_index = number as usize;
+        if slot_index >= self.slots.len() {
+            self.slots.resize_with(slot_index + 1, Slot::default);
         }
-        self.slots[number_at].entry.get_or_insert_default();
+        self.slots[slot_index].entry.get_or_insert_default();
         SeriesId { slot: number, generation: 0 }
     }
 
-    /// Moves the samples of a replay shard into this head. `place` maps the shard's slots to this
-    /// head's, whose series must have no samples yet.
-    pub(crate) fn merge_shard(&mut self, other: Head, place: impl Fn(usize) -> usize) {
+    /// Moves the samples of a replay shard into this head. `map_slot` maps the shard's slots to
+    /// this head's, whose series must have no samples yet.
+    pub(crate) fn merge_shard(&mut self, other: Head, map_slot: impl Fn(usize) -> usize) {
         for (number, slot) in other.slots.into_iter().enumerate() {
-            let entry = self.slots.get_mut(place(number)).and_then(|slot| slot.entry.as_mut());
+            let entry = self.slots.get_mut(map_slot(number)).and_then(|slot| slot.entry.as_mut());
             if let (Some(entry), Some(theirs)) = (entry, slot.entry) {
                 let pairs = std::mem::take(&mut entry.pairs);
                 **entry = MemSeries { pairs, ..*theirs };
@@ -240,63 +240,67 @@ impl Head {
 
     /// Appends a sample.
     pub fn append(&mut self, id: SeriesId, sample: Sample) -> Result<AppendOutcome, AppendError> {
-        let bound = self.min_valid_time();
+        let min_time = self.min_valid_time();
         let slot =
             self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
         let entry =
             slot.and_then(|slot| slot.entry.as_deref_mut()).ok_or(AppendError::SeriesGone)?;
         if entry.native.is_some() {
-            self.chunk_bytes -= entry.prepare_float(sample.at)?;
+            self.chunk_bytes -= entry.prepare_float(sample.timestamp_ms)?;
         }
         let Some(chunk) = &mut entry.open else {
             // The newest chunk may have been recovered from an earlier run.
-            let before = entry.sealed.last().filter(|c| c.last >= sample.at);
-            if let Some(before) = before.filter(|c| c.last == sample.at) {
-                return if before.ends_with(sample) {
+            let last_sealed = entry.sealed.last().filter(|c| c.last >= sample.timestamp_ms);
+            if let Some(last_sealed) = last_sealed.filter(|c| c.last == sample.timestamp_ms) {
+                return if last_sealed.ends_with(sample) {
                     Ok(AppendOutcome::Duplicate)
                 } else {
                     Err(AppendError::Duplicate)
                 };
             }
-            if sample.at < bound || before.is_some() {
-                let in_bounds = sample.at >= bound;
+            if sample.timestamp_ms < min_time || last_sealed.is_some() {
+                let in_bounds = sample.timestamp_ms >= min_time;
                 let reason =
                     if in_bounds { AppendError::OutOfOrder } else { AppendError::OutOfBounds };
                 return self.append_late(id, sample, reason);
             }
             self.chunks += 1;
             self.chunk_bytes += entry.open.insert(Chunk::new(sample)).capacity();
-            self.newest = self.newest.max(sample.at);
-            self.oldest = self.oldest.min(sample.at);
+            self.newest = self.newest.max(sample.timestamp_ms);
+            self.oldest = self.oldest.min(sample.timestamp_ms);
             return Ok(AppendOutcome::InOrder);
         };
         let last = chunk.last();
-        if sample.at == last.at {
-            let same = sample.value.to_bits() == last.value.to_bits();
-            return if same { Ok(AppendOutcome::Duplicate) } else { Err(AppendError::Duplicate) };
+        if sample.timestamp_ms == last.timestamp_ms {
+            let is_duplicate = sample.value.to_bits() == last.value.to_bits();
+            return if is_duplicate {
+                Ok(AppendOutcome::Duplicate)
+            } else {
+                Err(AppendError::Duplicate)
+            };
         }
-        if sample.at < bound {
+        if sample.timestamp_ms < min_time {
             return self.append_late(id, sample, AppendError::OutOfBounds);
         }
-        if sample.at < last.at {
+        if sample.timestamp_ms < last.timestamp_ms {
             return self.append_late(id, sample, AppendError::OutOfOrder);
         }
-        if !self.range.contains(&sample.at) {
-            let begin = self.limits.block_start(sample.at);
-            self.range = begin..begin.saturating_add(self.limits.block_range);
+        if !self.range.contains(&sample.timestamp_ms) {
+            let block_start = self.limits.block_start(sample.timestamp_ms);
+            self.range = block_start..block_start.saturating_add(self.limits.block_range);
         }
         // A chunk must not cross a block boundary.
         if chunk.len() < CHUNK_SAMPLES && chunk.first_at() >= self.range.start {
-            let before = chunk.capacity();
+            let old_capacity = chunk.capacity();
             chunk.push(sample);
-            self.chunk_bytes += chunk.capacity() - before;
+            self.chunk_bytes += chunk.capacity() - old_capacity;
         } else {
             if self.chunk_bytes > self.limits.head_bytes {
                 return Err(AppendError::HeadFull(self.limits.head_bytes));
             }
-            let full = std::mem::replace(chunk, Chunk::new(sample));
-            self.chunk_bytes = self.chunk_bytes + chunk.capacity() - full.capacity();
-            let sealed = HeadChunk::from(full.seal());
+            let full_chunk = std::mem::replace(chunk, Chunk::new(sample));
+            self.chunk_bytes = self.chunk_bytes + chunk.capacity() - full_chunk.capacity();
+            let sealed = HeadChunk::from(full_chunk.seal());
             self.chunk_bytes += sealed.memory();
             self.chunks += 1;
             if entry.sealed.len() == entry.sealed.capacity() {
@@ -304,7 +308,7 @@ impl Head {
             }
             entry.sealed.push(sealed);
         }
-        self.newest = self.newest.max(sample.at);
+        self.newest = self.newest.max(sample.timestamp_ms);
         Ok(AppendOutcome::InOrder)
     }
 
@@ -313,11 +317,11 @@ impl Head {
         &mut self,
         id: SeriesId,
         sample: Sample,
-        otherwise: AppendError,
+        error_if_disabled: AppendError,
     ) -> Result<AppendOutcome, AppendError> {
         match self.limits.out_of_order {
-            0 => Err(otherwise),
-            window if sample.at < self.newest - window => Err(AppendError::TooOld),
+            0 => Err(error_if_disabled),
+            window if sample.timestamp_ms < self.newest - window => Err(AppendError::TooOld),
             _ if self.chunk_bytes > self.limits.head_bytes => {
                 Err(AppendError::HeadFull(self.limits.head_bytes))
             }
@@ -335,12 +339,12 @@ impl Head {
             self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
         let entry =
             slot.and_then(|slot| slot.entry.as_deref_mut()).ok_or(AppendError::SeriesGone)?;
-        self.newest = self.newest.max(sample.at);
-        let late = entry.out_of_order.get_or_insert_default();
-        let before = late.bytes();
-        let taken = late.insert(sample);
-        self.chunk_bytes += late.bytes() - before;
-        taken
+        self.newest = self.newest.max(sample.timestamp_ms);
+        let out_of_order = entry.out_of_order.get_or_insert_default();
+        let before = out_of_order.bytes();
+        let outcome = out_of_order.insert(sample);
+        self.chunk_bytes += out_of_order.bytes() - before;
+        outcome
     }
 
     pub(crate) fn entry_mut(&mut self, id: SeriesId) -> Option<&mut MemSeries> {
@@ -355,21 +359,21 @@ impl Head {
     }
 
     /// Returns the chunk memory limit if it is exceeded.
-    pub(crate) fn is_full(&self) -> Option<usize> {
+    pub(crate) fn exceeded_limit(&self) -> Option<usize> {
         (self.chunk_bytes > self.limits.head_bytes).then_some(self.limits.head_bytes)
     }
 
-    /// Updates the statistics after an append that added `chunks` chunks and changed a size
-    /// from `before` to `bytes`.
+    /// Updates the statistics after an append that added `chunks` chunks and changed the series'
+    /// memory usage from `old_bytes` to `new_bytes`.
     pub(crate) fn account_append(
         &mut self,
         timestamp_ms: i64,
         chunks: usize,
-        bytes: usize,
-        before: usize,
+        new_bytes: usize,
+        old_bytes: usize,
     ) {
         self.chunks += chunks;
-        self.chunk_bytes = self.chunk_bytes + bytes - before;
+        self.chunk_bytes = self.chunk_bytes + new_bytes - old_bytes;
         self.newest = self.newest.max(timestamp_ms);
         self.oldest = self.oldest.min(timestamp_ms);
     }
@@ -514,14 +518,14 @@ impl Head {
                 .get_mut(id.slot as usize)
                 .filter(|slot| slot.generation == id.generation);
             let Some(entry) = slot.and_then(|slot| slot.entry.as_deref_mut()) else { continue };
-            let place = match *place {
+            let sealed_index = match *place {
                 ChunkPosition::Sealed(place) => place,
                 ChunkPosition::Open(count) => {
                     entry.open.iter_mut().for_each(|open| open.mark_spilled(chunk.first, count));
                     continue;
                 }
             };
-            let Some(old) = entry.sealed.get_mut(place) else { continue };
+            let Some(old) = entry.sealed.get_mut(sealed_index) else { continue };
             if (old.first, old.last) == (chunk.first, chunk.last) {
                 self.chunk_bytes = self.chunk_bytes + chunk.memory() - old.memory();
                 *old = chunk.clone();

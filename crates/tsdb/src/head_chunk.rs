@@ -29,7 +29,7 @@ enum ChunkStorage {
     /// Location of the chunk's record in a spill file.
     File {
         file: Arc<File>,
-        at: u32,
+        offset: u32,
         len: u32,
     },
 }
@@ -41,18 +41,25 @@ impl HeadChunk {
     }
 
     /// Creates a spilled chunk from the offset and length of its record.
-    pub fn spilled(first: i64, last: i64, file: &Arc<File>, (at, len): (u32, u32)) -> HeadChunk {
-        HeadChunk { first, last, data: ChunkStorage::File { file: file.clone(), at, len } }
+    pub fn spilled(
+        first: i64,
+        last: i64,
+        file: &Arc<File>,
+        (offset, len): (u32, u32),
+    ) -> HeadChunk {
+        HeadChunk { first, last, data: ChunkStorage::File { file: file.clone(), offset, len } }
     }
 
     /// Returns whether `sample` is the last sample. Returns `false` if the chunk is unreadable.
     pub fn ends_with(&self, sample: Sample) -> bool {
         let (mut buffer, mut last) = (Vec::new(), None);
         let bytes = self.bytes(&mut buffer);
-        let read =
+        let decoded =
             bytes.is_ok_and(|bytes| for_each_sample(bytes, |sample| last = Some(sample)).is_ok());
-        let same = |l: Sample| l.at == sample.at && l.value.to_bits() == sample.value.to_bits();
-        read && last.is_some_and(same)
+        let is_same = |l: Sample| {
+            l.timestamp_ms == sample.timestamp_ms && l.value.to_bits() == sample.value.to_bits()
+        };
+        decoded && last.is_some_and(is_same)
     }
 
     /// Returns the memory used by the data, which is 0 for a spilled chunk.
@@ -67,9 +74,9 @@ impl HeadChunk {
     pub fn bytes<'a>(&'a self, buffer: &'a mut Vec<u8>) -> io::Result<&'a [u8]> {
         match &self.data {
             ChunkStorage::Memory(bytes) => Ok(bytes),
-            ChunkStorage::File { file, at, len } => {
+            ChunkStorage::File { file, offset, len } => {
                 buffer.resize(*len as usize, 0);
-                file.read_exact_at(buffer, u64::from(*at))?;
+                file.read_exact_at(buffer, u64::from(*offset))?;
                 match spill_format::read(buffer) {
                     Some(SpillRecord::Chunk { data, .. } | SpillRecord::Unrecoverable { data }) => {
                         Ok(&buffer[data])
@@ -94,7 +101,7 @@ impl From<SealedChunk> for HeadChunk {
 #[derive(Debug, Default)]
 pub(crate) struct SeriesSnapshot {
     pub chunks: Vec<HeadChunk>,
-    pub late: Vec<Sample>,
+    pub out_of_order: Vec<Sample>,
     pub native: Vec<EncodedChunk>,
 }
 
@@ -109,8 +116,8 @@ impl SeriesSnapshot {
             let chunk = [(*kind, held.bytes(&mut buffer)?)];
             let before = series.histograms.len();
             let (histograms, numbers) = (&mut series.histograms, &mut series.samples);
-            let read = head_histograms::read(&chunk, (from, to), histograms, numbers);
-            read.map_err(|_| BlockError::Damaged("a histogram chunk is damaged".into()))?;
+            let result = head_histograms::read(&chunk, (from, to), histograms, numbers);
+            result.map_err(|_| BlockError::Damaged("a histogram chunk is damaged".into()))?;
             weight += weight_of(&series.histograms[before..]);
             if weight > max {
                 return Err(BlockError::TooManySamples);
@@ -123,17 +130,17 @@ impl SeriesSnapshot {
     pub fn into_samples(mut self, from: i64, to: i64) -> Result<Vec<Sample>, BlockError> {
         let (mut samples, mut buffer) = (Vec::new(), Vec::new());
         for chunk in &self.chunks {
-            let read = for_each_sample(chunk.bytes(&mut buffer)?, |sample| {
-                if (from..=to).contains(&sample.at) {
+            let result = for_each_sample(chunk.bytes(&mut buffer)?, |sample| {
+                if (from..=to).contains(&sample.timestamp_ms) {
                     samples.push(sample);
                 }
             });
-            read.map_err(|_| BlockError::Damaged("a head chunk is damaged".into()))?;
+            result.map_err(|_| BlockError::Damaged("a head chunk is damaged".into()))?;
         }
-        if self.late.is_empty() {
+        if self.out_of_order.is_empty() {
             return Ok(samples);
         }
-        samples.append(&mut self.late);
+        samples.append(&mut self.out_of_order);
         Ok(sort_dedup(samples))
     }
 }

@@ -44,9 +44,9 @@ impl HistogramSeries {
         self.sealed.extend(self.open.take().map(HistogramChunk::seal));
     }
 
-    fn push(&mut self, timestamp_ms: i64, histogram: &Arc<Histogram>, block: i64) {
+    fn push(&mut self, timestamp_ms: i64, histogram: &Arc<Histogram>, block_start: i64) {
         if let Some(open) = &mut self.open
-            && open.first_at() >= block
+            && open.first_at() >= block_start
             && open.push(timestamp_ms, histogram) == Ok(true)
         {
             return;
@@ -61,10 +61,10 @@ impl HistogramSeries {
         if matches!(next.hint, ResetHint::Gauge | ResetHint::Reset) {
             return next;
         }
-        let before = self.open.as_ref().map(HistogramChunk::last);
+        let previous = self.open.as_ref().map(HistogramChunk::last);
         let unknown = Histogram { hint: ResetHint::Unknown, ..Histogram::clone(&next) };
-        let hint = match before {
-            Some(before) if unknown.is_reset_since(before) => ResetHint::Reset,
+        let hint = match previous {
+            Some(previous) if unknown.is_reset_since(previous) => ResetHint::Reset,
             Some(_) => ResetHint::NoReset,
             None => ResetHint::Unknown,
         };
@@ -78,10 +78,10 @@ impl HistogramSeries {
     pub fn chunks(&self, from: i64, to: i64, whole: bool) -> Vec<EncodedChunk> {
         let open = self.open.iter().map(|c| (c.encoding(), c.first_at(), c.last_at(), c.data()));
         let sealed = self.sealed.iter().map(|(kind, c)| (*kind, c.first, c.last, &*c.data));
-        let inside = |first: i64, last: i64| {
+        let in_range = |first: i64, last: i64| {
             if whole { first >= from && last <= to } else { first <= to && last >= from }
         };
-        let chunks = sealed.chain(open).filter(|(_, first, last, _)| inside(*first, *last));
+        let chunks = sealed.chain(open).filter(|(_, first, last, _)| in_range(*first, *last));
         chunks.map(|(kind, first, last, data)| (kind, HeadChunk::new(first, last, data))).collect()
     }
 
@@ -110,9 +110,9 @@ impl HistogramSeries {
 impl MemSeries {
     /// Returns the timestamp of the newest in-order float or histogram.
     fn last_at(&self) -> Option<i64> {
-        let open = self.open.as_ref().map(|c| c.last().at);
-        let number = open.or(self.sealed.last().map(|c| c.last));
-        number.max(self.native.as_ref().and_then(|native| native.last_at()))
+        let open = self.open.as_ref().map(|c| c.last().timestamp_ms);
+        let last_float = open.or(self.sealed.last().map(|c| c.last));
+        last_float.max(self.native.as_ref().and_then(|native| native.last_at()))
     }
 
     /// Prepares a series with histograms for a float sample by checking the order and sealing the
@@ -143,16 +143,20 @@ impl Head {
         histogram: &Arc<Histogram>,
     ) -> Result<AppendOutcome, AppendError> {
         let (bound, block) = (self.min_valid_time(), self.limits().block_start(timestamp_ms));
-        let full = self.is_full();
+        let reached_limit = self.exceeded_limit();
         let entry = self.entry_mut(id).ok_or(AppendError::SeriesGone)?;
         let last = entry.last_at();
         let native = entry.native.get_or_insert_default();
         if last == Some(timestamp_ms) {
-            let same = native
+            let is_duplicate = native
                 .open
                 .as_ref()
                 .is_some_and(|c| c.last_at() == timestamp_ms && c.last().same_data(histogram));
-            return if same { Ok(AppendOutcome::Duplicate) } else { Err(AppendError::Duplicate) };
+            return if is_duplicate {
+                Ok(AppendOutcome::Duplicate)
+            } else {
+                Err(AppendError::Duplicate)
+            };
         }
         if timestamp_ms < bound {
             return Err(AppendError::OutOfBounds);
@@ -160,7 +164,7 @@ impl Head {
         if last.is_some_and(|last| timestamp_ms < last) {
             return Err(AppendError::OutOfOrderHistogram);
         }
-        if let Some(max) = full {
+        if let Some(max) = reached_limit {
             return Err(AppendError::HeadFull(max));
         }
         // The chunks of a series must not overlap.
@@ -171,14 +175,19 @@ impl Head {
         let after = native.size();
         let freed = closed.as_ref().map_or(0, |c| c.capacity());
         let sealed = closed.map(|c| HeadChunk::from(c.seal()));
-        let grown = sealed.as_ref().map_or(0, HeadChunk::memory);
+        let added_bytes = sealed.as_ref().map_or(0, HeadChunk::memory);
         entry.sealed.extend(sealed);
-        self.account_append(timestamp_ms, after.0 - before.0, after.1 + grown, before.1 + freed);
+        self.account_append(
+            timestamp_ms,
+            after.0 - before.0,
+            after.1 + added_bytes,
+            before.1 + freed,
+        );
         Ok(AppendOutcome::InOrder)
     }
 }
 
-/// Decodes the histograms in `from..=to`. Staleness markers go to `numbers`. Returns whether all
+/// Decodes the histograms in `from..=to`. Staleness markers go to `floats`. Returns whether all
 /// schemas are known.
 pub(crate) fn read(
     chunks: &[(u8, &[u8])],
@@ -189,9 +198,11 @@ pub(crate) fn read(
     let mut all_decoded = true;
     for (kind, data) in chunks {
         all_decoded &= for_each_histogram(*kind, data, |sample| match sample {
-            DecodedSample::Histogram(h) if (from..=to).contains(&h.at) => histograms.push(h),
-            DecodedSample::Stale(at) if (from..=to).contains(&at) => {
-                floats.push(Sample { at, value: STALE });
+            DecodedSample::Histogram(h) if (from..=to).contains(&h.timestamp_ms) => {
+                histograms.push(h)
+            }
+            DecodedSample::Stale(timestamp) if (from..=to).contains(&timestamp) => {
+                floats.push(Sample { timestamp_ms: timestamp, value: STALE });
             }
             _ => {}
         })?;
@@ -207,9 +218,9 @@ pub(crate) fn is_histogram(encoding: u8) -> bool {
 /// Sorts histograms by timestamp, keeping the first of any duplicates. If they were not already in
 /// order, "no reset" hints become unknown.
 pub(crate) fn sort_dedup_histograms(mut samples: Vec<HistogramSample>) -> Vec<HistogramSample> {
-    if !samples.is_sorted_by(|a, b| a.at < b.at) {
-        samples.sort_by_key(|h| h.at);
-        samples.dedup_by_key(|h| h.at);
+    if !samples.is_sorted_by(|a, b| a.timestamp_ms < b.timestamp_ms) {
+        samples.sort_by_key(|h| h.timestamp_ms);
+        samples.dedup_by_key(|h| h.timestamp_ms);
         for sample in &mut samples {
             if sample.value.hint == ResetHint::NoReset {
                 let value = Histogram::clone(&sample.value);
@@ -224,7 +235,7 @@ pub(crate) fn sort_dedup_histograms(mut samples: Vec<HistogramSample>) -> Vec<Hi
 pub(crate) fn encode_histograms(histograms: &[HistogramSample]) -> Vec<(u8, SealedChunk)> {
     let mut native = HistogramSeries::default();
     for sample in histograms {
-        native.push(sample.at, &native.with_reset_hint(sample.value.clone()), i64::MIN);
+        native.push(sample.timestamp_ms, &native.with_reset_hint(sample.value.clone()), i64::MIN);
     }
     native.close();
     native.sealed
@@ -241,29 +252,29 @@ pub(crate) fn put_histogram(out: &mut Vec<u8>, h: &Histogram) {
     });
     put_varint(out, zigzag(h.schema));
     for v in [h.zero_threshold, h.zero_count, h.count, h.sum] {
-        put_number(out, v);
+        put_float(out, v);
     }
     put_varint(out, h.bounds.len() as u64);
-    h.bounds.iter().for_each(|bound| put_number(out, *bound));
+    h.bounds.iter().for_each(|bound| put_float(out, *bound));
     for buckets in [&h.positive, &h.negative] {
         put_varint(out, buckets.len() as u64);
-        let mut before = 0;
+        let mut previous_index = 0;
         for (index, count) in buckets {
-            put_varint(out, zigzag(index.wrapping_sub(before)));
-            put_number(out, *count);
-            before = *index;
+            put_varint(out, zigzag(index.wrapping_sub(previous_index)));
+            put_float(out, *count);
+            previous_index = *index;
         }
     }
 }
 
 /// Writes a length byte, then the float's big-endian bytes without trailing zero bytes.
-fn put_number(out: &mut Vec<u8>, v: f64) {
+fn put_float(out: &mut Vec<u8>, v: f64) {
     let len = 8 - v.to_bits().trailing_zeros() as usize / 8;
     out.push(len as u8);
     out.extend_from_slice(&v.to_bits().to_be_bytes()[..len]);
 }
 
-fn get_number(r: &mut Reader) -> Result<f64, DecodeError> {
+fn get_float(r: &mut Reader) -> Result<f64, DecodeError> {
     let mut bits = 0;
     for place in (0..8).rev().take(usize::from(r.u8("length")?)) {
         bits |= u64::from(r.u8("number")?) << (8 * place);
@@ -282,20 +293,20 @@ pub(crate) fn get_histogram(r: &mut Reader) -> Result<Histogram, DecodeError> {
             _ => ResetHint::Unknown,
         },
         schema: unzigzag(r.varint("schema")?),
-        zero_threshold: get_number(r)?,
-        zero_count: get_number(r)?,
-        count: get_number(r)?,
-        sum: get_number(r)?,
+        zero_threshold: get_float(r)?,
+        zero_count: get_float(r)?,
+        count: get_float(r)?,
+        sum: get_float(r)?,
         ..Histogram::default()
     };
     for _ in 0..r.count("bounds")? {
-        h.bounds.push(get_number(r)?);
+        h.bounds.push(get_float(r)?);
     }
     for buckets in [&mut h.positive, &mut h.negative] {
         let mut index = 0i32;
         for _ in 0..r.count("buckets")? {
             index = index.wrapping_add(unzigzag(r.varint("bucket")?));
-            buckets.push((index, get_number(r)?));
+            buckets.push((index, get_float(r)?));
         }
     }
     Ok(h)

@@ -38,7 +38,7 @@ struct Layout {
 /// Encoder state of one count.
 #[derive(Clone, Copy, Debug, Default)]
 struct CountEncoder {
-    /// Integer encoding: the last value, and in `change` its delta.
+    /// Integer encoding: the last value. `delta` is its difference from the value before it.
     last: i64,
     delta: i64,
     /// Float encoding: the last value.
@@ -47,23 +47,23 @@ struct CountEncoder {
 }
 
 impl CountEncoder {
-    fn put(&mut self, bits: &mut BitWriter, kind: u8, value: f64) {
-        if kind == FLOAT {
+    fn put(&mut self, bits: &mut BitWriter, encoding: u8, value: f64) {
+        if encoding == FLOAT {
             self.xor.write(bits, self.value, value);
             self.value = value;
             return;
         }
         let change = (value as i64).wrapping_sub(self.last);
-        bits.signed(change.wrapping_sub(self.delta));
+        bits.put_signed(change.wrapping_sub(self.delta));
         (self.last, self.delta) = (value as i64, change);
     }
 
-    fn get(&mut self, read: &mut BitReader<'_>, kind: u8) -> Result<(), CorruptChunk> {
-        if kind == FLOAT {
-            self.value = self.xor.read(read, self.value)?;
+    fn get(&mut self, reader: &mut BitReader<'_>, encoding: u8) -> Result<(), CorruptChunk> {
+        if encoding == FLOAT {
+            self.value = self.xor.read(reader, self.value)?;
             return Ok(());
         }
-        self.delta = self.delta.wrapping_add(read.signed()?);
+        self.delta = self.delta.wrapping_add(reader.get_signed()?);
         self.last = self.last.wrapping_add(self.delta);
         Ok(())
     }
@@ -115,11 +115,11 @@ impl HistogramChunk {
             positive: union(&[], &first.positive),
             negative: union(&[], &first.negative),
         };
-        let kind = if is_integral(&first) { INTEGER } else { FLOAT };
-        HistogramChunk::with(kind, layout, timestamp_ms, first)
+        let encoding = if is_integral(&first) { INTEGER } else { FLOAT };
+        HistogramChunk::with_layout(encoding, layout, timestamp_ms, first)
     }
 
-    fn with(
+    fn with_layout(
         encoding: u8,
         layout: Layout,
         timestamp_ms: i64,
@@ -133,7 +133,7 @@ impl HistogramChunk {
         };
         let mut bits = BitWriter::with_header(&[0, 1, flags << 6]);
         layout.put(&mut bits);
-        bits.signed(timestamp_ms);
+        bits.put_signed(timestamp_ms);
         let mut chunk = HistogramChunk {
             encoding,
             bits,
@@ -153,8 +153,8 @@ impl HistogramChunk {
             }
             match (encoding, position) {
                 (FLOAT, _) => chunk.bits.put(value.to_bits(), 64),
-                (_, 0 | 1) => chunk.bits.unsigned(value as u64),
-                _ => chunk.bits.signed(value as i64),
+                (_, 0 | 1) => chunk.bits.put_unsigned(value as u64),
+                _ => chunk.bits.put_signed(value as i64),
             }
             let field = CountEncoder { last: value as i64, delta: 0, value, xor: XorState::NONE };
             chunk.fields.push(field);
@@ -205,23 +205,23 @@ impl HistogramChunk {
 
     /// Appends a later histogram. Returns `false` if it needs a new chunk.
     pub fn push(&mut self, timestamp_ms: i64, next: &Arc<Histogram>) -> Result<bool, CorruptChunk> {
-        let gauge = |h: &Histogram| h.hint == ResetHint::Gauge;
-        let belongs = next.schema == self.layout.schema
+        let is_gauge = |h: &Histogram| h.hint == ResetHint::Gauge;
+        let fits = next.schema == self.layout.schema
             && next.zero_threshold == self.layout.zero_threshold
             && next.bounds == self.layout.bounds
-            && gauge(next) == gauge(&self.last)
+            && is_gauge(next) == is_gauge(&self.last)
             && next.hint != ResetHint::Reset
             && (self.encoding == FLOAT || is_integral(next))
             && self.len() < SAMPLES_MAX
             && (self.len() < SAMPLES_MIN || self.bits.bytes.len() < TARGET_BYTES);
-        if !belongs || !gauge(next) && next.is_reset_since(&self.last) {
+        if !fits || !is_gauge(next) && next.is_reset_since(&self.last) {
             return Ok(false);
         }
         let positive = union(&self.layout.positive, &next.positive);
         let negative = union(&self.layout.negative, &next.negative);
-        let wider = (positive.len(), negative.len())
+        let has_new_buckets = (positive.len(), negative.len())
             != (self.layout.positive.len(), self.layout.negative.len());
-        if wider {
+        if has_new_buckets {
             self.widen(positive, negative)?;
         }
         self.append(timestamp_ms, next);
@@ -238,11 +238,12 @@ impl HistogramChunk {
         let Some(DecodedSample::Histogram(first)) = widened.next() else {
             return Err(CorruptChunk);
         };
-        let mut chunk = HistogramChunk::with(self.encoding, layout, first.at, first.value);
+        let mut chunk =
+            HistogramChunk::with_layout(self.encoding, layout, first.timestamp_ms, first.value);
         chunk.bits.bytes[2] = flags;
         for sample in widened {
             let DecodedSample::Histogram(sample) = sample else { return Err(CorruptChunk) };
-            chunk.append(sample.at, &sample.value);
+            chunk.append(sample.timestamp_ms, &sample.value);
         }
         chunk.last = self.last.clone();
         *self = chunk;
@@ -251,7 +252,7 @@ impl HistogramChunk {
 
     fn append(&mut self, timestamp_ms: i64, next: &Arc<Histogram>) {
         let delta = timestamp_ms.wrapping_sub(self.last_at);
-        self.bits.signed(delta.wrapping_sub(self.last_delta));
+        self.bits.put_signed(delta.wrapping_sub(self.last_delta));
         for (position, value) in self.layout.values(self.encoding, next).enumerate() {
             self.fields[position].put(&mut self.bits, self.encoding, value);
             if position == 1 {
@@ -267,48 +268,48 @@ impl HistogramChunk {
 impl Layout {
     fn put(&self, bits: &mut BitWriter) {
         put_zero_threshold(bits, self.zero_threshold);
-        bits.signed(i64::from(self.schema));
+        bits.put_signed(i64::from(self.schema));
         for indices in [&self.positive, &self.negative] {
             let buckets: Vec<(i32, f64)> = indices.iter().map(|i| (*i, 0.0)).collect();
             let spans = Histogram::spans(&buckets);
-            bits.unsigned(spans.len() as u64);
+            bits.put_unsigned(spans.len() as u64);
             for span in spans {
-                bits.unsigned(u64::from(span.length));
-                bits.signed(i64::from(span.offset));
+                bits.put_unsigned(u64::from(span.length));
+                bits.put_signed(i64::from(span.offset));
             }
         }
         if self.schema == CUSTOM_SCHEMA {
-            bits.unsigned(self.bounds.len() as u64);
+            bits.put_unsigned(self.bounds.len() as u64);
             self.bounds.iter().for_each(|bound| put_bound(bits, *bound));
         }
     }
 
     /// Reads a layout. Returns `None` for an unknown schema.
-    fn get(read: &mut BitReader<'_>) -> Result<Option<Layout>, CorruptChunk> {
-        let zero_threshold = match read.get(8)? {
+    fn get(reader: &mut BitReader<'_>) -> Result<Option<Layout>, CorruptChunk> {
+        let zero_threshold = match reader.get(8)? {
             0 => 0.0,
-            255 => f64::from_bits(read.get(64)?),
+            255 => f64::from_bits(reader.get(64)?),
             exponent => f64::exp2(exponent as f64 - 244.0),
         };
         if !zero_threshold.is_finite() || zero_threshold < 0.0 {
             return Err(CorruptChunk);
         }
-        let schema = read.signed()?;
+        let schema = reader.get_signed()?;
         if !(i64::from(*SCHEMAS.start())..=SCHEMA_MAX).contains(&schema)
             && schema != i64::from(CUSTOM_SCHEMA)
         {
             return Ok(None);
         }
-        let (positive, negative) = (indices(read)?, indices(read)?);
+        let (positive, negative) = (read_indices(reader)?, read_indices(reader)?);
         let mut bounds = Vec::new();
         if schema == i64::from(CUSTOM_SCHEMA) {
-            let count = read.unsigned()?;
+            let count = reader.get_unsigned()?;
             if count > BUCKETS_MAX as u64 {
                 return Err(CorruptChunk);
             }
             for _ in 0..count {
-                bounds.push(match read.unsigned()? {
-                    0 => f64::from_bits(read.get(64)?),
+                bounds.push(match reader.get_unsigned()? {
+                    0 => f64::from_bits(reader.get(64)?),
                     thousandths => (thousandths - 1) as f64 / 1_000.0,
                 });
             }
@@ -318,12 +319,12 @@ impl Layout {
 
     /// Returns a histogram's counts in storage order. In the integer encoding, each bucket is a
     /// delta from the previous bucket.
-    fn values<'a>(&'a self, kind: u8, h: &'a Histogram) -> impl Iterator<Item = f64> + 'a {
+    fn values<'a>(&'a self, encoding: u8, h: &'a Histogram) -> impl Iterator<Item = f64> + 'a {
         let differences = move |counts: Vec<f64>| {
-            let mut before = 0.0;
-            counts.into_iter().map(move |count| match kind {
+            let mut previous = 0.0;
+            counts.into_iter().map(move |count| match encoding {
                 FLOAT => count,
-                _ => count - std::mem::replace(&mut before, count),
+                _ => count - std::mem::replace(&mut previous, count),
             })
         };
         let positive = differences(counts(&self.positive, &h.positive).collect());
@@ -331,13 +332,19 @@ impl Layout {
         [h.count, h.zero_count].into_iter().chain(positive).chain(negative)
     }
 
-    fn histogram(&self, kind: u8, hint: ResetHint, sum: f64, fields: &[CountEncoder]) -> Histogram {
+    fn histogram(
+        &self,
+        encoding: u8,
+        hint: ResetHint,
+        sum: f64,
+        fields: &[CountEncoder],
+    ) -> Histogram {
         let value =
-            |field: &CountEncoder| if kind == FLOAT { field.value } else { field.last as f64 };
+            |field: &CountEncoder| if encoding == FLOAT { field.value } else { field.last as f64 };
         let buckets = |indices: &[i32], fields: &[CountEncoder]| -> Vec<(i32, f64)> {
             let mut count = 0.0;
             let decoded = indices.iter().zip(fields).map(|(index, field)| {
-                count = if kind == FLOAT { field.value } else { count + field.last as f64 };
+                count = if encoding == FLOAT { field.value } else { count + field.last as f64 };
                 (*index, count)
             });
             decoded.collect()
@@ -354,7 +361,7 @@ impl Layout {
             negative: buckets(&self.negative, negative),
             bounds: self.bounds.clone(),
         };
-        histogram.reduced(*SCHEMAS.end())
+        histogram.reduce_resolution(*SCHEMAS.end())
     }
 }
 
@@ -374,18 +381,18 @@ fn put_zero_threshold(bits: &mut BitWriter, threshold: f64) {
 fn put_bound(bits: &mut BitWriter, bound: f64) {
     let thousandths = (bound * 1_000.0).round();
     if (0.0..=33_554_430.0).contains(&thousandths) && thousandths / 1_000.0 == bound {
-        return bits.unsigned(thousandths as u64 + 1);
+        return bits.put_unsigned(thousandths as u64 + 1);
     }
     bits.put(0, 1);
     bits.put(bound.to_bits(), 64);
 }
 
-fn indices(read: &mut BitReader<'_>) -> Result<Vec<i32>, CorruptChunk> {
-    let count = read.unsigned()?;
+fn read_indices(reader: &mut BitReader<'_>) -> Result<Vec<i32>, CorruptChunk> {
+    let count = reader.get_unsigned()?;
     let mut spans = Vec::new();
     for _ in 0..count {
-        let length = u32::try_from(read.unsigned()?).map_err(|_| CorruptChunk)?;
-        let offset = i32::try_from(read.signed()?).map_err(|_| CorruptChunk)?;
+        let length = u32::try_from(reader.get_unsigned()?).map_err(|_| CorruptChunk)?;
+        let offset = i32::try_from(reader.get_signed()?).map_err(|_| CorruptChunk)?;
         spans.push(BucketSpan { offset, length });
     }
     Histogram::indices(spans).map_err(|_| CorruptChunk)
@@ -400,7 +407,7 @@ pub(crate) enum DecodedSample {
 
 /// Calls `visit` with each sample of an encoded chunk. Returns whether the schema is known.
 pub(crate) fn for_each_histogram(
-    kind: u8,
+    encoding: u8,
     data: &[u8],
     mut visit: impl FnMut(DecodedSample),
 ) -> Result<bool, CorruptChunk> {
@@ -412,28 +419,28 @@ pub(crate) fn for_each_histogram(
         return Ok(true);
     }
     let flags = data[2] >> 6;
-    let mut read = BitReader::at(data, HEADER_LEN);
-    let Some(layout) = Layout::get(&mut read)? else { return Ok(false) };
-    let mut at = read.signed()?;
+    let mut reader = BitReader::at_offset(data, HEADER_LEN);
+    let Some(layout) = Layout::get(&mut reader)? else { return Ok(false) };
+    let mut timestamp_ms = reader.get_signed()?;
     let mut fields =
         vec![CountEncoder::default(); 2 + layout.positive.len() + layout.negative.len()];
     let (mut sum, mut window, mut delta) = (0.0, XorState::default(), 0i64);
     for number in 0..count {
         if number > 0 {
-            delta = delta.wrapping_add(read.signed()?);
-            at = at.wrapping_add(delta);
+            delta = delta.wrapping_add(reader.get_signed()?);
+            timestamp_ms = timestamp_ms.wrapping_add(delta);
         }
         for (position, field) in fields.iter_mut().enumerate() {
-            match (number, kind, position) {
-                (1.., ..) => field.get(&mut read, kind)?,
-                (0, FLOAT, _) => field.value = f64::from_bits(read.get(64)?),
-                (0, _, 0 | 1) => field.last = read.unsigned()? as i64,
-                _ => field.last = read.signed()?,
+            match (number, encoding, position) {
+                (1.., ..) => field.get(&mut reader, encoding)?,
+                (0, FLOAT, _) => field.value = f64::from_bits(reader.get(64)?),
+                (0, _, 0 | 1) => field.last = reader.get_unsigned()? as i64,
+                _ => field.last = reader.get_signed()?,
             }
             if position == 1 {
                 sum = match number {
-                    0 => f64::from_bits(read.get(64)?),
-                    _ => window.read(&mut read, sum)?,
+                    0 => f64::from_bits(reader.get(64)?),
+                    _ => window.read(&mut reader, sum)?,
                 };
                 // A staleness marker has no bucket data.
                 if is_stale(sum) && number > 0 {
@@ -442,7 +449,7 @@ pub(crate) fn for_each_histogram(
             }
         }
         if is_stale(sum) {
-            visit(DecodedSample::Stale(at));
+            visit(DecodedSample::Stale(timestamp_ms));
             continue;
         }
         let hint = match (flags, number) {
@@ -451,8 +458,8 @@ pub(crate) fn for_each_histogram(
             (2, _) => ResetHint::Reset,
             _ => ResetHint::Unknown,
         };
-        let value = Arc::new(layout.histogram(kind, hint, sum, &fields));
-        visit(DecodedSample::Histogram(HistogramSample { at, value }));
+        let value = Arc::new(layout.histogram(encoding, hint, sum, &fields));
+        visit(DecodedSample::Histogram(HistogramSample { timestamp_ms, value }));
     }
     Ok(true)
 }

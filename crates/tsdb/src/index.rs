@@ -32,7 +32,7 @@ pub(crate) enum Filter<'a> {
         /// Bitmap indexed by pair ID.
         marked: Vec<u64>,
         /// Whether the series must have a marked pair (`true`) or must not (`false`).
-        wanted: bool,
+        must_match: bool,
     },
 }
 
@@ -54,8 +54,8 @@ impl HeadIndex {
             let series = &mut self.pairs[id as usize].series;
             match series.last() {
                 Some(last) if *last >= number => {
-                    let at = series.partition_point(|n| *n < number);
-                    series.insert(at, number);
+                    let position = series.partition_point(|n| *n < number);
+                    series.insert(position, number);
                 }
                 _ => series.push(number),
             }
@@ -188,11 +188,11 @@ impl HeadIndex {
             // If a matcher accepts a missing label, mark the values that it rejects, which are
             // usually few.
             let needs_label = !matcher.is_match("");
-            let values = match matcher.literals().filter(|_| needs_label) {
+            let value_count = match matcher.literals().filter(|_| needs_label) {
                 Some(listed) => listed.len(),
                 None => self.names.get(&*matcher.name).map_or(0, BTreeMap::len),
             };
-            if found.len() < values {
+            if found.len() < value_count {
                 filters.push(Filter::Value(matcher));
                 continue;
             }
@@ -203,20 +203,21 @@ impl HeadIndex {
             }
             let mut marked = vec![0u64; self.pairs.len().div_ceil(64)];
             ids.iter().for_each(|id| marked[*id as usize / 64] |= 1 << (id % 64));
-            filters.push(Filter::Pairs { marked, wanted: needs_label });
+            filters.push(Filter::Pairs { marked, must_match: needs_label });
         }
         (found, filters)
     }
 
-    /// Returns the pairs of the matcher's label that match, or with `matching` unset, those that do
-    /// not.
+    /// Returns the pairs of the matcher's label that match or, if `matching` is false, those that
+    /// do not.
     fn ids(&self, matcher: &Matcher, matching: bool) -> Vec<PairId> {
         let Some(values) = self.names.get(&*matcher.name) else { return Vec::new() };
         match matcher.literals().filter(|_| matching) {
             Some(listed) => listed.iter().filter_map(|v| values.get(&**v)).copied().collect(),
             None => {
-                let fits = values.iter().filter(|(value, _)| matcher.is_match(value) == matching);
-                fits.map(|(_, id)| *id).collect()
+                let selected =
+                    values.iter().filter(|(value, _)| matcher.is_match(value) == matching);
+                selected.map(|(_, id)| *id).collect()
             }
         }
     }
@@ -239,7 +240,7 @@ impl HeadIndex {
     /// Returns whether a series with these pairs passes all checks.
     pub fn passes(&self, filters: &[Filter<'_>], pairs: &[PairId]) -> bool {
         filters.iter().all(|check| match check {
-            Filter::Pairs { marked, wanted } => {
+            Filter::Pairs { marked, must_match: wanted } => {
                 let is_marked = |id: &PairId| marked[*id as usize / 64] >> (id % 64) & 1 == 1;
                 pairs.iter().any(is_marked) == *wanted
             }
@@ -269,19 +270,19 @@ impl HeadIndex {
 
 /// Intersects two sorted lists.
 pub(crate) fn intersection(smaller: Postings, larger: &[u32]) -> Postings {
-    let mut at = 0;
+    let mut position = 0;
     let mut common = smaller;
     common.retain(|number| {
         // Galloping search, since `larger` may be much longer.
-        let (mut step, mut low) = (1, at);
-        while at < larger.len() && larger[at] < *number {
-            low = at;
-            at += step;
+        let (mut step, mut low) = (1, position);
+        while position < larger.len() && larger[position] < *number {
+            low = position;
+            position += step;
             step *= 2;
         }
-        let high = at.min(larger.len());
-        at = low + larger[low..high].partition_point(|n| n < number);
-        larger.get(at) == Some(number)
+        let high = position.min(larger.len());
+        position = low + larger[low..high].partition_point(|n| n < number);
+        larger.get(position) == Some(number)
     });
     common
 }
@@ -297,12 +298,12 @@ mod tests {
         let op = prop::sample::select(vec!["=", "!=", "=~", "!~"]);
         let value =
             prop::sample::select(vec!["", "1", "7", ".*", ".+", "1.*", "1|2|33", "[0-3]", "x"]);
-        (name, op, value).prop_map(|(n, op, v)| Matcher::new(n, op, v).expect("a matcher"))
+        (name, op, value).prop_map(|(n, op, v)| Matcher::new(n, op, v).unwrap())
     }
 
     proptest! {
         #[test]
-        fn what_is_selected_is_what_the_matchers_take(
+        fn select_returns_exactly_the_matching_series(
             matchers in prop::collection::vec(matcher(), 0..5),
             count in 0u32..400,
         ) {
@@ -314,18 +315,18 @@ mod tests {
             let pairs: Vec<_> = (0..count).map(|n| index.add(n, &labels(n))).collect();
             let (found, filters) = index.select(&matchers, count as usize);
             let found = found.into_iter().filter(|n| index.passes(&filters, &pairs[*n as usize]));
-            let wanted = (0..count).filter(|n| synod_promql::all_match(&matchers, &labels(*n)));
-            prop_assert_eq!(found.collect::<Postings>(), wanted.collect::<Postings>());
+            let expected = (0..count).filter(|n| synod_promql::all_match(&matchers, &labels(*n)));
+            prop_assert_eq!(found.collect::<Postings>(), expected.collect::<Postings>());
         }
 
         #[test]
-        fn the_intersection_is_what_both_have(
+        fn intersection_returns_the_common_elements(
             a in prop::collection::btree_set(0u32..300, 0..60),
             b in prop::collection::btree_set(0u32..300, 0..200),
         ) {
-            let both: Postings = a.intersection(&b).copied().collect();
+            let expected: Postings = a.intersection(&b).copied().collect();
             let (a, b): (Postings, Postings) = (a.into_iter().collect(), b.into_iter().collect());
-            prop_assert_eq!(intersection(a, &b), both);
+            prop_assert_eq!(intersection(a, &b), expected);
         }
     }
 }

@@ -2,9 +2,10 @@
 //! blocks.
 //!
 //! **What it is**: a [`Head`] of series with compressed chunks (Gorilla, VLDB'15) and a label
-//! index, whose full chunks are spilled to files ([`ChunkSpiller`]); a [`SeriesLog`] that makes appends
-//! durable and, with the help of the spill files, recovers them after a crash; and [`BlockSet`] in
-//! Prometheus's format, which receive the head's samples once they are old enough.
+//! index, whose full chunks are spilled to files ([`ChunkSpiller`]); a [`SeriesLog`] that makes
+//! appends durable and, with the help of the spill files, recovers them after a crash; and a
+//! [`BlockSet`] of blocks in Prometheus's format, which receive the head's samples once they are
+//! old enough.
 //!
 //! **Why a crate**: it owns its log record format and does not use consensus. Each node stores what
 //! it ingested itself, and answers queries without a quorum.

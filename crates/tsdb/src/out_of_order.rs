@@ -17,20 +17,23 @@ pub(crate) struct OutOfOrderSamples {
     buffer: Vec<Sample>,
     chunks: Vec<SealedChunk>,
     /// Number of leading chunks that belong to the current cut.
-    cut: usize,
+    cut_len: usize,
     /// Total number of samples in the buffer and the chunks.
     count: usize,
 }
 
 impl OutOfOrderSamples {
     pub fn insert(&mut self, sample: Sample) -> Result<AppendOutcome, AppendError> {
-        let at = self.buffer.partition_point(|s| s.at < sample.at);
-        match self.buffer.get(at) {
-            Some(s) if s.at == sample.at && s.value.to_bits() == sample.value.to_bits() => {
+        let position = self.buffer.partition_point(|s| s.timestamp_ms < sample.timestamp_ms);
+        match self.buffer.get(position) {
+            Some(s)
+                if s.timestamp_ms == sample.timestamp_ms
+                    && s.value.to_bits() == sample.value.to_bits() =>
+            {
                 return Ok(AppendOutcome::Duplicate);
             }
-            Some(s) if s.at == sample.at => return Err(AppendError::Duplicate),
-            _ => self.buffer.insert(at, sample),
+            Some(s) if s.timestamp_ms == sample.timestamp_ms => return Err(AppendError::Duplicate),
+            _ => self.buffer.insert(position, sample),
         }
         self.count += 1;
         if self.buffer.len() >= BUFFER_SAMPLES {
@@ -56,7 +59,7 @@ impl OutOfOrderSamples {
     /// Assigns all current samples to a new cut, and returns their chunks.
     pub fn begin_cut(&mut self) -> impl Iterator<Item = &SealedChunk> {
         self.flush();
-        self.cut = self.chunks.len();
+        self.cut_len = self.chunks.len();
         self.chunks.iter()
     }
 
@@ -67,29 +70,29 @@ impl OutOfOrderSamples {
         to: i64,
         out: &mut Vec<Sample>,
     ) -> Result<(), CorruptChunk> {
-        read_range(&self.chunks[..self.cut], from, to - 1, out)
+        read_range(&self.chunks[..self.cut_len], from, to - 1, out)
     }
 
     /// Finishes the cut by dropping its samples before `until`.
     pub fn end_cut(&mut self, until: i64) {
-        let later = self.chunks.split_off(self.cut);
-        let mut kept = Vec::new();
+        let newer_chunks = self.chunks.split_off(self.cut_len);
+        let mut retained = Vec::new();
         // These chunks were encoded here, and an unreadable one has nothing worth keeping.
-        let _ = read_range(&self.chunks, until, i64::MAX, &mut kept);
-        kept.sort_by_key(|s| s.at);
-        kept.dedup_by_key(|s| s.at);
-        self.chunks = encode_chunks(kept, i64::MAX);
-        self.chunks.extend(later);
-        self.cut = 0;
+        let _ = read_range(&self.chunks, until, i64::MAX, &mut retained);
+        retained.sort_by_key(|s| s.timestamp_ms);
+        retained.dedup_by_key(|s| s.timestamp_ms);
+        self.chunks = encode_chunks(retained, i64::MAX);
+        self.chunks.extend(newer_chunks);
+        self.cut_len = 0;
         self.recount();
     }
 
     /// Drops buffered samples and whole chunks before `oldest`.
     pub fn drop_before(&mut self, oldest: i64) {
         self.chunks.retain(|c| c.last >= oldest);
-        self.buffer.retain(|s| s.at >= oldest);
+        self.buffer.retain(|s| s.timestamp_ms >= oldest);
         // A failed cut starts over.
-        self.cut = 0;
+        self.cut_len = 0;
         self.recount();
     }
 
@@ -101,13 +104,13 @@ impl OutOfOrderSamples {
     /// in arrival order.
     pub fn samples(&self, from: i64, to: i64, out: &mut Vec<Sample>) -> Result<(), CorruptChunk> {
         read_range(&self.chunks, from, to, out)?;
-        out.extend(self.buffer.iter().filter(|s| (from..=to).contains(&s.at)));
+        out.extend(self.buffer.iter().filter(|s| (from..=to).contains(&s.timestamp_ms)));
         Ok(())
     }
 
     /// Returns whether there may be samples in `from..=to`.
     pub fn overlaps(&self, from: i64, to: i64) -> bool {
-        self.buffer.iter().any(|s| (from..=to).contains(&s.at))
+        self.buffer.iter().any(|s| (from..=to).contains(&s.timestamp_ms))
             || self.chunks.iter().any(|c| c.first <= to && c.last >= from)
     }
 }
@@ -120,7 +123,7 @@ fn read_range(
 ) -> Result<(), CorruptChunk> {
     for chunk in chunks.iter().filter(|c| c.first <= to && c.last >= from) {
         for_each_sample(&chunk.data, |sample| {
-            if (from..=to).contains(&sample.at) {
+            if (from..=to).contains(&sample.timestamp_ms) {
                 out.push(sample);
             }
         })?;
@@ -130,9 +133,9 @@ fn read_range(
 
 /// Sorts samples by timestamp, keeping the first of any duplicates.
 pub(crate) fn sort_dedup(mut samples: Vec<Sample>) -> Vec<Sample> {
-    if !samples.is_sorted_by(|a, b| a.at < b.at) {
-        samples.sort_by_key(|s| s.at);
-        samples.dedup_by_key(|s| s.at);
+    if !samples.is_sorted_by(|a, b| a.timestamp_ms < b.timestamp_ms) {
+        samples.sort_by_key(|s| s.timestamp_ms);
+        samples.dedup_by_key(|s| s.timestamp_ms);
     }
     samples
 }
@@ -144,7 +147,7 @@ pub(crate) fn encode_chunks(samples: Vec<Sample>, range: i64) -> Vec<SealedChunk
     for sample in samples {
         let fits = |chunk: &Chunk| {
             chunk.len() < CHUNK_SAMPLES
-                && chunk.first_at().div_euclid(range) == sample.at.div_euclid(range)
+                && chunk.first_at().div_euclid(range) == sample.timestamp_ms.div_euclid(range)
         };
         match &mut open {
             Some(chunk) if fits(chunk) => chunk.push(sample),

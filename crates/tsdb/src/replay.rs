@@ -1,4 +1,4 @@
-//! Log replay. One thread reads (`log.rs`), one decodes, and several append. The main cost of a
+//! Log replay. One thread reads (`wal.rs`), one decodes, and several append. The main cost of a
 //! sample is the cache miss on its series' chunk, so samples are batched and appended series by
 //! series. Samples already in spill files (`spill_recovery.rs`) are skipped.
 //!
@@ -33,7 +33,7 @@ const NUMBER_MAX: usize = 1 << 26;
 
 /// A batch of samples for one appender, keyed by shard-local series number.
 struct ReplayBatch {
-    late: bool,
+    out_of_order: bool,
     samples: Vec<(u32, Sample)>,
     histograms: Vec<(u32, i64, Arc<Histogram>)>,
 }
@@ -46,10 +46,11 @@ struct Appender<'scope> {
 }
 
 impl Appender<'_> {
-    fn put(&mut self, late: bool, number: u32, sample: Sample) {
-        if self.pending.late != late || self.pending.samples.len() >= BATCH_SAMPLES {
+    fn put(&mut self, out_of_order: bool, number: u32, sample: Sample) {
+        if self.pending.out_of_order != out_of_order || self.pending.samples.len() >= BATCH_SAMPLES
+        {
             self.flush();
-            self.pending.late = late;
+            self.pending.out_of_order = out_of_order;
         }
         self.pending.samples.push((number, sample));
     }
@@ -66,12 +67,16 @@ impl Appender<'_> {
         let samples =
             std::mem::replace(&mut self.pending.samples, Vec::with_capacity(BATCH_SAMPLES));
         // If the thread has exited, its panic is propagated on join.
-        let _ = self.batches.send(ReplayBatch { late: self.pending.late, samples, histograms });
+        let _ = self.batches.send(ReplayBatch {
+            out_of_order: self.pending.out_of_order,
+            samples,
+            histograms,
+        });
     }
 }
 
 /// Appends batches until the channel closes.
-fn append(
+fn run_appender(
     shard: (usize, usize),
     limits: Limits,
     floor: i64,
@@ -80,30 +85,34 @@ fn append(
 ) -> (Head, ReplayStats) {
     let (mut recovered, mut spilled_at) = (ReplayStats::default(), 0);
     let mut head = Head::new_shard(limits, floor);
-    for ReplayBatch { late, mut samples, mut histograms } in batches {
+    for ReplayBatch { out_of_order, mut samples, mut histograms } in batches {
         // The sort is stable, so each series' samples stay in time order.
         samples.sort_by_key(|(number, _)| *number);
         histograms.sort_by_key(|(number, ..)| *number);
         let mut histograms = histograms.into_iter().peekable();
-        let mut natives = |head: &mut Head, recovered: &mut ReplayStats, before: (u32, i64)| {
-            while let Some((number, at, h)) = histograms.next_if(|next| (next.0, next.1) < before) {
-                let id = head.unlabelled(number);
-                match head.append_histogram(id, at, &h) {
-                    Ok(_) => recovered.samples += 1,
-                    Err(_) => recovered.skipped += 1,
+        let mut append_histograms_before =
+            |head: &mut Head, recovered: &mut ReplayStats, before: (u32, i64)| {
+                while let Some((number, timestamp, h)) =
+                    histograms.next_if(|next| (next.0, next.1) < before)
+                {
+                    let id = head.unlabelled_series(number);
+                    match head.append_histogram(id, timestamp, &h) {
+                        Ok(_) => recovered.samples += 1,
+                        Err(_) => recovered.skipped += 1,
+                    }
                 }
-            }
-        };
+            };
         for (number, sample) in samples {
-            natives(&mut head, &mut recovered, (number, sample.at));
-            let id = head.unlabelled(number);
-            let taken = if late { head.put_late(id, sample) } else { head.append(id, sample) };
-            match taken {
+            append_histograms_before(&mut head, &mut recovered, (number, sample.timestamp_ms));
+            let id = head.unlabelled_series(number);
+            let outcome =
+                if out_of_order { head.put_late(id, sample) } else { head.append(id, sample) };
+            match outcome {
                 Ok(_) => recovered.samples += 1,
                 Err(_) => recovered.skipped += 1,
             }
         }
-        natives(&mut head, &mut recovered, (u32::MAX, i64::MAX));
+        append_histograms_before(&mut head, &mut recovered, (u32::MAX, i64::MAX));
         if head.stats().chunk_bytes > spilled_at + SPILL_BYTES {
             let mut spill = spill.lock().unwrap_or_else(PoisonError::into_inner);
             // Chunks that cannot be written stay in memory, and the owner reports spill errors.
@@ -127,10 +136,10 @@ pub(crate) fn replay<R>(
         let start = |number| {
             let (batches, waiting) = sync_channel(QUEUED_BATCHES_MAX);
             let samples = Vec::with_capacity(BATCH_SAMPLES);
-            let pending = ReplayBatch { late: false, samples, histograms: Vec::new() };
+            let pending = ReplayBatch { out_of_order: false, samples, histograms: Vec::new() };
             let spill = &spill;
             let thread =
-                scope.spawn(move || append((number, count), limits, floor, &waiting, spill));
+                scope.spawn(move || run_appender((number, count), limits, floor, &waiting, spill));
             Appender { batches, pending, thread }
         };
         let appenders = (0..count).map(start).collect();
@@ -142,14 +151,14 @@ pub(crate) fn replay<R>(
             spill_index,
             series_ids,
             definitions,
-            text,
+            label_bytes: text,
             coverage,
             appenders,
             newest,
             recovered,
         };
-        let done = run(&mut replay);
-        (done, replay.finish())
+        let result = run(&mut replay);
+        (result, replay.finish())
     })
 }
 
@@ -160,10 +169,10 @@ pub(crate) struct Replay<'head, 'scope> {
     spill_index: &'head mut SpillIndex,
     /// Series by log number. `None` if the number is undefined or the head rejected the series.
     series_ids: Vec<Option<SeriesId>>,
-    /// For each log number, the range of its encoded labels in `text`. Detects repeated
+    /// For each log number, the range of its encoded labels in `label_bytes`. Detects repeated
     /// definitions, which are common.
     definitions: Vec<Range<usize>>,
-    text: Vec<u8>,
+    label_bytes: Vec<u8>,
     /// For each slot, the samples covered by spill files.
     coverage: Vec<Coverage>,
     appenders: Vec<Appender<'scope>>,
@@ -182,47 +191,48 @@ impl Replay<'_, '_> {
     }
 
     fn read(&mut self, record: &Bytes) -> Result<(), DecodeError> {
-        let mut at = 0;
-        while let Some(kind) = record.get(at) {
-            at += 1;
+        let mut offset = 0;
+        while let Some(kind) = record.get(offset) {
+            offset += 1;
             match *kind {
                 SERIES => {
-                    let len = self.series(&record[at..]);
-                    at += len.ok_or(DecodeError { what: "series", at })?;
+                    let len = self.read_series(&record[offset..]);
+                    offset += len.ok_or(DecodeError { item: "series", offset })?;
                 }
                 kind @ (SAMPLES | OUT_OF_ORDER) => {
-                    let rest = &record[at..];
-                    let left = self.samples(kind == OUT_OF_ORDER, rest);
-                    let left = left.ok_or(DecodeError { what: "samples", at })?;
-                    at += rest.len() - left;
+                    let rest = &record[offset..];
+                    let left = self.read_samples(kind == OUT_OF_ORDER, rest);
+                    let left = left.ok_or(DecodeError { item: "samples", offset })?;
+                    offset += rest.len() - left;
                 }
-                HISTOGRAMS => at += self.histograms(record.slice(at..))?,
-                _ => return Err(DecodeError { what: "kind", at }),
+                HISTOGRAMS => offset += self.read_histograms(record.slice(offset..))?,
+                _ => return Err(DecodeError { item: "kind", offset }),
             }
         }
         Ok(())
     }
 
     /// Reads a series definition. Returns the bytes consumed, or `None` if it is malformed.
-    fn series(&mut self, bytes: &[u8]) -> Option<usize> {
+    fn read_series(&mut self, bytes: &[u8]) -> Option<usize> {
         let rest = &mut &*bytes;
         let number = usize::try_from(varint(rest)?).ok().filter(|n| *n <= NUMBER_MAX)?;
-        let begin = bytes.len() - rest.len();
+        let labels_start = bytes.len() - rest.len();
         let mut labels = Vec::new();
         for _ in 0..varint(rest)? {
-            labels.push((text(rest)?, text(rest)?));
+            labels.push((read_string(rest)?, read_string(rest)?));
         }
         let len = bytes.len() - rest.len();
-        let name = &bytes[begin..len];
+        let encoded_labels = &bytes[labels_start..len];
         if number >= self.series_ids.len() {
             self.series_ids.resize(number + 1, None);
             self.definitions.resize(number + 1, 0..0);
         }
-        if self.text[self.definitions[number].clone()] == *name {
+        if self.label_bytes[self.definitions[number].clone()] == *encoded_labels {
             return Some(len);
         }
-        self.definitions[number] = self.text.len()..self.text.len() + name.len();
-        self.text.extend_from_slice(name);
+        self.definitions[number] =
+            self.label_bytes.len()..self.label_bytes.len() + encoded_labels.len();
+        self.label_bytes.extend_from_slice(encoded_labels);
         let id = self.head.series(&Labels::new(labels)).ok();
         self.series_ids[number] = id;
         if let Some(id) = id
@@ -231,16 +241,16 @@ impl Replay<'_, '_> {
         {
             // Slots are assigned in order, so this series is new.
             self.coverage.resize(id.slot_number() as usize, Coverage::NONE);
-            self.coverage.push(self.spill_index.cover(name));
+            self.coverage.push(self.spill_index.coverage_of(encoded_labels));
         }
         Some(len)
     }
 
     /// Reads a histograms entry and returns the bytes consumed.
-    fn histograms(&mut self, bytes: Bytes) -> Result<usize, DecodeError> {
+    fn read_histograms(&mut self, bytes: Bytes) -> Result<usize, DecodeError> {
         let (total, mut r) = (bytes.len(), Reader::new(bytes));
-        let at = unzigzag(r.varint("time")?);
-        let in_blocks = at < self.head.floor();
+        let timestamp_ms = unzigzag(r.varint("time")?);
+        let in_blocks = timestamp_ms < self.head.floor();
         let shards = self.appenders.len();
         for _ in 0..r.varint("histograms")? {
             let number = r.varint("series")?;
@@ -256,25 +266,25 @@ impl Replay<'_, '_> {
             };
             let slot = id.slot_number() as usize;
             let (shard, place) = (slot % shards, (slot / shards) as u32);
-            self.appenders[shard].put_histogram(place, at, Arc::new(histogram));
+            self.appenders[shard].put_histogram(place, timestamp_ms, Arc::new(histogram));
         }
         if !in_blocks {
-            self.newest = self.newest.max(at);
+            self.newest = self.newest.max(timestamp_ms);
         }
         Ok(total - r.remaining())
     }
 
     /// Reads a samples entry. Returns the bytes remaining, or `None` if it is truncated.
-    fn samples(&mut self, late: bool, bytes: &[u8]) -> Option<usize> {
+    fn read_samples(&mut self, out_of_order: bool, bytes: &[u8]) -> Option<usize> {
         let rest = &mut &*bytes;
-        let at = unzigzag(varint(rest)?);
+        let timestamp_ms = unzigzag(varint(rest)?);
         let (count, mut number) = (varint(rest)?, 0);
-        let in_blocks = !late && at < self.head.floor();
+        let in_blocks = !out_of_order && timestamp_ms < self.head.floor();
         let shards = self.appenders.len();
         for _ in 0..count {
-            let head = varint(rest)?;
-            number = unzigzag(head >> 4).wrapping_add(number);
-            let value = bits(rest, head as usize & 15)?;
+            let header = varint(rest)?;
+            number = unzigzag(header >> 4).wrapping_add(number);
+            let value = bits(rest, header as usize & 15)?;
             if in_blocks {
                 self.recovered.in_blocks += 1;
                 continue;
@@ -284,22 +294,27 @@ impl Replay<'_, '_> {
                 continue;
             };
             let slot = id.slot_number() as usize;
-            if !late
+            if !out_of_order
                 && let Some(cover) = self.coverage.get_mut(slot)
-                && (at <= cover.to || cover.try_extend(self.spill_index, at, value))
+                && (timestamp_ms <= cover.to
+                    || cover.try_extend(self.spill_index, timestamp_ms, value))
             {
                 self.recovered.from_spill += 1;
                 continue;
             }
             let value = f64::from_bits(value);
-            self.appenders[slot % shards].put(late, (slot / shards) as u32, Sample { at, value });
+            self.appenders[slot % shards].put(
+                out_of_order,
+                (slot / shards) as u32,
+                Sample { timestamp_ms, value },
+            );
         }
-        if late {
+        if out_of_order {
             // Out-of-order samples go into the next cut, so the segment must be kept until then.
             self.newest = self.newest.max(self.head.floor());
         }
         if !in_blocks {
-            self.newest = self.newest.max(at);
+            self.newest = self.newest.max(timestamp_ms);
         }
         Some(rest.len())
     }
@@ -328,14 +343,14 @@ impl Replay<'_, '_> {
             }
         }
         for (slot, cover) in self.coverage.iter().enumerate() {
-            self.head.prepend_chunks(slot, self.spill_index.confirmed(cover));
+            self.head.prepend_chunks(slot, self.spill_index.confirmed_chunks(cover));
         }
         recovered
     }
 }
 
 /// Reads a length-prefixed string.
-fn text<'a>(rest: &mut &'a [u8]) -> Option<&'a str> {
+fn read_string<'a>(rest: &mut &'a [u8]) -> Option<&'a str> {
     let len = usize::try_from(varint(rest)?).ok()?;
     let (text, tail) = rest.split_at_checked(len)?;
     *rest = tail;

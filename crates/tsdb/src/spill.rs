@@ -45,9 +45,9 @@ struct SpillFile {
     len: u64,
     synced: bool,
     /// For each slot, one plus the generation of the series whose labels are in the file.
-    named: Vec<u32>,
+    labelled_generations: Vec<u32>,
     /// Series that have chunks in the file but whose labels are not yet written.
-    unnamed: Vec<SeriesId>,
+    unlabelled: Vec<SeriesId>,
 }
 
 /// The position of a chunk within its series.
@@ -98,13 +98,13 @@ impl ChunkSpiller {
 
     /// Deletes the files that the log did not fully confirm, so that no later run finds them. If
     /// the log was unreadable, deletes all files.
-    pub(crate) fn retain_confirmed(&mut self, index: SpillIndex, log_is_read: bool) {
+    pub(crate) fn retain_confirmed(&mut self, index: SpillIndex, log_was_read: bool) {
         let (known, unknown) = index.into_files();
         self.prior_files = known;
         for file in unknown {
             remove(&file.path);
         }
-        if !log_is_read {
+        if !log_was_read {
             self.delete_before(i64::MAX, 0);
         }
         // Sync the deletions, or a power loss could bring the files back.
@@ -119,33 +119,38 @@ impl ChunkSpiller {
             let locked = head.read().unwrap_or_else(PoisonError::into_inner);
             end = locked.slots();
             let pending = pending_chunks(&locked, slot..slot + SCAN_BATCH);
-            let names = self.missing_labels(&locked, &pending);
+            let missing = self.missing_labels(&locked, &pending);
             let range = locked.limits().block_range;
             drop(locked);
-            done = self.write_labels(names).and_then(|()| self.write(pending, range, &mut spilled));
+            done =
+                self.write_labels(missing).and_then(|()| self.write(pending, range, &mut spilled));
             slot += SCAN_BATCH;
         }
         self.sync()?;
         for batch in spilled.chunks(SCAN_BATCH) {
             head.write().unwrap_or_else(PoisonError::into_inner).swap_spilled(batch);
         }
-        let full =
+        let sealed =
             spilled.iter().filter(|(_, position, _)| matches!(position, ChunkPosition::Sealed(_)));
-        done.map(|()| full.count())
+        done.map(|()| sealed.count())
     }
 
     /// Spills the sealed chunks of a replay shard. Their labels are written later.
-    pub(crate) fn spill_shard(&mut self, part: &mut Head, shard: (usize, usize)) -> io::Result<()> {
-        let range = part.limits().block_range;
-        for slot in (0..part.slots()).step_by(SCAN_BATCH) {
-            let mut pending = pending_chunks(part, slot..slot + SCAN_BATCH);
+    pub(crate) fn spill_shard(
+        &mut self,
+        shard_head: &mut Head,
+        shard: (usize, usize),
+    ) -> io::Result<()> {
+        let range = shard_head.limits().block_range;
+        for slot in (0..shard_head.slots()).step_by(SCAN_BATCH) {
+            let mut pending = pending_chunks(shard_head, slot..slot + SCAN_BATCH);
             pending.retain(|entry| matches!(entry.position, ChunkPosition::Sealed(_)));
             pending.iter_mut().for_each(|entry| entry.id = entry.id.unshard(shard));
             let mut spilled = Vec::new();
-            let done = self.write(pending, range, &mut spilled);
+            let result = self.write(pending, range, &mut spilled);
             spilled.iter_mut().for_each(|(id, ..)| *id = id.to_shard(shard));
-            part.swap_spilled(&spilled);
-            done?;
+            shard_head.swap_spilled(&spilled);
+            result?;
         }
         Ok(())
     }
@@ -158,35 +163,35 @@ impl ChunkSpiller {
         pending: &[PendingChunk],
     ) -> Vec<(i64, SeriesId, Labels)> {
         let range = head.limits().block_range;
-        let waiting = self.files.iter_mut().flat_map(|(begin, file)| {
-            std::mem::take(&mut file.unnamed).into_iter().map(|id| (*begin, id))
+        let deferred = self.files.iter_mut().flat_map(|(begin, file)| {
+            std::mem::take(&mut file.unlabelled).into_iter().map(|id| (*begin, id))
         });
-        let waiting: Vec<(i64, SeriesId)> = waiting.collect();
+        let deferred: Vec<(i64, SeriesId)> = deferred.collect();
         let new = pending.iter().map(|entry| (block_start(entry.chunk.first, range), entry.id));
-        let mut needed: BTreeSet<(i64, SeriesId)> = waiting.into_iter().chain(new).collect();
+        let mut needed: BTreeSet<(i64, SeriesId)> = deferred.into_iter().chain(new).collect();
         needed.retain(|(begin, id)| self.files.get(begin).is_none_or(|file| !file.has_labels(*id)));
         needed.into_iter().filter_map(|(begin, id)| Some((begin, id, head.labels(id)?))).collect()
     }
 
-    fn write_labels(&mut self, names: Vec<(i64, SeriesId, Labels)>) -> io::Result<()> {
+    fn write_labels(&mut self, missing: Vec<(i64, SeriesId, Labels)>) -> io::Result<()> {
         let mut by_file = BTreeMap::<i64, (Vec<u8>, Vec<SeriesId>)>::new();
-        for (begin, id, labels) in names {
+        for (begin, id, labels) in missing {
             let (bytes, ids) = by_file.entry(begin).or_default();
             put_series(bytes, id, &labels);
             ids.push(id);
         }
-        let mut done = Ok(());
+        let mut result = Ok(());
         for (begin, (bytes, ids)) in by_file {
             let file = self.file(begin)?;
             match file.append(&bytes) {
-                Ok(()) => ids.iter().for_each(|id| file.set_named(*id)),
+                Ok(()) => ids.iter().for_each(|id| file.mark_labelled(*id)),
                 Err(e) => {
-                    file.unnamed.extend(ids);
-                    done = Err(e);
+                    file.unlabelled.extend(ids);
+                    result = Err(e);
                 }
             }
         }
-        done
+        result
     }
 
     fn write(
@@ -217,7 +222,7 @@ impl ChunkSpiller {
             file.append(&bytes)?;
             for (entry, position) in pending.into_iter().zip(positions) {
                 if !file.has_labels(entry.id) {
-                    file.unnamed.push(entry.id);
+                    file.unlabelled.push(entry.id);
                 }
                 let chunk =
                     HeadChunk::spilled(entry.chunk.first, entry.chunk.last, &file.file, position);
@@ -249,7 +254,7 @@ impl ChunkSpiller {
         let is_expired = |begin: i64| begin.saturating_add(range) <= floor;
         self.files.extract_if(.., |begin, _| is_expired(*begin)).for_each(|(_, f)| remove(&f.path));
         self.prior_files
-            .extract_if(.., |file| is_expired(file.begin))
+            .extract_if(.., |file| is_expired(file.block_start))
             .for_each(|file| remove(&file.path));
     }
 
@@ -262,12 +267,20 @@ impl ChunkSpiller {
 
 impl SpillFile {
     fn create(path: PathBuf) -> io::Result<SpillFile> {
-        let mut made = File::options();
-        let file = Arc::new(made.read(true).write(true).create(true).truncate(true).open(&path)?);
-        let (named, unnamed) = (Vec::new(), Vec::new());
-        let mut made = SpillFile { file, path, len: 0, synced: false, named, unnamed };
-        made.append(MAGIC)?;
-        Ok(made)
+        let mut options = File::options();
+        let file =
+            Arc::new(options.read(true).write(true).create(true).truncate(true).open(&path)?);
+        let (labelled, unnamed) = (Vec::new(), Vec::new());
+        let mut spill_file = SpillFile {
+            file,
+            path,
+            len: 0,
+            synced: false,
+            labelled_generations: labelled,
+            unlabelled: unnamed,
+        };
+        spill_file.append(MAGIC)?;
+        Ok(spill_file)
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -278,17 +291,17 @@ impl SpillFile {
     }
 
     fn has_labels(&self, id: SeriesId) -> bool {
-        self.named
+        self.labelled_generations
             .get(id.slot_number() as usize)
             .is_some_and(|run_number| u64::from(*run_number) == id.generation() + 1)
     }
 
-    fn set_named(&mut self, id: SeriesId) {
+    fn mark_labelled(&mut self, id: SeriesId) {
         let slot = id.slot_number() as usize;
-        if slot >= self.named.len() {
-            self.named.resize(slot + 1, 0);
+        if slot >= self.labelled_generations.len() {
+            self.labelled_generations.resize(slot + 1, 0);
         }
-        self.named[slot] = id.generation() as u32 + 1;
+        self.labelled_generations[slot] = id.generation() as u32 + 1;
     }
 }
 
@@ -315,9 +328,9 @@ fn pending_chunks(head: &Head, slots: std::ops::Range<usize>) -> Vec<PendingChun
             }
         }
         let open =
-            entry.open.as_ref().filter(|open| open.unspilled() >= UNSPILLED_MIN && recoverable);
+            entry.open.as_ref().filter(|open| open.unspilled_len() >= UNSPILLED_MIN && recoverable);
         if let Some(open) = open {
-            let chunk = HeadChunk::new(open.first_at(), open.last().at, &open.data());
+            let chunk = HeadChunk::new(open.first_at(), open.last().timestamp_ms, &open.data());
             pending.push(PendingChunk {
                 id,
                 position: ChunkPosition::Open(open.len()),

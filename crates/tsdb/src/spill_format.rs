@@ -43,13 +43,13 @@ pub(crate) enum SpillRecord {
 }
 
 fn write_frame(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) -> Range<usize> {
-    let begin = out.len();
+    let frame_start = out.len();
     out.extend_from_slice(&[0; FRAME_LEN]);
     body(out);
-    let (len, sum) = (out.len() - begin - FRAME_LEN, crc32c(&out[begin + FRAME_LEN..]));
-    out[begin..begin + 4].copy_from_slice(&(len as u32).to_le_bytes());
-    out[begin + 4..begin + FRAME_LEN].copy_from_slice(&sum.to_le_bytes());
-    begin..out.len()
+    let (len, sum) = (out.len() - frame_start - FRAME_LEN, crc32c(&out[frame_start + FRAME_LEN..]));
+    out[frame_start..frame_start + 4].copy_from_slice(&(len as u32).to_le_bytes());
+    out[frame_start + 4..frame_start + FRAME_LEN].copy_from_slice(&sum.to_le_bytes());
+    frame_start..out.len()
 }
 
 fn put_key(out: &mut Vec<u8>, id: SeriesId) {
@@ -101,8 +101,8 @@ pub(crate) fn record_len(bytes: &[u8]) -> Option<usize> {
 
 /// Parses `bytes` as exactly one intact record.
 pub(crate) fn read(bytes: &[u8]) -> Option<SpillRecord> {
-    let sum = u32::from_le_bytes(*bytes.get(4..)?.first_chunk()?);
-    if record_len(bytes) != Some(bytes.len()) || crc32c(&bytes[FRAME_LEN..]) != sum {
+    let checksum = u32::from_le_bytes(*bytes.get(4..)?.first_chunk()?);
+    if record_len(bytes) != Some(bytes.len()) || crc32c(&bytes[FRAME_LEN..]) != checksum {
         return None;
     }
     let (kind, rest) = (bytes[FRAME_LEN], &mut &bytes[FRAME_LEN + 1..]);

@@ -32,7 +32,7 @@ fn parse_name(path: &Path) -> Option<(u64, i64)> {
 #[derive(Debug)]
 pub(crate) struct PriorFile {
     /// Start time of the block that its chunks belong to.
-    pub begin: i64,
+    pub block_start: i64,
     pub path: PathBuf,
     pub file: Arc<File>,
     pub len: u64,
@@ -49,7 +49,7 @@ struct ChunkLocation {
     /// Bit pattern of the first value.
     value: u64,
     file: u32,
-    at: u32,
+    offset: u32,
     len: u32,
 }
 
@@ -57,14 +57,14 @@ struct ChunkLocation {
 #[derive(Debug, Default)]
 pub(crate) struct SpillIndex {
     files: Vec<PriorFile>,
-    /// Concatenated encoded labels. `names` has the range of each series.
-    text: Vec<u8>,
-    names: Vec<Range<usize>>,
-    by_name: HashTable<u32>,
+    /// Concatenated encoded labels. `label_ranges` has the range of each series.
+    label_bytes: Vec<u8>,
+    label_ranges: Vec<Range<usize>>,
+    by_labels: HashTable<u32>,
     hasher: DefaultHashBuilder,
     /// Chunks, ordered by series and time after [`SpillIndex::sort`].
     chunks: Vec<ChunkLocation>,
-    /// For each series, its range in `left`.
+    /// For each series, its range in `chunks`.
     ranges: Vec<Range<u32>>,
     /// Descriptions of unreadable data.
     pub damage: Vec<String>,
@@ -75,19 +75,19 @@ pub(crate) struct SpillIndex {
 pub(crate) struct Coverage {
     /// Last covered timestamp.
     pub to: i64,
-    /// Indices of the series' chunks: `begin..next` are confirmed by the log, and `next..end` are
+    /// Indices of the series' chunks: `start..next` are confirmed by the log, and `next..end` are
     /// not yet.
-    begin: u32,
+    start: u32,
     next: u32,
     end: u32,
 }
 
 impl Coverage {
-    /// The cover of a series without spilled chunks.
-    pub const NONE: Coverage = Coverage { to: i64::MIN, begin: 0, next: 0, end: 0 };
+    /// The coverage of a series without spilled chunks.
+    pub const NONE: Coverage = Coverage { to: i64::MIN, start: 0, next: 0, end: 0 };
 
     /// Returns whether a sample past the covered range starts the next spilled chunk, and extends
-    /// the cover if so. After a mismatch no later sample is covered.
+    /// the coverage if so. After a mismatch no later sample is covered.
     pub fn try_extend(&mut self, index: &SpillIndex, timestamp_ms: i64, value: u64) -> bool {
         if self.next == self.end {
             return false;
@@ -127,7 +127,7 @@ impl SpillIndex {
                 let (name, bytes) = (path.display(), len - intact_len);
                 index.damage.push(format!("the last {bytes} bytes of {name} cannot be read"));
             }
-            index.files.push(PriorFile { begin, path, file, len, unconfirmed: 0 });
+            index.files.push(PriorFile { block_start: begin, path, file, len, unconfirmed: 0 });
         }
         Ok((index, run))
     }
@@ -141,12 +141,12 @@ impl SpillIndex {
     /// Indexes one file and returns the length of its readable prefix.
     fn read_file(&mut self, number: u32, file: &File) -> io::Result<u64> {
         let mut file = file;
-        let (mut buffer, mut begin, mut at) = (Vec::new(), 0, 0);
+        let (mut buffer, mut begin, mut offset) = (Vec::new(), 0, 0);
         let mut series = HashMap::<SeriesKey, u32>::new();
         let (mut chunks, mut ended) = (Vec::<(SeriesKey, ChunkLocation)>::new(), false);
         loop {
             let rest = &buffer[begin..];
-            let needed_len = if at == 0 { Some(MAGIC.len()) } else { record_len(rest) };
+            let needed_len = if offset == 0 { Some(MAGIC.len()) } else { record_len(rest) };
             let complete_len = needed_len.filter(|len| *len <= rest.len());
             let Some(len) = complete_len else {
                 if ended || rest.len() > BODY_MAX {
@@ -159,53 +159,55 @@ impl SpillIndex {
                 continue;
             };
             let record = &rest[..len];
-            if at == 0 && record != MAGIC {
+            if offset == 0 && record != MAGIC {
                 break;
             }
             match read(record) {
-                _ if at == 0 => {}
+                _ if offset == 0 => {}
                 Some(SpillRecord::Series { key, labels }) => {
                     series.insert(key, self.intern_series(&record[labels]));
                 }
                 Some(SpillRecord::Chunk { key, first, last, data }) => {
-                    let (Some(value), Ok(at)) = (first_value(&record[data]), u32::try_from(at))
+                    let (Some(value), Ok(offset)) =
+                        (first_value(&record[data]), u32::try_from(offset))
                     else {
                         break;
                     };
                     let len = len as u32;
                     chunks.push((
                         key,
-                        ChunkLocation { series: 0, first, last, value, file: number, at, len },
+                        ChunkLocation { series: 0, first, last, value, file: number, offset, len },
                     ));
                 }
                 Some(SpillRecord::Unrecoverable { .. }) => {}
                 None => break,
             }
-            (begin, at) = (begin + len, at + len as u64);
+            (begin, offset) = (begin + len, offset + len as u64);
         }
         // Skip chunks whose labels are missing because the run ended before writing them.
-        let named = chunks.into_iter().filter_map(|(key, chunk)| {
+        let resolved = chunks.into_iter().filter_map(|(key, chunk)| {
             series.get(&key).map(|series| ChunkLocation { series: *series, ..chunk })
         });
-        self.chunks.extend(named);
-        Ok(at)
+        self.chunks.extend(resolved);
+        Ok(offset)
     }
 
-    fn find(&self, name: &[u8]) -> Option<u32> {
-        let same = |number: &u32| &self.text[self.names[*number as usize].clone()] == name;
-        self.by_name.find(self.hasher.hash_one(name), same).copied()
+    fn find(&self, labels: &[u8]) -> Option<u32> {
+        let has_labels =
+            |number: &u32| &self.label_bytes[self.label_ranges[*number as usize].clone()] == labels;
+        self.by_labels.find(self.hasher.hash_one(labels), has_labels).copied()
     }
 
-    fn intern_series(&mut self, name: &[u8]) -> u32 {
-        if let Some(known) = self.find(name) {
+    fn intern_series(&mut self, labels: &[u8]) -> u32 {
+        if let Some(known) = self.find(labels) {
             return known;
         }
-        let (number, begin) = (self.names.len() as u32, self.text.len());
-        self.text.extend_from_slice(name);
-        self.names.push(begin..self.text.len());
-        let (text, names, hasher) = (&self.text, &self.names, &self.hasher);
+        let (number, begin) = (self.label_ranges.len() as u32, self.label_bytes.len());
+        self.label_bytes.extend_from_slice(labels);
+        self.label_ranges.push(begin..self.label_bytes.len());
+        let (text, names, hasher) = (&self.label_bytes, &self.label_ranges, &self.hasher);
         let hash = |number: &u32| hasher.hash_one(&text[names[*number as usize].clone()]);
-        self.by_name.insert_unique(hasher.hash_one(name), number, hash);
+        self.by_labels.insert_unique(hasher.hash_one(labels), number, hash);
         number
     }
 
@@ -213,25 +215,25 @@ impl SpillIndex {
     /// the longest wins, since an open chunk is spilled repeatedly as it grows. Of other
     /// overlapping chunks, the earlier wins.
     pub fn sort(&mut self, floor: i64) {
-        let mut left = std::mem::take(&mut self.chunks);
-        left.retain(|chunk| chunk.last >= floor);
-        left.sort_by_key(|c| (c.series, c.first, std::cmp::Reverse(c.last)));
-        left.dedup_by(|next, before| next.series == before.series && next.first <= before.last);
-        self.ranges = vec![0..0; self.names.len()];
-        for (place, chunk) in left.iter().enumerate() {
-            let of = &mut self.ranges[chunk.series as usize];
-            let begin = if of.start == of.end { place as u32 } else { of.start };
-            *of = begin..place as u32 + 1;
+        let mut chunks = std::mem::take(&mut self.chunks);
+        chunks.retain(|chunk| chunk.last >= floor);
+        chunks.sort_by_key(|c| (c.series, c.first, std::cmp::Reverse(c.last)));
+        chunks.dedup_by(|next, before| next.series == before.series && next.first <= before.last);
+        self.ranges = vec![0..0; self.label_ranges.len()];
+        for (place, chunk) in chunks.iter().enumerate() {
+            let range = &mut self.ranges[chunk.series as usize];
+            let start = if range.start == range.end { place as u32 } else { range.start };
+            *range = start..place as u32 + 1;
             self.files[chunk.file as usize].unconfirmed += 1;
         }
-        self.chunks = left;
+        self.chunks = chunks;
     }
 
-    /// Returns the initial cover for a series. `name` is its labels, encoded as in the log.
-    pub fn cover(&self, name: &[u8]) -> Coverage {
-        let Some(series) = self.find(name) else { return Coverage::NONE };
+    /// Returns the initial coverage of a series. `labels` is encoded as in the log.
+    pub fn coverage_of(&self, labels: &[u8]) -> Coverage {
+        let Some(series) = self.find(labels) else { return Coverage::NONE };
         let Range { start, end } = self.ranges[series as usize].clone();
-        Coverage { begin: start, next: start, end, ..Coverage::NONE }
+        Coverage { start, next: start, end, ..Coverage::NONE }
     }
 
     /// Returns whether there are no chunks.
@@ -240,13 +242,13 @@ impl SpillIndex {
     }
 
     /// Returns the chunks that the log confirmed, oldest first.
-    pub fn confirmed(&mut self, cover: &Coverage) -> Vec<HeadChunk> {
-        let mut head_chunks = Vec::with_capacity((cover.next - cover.begin) as usize);
-        for chunk in &self.chunks[cover.begin as usize..cover.next as usize] {
+    pub fn confirmed_chunks(&mut self, coverage: &Coverage) -> Vec<HeadChunk> {
+        let mut head_chunks = Vec::with_capacity((coverage.next - coverage.start) as usize);
+        for chunk in &self.chunks[coverage.start as usize..coverage.next as usize] {
             let file = &mut self.files[chunk.file as usize];
             file.unconfirmed -= 1;
-            let place = (chunk.at, chunk.len);
-            head_chunks.push(HeadChunk::spilled(chunk.first, chunk.last, &file.file, place));
+            let extent = (chunk.offset, chunk.len);
+            head_chunks.push(HeadChunk::spilled(chunk.first, chunk.last, &file.file, extent));
         }
         head_chunks
     }

@@ -15,7 +15,7 @@ pub(crate) fn put_zigzag(out: &mut Vec<u8>, v: i64) {
     put_varint(out, zigzag(v));
 }
 
-/// Reads a varint from a slice, like the codec's `BitReader::varint`. Returns `None` if it is
+/// Reads a varint from a slice, like the codec's `Reader::varint`. Returns `None` if it is
 /// truncated or overflows.
 #[inline]
 pub(crate) fn varint(rest: &mut &[u8]) -> Option<u64> {
@@ -45,14 +45,14 @@ fn long_varint(rest: &mut &[u8]) -> Option<u64> {
 #[inline]
 pub(crate) fn bits(rest: &mut &[u8], len: usize) -> Option<u64> {
     let len = len.min(8);
-    let mut eight = [0; 8];
+    let mut buffer = [0; 8];
     match rest.first_chunk::<8>() {
-        Some(more) => eight = *more,
-        None => eight[..len].copy_from_slice(rest.get(..len)?),
+        Some(more) => buffer = *more,
+        None => buffer[..len].copy_from_slice(rest.get(..len)?),
     }
     *rest = &rest[len..];
-    let others = 64 - 8 * len as u32;
-    Some(u64::from_be_bytes(eight).checked_shr(others).unwrap_or(0) << (others % 64))
+    let unused_bits = 64 - 8 * len as u32;
+    Some(u64::from_be_bytes(buffer).checked_shr(unused_bits).unwrap_or(0) << (unused_bits % 64))
 }
 
 #[cfg(test)]
@@ -69,8 +69,8 @@ mod tests {
             assert_eq!(bits(&mut rest, len), Some(u64::from_be_bytes(expected)), "{len}");
             assert_eq!(rest.len(), 8 - kept);
         }
-        let short = &mut &bytes[..3];
-        assert_eq!((bits(short, 4), bits(short, 2)), (None, Some(0x0102 << 48)));
+        let truncated = &mut &bytes[..3];
+        assert_eq!((bits(truncated, 4), bits(truncated, 2)), (None, Some(0x0102 << 48)));
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //!   of the value follow, most significant first; omitted bytes are zero.
 //! - 5, the same fields as 4: out-of-order samples.
 //! - 6, timestamp, count, histograms. Each is a series number followed by the encoding in
-//!   `native.rs`.
+//!   `head_histograms.rs`.
 //!
 //! Numbers, counts and (zigzag) timestamps are varints. Strings are length-prefixed.
 //!
@@ -86,7 +86,7 @@ pub struct LogBuffer {
     /// For each slot, the series already defined in the log.
     defined: Vec<Option<SeriesId>>,
     /// Start of the block range that contains the newest samples.
-    block: i64,
+    block_start: i64,
     batch: LogBatch,
 }
 
@@ -111,7 +111,7 @@ impl LogBuffer {
         if samples.is_empty() {
             return;
         }
-        let mut out = self.begin(head, samples.iter().map(|(id, _)| *id));
+        let mut out = self.begin_record(head, samples.iter().map(|(id, _)| *id));
         out.push(HISTOGRAMS);
         put_varint(&mut out, zigzag(timestamp_ms));
         put_varint(&mut out, samples.len() as u64);
@@ -124,10 +124,10 @@ impl LogBuffer {
     }
 
     /// Takes the current record, and adds definitions for any of `series` that lack one.
-    fn begin(&mut self, head: &Head, series: impl Iterator<Item = SeriesId>) -> Vec<u8> {
+    fn begin_record(&mut self, head: &Head, series: impl Iterator<Item = SeriesId>) -> Vec<u8> {
         let block = head.limits().block_start(head.newest());
-        if block != self.block {
-            self.block = block;
+        if block != self.block_start {
+            self.block_start = block;
             self.redefine_all();
         }
         let mut out = match self.batch.records.pop() {
@@ -167,18 +167,18 @@ impl LogBuffer {
         if samples.is_empty() {
             return;
         }
-        let mut out = self.begin(head, samples.iter().map(|(id, _)| *id));
+        let mut out = self.begin_record(head, samples.iter().map(|(id, _)| *id));
         out.push(kind);
         put_varint(&mut out, zigzag(timestamp_ms));
         put_varint(&mut out, samples.len() as u64);
-        let mut before = 0;
+        let mut previous = 0;
         for (id, value) in samples {
             let number = id.slot_number() as i64;
             let bits = value.to_bits();
             let len = 8 - bits.trailing_zeros().min(64) as usize / 8;
-            put_varint(&mut out, zigzag(number - before) << 4 | len as u64);
+            put_varint(&mut out, zigzag(number - previous) << 4 | len as u64);
             out.extend_from_slice(&bits.to_be_bytes()[..len]);
-            before = number;
+            previous = number;
         }
         self.batch.records.push(out);
         // Out-of-order samples reach blocks no later than the head's current newest samples.
@@ -221,16 +221,18 @@ impl<D: Disk> SeriesLog<D> {
         mut spill: Option<&mut ChunkSpiller>,
     ) -> Result<(SeriesLog<D>, ReplayStats), JournalError> {
         let mut segments: VecDeque<(u64, i64)> = VecDeque::new();
-        let mut found = spill.as_mut().map_or_else(SpillIndex::default, |spill| spill.take_index());
-        found.sort(head.floor());
-        let (opened, mut recovered) = replay(head, &mut found, spill.as_deref_mut(), |replay| {
-            read_ahead(disk, options, |segment, records| {
-                let newest = records.into_iter().map(|record| replay.record(record)).last();
-                segments.extend(newest.map(|newest| (segment, newest)));
-            })
-        });
+        let mut spill_index =
+            spill.as_mut().map_or_else(SpillIndex::default, |spill| spill.take_index());
+        spill_index.sort(head.floor());
+        let (opened, mut recovered) =
+            replay(head, &mut spill_index, spill.as_deref_mut(), |replay| {
+                read_ahead(disk, options, |segment, records| {
+                    let newest = records.into_iter().map(|record| replay.record(record)).last();
+                    segments.extend(newest.map(|newest| (segment, newest)));
+                })
+            });
         if let Some(spill) = spill {
-            spill.retain_confirmed(found, opened.is_ok());
+            spill.retain_confirmed(spill_index, opened.is_ok());
         }
         let (journal, recovery) = opened?;
         recovered.truncated = recovery.truncated_at.is_some();
@@ -284,15 +286,15 @@ fn read_ahead<D: Disk>(
     let (read, waiting) = sync_channel::<(u64, Vec<Bytes>)>(1);
     scope(|scope| {
         let reader = scope.spawn(move || {
-            let mut filling = (0, Vec::new());
+            let mut current = (0, Vec::new());
             let opened = Journal::open_each(disk, 0, options, |segment, record| {
-                if segment != filling.0 {
-                    let _ = read.send(std::mem::replace(&mut filling, (segment, Vec::new())));
+                if segment != current.0 {
+                    let _ = read.send(std::mem::replace(&mut current, (segment, Vec::new())));
                 }
-                filling.1.push(record.bytes);
+                current.1.push(record.bytes);
             });
             // The receiver drains the channel, so this fails only if it panicked.
-            let _ = read.send(filling);
+            let _ = read.send(current);
             opened
         });
         waiting.into_iter().for_each(|(segment, records)| visit(segment, records));
@@ -315,8 +317,7 @@ mod tests {
     fn large_push_is_split_into_records_that_fit_a_segment() {
         let (mut head, mut buffer) = (Head::new(Limits::default()), LogBuffer::default());
         let labels = |n: usize| Labels::new([("__name__", "m"), ("l", &*format!("{n:0>1000}"))]);
-        let samples: Vec<_> =
-            (0..3_000).map(|n| (head.series(&labels(n)).expect("a new series"), 1.0)).collect();
+        let samples: Vec<_> = (0..3_000).map(|n| (head.series(&labels(n)).unwrap(), 1.0)).collect();
         buffer.add(&head, 1_000, &samples);
         let sizes: Vec<usize> = buffer.take().records.iter().map(Vec::len).collect();
         assert!(sizes.len() > 2 && sizes.iter().all(|size| *size < RECORD_BYTES + 20_000));
@@ -339,31 +340,30 @@ mod tests {
         rounds: std::ops::Range<i64>,
     ) {
         for round in rounds {
-            let mut taken = Vec::new();
+            let mut accepted = Vec::new();
             for n in 0..100 {
                 let n = format!("{n}");
                 let id = head
                     .series(&Labels::new([("__name__", "m"), ("n", &n)]))
                     .expect("within the limit");
-                let sample = Sample { at: round * 1_000, value: round as f64 };
+                let sample = Sample { timestamp_ms: round * 1_000, value: round as f64 };
                 head.append(id, sample).expect("the sample is accepted");
-                taken.push((id, sample.value));
+                accepted.push((id, sample.value));
             }
-            gather.add(head, round * 1_000, &taken);
+            gather.add(head, round * 1_000, &accepted);
             // Simulate cutting blocks.
             if let Some(until) = head.next_cut() {
                 head.raise_floor(until);
                 head.trim(0..head.slots(), until, true);
             }
-            log.write(&gather.take(), head.floor()).expect("written");
+            log.write(&gather.take(), head.floor()).unwrap();
         }
     }
 
-    fn held(head: &Head) -> (usize, usize) {
-        let all =
-            head.select(&[Matcher::new("__name__", "=", "m").expect("a matcher")], 0, i64::MAX);
-        let all = all.expect("the data is intact");
-        (all.len(), all.iter().map(|s| s.samples.len()).sum())
+    fn head_counts(head: &Head) -> (usize, usize) {
+        let series = head.select(&[Matcher::new("__name__", "=", "m").unwrap()], 0, i64::MAX);
+        let series = series.expect("the data is intact");
+        (series.len(), series.iter().map(|s| s.samples.len()).sum())
     }
 
     #[test]
@@ -374,7 +374,7 @@ mod tests {
         let mut disk = log.into_disk();
         disk.crash(|_, _| false);
         let (again, _, recovered) = open(disk, 0);
-        assert_eq!(held(&again), (100, 5_000));
+        assert_eq!(head_counts(&again), (100, 5_000));
         assert_eq!((recovered.samples, recovered.skipped), (5_000, 0));
     }
 
@@ -391,7 +391,7 @@ mod tests {
         let (again, mut log, recovered) = open(disk, floor);
         assert_eq!(recovered.skipped, 0);
         assert!(recovered.in_blocks < 120_000, "{recovered:?}");
-        assert_eq!(held(&again), held(&head));
+        assert_eq!(head_counts(&again), head_counts(&head));
         // The log accepts writes after recovery.
         let (mut head, mut gather) = (again, LogBuffer::default());
         fill(&mut head, &mut log, &mut gather, 3_000..3_010);
@@ -404,26 +404,27 @@ mod tests {
         let (mut head, mut log, _) = open(MemDisk::default(), 0);
         let mut gather = LogBuffer::default();
         for round in 0..400 {
-            let at = round * 1_000;
+            let timestamp_ms = round * 1_000;
             for n in 0..10 {
                 let n = format!("{n}");
                 let id = head
                     .series(&Labels::new([("__name__", "m"), ("n", &n)]))
                     .expect("within the limit");
-                head.append(id, Sample { at, value: 1.0 }).expect("the sample is accepted");
-                gather.add(&head, at, &[(id, 1.0)]);
+                head.append(id, Sample { timestamp_ms, value: 1.0 })
+                    .expect("the sample is accepted");
+                gather.add(&head, timestamp_ms, &[(id, 1.0)]);
             }
             let id = head.series(&Labels::new([("__name__", "h")])).expect("within the limit");
             let some = std::sync::Arc::new(synod_promql::Histogram::default());
-            head.append_histogram(id, at, &some).expect("the histogram is accepted");
-            gather.add_histograms(&head, at, &[(id, some)]);
+            head.append_histogram(id, timestamp_ms, &some).expect("the histogram is accepted");
+            gather.add_histograms(&head, timestamp_ms, &[(id, some)]);
         }
         // A full disk may keep blocks from being written.
         assert!(head.next_cut().is_some(), "a block is due");
-        log.write(&gather.take(), 0).expect("written");
+        log.write(&gather.take(), 0).unwrap();
         let (again, _, recovered) = open(log.into_disk(), 0);
         assert_eq!((recovered.samples, recovered.skipped), (4_400, 0));
-        assert_eq!(held(&again), (10, 4_000));
+        assert_eq!(head_counts(&again), (10, 4_000));
     }
 
     #[test]
@@ -434,15 +435,14 @@ mod tests {
         let floor = head.floor();
         assert!(floor >= 100_000);
         head.set_limits(Limits { out_of_order: 1_000_000, ..head.limits() });
-        let id =
-            head.series(&Labels::new([("__name__", "m"), ("n", "7")])).expect("the entry exists");
-        head.append(id, Sample { at: 50_500, value: 0.1 }).expect("within the window");
+        let id = head.series(&Labels::new([("__name__", "m"), ("n", "7")])).unwrap();
+        head.append(id, Sample { timestamp_ms: 50_500, value: 0.1 }).expect("within the window");
         gather.add_late(&head, 50_500, &[(id, 0.1)]);
-        log.write(&gather.take(), floor).expect("written");
+        log.write(&gather.take(), floor).unwrap();
         let (again, _, recovered) = open(log.into_disk(), floor);
         assert_eq!(recovered.skipped, 0);
-        let seventh = Matcher::new("n", "=", "7").expect("a matcher");
+        let seventh = Matcher::new("n", "=", "7").unwrap();
         let found = again.select(&[seventh], 0, floor - 1).expect("the series are readable");
-        assert_eq!(found[0].samples, [Sample { at: 50_500, value: 0.1 }]);
+        assert_eq!(found[0].samples, [Sample { timestamp_ms: 50_500, value: 0.1 }]);
     }
 }

@@ -34,38 +34,38 @@ fn samples(mut take: impl FnMut(Labels, i64, f64)) {
     let mut rng = Rng::new(1);
     for round in 0..12 * 240 {
         for n in 0..20 {
-            let at = BEGIN + round * 15_000 + rng.below(40) as i64;
+            let timestamp_ms = BEGIN + round * 15_000 + rng.below(40) as i64;
             let value = match n % 4 {
                 0 => (round * 17) as f64,
                 1 => 1.0,
                 2 => rng.below(1_000) as f64 / 8.0,
                 _ => f64::from_bits(rng.below(1 << 62)),
             };
-            take(labels(n), at, value);
+            take(labels(n), timestamp_ms, value);
         }
     }
 }
 
 /// Parses the output of `promtool tsdb dump` into a model.
-fn dumped(directory: &str) -> Model {
+fn parse_dump(directory: &str) -> Model {
     let mut model = Model::new();
     for line in promtool(&["tsdb", "dump", directory]).lines() {
-        let (name, rest) = line.rsplit_once("} ").expect("labels");
-        let (value, at) = rest.split_once(' ').expect("a time");
-        let pairs = synod_promql::parse_selector(&format!("{name}}}")).expect("a selector");
+        let (name, rest) = line.rsplit_once("} ").unwrap();
+        let (value, at) = rest.split_once(' ').unwrap();
+        let pairs = synod_promql::parse_selector(&format!("{name}}}")).unwrap();
         let labels = Labels::new(pairs.iter().map(|m| (&*m.name, &*m.value)));
-        let value: f64 = value.parse().expect("a number");
-        let at = at.parse().expect("a time");
-        let twice = model.entry(labels).or_default().insert(at, value.to_bits());
-        assert_eq!(twice, None, "{line}");
+        let value: f64 = value.parse().unwrap();
+        let timestamp_ms = at.parse().unwrap();
+        let previous = model.entry(labels).or_default().insert(timestamp_ms, value.to_bits());
+        assert_eq!(previous, None, "{line}");
     }
     model
 }
 
 #[test]
 fn promtool_reads_our_blocks() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let directory = dir.path().to_str().expect("a name");
+    let dir = tempfile::tempdir().unwrap();
+    let directory = dir.path().to_str().unwrap();
     // Late samples create blocks that overlap others until compaction.
     let limits = Limits { out_of_order: 13 * HOUR, ..Limits::default() };
     let store = Store::real(dir.path(), limits);
@@ -83,7 +83,7 @@ fn promtool_reads_our_blocks() {
     assert_eq!(store.cut().expect("the head is cut into blocks"), 1);
     let blocks = store.blocks.all();
     assert_eq!(blocks.len(), 7);
-    assert_eq!(dumped(directory), model);
+    assert_eq!(parse_dump(directory), model);
 
     while store.compact().expect("the blocks are compacted") > 0 {}
     let blocks = store.blocks.all();
@@ -99,10 +99,10 @@ fn promtool_reads_our_blocks() {
         }
     }
     assert_eq!(blocks.len(), listed.lines().count() - 1, "{listed}");
-    assert_eq!(dumped(directory), model);
-    let shown = promtool(&["tsdb", "analyze", directory, &blocks[0].meta().ulid]);
+    assert_eq!(parse_dump(directory), model);
+    let analysis = promtool(&["tsdb", "analyze", directory, &blocks[0].meta().ulid]);
     for part in ["Series: 20\n", "Label names: 3", "20 __name__=m", "20 instance\n", "2 job\n"] {
-        assert!(shown.contains(part), "{part}:\n{shown}");
+        assert!(analysis.contains(part), "{part}:\n{analysis}");
     }
     let found =
         promtool(&["tsdb", "dump", directory, "--match", "{instance=~\"host-1.\", job!=\"even\"}"]);
@@ -111,7 +111,7 @@ fn promtool_reads_our_blocks() {
 
 #[test]
 fn promtool_reads_blocks_after_pack_and_unpack() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let (data, out) = (dir.path().join("data"), dir.path().join("out"));
     let model = create_blocks(dir.path());
     let before = dir.path().join("before");
@@ -126,53 +126,53 @@ fn promtool_reads_blocks_after_pack_and_unpack() {
         store.events()
     );
     assert!(store.blocks.bytes() < bytes);
-    assert_eq!(store.all(), model);
-    assert_eq!(promtool(&["tsdb", "list", data.to_str().expect("a name")]).lines().count(), 1);
+    assert_eq!(store.select_all(), model);
+    assert_eq!(promtool(&["tsdb", "list", data.to_str().unwrap()]).lines().count(), 1);
     for block in store.blocks.all().iter() {
         synod_tsdb::unpack(block.dir(), &out).expect("the block is unpacked");
         let name = &block.meta().ulid;
         for file in common::files(&before.join(name)) {
-            let same = out.join(file.strip_prefix(&before).expect("the prefix matches"));
+            let counterpart = out.join(file.strip_prefix(&before).unwrap());
             assert!(
                 std::fs::read(&file).expect("the data is readable")
-                    == std::fs::read(&same).expect("the data is readable")
+                    == std::fs::read(&counterpart).expect("the data is readable")
             );
         }
     }
-    std::fs::create_dir(out.join("wal")).expect("a directory");
-    assert_eq!(dumped(out.to_str().expect("a name")), model);
+    std::fs::create_dir(out.join("wal")).unwrap();
+    assert_eq!(parse_dump(out.to_str().unwrap()), model);
 }
 
 fn create_blocks(dir: &Path) -> Model {
     let (mut text, mut model) = (String::from("# TYPE m gauge\n"), Model::new());
-    let mut all = std::collections::BTreeMap::<Labels, Vec<(i64, f64)>>::new();
-    samples(|labels, at, value| all.entry(labels).or_default().push((at, value)));
-    for (labels, samples) in all {
+    let mut by_series = std::collections::BTreeMap::<Labels, Vec<(i64, f64)>>::new();
+    samples(|labels, at, value| by_series.entry(labels).or_default().push((at, value)));
+    for (labels, samples) in by_series {
         let name = labels.to_string().replace(", ", ",");
         for (at, value) in samples {
-            writeln!(text, "{name} {value:e} {}.{:03}", at / 1_000, at % 1_000).expect("text");
+            writeln!(text, "{name} {value:e} {}.{:03}", at / 1_000, at % 1_000).unwrap();
             model.entry(labels.clone()).or_default().insert(at, value.to_bits());
         }
     }
     text.push_str("# EOF\n");
-    std::fs::write(dir.join("text"), text).expect("a file");
+    std::fs::write(dir.join("text"), text).unwrap();
     let (input, output) = (dir.join("text"), dir.join("data"));
-    let (input, output) = (input.to_str().expect("a name"), output.to_str().expect("a name"));
+    let (input, output) = (input.to_str().unwrap(), output.to_str().unwrap());
     promtool(&["tsdb", "create-blocks-from", "openmetrics", input, output]);
     model
 }
 
 #[test]
 fn store_reads_prometheus_blocks() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let model = create_blocks(dir.path());
     let data = dir.path().join("data");
     let store = Store::real(&data, Limits::default());
     assert!(store.blocks.all().len() >= 6, "{:?}", store.events());
-    assert_eq!(store.all(), model);
+    assert_eq!(store.select_all(), model);
     let (theirs, ours) = (store.blocks.bytes(), bytes_of_ours(&model));
     assert!(ours <= theirs, "{ours} bytes, where Prometheus needs {theirs}");
-    let matcher = Matcher::new("instance", "=~", "host-1.").expect("a matcher");
+    let matcher = Matcher::new("instance", "=~", "host-1.").unwrap();
     let found = store.select(std::slice::from_ref(&matcher), BEGIN, BEGIN + HOUR);
     assert_eq!(found.expect("the data is intact").len(), 10);
     // Our blocks continue where Prometheus's end, and compaction merges Prometheus's blocks into
@@ -180,8 +180,8 @@ fn store_reads_prometheus_blocks() {
     assert!(store.append(&labels(0), BEGIN, 1.0).is_err());
     while store.compact().expect("the blocks are compacted") > 0 {}
     assert!(store.blocks.all().len() < 6);
-    assert_eq!(store.all(), model);
-    assert_eq!(dumped(data.to_str().expect("a name")), model);
+    assert_eq!(store.select_all(), model);
+    assert_eq!(parse_dump(data.to_str().unwrap()), model);
 }
 
 /// Writes the 12 hours of samples into our own blocks.
@@ -198,7 +198,7 @@ fn write_blocks(directory: &Path) -> Store {
 
 /// Returns the size of the same samples in our blocks.
 fn bytes_of_ours(model: &Model) -> u64 {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let store = write_blocks(dir.path());
     let count: u64 = store.blocks.all().iter().map(|b| b.meta().stats.samples).sum();
     assert_eq!(count as usize, model.values().map(|samples| samples.len()).sum::<usize>());
@@ -217,15 +217,15 @@ fn post(port: u16, path: &str) -> std::io::Result<String> {
 
 #[test]
 fn prometheus_reads_our_blocks_and_its_deletions_persist() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     drop(write_blocks(&dir.path().join("data")));
     let mut model = Model::new();
     samples(|labels, at, value| {
         model.entry(labels).or_default().insert(at, value.to_bits());
     });
-    std::fs::write(dir.path().join("prometheus.yml"), "global: {}\n").expect("the settings");
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let port = listener.local_addr().expect("an address").port();
+    std::fs::write(dir.path().join("prometheus.yml"), "global: {}\n").unwrap();
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
     drop(listener);
     let mut server = Command::new(program("prometheus"))
         .current_dir(dir.path())
@@ -250,7 +250,7 @@ fn prometheus_reads_our_blocks_and_its_deletions_persist() {
     let (counted, deleted) = loop {
         match post(port, &count) {
             Ok(answer) if answer.contains("success") => {
-                break (answer, post(port, &delete).expect("an answer"));
+                break (answer, post(port, &delete).unwrap());
             }
             _ if started.elapsed() > scaled(std::time::Duration::from_secs(30)) => {
                 break (String::new(), String::new());
@@ -258,49 +258,49 @@ fn prometheus_reads_our_blocks_and_its_deletions_persist() {
             _ => std::thread::sleep(std::time::Duration::from_millis(100)),
         }
     };
-    server.kill().expect("kill succeeds");
-    server.wait().expect("the process exits");
+    server.kill().unwrap();
+    server.wait().unwrap();
     let total: usize = model.values().map(|samples| samples.len()).sum();
     assert!(counted.contains(&format!("\"{total}\"]")), "{total}: {counted}");
     assert!(deleted.contains(" 204 "), "{deleted}");
-    let samples = model.get_mut(&labels(3)).expect("a series");
+    let samples = model.get_mut(&labels(3)).unwrap();
     let before = samples.len();
     samples.retain(|at, _| !(from * 1_000..=to * 1_000).contains(at));
     assert!(samples.len() < before);
     let store = Store::real(&dir.path().join("data"), Limits::default());
-    assert_eq!(store.all(), model);
+    assert_eq!(store.select_all(), model);
     while store.compact().expect("the blocks are compacted") > 0 {}
-    assert_eq!(store.all(), model, "compacted");
+    assert_eq!(store.select_all(), model, "compacted");
 }
 
 #[test]
 fn chunk_encoding_matches_prometheus_byte_for_byte() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     create_blocks(dir.path());
     let store = Store::real(&dir.path().join("data"), Limits::default());
     let mut compared = 0;
     for block in store.blocks.all().iter() {
         let block = Block::open(block.dir()).expect("the stored data opens");
-        let file = FileReader::open(&block.dir().join("chunks/000001")).expect("chunks");
-        let mut at = 8;
-        while at < file.len() {
+        let file = FileReader::open(&block.dir().join("chunks/000001")).unwrap();
+        let mut offset = 8;
+        while offset < file.len() {
             let mut head = [0; 3];
-            file.read_at(at, &mut head).expect("a chunk");
+            file.read_at(offset, &mut head).unwrap();
             // A length of one or two bytes, the encoding, the data, a checksum.
             let (len, prefix) = match head[0] {
                 low @ 0..0x80 => (usize::from(low), 1),
                 low => (usize::from(low & 0x7f) | usize::from(head[1]) << 7, 2),
             };
             let mut theirs = vec![0; len];
-            file.read_at(at + prefix + 1, &mut theirs).expect("data");
+            file.read_at(offset + prefix + 1, &mut theirs).unwrap();
             let samples: Vec<Sample> = synod_tsdb::samples(&theirs).expect("the data is intact");
             let mut ours = Chunk::new(samples[0]);
             samples[1..].iter().for_each(|sample| ours.push(*sample));
             assert_eq!(ours.data(), theirs, "{samples:?}");
-            at += prefix + 1 + len as u64 + 4;
+            offset += prefix + 1 + len as u64 + 4;
             compared += 1;
         }
-        assert_eq!(at, file.len());
+        assert_eq!(offset, file.len());
     }
     assert!(compared > 300, "{compared}");
 }

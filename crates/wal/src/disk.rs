@@ -130,12 +130,12 @@ impl Disk for MemDisk {
 
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let f = self.file(name)?;
-        let at = offset as usize;
-        let Some(target) = f.cached.get_mut(at..at + bytes.len()) else {
+        let start = offset as usize;
+        let Some(target) = f.cached.get_mut(start..start + bytes.len()) else {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
         };
         target.copy_from_slice(bytes);
-        f.dirty.extend(at / SECTOR_BYTES..(at + bytes.len()).div_ceil(SECTOR_BYTES));
+        f.dirty.extend(start / SECTOR_BYTES..(start + bytes.len()).div_ceil(SECTOR_BYTES));
         Ok(())
     }
 

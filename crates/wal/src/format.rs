@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use std::fmt;
-use synod_base::{CellId, crc32c_concat, planted};
+use synod_base::{CellId, crc32c_concat, is_planted};
 
 /// The current format version, stored in each segment header.
 pub const VERSION: u32 = 3;
@@ -36,7 +36,7 @@ pub(crate) struct SegmentHeader {
     pub node: u64,
     pub segment: u64,
     pub first_batch: u64,
-    pub prev: u32,
+    pub prev_crc: u32,
     /// The release that created the segment, in ASCII (since version 3).
     pub writer: [u8; WRITER_LEN],
     /// The file's minimum length in sectors, or 0 if unknown.
@@ -65,7 +65,7 @@ impl SegmentHeader {
         b[12..20].copy_from_slice(&self.node.to_le_bytes());
         b[20..28].copy_from_slice(&self.segment.to_le_bytes());
         b[28..36].copy_from_slice(&self.first_batch.to_le_bytes());
-        b[36..40].copy_from_slice(&self.prev.to_le_bytes());
+        b[36..40].copy_from_slice(&self.prev_crc.to_le_bytes());
         if self.version >= 3 {
             b[40..40 + WRITER_LEN].copy_from_slice(&self.writer);
         }
@@ -84,14 +84,15 @@ impl SegmentHeader {
             return Ok(None);
         }
         let version = u32_at(b, 8);
-        let writer = b[40..40 + WRITER_LEN].try_into().expect("the slice has the requested length");
+        let writer = b[40..40 + WRITER_LEN].try_into().expect("slice length mismatch");
         if !(VERSION_OLDEST..=VERSION).contains(&version) {
             return Err(UnknownVersion {
                 version,
                 writer: decode_release(&b[40..40 + WRITER_LEN]),
             });
         }
-        if version != VERSION && planted("journal: a segment in the old format is treated as empty")
+        if version != VERSION
+            && is_planted("journal: a segment in the old format is treated as empty")
         {
             return Ok(None);
         }
@@ -101,7 +102,7 @@ impl SegmentHeader {
             node: u64_at(b, 12),
             segment: u64_at(b, 20),
             first_batch: u64_at(b, 28),
-            prev: u32_at(b, 36),
+            prev_crc: u32_at(b, 36),
             sectors: u32_at(b, 56),
         }))
     }
@@ -155,7 +156,7 @@ impl SegmentId {
         out: &mut Vec<u8>,
         base: u64,
         batch: u64,
-        prev: u32,
+        prev_crc: u32,
         cell: u32,
         payload: &[u8],
     ) -> u32 {
@@ -164,7 +165,7 @@ impl SegmentId {
         out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
         out.extend_from_slice(&cell.to_le_bytes());
         out.extend_from_slice(&batch.to_le_bytes());
-        out.extend_from_slice(&prev.to_le_bytes());
+        out.extend_from_slice(&prev_crc.to_le_bytes());
         let crc = self.crc(offset, &out[start..], payload);
         out.extend_from_slice(&crc.to_le_bytes());
         out.extend_from_slice(payload);
@@ -189,14 +190,14 @@ impl SegmentId {
         let payload = segment.get(from..from.checked_add(len)?)?;
         let crc = u32_at(header, 20);
         // The injected bug affects only batch reads through `get`, not the scan of the tail.
-        let skip_checksum = since == 0 && planted("journal: a torn tail is accepted");
+        let skip_checksum = since == 0 && is_planted("journal: a torn tail is accepted");
         if !skip_checksum && self.crc(offset as u64, &header[..20], payload) != crc {
             return None;
         }
         Some(RawRecord {
             cell: u32_at(header, 4),
             batch: u64_at(header, 8),
-            prev: u32_at(header, 16),
+            prev_crc: u32_at(header, 16),
             crc,
             payload: (from, from + len),
             next: offset + padded_len(RECORD_HEADER_LEN + len),
@@ -209,7 +210,7 @@ impl SegmentId {
 pub(crate) struct RawRecord {
     pub cell: u32,
     pub batch: u64,
-    pub prev: u32,
+    pub prev_crc: u32,
     pub crc: u32,
     pub payload: (usize, usize),
     pub next: usize,
@@ -224,10 +225,10 @@ fn padded_len(len: usize) -> usize {
     (len + 7) & !7
 }
 
-pub(crate) fn u32_at(b: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(b[at..at + 4].try_into().expect("four bytes"))
+pub(crate) fn u32_at(b: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(b[offset..offset + 4].try_into().expect("slice is not 4 bytes"))
 }
 
-pub(crate) fn u64_at(b: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(b[at..at + 8].try_into().expect("eight bytes"))
+pub(crate) fn u64_at(b: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(b[offset..offset + 8].try_into().expect("slice is not 8 bytes"))
 }

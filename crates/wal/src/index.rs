@@ -74,7 +74,7 @@ impl SegmentIndex {
     }
 
     /// Returns the oldest segment to keep, with at most `extra_max` segments more than recovery
-    /// needs, and forgets the older ones.
+    /// needs, and removes older ones from the index.
     pub fn trim(&mut self, extra_max: u64) -> u64 {
         let oldest_kept = self.kept_from.and_then(|from| {
             self.segments.iter().find(|s| s.span.is_some_and(|(_, last)| last >= from))
@@ -117,8 +117,9 @@ impl ReadPlan {
             records.extend(scan.into_iter().flat_map(|s| s.batches).flat_map(|b| b.records));
             let found = records.len() - before;
             if found < expected {
-                let what = format!("{file} has {found} readable records of {expected}");
-                return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+                let message =
+                    format!("{file} has only {found} readable records; expected {expected}");
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
         }
         Ok(records)
@@ -168,10 +169,10 @@ mod tests {
     #[test]
     fn damaged_or_missing_segment_fails_the_read() {
         let options = JournalOptions { segment_bytes: 32 << 10, ..JournalOptions::default() };
-        let (mut journal, _) = Journal::open(MemDisk::default(), 7, options).expect("opened");
+        let (mut journal, _) = Journal::open(MemDisk::default(), 7, options).unwrap();
         let (mut index, payload) = (SegmentIndex::default(), [1_u8; 2_000]);
         for _ in 0..2 {
-            let segment = journal.append([(1, &payload[..])].into_iter()).expect("appended");
+            let segment = journal.append([(1, &payload[..])].into_iter()).unwrap();
             index.register(segment, Some((1, 1)));
         }
         let (plan, file) = (index.plan(1, 1), segment_name(journal.segment()));
@@ -181,7 +182,7 @@ mod tests {
         // Corrupt the second record, which supersedes the first.
         disk.overwrite(&file, 3_000, &[0; 64]);
         assert!(plan.read(&mut disk, 7).is_err());
-        disk.remove(&file).expect("removed");
+        disk.remove(&file).unwrap();
         assert!(plan.read(&mut disk, 7).is_err());
     }
 }

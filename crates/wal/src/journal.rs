@@ -12,15 +12,15 @@ use crate::sectors::{
 };
 use crate::segment_mark::SegmentMark;
 use std::io;
-use synod_base::planted;
+use synod_base::is_planted;
 
 /// Sizes of a journal.
 #[derive(Clone, Debug)]
 pub struct JournalOptions {
     /// The segment size, which also limits the batch size. Reasonable values are 1 MiB to 1 GiB.
     pub segment_bytes: u64,
-    /// Dropped segments kept for reuse, so that their blocks need no
-    /// allocation again. Each costs its size on disk.
+    /// Maximum number of dropped segments kept for reuse, so that their blocks need not be
+    /// allocated again. Each takes a segment's size on disk.
     pub spares_max: usize,
 }
 
@@ -56,7 +56,7 @@ pub struct Journal<D: Disk> {
     end: usize,
     /// The logical capacity of the last segment, which may differ from the configured size.
     end_capacity: usize,
-    chain: u32,
+    last_crc: u32,
     next_batch: u64,
     buffer: Vec<u8>,
     /// `buffer` with sector stamps, as written to disk.
@@ -127,7 +127,7 @@ impl<D: Disk> Journal<D> {
             mark,
             end: 0,
             end_capacity: 0,
-            chain: 0,
+            last_crc: 0,
             next_batch: 1,
             buffer: Vec::new(),
             stamped: Vec::new(),
@@ -135,8 +135,8 @@ impl<D: Disk> Journal<D> {
         };
         let mut recovery = Recovery::default();
         for (i, &segment) in segments.iter().enumerate() {
-            let last = i + 1 == segments.len();
-            let records = journal.recover_segment(segment, last, &mut recovery)?;
+            let is_last = i + 1 == segments.len();
+            let records = journal.recover_segment(segment, is_last, &mut recovery)?;
             records.into_iter().for_each(|record| visit(segment, record));
         }
         journal.mark.check(&segments)?;
@@ -157,7 +157,7 @@ impl<D: Disk> Journal<D> {
     fn recover_segment(
         &mut self,
         segment: u64,
-        last: bool,
+        is_last: bool,
         recovery: &mut Recovery,
     ) -> Result<Vec<Record>, JournalError> {
         let file = segment_name(segment);
@@ -167,12 +167,12 @@ impl<D: Disk> Journal<D> {
             reason: version.to_string(),
         })?;
         if scan.header.is_none_or(|h| h.segment != segment) {
-            return self.recover_unwritten(segment, last, file).map(|()| Vec::new());
+            return self.recover_unwritten(segment, is_last, file).map(|()| Vec::new());
         }
         self.check_continuity(&file, &scan, segment)?;
         match &scan.tail {
             SegmentTail::Corrupt { offset, reason } => {
-                if !planted("journal: damage in the middle is cut off as a torn tail") {
+                if !is_planted("journal: damage in the middle is cut off as a torn tail") {
                     return Err(JournalError::Corrupt {
                         file,
                         offset: *offset,
@@ -181,7 +181,8 @@ impl<D: Disk> Journal<D> {
                 }
             }
             SegmentTail::Torn { offset }
-                if !last && !planted("journal: damage in the middle is cut off as a torn tail") =>
+                if !is_last
+                    && !is_planted("journal: damage in the middle is cut off as a torn tail") =>
             {
                 let reason =
                     "a batch is missing at the end of a segment that is not the last".into();
@@ -191,13 +192,13 @@ impl<D: Disk> Journal<D> {
                 self.rewrite_tail(&file, &bytes, &scan)?;
                 recovery.truncated_at = Some((file, *offset));
             }
-            SegmentTail::Clean if last => self.rewrite_tail(&file, &bytes, &scan)?,
+            SegmentTail::Clean if is_last => self.rewrite_tail(&file, &bytes, &scan)?,
             SegmentTail::Clean => {}
         }
         self.segments.push(segment);
         (self.end, self.end_capacity) = (scan.end, capacity(bytes.len()));
         self.last_version = scan.header.map_or(0, |h| h.version);
-        self.chain = scan.chain;
+        self.last_crc = scan.last_crc;
         self.next_batch = scan.next_batch;
         Ok(scan.batches.into_iter().flat_map(|b| b.records).collect())
     }
@@ -206,29 +207,29 @@ impl<D: Disk> Journal<D> {
     fn recover_unwritten(
         &mut self,
         segment: u64,
-        last: bool,
+        is_last: bool,
         file: String,
     ) -> Result<(), JournalError> {
-        if !last || self.mark.has_reached(segment) {
+        if !is_last || self.mark.has_reached(segment) {
             let reason = "the header is unreadable, and later records were acknowledged".into();
             return Err(JournalError::Corrupt { file, offset: 0, reason });
         }
         let bytes = self.disk.read(&file).map_err(io_error("reading", &file))?;
         let sectors = Sectors::read(&bytes);
         let segment_id = SegmentId { node: self.node, segment };
-        let (mut at, mut later) = (SEGMENT_HEADER_LEN, false);
-        while at < sectors.data.len() {
-            match segment_id.read_record_since(&sectors.data, at, 1) {
+        let (mut pos, mut later) = (SEGMENT_HEADER_LEN, false);
+        while pos < sectors.data.len() {
+            match segment_id.read_record_since(&sectors.data, pos, 1) {
                 Some(raw) => {
                     later |= raw.batch > self.next_batch;
-                    at = raw.next;
+                    pos = raw.next;
                 }
-                None => at += 8,
+                None => pos += 8,
             }
         }
         // The first append can have been acknowledged only if the header's sector was written.
         if later || sectors.all_written(0, SEGMENT_HEADER_LEN, self.next_batch) {
-            let reason = "the segment's header was written and cannot be read".into();
+            let reason = "the segment's header was written but cannot be read".into();
             return Err(JournalError::Corrupt { file, offset: 0, reason });
         }
         self.wipe(&file, bytes.len(), 0, 0)?;
@@ -250,7 +251,7 @@ impl<D: Disk> Journal<D> {
         bytes: &[u8],
         scan: &SegmentScan,
     ) -> Result<(), JournalError> {
-        if planted("journal: data from a failed sync is trusted after a restart")
+        if is_planted("journal: data from a failed sync is trusted after a restart")
             && scan.tail == SegmentTail::Clean
         {
             return self.disk.sync(file).map_err(io_error("syncing", file));
@@ -275,17 +276,21 @@ impl<D: Disk> Journal<D> {
         end: usize,
         last_batch: u64,
     ) -> Result<(), JournalError> {
-        let mut at = physical_offset(end);
+        let mut offset = physical_offset(end);
         if !end.is_multiple_of(SECTOR_DATA_BYTES) {
             stamp_sectors(&mut self.stamped, end, &[], last_batch);
-            self.disk.write_at(file, at as u64, &self.stamped).map_err(io_error("wiping", file))?;
-            at += self.stamped.len();
+            self.disk
+                .write_at(file, offset as u64, &self.stamped)
+                .map_err(io_error("wiping", file))?;
+            offset += self.stamped.len();
         }
-        let zeros = vec![0; file_bytes.saturating_sub(at).min(1 << 20)];
-        while at < file_bytes {
-            let n = zeros.len().min(file_bytes - at);
-            self.disk.write_at(file, at as u64, &zeros[..n]).map_err(io_error("wiping", file))?;
-            at += n;
+        let zeros = vec![0; file_bytes.saturating_sub(offset).min(1 << 20)];
+        while offset < file_bytes {
+            let n = zeros.len().min(file_bytes - offset);
+            self.disk
+                .write_at(file, offset as u64, &zeros[..n])
+                .map_err(io_error("wiping", file))?;
+            offset += n;
         }
         self.disk.sync(file).map_err(io_error("syncing", file))
     }
@@ -308,15 +313,15 @@ impl<D: Disk> Journal<D> {
         let Some(&before) = self.segments.last() else {
             return Ok(());
         };
-        let follows = planted("journal: damage in the middle is cut off as a torn tail")
+        let is_contiguous = is_planted("journal: damage in the middle is cut off as a torn tail")
             || before + 1 == segment
                 && header.first_batch == self.next_batch
-                && header.prev == self.chain;
-        if follows {
+                && header.prev_crc == self.last_crc;
+        if is_contiguous {
             return Ok(());
         }
         let reason = format!(
-            "it begins at batch {} but the segment before it ends before batch {}",
+            "the segment begins at batch {}, but the previous segment ends before batch {}",
             header.first_batch, self.next_batch
         );
         Err(JournalError::Corrupt { file: file.to_owned(), offset: 0, reason })
@@ -353,9 +358,9 @@ impl<D: Disk> Journal<D> {
         if self.closed {
             return Err(JournalError::Closed);
         }
-        let done = self.try_append(records);
-        self.closed = done.is_err();
-        done
+        let result = self.try_append(records);
+        self.closed = result.is_err();
+        result
     }
 
     fn try_append<'a>(
@@ -384,13 +389,13 @@ impl<D: Disk> Journal<D> {
                 node: self.node,
                 segment,
                 first_batch: self.next_batch,
-                prev: self.chain,
+                prev_crc: self.last_crc,
                 sectors: (self.end_capacity / SECTOR_DATA_BYTES) as u32,
             };
             self.buffer.extend_from_slice(&header.encode());
             self.last_version = self.version;
         }
-        let (mut count, mut chain) = (0u32, self.chain);
+        let (mut count, mut chain) = (0u32, self.last_crc);
         for (cell, payload) in records {
             chain = segment_id.append_record(
                 &mut self.buffer,
@@ -404,7 +409,7 @@ impl<D: Disk> Journal<D> {
         }
         let mut footer = [0u8; 8];
         footer[..4].copy_from_slice(&count.to_le_bytes());
-        footer[4..].copy_from_slice(&self.chain.to_le_bytes());
+        footer[4..].copy_from_slice(&self.last_crc.to_le_bytes());
         chain = segment_id.append_record(
             &mut self.buffer,
             base,
@@ -418,12 +423,12 @@ impl<D: Disk> Journal<D> {
         self.disk
             .write_at(&file, physical_offset(self.end) as u64, &self.stamped)
             .map_err(io_error("writing", &file))?;
-        if !planted("journal: a batch is not synced") {
+        if !is_planted("journal: a batch is not synced") {
             self.disk.sync(&file).map_err(io_error("syncing", &file))?;
         }
         self.mark.advance(&mut self.disk, segment)?;
         self.end = base as usize + self.buffer.len();
-        self.chain = chain;
+        self.last_crc = chain;
         self.next_batch += 1;
         if self.buffer.capacity() > 4 << 20 {
             (self.buffer, self.stamped) = (Vec::new(), Vec::new());
@@ -452,8 +457,8 @@ impl<D: Disk> Journal<D> {
 
     /// Drops the segments older than `segment`, but never the current one.
     pub fn drop_before(&mut self, segment: u64) -> Result<(), JournalError> {
-        let keep = self.segments.partition_point(|s| *s < segment);
-        let first = self.segments[keep.min(self.segments.len() - 1)];
+        let keep_index = self.segments.partition_point(|s| *s < segment);
+        let first = self.segments[keep_index.min(self.segments.len() - 1)];
         self.mark.set_first(&mut self.disk, first)?;
         while self.segments[0] < first {
             let file = segment_name(self.segments[0]);
@@ -473,9 +478,9 @@ impl<D: Disk> Journal<D> {
     /// unused or the only one. Create the file at segment size with [`Disk::create`] and pass it to
     /// [`Journal::add_spare`], so that appends never wait for allocation.
     pub fn spare_to_create(&self) -> Option<String> {
-        let half = self.end * 2 >= self.end_capacity;
-        let first = self.end == 0 || self.segments.len() == 1;
-        let needs_spare = self.spares.is_empty() && (half || first);
+        let is_half_full = self.end * 2 >= self.end_capacity;
+        let is_unused_or_only = self.end == 0 || self.segments.len() == 1;
+        let needs_spare = self.spares.is_empty() && (is_half_full || is_unused_or_only);
         needs_spare.then(|| format!("{:016x}-{}.spare", self.segment(), self.next_batch))
     }
 

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use synod_base::CellId;
 
 /// Bytes of a footer's payload.
-const FOOTER_LEN: u32 = 8;
+const FOOTER_PAYLOAD_LEN: u32 = 8;
 
 /// Returns a segment's file name.
 pub fn segment_name(segment: u64) -> String {
@@ -70,7 +70,7 @@ pub struct SegmentScan {
     pub tail: SegmentTail,
     pub(crate) header: Option<SegmentHeader>,
     pub(crate) end: usize,
-    pub(crate) chain: u32,
+    pub(crate) last_crc: u32,
     pub(crate) next_batch: u64,
 }
 
@@ -91,22 +91,24 @@ pub fn scan_segment(file: &[u8]) -> Result<SegmentScan, UnknownVersion> {
         tail: SegmentTail::Clean,
         header,
         end: SEGMENT_HEADER_LEN,
-        chain: 0,
+        last_crc: 0,
         next_batch: 0,
     };
     let Some(header) = header else {
         return Ok(scan);
     };
-    scan.chain = header.prev;
+    scan.last_crc = header.prev_crc;
     scan.next_batch = header.first_batch;
     let segment_id = SegmentId { node: header.node, segment: header.segment };
     while read_batch(&sectors.data, segment_id, &mut scan) {}
     scan.tail = classify_tail(&sectors, segment_id, &scan);
-    let batch_bytes = u64::from(header.sectors) * SECTOR_BYTES as u64;
-    if (file.len() as u64) < batch_bytes
+    let min_file_bytes = u64::from(header.sectors) * SECTOR_BYTES as u64;
+    if (file.len() as u64) < min_file_bytes
         && matches!(scan.tail, SegmentTail::Clean | SegmentTail::Torn { .. })
     {
-        let reason = format!("the file is truncated here; it had {batch_bytes} bytes");
+        let reason = format!(
+            "the file is truncated at this offset; expected at least {min_file_bytes} bytes"
+        );
         scan.tail = SegmentTail::Corrupt { offset: file.len() as u64, reason };
     }
     Ok(scan)
@@ -114,25 +116,25 @@ pub fn scan_segment(file: &[u8]) -> Result<SegmentScan, UnknownVersion> {
 
 /// Reads one batch at `scan.end`. Returns false if there is no complete batch.
 fn read_batch(bytes: &Bytes, segment_id: SegmentId, scan: &mut SegmentScan) -> bool {
-    let (mut at, mut chain) = (scan.end, scan.chain);
+    let (mut pos, mut chain) = (scan.end, scan.last_crc);
     let mut records = Vec::new();
     loop {
-        let Some(raw) = segment_id.read_record(bytes, at) else {
+        let Some(raw) = segment_id.read_record(bytes, pos) else {
             return false;
         };
-        if raw.batch != scan.next_batch || raw.prev != chain {
+        if raw.batch != scan.next_batch || raw.prev_crc != chain {
             return false;
         }
         chain = raw.crc;
-        at = raw.next;
+        pos = raw.next;
         let payload = bytes.slice(raw.payload.0..raw.payload.1);
         if raw.cell != FOOTER_CELL {
             records.push(Record { cell: CellId(raw.cell), bytes: payload });
             continue;
         }
-        let is_complete = payload.len() == FOOTER_LEN as usize
+        let is_complete = payload.len() == FOOTER_PAYLOAD_LEN as usize
             && u32_at(&payload, 0) as usize == records.len()
-            && u32_at(&payload, 4) == scan.chain;
+            && u32_at(&payload, 4) == scan.last_crc;
         if !is_complete {
             return false;
         }
@@ -141,8 +143,8 @@ fn read_batch(bytes: &Bytes, segment_id: SegmentId, scan: &mut SegmentScan) -> b
             offset: physical_offset(scan.end) as u64,
             records,
         });
-        scan.end = at;
-        scan.chain = chain;
+        scan.end = pos;
+        scan.last_crc = chain;
         scan.next_batch += 1;
         return true;
     }
@@ -151,15 +153,15 @@ fn read_batch(bytes: &Bytes, segment_id: SegmentId, scan: &mut SegmentScan) -> b
 /// Classifies the data after the last complete batch.
 fn classify_tail(sectors: &Sectors, segment_id: SegmentId, scan: &SegmentScan) -> SegmentTail {
     let bytes = &sectors.data;
-    let damaged = |at: usize, reason: String| SegmentTail::Corrupt {
-        offset: physical_offset(at) as u64,
+    let damaged = |pos: usize, reason: String| SegmentTail::Corrupt {
+        offset: physical_offset(pos) as u64,
         reason,
     };
     let mut has_fragments = false;
-    let mut at = scan.end;
-    while at < bytes.len() {
-        let Some(raw) = segment_id.read_record_since(bytes, at, scan.next_batch) else {
-            at += 8;
+    let mut offset = scan.end;
+    while offset < bytes.len() {
+        let Some(raw) = segment_id.read_record_since(bytes, offset, scan.next_batch) else {
+            offset += 8;
             continue;
         };
         if raw.batch > scan.next_batch {
@@ -170,12 +172,12 @@ fn classify_tail(sectors: &Sectors, segment_id: SegmentId, scan: &SegmentScan) -
             return damaged(scan.end, reason);
         }
         has_fragments |= raw.batch == scan.next_batch;
-        at = raw.next;
+        offset = raw.next;
     }
-    if let Some(at) = first_corruption(sectors, segment_id, scan) {
+    if let Some(offset) = first_corruption(sectors, segment_id, scan) {
         let reason =
-            format!("a record of batch {} was written and cannot be read", scan.next_batch);
-        return damaged(at, reason);
+            format!("a record of batch {} was written but cannot be read", scan.next_batch);
+        return damaged(offset, reason);
     }
     // Check every sector, not just the first. A leftover sector would look like part of the next
     // batch with this number.
@@ -191,30 +193,35 @@ fn classify_tail(sectors: &Sectors, segment_id: SegmentId, scan: &SegmentScan) -
 /// written, which indicates corruption.
 fn first_corruption(sectors: &Sectors, segment_id: SegmentId, scan: &SegmentScan) -> Option<usize> {
     let batch = scan.next_batch;
-    let mut at = scan.end;
-    let readable = |at| {
-        let raw = segment_id.read_record(&sectors.data, at).filter(|raw| raw.batch == batch)?;
+    let mut offset = scan.end;
+    let next_if_readable = |offset| {
+        let raw = segment_id.read_record(&sectors.data, offset).filter(|raw| raw.batch == batch)?;
         (raw.cell != FOOTER_CELL).then_some(raw.next)
     };
-    while let Some(next) = readable(at) {
-        at = next;
+    while let Some(next) = next_if_readable(offset) {
+        offset = next;
     }
-    let head = at + RECORD_HEADER_LEN;
-    if !sectors.all_written(at, head, batch) {
+    let header_end = offset + RECORD_HEADER_LEN;
+    if !sectors.all_written(offset, header_end, batch) {
         return None;
     }
-    let header = sectors.data.get(at..head)?;
+    let header = sectors.data.get(offset..header_end)?;
     // Take the batch's end from its footer, because the bad record's length field may itself be
     // corrupt.
-    let footer = |at| {
-        let raw = segment_id.read_record_since(&sectors.data, at, batch)?;
+    let footer_end = |offset| {
+        let raw = segment_id.read_record_since(&sectors.data, offset, batch)?;
         (raw.batch == batch && raw.cell == FOOTER_CELL).then_some(raw.next)
     };
-    let end = (head..sectors.data.len()).step_by(8).find_map(footer).unwrap_or_else(|| {
-        // Without a footer, trust the record's length if its batch number matches.
-        let ours = u64_at(header, 8) == batch;
-        let len = if u32_at(header, 4) == FOOTER_CELL { FOOTER_LEN } else { u32_at(header, 0) };
-        if ours { head.saturating_add(len as usize) } else { head }
-    });
-    (end > sectors.data.len() || sectors.all_written(at, end, batch)).then_some(at)
+    let end =
+        (header_end..sectors.data.len()).step_by(8).find_map(footer_end).unwrap_or_else(|| {
+            // Without a footer, trust the record's length if its batch number matches.
+            let is_same_batch = u64_at(header, 8) == batch;
+            let len = if u32_at(header, 4) == FOOTER_CELL {
+                FOOTER_PAYLOAD_LEN
+            } else {
+                u32_at(header, 0)
+            };
+            if is_same_batch { header_end.saturating_add(len as usize) } else { header_end }
+        });
+    (end > sectors.data.len() || sectors.all_written(offset, end, batch)).then_some(offset)
 }

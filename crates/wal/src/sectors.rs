@@ -29,20 +29,20 @@ fn stamp(batch: u64) -> [u8; STAMP_BYTES] {
     (batch as u32).to_le_bytes()
 }
 
-/// Fills `out` with the bytes to write at `physical(at)` to store `data` at `at`. Pads the last
-/// sector with zeros and stamps every sector.
-pub(crate) fn stamp_sectors(out: &mut Vec<u8>, at: usize, mut data: &[u8], batch: u64) {
+/// Fills `out` with the bytes to write at `physical_offset(at)` to store `data` at logical offset
+/// `offset`. Pads the last sector with zeros and stamps every sector.
+pub(crate) fn stamp_sectors(out: &mut Vec<u8>, offset: usize, mut data: &[u8], batch: u64) {
     out.clear();
-    let mut room = SECTOR_DATA_BYTES - at % SECTOR_DATA_BYTES;
+    let mut space_left = SECTOR_DATA_BYTES - offset % SECTOR_DATA_BYTES;
     loop {
-        let (now, rest) = data.split_at(room.min(data.len()));
+        let (now, rest) = data.split_at(space_left.min(data.len()));
         out.extend_from_slice(now);
-        out.resize(out.len() + room - now.len(), 0);
+        out.resize(out.len() + space_left - now.len(), 0);
         out.extend_from_slice(&stamp(batch));
         if rest.is_empty() {
             return;
         }
-        (data, room) = (rest, SECTOR_DATA_BYTES);
+        (data, space_left) = (rest, SECTOR_DATA_BYTES);
     }
 }
 
@@ -79,7 +79,7 @@ impl Sectors {
     pub fn all_written(&self, from: usize, to: usize, batch: u64) -> bool {
         let (first, last) =
             (from / SECTOR_DATA_BYTES, to.max(from + 1).saturating_sub(1) / SECTOR_DATA_BYTES);
-        let by = |s: &u32| *s == batch as u32 || *s == (batch + 1) as u32;
-        self.stamps.get(first..=last).is_some_and(|stamps| stamps.iter().all(by))
+        let is_from_batch = |s: &u32| *s == batch as u32 || *s == (batch + 1) as u32;
+        self.stamps.get(first..=last).is_some_and(|stamps| stamps.iter().all(is_from_batch))
     }
 }

@@ -11,7 +11,7 @@ use crate::format::{u32_at, u64_at};
 use crate::journal::io_error;
 use crate::scan::segment_name;
 use crate::sectors::SECTOR_BYTES;
-use synod_base::{crc32c_concat, planted};
+use synod_base::{crc32c_concat, is_planted};
 
 /// The name of the mark file.
 pub const MARK_FILE: &str = "reached";
@@ -70,7 +70,7 @@ impl SegmentMark {
             let reason = format!("the journal of node {:x}, not of {node:x}", mark.node);
             return Err(JournalError::Foreign { file: MARK_FILE.into(), reason });
         }
-        // Rewrite the mark, because its last sync may have failed (see `write_tail_again`).
+        // Rewrite the mark, because its last sync may have failed (see `Journal::rewrite_tail`).
         if mark.reached > 0 || mark.first > 0 {
             mark.write(disk)?;
         }
@@ -79,7 +79,7 @@ impl SegmentMark {
 
     /// Returns whether this segment has held acknowledged records.
     pub fn has_reached(&self, segment: u64) -> bool {
-        segment <= self.reached && !planted("journal: an emptied segment is treated as new")
+        segment <= self.reached && !is_planted("journal: an emptied segment is treated as new")
     }
 
     /// Checks that the first and last segments exist. The chain of segment headers covers those in
@@ -133,10 +133,10 @@ impl SegmentMark {
     }
 }
 
-fn corruption_error(file: String, what: &str) -> JournalError {
-    JournalError::Corrupt { file, offset: 0, reason: what.into() }
+fn corruption_error(file: String, reason: &str) -> JournalError {
+    JournalError::Corrupt { file, offset: 0, reason: reason.into() }
 }
 
 fn missing_segment_error(segment: u64) -> JournalError {
-    corruption_error(segment_name(segment), "the segment is missing and held acknowledged records")
+    corruption_error(segment_name(segment), "a segment that held acknowledged records is missing")
 }

@@ -5,12 +5,12 @@ use synod_base::Rng;
 
 const NODE: u64 = 7;
 
-fn small() -> JournalOptions {
+fn small_options() -> JournalOptions {
     JournalOptions { segment_bytes: 4096, spares_max: 1 }
 }
 
 fn open(disk: MemDisk) -> Result<(Journal<MemDisk>, Vec<Vec<u8>>), JournalError> {
-    let (journal, recovery) = Journal::open(disk, NODE, small())?;
+    let (journal, recovery) = Journal::open(disk, NODE, small_options())?;
     Ok((journal, recovery.records.into_iter().map(|r| r.bytes.to_vec()).collect()))
 }
 
@@ -19,24 +19,24 @@ fn payload(i: usize) -> Vec<u8> {
 }
 
 fn append(journal: &mut Journal<MemDisk>, items: &[Vec<u8>]) -> u64 {
-    journal.append(items.iter().map(|p| (3, p.as_slice()))).expect("append")
+    journal.append(items.iter().map(|p| (3, p.as_slice()))).unwrap()
 }
 
 /// Writes batches of three records until `n` are in.
-fn filled(n: usize) -> (Journal<MemDisk>, Vec<Vec<u8>>) {
-    let (mut journal, _) = open(MemDisk::default()).expect("the journal opens");
-    let all: Vec<_> = (0..n).map(payload).collect();
-    for batch in all.chunks(3) {
+fn filled_journal(n: usize) -> (Journal<MemDisk>, Vec<Vec<u8>>) {
+    let (mut journal, _) = open(MemDisk::default()).unwrap();
+    let records: Vec<_> = (0..n).map(payload).collect();
+    for batch in records.chunks(3) {
         append(&mut journal, batch);
     }
-    (journal, all)
+    (journal, records)
 }
 
 #[test]
 fn records_are_recovered_across_many_segments() {
-    let (journal, all) = filled(100);
+    let (journal, all) = filled_journal(100);
     assert!(journal.segments().len() > 3);
-    let (mut journal, found) = open(journal.into_disk()).expect("reopen");
+    let (mut journal, found) = open(journal.into_disk()).unwrap();
     assert_eq!(found, all);
     append(&mut journal, &[payload(5)]);
     let (_, found) = open(journal.into_disk()).expect("reopen again");
@@ -45,24 +45,24 @@ fn records_are_recovered_across_many_segments() {
 
 #[test]
 fn recycled_segments_do_not_resurrect_old_records() {
-    let (mut journal, _) = filled(60);
+    let (mut journal, _) = filled_journal(60);
     let keep = journal.segment();
-    journal.drop_before(keep).expect("drop");
+    journal.drop_before(keep).unwrap();
     for i in 0..200 {
         append(&mut journal, &[payload(i)]);
         let before = journal.segment();
-        journal.drop_before(before).expect("drop");
+        journal.drop_before(before).unwrap();
     }
     let first = journal.segments()[0];
     assert_eq!(first, journal.segment());
-    let (_, found) = open(journal.into_disk()).expect("reopen");
+    let (_, found) = open(journal.into_disk()).unwrap();
     assert_eq!(found.last(), Some(&payload(199)));
 }
 
 #[test]
 fn another_nodes_journal_is_refused() {
-    let (journal, _) = filled(3);
-    let error = Journal::open(journal.into_disk(), 8, small()).err().expect("refused");
+    let (journal, _) = filled_journal(3);
+    let error = Journal::open(journal.into_disk(), 8, small_options()).err().unwrap();
     assert!(matches!(error, JournalError::Foreign { .. }), "{error}");
 }
 
@@ -71,7 +71,7 @@ fn journal_survives_format_upgrade_and_downgrade() {
     let (mut disk, mut all) = (MemDisk::default(), Vec::new());
     for life in 0..6 {
         let version = [VERSION, VERSION_OLDEST][life / 2 % 2];
-        let (mut journal, found) = open(disk).expect("the journal opens");
+        let (mut journal, found) = open(disk).unwrap();
         assert_eq!(found, all);
         journal.set_version(version);
         let before = journal.segment();
@@ -91,15 +91,15 @@ fn journal_survives_format_upgrade_and_downgrade() {
 
 #[test]
 fn unknown_version_error_names_the_writer() {
-    let (journal, _) = filled(3);
+    let (journal, _) = filled_journal(3);
     let mut disk = journal.into_disk();
     let name = segment_name(1);
-    let bytes = disk.bytes_mut(&name).expect("the file exists");
+    let bytes = disk.bytes_mut(&name).unwrap();
     bytes[8] = 99;
     bytes[40..46].copy_from_slice(b"9.9.9\0");
     let sum = synod_base::crc32c_concat(&[&bytes[..60]]);
     bytes[60..64].copy_from_slice(&sum.to_le_bytes());
-    let error = open(disk).err().expect("refused").to_string();
+    let error = open(disk).err().unwrap().to_string();
     assert!(
         error.contains("version 99, written by synod 9.9.9; this program reads 2 to 3"),
         "{error}"
@@ -108,10 +108,10 @@ fn unknown_version_error_names_the_writer() {
 
 #[test]
 fn missing_middle_segment_is_corruption() {
-    let (journal, _) = filled(100);
+    let (journal, _) = filled_journal(100);
     let middle = journal.segments()[1];
     let mut disk = journal.into_disk();
-    disk.remove(&segment_name(middle)).expect("remove");
+    disk.remove(&segment_name(middle)).unwrap();
     assert!(matches!(open(disk), Err(JournalError::Corrupt { .. })));
 }
 
@@ -119,16 +119,15 @@ fn missing_middle_segment_is_corruption() {
 /// the check for a torn write must not trust them.
 #[test]
 fn bit_flip_is_never_mistaken_for_torn_batch() {
-    let (journal, all) = filled(9);
+    let (journal, all) = filled_journal(9);
     let name = segment_name(journal.segment());
     let mut disk = journal.into_disk();
     let file = disk.read(&name).expect("the file is readable");
     let last =
-        scan_segment(&file).expect("the segment is valid").batches.pop().expect("batches").offset
-            as usize;
+        scan_segment(&file).expect("the segment is valid").batches.pop().unwrap().offset as usize;
     for bit in last * 8..file.len().min(last + 2_048) * 8 {
         let mut disk = disk.clone();
-        disk.bytes_mut(&name).expect("the file exists")[bit / 8] ^= 1 << (bit % 8);
+        disk.bytes_mut(&name).unwrap()[bit / 8] ^= 1 << (bit % 8);
         match open(disk) {
             Ok((_, found)) => assert_eq!(found.len(), all.len(), "bit {bit}, batch at {last}"),
             Err(JournalError::Corrupt { .. }) => {}
@@ -140,15 +139,15 @@ fn bit_flip_is_never_mistaken_for_torn_batch() {
 #[test]
 fn missing_mark_file_is_recreated() {
     for n in [0, 3, 100] {
-        let (journal, all) = filled(n);
+        let (journal, all) = filled_journal(n);
         let last = journal.segment();
         let mut disk = journal.into_disk();
         disk.remove(MARK_FILE).expect("the file is removed");
-        let (journal, found) = open(disk).expect("the journal opens");
+        let (journal, found) = open(disk).unwrap();
         assert_eq!(found, all);
         let mut disk = journal.into_disk();
         let mark = SegmentMark::decode(&disk.read(MARK_FILE).expect("the file is readable"), NODE)
-            .expect("the input decodes");
+            .unwrap();
         let first = u64::from(n > 0);
         assert_eq!(mark, SegmentMark { node: NODE, first, reached: first * last });
     }
@@ -156,29 +155,28 @@ fn missing_mark_file_is_recreated() {
 
 #[test]
 fn damaged_mark_file_is_corruption() {
-    let (journal, _) = filled(3);
+    let (journal, _) = filled_journal(3);
     let mut disk = journal.into_disk();
-    disk.bytes_mut(MARK_FILE).expect("the file exists")[25] ^= 1;
+    disk.bytes_mut(MARK_FILE).unwrap()[25] ^= 1;
     assert!(matches!(open(disk), Err(JournalError::Corrupt { .. })));
 }
 
 #[test]
 fn spare_segments_of_another_size_are_not_reused() {
-    let (mut journal, _) = filled(60);
-    journal.drop_before(journal.segment()).expect("dropped");
-    let large = JournalOptions { segment_bytes: 8192, ..small() };
-    let (mut journal, _) =
-        Journal::open(journal.into_disk(), NODE, large).expect("the journal opens");
+    let (mut journal, _) = filled_journal(60);
+    journal.drop_before(journal.segment()).unwrap();
+    let large_options = JournalOptions { segment_bytes: 8192, ..small_options() };
+    let (mut journal, _) = Journal::open(journal.into_disk(), NODE, large_options).unwrap();
     for i in 0..60 {
         append(&mut journal, &[payload(i)]);
     }
     let last = segment_name(journal.segment());
-    assert_eq!(journal.into_disk().len(&last).expect("the entry exists"), 8192);
+    assert_eq!(journal.into_disk().len(&last).unwrap(), 8192);
 }
 
 #[test]
 fn failed_batch_closes_the_journal() {
-    let (mut journal, _) = filled(3);
+    let (mut journal, _) = filled_journal(3);
     let big = vec![0u8; 5000];
     assert!(journal.append([(1u32, big.as_slice())].into_iter()).is_err());
     let error = journal.append([(1u32, &b"x"[..])].into_iter()).expect_err("append fails");
@@ -192,13 +190,13 @@ proptest! {
     /// and the torn batch must be complete or absent.
     #[test]
     fn a_crash_during_an_append(before in 0usize..40, items in 1usize..8, seed: u64) {
-        let (journal, all) = filled(before);
+        let (journal, all) = filled_journal(before);
         let mut disk = journal.into_disk();
         let last: Vec<_> = (0..items).map(|i| vec![0xee; 200 + i]).collect();
         let mut unsynced = NoSync(disk.clone());
         let torn = {
-            let (mut journal, _) = Journal::open(unsynced, NODE, small()).expect("the journal opens");
-            journal.append(last.iter().map(|p| (3, p.as_slice()))).expect("append");
+            let (mut journal, _) = Journal::open(unsynced, NODE, small_options()).unwrap();
+            journal.append(last.iter().map(|p| (3, p.as_slice()))).unwrap();
             journal.into_disk()
         };
         unsynced = torn;
@@ -219,14 +217,14 @@ proptest! {
     /// unused space, or it is reported.
     #[test]
     fn a_flipped_bit(seed: u64) {
-        let (journal, all) = filled(60);
+        let (journal, all) = filled_journal(60);
         let mut rng = Rng::new(seed);
         let segments = journal.segments().to_vec();
         let mut disk = journal.into_disk();
         let name = segment_name(segments[rng.below(segments.len() as u64) as usize]);
-        let bytes = disk.bytes_mut(&name).expect("file");
-        let at = rng.below(bytes.len() as u64) as usize;
-        bytes[at] ^= 1 << rng.below(8);
+        let bytes = disk.bytes_mut(&name).unwrap();
+        let offset = rng.below(bytes.len() as u64) as usize;
+        bytes[offset] ^= 1 << rng.below(8);
         match open(disk) {
             Ok((_, found)) => prop_assert!(found == all, "lost {}", all.len() - found.len()),
             Err(JournalError::Corrupt { .. }) => {}
@@ -237,14 +235,14 @@ proptest! {
     /// A file system may lose a file, truncate it or fill it with zeros.
     #[test]
     fn a_lost_file(batches in 1usize..40, seed: u64, kind in 0..3) {
-        let (mut journal, all) = filled(batches * 3);
+        let (mut journal, all) = filled_journal(batches * 3);
         let mut rng = Rng::new(seed);
-        let all = match rng.below(2) {
+        let expected = match rng.below(2) {
             0 => all,
             _ => {
                 let first = journal.segment().saturating_sub(rng.below(3)).max(1);
-                journal.drop_before(first).expect("dropped");
-                let (again, found) = open(journal.into_disk()).expect("the journal opens");
+                journal.drop_before(first).unwrap();
+                let (again, found) = open(journal.into_disk()).unwrap();
                 journal = again;
                 found
             }
@@ -255,14 +253,14 @@ proptest! {
         match kind {
             0 => disk.remove(&name).expect("the file is removed"),
             1 => {
-                let bytes = disk.bytes_mut(&name).expect("the file exists");
+                let bytes = disk.bytes_mut(&name).unwrap();
                 bytes.truncate(rng.below(bytes.len() as u64) as usize);
             }
-            _ => disk.bytes_mut(&name).expect("the file exists").fill(0),
+            _ => disk.bytes_mut(&name).unwrap().fill(0),
         }
         match open(disk) {
             // The last segment may have been preallocated and still empty.
-            Ok((_, found)) => prop_assert!(found == all, "lost {}", all.len() - found.len()),
+            Ok((_, found)) => prop_assert!(found == expected, "lost {}", expected.len() - found.len()),
             Err(JournalError::Corrupt { .. }) => {}
             Err(other) => prop_assert!(false, "{}", other),
         }
@@ -270,14 +268,14 @@ proptest! {
 
     #[test]
     fn any_bytes_never_panic(bytes: Vec<u8>, header: bool) {
-        let mut all = Vec::new();
+        let mut contents = Vec::new();
         if header {
-            let (journal, _) = filled(1);
+            let (journal, _) = filled_journal(1);
             let mut disk = journal.into_disk();
-            all = disk.bytes_mut(&segment_name(1)).expect("file")[..SEGMENT_HEADER_LEN].to_vec();
+            contents = disk.bytes_mut(&segment_name(1)).unwrap()[..SEGMENT_HEADER_LEN].to_vec();
         }
-        all.extend(bytes);
-        let _ = scan_segment(&all);
+        contents.extend(bytes);
+        let _ = scan_segment(&contents);
     }
 }
 
@@ -319,12 +317,12 @@ impl Disk for NoSync {
 /// may act on it before writing anything itself.
 #[test]
 fn recovered_records_are_durable() {
-    let (journal, all) = filled(6);
+    let (journal, all) = filled_journal(6);
     let (mut journal, _) =
-        Journal::open(NoSync(journal.into_disk()), NODE, small()).expect("the journal opens");
-    let more = payload(50);
-    journal.append([(3, &more[..])].into_iter()).expect("written");
-    let (journal, found) = open(journal.into_disk().0).expect("the next process");
+        Journal::open(NoSync(journal.into_disk()), NODE, small_options()).unwrap();
+    let extra_record = payload(50);
+    journal.append([(3, &extra_record[..])].into_iter()).unwrap();
+    let (journal, found) = open(journal.into_disk().0).unwrap();
     assert_eq!(found.len(), all.len() + 1);
     let mut disk = journal.into_disk();
     disk.crash(|_, _| false);
@@ -341,7 +339,7 @@ proptest! {
         sizes in proptest::collection::vec(1usize..1200, 2..5),
         seed: u64,
     ) {
-        let (journal, all) = filled(n);
+        let (journal, all) = filled_journal(n);
         let mut disk = journal.into_disk();
         let mut rng = Rng::new(seed);
         for size in sizes {
@@ -349,9 +347,9 @@ proptest! {
             let (journal, found) = open(disk).map_err(|e| TestCaseError::fail(e.to_string()))?;
             prop_assert!(found.len() >= all.len());
             let disk_now = NoSync(journal.into_disk());
-            let (mut journal, _) = Journal::open(disk_now, NODE, small()).expect("the journal opens");
+            let (mut journal, _) = Journal::open(disk_now, NODE, small_options()).unwrap();
             let record = vec![size as u8; size];
-            journal.append([(3, &record[..])].into_iter()).expect("written");
+            journal.append([(3, &record[..])].into_iter()).unwrap();
             disk = journal.into_disk().0;
             let share = rng.below(4);
             disk.crash(|_, _| rng.below(4) < share);
@@ -366,12 +364,12 @@ struct Shared(Arc<Mutex<(MemDisk, Option<u64>)>>);
 
 impl Shared {
     fn with<T>(&self, f: impl FnOnce(&mut MemDisk) -> T) -> T {
-        f(&mut self.0.lock().expect("one thread").0)
+        f(&mut self.0.lock().unwrap().0)
     }
 
     /// Makes a sync fail after the given number of successful ones.
     fn fail_after(&self, syncs: Option<u64>) {
-        self.0.lock().expect("one thread").1 = syncs;
+        self.0.lock().unwrap().1 = syncs;
     }
 }
 
@@ -392,7 +390,7 @@ impl Disk for Shared {
         self.with(|d| d.write_at(name, offset, bytes))
     }
     fn sync(&mut self, name: &str) -> std::io::Result<()> {
-        let mut inner = self.0.lock().expect("one thread");
+        let mut inner = self.0.lock().unwrap();
         let fails = inner.1 == Some(0);
         inner.1 = inner.1.and_then(|n| n.checked_sub(1));
         if fails {
@@ -414,18 +412,17 @@ impl Disk for Shared {
 #[test]
 fn data_from_failed_sync_is_rewritten() {
     let disk = Shared::default();
-    let (mut journal, _) = Journal::open(disk.clone(), NODE, small()).expect("the journal opens");
+    let (mut journal, _) = Journal::open(disk.clone(), NODE, small_options()).unwrap();
     for i in 0..3 {
-        journal.append([(3, &payload(i)[..])].into_iter()).expect("append");
+        journal.append([(3, &payload(i)[..])].into_iter()).unwrap();
     }
     disk.fail_after(Some(0));
     assert!(journal.append([(3, &payload(3)[..])].into_iter()).is_err());
-    let (mut journal, found) =
-        Journal::open(disk.clone(), NODE, small()).expect("the journal opens");
+    let (mut journal, found) = Journal::open(disk.clone(), NODE, small_options()).unwrap();
     assert_eq!(found.records.len(), 4);
-    journal.append([(3, &payload(4)[..])].into_iter()).expect("append");
+    journal.append([(3, &payload(4)[..])].into_iter()).unwrap();
     disk.with(|d| d.crash(|_, _| false));
-    let (_, found) = Journal::open(disk, NODE, small()).expect("after the loss of power");
+    let (_, found) = Journal::open(disk, NODE, small_options()).expect("after the loss of power");
     assert_eq!(found.records.len(), 5);
 }
 
@@ -439,7 +436,7 @@ proptest! {
         let (mut acked, mut next) = (Vec::new(), 0u64);
         for _ in 0..12 {
             disk.fail_after(rng.one_in(2).then(|| rng.below(6)));
-            let opened = Journal::open(disk.clone(), NODE, small());
+            let opened = Journal::open(disk.clone(), NODE, small_options());
             match opened {
                 Ok((mut journal, found)) => {
                     let found: Vec<_> = found.records.iter().map(|r| r.bytes.to_vec()).collect();
@@ -458,7 +455,7 @@ proptest! {
                     // A batch that is in flight when power is lost.
                     if !failed && rng.one_in(2) {
                         let mut torn = NoSync(disk.with(|d| d.clone()));
-                        let now = Journal::open(torn, NODE, small());
+                        let now = Journal::open(torn, NODE, small_options());
                         torn = now.map(|(mut journal, _)| {
                             let bytes = vec![0xee; rng.between(1, 900) as usize];
                             let _ = journal.append([(3, &bytes[..])].into_iter());

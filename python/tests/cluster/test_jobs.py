@@ -32,7 +32,7 @@ class Jobs(OnOneNode):
     def test_refusals_and_a_stop(self) -> None:
         jobs = self.client.jobs
         self.assertRaisesRegex(synod.Refused, "cores missing", jobs.run, ["true"], cores=64)
-        self.assertRaisesRegex(synod.Refused, "no job", jobs.get("none").status)
+        self.assertRaisesRegex(synod.Refused, 'job "none" not found', jobs.get("none").status)
         self.assertRaisesRegex(TypeError, "list of arguments", jobs.run, "sleep 1")
         job = jobs.run(["sleep", "600"], name="long", memory=64 << 20)
         self.assertRaises(synod.Conflict, jobs.run, ["true"], name="long")

@@ -122,10 +122,10 @@ pub fn consul(root: &Path, args: &[&str]) -> Result<(), String> {
         describe_machine()
     );
     for ((name, _), [own, peer]) in ROWS.iter().zip(&samples) {
-        let both = |of: fn(&Sample) -> f64| [mean(own, of), mean(peer, of)];
-        let [own_rate, peer_rate] = both(|s| s.per_second);
+        let means = |of: fn(&Sample) -> f64| [mean(own, of), mean(peer, of)];
+        let [own_rate, peer_rate] = means(|s| s.per_second);
         let ([own_p99, peer_p99], [own_cpu, peer_cpu]) =
-            (both(|s| s.p99_ms), both(|s| s.cpu_s_per_1000));
+            (means(|s| s.p99_ms), means(|s| s.cpu_s_per_1000));
         let _ = writeln!(
             text,
             "| {name} | {own_rate:.0} | {peer_rate:.0} | {} | {own_p99:.1}, {peer_p99:.1} | {own_cpu:.3}, {peer_cpu:.3} |",

@@ -29,14 +29,14 @@ pub fn deletion(root: &Path) -> Result<(), String> {
         let before = servers.elections();
         let seen = bench(&synod, &["size", "delete", "--size", KEYS], 3)?;
         let number = |value: &Value| value.as_f64().ok_or_else(|| format!("{seen} lacks a figure"));
-        let others = &seen["others"];
+        let other_clients = &seen["others"];
         let row = format!(
             "| {name} | {:.1} | {:.0} | {:.0} | {:.0} | {:.0} | {} |\n",
             number(&seen["seconds"])?,
             number(&seen["node_peak_mib"])?,
-            number(&others["read_ms"])?,
-            number(&others["write_ms"])?,
-            number(&others["renewal_ms"])?,
+            number(&other_clients["read_ms"])?,
+            number(&other_clients["write_ms"])?,
+            number(&other_clients["renewal_ms"])?,
             servers.elections().saturating_sub(before)
         );
         eprint!("{row}");

@@ -55,14 +55,14 @@ fn image(root: &Path) -> Result<PathBuf, String> {
 }
 
 fn row(side: &Value, scenario: &str) -> String {
-    let of = &side[scenario];
-    match of["lost"].as_u64() {
+    let result = &side[scenario];
+    match result["lost"].as_u64() {
         Some(lost) => format!(
             "{lost} of {}, {} s",
-            lost + of["answered"].as_u64().unwrap_or(0),
-            of["seconds"]
+            lost + result["answered"].as_u64().unwrap_or(0),
+            result["seconds"]
         ),
-        None => format!("{} s", of["seconds"]),
+        None => format!("{} s", result["seconds"]),
     }
 }
 
@@ -72,10 +72,11 @@ pub fn deploys(root: &Path) -> Result<(), String> {
     let balancers = peers::balancers(root)?;
     let synod = run(root, "synod", &[build(root)?], &[])?;
     let deb = peers::dir(root).join("deb");
-    let places = ["docker.io/usr/sbin", "docker.io/usr/bin", "containerd/usr/bin", "runc/usr/sbin"];
-    let places = places.map(|place| deb.join(place).display().to_string()).join(":");
+    let bin_dirs =
+        ["docker.io/usr/sbin", "docker.io/usr/bin", "containerd/usr/bin", "runc/usr/sbin"];
+    let bin_dirs = bin_dirs.map(|place| deb.join(place).display().to_string()).join(":");
     let set = [
-        ("PATH", format!("{places}:{}", std::env::var("PATH").unwrap_or_default())),
+        ("PATH", format!("{bin_dirs}:{}", std::env::var("PATH").unwrap_or_default())),
         ("LD_LIBRARY_PATH", balancers.libraries),
     ];
     let swarm = run(root, "swarm", &[balancers.haproxy, image(root)?], &set)?;
@@ -97,5 +98,17 @@ pub fn containers(root: &Path) -> Result<(), String> {
     peers::balancers(root)?;
     let (synod, peers) = (build(root)?, peers::dir(root));
     let script = "crates/synod/tests/cluster/compose/latency.py";
-    crate::run(root, "python3", &["-B", script, &synod.to_string_lossy(), &peers.to_string_lossy()])
+    let mut command = Command::new("python3");
+    command.args(["-B", script]).arg(synod).arg(peers).current_dir(root);
+    let output = command.output().map_err(|e| format!("cannot run python3: {e}"))?;
+    let table = String::from_utf8_lossy(&output.stdout);
+    if !output.status.success() {
+        return Err(format!("{script} failed: {table}{}", String::from_utf8_lossy(&output.stderr)));
+    }
+    let text = format!(
+        "Machine: {}. The two machines are network namespaces on it.\n\n{table}",
+        describe_machine()
+    );
+    eprint!("{text}");
+    write_section(&root.join("docs/internals/performance.md"), "compare containers", &text)
 }

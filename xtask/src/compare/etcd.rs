@@ -127,10 +127,10 @@ impl Comparison<'_> {
 }
 
 fn table_row(((name, _, bars), [own, peer]): (&Row, &[Vec<Sample>; 2])) -> String {
-    let both = |of: fn(&Sample) -> f64| [mean(own, of), mean(peer, of)];
-    let [own_rate, peer_rate] = both(|s| s.per_second);
-    let [own_p99, peer_p99] = both(|s| s.p99_ms);
-    let [own_cpu, peer_cpu] = both(|s| s.cpu_s_per_1000);
+    let means = |of: fn(&Sample) -> f64| [mean(own, of), mean(peer, of)];
+    let [own_rate, peer_rate] = means(|s| s.per_second);
+    let [own_p99, peer_p99] = means(|s| s.p99_ms);
+    let [own_cpu, peer_cpu] = means(|s| s.cpu_s_per_1000);
     format!(
         "| {name} | {own_rate:.0} | {peer_rate:.0} | {} | {own_p99:.1}, {peer_p99:.1} | {:.2} | \
          {own_cpu:.3}, {peer_cpu:.3} | {bars} |\n",

@@ -70,13 +70,13 @@ fn measure_failover_gaps(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result
         "\nThe longest time without a write after `kill -9` of the leader of three, {KILLS} kills a side, \
          interleaved, default timings of both:\n\n"
     );
-    let mut all: [Vec<f64>; 2] = [Vec::new(), Vec::new()];
+    let mut gaps_by_side: [Vec<f64>; 2] = [Vec::new(), Vec::new()];
     for _ in 0..KILLS {
-        for (side, gaps) in sides.iter().zip(&mut all) {
+        for (side, gaps) in sides.iter().zip(&mut gaps_by_side) {
             gaps.push(failover_gap(synod, &mut side.start(root, 3)?)?);
         }
     }
-    for (gaps, name) in all.iter().zip(["Synod", "etcd"]) {
+    for (gaps, name) in gaps_by_side.iter().zip(["Synod", "etcd"]) {
         let list: Vec<String> = gaps.iter().map(|g| format!("{g:.0}")).collect();
         let _ = writeln!(text, "- {name}: {} ms", list.join(", "));
     }

@@ -32,11 +32,11 @@ pub fn idle(root: &Path) -> Result<(), String> {
     }
     let mean = |all: &[Cost], of: fn(&Cost) -> f64| all.iter().map(of).sum::<f64>() / 2.0;
     let row = |all: &[Cost]| {
-        let each: Vec<String> = all.iter().map(|c| format!("{:.1}", c.cpu)).collect();
+        let per_run: Vec<String> = all.iter().map(|c| format!("{:.1}", c.cpu)).collect();
         let mib = mean(all, |c| c.mib) / 3.0;
-        format!("{:.1} ({}) | {mib:.0} a node", mean(all, |c| c.cpu), each.join(", "))
+        format!("{:.1} ({}) | {mib:.0} a node", mean(all, |c| c.cpu), per_run.join(", "))
     };
-    let more = |of: fn(&Cost) -> f64| mean(&watched, of) - mean(&bare, of);
+    let overhead = |of: fn(&Cost) -> f64| mean(&watched, of) - mean(&bare, of);
     let mut text = format!(
         "Machine: {}. Three nodes, Raft, packaged build, a minute each after 45 s of rest, two runs interleaved; \
          CPU of all nodes together, memory without mapped files. Sessions of 12 s, 48 s with them and without, from \
@@ -48,8 +48,8 @@ pub fn idle(root: &Path) -> Result<(), String> {
         describe_machine(),
         row(&bare),
         row(&watched),
-        more(|c| c.cpu),
-        more(|c| c.mib) / 3.0
+        overhead(|c| c.cpu),
+        overhead(|c| c.mib) / 3.0
     );
     for (name, connections) in [("on 12 connections", "4"), ("with a connection each", "3334")] {
         let servers = with.start(root, 3)?;
@@ -88,12 +88,12 @@ pub fn idle_up(root: &Path) -> Result<(), String> {
     let args = ["up".to_owned(), format!("--data-dir={}", dir.join("data").display())];
     let log = dir.join("log");
     // The nodes and the balancer end with their parent.
-    let mut up = ChildGuard(vec![spawn(&synod, &args, &log)?]);
+    let mut cluster = ChildGuard(vec![spawn(&synod, &args, &log)?]);
     let output = || std::fs::read_to_string(&log).unwrap_or_default();
     wait_until("`synod up`", || {
-        output().contains("nodes are up") || !matches!(up.0[0].try_wait(), Ok(None))
+        output().contains("nodes are up") || !matches!(cluster.0[0].try_wait(), Ok(None))
     })?;
-    let [nodes, balancers] = ["server", "proxy"].map(|name| children(up.0[0].id(), name));
+    let [nodes, balancers] = ["server", "proxy"].map(|name| children(cluster.0[0].id(), name));
     if nodes.len() != 3 {
         return Err(format!("`synod up` runs {} nodes:\n{}", nodes.len(), output()));
     }

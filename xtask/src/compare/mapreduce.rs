@@ -73,9 +73,9 @@ fn text(bytes: usize) -> Vec<u8> {
         for at in 0..12 {
             let number = numbers.next();
             // Shrink the vocabulary by a random power of two to get a skewed distribution.
-            let most = VOCABULARY_SIZE >> (number % 16);
+            let word_range = VOCABULARY_SIZE >> (number % 16);
             let end = if at == 11 { '\n' } else { ' ' };
-            let _ = write!(text, "w{}{end}", (number >> 8) % most.max(1));
+            let _ = write!(text, "w{}{end}", (number >> 8) % word_range.max(1));
         }
     }
     text.into_bytes()
@@ -173,25 +173,25 @@ pub(super) fn spark(peers: &Path, master: &str) -> Command {
 
 /// Reads a side's word counts, sorted.
 pub(super) fn counts(dir: &Path) -> Result<Vec<String>, String> {
-    let mut all = Vec::new();
+    let mut lines = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(io_error(dir))?.flatten() {
         if entry.file_name().to_string_lossy().starts_with("part-") {
             let text = std::fs::read_to_string(entry.path()).map_err(io_error(dir))?;
             // mrjob writes words as JSON.
-            all.extend(text.lines().map(|line| line.replace('"', "")));
+            lines.extend(text.lines().map(|line| line.replace('"', "")));
         }
     }
-    all.sort();
-    Ok(all)
+    lines.sort();
+    Ok(lines)
 }
 
-fn mean(all: &[f64]) -> f64 {
-    all.iter().sum::<f64>() / all.len() as f64
+fn mean(values: &[f64]) -> f64 {
+    values.iter().sum::<f64>() / values.len() as f64
 }
 
 /// Formats a table row from Synod's and the peer's times.
 fn row(
-    what: &str,
+    workload: &str,
     mib: u64,
     peer: &str,
     ours: &[f64],
@@ -202,7 +202,7 @@ fn row(
     let (low, high) = ratios.iter().fold((f64::MAX, 0f64), |(l, h), r| (l.min(*r), h.max(*r)));
     let (a, b) = (mean(ours), mean(theirs));
     format!(
-        "| {what} | {mib} | {peer} | {a:.1} | {b:.1} | **{:.2}** ({low:.2} to {high:.2}) | {target_ratio} |\n",
+        "| {workload} | {mib} | {peer} | {a:.1} | {b:.1} | **{:.2}** ({low:.2} to {high:.2}) | {target_ratio} |\n",
         a / b
     )
 }
@@ -261,17 +261,17 @@ mod tests {
 
     #[test]
     fn generated_inputs_have_the_expected_format() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().unwrap();
         let (records, words) = (dir.path().join("records"), dir.path().join("words"));
-        write_records(&records, 1).expect("write_records succeeds");
-        let text = std::fs::read_to_string(records).expect("text");
+        write_records(&records, 1).unwrap();
+        let text = std::fs::read_to_string(records).unwrap();
         assert!(
             text.lines()
                 .all(|line| line.len() == RECORD_BYTES - 1 && line.find('\t') == Some(KEY_BYTES))
         );
         assert_eq!(text.len(), (1 << 20) / RECORD_BYTES * RECORD_BYTES);
-        write_text(&words, 17 << 20).expect("write_text succeeds");
-        let text = std::fs::read_to_string(words).expect("text");
+        write_text(&words, 17 << 20).unwrap();
+        let text = std::fs::read_to_string(words).unwrap();
         assert!(text.ends_with('\n') && text.len() > 16 << 20 && text.len() <= 18 << 20);
     }
 }

@@ -72,16 +72,16 @@ struct Sample {
     failed: f64,
 }
 
-fn mean(samples: &[Sample], of: fn(&Sample) -> f64) -> f64 {
-    samples.iter().map(of).sum::<f64>() / samples.len() as f64
+fn mean(samples: &[Sample], metric: fn(&Sample) -> f64) -> f64 {
+    samples.iter().map(metric).sum::<f64>() / samples.len() as f64
 }
 
 /// Formats the throughput ratio of two sides, with its range over all pairs of runs.
-fn ratio(own: &[Sample], peer: &[Sample]) -> String {
-    let pairs = own.iter().flat_map(|a| peer.iter().map(|b| a.per_second / b.per_second));
+fn ratio(ours: &[Sample], peer: &[Sample]) -> String {
+    let pairs = ours.iter().flat_map(|a| peer.iter().map(|b| a.per_second / b.per_second));
     let (low, high) = pairs.fold((f64::MAX, 0f64), |(low, high), r| (low.min(r), high.max(r)));
     let rate = |samples| mean(samples, |s| s.per_second);
-    format!("**{:.2}** ({low:.2} to {high:.2})", rate(own) / rate(peer))
+    format!("**{:.2}** ({low:.2} to {high:.2})", rate(ours) / rate(peer))
 }
 
 /// Parses the optional `--seconds S` argument.

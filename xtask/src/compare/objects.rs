@@ -57,8 +57,8 @@ fn addresses(ports: &[u16]) -> String {
 
 impl Store {
     fn synod(program: &Path, dir: &Path, nodes: usize) -> Result<Store, String> {
-        let all = ports(3 * nodes)?;
-        let (clients, others) = all.split_at(nodes);
+        let all_ports = ports(3 * nodes)?;
+        let (clients, others) = all_ports.split_at(nodes);
         let (peers, stores) = others.split_at(nodes);
         let members = peers.iter().enumerate();
         let cluster: Vec<String> =
@@ -82,27 +82,27 @@ impl Store {
             running.0.push(spawn(program, &args, &dir.join(format!("log{i}")))?);
         }
         let endpoints = addresses(clients);
-        let asked = |args: &[&str]| {
+        let run_synod = |args: &[&str]| {
             let out = Command::new(program).args(args).args(["--endpoints", &endpoints]).output();
             out.ok().filter(|out| out.status.success()).map(|out| out.stdout)
         };
         wait_until("Synod", || {
-            let all = asked(&["object", "status", "--output", "json"]).unwrap_or_default();
-            let all: Value = serde_json::from_slice(&all).unwrap_or_default();
-            all.as_array().is_some_and(|all| all.len() == nodes)
+            let status = run_synod(&["object", "status", "--output", "json"]).unwrap_or_default();
+            let status: Value = serde_json::from_slice(&status).unwrap_or_default();
+            status.as_array().is_some_and(|status| status.len() == nodes)
         })?;
         let pair = format!(
             r#"{{"access_key":"{}","secret_key":"{}"}}"#,
             CREDENTIALS[0].1, CREDENTIALS[1].1
         );
-        asked(&["put", "synod/s3/access", &pair]).ok_or("the key pair cannot be set")?;
+        run_synod(&["put", "synod/s3/access", &pair]).ok_or("the key pair cannot be set")?;
         Ok(Store { endpoints: addresses(stores), clients: clients.to_vec(), running })
     }
 
     fn minio(program: &Path, dir: &Path, nodes: usize) -> Result<Store, String> {
         let ports = ports(nodes)?;
         let directory = |i: usize| dir.join(format!("m{i}")).display().to_string();
-        let all: Vec<String> = match nodes {
+        let volumes: Vec<String> = match nodes {
             1 => vec![directory(0)],
             _ => (0..nodes)
                 .map(|i| format!("http://127.0.0.1:{}{}", ports[i], directory(i)))
@@ -114,7 +114,7 @@ impl Store {
             let log = std::fs::File::create(&log).map_err(|e| format!("{}: {e}", log.display()))?;
             let child = Command::new(program)
                 .args(["server", "--quiet", "--address", &format!("127.0.0.1:{port}")])
-                .args(&all)
+                .args(&volumes)
                 .env("MINIO_ROOT_USER", CREDENTIALS[0].1)
                 .env("MINIO_ROOT_PASSWORD", CREDENTIALS[1].1)
                 .env("MINIO_BROWSER", "off")
@@ -163,7 +163,7 @@ impl Store {
     /// Returns the journal fsync histogram summed over all nodes, as (upper bound, cumulative
     /// count) pairs.
     fn fsync_histogram(&self) -> Vec<(f64, f64)> {
-        let mut all: Vec<(f64, f64)> = Vec::new();
+        let mut buckets: Vec<(f64, f64)> = Vec::new();
         for port in &self.clients {
             let page = fetch_metrics(*port);
             let counts = page.lines().filter_map(|line| {
@@ -173,13 +173,13 @@ impl Store {
                 Some((limit.parse::<f64>().ok()?, count.parse::<f64>().ok()?))
             });
             for (at, (limit, count)) in counts.enumerate() {
-                match all.get_mut(at) {
+                match buckets.get_mut(at) {
                     Some(sum) => sum.1 += count,
-                    None => all.push((limit, count)),
+                    None => buckets.push((limit, count)),
                 }
             }
         }
-        all
+        buckets
     }
 }
 
@@ -208,25 +208,25 @@ pub fn objects(root: &Path) -> Result<(), String> {
     for nodes in [1, 4] {
         let dir = fresh_dir(root, "objects")?;
         let sides = [Store::synod(&synod, &dir, nodes)?, Store::minio(&minio, &dir, nodes)?];
-        let mut most = [0.0_f64; 2];
+        let mut peak_memory = [0.0_f64; 2];
         for (name, what, bytes, clients, keys, bar) in LOADS {
             let mut seen = [[0.0; 3]; 2];
-            let all = [what, "--bytes", bytes, "--clients", clients, "--keys", keys];
+            let base_args = [what, "--bytes", bytes, "--clients", clients, "--keys", keys];
             for side in &sides {
                 // Create the objects. Retry, because MinIO rejects some of its first writes.
-                let fill = [&all[..], &["--seconds", "1"]].concat();
+                let fill = [&base_args[..], &["--seconds", "1"]].concat();
                 wait_until(name, || side.load(&synod, &fill).is_ok())?;
             }
             for at in [0, 1, 1, 0] {
                 let (side, before) = (&sides[at], sides[at].cpu());
-                let run = [&all[..], &["--filled", "--seconds", SECONDS]].concat();
+                let run = [&base_args[..], &["--filled", "--seconds", SECONDS]].concat();
                 let line = side.load(&synod, &run)?;
                 let number = |name: &str| line[name].as_f64().unwrap_or(f64::NAN);
                 let cpu = (side.cpu() - before) * 1e3 / number("ok");
                 let found = [number("per_second"), number("p99_ms"), cpu];
                 eprintln!("{nodes} {name} {}: {found:.2?}", ["Synod", "MinIO"][at]);
                 seen[at].iter_mut().zip(found).for_each(|(sum, found)| *sum += found / 2.0);
-                most[at] = most[at].max(side.memory());
+                peak_memory[at] = peak_memory[at].max(side.memory());
             }
             let [own, peer] = seen;
             let _ = writeln!(
@@ -244,9 +244,9 @@ pub fn objects(root: &Path) -> Result<(), String> {
         let _ = writeln!(
             memory,
             "- Memory of {nodes}: Synod {:.0} MiB, MinIO {:.0} MiB, ratio {:.2} (bar 0.5).",
-            most[0],
-            most[1],
-            most[0] / most[1]
+            peak_memory[0],
+            peak_memory[1],
+            peak_memory[0] / peak_memory[1]
         );
     }
     let _ = write!(text, "\n{memory}{}{}", journal(root, &synod)?, listings(root, &synod)?);
@@ -285,10 +285,10 @@ fn journal(root: &Path, synod: &Path) -> Result<String, String> {
     };
     let (before, idle) = (leaders(), writes()?);
     let (_, _, bytes, clients, keys, _) = LOADS[2];
-    let large = ["put", "--bytes", bytes, "--clients", clients, "--keys", keys];
-    let large = [&large[..], &["--seconds", "20"]].concat();
+    let bulk_args = ["put", "--bytes", bytes, "--clients", clients, "--keys", keys];
+    let bulk_args = [&bulk_args[..], &["--seconds", "20"]].concat();
     let (busy, objects) = std::thread::scope(|scope| {
-        let bulk = scope.spawn(|| store.load(synod, &large));
+        let bulk = scope.spawn(|| store.load(synod, &bulk_args));
         std::thread::sleep(Duration::from_secs(2));
         let busy = writes();
         let bulk = bulk.join().map_err(|_| "the load panicked")??;
@@ -331,7 +331,7 @@ fn disk_p99_ms(dir: &Path, mib_per_second: f64) -> std::io::Result<f64> {
         std::io::Result::Ok(())
     };
     std::thread::scope(|scope| {
-        let others = [0, 1, 2].map(|number| scope.spawn(move || bulk(number)));
+        let bulk_threads = [0, 1, 2].map(|number| scope.spawn(move || bulk(number)));
         let mut took = Vec::new();
         while started.elapsed() < DURATION {
             let (at, now) = (512 * took.len() as u64, Instant::now());
@@ -339,7 +339,7 @@ fn disk_p99_ms(dir: &Path, mib_per_second: f64) -> std::io::Result<f64> {
             took.push(now.elapsed());
             std::thread::sleep(Duration::from_millis(5));
         }
-        others.into_iter().try_for_each(|other| other.join().unwrap_or(Ok(())))?;
+        bulk_threads.into_iter().try_for_each(|other| other.join().unwrap_or(Ok(())))?;
         took.sort();
         Ok(took[took.len() * 99 / 100].as_secs_f64() * 1e3)
     })
@@ -353,8 +353,8 @@ fn listings(root: &Path, synod: &Path) -> Result<String, String> {
     store.load(synod, &fill)?;
     let mut p99 = Vec::new();
     for (what, clients) in [("list", "1"), ("folders", "1"), ("list", "4"), ("folders", "4")] {
-        let all = [what, "--filled", "--keys", &keys, "--clients", clients, "--seconds", SECONDS];
-        p99.push(store.load(synod, &all)?["p99_ms"].as_f64().unwrap_or(f64::NAN));
+        let args = [what, "--filled", "--keys", &keys, "--clients", clients, "--seconds", SECONDS];
+        p99.push(store.load(synod, &args)?["p99_ms"].as_f64().unwrap_or(f64::NAN));
     }
     Ok(format!(
         "- A page of 1,000 of {LISTED_OBJECTS} objects: p99 {:.1} ms, with a delimiter {:.1} ms (bar 20); for four clients at \

@@ -49,10 +49,10 @@ impl Instance {
         let listener = TcpListener::bind("127.0.0.1:0").map_err(|e| e.to_string())?;
         let port = listener.local_addr().map_err(|e| e.to_string())?.port();
         let state = Arc::new(AtomicU8::new(InstanceState::Healthy as u8));
-        let own = state.clone();
+        let server_state = state.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let state = own.clone();
+                let state = server_state.clone();
                 std::thread::spawn(move || serve_connection(stream, &state));
             }
         });
@@ -67,19 +67,20 @@ impl Instance {
 /// Serves requests until the client disconnects or the instance dies.
 fn serve_connection(mut stream: TcpStream, state: &AtomicU8) -> Option<()> {
     let mut lines = BufReader::new(stream.try_clone().ok()?).lines();
-    let is = |wanted: InstanceState| state.load(Ordering::Relaxed) == wanted as u8;
+    let is_in_state = |wanted: InstanceState| state.load(Ordering::Relaxed) == wanted as u8;
     loop {
         // The request headers end with an empty line.
         while !lines.next()?.ok()?.is_empty() {}
-        while is(InstanceState::Hangs) {
+        while is_in_state(InstanceState::Hangs) {
             std::thread::sleep(WORK);
         }
-        if is(InstanceState::Dead) {
+        if is_in_state(InstanceState::Dead) {
             return None;
         }
-        let status = if is(InstanceState::Refuses) { "503 Service Unavailable" } else { "200 OK" };
-        if !is(InstanceState::Refuses) {
-            std::thread::sleep(if is(InstanceState::Slow) { SLOW_WORK } else { WORK });
+        let status =
+            if is_in_state(InstanceState::Refuses) { "503 Service Unavailable" } else { "200 OK" };
+        if !is_in_state(InstanceState::Refuses) {
+            std::thread::sleep(if is_in_state(InstanceState::Slow) { SLOW_WORK } else { WORK });
         }
         // Use a single write, since a second would wait for the first one's ACK.
         let response = format!("HTTP/1.1 {status}\r\nContent-Length: 3\r\n\r\nok\n");
@@ -110,7 +111,7 @@ fn send_request(stream: &mut TcpStream) -> Option<bool> {
     }
 }
 
-fn client(port: u16, stop: &AtomicBool, all: &Mutex<Vec<RequestSample>>) {
+fn client(port: u16, stop: &AtomicBool, samples: &Mutex<Vec<RequestSample>>) {
     let mut open: Option<TcpStream> = None;
     while !stop.load(Ordering::Relaxed) {
         let started = Instant::now();
@@ -122,18 +123,24 @@ fn client(port: u16, stop: &AtomicBool, all: &Mutex<Vec<RequestSample>>) {
         let _ = stream.set_read_timeout(Some(REQUEST_TIMEOUT));
         let succeeded = send_request(&mut stream);
         open = succeeded.map(|_| stream);
-        let mut all = all.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        all.push((started, started.elapsed(), succeeded == Some(true)));
+        let mut samples = samples.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        samples.push((started, started.elapsed(), succeeded == Some(true)));
     }
 }
 
 /// Formats the request count, failure count, and median, p99 and maximum latency in ms.
-fn format_stats(all: &[RequestSample]) -> String {
-    let mut times: Vec<f64> = all.iter().map(|(_, took, _)| took.as_secs_f64() * 1e3).collect();
+fn format_stats(samples: &[RequestSample]) -> String {
+    let mut times: Vec<f64> = samples.iter().map(|(_, took, _)| took.as_secs_f64() * 1e3).collect();
     times.sort_by(f64::total_cmp);
-    let at = |part: f64| times[((times.len() - 1) as f64 * part) as usize];
-    let failed = all.iter().filter(|(.., succeeded)| !succeeded).count();
-    format!("{} | {failed} | {:.0}, {:.0}, {:.0}", all.len(), at(0.5), at(0.99), at(1.0))
+    let percentile = |part: f64| times[((times.len() - 1) as f64 * part) as usize];
+    let failed = samples.iter().filter(|(.., succeeded)| !succeeded).count();
+    format!(
+        "{} | {failed} | {:.0}, {:.0}, {:.0}",
+        samples.len(),
+        percentile(0.5),
+        percentile(0.99),
+        percentile(1.0)
+    )
 }
 
 /// `cargo xtask compare outages`.
@@ -164,9 +171,9 @@ pub fn outages(root: &Path) -> Result<(), String> {
                 (instance.port.to_string(), format!("127.0.0.1:{}", instance.port));
             let check = format!("http://{address}/");
             let register = ["service", "register", "web", "--instance", &name, "--mode"];
-            let more = ["active/active", "--address", &address, "--check", &check];
-            let every = ["--every", "1000", "--endpoints", &endpoint];
-            run(&[&register[..], &more, &every].concat(), &name)?;
+            let service_args = ["active/active", "--address", &address, "--check", &check];
+            let interval_args = ["--every", "1000", "--endpoints", &endpoint];
+            run(&[&register[..], &service_args, &interval_args].concat(), &name)?;
         }
         let port = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr());
         let port = port.map_err(|e| e.to_string())?.port();
@@ -187,9 +194,9 @@ pub fn outages(root: &Path) -> Result<(), String> {
             stop.store(true, Ordering::Relaxed);
             failed_at
         });
-        let all = all.into_inner().map_err(|e| e.to_string())?;
+        let samples = all.into_inner().map_err(|e| e.to_string())?;
         let (before, during): (Vec<RequestSample>, Vec<RequestSample>) =
-            all.into_iter().partition(|(begun, took, _)| *begun + *took < failed_at);
+            samples.into_iter().partition(|(begun, took, _)| *begun + *took < failed_at);
         if before.is_empty() || during.is_empty() {
             return Err(format!("{name}: nothing was answered"));
         }

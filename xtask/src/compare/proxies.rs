@@ -24,7 +24,7 @@ const FILE_MIB: usize = 512;
 struct Sides<'a> {
     tools: &'a Balancers,
     /// HTTP port, optional TCP port and process ID, by name.
-    all: BTreeMap<&'static str, (u16, Option<u16>, u32)>,
+    proxies: BTreeMap<&'static str, (u16, Option<u16>, u32)>,
     _running: ChildGuard,
 }
 
@@ -49,8 +49,8 @@ pub(super) fn spawn_pinned(
 ) -> Result<Child, String> {
     let libraries = format!("LD_LIBRARY_PATH={}", tools.libraries);
     let first = ["-c", core, "env", "TOKIO_WORKER_THREADS=1", &libraries].map(str::to_owned);
-    let all = [&first[..], &[program.display().to_string()], args].concat();
-    spawn(Path::new("taskset"), &all, log)
+    let taskset_args = [&first[..], &[program.display().to_string()], args].concat();
+    spawn(Path::new("taskset"), &taskset_args, log)
 }
 
 /// Configures nginx as a single process, so that its CPU time is the worker's and no child is left
@@ -81,7 +81,7 @@ impl<'a> Sides<'a> {
             running.0.push(child);
             Ok::<u32, String>(pid)
         };
-        let behind = free_port()?;
+        let backend_port = free_port()?;
         write(&dir.join("big"), vec![0; FILE_MIB << 20])?;
         let directory = |name: &str| {
             let directory = dir.join(name);
@@ -89,38 +89,38 @@ impl<'a> Sides<'a> {
         };
         let root = dir.display();
         let server = format!(
-            "server {{ listen 127.0.0.1:{behind}; location / {{ return 200 \"hello from the server\\n\"; }}\n\
+            "server {{ listen 127.0.0.1:{backend_port}; location / {{ return 200 \"hello from the server\\n\"; }}\n\
              location /big {{ root {root}; }} }}"
         );
-        let own = directory("behind")?;
-        let config = write(&own.join("config"), nginx_config(&own, &server))?;
+        let backend_dir = directory("behind")?;
+        let config = write(&backend_dir.join("config"), nginx_config(&backend_dir, &server))?;
         run("1", &tools.nginx, &["-c", &config], "behind.log")?;
-        wait_for_port(behind)?;
+        wait_for_port(backend_port)?;
 
         let (http, bytes) = (free_port()?, free_port()?);
         let config = format!(
             "global\n  nbthread 1\n  maxconn 4096\ndefaults\n  mode http\n  timeout connect 2s\n  \
              timeout client 60s\n  timeout server 60s\n  http-reuse always\nfrontend h\n  \
-             bind 127.0.0.1:{http}\n  default_backend b\nbackend b\n  server a 127.0.0.1:{behind}\n\
-             listen t\n  mode tcp\n  bind 127.0.0.1:{bytes}\n  server a 127.0.0.1:{behind}\n"
+             bind 127.0.0.1:{http}\n  default_backend b\nbackend b\n  server a 127.0.0.1:{backend_port}\n\
+             listen t\n  mode tcp\n  bind 127.0.0.1:{bytes}\n  server a 127.0.0.1:{backend_port}\n"
         );
         let config = write(&dir.join("haproxy.cfg"), config)?;
         let pid = run("0", &tools.haproxy, &["-db", "-f", &config], "haproxy.log")?;
-        let mut all = BTreeMap::from([("HAProxy 2.6", (http, Some(bytes), pid))]);
+        let mut proxies = BTreeMap::from([("HAProxy 2.6", (http, Some(bytes), pid))]);
 
         let http = free_port()?;
         let server = format!(
-            "upstream b {{ server 127.0.0.1:{behind}; keepalive 128; keepalive_requests 100000000; }}\n\
+            "upstream b {{ server 127.0.0.1:{backend_port}; keepalive 128; keepalive_requests 100000000; }}\n\
              server {{ listen 127.0.0.1:{http}; location / {{ proxy_pass http://b; proxy_http_version 1.1; \
              proxy_set_header Connection \"\"; }} }}"
         );
-        let own = directory("nginx")?;
-        let config = write(&own.join("config"), nginx_config(&own, &server))?;
+        let nginx_dir = directory("nginx")?;
+        let config = write(&nginx_dir.join("config"), nginx_config(&nginx_dir, &server))?;
         let pid = run("0", &tools.nginx, &["-c", &config], "nginx.log")?;
-        all.insert("nginx 1.22", (http, None, pid));
+        proxies.insert("nginx 1.22", (http, None, pid));
 
         let node = format!("127.0.0.1:{}", PORTS[0]);
-        let address = format!("127.0.0.1:{behind}");
+        let address = format!("127.0.0.1:{backend_port}");
         let register = ["service", "register", "web", "--instance", "a", "--mode", "active/active"];
         let register = [&register[..], &["--address", &address, "--endpoints", &node]].concat();
         run("1", synod, &register, "agent.log")?;
@@ -131,14 +131,14 @@ impl<'a> Sides<'a> {
         let pid =
             run("0", synod, &[&common[..], &["--listen", &proxy(http)]].concat(), "http.log")?;
         run("0", synod, &[&common[..], &["--tcp", "--listen", &proxy(bytes)]].concat(), "tcp.log")?;
-        all.insert("Synod", (http, Some(bytes), pid));
-        for (port, bytes, _) in all.values() {
+        proxies.insert("Synod", (http, Some(bytes), pid));
+        for (port, bytes, _) in proxies.values() {
             wait_for_port(*port)?;
             bytes.map_or(Ok(()), wait_for_port)?;
         }
         // Wait for the agent to report the backend as healthy.
         std::thread::sleep(Duration::from_secs(3));
-        Ok(Sides { tools, all, _running: running })
+        Ok(Sides { tools, proxies, _running: running })
     }
 
     fn tool(&self, program: &Path, args: &[&str]) -> Result<String, String> {
@@ -156,7 +156,7 @@ impl<'a> Sides<'a> {
 
     /// Measures requests per second, and per CPU second of the proxy.
     fn request_rate(&self, name: &str) -> Result<(f64, f64), String> {
-        let (port, _, pid) = self.all[name];
+        let (port, _, pid) = self.proxies[name];
         let (url, before) = (format!("http://127.0.0.1:{port}/"), cpu_of(pid));
         let clients = format!("-c{CLIENTS}");
         let text = self.tool(&self.tools.wrk, &["-t1", &clients, "-d", SECONDS, &url])?;
@@ -167,14 +167,14 @@ impl<'a> Sides<'a> {
             let line = text.lines().find(|line| line.contains(before) && line.contains(after))?;
             line.split_whitespace().find_map(|word| word.parse::<f64>().ok())
         };
-        let all = figure(" requests in ", "").ok_or_else(|| text.clone())?;
+        let requests = figure(" requests in ", "").ok_or_else(|| text.clone())?;
         let rate = figure("Requests/sec:", "").ok_or_else(|| text.clone())?;
-        Ok((rate, all / (cpu_of(pid) - before)))
+        Ok((rate, requests / (cpu_of(pid) - before)))
     }
 
     /// Measures p99 latency at the fixed request rate, in ms.
     fn p99_latency(&self, name: &str, log: &Path) -> Result<f64, String> {
-        let (port, ..) = self.all[name];
+        let (port, ..) = self.proxies[name];
         let _ = std::fs::remove_file(log);
         let (clients, rate) = (CLIENTS.to_string(), (RATE / CLIENTS).to_string());
         let (url, log_file) =
@@ -185,13 +185,13 @@ impl<'a> Sides<'a> {
         let us = |line: &str| line.split_whitespace().nth(2)?.parse::<u64>().ok();
         let mut times: Vec<u64> = text.lines().filter_map(us).collect();
         times.sort_unstable();
-        let at = times.len() * 99 / 100;
-        times.get(at).map(|us| *us as f64 / 1e3).ok_or_else(|| "h2load noted no request".into())
+        let index = times.len() * 99 / 100;
+        times.get(index).map(|us| *us as f64 / 1e3).ok_or_else(|| "h2load noted no request".into())
     }
 
     /// Measures the throughput of one large response, in MiB/s.
     fn throughput(&self, name: &str) -> Result<f64, String> {
-        let (_, Some(port), _) = self.all[name] else { return Ok(f64::NAN) };
+        let (_, Some(port), _) = self.proxies[name] else { return Ok(f64::NAN) };
         let (url, started) = (format!("http://127.0.0.1:{port}/big"), Instant::now());
         self.tool(Path::new("curl"), &["-sSf", "-o", "/dev/null", &url])?;
         Ok(FILE_MIB as f64 / started.elapsed().as_secs_f64())
@@ -209,7 +209,7 @@ pub fn proxies(root: &Path) -> Result<(), String> {
     let _node = Side::Synod(synod.clone(), "raft").start(root, 1)?;
     let dir = fresh_dir(root, "proxies")?;
     let sides = Sides::start(&tools, &synod, &dir)?;
-    let names: Vec<&'static str> = sides.all.keys().copied().collect();
+    let names: Vec<&'static str> = sides.proxies.keys().copied().collect();
     let mut seen: BTreeMap<&str, [Vec<f64>; 4]> = BTreeMap::new();
     for round in 0..ROUNDS {
         let mut order = names.clone();
@@ -225,8 +225,8 @@ pub fn proxies(root: &Path) -> Result<(), String> {
                 sides.throughput(name)?,
             ];
             eprintln!("{name}: {figures:.1?}");
-            let all = seen.entry(name).or_default();
-            all.iter_mut().zip(figures).for_each(|(all, figure)| all.push(figure));
+            let history = seen.entry(name).or_default();
+            history.iter_mut().zip(figures).for_each(|(history, figure)| history.push(figure));
         }
     }
     let medians: BTreeMap<&str, [f64; 4]> =

@@ -94,17 +94,17 @@ impl Bench {
         );
         self.start_on("1", &synod, &words(&register))?;
         self.client("route set shop.example web", &[])?;
-        let mut all = Vec::new();
+        let mut servers = Vec::new();
         for flag in ["", " --no-record"] {
             let port = free_port()?;
             let line = format!(
                 "proxy --endpoints {endpoint} --listen 127.0.0.1:{port} --pages 127.0.0.1:0 --dns 127.0.0.1:0{flag}"
             );
-            all.push((port, self.start_on("0", &synod, &words(&line))?));
+            servers.push((port, self.start_on("0", &synod, &words(&line))?));
             wait_for_port(port)?;
             wait_until("the balancer serves", || self.load(port, "close", 1).is_ok())?;
         }
-        Ok(all)
+        Ok(servers)
     }
 
     /// Sends requests, and returns their number.
@@ -141,8 +141,8 @@ impl Bench {
             // Both run at once, so that changes in the machine's speed affect them alike.
             let (recording, plain) = std::thread::scope(|scope| {
                 let recording = scope.spawn(|| rate(sides[0]));
-                let plain = rate(sides[1]);
-                (recording.join().unwrap_or_else(|_| Err("the load panicked".into())), plain)
+                let baseline = rate(sides[1]);
+                (recording.join().unwrap_or_else(|_| Err("the load panicked".into())), baseline)
             });
             costs.push(100.0 * (1.0 - recording? / plain?));
         }

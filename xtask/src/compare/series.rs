@@ -110,15 +110,16 @@ pub fn series(root: &Path) -> Result<(), String> {
         (ServerKind::Prometheus, "Prometheus 2.42", prometheus),
         (ServerKind::Victoria, "VictoriaMetrics 1.79", victoria),
     ];
-    let own = Server::start(root, ServerKind::Synod, &synod, ScrapeTargets::Defaults)?;
-    let page = http_get(own.port(), "/metrics")?;
+    let synod_server = Server::start(root, ServerKind::Synod, &synod, ScrapeTargets::Defaults)?;
+    let page = http_get(synod_server.port(), "/metrics")?;
     let page = page.split_once("\r\n\r\n").map_or("", |(_, body)| body);
-    std::fs::write(own.dir.with_file_name("cluster.metrics"), page).map_err(|e| e.to_string())?;
-    drop(own);
-    let mut all = Vec::new();
+    std::fs::write(synod_server.dir.with_file_name("cluster.metrics"), page)
+        .map_err(|e| e.to_string())?;
+    drop(synod_server);
+    let mut measurements = Vec::new();
     for (kind, name, program) in sides {
         eprintln!("{name}");
-        all.push(Measured {
+        measurements.push(Measured {
             bytes_per_sample: measure_week(root, &synod, kind, &program)?,
             ..measure(root, &synod, kind, name, &program)?
         });
@@ -139,7 +140,7 @@ pub fn series(root: &Path) -> Result<(), String> {
          samples scraped per CPU s |\n|---|---|---|---|---|---|---|---|\n",
         describe_machine()
     );
-    for m in &all {
+    for m in &measurements {
         let _ = writeln!(
             text,
             "| {} | {:.0} | {:.0} | {:.2} | {:.2} | {:.2} | {:.2} | {:.0} |",
@@ -153,7 +154,7 @@ pub fn series(root: &Path) -> Result<(), String> {
             m.scraped_per_cpu_second
         );
     }
-    let (ours, theirs, victoria) = (&all[0], &all[1], &all[2]);
+    let (ours, theirs, victoria) = (&measurements[0], &measurements[1], &measurements[2]);
     let _ = writeln!(
         text,
         "\nSynod ÷ Prometheus: ingestion per CPU second {:.2} (bar 2), memory a series {:.2} (bar 0.5), bytes a \
@@ -325,8 +326,8 @@ impl Server {
             ],
         };
         if matches!((looks, self.kind), (ScrapeTargets::Nothing, ServerKind::Synod)) {
-            let never = ["--monitor-scrape-ms=86400000", "--monitor-shipped-rules=false"];
-            args.extend(never.map(str::to_owned));
+            let idle_flags = ["--monitor-scrape-ms=86400000", "--monitor-shipped-rules=false"];
+            args.extend(idle_flags.map(str::to_owned));
         }
         self.child = Some(spawn(&self.program, &args, &self.dir.join("log"))?);
         let started = Instant::now();
@@ -382,7 +383,7 @@ impl Server {
     }
 
     fn number(&self, query: &str) -> Result<f64, String> {
-        let response = self.json(&format!("/api/v1/query?query={}", escaped(query)))?;
+        let response = self.json(&format!("/api/v1/query?query={}", percent_encode(query)))?;
         let value = response["data"]["result"][0]["value"][1].as_str();
         Ok(value.and_then(|v| v.parse().ok()).unwrap_or(0.0))
     }
@@ -406,7 +407,7 @@ impl Server {
             for query in QUERIES {
                 let path = format!(
                     "/api/v1/query_range?query={}&start={}&end={end}&step=60&nocache=1",
-                    escaped(query),
+                    percent_encode(query),
                     end - 3 * 3_600
                 );
                 let response = self.json(&path)?;
@@ -480,7 +481,7 @@ fn dir_bytes(dir: &Path) -> u64 {
     bytes
 }
 
-fn escaped(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     text.bytes().map(|b| format!("%{b:02X}")).collect()
 }
 

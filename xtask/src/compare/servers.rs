@@ -72,11 +72,11 @@ impl Drop for ChildGuard {
 }
 
 /// Polls until `works` returns true, for up to five minutes.
-pub fn wait_until(what: &str, mut works: impl FnMut() -> bool) -> Result<(), String> {
+pub fn wait_until(description: &str, mut works: impl FnMut() -> bool) -> Result<(), String> {
     let started = Instant::now();
     while !works() {
         if started.elapsed() > Duration::from_secs(300) {
-            return Err(format!("waited five minutes in vain for {what}"));
+            return Err(format!("waited five minutes in vain for {description}"));
         }
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -141,11 +141,11 @@ impl Servers {
 
     /// Returns total anonymous memory and total RSS, in MiB.
     pub fn memory_mib(&self) -> (f64, f64) {
-        let of = |name: &str| -> f64 {
+        let total_mib = |name: &str| -> f64 {
             let kib = self.children.iter().map(|c| status_kib(c.id(), name)).sum::<f64>();
             kib / 1024.0
         };
-        (of("RssAnon:"), of("VmRSS:"))
+        (total_mib("RssAnon:"), total_mib("VmRSS:"))
     }
 
     /// Returns the highest number of leader changes that any node has seen.
@@ -176,8 +176,8 @@ impl Servers {
 
     /// Kills the leader with `kill -9`.
     pub fn kill_leader(&mut self) -> Result<(), String> {
-        let leads = |port: &u16| fetch_metrics(*port).contains("\netcd_server_is_leader 1");
-        let leader = PORTS[..self.nodes].iter().position(leads).ok_or("nobody leads")?;
+        let is_leader = |port: &u16| fetch_metrics(*port).contains("\netcd_server_is_leader 1");
+        let leader = PORTS[..self.nodes].iter().position(is_leader).ok_or("nobody leads")?;
         let child = &mut self.children[leader];
         child.kill().and_then(|()| child.wait()).map(drop).map_err(|e| e.to_string())
     }
@@ -264,27 +264,27 @@ impl Side {
     fn command(&self, i: usize, flags: Vec<String>) -> (&Path, Vec<String>) {
         match self {
             Side::Synod(program, protocol) => {
-                let own = ["server", "--listen-http-urls=", "--protocol", protocol];
-                (program, own.map(str::to_owned).into_iter().chain(flags).collect())
+                let extra_flags = ["server", "--listen-http-urls=", "--protocol", protocol];
+                (program, extra_flags.map(str::to_owned).into_iter().chain(flags).collect())
             }
             Side::Unmonitored(program) => {
-                let own = ["server", "--listen-http-urls=", "--monitor=false"];
-                (program, own.map(str::to_owned).into_iter().chain(flags).collect())
+                let extra_flags = ["server", "--listen-http-urls=", "--monitor=false"];
+                (program, extra_flags.map(str::to_owned).into_iter().chain(flags).collect())
             }
             Side::AsZooKeeper(program) => {
                 let listen =
                     format!("--listen-zookeeper-urls=http://127.0.0.1:{}", ZOOKEEPER_PORTS[i]);
-                let own = ["server", "--listen-http-urls=", &listen];
-                (program, own.map(str::to_owned).into_iter().chain(flags).collect())
+                let extra_flags = ["server", "--listen-http-urls=", &listen];
+                (program, extra_flags.map(str::to_owned).into_iter().chain(flags).collect())
             }
             Side::AsConsul(program) => {
                 let listen = format!("--listen-consul-urls=http://127.0.0.1:{}", CONSUL_PORTS[i]);
-                let own = ["server", "--listen-http-urls=", &listen];
-                (program, own.map(str::to_owned).into_iter().chain(flags).collect())
+                let extra_flags = ["server", "--listen-http-urls=", &listen];
+                (program, extra_flags.map(str::to_owned).into_iter().chain(flags).collect())
             }
             Side::Etcd(program) => {
-                let own = ["--log-level=error", "--quota-backend-bytes=8589934592"];
-                (program, flags.into_iter().chain(own.map(str::to_owned)).collect())
+                let extra_flags = ["--log-level=error", "--quota-backend-bytes=8589934592"];
+                (program, flags.into_iter().chain(extra_flags.map(str::to_owned)).collect())
             }
         }
     }

@@ -96,8 +96,8 @@ pub fn sizes(root: &Path, args: &[&str]) -> Result<(), String> {
     let old = std::fs::read_to_string(&page).map_err(|e| format!("{}: {e}", page.display()))?;
     let mut tables = Tables { page, old, new: BTreeMap::new() };
     let raft = Side::Synod(synod.clone(), "raft");
-    let wanted = |what: &&str| rows.is_empty() || rows.contains(what);
-    let by_size = ROWS.iter().filter(|(what, ..)| protocols.is_empty() && wanted(what));
+    let is_selected = |what: &&str| rows.is_empty() || rows.contains(what);
+    let by_size = ROWS.iter().filter(|(what, ..)| protocols.is_empty() && is_selected(what));
     for (what, default, description) in by_size {
         for size in [*default, 10 * default] {
             let ours = Cost::measure(root, &synod, &raft, what, size)?;
@@ -105,28 +105,28 @@ pub fn sizes(root: &Path, args: &[&str]) -> Result<(), String> {
                 true => None,
                 false => Some(Cost::measure(root, &synod, &etcd, what, size)?),
             };
-            let both = |of: fn(&Cost) -> String| {
+            let format_pair = |of: fn(&Cost) -> String| {
                 format!("{}, {}", of(&ours), theirs.as_ref().map_or("–".into(), of))
             };
             let cells = [
-                both(|c| format_number(c.cpu_ms)),
-                both(|c| format!("{:.0}", c.memory_mib)),
-                ours.waits(),
-                theirs.as_ref().map_or("–".into(), Cost::waits),
-                both(|c| c.lost.to_string()),
-                both(|c| c.elections.to_string()),
+                format_pair(|c| format_number(c.cpu_ms)),
+                format_pair(|c| format!("{:.0}", c.memory_mib)),
+                ours.format_latencies(),
+                theirs.as_ref().map_or("–".into(), Cost::format_latencies),
+                format_pair(|c| c.lost.to_string()),
+                format_pair(|c| c.elections.to_string()),
             ];
             tables.set_row(size_label(description, size), &cells.join(" | "))?;
         }
     }
     for (what, default, description) in
-        ROWS.iter().filter(|(what, ..)| SINGLE_REQUEST.contains(what) && wanted(what))
+        ROWS.iter().filter(|(what, ..)| SINGLE_REQUEST.contains(what) && is_selected(what))
     {
         let chosen = |protocol: &&str| protocols.is_empty() || protocols.contains(protocol);
         for protocol in PROTOCOLS.into_iter().filter(chosen) {
             let side = Side::Synod(synod.clone(), protocol);
             let cost = Cost::measure(root, &synod, &side, what, 10 * default)?;
-            let (waits, elections) = (cost.waits(), cost.elections);
+            let (waits, elections) = (cost.format_latencies(), cost.elections);
             let rest = format!("{:.1} | {waits} | {elections}", cost.seconds);
             tables.set_row(protocol_label(description, protocol), &rest)?;
         }
@@ -150,12 +150,12 @@ impl Cost {
         root: &Path,
         synod: &Path,
         side: &Side,
-        what: &str,
+        workload: &str,
         size: u64,
     ) -> Result<Cost, String> {
         let servers = side.start(root, 3)?;
         let before = servers.elections();
-        let seen = bench(synod, &["size", what, "--size", &size.to_string()], 3)?;
+        let seen = bench(synod, &["size", workload, "--size", &size.to_string()], 3)?;
         let number = |of: &Value, name: &str| of[name].as_f64().unwrap_or(f64::NAN);
         let max_latencies =
             ["read_ms", "write_ms", "renewal_ms"].map(|n| number(&seen["others"], n));
@@ -169,7 +169,7 @@ impl Cost {
         })
     }
 
-    fn waits(&self) -> String {
+    fn format_latencies(&self) -> String {
         self.max_latencies.map(|ms| format!("{ms:.0}")).join(", ")
     }
 }

@@ -79,8 +79,8 @@ fn number(text: &str) -> Option<f64> {
 
 /// Reads a cell of a table, whose first line is its header.
 fn cell(table: &[&str], row: &str, column: &str) -> Option<f64> {
-    let at = cells(table.first()?).position(|header| header == column)?;
-    number(cells(table.iter().find(|line| line.contains(row))?).nth(at)?)
+    let column_index = cells(table.first()?).position(|header| header == column)?;
+    number(cells(table.iter().find(|line| line.contains(row))?).nth(column_index)?)
 }
 
 fn advantage(ratio: f64, better: Better) -> f64 {
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn every_table_of_the_page_can_be_read() {
-        let page = std::fs::read_to_string(crate::root().join(PAGE)).expect("the page exists");
+        let page = std::fs::read_to_string(crate::root().join(PAGE)).unwrap();
         let summaries = summarize(&page).expect("the tables have the figures");
         assert!(summaries[0].anchor == "beside-etcd" && !summaries[0].ratios.is_empty());
     }

@@ -59,7 +59,7 @@ fn cost(child: &mut Child, is_done: impl Fn() -> bool) -> Result<String, String>
     }
 }
 
-fn timed(command: &mut Command) -> Result<String, String> {
+fn measure_command(command: &mut Command) -> Result<String, String> {
     let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
     let mut child = ChildGuard(vec![child.map_err(|e| e.to_string())?]);
     cost(&mut child.0[0], || false).map_err(|reason| format!("{command:?}: {reason}"))
@@ -130,7 +130,7 @@ impl Bench {
     fn etcdutl(&self, file: &str, node: &Node) -> Result<String, String> {
         let mut restore = Command::new(self.etcd.join("etcdutl"));
         restore.args(["snapshot", "restore", file]).args(node.data_dir_flags());
-        timed(restore.arg(format!("--initial-advertise-peer-urls={}", node.peer)))
+        measure_command(restore.arg(format!("--initial-advertise-peer-urls={}", node.peer)))
     }
 
     /// Measures one column of the table.
@@ -150,14 +150,16 @@ impl Bench {
                 || format!("{}: hash {}, not {}, or other leases", node.dir, found.0, state.0);
             (found == state).then(|| (running, format!("{seconds:.1} s"))).ok_or_else(reason)
         };
-        let etcd_saves = timed(&mut self.ctl(&first, &format!("snapshot save {theirs}")))?;
+        let etcd_saves =
+            measure_command(&mut self.ctl(&first, &format!("snapshot save {theirs}")))?;
         let etcdutl = self.etcdutl(&theirs, &again)?;
         let (_, etcd_starts) = continues(&again, false)?;
         let restore = ["snapshot", "restore", &theirs, "--bump-revision=0"];
-        let restores =
-            timed(Command::new(&self.synod).args(restore).args(restored.data_dir_flags()))?;
+        let restores = measure_command(
+            Command::new(&self.synod).args(restore).args(restored.data_dir_flags()),
+        )?;
         let (synod, starts) = continues(&restored, true)?;
-        let saves = timed(&mut self.ctl(&restored, &format!("snapshot save {ours}")))?;
+        let saves = measure_command(&mut self.ctl(&restored, &format!("snapshot save {ours}")))?;
         drop(synod);
         let takes_back = self.etcdutl(&ours, &back)?;
         continues(&back, false)?;
@@ -184,8 +186,9 @@ impl Bench {
         let in_step = cost(&mut copy.0[0], is_in_sync)?;
         let started = Instant::now();
         output(Command::new(&self.synod).args(words("switch")))?;
-        let asks = || std::fs::read_to_string(&log).is_ok_and(|log| log.contains("stop etcd"));
-        wait_until("the copy's request to stop etcd", asks)?;
+        let requested_stop =
+            || std::fs::read_to_string(&log).is_ok_and(|log| log.contains("stop etcd"));
+        wait_until("the copy's request to stop etcd", requested_stop)?;
         drop(running);
         cost(&mut copy.0[0], || false)?;
         self.start(new, true)?;

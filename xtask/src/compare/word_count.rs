@@ -132,12 +132,12 @@ pub fn word_count(root: &Path, args: &[&str]) -> Result<(), String> {
     );
     for mb in sizes {
         write_text(&dir.join("words"), mb.saturating_mul(1_000_000))?;
-        let mut own = None;
+        let mut baseline = None;
         for (name, command) in &mut sides {
             let _ = std::fs::remove_dir_all(dir.join("out"));
             let ResourceUsage { seconds, cpu_s, mib } = measure(command, &dir)?;
             let counted = counts(&dir.join("out"))?;
-            let (own_s, wanted) = own.get_or_insert_with(|| (seconds, counted.clone()));
+            let (own_s, wanted) = baseline.get_or_insert_with(|| (seconds, counted.clone()));
             if counted.is_empty() || counted != *wanted {
                 return Err(format!("{name} counts otherwise: see {}", dir.display()));
             }

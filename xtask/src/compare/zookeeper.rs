@@ -45,8 +45,8 @@ pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
     for which in [0, 1, 1, 0] {
         let (rows, mib) = if which == 0 {
             let servers = Side::AsZooKeeper(synod.clone()).start(root, 3)?;
-            let at = ZOOKEEPER_PORTS.map(|port| format!("127.0.0.1:{port}")).join(",");
-            (all_rows(&at, &|| servers.cpu())?, servers.memory_mib().0)
+            let addresses = ZOOKEEPER_PORTS.map(|port| format!("127.0.0.1:{port}")).join(",");
+            (all_rows(&addresses, &|| servers.cpu())?, servers.memory_mib().0)
         } else {
             let servers = Ensemble::start(root, Path::new("java"), &jars)?;
             (all_rows(&ensemble_addresses(), &|| servers.cpu())?, servers.memory_mib())
@@ -64,9 +64,9 @@ pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
         describe_machine()
     );
     for ((name, _), [own, peer]) in ROWS.iter().zip(&samples) {
-        let both = |of: fn(&Sample) -> f64| (mean(own, of), mean(peer, of));
+        let means = |of: fn(&Sample) -> f64| (mean(own, of), mean(peer, of));
         let (rate, p99, cpu) =
-            (both(|s| s.per_second), both(|s| s.p99_ms), both(|s| s.cpu_s_per_1000));
+            (means(|s| s.per_second), means(|s| s.p99_ms), means(|s| s.cpu_s_per_1000));
         let _ = writeln!(
             text,
             "| {name} | {:.0} | {:.0} | {} | {:.1}, {:.1} | {:.3}, {:.3} | 2 |",
@@ -112,9 +112,9 @@ pub(super) fn ensemble_addresses() -> String {
 impl Ensemble {
     /// Starts three fresh servers with default settings, apart from addresses and paths.
     pub fn start(root: &Path, java: &Path, jars: &str) -> Result<Ensemble, String> {
-        let mut all = Ensemble { children: Vec::new(), dir: fresh_dir(root, "zookeeper")? };
+        let mut ensemble = Ensemble { children: Vec::new(), dir: fresh_dir(root, "zookeeper")? };
         for (i, [client, ..]) in PORTS.iter().enumerate() {
-            let dir = all.dir.join(format!("n{i}"));
+            let dir = ensemble.dir.join(format!("n{i}"));
             std::fs::create_dir_all(&dir).map_err(|e| e.to_string())?;
             let mut settings = format!(
                 "tickTime=2000\ninitLimit=10\nsyncLimit=5\nmaxClientCnxns=0\nadmin.enableServer=false\n\
@@ -130,10 +130,10 @@ impl Ensemble {
             written.map_err(|e| format!("{}: {e}", dir.display()))?;
             let main = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
             let args = ["-cp", jars, main, &file.to_string_lossy()].map(str::to_owned);
-            all.children.push(spawn(java, &args, &all.dir.join(format!("log{i}")))?);
+            ensemble.children.push(spawn(java, &args, &ensemble.dir.join(format!("log{i}")))?);
         }
-        all.ready()?;
-        Ok(all)
+        ensemble.ready()?;
+        Ok(ensemble)
     }
 
     /// Waits until each server reports that it is a leader or follower.

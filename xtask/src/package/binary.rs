@@ -133,12 +133,14 @@ mod tests {
 
     #[test]
     fn detects_dynamic_linking_and_wrong_architecture() {
-        let own = std::env::current_exe().expect("this test");
-        let own = std::fs::read(own).expect("read succeeds");
+        let test_binary = std::env::current_exe().expect("this test");
+        let test_binary = std::fs::read(test_binary).unwrap();
         let here = ARCHS.into_iter().find(|a| a.is_host()).expect("a machine that is known");
         let other = ARCHS.into_iter().find(|a| !a.is_host()).expect("another machine");
-        assert_eq!(is_static(&own, here), Ok(false));
-        assert!(is_static(&own, other).expect_err("another machine's").contains(other.name));
+        assert_eq!(is_static(&test_binary, here), Ok(false));
+        assert!(
+            is_static(&test_binary, other).expect_err("another machine's").contains(other.name)
+        );
         assert!(is_static(b"#!/bin/sh\n", here).expect_err("a script").contains("no program"));
     }
 }

@@ -45,7 +45,7 @@ fn config(layer: &str, arch: &str, source: &SourceRevision) -> serde_json::Value
     json!({
         "architecture": arch,
         "os": "linux",
-        "created": source.created(),
+        "created": source.created_at(),
         "config": {
             "User": format!("{USER}:{USER}"),
             "Env": ["PATH=/usr/bin"],
@@ -70,10 +70,10 @@ fn config(layer: &str, arch: &str, source: &SourceRevision) -> serde_json::Value
                 "org.opencontainers.image.licenses": "MIT OR Apache-2.0",
                 "org.opencontainers.image.version": source.version,
                 "org.opencontainers.image.revision": source.revision,
-                "org.opencontainers.image.created": source.created(),
+                "org.opencontainers.image.created": source.created_at(),
             },
         },
         "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{layer}")] },
-        "history": [{ "created": source.created(), "created_by": "cargo xtask package" }],
+        "history": [{ "created": source.created_at(), "created_by": "cargo xtask package" }],
     })
 }

@@ -66,9 +66,9 @@ impl SourceRevision {
             let text = String::from_utf8(out.stdout).ok()?;
             out.status.success().then(|| text.trim().to_owned())
         };
-        let given = std::env::var("SOURCE_DATE_EPOCH").ok();
+        let epoch_var = std::env::var("SOURCE_DATE_EPOCH").ok();
         let time =
-            given.or_else(|| git(&["log", "-1", "--format=%ct"])).and_then(|t| t.parse().ok());
+            epoch_var.or_else(|| git(&["log", "-1", "--format=%ct"])).and_then(|t| t.parse().ok());
         Ok(SourceRevision {
             version: env!("CARGO_PKG_VERSION"),
             revision: git(&["describe", "--always", "--abbrev=40", "--exclude=*", "--dirty"])
@@ -79,7 +79,7 @@ impl SourceRevision {
     }
 
     /// Formats the time as RFC 3339.
-    fn created(&self) -> String {
+    fn created_at(&self) -> String {
         let (days, second) = ((self.time / 86_400) as i64, self.time % 86_400);
         let (year, month, day) = date(days);
         let (hour, minute, second) = (second / 3_600, second / 60 % 60, second % 60);
@@ -140,15 +140,15 @@ impl<'a> PackageArgs<'a> {
             rest => (PackageKinds::ALL, rest),
         };
         let arch = ARCHS.into_iter().find(|arch| arch.is_host()).unwrap_or(ARCHS[0]);
-        let mut wanted = PackageArgs { kinds, arch, program: None };
+        let mut parsed = PackageArgs { kinds, arch, program: None };
         for pair in options.chunks(2) {
             match pair {
-                ["--arch", name] => wanted.arch = Arch::named(name)?,
-                ["--binary", file] => wanted.program = Some(file),
+                ["--arch", name] => parsed.arch = Arch::named(name)?,
+                ["--binary", file] => parsed.program = Some(file),
                 _ => return Err(format!("{}: `cargo xtask` shows what package takes", pair[0])),
             }
         }
-        Ok(wanted)
+        Ok(parsed)
     }
 }
 
@@ -165,8 +165,8 @@ impl Program {
     /// Loads a binary for `arch`, or detects the architecture if that is `None`.
     fn load(path: PathBuf, arch: Option<Arch>) -> Result<Program, String> {
         let bytes = read(&path)?;
-        let fits = |arch: &Arch| binary::is_static(&bytes, *arch).is_ok();
-        let arch = arch.or_else(|| ARCHS.into_iter().find(fits)).unwrap_or(ARCHS[0]);
+        let matches_binary = |arch: &Arch| binary::is_static(&bytes, *arch).is_ok();
+        let arch = arch.or_else(|| ARCHS.into_iter().find(matches_binary)).unwrap_or(ARCHS[0]);
         let is_static =
             binary::is_static(&bytes, arch).map_err(|e| format!("{}: {e}", path.display()))?;
         Ok(Program { path, bytes, arch, is_static })
@@ -286,6 +286,6 @@ mod tests {
         assert_eq!(date(11_017), (2000, 3, 1));
         assert_eq!(date(19_722), (2023, 12, 31));
         let source = SourceRevision { version: "1", revision: String::new(), time: 1_700_000_000 };
-        assert_eq!(source.created(), "2023-11-14T22:13:20Z");
+        assert_eq!(source.created_at(), "2023-11-14T22:13:20Z");
     }
 }

@@ -31,20 +31,20 @@ pub fn collect(root: &Path, arch: Arch) -> Result<String, String> {
             texts.entry(licence).or_default().insert(title.clone());
         }
     }
-    let own = |name: &str| {
+    let read_licence = |name: &str| {
         std::fs::read_to_string(root.join(name)).map_err(|e| format!("cannot read {name}: {e}"))
     };
-    let mut all = format!(
+    let mut notices = format!(
         "Synod may be used under either of these two licences.\n\n{}\n\n{}\n\n\
          The program contains the following works of others.\n",
-        own("LICENSE-MIT")?.trim(),
-        own("LICENSE-APACHE")?.trim()
+        read_licence("LICENSE-MIT")?.trim(),
+        read_licence("LICENSE-APACHE")?.trim()
     );
     for (text, titles) in texts {
         let titles: Vec<_> = titles.into_iter().collect();
-        all += &format!("\n{}\n{}\n\n{text}\n", "-".repeat(80), titles.join("\n"));
+        notices += &format!("\n{}\n{}\n\n{text}\n", "-".repeat(80), titles.join("\n"));
     }
-    Ok(all)
+    Ok(notices)
 }
 
 /// Returns the packages linked into the binary: `synod` and its transitive runtime dependencies.
@@ -59,13 +59,13 @@ fn linked_packages(meta: &Value) -> BTreeSet<&str> {
         if !found.insert(id) {
             continue;
         }
-        let needs = nodes.get(id).and_then(|node| node["deps"].as_array()).into_iter().flatten();
+        let deps = nodes.get(id).and_then(|node| node["deps"].as_array()).into_iter().flatten();
         let runs = |dep: &&Value| {
             dep["dep_kinds"]
                 .as_array()
                 .is_some_and(|kinds| kinds.iter().any(|k| k["kind"].is_null()))
         };
-        next.extend(needs.filter(runs).filter_map(|dep| dep["pkg"].as_str()));
+        next.extend(deps.filter(runs).filter_map(|dep| dep["pkg"].as_str()));
     }
     found
 }
@@ -77,8 +77,8 @@ fn licences(dir: &Path) -> Result<Vec<String>, String> {
     for entry in std::fs::read_dir(dir).map_err(io_error)? {
         let entry = entry.map_err(io_error)?;
         let name = entry.file_name().to_string_lossy().to_uppercase();
-        let begins = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE", "UNLICENSE"];
-        if begins.iter().any(|begin| name.starts_with(begin)) && entry.path().is_file() {
+        let prefixes = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE", "UNLICENSE"];
+        if prefixes.iter().any(|begin| name.starts_with(begin)) && entry.path().is_file() {
             let bytes = std::fs::read(entry.path()).map_err(io_error)?;
             texts.push(String::from_utf8_lossy(&bytes).replace("\r\n", "\n").trim().to_owned());
         }

@@ -209,17 +209,17 @@ mod tests {
 
     #[test]
     fn sha256sum_accepts_the_checksums_until_a_file_changes() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().unwrap();
         let put = |name: &str, text: &str| std::fs::write(dir.path().join(name), text);
-        put("a", "1").and_then(|()| put("b", "2")).expect("files");
-        put(CHECKSUMS, &checksums(dir.path()).expect("sums")).expect("a file");
-        let fits = || {
+        put("a", "1").and_then(|()| put("b", "2")).unwrap();
+        put(CHECKSUMS, &checksums(dir.path()).unwrap()).unwrap();
+        let checksums_match = || {
             let mut check = std::process::Command::new("sha256sum");
             check.args(["--check", "--strict", "--status", CHECKSUMS]).current_dir(dir.path());
-            check.status().expect("sha256sum").success()
+            check.status().unwrap().success()
         };
-        assert!(fits());
-        put("b", "3").expect("a file");
-        assert!(!fits());
+        assert!(checksums_match());
+        put("b", "3").unwrap();
+        assert!(!checksums_match());
     }
 }

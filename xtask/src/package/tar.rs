@@ -86,11 +86,11 @@ mod tests {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("tar");
-        list.stdin.take().expect("a pipe").write_all(&tar.finish()).expect("write succeeds");
-        let out = list.wait_with_output().expect("the process exits");
+            .unwrap();
+        list.stdin.take().unwrap().write_all(&tar.finish()).unwrap();
+        let out = list.wait_with_output().unwrap();
         assert!(out.status.success());
-        let lines = String::from_utf8(out.stdout).expect("text");
+        let lines = String::from_utf8(out.stdout).unwrap();
         let lines: Vec<String> =
             lines.lines().map(|l| l.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         assert_eq!(

@@ -66,11 +66,11 @@ pub fn pack(
     wheel.package(python, "synod")?;
     let dist_name = format!("synod-{}", source.version);
     wheel.file(&format!("{dist_name}.data/scripts/synod"), 0o755, &program.bytes)?;
-    let about = |name: &str| format!("{dist_name}.dist-info/{name}");
-    wheel.file(&about("copyright"), 0o644, copyright.as_bytes())?;
-    wheel.file(&about("METADATA"), 0o644, metadata(source).as_bytes())?;
-    wheel.file(&about("WHEEL"), 0o644, tags(program).as_bytes())?;
-    let record = about("RECORD");
+    let dist_info_path = |name: &str| format!("{dist_name}.dist-info/{name}");
+    wheel.file(&dist_info_path("copyright"), 0o644, copyright.as_bytes())?;
+    wheel.file(&dist_info_path("METADATA"), 0o644, metadata(source).as_bytes())?;
+    wheel.file(&dist_info_path("WHEEL"), 0o644, tags(program).as_bytes())?;
+    let record = dist_info_path("RECORD");
     // `RECORD_BYTES` cannot contain its own hash.
     let list = format!("{}{record},,\n", wheel.record);
     wheel.zip.file(&record, 0o644, list.as_bytes())?;

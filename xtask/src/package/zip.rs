@@ -44,22 +44,22 @@ impl Zip {
         // Without a file name, the gzip header has no optional fields.
         let end = end.filter(|_| packed[3] == 0).ok_or("gzip wrote what is not known here")?;
         let (deflated, sum) = (&packed[GZIP_HEAD..end], &packed[end..end + 4]);
-        let at = u32::try_from(self.bytes.len()).map_err(too_large)?;
+        let header_offset = u32::try_from(self.bytes.len()).map_err(too_large)?;
 
         // Fields shared by the local header and the central directory.
-        let mut about = Vec::new();
+        let mut common_fields = Vec::new();
         for number in [VERSION, 0, DEFLATE, self.time[0], self.time[1]] {
-            about.extend(number.to_le_bytes());
+            common_fields.extend(number.to_le_bytes());
         }
-        about.extend(sum);
+        common_fields.extend(sum);
         for size in [deflated.len(), text.len()] {
-            about.extend(u32::try_from(size).map_err(too_large)?.to_le_bytes());
+            common_fields.extend(u32::try_from(size).map_err(too_large)?.to_le_bytes());
         }
-        about.extend((path.len() as u16).to_le_bytes());
-        about.extend([0; 2]);
+        common_fields.extend((path.len() as u16).to_le_bytes());
+        common_fields.extend([0; 2]);
 
         self.bytes.extend(b"PK\x03\x04");
-        self.bytes.extend(&about);
+        self.bytes.extend(&common_fields);
         self.bytes.extend(path.as_bytes());
         self.bytes.extend(deflated);
 
@@ -67,11 +67,11 @@ impl Zip {
         const PLAIN_FILE: u32 = 0o100_000;
         self.central_directory.extend(b"PK\x01\x02");
         self.central_directory.extend((UNIX | VERSION).to_le_bytes());
-        self.central_directory.extend(&about);
+        self.central_directory.extend(&common_fields);
         // No comment, disk 0, no internal attributes.
         self.central_directory.extend([0; 6]);
         self.central_directory.extend(((PLAIN_FILE | mode) << 16).to_le_bytes());
-        self.central_directory.extend(at.to_le_bytes());
+        self.central_directory.extend(header_offset.to_le_bytes());
         self.central_directory.extend(path.as_bytes());
         self.files += 1;
         Ok(())
@@ -79,13 +79,14 @@ impl Zip {
 
     /// Returns the finished archive.
     pub fn finish(mut self) -> Result<Vec<u8>, String> {
-        let at = u32::try_from(self.bytes.len()).map_err(|_| "the archive is larger than 4 GiB")?;
+        let directory_offset =
+            u32::try_from(self.bytes.len()).map_err(|_| "the archive is larger than 4 GiB")?;
         self.bytes.extend(&self.central_directory);
         self.bytes.extend(b"PK\x05\x06\0\0\0\0");
         self.bytes.extend(self.files.to_le_bytes());
         self.bytes.extend(self.files.to_le_bytes());
         self.bytes.extend((self.central_directory.len() as u32).to_le_bytes());
-        self.bytes.extend(at.to_le_bytes());
+        self.bytes.extend(directory_offset.to_le_bytes());
         self.bytes.extend([0; 2]);
         Ok(self.bytes)
     }
@@ -100,21 +101,21 @@ mod tests {
     fn python_zipfile_reads_the_archive() {
         let write = || {
             let mut zip = Zip::new(1_700_000_001);
-            zip.file("bin/a", 0o755, b"program").expect("the call succeeds");
-            zip.file("b", 0o644, &[b'x'; 70_000]).expect("the call succeeds");
-            zip.finish().expect("an archive")
+            zip.file("bin/a", 0o755, b"program").unwrap();
+            zip.file("b", 0o644, &[b'x'; 70_000]).unwrap();
+            zip.finish().unwrap()
         };
         let archive = write();
         assert_eq!(archive, write());
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        std::fs::write(dir.path().join("a.zip"), archive).expect("written");
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("a.zip"), archive).unwrap();
         let list = "import zipfile\n\
                     z = zipfile.ZipFile('a.zip')\n\
                     assert z.testzip() is None and z.read('bin/a') == b'program'\n\
                     for i in z.infolist():\n \
                     print(i.filename, oct(i.external_attr >> 16), i.file_size, *i.date_time)";
         let out = Command::new("python3").args(["-c", list]).current_dir(&dir).output();
-        let out = out.expect("python3");
+        let out = out.unwrap();
         assert_eq!(
             String::from_utf8_lossy(&out.stdout),
             "bin/a 0o100755 7 2023 11 14 22 13 20\nb 0o100644 70000 2023 11 14 22 13 20\n",

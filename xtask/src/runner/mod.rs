@@ -88,12 +88,13 @@ impl Runner<'_> {
     fn run_one<'t>(&self, test: &'t Test) -> Finished<'t> {
         let started = Instant::now();
         let (outcome, output) = match self.execute(test) {
-            Ok((success, output)) => (Outcome::of(success, &output), output),
+            Ok((success, output)) => (Outcome::from_output(success, &output), output),
             Err(error) => (Outcome::Failed, format!("cannot run the test: {error}\n")),
         };
         let duration = started.elapsed();
-        let shown = if self.show_output || outcome == Outcome::Failed { &*output } else { "" };
-        println!("{shown}{:<7} {:6.1} s  {test}", outcome.label(), duration.as_secs_f64());
+        let visible_output =
+            if self.show_output || outcome == Outcome::Failed { &*output } else { "" };
+        println!("{visible_output}{:<7} {:6.1} s  {test}", outcome.label(), duration.as_secs_f64());
         Finished { test, outcome, duration }
     }
 

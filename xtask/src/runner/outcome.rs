@@ -14,7 +14,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    pub fn of(success: bool, output: &str) -> Outcome {
+    pub fn from_output(success: bool, output: &str) -> Outcome {
         let lines: Vec<&str> = output.lines().collect();
         // A panic's message is on the line after its location.
         let panics = || lines.windows(2).filter(|two| two[0].contains(" panicked at "));
@@ -58,19 +58,22 @@ mod tests {
 
     #[test]
     fn skip_never_counts_as_a_pass() {
-        assert_eq!(Outcome::of(true, PASSED), Outcome::Passed);
-        assert_eq!(Outcome::of(false, SKIP), Outcome::Skipped("needs root".into()));
+        assert_eq!(Outcome::from_output(true, PASSED), Outcome::Passed);
+        assert_eq!(Outcome::from_output(false, SKIP), Outcome::Skipped("needs root".into()));
         let in_part = format!("SKIPPED: needs dig\n{PASSED}");
-        assert_eq!(Outcome::of(true, &in_part), Outcome::Skipped("needs dig".into()));
+        assert_eq!(Outcome::from_output(true, &in_part), Outcome::Skipped("needs dig".into()));
         let ignored = "test a ... ignored, interactive\n\ntest result: ok. 0 passed; 0 failed\n";
-        assert_eq!(Outcome::of(true, ignored), Outcome::Ignored("interactive".into()));
-        assert_eq!(Outcome::of(true, "running 1 test\n"), Outcome::Failed);
+        assert_eq!(Outcome::from_output(true, ignored), Outcome::Ignored("interactive".into()));
+        assert_eq!(Outcome::from_output(true, "running 1 test\n"), Outcome::Failed);
     }
 
     #[test]
     fn skip_does_not_hide_a_failure() {
-        assert_eq!(Outcome::of(false, &format!("{SKIP}{PANIC}")), Outcome::Failed);
-        assert_eq!(Outcome::of(false, &format!("SKIPPED: a part\n{PANIC}")), Outcome::Failed);
-        assert_eq!(Outcome::of(false, "SKIPPED: a part\n"), Outcome::Failed);
+        assert_eq!(Outcome::from_output(false, &format!("{SKIP}{PANIC}")), Outcome::Failed);
+        assert_eq!(
+            Outcome::from_output(false, &format!("SKIPPED: a part\n{PANIC}")),
+            Outcome::Failed
+        );
+        assert_eq!(Outcome::from_output(false, "SKIPPED: a part\n"), Outcome::Failed);
     }
 }

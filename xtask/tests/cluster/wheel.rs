@@ -11,7 +11,7 @@ fn root() -> PathBuf {
 
 /// Runs a command to completion, and returns its output.
 fn done(command: &mut Command) -> String {
-    let out = command.output().expect("the command runs");
+    let out = command.output().unwrap();
     let (text, errors) =
         (String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
     assert!(out.status.success(), "{command:?}: {text}{errors}");
@@ -22,12 +22,12 @@ fn done(command: &mut Command) -> String {
 /// directory, and returns the wheel's path. The image is built only from a static binary.
 fn pack(release: &Path) -> PathBuf {
     let xtask = Path::new(env!("CARGO_BIN_EXE_xtask"));
-    let given = std::env::var_os("SYNOD_PROGRAM").map(|path| root().join(path));
-    let kinds: &[&str] = if given.is_some() { &["image", "deb"] } else { &["deb"] };
+    let prebuilt = std::env::var_os("SYNOD_PROGRAM").map(|path| root().join(path));
+    let kinds: &[&str] = if prebuilt.is_some() { &["image", "deb"] } else { &["deb"] };
     let under_test = option_env!("TEST_PROGRAM").map(PathBuf::from);
-    let built = given.or(under_test).unwrap_or_else(|| xtask.with_file_name("synod"));
+    let built = prebuilt.or(under_test).unwrap_or_else(|| xtask.with_file_name("synod"));
     assert!(built.exists(), "{} is missing: run `cargo build`", built.display());
-    std::fs::create_dir(release).expect("the directory is created");
+    std::fs::create_dir(release).unwrap();
     // Symbols would double the time for packaging and for each installation.
     let stripped = release.join("program");
     done(Command::new("strip").arg(built).arg("-o").arg(&stripped));
@@ -36,8 +36,8 @@ fn pack(release: &Path) -> PathBuf {
         // The command prints the path and size of the file it wrote.
         let file = packed.lines().rev().find_map(|line| Some(Path::new(line.rsplit_once(" (")?.0)));
         let file = file.expect("the package's name");
-        let copy = release.join(file.file_name().expect("a name"));
-        std::fs::copy(file, &copy).expect("a copy");
+        let copy = release.join(file.file_name().unwrap());
+        std::fs::copy(file, &copy).unwrap();
         copy
     };
     for kind in kinds {
@@ -65,10 +65,10 @@ fn pip_install(env: &Path) -> Command {
 
 #[test]
 fn client_installs_from_git_without_the_binary() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let [repository, env] = ["repository", "env"].map(|name| dir.path().join(name));
     // A copy, so that changes that are not committed are tested, too.
-    std::fs::create_dir(&repository).expect("the directory is created");
+    std::fs::create_dir(&repository).unwrap();
     done(Command::new("cp").arg("-r").arg(root().join("python")).arg(&repository));
     for args in [&["init"][..], &["add", "."], &["commit", "-m", "Add the client"]] {
         let identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"];
@@ -87,7 +87,7 @@ fn client_installs_from_git_without_the_binary() {
 #[test]
 fn wheel_passes_package_tests_and_manual_examples() {
     require_root("give each page its own namespaces");
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let [release, env] = ["release", "env"].map(|name| dir.path().join(name));
     let (wheel, python) = (pack(&release), env.join("bin/python"));
     done(pip_install(&env).arg(wheel).arg("gevent"));

@@ -18,7 +18,7 @@ pub struct Image {
 }
 
 fn tar(args: &[&str], archive: &Path) -> Vec<u8> {
-    let out = Command::new("tar").args(args).arg("-f").arg(archive).output().expect("tar");
+    let out = Command::new("tar").args(args).arg("-f").arg(archive).output().unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     out.stdout
 }
@@ -26,25 +26,25 @@ fn tar(args: &[&str], archive: &Path) -> Vec<u8> {
 impl Image {
     pub fn open(archive: &Path) -> Image {
         let json = |name: &str| -> Value {
-            let out = Command::new("tar").arg("-xOf").arg(archive).arg(name).output().expect("tar");
+            let out = Command::new("tar").arg("-xOf").arg(archive).arg(name).output().unwrap();
             assert!(out.status.success(), "{name} is not in {}", archive.display());
-            serde_json::from_slice(&out.stdout).expect("JSON")
+            serde_json::from_slice(&out.stdout).unwrap()
         };
         let manifest = json("manifest.json");
-        let config = json(manifest[0]["Config"].as_str().expect("a name"));
-        let layer = manifest[0]["Layers"][0].as_str().expect("a name").to_owned();
+        let config = json(manifest[0]["Config"].as_str().unwrap());
+        let layer = manifest[0]["Layers"][0].as_str().unwrap().to_owned();
         Image { archive: archive.to_owned(), config: config["config"].clone(), layer }
     }
 
     /// Returns a list of strings from the image configuration.
     pub fn words(&self, path: &str) -> Vec<String> {
         let list = self.config.pointer(path).and_then(Value::as_array).expect(path);
-        list.iter().map(|word| word.as_str().expect("a string").to_owned()).collect()
+        list.iter().map(|word| word.as_str().unwrap().to_owned()).collect()
     }
 
     fn unpack(&self, root: &Path) {
-        std::fs::create_dir(root).expect("the directory is created");
-        let root = root.to_str().expect("a path");
+        std::fs::create_dir(root).unwrap();
+        let root = root.to_str().unwrap();
         tar(&["-x", "-C", root, &self.layer], &self.archive);
         let layer = Path::new(root).join(&self.layer);
         tar(&["-x", "--numeric-owner", "-p", "-C", root], &layer);
@@ -72,24 +72,24 @@ impl<'a> Container<'a> {
         environment: Vec<(String, String)>,
     ) -> Container<'a> {
         image.unpack(&root);
-        std::fs::write(root.join("etc/hosts"), hosts).expect("names");
+        std::fs::write(root.join("etc/hosts"), hosts).unwrap();
         // Container engines provide these standard devices.
-        std::fs::create_dir(root.join("dev")).expect("the directory is created");
+        std::fs::create_dir(root.join("dev")).unwrap();
         for (name, minor) in [("random", "8"), ("urandom", "9")] {
             let device = root.join("dev").join(name);
             let mut make = Command::new("mknod");
             make.arg("-m666").arg(device).args(["c", "1", minor]);
-            assert!(make.status().expect("mknod").success());
+            assert!(make.status().unwrap().success());
         }
         Container { image, net, machine, root, environment, server: None }
     }
 
     fn command(&self, program: &str, args: &[String]) -> Command {
-        let user = self.image.config["User"].as_str().expect("a user");
+        let user = self.image.config["User"].as_str().unwrap();
         let (user, group) = user.split_once(':').expect("user and group");
-        let dir = self.image.config["WorkingDir"].as_str().expect("a string");
+        let dir = self.image.config["WorkingDir"].as_str().unwrap();
         let dir = self.root.join(dir.trim_start_matches('/'));
-        let mut command = self.net.on(self.machine);
+        let mut command = self.net.command_on(self.machine);
         command
             .arg(format!("--root={}", self.root.display()))
             .arg(format!("--wd={}", dir.display()))
@@ -105,11 +105,11 @@ impl<'a> Container<'a> {
     /// Starts the image's entrypoint with its default command.
     pub fn start(&mut self) {
         let words = [self.image.words("/Entrypoint"), self.image.words("/Cmd")].concat();
-        let log = File::options().create(true).append(true).open(self.log()).expect("a log");
+        let log = File::options().create(true).append(true).open(self.log()).unwrap();
         // `nsenter` execs the server, which exits with the test.
         let args = [&words[1..], &["--with-parent".to_owned()]].concat();
         let mut command = self.command(&words[0], &args);
-        self.server = Some(command.stdout(Stdio::null()).stderr(log).spawn().expect("nsenter"));
+        self.server = Some(command.stdout(Stdio::null()).stderr(log).spawn().unwrap());
     }
 
     fn log(&self) -> PathBuf {
@@ -147,9 +147,9 @@ impl<'a> Container<'a> {
     /// Sends SIGTERM, as an engine does, and returns whether the server exited cleanly.
     pub fn stop(&mut self) -> bool {
         let mut server = self.server.take().expect("the process is running");
-        let killed = Command::new("kill").arg(server.id().to_string()).status().expect("kill");
+        let killed = Command::new("kill").arg(server.id().to_string()).status().unwrap();
         assert!(killed.success());
-        server.wait().expect("the process exits").success()
+        server.wait().unwrap().success()
     }
 }
 
@@ -164,7 +164,7 @@ impl Drop for Container<'_> {
 
 /// Runs a command, and returns whether it succeeded and its output.
 pub fn said(command: &mut Command) -> (bool, String) {
-    let out = command.output().expect("a program");
+    let out = command.output().unwrap();
     let text = [out.stdout, out.stderr].concat();
     (out.status.success(), String::from_utf8_lossy(&text).trim().to_owned())
 }

@@ -10,8 +10,8 @@ const ACTIVE: &str = "timeout 60 sh -c 'until systemctl is-active synod; do slee
 
 /// Returns the first machine's configuration from the manual.
 fn settings() -> String {
-    let page = std::fs::read_to_string(root().join("docs/operate/cluster.md")).expect("the page");
-    let block = page.split("```toml\n").nth(1).expect("settings");
+    let page = std::fs::read_to_string(root().join("docs/operate/cluster.md")).unwrap();
+    let block = page.split("```toml\n").nth(1).unwrap();
     block.split("```").next().expect("another item exists").to_owned()
 }
 
@@ -20,8 +20,8 @@ fn deb_cluster_is_installed_upgraded_and_restored() {
     require_root("start containers");
     require_program("mmdebstrap", "apt-get install mmdebstrap");
     require_program("systemd-nspawn", "apt-get install systemd-container");
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    std::fs::copy(package("synod-amd64.deb"), dir.path().join("synod.deb")).expect("a copy");
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::copy(package("synod-amd64.deb"), dir.path().join("synod.deb")).unwrap();
     let net = Net::new(3);
     let machines: Vec<_> = (0..3).map(|i| Machine::boot(&net, i, dir.path())).collect();
     for (i, machine) in machines.iter().enumerate() {
@@ -33,14 +33,14 @@ fn deb_cluster_is_installed_upgraded_and_restored() {
 
         let first = settings();
         assert!(first.contains("name = \"n1\"") && first.contains("/10.0.0.1:2379"), "{first}");
-        let own = first.lines().map(|line| match line.starts_with("initial-cluster") {
+        let settings_lines = first.lines().map(|line| match line.starts_with("initial-cluster") {
             true => format!("{line}\n"),
             false => {
                 line.replace("n1", &format!("n{}", i + 1)).replace("10.0.0.1", &Net::address(i))
                     + "\n"
             }
         });
-        std::fs::write(dir.path().join("synod.toml"), own.collect::<String>()).expect("settings");
+        std::fs::write(dir.path().join("synod.toml"), settings_lines.collect::<String>()).unwrap();
         machine.run("cat /mnt/synod.toml > /etc/synod/synod.toml");
         if i == 0 {
             machine.run("synod cluster-file /mnt/cluster.pem");
@@ -85,7 +85,7 @@ fn deb_cluster_is_installed_upgraded_and_restored() {
 fn restore(machines: &[Machine]) {
     let members = settings();
     let members = members.lines().find_map(|line| line.strip_prefix("initial-cluster = "));
-    let members = members.expect("members");
+    let members = members.unwrap();
     machines[0].run("synod put greeting saved && synod snapshot save /mnt/backup.db");
     machines[0].run("synod put greeting late");
     machines.iter().for_each(|machine| drop(machine.run("systemctl stop synod")));

@@ -11,33 +11,33 @@ use std::path::Path;
 type Nodes = Vec<(String, Vec<(String, String)>)>;
 
 fn documents(name: &str) -> Vec<Value> {
-    let text = std::fs::read_to_string(root().join("deploy").join(name)).expect("the file");
-    serde_saphyr::from_multiple(&text).expect("YAML")
+    let text = std::fs::read_to_string(root().join("deploy").join(name)).unwrap();
+    serde_saphyr::from_multiple(&text).unwrap()
 }
 
 fn text(value: &Value) -> String {
-    value.as_str().expect("a string").to_owned()
+    value.as_str().unwrap().to_owned()
 }
 
 fn compose() -> Nodes {
     let file = documents("compose.yaml").remove(0);
-    let services = file["services"].as_object().expect("services");
+    let services = file["services"].as_object().unwrap();
     let environment = |service: &Value| {
-        let all = service["environment"].as_object().expect("an environment");
-        all.iter().map(|(name, value)| (name.clone(), text(value))).collect()
+        let variables = service["environment"].as_object().unwrap();
+        variables.iter().map(|(name, value)| (name.clone(), text(value))).collect()
     };
     services.iter().map(|(name, service)| (name.clone(), environment(service))).collect()
 }
 
 /// Returns the pods that Kubernetes would create from the StatefulSet.
 fn kubernetes() -> Nodes {
-    let all = documents("kubernetes.yaml");
-    let set = &all.iter().find(|d| d["kind"] == "StatefulSet").expect("a set")["spec"];
+    let manifests = documents("kubernetes.yaml");
+    let set = &manifests.iter().find(|d| d["kind"] == "StatefulSet").unwrap()["spec"];
     let service = text(&set["serviceName"]);
-    assert!(all.iter().any(|d| d["kind"] == "Service" && d["metadata"]["name"] == service));
+    assert!(manifests.iter().any(|d| d["kind"] == "Service" && d["metadata"]["name"] == service));
     let node = |number: u64| {
         let name = format!("synod-{number}");
-        let variables = set["template"]["spec"]["containers"][0]["env"].as_array().expect("a list");
+        let variables = set["template"]["spec"]["containers"][0]["env"].as_array().unwrap();
         let value = |variable: &Value| match variable["valueFrom"].pointer("/fieldRef/fieldPath") {
             Some(path) if path == "metadata.name" => name.clone(),
             Some(path) => panic!("{path} is not known here"),
@@ -46,7 +46,7 @@ fn kubernetes() -> Nodes {
         let environment = variables.iter().map(|v| (text(&v["name"]), value(v))).collect();
         (format!("{name}.{service}"), environment)
     };
-    (0..set["replicas"].as_u64().expect("a number")).map(node).collect()
+    (0..set["replicas"].as_u64().unwrap()).map(node).collect()
 }
 
 /// Creates containers for these nodes, with their root filesystems under the given directory.
@@ -66,7 +66,7 @@ fn containers<'a>(
 
 #[test]
 fn kubernetes_manifest_forms_a_three_node_cluster() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let (image, net) = (Image::open(&package("synod-image-amd64.tar")), Net::new(3));
     let mut nodes = containers(&image, &net, dir.path(), kubernetes());
     assert_eq!(nodes.len(), 3);
@@ -76,12 +76,15 @@ fn kubernetes_manifest_forms_a_three_node_cluster() {
     assert_eq!(nodes[2].exec(&["get", "greeting"]), (true, "hello".into()));
     // The endpoint that the readiness probe requests.
     let page = format!("http://{}:7070/readyz", Net::address(1));
-    assert_eq!(said(net.on(0).args(["curl", "--silent", "--fail", &page])), (true, "ok".into()));
+    assert_eq!(
+        said(net.command_on(0).args(["curl", "--silent", "--fail", &page])),
+        (true, "ok".into())
+    );
 }
 
 #[test]
 fn compose_file_forms_a_three_node_cluster() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let (image, net) = (Image::open(&package("synod-image-amd64.tar")), Net::new(3));
     let mut nodes = containers(&image, &net, dir.path(), compose());
     assert_eq!(nodes.len(), 3);
@@ -99,11 +102,12 @@ fn compose_file_forms_a_three_node_cluster() {
     // Cross-check with etcdctl.
     let etcdctl = root().join("target/peers/deb/etcd-client/usr/bin/etcdctl");
     let endpoint = format!("--endpoints={}:2379", Net::address(1));
-    let read =
-        said(net.on(0).arg(etcdctl).args([&endpoint, "get", "greeting"]).env("ETCDCTL_API", "3"));
+    let read = said(
+        net.command_on(0).arg(etcdctl).args([&endpoint, "get", "greeting"]).env("ETCDCTL_API", "3"),
+    );
     assert_eq!(read, (true, "greeting\nhello".into()));
     let data = nodes[0].root.join("data/n1.synod");
-    assert_eq!(std::fs::metadata(data).expect("the file exists").uid(), 65_532);
+    assert_eq!(std::fs::metadata(data).unwrap().uid(), 65_532);
 
     assert!(nodes[0].stop());
     assert!(nodes[1].exec(&["put", "greeting", "again"]).0);

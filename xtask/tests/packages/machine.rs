@@ -23,7 +23,7 @@ pub fn debian() -> PathBuf {
             .status();
         let done = done.expect("mmdebstrap: install the package of that name");
         assert!(done.success(), "mmdebstrap failed");
-        std::fs::rename(part, &dir).expect("a new name");
+        std::fs::rename(part, &dir).unwrap();
     }
     dir
 }
@@ -44,12 +44,12 @@ struct Groups(Vec<PathBuf>);
 impl Groups {
     fn new(name: &str) -> Groups {
         let old = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd"].map(Path::new);
-        let mut places: Vec<&Path> = old.into_iter().filter(|place| place.exists()).collect();
-        if places.is_empty() {
-            places.push(Path::new("/sys/fs/cgroup"));
+        let mut hierarchies: Vec<&Path> = old.into_iter().filter(|place| place.exists()).collect();
+        if hierarchies.is_empty() {
+            hierarchies.push(Path::new("/sys/fs/cgroup"));
         }
-        let groups: Vec<PathBuf> = places.iter().map(|place| place.join(name)).collect();
-        groups.iter().for_each(|group| std::fs::create_dir(group).expect("a control group"));
+        let groups: Vec<PathBuf> = hierarchies.iter().map(|place| place.join(name)).collect();
+        groups.iter().for_each(|group| std::fs::create_dir(group).unwrap());
         Groups(groups)
     }
 }
@@ -66,7 +66,7 @@ impl<'a> Machine<'a> {
     /// Boots a machine, with the shared directory mounted at `/mnt`.
     pub fn boot(net: &'a Net, number: usize, share: &Path) -> Machine<'a> {
         let log = share.join(format!("machine-{number}.log"));
-        let out = File::create(&log).expect("a log");
+        let out = File::create(&log).unwrap();
         let name = format!("synod-test-{}-{number}", std::process::id());
         let groups = Groups::new(&name);
         let enter = |group: &PathBuf| format!("echo $$ > {}/cgroup.procs && ", group.display());
@@ -80,7 +80,7 @@ impl<'a> Machine<'a> {
             .arg("--directory")
             .arg(debian())
             .stdin(Stdio::null())
-            .stdout(out.try_clone().expect("the same log"))
+            .stdout(out.try_clone().unwrap())
             .stderr(out)
             .spawn()
             .expect("systemd-nspawn: install systemd-container");
@@ -88,11 +88,7 @@ impl<'a> Machine<'a> {
         let said = || std::fs::read_to_string(&log).unwrap_or_default();
         while !said().contains("Reached target") || !said().contains("basic.target") {
             assert!(started.elapsed() < scaled(Duration::from_secs(120)), "no start: {}", said());
-            assert!(
-                container.try_wait().expect("try_wait succeeds").is_none(),
-                "it ended: {}",
-                said()
-            );
+            assert!(container.try_wait().unwrap().is_none(), "it ended: {}", said());
             std::thread::sleep(Duration::from_millis(50));
         }
         let id = container.id();
@@ -103,7 +99,7 @@ impl<'a> Machine<'a> {
 
     /// Runs a command on the machine, and returns whether it succeeded and its output.
     pub fn try_run(&self, command: &str) -> (bool, String) {
-        let mut enter = self.net.on(self.number);
+        let mut enter = self.net.command_on(self.number);
         enter.args(["--target", &self.init, "--mount", "--uts", "--ipc", "--pid"]);
         enter.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
         said(enter.args(["/bin/sh", "-c", command]).env("SYNOD_CLUSTER_FILE", CLUSTER_FILE))

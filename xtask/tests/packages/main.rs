@@ -14,7 +14,7 @@ use synod_testkit::scaled;
 
 /// Returns the workspace directory.
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a workspace").to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
 /// A package that `cargo xtask package` made.
@@ -27,10 +27,10 @@ fn package(name: &str) -> PathBuf {
 /// Flags must behave the same in every build, and only this suite runs a release build.
 #[test]
 fn node_creates_its_cluster_file() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let name = if cfg!(target_arch = "x86_64") { "synod-linux-amd64" } else { "synod-linux-arm64" };
-    let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
-    let [clients, peers] = ports.map(|port| port.local_addr().expect("an address"));
+    let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let [clients, peers] = ports.map(|port| port.local_addr().unwrap());
     let mut node = Command::new(package(name))
         .args(["server", "--cluster-file=cluster.pem", "--listen-http-urls="])
         .arg(format!("--listen-client-urls=https://{clients}"))
@@ -40,15 +40,15 @@ fn node_creates_its_cluster_file() {
         .arg(format!("--initial-cluster=default=https://{peers}"))
         .current_dir(&dir)
         .spawn()
-        .expect("the process starts");
+        .unwrap();
     let started = Instant::now();
     while !dir.path().join("cluster.pem").exists() {
-        let ended = node.try_wait().expect("try_wait succeeds");
+        let ended = node.try_wait().unwrap();
         assert!(
             ended.is_none() && started.elapsed() < scaled(Duration::from_secs(20)),
             "{ended:?}"
         );
         std::thread::sleep(Duration::from_millis(50));
     }
-    node.kill().and_then(|()| node.wait()).expect("the task finishes");
+    node.kill().and_then(|()| node.wait()).unwrap();
 }

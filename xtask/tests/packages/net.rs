@@ -17,11 +17,11 @@ impl Namespace {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("unshare");
+            .unwrap();
         // The echo proves that the namespace exists.
-        cat.stdin.as_mut().expect("a pipe").write_all(b".").expect("write succeeds");
+        cat.stdin.as_mut().unwrap().write_all(b".").unwrap();
         let mut echo = [0];
-        cat.stdout.as_mut().expect("a pipe").read_exact(&mut echo).expect("a namespace, as root");
+        cat.stdout.as_mut().unwrap().read_exact(&mut echo).expect("a namespace, as root");
         Namespace(cat)
     }
 
@@ -32,7 +32,7 @@ impl Namespace {
     }
 
     fn ip(&self, words: &str) {
-        let done = self.enter().arg("ip").args(words.split(' ')).status().expect("nsenter");
+        let done = self.enter().arg("ip").args(words.split(' ')).status().unwrap();
         assert!(done.success(), "ip {words}");
     }
 }
@@ -79,7 +79,7 @@ impl Net {
 
     /// Returns an `nsenter` command for this machine. Append any further `nsenter` options, then
     /// the program to run.
-    pub fn on(&self, machine: usize) -> Command {
+    pub fn command_on(&self, machine: usize) -> Command {
         self.machines[machine].enter()
     }
 }

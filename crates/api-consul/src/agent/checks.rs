@@ -13,11 +13,12 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 const TTL_EXPIRED: &str = "TTL expired";
-/// How often an expired TTL check is looked at, at most, and a failed write is repeated.
+/// The minimum interval between rechecks of an expired TTL check, and the retry delay after a
+/// failed write.
 const TTL_RECHECK_MIN: Duration = Duration::from_millis(500);
 const DEREGISTER_SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A check's task, which ends when this is dropped.
+/// A check's task, which is aborted on drop.
 struct Runner {
     schedule: Schedule,
     task: JoinHandle<()>,
@@ -29,7 +30,7 @@ impl Drop for Runner {
     }
 }
 
-/// Turns a probe's results into statuses, by its thresholds.
+/// Counts consecutive probe results and applies the probe's thresholds to them.
 #[derive(Default)]
 struct Streak {
     successes: u32,
@@ -108,7 +109,7 @@ impl Agent {
         loop {
             let mut pause = time_left();
             if pause.is_zero() {
-                // A report that arrives during the pause lasts beyond it.
+                // A report that arrives during the pause expires only after the pause ends.
                 let is_stored = self.store_result(id, schedule, &expire).await;
                 pause = if is_stored { ttl.max(TTL_RECHECK_MIN) } else { TTL_RECHECK_MIN };
             }
@@ -136,7 +137,7 @@ impl Agent {
         schedule: &Schedule,
         result: &(dyn Fn(&Check) -> Option<(Status, String)> + Sync),
     ) -> bool {
-        let change_in = |node: &Node| {
+        let pending_change = |node: &Node| {
             let check =
                 node.checks.get(id).filter(|one| one.schedule.as_ref() == Some(schedule))?;
             let (status, output) = result(check)?;
@@ -144,12 +145,12 @@ impl Agent {
             (status != check.status || output != check.output).then_some((status, output))
         };
         let current = self.store.catalog.current();
-        let Some((status, output)) = current.node(&self.name).and_then(change_in) else {
+        let Some((status, output)) = current.node(&self.name).and_then(pending_change) else {
             return true;
         };
         drop(current);
         let edit = |node: &mut Node| {
-            if let Some((status, output)) = change_in(node) {
+            if let Some((status, output)) = pending_change(node) {
                 node.set_status(id, status, &output);
             }
         };
@@ -159,13 +160,15 @@ impl Agent {
                 let event = status.name();
                 tracing::info!(key = id, event, reason = output, "a Consul check has a new result");
             }
-            Err(why) => tracing::debug!(key = id, error = %why, "cannot store a check's result"),
+            Err(error) => {
+                tracing::debug!(key = id, error = %error, "cannot store a check's result")
+            }
         }
         stored.is_ok()
     }
 
-    /// Obeys `DeregisterCriticalServiceAfter`. The time counts from when this process first saw the
-    /// check as critical.
+    /// Enforces `DeregisterCriticalServiceAfter`. The time counts from when this process first saw
+    /// the check as critical.
     pub(super) async fn deregister_critical_services(&self) {
         let mut changes = self.store.catalog.subscribe();
         let mut critical_since: BTreeMap<String, Instant> = BTreeMap::new();

@@ -1,7 +1,7 @@
 //! Opens the connections of checks, except to addresses that only the machine itself should reach.
 //!
-//! The rule applies to the resolved address of each connection, so neither a name nor a redirect
-//! avoids it.
+//! The rule applies to the resolved address of each connection, so neither a DNS name nor a
+//! redirect can bypass it.
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
@@ -33,7 +33,7 @@ fn filter_allowed(resolved: impl Iterator<Item = SocketAddr>) -> io::Result<Vec<
     Ok(allowed)
 }
 
-/// Connects to the first permitted address of a target that accepts.
+/// Connects to the first allowed address of `target` that accepts the connection.
 pub async fn connect(target: impl ToSocketAddrs) -> io::Result<TcpStream> {
     let addresses = filter_allowed(lookup_host(target).await?)?;
     TcpStream::connect(addresses.as_slice()).await
@@ -66,14 +66,18 @@ mod tests {
 
     #[test]
     fn link_local_addresses_are_never_tried() {
-        let at = |ip: &str| SocketAddr::new(ip.parse().expect("an address"), 80);
+        let socket_addr = |ip: &str| SocketAddr::new(ip.parse().unwrap(), 80);
         for ip in ["169.254.0.1", "::ffff:169.254.0.1", "fe80::1", "fd00:ec2::254"] {
-            assert!(filter_allowed([at(ip)].into_iter()).is_err(), "{ip}");
-            let mixed = filter_allowed([at(ip), at("10.0.0.1")].into_iter());
-            assert_eq!(mixed.ok(), Some(vec![at("10.0.0.1")]), "{ip}");
+            assert!(filter_allowed([socket_addr(ip)].into_iter()).is_err(), "{ip}");
+            let filtered = filter_allowed([socket_addr(ip), socket_addr("10.0.0.1")].into_iter());
+            assert_eq!(filtered.ok(), Some(vec![socket_addr("10.0.0.1")]), "{ip}");
         }
         for ip in ["127.0.0.1", "169.255.0.1", "::1", "fd00::1"] {
-            assert_eq!(filter_allowed([at(ip)].into_iter()).ok(), Some(vec![at(ip)]), "{ip}");
+            assert_eq!(
+                filter_allowed([socket_addr(ip)].into_iter()).ok(),
+                Some(vec![socket_addr(ip)]),
+                "{ip}"
+            );
         }
     }
 }

@@ -43,7 +43,7 @@ pub struct Agent {
     pub store: Store,
     /// The node's name.
     pub name: String,
-    is_needed: Notify,
+    activation: Notify,
     first_join: OnceCell<()>,
     /// When each TTL check was last registered or reported.
     reports: Mutex<BTreeMap<String, Instant>>,
@@ -60,14 +60,14 @@ fn has_failed(node: &Node) -> bool {
 impl Agent {
     pub fn new(store: Store, name: String) -> Agent {
         let (is_needed, first_join) = (Notify::new(), OnceCell::new());
-        Agent { store, name, is_needed, first_join, reports: Mutex::default() }
+        Agent { store, name, activation: is_needed, first_join, reports: Mutex::default() }
     }
 
     /// Runs the agent's background work.
     pub async fn run(self: Arc<Self>) {
         tokio::select! {
-            () = self.is_needed.notified() => {}
-            () = self.store.until_catalog_exists() => {}
+            () = self.activation.notified() => {}
+            () = self.store.wait_for_catalog() => {}
         }
         tokio::join!(
             self.store.follow_catalog(),
@@ -82,7 +82,7 @@ impl Agent {
     /// first answer lists it.
     pub async fn activate(&self) {
         let join = || async move {
-            self.is_needed.notify_one();
+            self.activation.notify_one();
             if !self.has_joined(&self.store.catalog.current()) {
                 // The background work retries, and logs errors.
                 let _ = tokio::time::timeout(FIRST_JOIN_TIMEOUT, self.join()).await;
@@ -198,7 +198,7 @@ impl Agent {
 
     async fn reconcile_forever(&self) {
         let mut changes = self.store.catalog.subscribe();
-        // The first round joins in any case, because the node's address may have changed.
+        // The first round always joins, because the node's address may have changed.
         let (mut must_join, mut last_error) = (true, None);
         loop {
             changes.mark_unchanged();
@@ -216,8 +216,8 @@ impl Agent {
         }
     }
 
-    /// Rejoins if necessary, marks the agents whose leases ran out, and copies this node's services
-    /// to the registry.
+    /// Rejoins if necessary, marks agents with expired leases as failed, and copies this node's
+    /// services to the registry.
     async fn reconcile(&self, must_join: bool) -> Result<()> {
         if must_join || !self.has_joined(&*self.store.load_catalog().await?) {
             self.join().await?;
@@ -243,8 +243,8 @@ impl Agent {
         if let Some(txn) =
             local_node.and_then(|node| copy_txn(&catalog, node, now.as_millis() as u64))
         {
-            // Whether it succeeds or finds other keys than expected, the catalog changes, and this
-            // runs again.
+            // Whether the transaction succeeds or its guards fail, the catalog changes, which
+            // triggers another round.
             self.store.commit(txn, |_| Ok(())).await?;
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Sends the requests of HTTP and TCP checks, and judges the results as Consul does.
+//! Sends the requests of HTTP and TCP checks, and maps the results to statuses as Consul does.
 //!
 //! An output never quotes a response's body, because anyone who can register a check could
 //! otherwise read pages that only the node can reach.
@@ -31,7 +31,7 @@ pub struct Prober<'a> {
     client: OnceLock<Result<HttpClient, String>>,
 }
 
-/// Returns the TLS configuration that trusts the system's authorities, or every server.
+/// Returns a TLS configuration that trusts the system's CAs, or any server with `skip_verify`.
 fn tls_config(skip_verify: bool) -> Result<ClientConfig, String> {
     static VERIFYING: OnceLock<ClientConfig> = OnceLock::new();
     let provider = Arc::new(synod_tls::provider());
@@ -45,7 +45,7 @@ fn tls_config(skip_verify: bool) -> Result<ClientConfig, String> {
             .with_custom_certificate_verifier(verifier)
             .with_no_client_auth());
     }
-    // Plain HTTP needs no authorities, and HTTPS then fails with an unknown issuer.
+    // Fall back to no root CAs: plain HTTP needs none, and HTTPS then fails with an unknown issuer.
     let verifying = VERIFYING.get_or_init(|| {
         let roots = builder.clone().with_native_roots();
         let roots =
@@ -63,7 +63,8 @@ fn http_client(target: &HttpTarget) -> Result<HttpClient, String> {
         let name = name.map_err(|reason| format!("TLSServerName: {reason}"))?;
         connector = connector.with_server_name_resolver(FixedServerNameResolver::new(name));
     }
-    // Each run opens a connection, so that a server that accepts no more of them fails.
+    // Each run opens a new connection, so that a server that has stopped accepting connections
+    // fails.
     let mut client = hyper_util::client::legacy::Client::builder(TokioExecutor::new());
     Ok(client.pool_max_idle_per_host(0).build(connector.enable_http1().wrap_connector(Connector)))
 }
@@ -76,7 +77,7 @@ fn root_cause(mut error: &(dyn Error + 'static)) -> String {
 }
 
 /// Resolves a redirect's `Location`.
-fn redirect(from: &Uri, location: &str) -> Option<Uri> {
+fn resolve_redirect(from: &Uri, location: &str) -> Option<Uri> {
     let (scheme, host, path) = (from.scheme_str()?, from.authority()?, from.path());
     let url = match location.split(['/', '?']).next()? {
         first if first.ends_with(':') => location.to_owned(),
@@ -96,7 +97,7 @@ fn basic_credentials(uri: &Uri) -> Option<String> {
 }
 
 /// Returns the URL without its user, password and query, which may be secrets.
-fn public_url(url: &str) -> String {
+fn redacted_url(url: &str) -> String {
     let Ok(uri) = url.parse::<Uri>() else { return String::new() };
     let host = uri.authority().and_then(|authority| authority.as_str().rsplit('@').next());
     format!("{}://{}{}", uri.scheme_str().unwrap_or_default(), host.unwrap_or_default(), uri.path())
@@ -115,7 +116,7 @@ impl Prober<'_> {
         let (status, detail) = result.unwrap_or_else(|reason| (Status::Critical, reason));
         let request = match &self.probe.target {
             Target::Tcp(address) => format!("TCP connect {address}"),
-            Target::Http(target) => format!("HTTP {} {}", target.method, public_url(&target.url)),
+            Target::Http(target) => format!("HTTP {} {}", target.method, redacted_url(&target.url)),
         };
         (status, format!("{request}: {detail}"))
     }
@@ -142,17 +143,17 @@ impl Prober<'_> {
     async fn fetch(&self, target: &HttpTarget) -> Result<StatusCode, String> {
         let client =
             self.client.get_or_init(|| http_client(target)).as_ref().map_err(String::clone)?;
-        let first = target.url.parse::<Uri>().map_err(|reason| reason.to_string())?;
+        let original_uri = target.url.parse::<Uri>().map_err(|reason| reason.to_string())?;
         let (mut uri, mut method, mut body) =
-            (first.clone(), target.method.as_str(), &*target.body);
+            (original_uri.clone(), target.method.as_str(), &*target.body);
         for _ in 0..REDIRECTS_MAX {
             let mut request = Request::builder().method(method).uri(uri.clone());
-            // The headers may hold credentials, which are not for other hosts.
-            if uri.authority() == first.authority() {
+            // The headers may hold credentials, which must not be sent to other hosts.
+            if uri.authority() == original_uri.authority() {
                 for (name, value) in &target.headers {
                     request = request.header(name, value);
                 }
-                if let Some(credentials) = basic_credentials(&first) {
+                if let Some(credentials) = basic_credentials(&original_uri) {
                     request = request.header(AUTHORIZATION, credentials);
                 }
             }
@@ -168,7 +169,8 @@ impl Prober<'_> {
             let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
             match (code.as_u16(), location) {
                 (number @ (301..=303 | 307 | 308), Some(location)) if !target.disable_redirects => {
-                    uri = redirect(&uri, location).ok_or("a redirect has an invalid Location")?;
+                    uri = resolve_redirect(&uri, location)
+                        .ok_or("a redirect has an invalid Location")?;
                     if number <= 303 {
                         (method, body) = ("GET", "");
                     }
@@ -194,12 +196,12 @@ mod tests {
             ("?r", "https://a:1/x/y?r"),
             ("z", "https://a:1/x/z"),
         ] {
-            assert_eq!(redirect(&from, location), Some(Uri::from_static(expected)));
+            assert_eq!(resolve_redirect(&from, location), Some(Uri::from_static(expected)));
         }
     }
 
     #[test]
     fn output_has_no_credentials() {
-        assert_eq!(public_url("http://ann:secret@a:1/x?token=secret"), "http://a:1/x");
+        assert_eq!(redacted_url("http://ann:secret@a:1/x?token=secret"), "http://a:1/x");
     }
 }

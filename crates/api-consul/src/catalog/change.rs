@@ -83,7 +83,7 @@ fn has_side_effects(check: &Check) -> bool {
 }
 
 impl Change {
-    /// Returns the node that it names, or `None` for the agent's own.
+    /// Returns the target node, or `None` for the agent's own node.
     pub fn node(&self) -> Option<&str> {
         match self {
             Change::Register(registration) => Some(&registration.node),
@@ -92,7 +92,7 @@ impl Change {
         }
     }
 
-    /// Returns the checks that it defines.
+    /// Returns the checks that this change defines.
     fn new_checks(&self) -> &[Check] {
         match self {
             Change::AddService { checks, .. } => checks,
@@ -109,27 +109,34 @@ impl Change {
         }
     }
 
-    /// Returns the permissions that it needs, including those on what it would replace.
+    /// Returns the permissions that this change needs, including those on the records it would
+    /// replace.
     pub fn required_permissions(&self, node: Option<&Node>) -> Vec<Permission> {
-        let of_service = |id: &str| match id {
+        let service_permission = |id: &str| match id {
             "" => Some(Permission::Root),
             _ => Some(Permission::Service(node?.services.get(id)?.name.clone())),
         };
-        let of_check = |id: &str| of_service(&node?.checks.get(id)?.service);
+        let check_permission = |id: &str| service_permission(&node?.checks.get(id)?.service);
         let mut permissions = match self {
             Change::AddService { service, .. } => {
-                vec![Some(Permission::Service(service.name.clone())), of_service(&service.id)]
+                vec![
+                    Some(Permission::Service(service.name.clone())),
+                    service_permission(&service.id),
+                ]
             }
             Change::RemoveService(service) | Change::Maintenance { service, .. } => {
-                vec![of_service(service)]
+                vec![service_permission(service)]
             }
-            Change::AddCheck(check) => vec![of_service(&check.service)],
-            Change::RemoveCheck(check) | Change::Report { check, .. } => vec![of_check(check)],
+            Change::AddCheck(check) => vec![service_permission(&check.service)],
+            Change::RemoveCheck(check) | Change::Report { check, .. } => {
+                vec![check_permission(check)]
+            }
             Change::Register(_) | Change::Deregister { .. } => vec![Some(Permission::Root)],
         };
         for check in self.new_checks() {
             let is_probe = matches!(check.schedule, Some(Schedule::Probe(_)));
-            permissions.extend([of_check(&check.id), is_probe.then_some(Permission::Probe)]);
+            permissions
+                .extend([check_permission(&check.id), is_probe.then_some(Permission::Probe)]);
             permissions.push(has_side_effects(check).then_some(Permission::Root));
         }
         permissions.into_iter().flatten().collect()
@@ -181,8 +188,8 @@ impl Change {
             Change::Report { check: id, status, output } => {
                 let check = node.checks.get(id).ok_or_else(|| unknown_check(id))?;
                 if !matches!(check.schedule, Some(Schedule::Ttl(_))) {
-                    let why = format!("CheckID {id:?} does not have associated TTL");
-                    return Err(Error::Rejected(why));
+                    let message = format!("CheckID {id:?} does not have associated TTL");
+                    return Err(Error::Rejected(message));
                 }
                 node.set_status(id, *status, output);
             }
@@ -209,7 +216,7 @@ impl Registration {
 }
 
 fn encode(record: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(record).expect("records have only string keys")
+    serde_json::to_vec(record).expect("failed to serialize a catalog record")
 }
 
 fn check_size(record: &impl Serialize) -> Result<()> {
@@ -223,11 +230,11 @@ fn insert<T: Serialize>(
     records: &mut BTreeMap<String, Arc<T>>,
     id: String,
     record: T,
-    (max, what): (usize, &str),
+    (max, subject): (usize, &str),
 ) -> Result<()> {
     check_size(&record)?;
     if records.len() >= max && !records.contains_key(&id) {
-        return Err(Error::Busy(format!("the node has reached its limit of {max} {what}")));
+        return Err(Error::Busy(format!("the node has reached its limit of {max} {subject}")));
     }
     records.insert(id, Arc::new(record));
     Ok(())
@@ -255,7 +262,7 @@ impl Node {
         insert(&mut self.checks, check.id.clone(), check, (NODE_CHECKS_MAX, "checks"))
     }
 
-    /// Adds a check. One that replaces another keeps its result, as in Consul.
+    /// Adds a check. As in Consul, a check that replaces another keeps the old status and output.
     fn put_agent_check(&mut self, check: Check) -> Result<()> {
         // Clients treat any check with a maintenance ID as maintenance, regardless of its owner.
         let id = check.id.clone();
@@ -300,8 +307,8 @@ impl Node {
     }
 }
 
-/// Appends the writes that turn one kind of a node's records into `new`. Returns whether a record has
-/// left the results of some query: because it is gone, or because `group` has changed.
+/// Appends the writes that turn the records `old` into `new`. Returns whether a record has dropped
+/// out of some query's results, because it was deleted or its `group` changed.
 fn diff<T: Serialize>(
     prefix: &str,
     old: &BTreeMap<String, Arc<T>>,
@@ -309,10 +316,10 @@ fn diff<T: Serialize>(
     group: fn(&T) -> &str,
     writes: &mut Vec<Op>,
 ) -> bool {
-    let mut has_left = false;
+    let mut has_removal = false;
     for id in old.keys().filter(|id| !new.contains_key(*id)) {
         writes.push(delete(single_key(format!("{prefix}{id}"))));
-        has_left = true;
+        has_removal = true;
     }
     for (id, record) in new {
         let before = old.get(id);
@@ -321,13 +328,14 @@ fn diff<T: Serialize>(
         }) {
             continue;
         }
-        has_left |= before.is_some_and(|before| group(before) != group(record));
+        has_removal |= before.is_some_and(|before| group(before) != group(record));
         writes.push(put(format!("{prefix}{id}"), encode(&**record), 0));
     }
-    has_left
+    has_removal
 }
 
-/// Returns the writes that turn the node `old` into `new`, without that of its [`VERSION`] key.
+/// Returns the writes that turn the node `old` into `new`, excluding the put of its [`VERSION`]
+/// key.
 pub fn writes(name: &str, old: Option<&Node>, new: Option<&Node>) -> Vec<Op> {
     let marker = put(layout::catalog_deletion_marker(), "", 0);
     let Some(new) = new else {
@@ -344,13 +352,14 @@ pub fn writes(name: &str, old: Option<&Node>, new: Option<&Node>) -> Vec<Op> {
         writes.push(put(layout::node_key(name, ALIVE), "", new.lease));
     }
     let [services, checks] = [SERVICE, CHECK].map(|kind| layout::record_key(name, kind));
-    let mut has_left = diff(&services, &old.services, &new.services, |s| &s.name, &mut writes);
-    has_left |= diff(&checks, &old.checks, &new.checks, |c| &c.service, &mut writes);
-    writes.extend(has_left.then_some(marker));
+    let mut has_removal = diff(&services, &old.services, &new.services, |s| &s.name, &mut writes);
+    has_removal |= diff(&checks, &old.checks, &new.checks, |c| &c.service, &mut writes);
+    writes.extend(has_removal.then_some(marker));
     writes
 }
 
-/// Returns the checks that the change removes or makes critical. They end their sessions.
+/// Returns the checks that the change removes or makes critical. Sessions that depend on them must
+/// end.
 pub fn failed_checks<'a>(old: &'a Node, new: Option<&Node>) -> Vec<&'a str> {
     let is_up = |node: &Node, id: &str| {
         node.checks.get(id).is_some_and(|check| check.status != Status::Critical)
@@ -366,14 +375,14 @@ mod tests {
     use serde_json::{Value, json};
 
     fn add(json: &Value) -> Change {
-        let (service, checks) = agent_service(json).expect("valid");
+        let (service, checks) = agent_service(json).unwrap();
         Change::AddService { service: Box::new(service), checks, replace: true }
     }
 
-    fn applied(node: &Node, change: &Change) -> Node {
+    fn apply_change(node: &Node, change: &Change) -> Node {
         let mut slot = Some(node.clone());
         change.apply(&mut slot).expect("the change is applied");
-        slot.expect("the node remains")
+        slot.unwrap()
     }
 
     fn web() -> Value {
@@ -386,15 +395,17 @@ mod tests {
 
     #[test]
     fn repeated_registration_keeps_the_status_and_writes_nothing() {
-        let node = applied(&applied(&Node::default(), &add(&web())), &report(Status::Passing));
-        let again = applied(&node, &add(&web()));
-        assert_eq!(again.checks["service:web"].status, Status::Passing);
-        assert_eq!(writes("n", Some(&node), Some(&again)), []);
+        let node =
+            apply_change(&apply_change(&Node::default(), &add(&web())), &report(Status::Passing));
+        let reregistered = apply_change(&node, &add(&web()));
+        assert_eq!(reregistered.checks["service:web"].status, Status::Passing);
+        assert_eq!(writes("n", Some(&node), Some(&reregistered)), []);
     }
 
     #[test]
     fn removals_and_renames_move_the_deletion_marker() {
-        let node = applied(&applied(&Node::default(), &add(&web())), &report(Status::Warning));
+        let node =
+            apply_change(&apply_change(&Node::default(), &add(&web())), &report(Status::Warning));
         let marker = put(layout::catalog_deletion_marker(), "", 0);
         for (change, is_marked, fails_check) in [
             (report(Status::Passing), false, false),
@@ -403,7 +414,7 @@ mod tests {
             (add(&json!({"Name": "api", "ID": "web", "Check": {"TTL": "5s"}})), true, false),
             (Change::RemoveService("web".into()), true, true),
         ] {
-            let new = applied(&node, &change);
+            let new = apply_change(&node, &change);
             let is_written = writes("n", Some(&node), Some(&new)).contains(&marker);
             assert_eq!(is_written, is_marked, "{change:?}");
             assert_eq!(!failed_checks(&node, Some(&new)).is_empty(), fails_check, "{change:?}");
@@ -411,15 +422,15 @@ mod tests {
     }
 
     #[test]
-    fn replacing_another_service_or_its_check_needs_the_right_on_it() {
-        let node = applied(&Node::default(), &add(&web()));
-        let both = [Permission::Service("api".into()), Permission::Service("web".into())];
+    fn replacing_another_service_or_its_check_requires_its_permission() {
+        let node = apply_change(&Node::default(), &add(&web()));
+        let expected = [Permission::Service("api".into()), Permission::Service("web".into())];
         assert_eq!(
             add(&json!({"Name": "api", "ID": "web"})).required_permissions(Some(&node)),
-            both
+            expected
         );
         let check = json!({"Name": "api", "Check": {"CheckID": "service:web", "TTL": "5s"}});
-        assert_eq!(add(&check).required_permissions(Some(&node)), both);
+        assert_eq!(add(&check).required_permissions(Some(&node)), expected);
         let post = json!({"HTTP": "http://a", "Interval": "1s", "Method": "POST"});
         assert!(
             add(&json!({"Name": "api", "Check": post}))

@@ -30,7 +30,7 @@ const UNSUPPORTED_CHECKS: [&str; 11] = [
     "TCPUseTLS",
 ];
 
-fn bad<T>(reason: impl Into<String>) -> Result<T> {
+fn bad_request<T>(reason: impl Into<String>) -> Result<T> {
     Err(Error::BadRequest(reason.into()))
 }
 
@@ -47,7 +47,7 @@ fn is_set(json: &Value) -> bool {
 }
 
 /// Returns a field unless it is missing or has its zero value.
-pub fn set_field<'a>(json: &'a Value, name: &str) -> Option<&'a Value> {
+pub fn nonzero_field<'a>(json: &'a Value, name: &str) -> Option<&'a Value> {
     field(json, name).filter(|value| is_set(value))
 }
 
@@ -57,7 +57,7 @@ fn text(json: &Value, name: &str) -> Result<String> {
 
 /// Returns the first of these fields that is not empty.
 fn first_text(json: &Value, names: &[&str]) -> Result<String> {
-    let name = names.iter().find(|name| set_field(json, name).is_some());
+    let name = names.iter().find(|name| nonzero_field(json, name).is_some());
     name.map_or(Ok(String::new()), |name| text(json, name))
 }
 
@@ -66,13 +66,13 @@ fn number<T: TryFrom<u64>>(json: &Value, name: &str) -> Result<T> {
 }
 
 pub fn flag(json: &Value, name: &str) -> Result<bool> {
-    set_field(json, name)
+    nonzero_field(json, name)
         .map_or(Ok(false), |value| value.as_bool().ok_or_else(|| invalid_field(name)))
 }
 
 /// Returns a duration in Go's notation or in nanoseconds, unless it is zero.
 fn duration(json: &Value, name: &str) -> Result<Option<Duration>> {
-    let parsed = match set_field(json, name) {
+    let parsed = match nonzero_field(json, name) {
         None => return Ok(None),
         Some(Value::String(text)) => parse_duration(text),
         Some(number) => number.as_u64().map(Duration::from_nanos),
@@ -115,17 +115,17 @@ fn labels(json: &Value, name: &str) -> Result<Labels> {
 fn meta(json: &Value, name: &str) -> Result<Labels> {
     let meta = labels(json, name)?;
     if meta.len() > META_PAIRS_MAX {
-        return bad(format!("Invalid {name}: it has more than {META_PAIRS_MAX} pairs"));
+        return bad_request(format!("Invalid {name}: more than {META_PAIRS_MAX} key/value pairs"));
     }
     for (key, value) in &meta {
         let is_plain = key.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_' || c == b'-');
         if !is_plain || !(1..=META_KEY_BYTES_MAX).contains(&key.len()) {
-            return bad(format!(
+            return bad_request(format!(
                 "Invalid {name}: key {key:?} must have 1 to {META_KEY_BYTES_MAX} letters, digits, - and _"
             ));
         }
         if value.len() > META_VALUE_BYTES_MAX {
-            return bad(format!(
+            return bad_request(format!(
                 "Invalid {name}: the value of {key:?} has more than {META_VALUE_BYTES_MAX} bytes"
             ));
         }
@@ -143,7 +143,7 @@ pub fn check_scope(json: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Cuts a check's output to its limit.
+/// Truncates a check's output to the size limit.
 pub fn truncate_output(mut output: String) -> String {
     let end = (0..=OUTPUT_BYTES_MAX).rev().find(|end| output.is_char_boundary(*end));
     output.truncate(end.unwrap_or(0));
@@ -166,27 +166,27 @@ pub fn service(json: &Value, name_field: &str) -> Result<Service> {
     check_scope(json)?;
     // An empty `SidecarService` asks for a sidecar with the defaults.
     let sidecar = field(json, "Connect").and_then(|connect| field(connect, "SidecarService"));
-    if set_field(json, "Kind").or(set_field(json, "Connect")).is_some()
+    if nonzero_field(json, "Kind").or(nonzero_field(json, "Connect")).is_some()
         || sidecar.is_some_and(Value::is_object)
     {
         return Err(Error::NotImplemented("the service mesh".into()));
     }
-    if set_field(json, "SocketPath").is_some() || set_field(json, "Ports").is_some() {
+    if nonzero_field(json, "SocketPath").is_some() || nonzero_field(json, "Ports").is_some() {
         return Err(Error::NotImplemented("services with SocketPath or Ports".into()));
     }
     let (name, address) = (text(json, name_field)?, text(json, "Address")?);
     if name.is_empty() {
-        return bad("Missing service name");
+        return bad_request("Missing service name");
     }
     if ["0.0.0.0", "::", "[::]"].contains(&address.as_str()) {
-        return bad("Invalid service address");
+        return bad_request("Invalid service address");
     }
-    let (passing_weight, warning_weight) = match set_field(json, "Weights") {
+    let (passing_weight, warning_weight) = match nonzero_field(json, "Weights") {
         Some(weights) => (number(weights, "Passing")?, number(weights, "Warning")?),
         None => (1_u16, 1_u16),
     };
     if passing_weight == 0 {
-        return bad("Invalid Weights: Passing must be greater than 0");
+        return bad_request("Invalid Weights: Passing must be greater than 0");
     }
     let host_port = |json: &Value| Ok((text(json, "Address")?, number::<u16>(json, "Port")?));
     Ok(Service {
@@ -239,7 +239,7 @@ pub fn agent_service(json: &Value) -> Result<(Service, Vec<Check>)> {
 /// Parses the body of `agent/check/register`.
 pub fn agent_check(json: &Value) -> Result<Check> {
     if text_field(json, "Name")?.is_empty() {
-        return bad("Missing check name");
+        return bad_request("Missing check name");
     }
     Ok(Check { id: first_text(json, &["CheckID", "ID", "Name"])?, ..scheduled_check(json)? })
 }
@@ -253,7 +253,7 @@ pub fn catalog_check(json: &Value) -> Result<Check> {
         definition: field(json, "Definition").cloned().unwrap_or_default(),
         ..common_check(json)?
     };
-    if check.id.is_empty() { bad("Missing check name") } else { Ok(check) }
+    if check.id.is_empty() { bad_request("Missing check name") } else { Ok(check) }
 }
 
 pub fn status(text: &str) -> Result<Status> {
@@ -262,30 +262,32 @@ pub fn status(text: &str) -> Result<Status> {
 
 fn common_check(json: &Value) -> Result<Check> {
     check_scope(json)?;
-    let given = text_field(json, "Status")?;
+    let status_text = text_field(json, "Status")?;
     Ok(Check {
         id: first_text(json, &["CheckID", "ID"])?,
         name: text(json, "Name")?,
         notes: text(json, "Notes")?,
         service: text(json, "ServiceID")?,
-        status: if given.is_empty() { Status::Critical } else { status(given)? },
+        status: if status_text.is_empty() { Status::Critical } else { status(status_text)? },
         ..Check::default()
     })
 }
 
 fn scheduled_check(json: &Value) -> Result<Check> {
-    if let Some(name) = UNSUPPORTED_CHECKS.iter().find(|name| set_field(json, name).is_some()) {
+    if let Some(name) = UNSUPPORTED_CHECKS.iter().find(|name| nonzero_field(json, name).is_some()) {
         return Err(Error::NotImplemented(format!("checks with {name}")));
     }
     let (url, tcp) = (text(json, "HTTP")?, text(json, "TCP")?);
     let (ttl, interval) = (duration(json, "TTL")?, duration(json, "Interval")?);
     let (kind, schedule) = match (url.is_empty() && tcp.is_empty(), ttl, interval) {
         (true, Some(ttl), _) => ("ttl", Schedule::Ttl(ttl)),
-        (true, None, _) => return bad("Invalid check: TTL must be > 0 for TTL checks"),
+        (true, None, _) => return bad_request("Invalid check: TTL must be > 0 for TTL checks"),
         (false, Some(_), _) => {
-            return bad("Invalid check: TTL cannot be combined with HTTP or TCP");
+            return bad_request("Invalid check: TTL cannot be combined with HTTP or TCP");
         }
-        (false, None, None) => return bad("Invalid check: Interval must be > 0 for HTTP and TCP"),
+        (false, None, None) => {
+            return bad_request("Invalid check: Interval must be > 0 for HTTP and TCP");
+        }
         (false, None, Some(interval)) if url.is_empty() => {
             ("tcp", probe(json, Target::Tcp(tcp), interval)?)
         }
@@ -306,7 +308,11 @@ fn probe(json: &Value, target: Target, interval: Duration) -> Result<Schedule> {
     let failures_before_warning = match number::<u32>(json, "FailuresBeforeWarning")? {
         0 => failures_before_critical,
         given if given <= failures_before_critical => given,
-        _ => return bad("Invalid check: FailuresBeforeWarning exceeds FailuresBeforeCritical"),
+        _ => {
+            return bad_request(
+                "Invalid check: FailuresBeforeWarning exceeds FailuresBeforeCritical",
+            );
+        }
     };
     Ok(Schedule::Probe(Box::new(Probe {
         target,
@@ -321,7 +327,7 @@ fn probe(json: &Value, target: Target, interval: Duration) -> Result<Schedule> {
 fn http_target(json: &Value, url: String) -> Result<HttpTarget> {
     let is_http = |uri: Uri| matches!(uri.scheme_str(), Some("http" | "https"));
     if !url.parse::<Uri>().is_ok_and(is_http) {
-        return bad("Invalid check: HTTP must be an http:// or https:// URL");
+        return bad_request("Invalid check: HTTP must be an http:// or https:// URL");
     }
     let method = Some(text(json, "Method")?).filter(|method| !method.is_empty());
     let method = method.unwrap_or_else(|| "GET".into());
@@ -359,7 +365,7 @@ mod tests {
     fn services_and_their_checks_have_consuls_defaults() {
         let json = json!({"name": "web", "address": "10.0.0.7", "port": 80, "Connect": {}, "Check": {},
             "checks": [{"ttl": "5s"}, {"TCP": "a:1", "Interval": 5, "check_id": "own"}]});
-        let (service, checks) = agent_service(&json).expect("valid");
+        let (service, checks) = agent_service(&json).unwrap();
         assert_eq!((service.id.as_str(), service.passing_weight), ("web", 1));
         assert_eq!(service.tagged_addresses["lan_ipv4"], ("10.0.0.7".into(), 80));
         assert_eq!([&checks[0].id, &checks[1].id], ["service:web:1", "own"]);
@@ -369,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn definitions_that_would_not_be_obeyed_are_refused() {
+    fn unsupported_definitions_are_rejected() {
         for (name, value, status) in [
             ("Name", json!(""), 400),
             ("Port", json!(65_536), 400),
@@ -386,13 +392,13 @@ mod tests {
         ] {
             let mut json = json!({"Name": "a"});
             json[name] = value;
-            let refused = agent_service(&json).err().map(|why| why.status().as_u16());
+            let refused = agent_service(&json).err().map(|error| error.status().as_u16());
             assert_eq!(refused, Some(status), "{json}");
         }
     }
 
     #[test]
-    fn output_is_cut_between_characters() {
+    fn output_is_truncated_at_a_char_boundary() {
         assert_eq!(truncate_output("short".into()), "short");
         assert_eq!(truncate_output("€".repeat(OUTPUT_BYTES_MAX)).len(), OUTPUT_BYTES_MAX / 3 * 3);
     }

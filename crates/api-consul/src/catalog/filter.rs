@@ -47,13 +47,13 @@ fn tokenize(text: &str) -> Result<Vec<&str>> {
 
 fn word_length(text: &str) -> usize {
     let (mut quote, mut is_escaped) = (None, false);
-    for (at, c) in text.char_indices() {
+    for (pos, c) in text.char_indices() {
         match quote {
             Some(_) if is_escaped => is_escaped = false,
             Some('"') if c == '\\' => is_escaped = true,
             Some(open) if c == open => quote = None,
             None if c == '"' || c == '`' => quote = Some(c),
-            None if c.is_whitespace() || "()=!".contains(c) => return at,
+            None if c.is_whitespace() || "()=!".contains(c) => return pos,
             _ => {}
         }
     }
@@ -127,7 +127,9 @@ impl<'a> Parser<'a> {
 
     fn term(&mut self, depth: usize) -> Result<Filter> {
         if depth > DEPTH_MAX {
-            return Err(invalid(format_args!("it is nested more than {DEPTH_MAX} deep")));
+            return Err(invalid(format_args!(
+                "the expression is nested more than {DEPTH_MAX} levels deep"
+            )));
         }
         if self.accept("not") {
             return Ok(Filter::Not(Box::new(self.term(depth + 1)?)));
@@ -189,18 +191,18 @@ impl Filter {
                 .iter()
                 .try_fold(false, |so_far, filter| Ok(filter.matches(entry)? || so_far)),
             Filter::Not(inner) => Ok(!inner.matches(entry)?),
-            Filter::Match(path, test) => test.holds_at(entry, path, false),
+            Filter::Match(path, test) => test.matches_at(entry, path, false),
         }
     }
 }
 
 impl Test {
-    /// Follows the path. In a list, one element that passes is enough. `is_map` says that users
-    /// choose the keys of `json`, so a missing one is no mistake.
-    fn holds_at(&self, json: &Value, path: &[String], is_map: bool) -> Result<bool> {
-        let Some((name, rest)) = path.split_first() else { return Ok(self.holds(json)) };
+    /// Tests the value at `path`. A list matches if any element does. `is_map` means that the keys
+    /// of `json` are user-defined, so a missing key is not an error.
+    fn matches_at(&self, json: &Value, path: &[String], is_map: bool) -> Result<bool> {
+        let Some((name, rest)) = path.split_first() else { return Ok(self.is_match(json)) };
         if let Value::Array(items) = json {
-            let fold = |found: bool, item| Ok(found || self.holds_at(item, path, false)?);
+            let fold = |found: bool, item| Ok(found || self.matches_at(item, path, false)?);
             return items.iter().try_fold(false, fold);
         }
         match json.get(name) {
@@ -208,14 +210,14 @@ impl Test {
                 let is_map = ["Meta", "Addresses", "Definition", "Locality"]
                     .iter()
                     .any(|end| name.ends_with(end));
-                self.holds_at(inner, rest, is_map)
+                self.matches_at(inner, rest, is_map)
             }
-            None if is_map => Ok(self.holds(&Value::Null)),
+            None if is_map => Ok(self.is_match(&Value::Null)),
             None => Err(invalid(format_args!("unknown selector {name:?}"))),
         }
     }
 
-    fn holds(&self, json: &Value) -> bool {
+    fn is_match(&self, json: &Value) -> bool {
         match (self, json) {
             (Test::Equals(wanted), Value::String(text)) => text == wanted,
             (Test::Equals(wanted), Value::Number(_) | Value::Bool(_)) => {
@@ -266,8 +268,8 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_errors() {
-        let deep = format!("{}Port == 1", "not ".repeat(DEPTH_MAX + 1));
+    fn invalid_filters_are_rejected() {
+        let too_deep = format!("{}Port == 1", "not ".repeat(DEPTH_MAX + 1));
         for text in [
             "x",
             "Port = 1",
@@ -276,7 +278,7 @@ mod tests {
             "Port == 1 1",
             "Name == \"a",
             "Prot == 1",
-            &deep,
+            &too_deep,
         ] {
             assert!(matches!(matches(text), Err(Error::BadRequest(_))), "{text}");
         }

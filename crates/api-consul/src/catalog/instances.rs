@@ -12,7 +12,7 @@ use synod_kv_coordination::{
 };
 use synod_kv_state::{CompareTarget, TxnRequest};
 
-/// The copies that one transaction writes or deletes.
+/// The maximum number of copies that one transaction writes or deletes.
 const COPIES_PER_TXN: usize = 100;
 
 impl Catalog {
@@ -103,9 +103,9 @@ fn health_of(instance: &Instance, is_routable: bool) -> (Status, &str) {
         }
         (_, Some(reason), _) => (Status::Critical, reason.as_str()),
         (_, None, Some(false)) => (Status::Critical, record.why.as_str()),
-        (_, None, None) => (Status::Critical, "it is not checked yet"),
+        (_, None, None) => (Status::Critical, "the instance has not been checked yet"),
         // Clients send traffic to passing instances, so this one must not pass.
-        (_, None, Some(true)) => (Status::Critical, "it is passive or draining"),
+        (_, None, Some(true)) => (Status::Critical, "the instance is passive or draining"),
     }
 }
 
@@ -113,11 +113,15 @@ fn health_of(instance: &Instance, is_routable: bool) -> (Status, &str) {
 fn record_of(node: &Node, service: &Service) -> InstanceRecord {
     let worst = node.health_of(&service.id).max_by_key(|check| check.status);
     let status = worst.map_or(Status::Passing, |check| check.status);
-    let check = worst.map_or("", |check| check.name.as_str()).escape_debug().take(100);
-    let (why, weight) = match status {
+    let check_name = worst.map_or("", |check| check.name.as_str()).escape_debug().take(100);
+    let (reason, weight) = match status {
         Status::Passing => (String::new(), service.passing_weight),
-        Status::Warning => (WARNING_PREFIX.chars().chain(check).collect(), service.warning_weight),
-        Status::Critical => ("critical: ".chars().chain(check).collect(), service.passing_weight),
+        Status::Warning => {
+            (WARNING_PREFIX.chars().chain(check_name).collect(), service.warning_weight)
+        }
+        Status::Critical => {
+            ("critical: ".chars().chain(check_name).collect(), service.passing_weight)
+        }
     };
     let host = if service.address.is_empty() { &node.info.address } else { &service.address };
     InstanceRecord {
@@ -125,7 +129,7 @@ fn record_of(node: &Node, service: &Service) -> InstanceRecord {
         mode: ServiceMode::ActiveActive,
         healthy: Some(status != Status::Critical),
         active: status != Status::Critical,
-        why,
+        why: reason,
         weight: Some(weight),
         version: service.meta.get("version").cloned().unwrap_or_default(),
         tags: service.tags.clone(),
@@ -136,12 +140,12 @@ fn record_of(node: &Node, service: &Service) -> InstanceRecord {
 /// Returns the next transaction that brings the registry's copies of a node's services up to date,
 /// if any. The copies are on the node's lease, and let proxies and DNS find the services.
 pub fn copy_txn(catalog: &Catalog, node: &Node, now_ms: u64) -> Option<TxnRequest> {
-    let (own, foreign): (Vec<&Instance>, Vec<&Instance>) =
+    let (owned, foreign): (Vec<&Instance>, Vec<&Instance>) =
         catalog.instances.iter().partition(|instance| instance.session == node.lease);
     let key_of = |instance: &Instance| instance_key(&instance.service, &instance.instance);
     let mut old: BTreeMap<String, &InstanceRecord> =
-        own.iter().map(|instance| (key_of(instance), &instance.record)).collect();
-    let taken: BTreeSet<String> = foreign.iter().map(|instance| key_of(instance)).collect();
+        owned.iter().map(|instance| (key_of(instance), &instance.record)).collect();
+    let foreign_keys: BTreeSet<String> = foreign.iter().map(|instance| key_of(instance)).collect();
     // All instances of a service must have the same mode.
     let exclusive = foreign.iter().filter(|entry| entry.record.mode == ServiceMode::ActivePassive);
     let exclusive: BTreeSet<&str> = exclusive.map(|entry| entry.service.as_str()).collect();
@@ -153,7 +157,7 @@ pub fn copy_txn(catalog: &Catalog, node: &Node, now_ms: u64) -> Option<TxnReques
             && service.port != 0
             && [&service.name, &name].iter().all(|name| check_service_name("name", name).is_ok())
             && !exclusive.contains(service.name.as_str())
-            && !taken.contains(&key)
+            && !foreign_keys.contains(&key)
         {
             desired_records.insert(key, record_of(node, service));
         }
@@ -197,7 +201,7 @@ mod tests {
         let txn = copy_txn(&catalog, &node, 5).expect("a copy is missing");
         let [Op::Put(copy)] = &txn.success[..] else { panic!("{txn:?}") };
         assert_eq!((&copy.key[..], copy.lease), (&b"synod/service/web/a-b@n1"[..], 7));
-        let record = InstanceRecord::decode(&copy.value).expect("a record");
+        let record = InstanceRecord::decode(&copy.value).unwrap();
         assert_eq!((&*record.address, record.active), ("[::1]:80", true));
 
         catalog.instances = vec![instance(7, record)];

@@ -77,7 +77,7 @@ pub struct Service {
     pub id: String,
     pub name: String,
     pub tags: Vec<String>,
-    /// The host, or empty for that of the node.
+    /// The host, or empty to use the node's address.
     pub address: String,
     pub port: u16,
     /// Further hosts and ports, by name.
@@ -186,11 +186,11 @@ pub struct Catalog {
     pub nodes: BTreeMap<String, Arc<Node>>,
     /// All instances in Synod's service registry, including the copies that agents have put there.
     pub instances: Vec<Instance>,
-    /// The other instances, with one node for each host.
+    /// The registry's instances that are not an agent's copies, grouped into one node per host.
     pub hosts: Vec<Node>,
     /// Services of the registry that have an instance without an address.
     pub unaddressed: BTreeSet<String>,
-    /// The least index of any result. It is at least the revision of the latest deletion.
+    /// The minimum index of any result. It is at least the revision of the latest deletion.
     pub index_floor: u64,
 }
 
@@ -216,8 +216,8 @@ pub fn join_host_port(host: &str, port: u16) -> String {
 
 /// Splits `HOST:PORT`, which may be written as an `http://` URL without a path.
 pub fn split_host_port(address: &str) -> Option<(&str, u16)> {
-    let plain = address.strip_prefix("http://").unwrap_or(address);
-    let (host, port) = plain.strip_suffix('/').unwrap_or(plain).rsplit_once(':')?;
+    let authority = address.strip_prefix("http://").unwrap_or(address);
+    let (host, port) = authority.strip_suffix('/').unwrap_or(authority).rsplit_once(':')?;
     let port = port.parse().ok().filter(|port| *port > 0)?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
     (!host.is_empty() && !host.contains('/')).then_some((host, port))

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::LazyLock;
 
-/// The result of a read.
+/// The data that a read asks for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum View {
     Datacenters,
@@ -63,10 +63,10 @@ pub struct Query {
     pub tags: Vec<String>,
     /// The pairs that nodes must have in their `Meta`.
     pub node_meta: Vec<(String, String)>,
-    /// Whether [`View::Health`] leaves out instances with a check that does not pass.
+    /// Whether [`View::Health`] omits instances with a non-passing check.
     pub passing: bool,
     pub filter: String,
-    /// The `ContentHash` of [`AgentView::Service`] whose change is awaited.
+    /// For [`AgentView::Service`], the query blocks until the `ContentHash` differs from this.
     pub hash: String,
     /// Whether an agent's health is one word instead of JSON.
     pub as_text: bool,
@@ -144,8 +144,8 @@ fn check_json(node: &Node, check: &Check) -> Value {
 /// One instance: its node, its key there, and its record.
 type Instance<'a> = (&'a Node, &'a str, &'a Service);
 
-/// The evaluation of one query. Every record that it looks at raises the index, also those that the
-/// query's conditions then leave out, because they may have been in an earlier result.
+/// The evaluation of one query. Every visited record raises the index, even one that the query
+/// filters out, because it may have been in an earlier result.
 struct Scan<'a> {
     catalog: &'a Catalog,
     query: &'a Query,
@@ -197,19 +197,19 @@ impl<'a> Scan<'a> {
         Answer { status, hash: hash(&body), body, index: self.index }
     }
 
-    fn see(&mut self, modify_index: u64) {
+    fn raise_index(&mut self, modify_index: u64) {
         self.index = self.index.max(modify_index);
     }
 
     /// Returns the entries that match the filter.
     fn matching(&self, entries: impl Iterator<Item = Value>) -> Result<Vec<Value>> {
-        let mut kept = Vec::new();
+        let mut matches = Vec::new();
         for entry in entries {
             if self.filter.matches(&entry)? {
-                kept.push(entry);
+                matches.push(entry);
             }
         }
-        Ok(kept)
+        Ok(matches)
     }
 
     fn list(&self, entries: impl Iterator<Item = Value>) -> Result<Value> {
@@ -217,7 +217,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Returns the entries that match the filter, keyed by one of their fields.
-    fn keyed(&self, field: &str, entries: impl Iterator<Item = Value>) -> Result<Value> {
+    fn keyed_by(&self, field: &str, entries: impl Iterator<Item = Value>) -> Result<Value> {
         let pair = |entry: Value| (entry[field].as_str().unwrap_or_default().to_owned(), entry);
         Ok(Value::Object(self.matching(entries)?.into_iter().map(pair).collect::<Map<_, _>>()))
     }
@@ -236,7 +236,7 @@ impl<'a> Scan<'a> {
     fn nodes(&mut self, name: Option<&str>) -> Vec<&'a Node> {
         let is_named = |node: &&Node| name.is_none_or(|name| node.name.eq_ignore_ascii_case(name));
         let mut nodes: Vec<&Node> = self.catalog.all_nodes().filter(is_named).collect();
-        nodes.iter().for_each(|node| self.see(node.info.indexes.modify));
+        nodes.iter().for_each(|node| self.raise_index(node.info.indexes.modify));
         nodes.retain(|node| self.has_meta(node));
         nodes
     }
@@ -246,7 +246,7 @@ impl<'a> Scan<'a> {
         let services = node.services.values().map(|service| &**service);
         let readable: Vec<&Service> =
             services.filter(|candidate| (self.reader.may_read)(&candidate.name)).collect();
-        readable.iter().for_each(|service| self.see(service.indexes.modify));
+        readable.iter().for_each(|service| self.raise_index(service.indexes.modify));
         readable
     }
 
@@ -254,23 +254,24 @@ impl<'a> Scan<'a> {
     fn instances(&mut self, name: &str, with_checks: bool) -> Vec<Instance<'a>> {
         let mut found: Vec<Instance<'a>> = Vec::new();
         for node in self.catalog.all_nodes() {
-            let named = node
+            let matching_services = node
                 .services
                 .iter()
                 .filter(|(_, candidate)| candidate.name.eq_ignore_ascii_case(name));
-            found.extend(named.map(|(key, service)| (node, key.as_str(), &**service)));
+            found.extend(matching_services.map(|(key, service)| (node, key.as_str(), &**service)));
         }
         found.retain(|(.., service)| (self.reader.may_read)(&service.name));
         for (node, key, service) in &found {
-            self.see(node.info.indexes.modify.max(service.indexes.modify));
+            self.raise_index(node.info.indexes.modify.max(service.indexes.modify));
             if with_checks {
-                node.health_of(key).for_each(|check| self.see(check.indexes.modify));
+                node.health_of(key).for_each(|check| self.raise_index(check.indexes.modify));
             }
         }
         let is_exact = found.iter().any(|(.., service)| service.name == name);
         found.retain(|(node, _, service)| {
-            let has_tag =
-                |tag: &String| service.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
+            let has_tag = |tag: &String| {
+                service.tags.iter().any(|service_tag| service_tag.eq_ignore_ascii_case(tag))
+            };
             (!is_exact || service.name == name)
                 && self.has_meta(node)
                 && self.query.tags.iter().all(has_tag)
@@ -324,7 +325,7 @@ impl<'a> Scan<'a> {
     fn node_services(&mut self, name: &str, as_list: bool) -> Result<Value> {
         let Some(&node) = self.nodes(Some(name)).first() else { return Ok(Value::Null) };
         let services = self.services(node).into_iter().map(service_json);
-        let services = if as_list { self.list(services)? } else { self.keyed("ID", services)? };
+        let services = if as_list { self.list(services)? } else { self.keyed_by("ID", services)? };
         Ok(json!({"Node": self.node_json(node), "Services": services}))
     }
 
@@ -349,7 +350,9 @@ impl<'a> Scan<'a> {
                     continue;
                 }
                 let service = node.services.get(&check.service);
-                self.see(check.indexes.modify.max(service.map_or(0, |owner| owner.indexes.modify)));
+                self.raise_index(
+                    check.indexes.modify.max(service.map_or(0, |owner| owner.indexes.modify)),
+                );
                 if status.is_none_or(|status| status == check.status) {
                     entries.push(check_json(node, check));
                 }
@@ -371,13 +374,13 @@ impl<'a> Scan<'a> {
         let json = match view {
             AgentView::Members => self.members(),
             AgentView::Services => {
-                self.keyed("ID", services.iter().copied().map(agent_service_json))?
+                self.keyed_by("ID", services.iter().copied().map(agent_service_json))?
             }
             AgentView::Checks => {
                 let checks = node.checks.values();
                 let checks =
                     checks.filter(|item| item.id != NODE_CHECK && self.may_read_check(node, item));
-                self.keyed("CheckID", checks.map(|check| check_json(node, check)))?
+                self.keyed_by("CheckID", checks.map(|check| check_json(node, check)))?
             }
             AgentView::Service(id) => {
                 let mut json = agent_service_json(by_id(id)?);
@@ -390,12 +393,12 @@ impl<'a> Scan<'a> {
                 return Err(Error::Denied);
             }
             AgentView::HealthByName(name) => {
-                let named: Vec<&Service> =
+                let instances: Vec<&Service> =
                     services.iter().copied().filter(|item| item.name == *name).collect();
-                if named.is_empty() {
+                if instances.is_empty() {
                     return Err(Error::NotFound(format!("Unknown service name {name:?}")));
                 }
-                return Ok(self.agent_health(node, &named, true));
+                return Ok(self.agent_health(node, &instances, true));
             }
         };
         Ok(self.finish(StatusCode::OK, json.to_string()))
@@ -455,14 +458,14 @@ mod tests {
     use std::sync::Arc;
 
     fn catalog() -> Catalog {
-        let at = |modify| Indexes { create: 1, modify };
+        let make_indexes = |modify| Indexes { create: 1, modify };
         let mut node = Node { name: "n".into(), ..Node::default() };
         for (name, status, index) in [("web", Status::Warning, 5), ("secret", Status::Passing, 9)] {
-            let (id, indexes) = (name.to_owned(), at(index));
+            let (id, indexes) = (name.to_owned(), make_indexes(index));
             let service =
                 Service { id: id.clone(), name: id.clone(), indexes, ..Service::default() };
             node.put_service(service).expect("the service is accepted");
-            let indexes = at(index + 1);
+            let indexes = make_indexes(index + 1);
             let check = Check { id: id.clone(), service: id, status, indexes, ..Check::default() };
             node.put_check(check).expect("the check is accepted");
         }
@@ -481,11 +484,11 @@ mod tests {
     }
 
     #[test]
-    fn index_covers_instances_that_the_query_leaves_out() {
-        let passing = read(View::Health("web".into()), true).expect("an answer");
+    fn index_covers_filtered_out_instances() {
+        let passing = read(View::Health("web".into()), true).unwrap();
         assert_eq!((&*passing.body, passing.index), ("[]", 6));
-        assert_eq!(read(View::Instances("WEB".into()), false).expect("an answer").index, 5);
-        assert_eq!(read(View::Health("none".into()), false).expect("an answer").index, 2);
+        assert_eq!(read(View::Instances("WEB".into()), false).unwrap().index, 5);
+        assert_eq!(read(View::Health("none".into()), false).unwrap().index, 2);
     }
 
     #[test]
@@ -503,7 +506,7 @@ mod tests {
             View::Agent(AgentView::Services),
             View::Agent(AgentView::Checks),
         ] {
-            let body = read(view.clone(), false).expect("an answer").body;
+            let body = read(view.clone(), false).unwrap().body;
             assert!(!body.contains("secret"), "{view:?}: {body}");
         }
         for view in [AgentView::Service, AgentView::HealthById, AgentView::HealthByName] {

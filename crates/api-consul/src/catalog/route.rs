@@ -2,7 +2,7 @@
 
 use super::Status;
 use super::change::{Change, Registration};
-use super::definition::{self, check_scope, checks_in, flag, set_field, truncate_output};
+use super::definition::{self, check_scope, checks_in, flag, nonzero_field, truncate_output};
 use super::query::{AgentView, Query, View};
 use crate::error::{Error, Result};
 use crate::limits::NODE_NAME_BYTES_MAX;
@@ -12,7 +12,7 @@ use serde_json::Value;
 /// A write whose body has not been read yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Write {
-    /// The path says everything.
+    /// The URL fully describes the change, so no body is needed.
     Complete(Change),
     AddService {
         replace: bool,
@@ -59,8 +59,8 @@ pub fn parse_read(segments: &[&str], params: &Params) -> Result<Option<Query>> {
         (key.to_owned(), value.to_owned())
     };
     Ok(Some(Query {
-        tags: params.all("tag").map(str::to_owned).collect(),
-        node_meta: params.all("node-meta").map(pair).collect(),
+        tags: params.get_all("tag").map(str::to_owned).collect(),
+        node_meta: params.get_all("node-meta").map(pair).collect(),
         passing: params.is_true("passing"),
         filter: params.text("filter").into(),
         hash: params.text("hash").into(),
@@ -164,7 +164,7 @@ fn registration(json: &Value) -> Result<Registration> {
     if info.address.is_empty() && !skip_node_update {
         return Err(Error::BadRequest("Must provide address if SkipNodeUpdate is not set".into()));
     }
-    let service = set_field(json, "Service").map(|json| definition::service(json, "Service"));
+    let service = nonzero_field(json, "Service").map(|json| definition::service(json, "Service"));
     let checks = checks_in(json)?.into_iter().map(definition::catalog_check);
     let (service, checks) = (service.transpose()?, checks.collect::<Result<_>>()?);
     Ok(Registration { node, info, skip_node_update, service, checks })

@@ -36,15 +36,15 @@ pub struct CatalogCache {
     writer: Mutex<()>,
 }
 
-/// The source of the copy.
+/// The raw data that the cached catalog was decoded from.
 #[derive(Default)]
 struct Source {
     revision: i64,
     /// The pairs in each of [`source_ranges`].
     pairs: [Vec<KeyValue>; 4],
-    deletion: u64,
-    /// The revision at which the registry's instances were last seen to differ. They end with
-    /// their leases, which leaves no record of the revision.
+    deletion_revision: u64,
+    /// The revision at which the registry's instances were last seen to change. Instances expire
+    /// with their leases, which leaves no record of the revision.
     instances_changed: u64,
 }
 
@@ -66,9 +66,9 @@ fn decode<T: DeserializeOwned>(pair: &KeyValue) -> Result<T> {
 /// Decodes a node's records. Those that are unchanged are shared with `old`.
 fn decode_node(name: &str, pairs: &[KeyValue], old: Option<&Node>) -> Result<Node> {
     let mut node = Node { name: name.into(), ..Node::default() };
-    let prefix = layout::record_key(name, "").len();
+    let prefix_len = layout::record_key(name, "").len();
     for pair in pairs {
-        let key = str::from_utf8(&pair.key[prefix..]).map_err(|_| Error::corrupt(&pair.key))?;
+        let key = str::from_utf8(&pair.key[prefix_len..]).map_err(|_| Error::corrupt(&pair.key))?;
         let indexes = indexes(pair);
         if let Some(id) = key.strip_prefix(SERVICE) {
             let service = match old.and_then(|old| old.services.get(id)) {
@@ -116,7 +116,7 @@ impl Store {
         let marker = get(&state, layout::catalog_deletion_marker())?;
         let deletion = marker.map_or(0, |pair| pair.mod_revision as u64);
         let is_first = source.revision == 0;
-        if !is_first && pairs == source.pairs && deletion == source.deletion {
+        if !is_first && pairs == source.pairs && deletion == source.deletion_revision {
             source.revision = revision;
             return Ok(old);
         }
@@ -135,7 +135,7 @@ impl Store {
             instances_changed = revision as u64;
         }
         let catalog = Arc::new(Catalog { index_floor: deletion.max(instances_changed), ..catalog });
-        *source = Source { revision, pairs, deletion, instances_changed };
+        *source = Source { revision, pairs, deletion_revision: deletion, instances_changed };
         self.catalog.current.send_replace(catalog.clone());
         Ok(catalog)
     }
@@ -196,7 +196,7 @@ impl Store {
     }
 
     /// Resolves once the catalog has a node.
-    pub async fn until_catalog_exists(&self) {
+    pub async fn wait_for_catalog(&self) {
         loop {
             let state = self.state();
             if state.page(&layout::all_nodes(), 1, 0).is_ok_and(|pairs| !pairs.is_empty()) {
@@ -212,8 +212,9 @@ impl Store {
 
     /// Changes a node atomically, and ends the sessions of the checks that fail as a result.
     ///
-    /// `edit` gets a copy of the node, and returns further writes for the same transaction. It may
-    /// run several times. `permit` checks the caller's permissions, given the node as it was.
+    /// `edit` gets a copy of the node, and returns extra writes for the same transaction. It may
+    /// run several times. `permit` checks the caller's permissions against the node before the
+    /// edit.
     pub async fn update_node(
         &self,
         name: &str,
@@ -245,7 +246,7 @@ impl Store {
                 )));
             }
             let failed = old.map_or_else(Vec::new, |old| failed_checks(old, new.as_ref()));
-            let ended = self.sessions_that_fail(name, &failed, new.is_none()).await?;
+            let ended = self.invalidated_sessions(name, &failed, new.is_none()).await?;
             ops.extend(
                 ended.iter().map(|id| delete(single_key(layout::session_key(id, layout::NODE)))),
             );
@@ -258,7 +259,7 @@ impl Store {
             drop(writer);
             if committed.is_some() {
                 self.load_catalog().await?;
-                // If any of this fails, the lease runs out and the reaper ends the sessions.
+                // If any of this fails, the lease expires and the reaper ends the sessions.
                 if new.is_none() && lease != 0 {
                     let _ = lease::revoke(&self.keyspace, lease).await;
                 }

@@ -41,7 +41,7 @@ pub struct ProxyApi {
     table: Box<dyn ServiceTable>,
     datacenters: Vec<String>,
     registrar: Option<Arc<dyn Registrar>>,
-    /// The catalog of the table's latest version that was read.
+    /// The catalog built from the most recently read version of the table.
     cached: Mutex<Arc<Catalog>>,
 }
 
@@ -103,7 +103,7 @@ impl ProxyApi {
     }
 
     async fn read(&self, method: &Method, uri: &Uri) -> Result<Response> {
-        let params = Params::of(uri);
+        let params = Params::from_uri(uri);
         let Some(route) = Route::parse(uri, &params)? else { return Ok(not_implemented()) };
         if !matches!(*method, Method::GET | Method::HEAD) {
             let reason = "this endpoint is read-only; use PUT /v1/agent/service/register";
@@ -112,7 +112,7 @@ impl ProxyApi {
         let datacenter = self.datacenters.first().map_or(AGENT, String::as_str);
         for name in [params.text("dc"), params.text("datacenter")] {
             if !name.is_empty()
-                && !self.datacenters.iter().any(|own| own.eq_ignore_ascii_case(name))
+                && !self.datacenters.iter().any(|known| known.eq_ignore_ascii_case(name))
             {
                 // Clients match on Consul's status and message prefix.
                 return Err(Error::Rejected(format!(
@@ -225,10 +225,10 @@ mod tests {
     }
 
     async fn call(api: &ProxyApi, method: Method, path: &str) -> (u16, Value) {
-        let uri: Uri = format!("/v1/{path}").parse().expect("a valid path");
+        let uri: Uri = format!("/v1/{path}").parse().unwrap();
         match api.read(&method, &uri).await {
             Ok(ok) => (ok.status().as_u16(), serde_json::from_slice(ok.body()).unwrap_or_default()),
-            Err(why) => (why.status().as_u16(), Value::Null),
+            Err(error) => (error.status().as_u16(), Value::Null),
         }
     }
 

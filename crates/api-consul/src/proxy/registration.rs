@@ -59,11 +59,14 @@ pub struct Registration {
     pub no_redirects: bool,
     /// Initial `Status` until the first report is due; critical if empty.
     #[serde(default)]
-    pub begins: String,
+    #[serde(rename = "begins")]
+    pub initial_status: String,
     /// Check interval.
-    pub every: Duration,
+    #[serde(rename = "every")]
+    pub interval: Duration,
     /// Deregisters the instance after it has failed for this long.
-    pub gone_after: Option<Duration>,
+    #[serde(rename = "gone_after")]
+    pub deregister_after: Option<Duration>,
 }
 
 /// A future for the outcome of a report or registration.
@@ -80,7 +83,7 @@ pub trait Registrar: Send + Sync {
     /// Records an instance's own health report. A healthy report with a message is a warning.
     fn report(&self, registration: &Registration, report: HealthReport) -> RegistrarFuture;
     /// Returns all registrations.
-    fn all(&self) -> Vec<Registration>;
+    fn registrations(&self) -> Vec<Registration>;
 }
 
 /// Returns whether a request is for the registration API.
@@ -89,8 +92,9 @@ pub(super) fn handles(request: &Request) -> bool {
     let path = path.trim_end_matches('/');
     let by_id =
         ["service/deregister/", "check/pass/", "check/warn/", "check/fail/", "check/update/"];
-    let writes = path == "service/register" || by_id.iter().any(|prefix| path.starts_with(prefix));
-    path == "services" || (writes && request.method() == Method::PUT)
+    let is_write =
+        path == "service/register" || by_id.iter().any(|prefix| path.starts_with(prefix));
+    path == "services" || (is_write && request.method() == Method::PUT)
 }
 
 fn empty_ok() -> Response {
@@ -111,7 +115,7 @@ pub(super) async fn handle(registrar: Option<&Arc<dyn Registrar>>, request: Requ
             "the registration is larger than 64 KiB",
         );
     };
-    let named = |prefix: &str| {
+    let id_after = |prefix: &str| {
         let id = path.strip_prefix(prefix)?;
         Some(percent_encoding::percent_decode_str(id).decode_utf8_lossy().into_owned())
     };
@@ -123,21 +127,22 @@ pub(super) async fn handle(registrar: Option<&Arc<dyn Registrar>>, request: Requ
                 "filter expressions are not supported",
             );
         }
-        return list_response(&registrar.all());
+        return list_response(&registrar.registrations());
     }
     if path == "service/register" {
-        let read = serde_json::from_slice(&body).map_err(|e| format!("invalid JSON: {e}"));
-        return match read.and_then(|json: Value| parse_registration(&json)) {
+        let parsed = serde_json::from_slice(&body).map_err(|e| format!("invalid JSON: {e}"));
+        return match parsed.and_then(|json: Value| parse_registration(&json)) {
             Ok(registration) => register(registrar, registration).await,
             Err(reason) => text_response(StatusCode::BAD_REQUEST, &reason),
         };
     }
-    if let Some(id) = named("service/deregister/") {
+    if let Some(id) = id_after("service/deregister/") {
         return match registrar.deregister(&id) {
             Ok(true) => empty_ok(),
-            Ok(false) => {
-                text_response(StatusCode::NOT_FOUND, &format!("no service has the id {id:?} here"))
-            }
+            Ok(false) => text_response(
+                StatusCode::NOT_FOUND,
+                &format!("service ID {id:?} not found on this proxy"),
+            ),
             Err(reason) => text_response(StatusCode::INTERNAL_SERVER_ERROR, &reason),
         };
     }
@@ -146,27 +151,32 @@ pub(super) async fn handle(registrar: Option<&Arc<dyn Registrar>>, request: Requ
         let note = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "note");
         note.map_or_else(|| "reported by the service".to_owned(), |(_, note)| note.into_owned())
     };
-    let reported =
+    let status_by_prefix =
         [("check/pass/", "passing"), ("check/warn/", "warning"), ("check/fail/", "critical")];
-    let by_path = reported
+    let by_path = status_by_prefix
         .into_iter()
-        .find_map(|(prefix, status)| Some((named(prefix)?, report(status, note()))));
+        .find_map(|(prefix, status)| Some((id_after(prefix)?, parse_report(status, note()))));
     let by_body = || {
         let json: Value = serde_json::from_slice(&body).unwrap_or_default();
         let output = text(&json, "output").unwrap_or_else(note);
-        Some((named("check/update/")?, report(&text(&json, "status").unwrap_or_default(), output)))
+        Some((
+            id_after("check/update/")?,
+            parse_report(&text(&json, "status").unwrap_or_default(), output),
+        ))
     };
     let (check, report) = match by_path.or_else(by_body) {
         Some((check, Ok(report))) => (check, report),
         Some((_, Err(reason))) => return text_response(StatusCode::BAD_REQUEST, &reason),
         None => return not_implemented(),
     };
-    let found =
-        registrar.all().into_iter().find(|registration| registration.check_ids.contains(&check));
+    let found = registrar
+        .registrations()
+        .into_iter()
+        .find(|registration| registration.check_ids.contains(&check));
     let Some(registration) = found else {
         return text_response(
             StatusCode::NOT_FOUND,
-            &format!("no check has the id {check:?} here"),
+            &format!("check ID {check:?} not found on this proxy"),
         );
     };
     match registrar.report(&registration, report).await {
@@ -176,27 +186,29 @@ pub(super) async fn handle(registrar: Option<&Arc<dyn Registrar>>, request: Requ
 }
 
 /// Converts a Consul check status into a report.
-fn report(status: &str, why: String) -> Result<HealthReport, String> {
+fn parse_report(status: &str, reason: String) -> Result<HealthReport, String> {
     match status {
-        "passing" => Ok(HealthReport { healthy: true, why: String::new() }),
-        "warning" => Ok(HealthReport { healthy: true, why }),
-        "critical" => Ok(HealthReport { healthy: false, why }),
+        "passing" => Ok(HealthReport { healthy: true, message: String::new() }),
+        "warning" => Ok(HealthReport { healthy: true, message: reason }),
+        "critical" => Ok(HealthReport { healthy: false, message: reason }),
         _ => Err(format!("invalid Status {status:?}; expected passing, warning or critical")),
     }
 }
 
 async fn register(registrar: &Arc<dyn Registrar>, registration: Registration) -> Response {
     // Repeating an identical registration keeps the current status.
-    let first = report(&registration.begins, "initial status".into()).ok();
-    let first = first.filter(|first| first.healthy && !registrar.all().contains(&registration));
+    let initial_report = parse_report(&registration.initial_status, "initial status".into()).ok();
+    let initial_report = initial_report.filter(|initial_report| {
+        initial_report.healthy && !registrar.registrations().contains(&registration)
+    });
     if let Err(reason) = registrar.register(registration.clone()) {
         return text_response(StatusCode::BAD_REQUEST, &reason);
     }
     if let Err(reason) = registrar.clone().confirm(registration.clone()).await {
         return text_response(StatusCode::INTERNAL_SERVER_ERROR, &reason);
     }
-    let Some(first) = first else { return empty_ok() };
-    match registrar.report(&registration, first).await {
+    let Some(initial_report) = initial_report else { return empty_ok() };
+    match registrar.report(&registration, initial_report).await {
         Ok(()) => empty_ok(),
         Err(reason) => text_response(
             StatusCode::INTERNAL_SERVER_ERROR,
@@ -206,7 +218,7 @@ async fn register(registrar: &Arc<dyn Registrar>, registration: Registration) ->
 }
 
 fn list_response(registrations: &[Registration]) -> Response {
-    let registration = |registration: &Registration| {
+    let to_entry = |registration: &Registration| {
         let (host, port) =
             registration.address.rsplit_once(':').unwrap_or((&registration.address, "0"));
         let entry = json!({
@@ -217,7 +229,7 @@ fn list_response(registrations: &[Registration]) -> Response {
         (registration.id.clone(), entry)
     };
     let registrations: serde_json::Map<String, Value> =
-        registrations.iter().map(registration).collect();
+        registrations.iter().map(to_entry).collect();
     json_response(Value::from(registrations).to_string())
 }
 
@@ -236,11 +248,11 @@ fn text(object: &Value, name: &str) -> Option<String> {
 }
 
 fn duration_field(object: &Value, name: &str) -> Result<Option<Duration>, String> {
-    let read = |text: String| {
+    let parse = |text: String| {
         parse_duration(&text)
             .ok_or_else(|| format!("{name} {text:?} is not a duration such as 10s"))
     };
-    text(object, name).map(read).transpose()
+    text(object, name).map(parse).transpose()
 }
 
 fn parse_registration(json: &Value) -> Result<Registration, String> {
@@ -269,38 +281,40 @@ fn parse_registration(json: &Value) -> Result<Registration, String> {
         checks: Vec::new(),
         check_ids: Vec::new(),
         no_redirects: false,
-        begins: String::new(),
-        every: DEFAULT_INTERVAL,
-        gone_after: None,
+        initial_status: String::new(),
+        interval: DEFAULT_INTERVAL,
+        deregister_after: None,
         service,
         id,
     };
-    let several = field(json, "checks").and_then(Value::as_array).into_iter().flatten();
-    let checks: Vec<&Value> = field(json, "check").into_iter().chain(several).collect();
+    let check_list = field(json, "checks").and_then(Value::as_array).into_iter().flatten();
+    let checks: Vec<&Value> = field(json, "check").into_iter().chain(check_list).collect();
     for (number, check) in checks.iter().enumerate() {
-        let default = match checks.len() {
+        let default_id = match checks.len() {
             1 => format!("service:{}", registration.id),
             _ => format!("service:{}:{}", registration.id, number + 1),
         };
         registration
             .check_ids
-            .push(text(check, "checkid").or_else(|| text(check, "id")).unwrap_or(default));
+            .push(text(check, "checkid").or_else(|| text(check, "id")).unwrap_or(default_id));
         registration.checks.push(parse_check(check)?);
         registration.no_redirects |=
             field(check, "disableredirects").is_some_and(|json| json == true);
         if let Some(status) = text(check, "status") {
-            report(&status, String::new())?;
+            parse_report(&status, String::new())?;
             // Other check types run immediately and need no initial status.
             if field(check, "ttl").is_some() {
-                registration.begins = status;
+                registration.initial_status = status;
             }
         }
-        let default =
+        let default_interval =
             if field(check, "ttl").is_some() { TTL_POLL_INTERVAL } else { DEFAULT_INTERVAL };
-        registration.every =
-            registration.every.min(duration_field(check, "interval")?.unwrap_or(default));
-        registration.gone_after =
-            registration.gone_after.max(duration_field(check, "deregistercriticalserviceafter")?);
+        registration.interval = registration
+            .interval
+            .min(duration_field(check, "interval")?.unwrap_or(default_interval));
+        registration.deregister_after = registration
+            .deregister_after
+            .max(duration_field(check, "deregistercriticalserviceafter")?);
     }
     Ok(registration)
 }
@@ -316,8 +330,8 @@ fn parse_check(check: &Value) -> Result<String, String> {
         if !url.starts_with("http://") {
             return Err(format!("an HTTP check must use http://: {url:?}"));
         }
-        let plain = text(check, "method").is_none_or(|method| method.eq_ignore_ascii_case("GET"));
-        return match plain && field(check, "header").is_none() && field(check, "body").is_none() {
+        let is_get = text(check, "method").is_none_or(|method| method.eq_ignore_ascii_case("GET"));
+        return match is_get && field(check, "header").is_none() && field(check, "body").is_none() {
             true => Ok(url),
             false => Err("an HTTP check must be a GET without custom headers or a body".into()),
         };
@@ -339,7 +353,7 @@ mod tests {
                       "deregister_critical_service_after": "1m"},
         });
         let registration = parse_registration(&json).expect("as python-consul writes it");
-        let wanted = Registration {
+        let expected = Registration {
             id: "web-1".into(),
             service: "web".into(),
             address: "10.0.0.7:80".into(),
@@ -349,11 +363,11 @@ mod tests {
             checks: vec!["http://10.0.0.7:80/health".into()],
             check_ids: vec!["service:web-1".into()],
             no_redirects: false,
-            begins: String::new(),
-            every: Duration::from_secs(5),
-            gone_after: Some(Duration::from_secs(60)),
+            initial_status: String::new(),
+            interval: Duration::from_secs(5),
+            deregister_after: Some(Duration::from_secs(60)),
         };
-        assert_eq!(registration, wanted);
+        assert_eq!(registration, expected);
         let json = json!({"Name": "db", "Port": 1, "Weights": {"Passing": 3}, "Checks": [
             {"TTL": "30s", "CheckID": "own"}, {"TCP": "[::1]:1"}]});
         let registration = parse_registration(&json).expect("as Consul's documentation has it");

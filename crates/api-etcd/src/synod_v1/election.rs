@@ -39,7 +39,7 @@ impl Election for EtcdApi {
         request: Request<v1::ElectionStandRequest>,
     ) -> Result<Response<v1::ElectionStandResponse>, Status> {
         let r = request.into_inner();
-        let stand = CandidacyRequest {
+        let candidacy = CandidacyRequest {
             name: r.name,
             session: r.session,
             priority: r.priority,
@@ -47,8 +47,9 @@ impl Election for EtcdApi {
             preempts: r.preempts,
             owner: r.owner,
         };
-        let meta =
-            election::register_candidate(self.keyspace(), stand).await.map_err(error::to_status)?;
+        let meta = election::register_candidate(self.keyspace(), candidacy)
+            .await
+            .map_err(error::to_status)?;
         Ok(Response::new(v1::ElectionStandResponse { header: Some(convert::header(meta)) }))
     }
 
@@ -60,8 +61,8 @@ impl Election for EtcdApi {
         let campaign = CampaignRequest { name, session, value, attempt };
         let acquired =
             election::campaign(self.keyspace(), campaign).await.map_err(error::to_status)?;
-        let AcquiredLock { sequencer, key, at } = acquired;
-        let (header, token) = (Some(convert::header(at)), sequencer.token);
+        let AcquiredLock { sequencer, key, meta } = acquired;
+        let (header, token) = (Some(convert::header(meta)), sequencer.token);
         let sequencer = sequencer.to_string();
         Ok(Response::new(v1::ElectionCampaignResponse { header, sequencer, token, key }))
     }
@@ -91,8 +92,8 @@ impl Election for EtcdApi {
         request: Request<v1::ElectionWithdrawRequest>,
     ) -> Result<Response<v1::ElectionWithdrawResponse>, Status> {
         let r = request.into_inner();
-        let done = election::withdraw(self.keyspace(), &r.name, r.session).await;
-        let header = Some(convert::header(done.map_err(error::to_status)?));
+        let result = election::withdraw(self.keyspace(), &r.name, r.session).await;
+        let header = Some(convert::header(result.map_err(error::to_status)?));
         Ok(Response::new(v1::ElectionWithdrawResponse { header }))
     }
 

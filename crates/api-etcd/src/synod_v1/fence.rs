@@ -14,7 +14,9 @@ pub(crate) fn sequencer_from(headers: &HeaderMap) -> Result<Option<Sequencer>, S
     let mut values = headers.get_all(FENCE_HEADER).iter();
     let Some(value) = values.next() else { return Ok(None) };
     if values.next().is_some() {
-        return Err(Status::invalid_argument(format!("synod: more than one {FENCE_HEADER}")));
+        return Err(Status::invalid_argument(format!(
+            "synod: the request has more than one {FENCE_HEADER} header"
+        )));
     }
     parse_sequencer(value.to_str().unwrap_or_default()).map(Some)
 }

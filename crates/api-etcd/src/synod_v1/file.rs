@@ -86,19 +86,19 @@ impl File for EtcdApi {
         request: Request<v1::FileGetRequest>,
     ) -> Result<Response<v1::FileGetResponse>, Status> {
         let r = request.into_inner();
-        let got = file::get(self.keyspace(), &r.path, r.cache_for, r.lock).await;
-        let got = got.map_err(error::to_status)?;
-        let node = got.node.map(|n| v1::FileNode {
+        let result = file::get(self.keyspace(), &r.path, r.cache_for, r.lock).await;
+        let result = result.map_err(error::to_status)?;
+        let node = result.node.map(|n| v1::FileNode {
             contents: n.contents,
             instance: n.instance,
             generation: n.generation,
-            lock_generation: got.lock_generation,
+            lock_generation: result.lock_generation,
             acl_generation: n.acl_generation,
             checksum: n.checksum,
             writes: n.writes,
             session: n.session,
         });
-        let (header, registered) = (Some(convert::header(got.at)), got.registered);
+        let (header, registered) = (Some(convert::header(result.meta)), result.registered);
         Ok(Response::new(v1::FileGetResponse { header, node, registered }))
     }
 
@@ -113,7 +113,7 @@ impl File for EtcdApi {
             (true, 0) => Expect::Absent,
             (false, generation) if generation > 0 => Expect::Generation(generation),
             _ => {
-                let reason = "synod: a write cannot require both a generation and an absent node";
+                let reason = "synod: a write cannot both require a generation and require that the file does not exist";
                 return Err(Status::invalid_argument(reason));
             }
         };
@@ -127,9 +127,9 @@ impl File for EtcdApi {
             parents: r.parents,
             wait_ms: r.wait_ms,
         };
-        let done = file::set(self.keyspace(), set).await.map_err(error::to_status)?;
-        let (header, created) = (Some(convert::header(done.at)), done.names_changed);
-        let generation = done.generation;
+        let result = file::set(self.keyspace(), set).await.map_err(error::to_status)?;
+        let (header, created) = (Some(convert::header(result.meta)), result.names_changed);
+        let generation = result.generation;
         Ok(Response::new(v1::FileSetResponse { header, generation, created }))
     }
 
@@ -145,8 +145,8 @@ impl File for EtcdApi {
         };
         let (path, sequencer, wait_ms) = (r.path, optional_sequencer(&r.sequencer)?, r.wait_ms);
         let delete = DeleteFileRequest { path, expect, sequencer, wait_ms };
-        let done = file::delete(self.keyspace(), delete).await.map_err(error::to_status)?;
-        Ok(Response::new(v1::FileDeleteResponse { header: Some(convert::header(done.at)) }))
+        let result = file::delete(self.keyspace(), delete).await.map_err(error::to_status)?;
+        Ok(Response::new(v1::FileDeleteResponse { header: Some(convert::header(result.meta)) }))
     }
 
     async fn list(
@@ -154,14 +154,14 @@ impl File for EtcdApi {
         request: Request<v1::FileListRequest>,
     ) -> Result<Response<v1::FileListResponse>, Status> {
         let v1::FileListRequest { path, cache_for, limit, after } = request.into_inner();
-        let names = ListRequest { path, cache_for, limit, after };
-        let found = file::list(self.keyspace(), names).await.map_err(error::to_status)?;
+        let list_request = ListRequest { path, cache_for, limit, after };
+        let found = file::list(self.keyspace(), list_request).await.map_err(error::to_status)?;
         let child = |Child { name, instance, session }| v1::FileChild { name, instance, session };
         Ok(Response::new(v1::FileListResponse {
-            header: Some(convert::header(found.at)),
+            header: Some(convert::header(found.meta)),
             children: found.children.into_iter().map(child).collect(),
             registered: found.registered,
-            more: found.more,
+            more: found.has_more,
         }))
     }
 
@@ -192,8 +192,8 @@ impl File for EtcdApi {
         let r = request.into_inner();
         let registrations: Vec<_> =
             r.registrations.into_iter().map(registration_from_proto).collect::<Result<_, _>>()?;
-        let done = file::release(self.keyspace(), r.session, &registrations).await;
-        let header = Some(convert::header(done.map_err(error::to_status)?));
+        let result = file::release(self.keyspace(), r.session, &registrations).await;
+        let header = Some(convert::header(result.map_err(error::to_status)?));
         Ok(Response::new(v1::FileReleaseResponse { header }))
     }
 }

@@ -53,11 +53,11 @@ impl Lock for EtcdApi {
             value: r.value,
         };
         let (name, acquiring) = (acquire.name.clone(), lock::acquire(self.keyspace(), acquire));
-        let held = timed_use(Resource::Lock, name.as_ref(), "acquire", acquiring)
+        let grant = timed_use(Resource::Lock, name.as_ref(), "acquire", acquiring)
             .await
             .map_err(error::to_status)?;
-        let AcquiredLock { sequencer, key, at } = held;
-        let (header, token) = (Some(convert::header(at)), sequencer.token);
+        let AcquiredLock { sequencer, key, meta } = grant;
+        let (header, token) = (Some(convert::header(meta)), sequencer.token);
         let sequencer = sequencer.to_string();
         Ok(Response::new(v1::LockAcquireResponse { header, sequencer, token, key }))
     }
@@ -91,7 +91,7 @@ impl Lock for EtcdApi {
             ..party_to_proto(c)
         };
         Ok(Response::new(v1::LockDescribeResponse {
-            header: Some(convert::header(description.at)),
+            header: Some(convert::header(description.meta)),
             holders: description.holders.iter().map(holder).collect(),
             waiters: description.waiters.iter().map(party_to_proto).collect(),
             delays: description.delays.iter().map(party_to_proto).collect(),

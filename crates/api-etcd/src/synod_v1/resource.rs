@@ -16,8 +16,8 @@ const DEFAULT_QUEUE: &str = "default";
 const DEFAULT_PRIORITY: u32 = 50;
 
 fn parse_port(port: u32) -> Result<Option<u16>, Status> {
-    let bad = |_| Status::invalid_argument(format!("synod: invalid port {port}"));
-    Ok(Some(u16::try_from(port).map_err(bad)?).filter(|port| *port > 0))
+    let invalid_port = |_| Status::invalid_argument(format!("synod: invalid port {port}"));
+    Ok(Some(u16::try_from(port).map_err(invalid_port)?).filter(|port| *port > 0))
 }
 
 fn gpus_from_proto(gpus: v1::GpuNeeds) -> GpuRequest {
@@ -32,38 +32,38 @@ fn gpus_from_proto(gpus: v1::GpuNeeds) -> GpuRequest {
 
 fn constraint_from_proto(constraint: v1::NodeConstraint) -> Constraint {
     let v1::NodeConstraint { attribute, value, unlike } = constraint;
-    Constraint { attribute, test: if unlike { Operator::IsNot } else { Operator::Is }, value }
+    Constraint { attribute, operator: if unlike { Operator::IsNot } else { Operator::Is }, value }
 }
 
 fn acquire_from_proto(r: v1::ResourceAcquireRequest) -> Result<AcquireRequest, Status> {
-    let needs = r.needs.unwrap_or_default();
+    let requirements = r.needs.unwrap_or_default();
     let priority = r.priority.unwrap_or(DEFAULT_PRIORITY);
-    let (cores, memory, disk) = (needs.cores_milli, needs.memory, needs.disk);
+    let (cores, memory, disk) = (requirements.cores_milli, requirements.memory, requirements.disk);
     let request = ReservationRequest {
-        needs: Requirements {
-            amounts: Resources { cores, memory, disk, bandwidth: needs.bandwidth, gpus: 0 },
-            gpus: needs.gpus.map(gpus_from_proto),
-            ports: needs.ports.into_iter().map(parse_port).collect::<Result<_, _>>()?,
-            licences: needs.licences.into_iter().collect(),
+        requirements: Requirements {
+            amounts: Resources { cores, memory, disk, bandwidth: requirements.bandwidth, gpus: 0 },
+            gpus: requirements.gpus.map(gpus_from_proto),
+            ports: requirements.ports.into_iter().map(parse_port).collect::<Result<_, _>>()?,
+            licences: requirements.licences.into_iter().collect(),
         },
-        constraints: needs.constraints.into_iter().map(constraint_from_proto).collect(),
+        constraints: requirements.constraints.into_iter().map(constraint_from_proto).collect(),
         queue: if r.queue.is_empty() { DEFAULT_QUEUE.into() } else { r.queue },
         // Saturate, so that validation rejects the value as too large.
         priority: u8::try_from(priority).unwrap_or(u8::MAX),
         owner: r.owner,
-        asked_ms: 0,
+        requested_ms: 0,
     };
     Ok(AcquireRequest { session: r.session, attempt: r.attempt, request, wait_ms: r.wait_ms })
 }
 
-fn gpu_shares(held: &GrantedReservation) -> Vec<v1::GpuShare> {
+fn gpu_shares(reservation: &GrantedReservation) -> Vec<v1::GpuShare> {
     let share =
         |part: &GpuAllocation| v1::GpuShare { id: part.id.clone(), share_milli: part.milli };
-    held.holds.gpus.iter().map(share).collect()
+    reservation.allocation.gpus.iter().map(share).collect()
 }
 
-fn held_ports(held: &GrantedReservation) -> Vec<u32> {
-    held.holds.ports.iter().map(|port| u32::from(*port)).collect()
+fn held_ports(reservation: &GrantedReservation) -> Vec<u32> {
+    reservation.allocation.ports.iter().map(|port| u32::from(*port)).collect()
 }
 
 fn grant_to_proto(info: RequestInfo) -> v1::ResourceGrant {
@@ -73,7 +73,7 @@ fn grant_to_proto(info: RequestInfo) -> v1::ResourceGrant {
         session,
         attempt,
         owner: request.owner,
-        asked_ms: request.asked_ms,
+        asked_ms: request.requested_ms,
         gpus: gpu_shares(&grant),
         ports: held_ports(&grant),
         node: grant.node,
@@ -88,15 +88,16 @@ impl Resource for EtcdApi {
         request: Request<v1::ResourceAcquireRequest>,
     ) -> Result<Response<v1::ResourceAcquireResponse>, Status> {
         let acquire = acquire_from_proto(request.into_inner())?;
-        let got = resource::acquire(self.keyspace(), acquire).await.map_err(error::to_status)?;
+        let acquired =
+            resource::acquire(self.keyspace(), acquire).await.map_err(error::to_status)?;
         Ok(Response::new(v1::ResourceAcquireResponse {
-            header: Some(convert::header(got.at)),
-            gpus: gpu_shares(&got.grant),
-            ports: held_ports(&got.grant),
-            node: got.grant.node,
-            token: got.token,
-            attempt: got.attempt,
-            key: got.key,
+            header: Some(convert::header(acquired.meta)),
+            gpus: gpu_shares(&acquired.grant),
+            ports: held_ports(&acquired.grant),
+            node: acquired.grant.node,
+            token: acquired.token,
+            attempt: acquired.attempt,
+            key: acquired.key,
         }))
     }
 
@@ -105,8 +106,8 @@ impl Resource for EtcdApi {
         request: Request<v1::ResourceReleaseRequest>,
     ) -> Result<Response<v1::ResourceReleaseResponse>, Status> {
         let v1::ResourceReleaseRequest { session, attempt } = request.into_inner();
-        let done = resource::release(self.keyspace(), session, attempt).await;
-        let header = Some(convert::header(done.map_err(error::to_status)?));
+        let result = resource::release(self.keyspace(), session, attempt).await;
+        let header = Some(convert::header(result.map_err(error::to_status)?));
         Ok(Response::new(v1::ResourceReleaseResponse { header }))
     }
 

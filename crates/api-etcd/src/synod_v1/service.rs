@@ -85,10 +85,11 @@ impl Service for EtcdApi {
         &self,
         request: Request<v1::ServiceReportRequest>,
     ) -> Result<Response<v1::ServiceReportResponse>, Status> {
-        let v1::ServiceReportRequest { service, instance, healthy, why } = request.into_inner();
-        let report = HealthReport { healthy, why };
-        let done = registry::report(self.keyspace(), &service, &instance, report).await;
-        let header = Some(convert::header(done.map_err(error::to_status)?));
+        let v1::ServiceReportRequest { service, instance, healthy, why: message } =
+            request.into_inner();
+        let report = HealthReport { healthy, message };
+        let result = registry::report(self.keyspace(), &service, &instance, report).await;
+        let header = Some(convert::header(result.map_err(error::to_status)?));
         Ok(Response::new(v1::ServiceReportResponse { header }))
     }
 
@@ -100,9 +101,9 @@ impl Service for EtcdApi {
         let page = ListRequest { service, limit, after };
         let found = registry::list(self.keyspace(), page).await.map_err(error::to_status)?;
         Ok(Response::new(v1::ServiceListResponse {
-            header: Some(convert::header(found.at)),
+            header: Some(convert::header(found.meta)),
             instances: found.instances.into_iter().map(instance_to_proto).collect(),
-            more: found.more,
+            more: found.has_more,
         }))
     }
 
@@ -111,10 +112,9 @@ impl Service for EtcdApi {
         request: Request<v1::ServiceHealthRequest>,
     ) -> Result<Response<v1::ServiceHealthResponse>, Status> {
         let service = request.into_inner().service;
-        let counted =
-            registry::health(self.keyspace(), &service).await.map_err(error::to_status)?;
-        let InstanceCounts { active, healthy, instances, at } = counted;
-        let header = Some(convert::header(at));
+        let counts = registry::health(self.keyspace(), &service).await.map_err(error::to_status)?;
+        let InstanceCounts { active, healthy, instances, meta } = counts;
+        let header = Some(convert::header(meta));
         Ok(Response::new(v1::ServiceHealthResponse { header, active, healthy, instances }))
     }
 
@@ -123,8 +123,8 @@ impl Service for EtcdApi {
         request: Request<v1::ServiceFailoverRequest>,
     ) -> Result<Response<v1::ServiceFailoverResponse>, Status> {
         let r = request.into_inner();
-        let done = registry::hand_over(self.keyspace(), &r.service, &r.to, r.wait_ms).await;
-        let (after, meta) = done.map_err(error::to_status)?;
+        let result = registry::hand_over(self.keyspace(), &r.service, &r.to, r.wait_ms).await;
+        let (after, meta) = result.map_err(error::to_status)?;
         Ok(Response::new(v1::ServiceFailoverResponse {
             header: Some(convert::header(meta)),
             instance: after.instance,

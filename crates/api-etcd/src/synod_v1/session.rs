@@ -20,14 +20,15 @@ use tonic::{Request, Response, Status, Streaming};
 
 type Renewal = Pin<Box<dyn Future<Output = Result<(i64, RenewedSession), Status>> + Send>>;
 
-/// Renews one of the caller's sessions. `known` is the stream's cached information about it.
+/// Renews one of the caller's sessions. `cached_attrs` is the stream's cached information about it.
 async fn renew(
     api: EtcdApi,
     session: i64,
-    known: Option<SessionAttrs>,
+    cached_attrs: Option<SessionAttrs>,
 ) -> Result<(i64, RenewedSession), Status> {
-    let renewed =
-        session::keep_alive(api.keyspace(), session, known).await.map_err(error::to_status)?;
+    let renewed = session::keep_alive(api.keyspace(), session, cached_attrs)
+        .await
+        .map_err(error::to_status)?;
     if renewed.ttl_s <= 0 {
         api.record_ineffective_call("Session/KeepAlive", b"");
     }
@@ -35,8 +36,8 @@ async fn renew(
 }
 
 fn keep_alive_response((session, renewed): (i64, RenewedSession)) -> v1::SessionKeepAliveResponse {
-    let RenewedSession { ttl_s, at, .. } = renewed;
-    v1::SessionKeepAliveResponse { header: Some(convert::header(at)), session, ttl_s }
+    let RenewedSession { ttl_s, meta, .. } = renewed;
+    v1::SessionKeepAliveResponse { header: Some(convert::header(meta)), session, ttl_s }
 }
 
 /// A keep-alive stream. Renewals wait for their commits concurrently and are answered in request
@@ -45,7 +46,7 @@ struct KeepAliveLoop {
     api: EtcdApi,
     /// `None` once the client has finished sending.
     requests: Option<MessageReader>,
-    known: BTreeMap<i64, SessionAttrs>,
+    known_sessions: BTreeMap<i64, SessionAttrs>,
     in_flight: FuturesOrdered<Renewal>,
 }
 
@@ -77,15 +78,15 @@ impl KeepAliveLoop {
                 Some(renewed) = open.next() => {
                     if let Ok((session, renewed)) = &renewed {
                         match renewed.attrs {
-                            Some(known) => self.known.insert(*session, known),
-                            None => self.known.remove(session),
+                            Some(known) => self.known_sessions.insert(*session, known),
+                            None => self.known_sessions.remove(session),
                         };
                     }
                     return Some(renewed.map(|r| Bytes::from(keep_alive_response(r).encode_to_vec())));
                 }
                 request = read => match request {
                     Ok(Some(request)) => {
-                        let cached = self.known.get(&request.session).copied();
+                        let cached = self.known_sessions.get(&request.session).copied();
                         let renewal = renew(self.api.clone(), request.session, cached);
                         self.in_flight.push_back(Box::pin(renewal) as Renewal);
                     }
@@ -101,7 +102,8 @@ impl EtcdApi {
     /// Serves a keep-alive stream without tonic, because mostly idle streams must be cheap.
     pub(crate) fn keep_alive_stream(self, requests: MessageReader) -> PolledResponses {
         let (known, in_flight) = (BTreeMap::new(), FuturesOrdered::new());
-        KeepAliveLoop { api: self, requests: Some(requests), known, in_flight }.into_responses()
+        KeepAliveLoop { api: self, requests: Some(requests), known_sessions: known, in_flight }
+            .into_responses()
     }
 }
 
@@ -127,8 +129,8 @@ impl Session for EtcdApi {
             request.into_inner();
         let open = OpenRequest { name, ttl_s, lock_delay_s, parent };
         let opened = session::open(self.keyspace(), open).await.map_err(error::to_status)?;
-        let OpenedSession { session, ttl_s, at } = opened;
-        let header = Some(convert::header(at));
+        let OpenedSession { session, ttl_s, meta } = opened;
+        let header = Some(convert::header(meta));
         Ok(Response::new(v1::SessionOpenResponse { header, session, ttl_s }))
     }
 
@@ -163,7 +165,7 @@ impl Session for EtcdApi {
         let v1::SessionListRequest { limit, after } = request.into_inner();
         let found = session::list(self.keyspace(), limit, after).await.map_err(error::to_status)?;
         let sessions = found.sessions.into_iter().map(info_to_proto).collect();
-        let (header, more) = (Some(convert::header(found.at)), found.more);
+        let (header, more) = (Some(convert::header(found.meta)), found.has_more);
         Ok(Response::new(v1::SessionListResponse { header, sessions, more }))
     }
 }

@@ -34,7 +34,7 @@ pub(crate) struct WatchQueue {
     bytes_max: usize,
     /// Events queued across all streams.
     pending: Arc<Gauge>,
-    demand: Arc<LoadTracker>,
+    load: Arc<LoadTracker>,
     /// Address of the stream's client.
     client: Option<IpAddr>,
 }
@@ -53,11 +53,11 @@ impl WatchQueue {
     pub fn new(
         bytes_max: usize,
         pending: Arc<Gauge>,
-        demand: Arc<LoadTracker>,
+        load: Arc<LoadTracker>,
         client: Option<IpAddr>,
     ) -> WatchQueue {
         let (items, notify) = (Mutex::default(), Notify::new());
-        WatchQueue { items, notify, bytes_max, pending, demand, client }
+        WatchQueue { items, notify, bytes_max, pending, load, client }
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
@@ -75,7 +75,7 @@ impl WatchQueue {
         let mut items = self.lock();
         if bytes > 0 && items.bytes > 0 && items.bytes + bytes > self.bytes_max {
             if items.slow_reader.is_none() {
-                items.slow_reader = self.client.map(|client| self.demand.mark_stalled(client));
+                items.slow_reader = self.client.map(|client| self.load.mark_stalled(client));
             }
             return false;
         }
@@ -90,9 +90,9 @@ impl WatchQueue {
 
     /// Takes all queued items.
     pub fn take(&self) -> VecDeque<QueueItem> {
-        let taken = std::mem::take(&mut *self.lock());
-        self.pending.add(-taken.events);
-        taken.queue
+        let drained = std::mem::take(&mut *self.lock());
+        self.pending.add(-drained.events);
+        drained.queue
     }
 }
 
@@ -117,7 +117,7 @@ impl WatchSink<Arc<WatchQueue>> for EventEncoder {
         watch: WatchKey,
         to: &Watcher,
         revision: &Revision,
-        wanted: &[usize],
+        indexes: &[usize],
     ) -> bool {
         if self.revision != revision.revision {
             self.revision = revision.revision;
@@ -125,9 +125,9 @@ impl WatchSink<Arc<WatchQueue>> for EventEncoder {
             self.events.resize(revision.events.len(), [None, None]);
         }
         let prev = to.prev_kv;
-        let encoded = wanted.iter().map(|&i| {
-            let once = &mut self.events[i][usize::from(prev)];
-            once.get_or_insert_with(|| encode(&revision.events.at(i), prev)).clone()
+        let encoded = indexes.iter().map(|&i| {
+            let cached = &mut self.events[i][usize::from(prev)];
+            cached.get_or_insert_with(|| encode(&revision.events.event_at(i), prev)).clone()
         });
         let events = encoded.collect();
         to.queue.push(QueueItem::Events { watch, revision: revision.revision, events })
@@ -138,6 +138,6 @@ impl WatchSink<Arc<WatchQueue>> for EventEncoder {
     }
 }
 
-fn encode(event: &Event, prev: bool) -> Bytes {
-    convert::event(event, prev).encode_to_vec().into()
+fn encode(event: &Event, with_prev_kv: bool) -> Bytes {
+    convert::event(event, with_prev_kv).encode_to_vec().into()
 }

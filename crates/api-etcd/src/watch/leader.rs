@@ -1,7 +1,7 @@
 //! Decides when a call with the `hasleader` header is refused or ended.
 //!
-//! A client whose stream ends loses its watches, and Kubernetes then rebuilds its caches. So streams
-//! outlast an election, while single calls fail at once and can be retried elsewhere.
+//! A client whose stream ends loses its watches, and Kubernetes then rebuilds its caches. So
+//! streams survive an election, while unary calls fail at once and can be retried elsewhere.
 
 use crate::gateway::DESCRIPTOR_POOL;
 use crate::handler::EtcdApi;
@@ -10,15 +10,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use synod_kv_runtime::MemberHandle;
 
-/// Election timeouts without a leader that a stream outlasts, as in etcd.
+/// The number of election timeouts that a stream survives without a leader, as in etcd.
 const GRACE_ELECTIONS: u64 = 3;
 /// Minimum grace period. It matches etcd's default election timeout, which clients are tuned for;
 /// Synod's is much shorter.
 const GRACE_MIN_MS: u64 = 3_000;
 const SAMPLE_MS: u64 = 250;
 
-/// Measures for how long this member has known no leader. It counts samples instead of reading a
-/// clock, so that a pause of this process does not count.
+/// Measures how long this member has been without a known leader. It counts samples instead of
+/// reading a clock, so that a pause of this process does not count.
 pub(crate) struct LeaderMonitor {
     misses: AtomicU64,
     misses_max: u64,

@@ -40,7 +40,7 @@ struct Watch {
     progress: bool,
     last_sent: Instant,
     /// Next revision needed, while the watch lags behind the hub.
-    behind: Option<i64>,
+    catch_up_from: Option<i64>,
 }
 
 /// The task of one stream. It ends when the client disconnects or the server stops.
@@ -96,14 +96,15 @@ impl WatchStream {
         &mut self,
         requests: &mut mpsc::Receiver<pb::WatchRequest>,
     ) -> Result<(), Disconnected> {
-        let progress_every = Duration::from_millis(self.api.config().progress_ms.max(10));
-        let mut progress = tokio::time::interval(progress_every.min(Duration::from_secs(600)));
+        let progress_interval = Duration::from_millis(self.api.config().progress_ms.max(10));
+        let mut progress = tokio::time::interval(progress_interval.min(Duration::from_secs(600)));
         let mut leader = tokio::time::interval(LEADER_CHECK_INTERVAL);
         let queue = self.queue.clone();
         let mut changes = self.api.changes();
         loop {
-            self.lagging.retain(|id| self.watches.get(id).is_some_and(|w| w.behind.is_some()));
-            let behind = !self.lagging.is_empty();
+            self.lagging
+                .retain(|id| self.watches.get(id).is_some_and(|w| w.catch_up_from.is_some()));
+            let is_lagging = !self.lagging.is_empty();
             tokio::select! {
                 request = requests.recv() => match request {
                     Some(request) => self.handle_request(request).await?,
@@ -114,8 +115,8 @@ impl WatchStream {
                     self.cancel_forbidden().await?;
                     self.cancel_moved().await?;
                 }
-                () = std::future::ready(()), if behind => self.catch_up().await?,
-                _ = progress.tick() => self.notify_progress(progress_every).await?,
+                () = std::future::ready(()), if is_lagging => self.catch_up().await?,
+                _ = progress.tick() => self.notify_progress(progress_interval).await?,
                 _ = leader.tick(), if self.requires_leader => {
                     if self.api.has_lost_leader() {
                         let _ = self.out.send(Err(error::no_leader())).await;
@@ -144,8 +145,9 @@ impl WatchStream {
                 let keys: Vec<WatchKey> = self.watches.values().map(|w| w.key).collect();
                 // Watches in different cells have no common revision to report.
                 if self.is_single_cell() {
-                    let note = |revision| self.queue.push(QueueItem::Progress { revision });
-                    self.first_api().hub().progress(&keys, note);
+                    let push_progress =
+                        |revision| self.queue.push(QueueItem::Progress { revision });
+                    self.first_api().hub().progress(&keys, push_progress);
                 }
                 Ok(())
             }
@@ -187,7 +189,7 @@ impl WatchStream {
         let watched_bytes = self.watched_bytes + r.key.len() + r.range_end.len();
         if self.watches.len() >= WATCHES_MAX || watched_bytes > WATCHED_BYTES_MAX {
             let reason = format!(
-                "synod: a stream has at most {WATCHES_MAX} watches, with {} MiB of keys",
+                "synod: a stream is limited to {WATCHES_MAX} watches and {} MiB of watched keys",
                 WATCHED_BYTES_MAX >> 20
             );
             return self.reject_create(&reason).await;
@@ -228,18 +230,18 @@ impl WatchStream {
             self.api.record_misuse(ClientError::Compacted, "Watch/Watch", &r.key, Duration::ZERO);
         }
         let key = api.hub().new_key();
-        let filtered = |f: pb::watch_create_request::FilterType| r.filters.contains(&f.into());
+        let has_filter = |f: pb::watch_create_request::FilterType| r.filters.contains(&f.into());
         let watch = Watch {
             api,
             key,
-            no_put: filtered(pb::watch_create_request::FilterType::Noput),
-            no_delete: filtered(pb::watch_create_request::FilterType::Nodelete),
+            no_put: has_filter(pb::watch_create_request::FilterType::Noput),
+            no_delete: has_filter(pb::watch_create_request::FilterType::Nodelete),
             range,
             prev_kv: r.prev_kv,
             fragment: r.fragment,
             progress: r.progress_notify,
             last_sent: Instant::now(),
-            behind: Some(next),
+            catch_up_from: Some(next),
         };
         self.watches.insert(id, watch);
         self.lagging.insert(id);
@@ -259,7 +261,7 @@ impl WatchStream {
     /// Tries to register a watch with the hub, which rejects it if it lags too far.
     fn try_join(&mut self, id: i64) {
         let Some(w) = self.watches.get_mut(&id) else { return };
-        let Some(next) = w.behind else { return };
+        let Some(next) = w.catch_up_from else { return };
         if next <= w.api.handle().published().compacted() {
             // The hub may still hold this revision or its previous values in memory, but the
             // response must not depend on that.
@@ -274,9 +276,9 @@ impl WatchStream {
             prev_kv: w.prev_kv,
         };
         match w.api.hub().join(w.key, watcher) {
-            Ok(()) => w.behind = None,
+            Ok(()) => w.catch_up_from = None,
             // Items queued during the attempt count as delivered.
-            Err(watcher) => w.behind = Some(watcher.next),
+            Err(watcher) => w.catch_up_from = Some(watcher.next),
         }
     }
 
@@ -347,18 +349,18 @@ impl WatchStream {
                 QueueItem::Progress { revision } => {
                     let api = self.first_api();
                     let header = api.header(revision, api.handle().term());
-                    let note = pb::WatchResponse {
+                    let notification = pb::WatchResponse {
                         header: Some(header),
                         watch_id: -1,
                         ..Default::default()
                     };
-                    self.send(note).await?;
+                    self.send(notification).await?;
                 }
                 QueueItem::Behind { watch, next } => {
                     if let Some(&id) = self.ids.get(&watch)
                         && let Some(w) = self.watches.get_mut(&id)
                     {
-                        w.behind = Some(next);
+                        w.catch_up_from = Some(next);
                         self.lagging.insert(id);
                     }
                 }
@@ -415,7 +417,7 @@ impl WatchStream {
             self.try_join(id);
             self.deliver().await?;
             let Some((watch, next)) =
-                self.watches.get(&id).and_then(|w| w.behind.map(|next| (w, next)))
+                self.watches.get(&id).and_then(|w| w.catch_up_from.map(|next| (w, next)))
             else {
                 continue;
             };
@@ -454,7 +456,7 @@ impl WatchStream {
         compacted: i64,
     ) -> Result<(), Disconnected> {
         let Some(watch) = self.watches.get_mut(&id) else { return Ok(()) };
-        watch.behind = Some(history.next_revision);
+        watch.catch_up_from = Some(history.next_revision);
         let (key, prev) = (watch.key, watch.prev_kv);
         let (no_put, no_delete) = (watch.no_put, watch.no_delete);
         let mut events = Vec::new();
@@ -479,7 +481,7 @@ impl WatchStream {
             .watches
             .iter()
             .filter(|(_, w)| {
-                w.progress && w.behind.is_none() && w.last_sent.elapsed() >= interval / 2
+                w.progress && w.catch_up_from.is_none() && w.last_sent.elapsed() >= interval / 2
             })
             .map(|(id, w)| (*id, w.key, w.api.clone()))
             .collect();
@@ -489,9 +491,9 @@ impl WatchStream {
             let Some(revision) = api.hub().progress_of(key) else { continue };
             self.deliver().await?;
             let header = api.header(revision, api.handle().term());
-            let note =
+            let notification =
                 pb::WatchResponse { header: Some(header), watch_id: id, ..Default::default() };
-            self.send(note).await?;
+            self.send(notification).await?;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Makes every call anonymously, with too few permissions, with just enough, and as root.
 
-use crate::common::{Node, Plan, three};
+use crate::common::{Node, Plan, start_three_nodes};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::{Buf, BufMut, Bytes};
 use prost_reflect::prost::Message;
@@ -114,8 +114,8 @@ fn calls_of_synod() -> Vec<Call> {
     let app = b("app");
     let read = json!({"request_range": {"key": app}});
     let (none, file) = (|| json!({}), json!({"path": "app/x"}));
-    let place = json!({"name": app, "session": "SESSION"});
-    let held = json!({"sequencer": "SEQUENCER"});
+    let lock_request = json!({"name": app, "session": "SESSION"});
+    let sequencer_request = json!({"sequencer": "SEQUENCER"});
     let service = json!({"service": "web"});
     vec![
         ("synod.v1.Session", "Open", User, none()),
@@ -127,15 +127,15 @@ fn calls_of_synod() -> Vec<Call> {
             Write("app/*"),
             json!({"name": app, "session": "SESSION", "try": true}),
         ),
-        ("synod.v1.Lock", "Check", Read("app/*"), held.clone()),
+        ("synod.v1.Lock", "Check", Read("app/*"), sequencer_request.clone()),
         ("synod.v1.Lock", "Describe", Read("app/*"), json!({"name": app})),
-        ("synod.v1.Lock", "Release", Write("app/*"), held.clone()),
-        ("synod.v1.Election", "Stand", Write("app/*"), place.clone()),
-        ("synod.v1.Election", "Campaign", Write("app/*"), place.clone()),
-        ("synod.v1.Election", "Proclaim", Write("app/*"), held.clone()),
+        ("synod.v1.Lock", "Release", Write("app/*"), sequencer_request.clone()),
+        ("synod.v1.Election", "Stand", Write("app/*"), lock_request.clone()),
+        ("synod.v1.Election", "Campaign", Write("app/*"), lock_request.clone()),
+        ("synod.v1.Election", "Proclaim", Write("app/*"), sequencer_request.clone()),
         ("synod.v1.Election", "Observe", Read("app/*"), json!({"name": app})),
-        ("synod.v1.Election", "Resign", Write("app/*"), held),
-        ("synod.v1.Election", "Withdraw", Write("app/*"), place),
+        ("synod.v1.Election", "Resign", Write("app/*"), sequencer_request),
+        ("synod.v1.Election", "Withdraw", Write("app/*"), lock_request),
         (
             "synod.v1.Service",
             "Register",
@@ -248,7 +248,7 @@ impl Caller {
             let received = caller.must("etcdserverpb.Auth", "Authenticate", login).await;
             caller.token = received["token"].as_str().map(str::to_owned);
             let opened = caller.must("synod.v1.Session", "Open", json!({"ttl_s": 600})).await;
-            caller.session = opened["session"].as_str().expect("a session").to_owned();
+            caller.session = opened["session"].as_str().unwrap().to_owned();
         }
         caller
     }
@@ -265,17 +265,17 @@ impl Caller {
         let text = request.to_string().replace("SESSION", &self.session);
         let text = text.replace("SEQUENCER", &sequencer).replace("CALLER", self.name);
         let mut json = serde_json::Deserializer::from_str(&text);
-        let message = DynamicMessage::deserialize(method.input(), &mut json).expect("a request");
-        let once = tokio_stream::once(Bytes::from(message.encode_to_vec()));
+        let message = DynamicMessage::deserialize(method.input(), &mut json).unwrap();
+        let first_message = tokio_stream::once(Bytes::from(message.encode_to_vec()));
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-        let path = path.parse().expect("a path");
+        let path = path.parse().unwrap();
         let mut grpc = tonic::client::Grpc::new(self.channel.clone());
-        grpc.ready().await.expect("the server responds");
+        grpc.ready().await.unwrap();
         let answers = if method.is_client_streaming() {
-            let open = tokio_stream::StreamExt::chain(once, tokio_stream::pending());
+            let open = tokio_stream::StreamExt::chain(first_message, tokio_stream::pending());
             grpc.streaming(self.asking(open), path, Raw).await
         } else {
-            grpc.streaming(self.asking(once), path, Raw).await
+            grpc.streaming(self.asking(first_message), path, Raw).await
         };
         answers.map(Response::into_inner)
     }
@@ -290,7 +290,7 @@ impl Caller {
         let method = method_of(service, method);
         let answer = async { self.open(&method, request).await?.message().await };
         let Ok(answer) = tokio::time::timeout(BEGUN_AFTER, answer).await else { return Ok(None) };
-        Ok(answer?.map(|bytes| received(&method, bytes)))
+        Ok(answer?.map(|bytes| decode_response(&method, bytes)))
     }
 
     /// Returns all responses and the reason the stream ended.
@@ -300,16 +300,16 @@ impl Caller {
             Ok(answers) => answers,
             Err(e) => return (Vec::new(), e.message().to_owned()),
         };
-        let mut all = Vec::new();
+        let mut responses = Vec::new();
         loop {
             match answers.message().await {
-                Ok(Some(bytes)) => all.push(received(&method, bytes)),
-                Ok(None) => return (all, String::new()),
-                Err(e) => return (all, e.message().to_owned()),
+                Ok(Some(bytes)) => responses.push(decode_response(&method, bytes)),
+                Ok(None) => return (responses, String::new()),
+                Err(e) => return (responses, e.message().to_owned()),
             }
-            if let Some(why) = all.last().and_then(|a| a["cancelReason"].as_str()) {
+            if let Some(why) = responses.last().and_then(|a| a["cancelReason"].as_str()) {
                 let why = why.to_owned();
-                return (all, why);
+                return (responses, why);
             }
         }
     }
@@ -317,7 +317,7 @@ impl Caller {
     fn asking<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
-            request.metadata_mut().insert("token", token.parse().expect("ASCII"));
+            request.metadata_mut().insert("token", token.parse().unwrap());
         }
         request
     }
@@ -326,7 +326,7 @@ impl Caller {
     async fn must(&self, service: &str, method: &str, request: Value) -> Value {
         let (mut answers, why) = self.hear(service, method, request).await;
         assert!(why.is_empty(), "{method}: {why}");
-        answers.pop().expect("an answer")
+        answers.pop().unwrap()
     }
 
     /// Whether the call failed authentication or authorization.
@@ -342,17 +342,17 @@ impl Caller {
     }
 }
 
-fn received(method: &MethodDescriptor, answer: Bytes) -> Value {
-    let message = DynamicMessage::decode(method.output(), answer).expect("an answer");
-    serde_json::to_value(message).expect("JSON")
+fn decode_response(method: &MethodDescriptor, answer: Bytes) -> Value {
+    let message = DynamicMessage::decode(method.output(), answer).unwrap();
+    serde_json::to_value(message).unwrap()
 }
 
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("this build's"));
 
 fn method_of(service: &str, method: &str) -> MethodDescriptor {
-    let service = POOL.get_service_by_name(service).expect("a service");
-    service.methods().find(|m| m.name() == method).expect("a method")
+    let service = POOL.get_service_by_name(service).unwrap();
+    service.methods().find(|m| m.name() == method).unwrap()
 }
 
 /// Builds the requests that grant and revoke a role's permission on a key or prefix.
@@ -373,7 +373,7 @@ const AUTH: &str = "etcdserverpb.Auth";
 
 /// Starts a member with auth enabled. Each user has a role of the same name.
 async fn with_users(users: &[&str]) -> (Plan, Node) {
-    let plan = Plan::alone();
+    let plan = Plan::single_node();
     let node = plan.start().await;
     node.ready().await;
     add_users(&node, users).await;
@@ -398,37 +398,37 @@ async fn every_call_requires_its_declared_permission() {
     let (_plan, node) = with_users(&["root", "less", "enough"]).await;
     let root = Caller::new(&node, "root").await;
     let (nobody, less) = (Caller::new(&node, "").await, Caller::new(&node, "less").await);
-    let enough = Caller::new(&node, "enough").await;
+    let privileged = Caller::new(&node, "enough").await;
     let mut known = BTreeSet::new();
     for (service, method, needs, mut request) in [calls_of_etcd(), calls_of_synod()].concat() {
         known.insert(format!("{service}.{method}"));
         let leased = request.to_string().contains("LEASE");
         if leased {
             let lease = root.must("etcdserverpb.Lease", "LeaseGrant", json!({"TTL": 600})).await;
-            let lease = lease["ID"].as_str().expect("a lease").to_owned();
+            let lease = lease["ID"].as_str().unwrap().to_owned();
             let put = json!({"key": b("app"), "lease": lease});
             root.must("etcdserverpb.KV", "Put", put).await;
             request =
                 request.to_string().replace("LEASE", &lease).parse().expect("the input is valid");
         }
-        let mut taken = Vec::new();
+        let mut revocations = Vec::new();
         if let Read(keys) | Write(keys) = needs {
             let (right, other) =
                 if needs == Read(keys) { ("READ", "WRITE") } else { ("WRITE", "READ") };
-            let (less, enough) = (grant("less", keys, other), grant("enough", keys, right));
+            let (less, privileged) = (grant("less", keys, other), grant("enough", keys, right));
             tokio::join!(
                 root.must(AUTH, "RoleGrantPermission", less.0),
-                root.must(AUTH, "RoleGrantPermission", enough.0)
+                root.must(AUTH, "RoleGrantPermission", privileged.0)
             );
-            taken.extend([less.1, enough.1]);
+            revocations.extend([less.1, privileged.1]);
         }
         let refuses = async |who: &Caller| who.is_refused(service, method, &request).await;
         // Root's call may change what the others are allowed.
         let (by_nobody, by_less) = tokio::join!(refuses(&nobody), refuses(&less));
         let (by_enough, by_root) = if leased || needs == Root {
-            (refuses(&enough).await, refuses(&root).await)
+            (refuses(&privileged).await, refuses(&root).await)
         } else {
-            tokio::join!(refuses(&enough), refuses(&root))
+            tokio::join!(refuses(&privileged), refuses(&root))
         };
         let too_little = !matches!(needs, Nothing | User);
         let expected = [needs != Nothing, too_little, needs == Root, false];
@@ -437,12 +437,13 @@ async fn every_call_requires_its_declared_permission() {
             refused, expected,
             "expected statuses for anonymous, unprivileged, privileged and root: {service}/{method}"
         );
-        let back = taken.into_iter().map(|back| root.must(AUTH, "RoleRevokePermission", back));
-        futures_util::future::join_all(back).await;
+        let revoke_calls =
+            revocations.into_iter().map(|back| root.must(AUTH, "RoleRevokePermission", back));
+        futures_util::future::join_all(revoke_calls).await;
     }
-    let all = POOL.services().flat_map(|s| s.methods().collect::<Vec<_>>());
-    let all: BTreeSet<String> = all.map(|m| m.full_name().to_owned()).collect();
-    assert_eq!(known, all);
+    let all_methods = POOL.services().flat_map(|s| s.methods().collect::<Vec<_>>());
+    let all_methods: BTreeSet<String> = all_methods.map(|m| m.full_name().to_owned()).collect();
+    assert_eq!(known, all_methods);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -455,16 +456,18 @@ async fn sessions_are_owned_and_revocation_ends_streams() {
             root.must(AUTH, "RoleGrantPermission", grant(role, keys, "READWRITE").0).await;
         }
     }
-    let foreign = json!({"name": b("other"), "session": ann.session});
-    let refused = ann.call("synod.v1.Lock", "Acquire", &foreign).await.expect_err("no right");
-    let needs = "user \"ann\" needs a role with WRITE on \"other/\" and all below";
-    assert!(refused.message().contains(needs), "{refused}");
-    let place = json!({"name": b("app/x"), "session": ann.session, "try": true});
-    assert!(bob.is_refused("synod.v1.Lock", "Acquire", &place).await);
-    let held = ann.must("synod.v1.Lock", "Acquire", place).await;
-    let held = json!({"sequencer": held["sequencer"]});
+    let foreign_request = json!({"name": b("other"), "session": ann.session});
+    let refused =
+        ann.call("synod.v1.Lock", "Acquire", &foreign_request).await.expect_err("no right");
+    let expected_message =
+        "user \"ann\" needs a role with WRITE on \"other/\" and all keys below it";
+    assert!(refused.message().contains(expected_message), "{refused}");
+    let lock_request = json!({"name": b("app/x"), "session": ann.session, "try": true});
+    assert!(bob.is_refused("synod.v1.Lock", "Acquire", &lock_request).await);
+    let acquired = ann.must("synod.v1.Lock", "Acquire", lock_request).await;
+    let acquired = json!({"sequencer": acquired["sequencer"]});
     assert!(
-        bob.is_refused("synod.v1.Lock", "Release", &held).await,
+        bob.is_refused("synod.v1.Lock", "Release", &acquired).await,
         "knowing the sequencer does not allow releasing it"
     );
     let bind = json!({"key": b("app/y"), "lease": ann.session});
@@ -475,17 +478,18 @@ async fn sessions_are_owned_and_revocation_ends_streams() {
         ("synod.v1.Session", "Close"),
         ("synod.v1.File", "Invalidations"),
     ] {
-        let own = json!({"session": ann.session});
-        assert!(bob.is_refused(service, method, &own).await, "{method}");
+        let session_request = json!({"session": ann.session});
+        assert!(bob.is_refused(service, method, &session_request).await, "{method}");
     }
     // Fenced writes and reads of service keys use the caller's own permissions.
-    ann.must("synod.v1.File", "Set", json!({"path": "x", "sequencer": held["sequencer"]})).await;
+    ann.must("synod.v1.File", "Set", json!({"path": "x", "sequencer": acquired["sequencer"]}))
+        .await;
     let leader_keys = json!({"key": b("synod/office/"), "range_end": b("synod/office0")});
     ann.must("etcdserverpb.KV", "Range", leader_keys).await;
 
     let files = json!({"path": ""});
     let list = || {
-        let headers = format!("Authorization: {}\r\n", bob.token.as_deref().expect("a token"));
+        let headers = format!("Authorization: {}\r\n", bob.token.as_deref().unwrap());
         let (node, files) = (&node, files.to_string());
         async move { node.post("/synod/v1/file/list", &headers, &files).await }
     };
@@ -516,18 +520,18 @@ async fn sessions_are_owned_and_revocation_ends_streams() {
 
 /// Sends one request with a password from the given local address. Returns the HTTP status.
 async fn log_in(node: &Node, from: [u8; 4], user: &str, password: &str) -> u16 {
-    let socket = TcpSocket::new_v4().expect("a socket");
+    let socket = TcpSocket::new_v4().unwrap();
     socket.bind((from, 0).into()).expect("an address of this machine");
-    let mut stream = socket.connect(node.address()).await.expect("the server responds");
+    let mut stream = socket.connect(node.address()).await.unwrap();
     let basic = b(&format!("{user}:{password}"));
     let request = format!(
         "POST /v3/cluster/member/list HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\
          Authorization: Basic {basic}\r\nContent-Length: 2\r\n\r\n{{}}"
     );
-    stream.write_all(request.as_bytes()).await.expect("a request");
+    stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.expect("an answer");
-    answer.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status")
+    stream.read_to_string(&mut answer).await.unwrap();
+    answer.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -537,15 +541,15 @@ async fn password_guessing_does_not_block_other_clients() {
     let guesses = async {
         let mut codes = Vec::new();
         for hundred in 0..10 {
-            let all = (0..100).map(|n| {
+            let attempts = (0..100).map(|n| {
                 let node = &node;
                 async move { log_in(node, bad, "root", &format!("guess {hundred} {n}")).await }
             });
-            codes.extend(futures_util::future::join_all(all).await);
+            codes.extend(futures_util::future::join_all(attempts).await);
         }
         codes
     };
-    let others = async {
+    let other_logins = async {
         let mut codes = Vec::new();
         for user in ["root", "ann"] {
             codes.push(log_in(&node, good, user, user).await);
@@ -553,7 +557,7 @@ async fn password_guessing_does_not_block_other_clients() {
         (codes, std::time::Instant::now())
     };
     let started = std::time::Instant::now();
-    let (guessed, (codes, at)) = tokio::join!(guesses, others);
+    let (guessed, (codes, at)) = tokio::join!(guesses, other_logins);
     assert_eq!(codes, [200, 200]);
     assert!(at - started < Duration::from_secs(20), "{:?}", at - started);
     // Four guesses are checked. Then the address is throttled, even with the right password.
@@ -567,14 +571,14 @@ async fn password_guessing_does_not_block_other_clients() {
     let count = |reason: &str| {
         let name = format!("synod_passwords_refused_total{{reason=\"{reason}\"}} ");
         let line = page.lines().find_map(|line| line.strip_prefix(&name));
-        line.and_then(|count| count.parse::<usize>().ok()).expect("the call succeeds")
+        line.and_then(|count| count.parse::<usize>().ok()).unwrap()
     };
     assert_eq!(count("wrong") + count("paused") + count("busy"), guessed.len() + 1, "{page}");
 }
 
 /// The revision of a read or a write.
 fn revision(answer: &Value) -> i64 {
-    answer["header"]["revision"].as_str().and_then(|text| text.parse().ok()).expect("a revision")
+    answer["header"]["revision"].as_str().and_then(|text| text.parse().ok()).unwrap()
 }
 
 /// Writes until permission is denied. Returns the revision of the last write.
@@ -596,7 +600,7 @@ async fn write_on(ann: Caller, key: &str) -> i64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_write_succeeds_after_permission_is_revoked() {
-    let (_plans, nodes) = three().await;
+    let (_plans, nodes) = start_three_nodes().await;
     add_users(&nodes[0], &["root", "ann"]).await;
     let root = Caller::new(&nodes[0], "root").await;
     root.must("synod.v1.Cells", "Create", json!({"name": "other", "prefix": b("other/")})).await;
@@ -626,11 +630,11 @@ async fn shards_reject_commands_authorized_at_stale_revision() {
     let (_plan, node) = with_users(&["root", "ann"]).await;
     let root = Caller::new(&node, "root").await;
     root.must("synod.v1.Cells", "Create", json!({"name": "other", "prefix": b("other/")})).await;
-    let cell = node.handle.for_cell(2).expect("a member");
+    let cell = node.handle.for_cell(2).unwrap();
     let put = |key: &str| PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
     let txn = TxnRequest { success: vec![Op::Put(put("other/y"))], ..TxnRequest::default() };
     let part = TxnPart { id: TxnId(1), coordinator: 1, deadline_ms: u64::MAX, txn };
-    let asked = [Command::Put(put("other/x")), Command::TwoPhase(TwoPhaseStep::Prepare(part))];
+    let commands = [Command::Put(put("other/x")), Command::TwoPhase(TwoPhaseStep::Prepare(part))];
     // Simulates a member that proposes a command long after authorizing it.
     let send = async |revision: u64, command: &Command| {
         let command = Box::new(command.clone());
@@ -638,12 +642,12 @@ async fn shards_reject_commands_authorized_at_stale_revision() {
         cell.propose(WriteRequest::Command(command)).await
     };
     let allowed_at = node.handle.published().users().revision;
-    send(allowed_at, &asked[0]).await.expect("the user has permission");
+    send(allowed_at, &commands[0]).await.expect("the user has permission");
     let (given, back) = grant("ann", "other/*", "WRITE");
     root.must(AUTH, "RoleGrantPermission", given.clone()).await;
     root.must(AUTH, "RoleRevokePermission", back).await;
     let stale = Err(RequestError::Failed(RequestFailure::State(Error::Users(AuthError::Stale))));
-    for command in &asked {
+    for command in &commands {
         assert_eq!(send(allowed_at, command).await, stale);
         assert_eq!(
             cell.propose(WriteRequest::Command(command.encode())).await,
@@ -657,13 +661,13 @@ async fn shards_reject_commands_authorized_at_stale_revision() {
     assert!(ann.is_refused("etcdserverpb.KV", "Put", &request).await);
     root.must(AUTH, "RoleGrantPermission", given).await;
     ann.must("etcdserverpb.KV", "Put", request.clone()).await;
-    let both = json!({"txn": {"success": [
+    let cross_cell_txn = json!({"txn": {"success": [
         {"request_put": {"key": b("other/x")}}, {"request_put": {"key": b("main/x")}},
     ]}});
-    assert!(ann.is_refused("synod.v1.Transaction", "Run", &both).await);
-    root.must("synod.v1.Transaction", "Run", both.clone()).await;
+    assert!(ann.is_refused("synod.v1.Transaction", "Run", &cross_cell_txn).await);
+    root.must("synod.v1.Transaction", "Run", cross_cell_txn.clone()).await;
     root.must(AUTH, "AuthDisable", json!({})).await;
     let anonymous = Caller::new(&node, "").await;
     anonymous.must("etcdserverpb.KV", "Put", request).await;
-    anonymous.must("synod.v1.Transaction", "Run", both).await;
+    anonymous.must("synod.v1.Transaction", "Run", cross_cell_txn).await;
 }

@@ -18,7 +18,7 @@ async fn series(node: &Node, name: &str) -> Option<f64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_is_counted_while_it_is_open() {
-    let plan = Plan::alone();
+    let plan = Plan::single_node();
     let node = plan.start().await;
     node.ready().await;
     let create = pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
@@ -29,9 +29,9 @@ async fn watch_is_counted_while_it_is_open() {
         tx.send(request).await.expect("the request stream is open");
     }
     let mut client = WatchClient::new(node.channel().await);
-    let mut watch = client.watch(ReceiverStream::new(rx)).await.expect("a watch").into_inner();
+    let mut watch = client.watch(ReceiverStream::new(rx)).await.unwrap().into_inner();
     for _ in 0..2 {
-        watch.message().await.expect("an answer");
+        watch.message().await.unwrap();
     }
     until("two watches that have caught up", || async {
         series(&node, "etcd_debugging_mvcc_watcher_total").await == Some(2.0)
@@ -39,8 +39,8 @@ async fn watch_is_counted_while_it_is_open() {
     })
     .await;
     let put = pb::PutRequest { key: "a".into(), ..Default::default() };
-    KvClient::new(node.channel().await).put(put).await.expect("a put");
-    watch.message().await.expect("an event");
+    KvClient::new(node.channel().await).put(put).await.unwrap();
+    watch.message().await.unwrap();
     drop((watch, tx));
     until("no watch and nothing pending", || async {
         series(&node, "etcd_debugging_mvcc_watcher_total").await == Some(0.0)
@@ -59,12 +59,12 @@ async fn abandoned_call_is_counted_as_canceled() {
     node.ready().await;
     // Without the other member there is no quorum.
     other.handle.stop();
-    other.handle.stopped().await.expect("the call succeeds");
+    other.handle.stopped().await.unwrap();
     let mut client = KvClient::new(node.channel().await);
     let put = pb::PutRequest { key: "k".into(), ..Default::default() };
     let mut put = tonic::Request::new(put);
     let traced = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-    put.metadata_mut().insert("traceparent", traced.parse().expect("text"));
+    put.metadata_mut().insert("traceparent", traced.parse().unwrap());
     let waited = tokio::time::timeout(Duration::from_millis(200), client.put(put)).await;
     waited.expect_err("the call fails");
     let labels = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
@@ -74,7 +74,7 @@ async fn abandoned_call_is_counted_as_canceled() {
     // The call was also slow, and is logged with the client's trace ID.
     assert_eq!(series(&node, "synod_slow_requests_total").await, Some(1.0));
     let (_, events) = node.http("GET", "/synod/events", "").await;
-    let logged = events.lines().find(|l| l.contains("slow request")).expect("an event");
+    let logged = events.lines().find(|l| l.contains("slow request")).unwrap();
     assert!(
         logged.contains("/etcdserverpb.KV/Put took 0.") && logged.contains("(Canceled)"),
         "{logged}"

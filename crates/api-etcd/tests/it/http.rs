@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio_stream::wrappers::ReceiverStream;
 
 async fn start() -> (Plan, Node) {
-    let plan = Plan::alone();
+    let plan = Plan::single_node();
     let node = plan.start().await;
     node.ready().await;
     (plan, node)
@@ -21,7 +21,7 @@ async fn start() -> (Plan, Node) {
 
 async fn post(node: &Node, path: &str, body: Value) -> (u16, Value) {
     let (status, text) = node.http("POST", path, &body.to_string()).await;
-    (status, serde_json::from_str(&text).expect("JSON"))
+    (status, serde_json::from_str(&text).unwrap())
 }
 
 /// The value of a series.
@@ -36,8 +36,7 @@ async fn health_and_version_endpoints_respond() {
     let healthy = (200, r#"{"health":"true","reason":""}"#.to_owned());
     assert_eq!(node.http("GET", "/health", "").await, healthy);
     assert_eq!(node.http("GET", "/health?serializable=true", "").await, healthy);
-    let version: Value =
-        serde_json::from_str(&node.http("GET", "/version", "").await.1).expect("JSON");
+    let version: Value = serde_json::from_str(&node.http("GET", "/version", "").await.1).unwrap();
     for key in ["etcdserver", "etcdcluster", "storage"] {
         assert_eq!(version[key], synod_api_etcd::ETCD_VERSION);
     }
@@ -83,8 +82,11 @@ async fn json_api_matches_etcd_gateway() {
     assert_eq!(left["grantedTTL"], "60");
     let (_, list) = post(&node, "/v3/cluster/member/list", json!({})).await;
     assert_eq!(list["members"][0]["peerURLs"].as_array().map(Vec::len), Some(1));
-    let kept = node.http("POST", "/v3/lease/keepalive", r#"{"ID": "7"}"#).await.1;
-    assert!(kept.contains(r#"{"result":{"#) && kept.contains(r#""TTL":"60""#), "{kept}");
+    let keepalive = node.http("POST", "/v3/lease/keepalive", r#"{"ID": "7"}"#).await.1;
+    assert!(
+        keepalive.contains(r#"{"result":{"#) && keepalive.contains(r#""TTL":"60""#),
+        "{keepalive}"
+    );
 
     let refusal = |text: &str, code: i32| json!({"error": text, "message": text, "code": code});
     let answer = post(&node, "/v3/kv/range", json!({"key": ""})).await;
@@ -98,11 +100,11 @@ async fn json_api_matches_etcd_gateway() {
     assert_eq!(node.http("POST", "/v3/kv/put", r#"{"kee": "Zm9v"}"#).await.0, 400);
     assert_eq!(node.http("GET", "/v3/kv/range", "").await.0, 405);
     assert_eq!(post(&node, "/v3/nowhere", json!({})).await.0, 404);
-    let large = json!({"key": "Zm9v", "value": "A".repeat(4 << 20)});
-    let answer = post(&node, "/v3/kv/put", large).await;
+    let large_put = json!({"key": "Zm9v", "value": "A".repeat(4 << 20)});
+    let answer = post(&node, "/v3/kv/put", large_put).await;
     assert_eq!(answer, (400, refusal("etcdserver: request is too large", 3)));
-    let large = json!({"key": "Zm9v", "value": "A".repeat(3 << 20)});
-    let (status, answer) = post(&node, "/v3/kv/put", large).await;
+    let large_put = json!({"key": "Zm9v", "value": "A".repeat(3 << 20)});
+    let (status, answer) = post(&node, "/v3/kv/put", large_put).await;
     assert_eq!((status, &answer["code"]), (429, &json!(8)), "{answer}");
 }
 
@@ -111,8 +113,8 @@ async fn json_api_matches_etcd_gateway() {
 async fn empty_store_responds_like_etcd() {
     let (_plan, node) = start().await;
     assert_eq!(post(&node, "/v3/maintenance/defragment", json!({})).await, (200, json!({})));
-    let own = json!({"targetID": node.handle.id().0.to_string()});
-    let moved = post(&node, "/v3/maintenance/transfer-leadership", own).await;
+    let transfer_to_self = json!({"targetID": node.handle.id().0.to_string()});
+    let moved = post(&node, "/v3/maintenance/transfer-leadership", transfer_to_self).await;
     assert_eq!(moved, (200, json!({})));
     let (_, hash) = post(&node, "/v3/maintenance/hashkv", json!({})).await;
     assert_eq!(
@@ -135,16 +137,16 @@ async fn empty_store_responds_like_etcd() {
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_over_post_streams_lines() {
     let (_plan, node) = start().await;
-    let mut stream = TcpStream::connect(node.address()).await.expect("the server responds");
+    let mut stream = TcpStream::connect(node.address()).await.unwrap();
     let body = r#"{"create_request": {"key": "dw=="}}"#;
     let length = body.len();
     let request =
         format!("POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n{body}");
-    stream.write_all(request.as_bytes()).await.expect("a request");
+    stream.write_all(request.as_bytes()).await.unwrap();
     let (mut seen, mut buffer) = (String::new(), [0; 4096]);
     for wanted in ["\"created\":true", "\"value\":\"MQ==\""] {
         while !seen.contains(wanted) {
-            let n = stream.read(&mut buffer).await.expect("read succeeds");
+            let n = stream.read(&mut buffer).await.unwrap();
             assert!(n > 0, "the stream ended: {seen}");
             seen.push_str(&String::from_utf8_lossy(&buffer[..n]));
         }
@@ -160,7 +162,7 @@ async fn metrics_count_requests_and_state() {
     let mut kv = KvClient::new(channel.clone());
     for _ in 0..3 {
         let request = pb::PutRequest { key: "a".into(), ..Default::default() };
-        kv.put(request).await.expect("a put");
+        kv.put(request).await.unwrap();
     }
     kv.put(pb::PutRequest::default()).await.expect_err("no key");
     post(&node, "/v3/kv/put", json!({"key": "YQ=="})).await;
@@ -172,8 +174,8 @@ async fn metrics_count_requests_and_state() {
         .await
         .expect("the request stream is open");
     let requests = ReceiverStream::new(rx);
-    let mut watch = WatchClient::new(channel).watch(requests).await.expect("a watch").into_inner();
-    watch.message().await.expect("an answer");
+    let mut watch = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
+    watch.message().await.unwrap();
 
     let page = node.http("GET", "/metrics", "").await.1;
     let call = |family: &str, code: &str, method: &str, service: &str, kind: &str| {
@@ -220,17 +222,17 @@ async fn metrics_count_requests_and_state() {
     let mut heads = BTreeSet::new();
     for line in page.lines() {
         if let Some(head) = line.strip_prefix("# TYPE ") {
-            assert!(heads.insert(head.split(' ').next().expect("a name")), "{line}");
+            assert!(heads.insert(head.split(' ').next().unwrap()), "{line}");
         } else if !line.starts_with('#') {
-            let (name, value) = line.rsplit_once(' ').expect("a value");
+            let (name, value) = line.rsplit_once(' ').unwrap();
             assert!(seen.insert(name), "twice: {line}");
-            value.parse::<f64>().expect("a number");
+            value.parse::<f64>().unwrap();
         }
     }
 
     // A watch ends with trailers once its client closes the request stream.
     drop(tx);
-    while watch.message().await.expect("an orderly end").is_some() {}
+    while watch.message().await.unwrap().is_some() {}
     until("the watch to be counted as ended", || async {
         let page = node.http("GET", "/metrics", "").await.1;
         let ended = page.lines().filter(|l| {
@@ -254,19 +256,20 @@ async fn metric_tables_match_metrics_page() {
         synod_kv_services::METRICS,
         synod_http::METRICS,
     ];
-    let all = tables.iter().copied().flatten();
-    let described: Vec<String> = all.map(|f| format!("{} {} {}", f.name, f.kind, f.help)).collect();
+    let families = tables.iter().copied().flatten();
+    let described: Vec<String> =
+        families.map(|f| format!("{} {} {}", f.name, f.kind, f.help)).collect();
     let mut helps = page.lines().filter_map(|l| l.strip_prefix("# HELP "));
     let mut types = page.lines().filter_map(|l| l.strip_prefix("# TYPE "));
-    let mut shown: Vec<String> = Vec::new();
+    let mut exported: Vec<String> = Vec::new();
     while let (Some(help), Some(kind)) = (helps.next(), types.next()) {
         let (name, help) = help.split_once(' ').expect("the separator is present");
-        shown.push(format!("{kind} {help}"));
+        exported.push(format!("{kind} {help}"));
         assert!(kind.starts_with(name), "{kind}");
     }
     let sorted = |mut list: Vec<String>| {
         list.sort();
         list
     };
-    assert_eq!(sorted(shown), sorted(described));
+    assert_eq!(sorted(exported), sorted(described));
 }

@@ -2,7 +2,7 @@
 
 use crate::common;
 
-use common::{Node, three, until};
+use common::{Node, start_three_nodes, until};
 use std::time::Duration;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -13,7 +13,7 @@ use tonic::Code;
 
 async fn leader(nodes: &[Node]) -> usize {
     until("one leader", || async { nodes.iter().any(|n| n.handle.is_leader()) }).await;
-    nodes.iter().position(|n| n.handle.is_leader()).expect("a leader")
+    nodes.iter().position(|n| n.handle.is_leader()).unwrap()
 }
 
 async fn move_to(node: &Node, to: u64) -> Result<(), tonic::Status> {
@@ -29,20 +29,20 @@ async fn series(node: &Node, name: &str) -> Option<f64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_moves_to_requested_member() {
-    let (_plans, nodes) = three().await;
-    let at = leader(&nodes).await;
-    let (from, to) = (&nodes[at], &nodes[(at + 1) % 3]);
+    let (_plans, nodes) = start_three_nodes().await;
+    let leader_index = leader(&nodes).await;
+    let (from, to) = (&nodes[leader_index], &nodes[(leader_index + 1) % 3]);
     let target = to.handle.id().0;
     let refused = move_to(to, target).await.expect_err("only the leader can");
     assert_eq!(
         (refused.code(), refused.message()),
         (Code::FailedPrecondition, "etcdserver: not leader")
     );
-    move_to(from, target).await.expect("move_to succeeds");
+    move_to(from, target).await.unwrap();
     until("the other to lead", || async { to.handle.is_leader() && !from.handle.is_leader() })
         .await;
 
-    let third = &nodes[(at + 2) % 3];
+    let third = &nodes[(leader_index + 2) % 3];
     until("the third to know", || async {
         let mut client = MaintenanceClient::new(third.channel().await);
         let status = client.status(pb::StatusRequest {}).await;
@@ -63,9 +63,9 @@ async fn leadership_moves_to_requested_member() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_can_be_removed() {
-    let (_plans, nodes) = three().await;
-    let at = leader(&nodes).await;
-    let (gone, left) = (&nodes[at], &nodes[(at + 1) % 3]);
+    let (_plans, nodes) = start_three_nodes().await;
+    let leader_index = leader(&nodes).await;
+    let (gone, left) = (&nodes[leader_index], &nodes[(leader_index + 1) % 3]);
     let id = gone.handle.id().0;
     until("the leader to be removed", || async {
         let mut client = ClusterClient::new(left.channel().await);
@@ -79,8 +79,8 @@ async fn leader_can_be_removed() {
     })
     .await;
     let end = tokio::time::timeout(scaled(Duration::from_secs(20)), gone.handle.stopped()).await;
-    let why = end.expect("the task stops").expect_err("the member must stop");
-    assert!(why.contains("was removed"), "{why}");
+    let reason = end.unwrap().expect_err("the member must stop");
+    assert!(reason.contains("was removed"), "{reason}");
     until("the other two nodes to make progress", || async {
         let mut kv = KvClient::new(left.channel().await);
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };

@@ -13,22 +13,22 @@ const ENTRIES: u64 = 100;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewals_of_one_stream_share_their_commits() {
-    let plan = Plan::alone();
+    let plan = Plan::single_node();
     let node = plan.start().await;
     node.ready().await;
     let mut client = LeaseClient::new(node.channel().await);
     for id in 1..=LEASES {
-        client.lease_grant(pb::LeaseGrantRequest { id, ttl: 60 }).await.expect("granted");
+        client.lease_grant(pb::LeaseGrantRequest { id, ttl: 60 }).await.unwrap();
     }
     let before = node.handle.published().applied();
     let (tx, rx) = tokio::sync::mpsc::channel(LEASES as usize);
     for id in 1..=LEASES {
         tx.send(pb::LeaseKeepAliveRequest { id }).await.expect("the request stream is open");
     }
-    let answers = client.lease_keep_alive(ReceiverStream::new(rx)).await.expect("a stream");
+    let answers = client.lease_keep_alive(ReceiverStream::new(rx)).await.unwrap();
     let mut answers = answers.into_inner();
     for id in 1..=LEASES {
-        let answer = answers.message().await.expect("an answer").expect("the call succeeds");
+        let answer = answers.message().await.unwrap().unwrap();
         assert_eq!((answer.id, answer.ttl), (id, 60));
     }
     let entries = node.handle.published().applied() - before;
@@ -37,14 +37,14 @@ async fn renewals_of_one_stream_share_their_commits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn session_renewals_share_their_commits() {
-    let plan = Plan::alone();
+    let plan = Plan::single_node();
     let node = plan.start().await;
     node.ready().await;
     let mut client = SessionClient::new(node.channel().await);
     let mut sessions = Vec::new();
     for _ in 0..LEASES / 5 {
         let open = v1::SessionOpenRequest { ttl_s: 60, ..Default::default() };
-        sessions.push(client.open(open).await.expect("opened").into_inner().session);
+        sessions.push(client.open(open).await.unwrap().into_inner().session);
     }
     let before = node.handle.published().applied();
     let (tx, rx) = tokio::sync::mpsc::channel(sessions.len());
@@ -53,10 +53,10 @@ async fn session_renewals_share_their_commits() {
             .await
             .expect("the request stream is open");
     }
-    let answers = client.keep_alive(ReceiverStream::new(rx)).await.expect("a stream");
+    let answers = client.keep_alive(ReceiverStream::new(rx)).await.unwrap();
     let mut answers = answers.into_inner();
     for session in sessions {
-        let answer = answers.message().await.expect("an answer").expect("the call succeeds");
+        let answer = answers.message().await.unwrap().unwrap();
         assert_eq!((answer.session, answer.ttl_s), (session, 60));
     }
     let entries = node.handle.published().applied() - before;

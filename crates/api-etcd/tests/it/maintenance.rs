@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 async fn start() -> (Plan, Node, Channel) {
-    let plan = Plan::alone();
+    let plan = Plan::single_node();
     let node = plan.start().await;
     node.ready().await;
     let channel = node.channel().await;
@@ -32,7 +32,7 @@ async fn put(channel: &Channel, key: &str, value: Vec<u8>) -> Result<(), Status>
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, text: &str) {
+fn assert_refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, text: &str) {
     let status = result.expect_err("a refusal");
     assert_eq!((status.code(), status.message()), (code, text));
 }
@@ -40,16 +40,16 @@ fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, text: &str
 #[tokio::test(flavor = "multi_thread")]
 async fn status_reports_member_state() {
     let (_plan, node, channel) = start().await;
-    put(&channel, "a", vec![1; 1000]).await.expect("a put");
+    put(&channel, "a", vec![1; 1000]).await.unwrap();
     let mut client = MaintenanceClient::new(channel.clone());
-    let s = client.status(pb::StatusRequest {}).await.expect("a status").into_inner();
+    let s = client.status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert_eq!(s.version, synod_api_etcd::ETCD_VERSION);
     assert_eq!((s.leader, s.is_learner), (node.handle.id().0, false));
     assert!(s.raft_index >= s.raft_applied_index && s.raft_applied_index > 1, "{s:?}");
     assert!(s.raft_term >= 1 && s.db_size > 0 && s.db_size_in_use >= 1000, "{s:?}");
     assert_eq!(s.db_size_quota, 2 << 30);
     assert!(s.errors.is_empty(), "{:?}", s.errors);
-    client.defragment(pb::DefragmentRequest {}).await.expect("defragment succeeds");
+    client.defragment(pb::DefragmentRequest {}).await.unwrap();
 }
 
 /// The size in use never exceeds the total, regardless of flushes, compression or stale
@@ -59,8 +59,8 @@ async fn size_in_use_never_exceeds_total_size() {
     let (_plan, node, channel) = start().await;
     let mut client = MaintenanceClient::new(channel.clone());
     for i in 0..40 {
-        put(&channel, &format!("k/{i}"), vec![b'x'; 100_000]).await.expect("a put");
-        let s = client.status(pb::StatusRequest {}).await.expect("a status").into_inner();
+        put(&channel, &format!("k/{i}"), vec![b'x'; 100_000]).await.unwrap();
+        let s = client.status(pb::StatusRequest {}).await.unwrap().into_inner();
         assert!(s.db_size >= s.db_size_in_use, "{i}: {s:?}");
         assert!(s.db_size_in_use >= 100_000 * i, "{i}: {s:?}");
     }
@@ -81,33 +81,35 @@ async fn alarms_are_raised_reported_and_cleared() {
     let (_plan, node, channel) = start().await;
     let mut client = MaintenanceClient::new(channel.clone());
     let id = node.handle.id().0;
-    let ask = |action: AlarmAction| pb::AlarmRequest {
+    let alarm_request = |action: AlarmAction| pb::AlarmRequest {
         action: action.into(),
         member_id: id,
         alarm: AlarmType::Nospace.into(),
     };
-    let cleared = client.alarm(ask(AlarmAction::Deactivate)).await.expect("an answer");
+    let cleared = client.alarm(alarm_request(AlarmAction::Deactivate)).await.unwrap();
     assert!(cleared.into_inner().alarms.is_empty(), "nothing was raised");
-    client.alarm(ask(AlarmAction::Activate)).await.expect("an alarm");
+    client.alarm(alarm_request(AlarmAction::Activate)).await.unwrap();
     // The leader's quota check, which runs every half second, does not clear the alarm.
     tokio::time::sleep(std::time::Duration::from_millis(1_200)).await;
     let space = "etcdserver: mvcc: database space exceeded";
-    refused(put(&channel, "a", vec![1]).await, Code::ResourceExhausted, space);
-    let all = client.alarm(pb::AlarmRequest::default()).await.expect("a list").into_inner();
+    assert_refused(put(&channel, "a", vec![1]).await, Code::ResourceExhausted, space);
+    let listed = client.alarm(pb::AlarmRequest::default()).await.unwrap().into_inner();
     let nospace = pb::AlarmMember { member_id: id, alarm: AlarmType::Nospace.into() };
-    assert_eq!(all.alarms, [nospace]);
-    let s = client.status(pb::StatusRequest {}).await.expect("a status").into_inner();
+    assert_eq!(listed.alarms, [nospace]);
+    let s = client.status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert_eq!(s.errors, [format!("memberID:{id} alarm:NOSPACE ")]);
     let (status, health) = node.http("GET", "/health", "").await;
     assert_eq!((status, &*health), (503, r#"{"health":"false","reason":"ALARM NOSPACE"}"#));
     assert_eq!(node.http("GET", "/health?exclude=NOSPACE", "").await.0, 200);
-    let cleared = client.alarm(ask(AlarmAction::Deactivate)).await.expect("an answer");
+    let cleared = client.alarm(alarm_request(AlarmAction::Deactivate)).await.unwrap();
     assert_eq!(cleared.into_inner().alarms, [nospace]);
     put(&channel, "a", vec![1]).await.expect("writes go on");
 
-    let corrupt =
-        pb::AlarmRequest { alarm: AlarmType::Corrupt.into(), ..ask(AlarmAction::Activate) };
-    client.alarm(corrupt).await.expect("an alarm");
+    let corrupt = pb::AlarmRequest {
+        alarm: AlarmType::Corrupt.into(),
+        ..alarm_request(AlarmAction::Activate)
+    };
+    client.alarm(corrupt).await.unwrap();
     let (status, text) = node.http("GET", "/readyz/data_corruption", "").await;
     assert!(status == 503 && text.contains("[-]data_corruption failed"), "{status} {text}");
     assert_eq!(node.http("GET", "/livez", "").await.0, 200);
@@ -120,7 +122,7 @@ async fn quota_overshoot_is_small() {
     const QUOTA: u64 = 4 << 20;
     const VALUE: usize = 100_000;
     const WRITERS: u64 = 8;
-    let mut plan = Plan::alone();
+    let mut plan = Plan::single_node();
     plan.cell.quota_bytes = QUOTA;
     let node = plan.start().await;
     node.ready().await;
@@ -142,23 +144,24 @@ async fn quota_overshoot_is_small() {
         .collect();
     let mut written = 0;
     for writer in writers {
-        let (count, status) = writer.await.expect("a writer");
+        let (count, status) = writer.await.unwrap();
         assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
         written += count * VALUE as u64;
     }
     // Allow for writes in flight before the alarm was committed.
-    let late = 4 * WRITERS * VALUE as u64;
-    assert!((QUOTA * 9 / 10..QUOTA + late).contains(&written), "{written} bytes for {QUOTA}");
+    let overshoot = 4 * WRITERS * VALUE as u64;
+    assert!((QUOTA * 9 / 10..QUOTA + overshoot).contains(&written), "{written} bytes for {QUOTA}");
 
-    let all = pb::DeleteRangeRequest {
+    let delete_all = pb::DeleteRangeRequest {
         key: vec![0].into(),
         range_end: vec![0].into(),
         ..Default::default()
     };
-    let gone = KvClient::new(channel.clone()).delete_range(all).await.expect("space is made");
-    let revision = gone.into_inner().header.expect("a header").revision;
+    let deleted =
+        KvClient::new(channel.clone()).delete_range(delete_all).await.expect("space is made");
+    let revision = deleted.into_inner().header.unwrap().revision;
     let compaction = pb::CompactionRequest { revision, physical: true };
-    KvClient::new(channel.clone()).compact(compaction).await.expect("compacted");
+    KvClient::new(channel.clone()).compact(compaction).await.unwrap();
     common::until("writes again", async || put(&channel, "again", vec![1]).await.is_ok()).await;
 }
 
@@ -166,12 +169,12 @@ async fn quota_overshoot_is_small() {
 async fn snapshot_reports_exact_size_and_is_readable() {
     let (_plan, _node, channel) = start().await;
     for n in 0..200 {
-        put(&channel, &format!("key{n:03}"), vec![n as u8; 3000]).await.expect("a put");
+        put(&channel, &format!("key{n:03}"), vec![n as u8; 3000]).await.unwrap();
     }
     let mut client = MaintenanceClient::new(channel.clone());
-    let mut pieces = client.snapshot(pb::SnapshotRequest {}).await.expect("a stream").into_inner();
+    let mut pieces = client.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
     let (mut all, mut before) = (Vec::new(), None);
-    while let Some(piece) = pieces.message().await.expect("a piece") {
+    while let Some(piece) = pieces.message().await.unwrap() {
         if let Some(before) = before {
             assert_eq!(before, piece.remaining_bytes + piece.blob.len() as u64);
         }
@@ -187,29 +190,31 @@ async fn snapshot_reports_exact_size_and_is_readable() {
     assert!(padded[length..].iter().all(|b| *b == 0));
     let mut reader = SnapshotReader::new();
     let pairs = reader.feed(&padded[..length]).expect("our format");
-    let kept = pairs.iter().filter(|(_, _, value)| value.len() >= 3000).count();
-    assert!(kept >= 200, "{kept} of 200 values");
-    assert_eq!(reader.finish().expect("finish succeeds").revision, 201);
+    let value_count = pairs.iter().filter(|(_, _, value)| value.len() >= 3000).count();
+    assert!(value_count >= 200, "{value_count} of 200 values");
+    assert_eq!(reader.finish().unwrap().revision, 201);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hashes_depend_on_the_revision() {
     let (_plan, _node, channel) = start().await;
-    put(&channel, "a", vec![1]).await.expect("a put");
+    put(&channel, "a", vec![1]).await.unwrap();
     let mut client = MaintenanceClient::new(channel.clone());
-    let first =
-        client.hash_kv(pb::HashKvRequest { revision: 2 }).await.expect("a hash").into_inner();
+    let first = client.hash_kv(pb::HashKvRequest { revision: 2 }).await.unwrap().into_inner();
     assert_eq!((first.hash_revision, first.compact_revision), (2, -1));
-    let whole = client.hash(pb::HashRequest {}).await.expect("a hash").into_inner().hash;
-    put(&channel, "a", vec![2]).await.expect("a put");
-    let again =
-        client.hash_kv(pb::HashKvRequest { revision: 2 }).await.expect("a hash").into_inner();
-    assert_eq!(first.hash, again.hash);
-    let newer = client.hash_kv(pb::HashKvRequest::default()).await.expect("a hash").into_inner();
+    let full_hash = client.hash(pb::HashRequest {}).await.unwrap().into_inner().hash;
+    put(&channel, "a", vec![2]).await.unwrap();
+    let second = client.hash_kv(pb::HashKvRequest { revision: 2 }).await.unwrap().into_inner();
+    assert_eq!(first.hash, second.hash);
+    let newer = client.hash_kv(pb::HashKvRequest::default()).await.unwrap().into_inner();
     assert!(newer.hash != first.hash && newer.hash_revision == 3);
-    assert_ne!(client.hash(pb::HashRequest {}).await.expect("a hash").into_inner().hash, whole);
+    assert_ne!(client.hash(pb::HashRequest {}).await.unwrap().into_inner().hash, full_hash);
     let future = "etcdserver: mvcc: required revision is a future revision";
-    refused(client.hash_kv(pb::HashKvRequest { revision: 9 }).await, Code::OutOfRange, future);
+    assert_refused(
+        client.hash_kv(pb::HashKvRequest { revision: 9 }).await,
+        Code::OutOfRange,
+        future,
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -217,42 +222,42 @@ async fn invalid_transfer_and_downgrade_return_etcd_errors() {
     use pb::downgrade_request::DowngradeAction;
     let (_plan, node, channel) = start().await;
     let mut client = MaintenanceClient::new(channel.clone());
-    let bad = client.move_leader(pb::MoveLeaderRequest { target_id: 7 }).await;
-    refused(bad, Code::FailedPrecondition, "etcdserver: bad leader transferee");
-    let own = pb::MoveLeaderRequest { target_id: node.handle.id().0 };
-    client.move_leader(own).await.expect("the transfer is accepted");
-    let ask = |action: DowngradeAction, version: &str| pb::DowngradeRequest {
+    let unknown_target = client.move_leader(pb::MoveLeaderRequest { target_id: 7 }).await;
+    assert_refused(unknown_target, Code::FailedPrecondition, "etcdserver: bad leader transferee");
+    let transfer_to_self = pb::MoveLeaderRequest { target_id: node.handle.id().0 };
+    client.move_leader(transfer_to_self).await.expect("the transfer is accepted");
+    let downgrade_request = |action: DowngradeAction, version: &str| pb::DowngradeRequest {
         action: action.into(),
         version: version.into(),
     };
     for wrong in ["", "3", "3.x", "3.6.y", "3.6.0.1"] {
-        let answer = client.downgrade(ask(DowngradeAction::Validate, wrong)).await;
+        let answer = client.downgrade(downgrade_request(DowngradeAction::Validate, wrong)).await;
         let text = "etcdserver: wrong downgrade target version format";
-        refused(answer, Code::InvalidArgument, text);
+        assert_refused(answer, Code::InvalidArgument, text);
     }
-    let answer = client.downgrade(ask(DowngradeAction::Enable, "3.6.0")).await;
-    refused(answer, Code::InvalidArgument, "etcdserver: invalid downgrade target version");
-    let answer = client.downgrade(ask(DowngradeAction::Cancel, "")).await;
-    refused(answer, Code::FailedPrecondition, "etcdserver: no inflight downgrade job");
+    let answer = client.downgrade(downgrade_request(DowngradeAction::Enable, "3.6.0")).await;
+    assert_refused(answer, Code::InvalidArgument, "etcdserver: invalid downgrade target version");
+    let answer = client.downgrade(downgrade_request(DowngradeAction::Cancel, "")).await;
+    assert_refused(answer, Code::FailedPrecondition, "etcdserver: no inflight downgrade job");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn disabled_auth_returns_etcd_errors() {
     let (_plan, _node, channel) = start().await;
     let mut client = AuthClient::new(channel);
-    let status = client.auth_status(pb::AuthStatusRequest {}).await.expect("a status");
+    let status = client.auth_status(pb::AuthStatusRequest {}).await.unwrap();
     assert!(!status.into_inner().enabled);
     client.auth_disable(pb::AuthDisableRequest {}).await.expect("authentication is disabled");
     let answer = client.authenticate(pb::AuthenticateRequest::default()).await;
-    refused(answer, Code::FailedPrecondition, "etcdserver: authentication is not enabled");
+    assert_refused(answer, Code::FailedPrecondition, "etcdserver: authentication is not enabled");
     let answer = client.auth_enable(pb::AuthEnableRequest {}).await;
-    refused(answer, Code::FailedPrecondition, "etcdserver: root user does not exist");
+    assert_refused(answer, Code::FailedPrecondition, "etcdserver: root user does not exist");
     let answer = client.user_add(pb::AuthUserAddRequest::default()).await;
-    refused(answer, Code::InvalidArgument, "etcdserver: user name is empty");
-    let users = client.user_list(pb::AuthUserListRequest {}).await.expect("a list");
+    assert_refused(answer, Code::InvalidArgument, "etcdserver: user name is empty");
+    let users = client.user_list(pb::AuthUserListRequest {}).await.unwrap();
     assert!(users.into_inner().users.is_empty());
     let answer = client.role_get(pb::AuthRoleGetRequest::default()).await;
-    refused(answer, Code::FailedPrecondition, "etcdserver: role name not found");
+    assert_refused(answer, Code::FailedPrecondition, "etcdserver: role name not found");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -261,13 +266,13 @@ async fn health_service_reports_known_and_unknown_services() {
     let mut client = HealthClient::new(channel);
     for service in ["", "etcdserverpb.KV"] {
         let request = HealthCheckRequest { service: service.into() };
-        let answer = client.check(request).await.expect("an answer").into_inner();
+        let answer = client.check(request).await.unwrap().into_inner();
         assert_eq!(answer.status(), ServingStatus::Serving);
     }
     let unknown = HealthCheckRequest { service: "nobody".into() };
-    refused(client.check(unknown.clone()).await, Code::NotFound, "unknown service");
-    let mut watched = client.watch(unknown).await.expect("a stream").into_inner();
-    let first = watched.message().await.expect("an answer").expect("the call succeeds");
+    assert_refused(client.check(unknown.clone()).await, Code::NotFound, "unknown service");
+    let mut watched = client.watch(unknown).await.unwrap().into_inner();
+    let first = watched.message().await.unwrap().unwrap();
     assert_eq!(first.status(), ServingStatus::ServiceUnknown);
 }
 
@@ -284,7 +289,7 @@ async fn reflection_lists_the_services() {
     let answers = ServerReflectionClient::new(channel.clone())
         .server_reflection_info(tokio_stream::once(request))
         .await;
-    let first = answers.expect("a stream").into_inner().message().await.expect("an answer");
+    let first = answers.unwrap().into_inner().message().await.unwrap();
     let Some(answer::MessageResponse::ListServicesResponse(list)) =
         first.and_then(|r| r.message_response)
     else {
@@ -301,7 +306,7 @@ async fn reflection_lists_the_services() {
         older::ServerReflectionRequest { message_request: Some(list), ..Default::default() };
     let mut client = older::server_reflection_client::ServerReflectionClient::new(channel);
     let answers = client.server_reflection_info(tokio_stream::once(request)).await;
-    let first = answers.expect("a stream").into_inner().message().await.expect("an answer");
+    let first = answers.unwrap().into_inner().message().await.unwrap();
     assert!(format!("{first:?}").contains("synod.v1.Lock"), "{first:?}");
 }
 
@@ -314,7 +319,7 @@ async fn physical_compaction_returns_after_space_is_freed() {
         let channel = channel.clone();
         writers.spawn(async move {
             for _ in 0..300 {
-                put(&channel, "k", Vec::new()).await.expect("a put");
+                put(&channel, "k", Vec::new()).await.unwrap();
             }
         });
     }
@@ -322,7 +327,7 @@ async fn physical_compaction_returns_after_space_is_freed() {
     let mut kv = KvClient::new(channel);
     let revision = node.handle.published().revision();
     let compact = pb::CompactionRequest { revision, physical: true };
-    kv.compact(compact).await.expect("compacted");
+    kv.compact(compact).await.unwrap();
     assert!(node.handle.published().swept() >= revision, "it has not waited");
 }
 
@@ -331,10 +336,10 @@ async fn physical_compaction_returns_after_space_is_freed() {
 async fn watch_from_compacted_revision_has_no_prev_kv() {
     let (_plan, _node, channel) = start().await;
     for value in ["1", "2", "3"] {
-        put(&channel, "a", value.into()).await.expect("a put");
+        put(&channel, "a", value.into()).await.unwrap();
     }
     let compact = pb::CompactionRequest { revision: 3, physical: false };
-    KvClient::new(channel.clone()).compact(compact).await.expect("compacted");
+    KvClient::new(channel.clone()).compact(compact).await.unwrap();
     let create = pb::WatchCreateRequest {
         key: "a".into(),
         start_revision: 3,
@@ -347,10 +352,10 @@ async fn watch_from_compacted_revision_has_no_prev_kv() {
         .await
         .expect("the request stream is open");
     let mut client = WatchClient::new(channel);
-    let mut watch = client.watch(ReceiverStream::new(rx)).await.expect("a watch").into_inner();
+    let mut watch = client.watch(ReceiverStream::new(rx)).await.unwrap().into_inner();
     let mut before = Vec::new();
     while before.len() < 2 {
-        let answer = watch.message().await.expect("an answer").expect("the call succeeds");
+        let answer = watch.message().await.unwrap().unwrap();
         before.extend(answer.events.into_iter().map(|event| event.prev_kv.map(|kv| kv.value)));
     }
     assert_eq!(before, [None, Some("2".into())]);

@@ -1,6 +1,6 @@
 //! Streams with the `hasleader` header outlast an election, but not a lost quorum.
 
-use crate::common::{Node, three, until};
+use crate::common::{Node, start_three_nodes, until};
 use std::time::Duration;
 use synod_api_proto::etcdserverpb::{self as pb, kv_client::KvClient, watch_client::WatchClient};
 use synod_testkit::scaled;
@@ -12,7 +12,7 @@ async fn watch(node: &Node) -> Result<Streaming<pb::WatchResponse>, Status> {
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     let requests = tokio_stream::once(pb::WatchRequest { request_union });
     let mut request = Request::new(requests.chain(tokio_stream::pending()));
-    request.metadata_mut().insert("hasleader", "true".parse().expect("a header"));
+    request.metadata_mut().insert("hasleader", "true".parse().unwrap());
     let mut stream = WatchClient::new(node.channel().await).watch(request).await?.into_inner();
     assert!(next(&mut stream).await?.created);
     Ok(stream)
@@ -25,12 +25,12 @@ async fn next(stream: &mut Streaming<pb::WatchResponse>) -> Result<pb::WatchResp
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_survives_election_but_not_quorum_loss() {
-    let (_plans, mut nodes) = three().await;
+    let (_plans, mut nodes) = start_three_nodes().await;
     until("a leader", || async { nodes.iter().any(|node| node.handle.is_leader()) }).await;
     let leader = nodes.iter().position(|node| node.handle.is_leader()).unwrap_or_default();
     let leader = nodes.remove(leader);
     let (other, node) = (nodes.remove(0), nodes.remove(0));
-    let mut old = watch(&node).await.expect("a watch");
+    let mut old = watch(&node).await.unwrap();
 
     drop(leader);
     until("a write", || async {

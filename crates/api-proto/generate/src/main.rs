@@ -27,11 +27,11 @@ const SECRET: [&str; 5] = [
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let home = Path::new(env!("CARGO_MANIFEST_DIR")).parent().ok_or("no parent")?;
-    let proto = home.join("proto");
+    let crate_dir = Path::new(env!("CARGO_MANIFEST_DIR")).parent().ok_or("no parent")?;
+    let proto = crate_dir.join("proto");
     let files = FILES.map(|name| proto.join(format!("{name}.proto")));
     let descriptors = protox::compile(&files, [&proto])?;
-    let out = home.join("src/generated");
+    let out = crate_dir.join("src/generated");
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     tonic_prost_build::configure()
         .bytes(".")

@@ -6,16 +6,16 @@ use synod_kv_state::KeyValue;
 
 #[test]
 fn insertion_into_a_dump_sends_only_the_chunks_around_it() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let repository = open(dir.path(), 1).expect("a target");
+    let dir = tempfile::tempdir().unwrap();
+    let repository = open(dir.path(), 1).unwrap();
     let mut cluster = Cluster { dump: noise(1, 12 << 20), ..Cluster::default() };
-    let first = cluster.back_up(&repository).expect("a backup");
+    let first = cluster.back_up(&repository).unwrap();
     cluster.dump.insert(1_000, 7);
-    let second = cluster.back_up(&repository).expect("a backup");
+    let second = cluster.back_up(&repository).unwrap();
     assert!(second.added_bytes * 3 < first.added_bytes, "{}", second.added_bytes);
-    let (_, dump) = second.dumps().next().expect("a dump");
+    let (_, dump) = second.dumps().next().unwrap();
     let chunks: Result<Vec<Bytes>> = dump.read(&repository).collect();
-    assert!(chunks.expect("intact").concat() == cluster.dump, "the dump differs");
+    assert!(chunks.unwrap().concat() == cluster.dump, "the dump differs");
 
     let path = dir.path().join("target").join(dump.chunks[1].file_name());
     flip_bit(&path);
@@ -24,52 +24,52 @@ fn insertion_into_a_dump_sends_only_the_chunks_around_it() {
 
 #[test]
 fn bucket_reader_returns_every_object() {
-    let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::filled());
-    let repository = open(dir.path(), 1).expect("a target");
-    let manifest = cluster.back_up(&repository).expect("a backup");
+    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::populated_cluster());
+    let repository = open(dir.path(), 1).unwrap();
+    let manifest = cluster.back_up(&repository).unwrap();
     let missing = BucketReader::open(&repository, &manifest, "c");
     assert!(matches!(missing, Err(BackupError::NotFound(_))));
-    let (mut reader, objects) = BucketReader::open(&repository, &manifest, "b").expect("a bucket");
+    let (mut reader, objects) = BucketReader::open(&repository, &manifest, "b").unwrap();
     assert_eq!(objects.len(), cluster.objects.len());
     for object in &objects {
         let pieces: Result<Vec<Bytes>> = reader.read(object).collect();
-        let (_, data) = &cluster.objects[&object.key.parse::<u64>().expect("a number")];
-        assert!(pieces.expect("intact").concat() == *data, "{} differs", object.key);
+        let (_, data) = &cluster.objects[&object.key.parse::<u64>().unwrap()];
+        assert!(pieces.unwrap().concat() == *data, "{} differs", object.key);
     }
 }
 
 #[test]
 fn comparison_finds_missing_changed_and_extra_keys_and_damaged_objects() {
-    let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::default());
+    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::default());
     (0..3).for_each(|name| cluster.put(name, 1_000));
-    let (repository, data_dir) = (open(dir.path(), 1).expect("a target"), dir.path().join("a"));
-    let manifest = cluster.back_up(&repository).expect("a backup");
-    restore_into(&repository, &data_dir).expect("a restore");
+    let (repository, data_dir) = (open(dir.path(), 1).unwrap(), dir.path().join("a"));
+    let manifest = cluster.back_up(&repository).unwrap();
+    restore_into(&repository, &data_dir).unwrap();
     let mut saved = Vec::new();
     let collect = |pairs: Vec<KeyValue>| {
         saved.extend(pairs);
         Ok(())
     };
-    read_keys(&repository, &manifest.cells[0], b"", collect).expect("intact");
-    let differs = |keys: &[KeyValue]| {
+    read_keys(&repository, &manifest.cells[0], b"", collect).unwrap();
+    let has_mismatch = |keys: &[KeyValue]| {
         let page = |_: u32, from: Bytes| -> Result<Vec<KeyValue>, String> {
             Ok(keys.iter().filter(|pair| pair.key >= from).take(2).cloned().collect())
         };
-        match compare(&repository, &manifest, &data_dir, &page, &quiet) {
+        match compare(&repository, &manifest, &data_dir, &page, &no_progress) {
             Ok(()) => false,
             Err(BackupError::Differs(_)) => true,
             Err(e) => panic!("{e}"),
         }
     };
-    assert!(!differs(&saved) && differs(&saved[1..]));
+    assert!(!has_mismatch(&saved) && has_mismatch(&saved[1..]));
     let (mut changed, mut extra) = (saved.clone(), saved.clone());
     changed[0].value = "other".into();
     extra.push(KeyValue { key: "z".into(), ..KeyValue::default() });
-    assert!(differs(&changed) && differs(&extra));
+    assert!(has_mismatch(&changed) && has_mismatch(&extra));
 
     let file = files(&data_dir.join("objects")).remove(0);
-    let mut bytes = std::fs::read(&file).expect("a read");
+    let mut bytes = std::fs::read(&file).unwrap();
     bytes[500] ^= 1;
-    std::fs::write(&file, bytes).expect("a write");
-    assert!(differs(&saved));
+    std::fs::write(&file, bytes).unwrap();
+    assert!(has_mismatch(&saved));
 }

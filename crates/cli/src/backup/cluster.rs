@@ -1,6 +1,6 @@
 //! Blocking access to the cluster that is backed up: the stream of its cells, and its objects.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::{ConnectArgs, unreachable_message};
 use crate::object::call_node;
 use bytes::{Buf, Bytes};
@@ -21,7 +21,7 @@ use tokio::runtime::Runtime;
 
 /// How long a node may take for a piece of the stream, or for a chunk of objects.
 pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pauses before all nodes are tried again, in ms. Together they outlast an election.
+/// Backoff delays in ms between attempts on all nodes. Their sum outlasts a leader election.
 const RETRY_DELAYS_MS: [u64; 4] = [250, 1_000, 2_000, 4_000];
 const HOLD_RENEWAL_INTERVAL: Duration = Duration::from_millis(HOLD_TTL_MS / 6);
 const ERROR_BYTES_MAX: usize = 4 << 10;
@@ -30,14 +30,14 @@ const ERROR_BYTES_MAX: usize = 4 << 10;
 pub(super) fn block_on<T>(
     runtime: &Runtime,
     timeout: Duration,
-    work: impl Future<Output = Outcome<T>>,
-) -> Outcome<T> {
+    work: impl Future<Output = CliResult<T>>,
+) -> CliResult<T> {
     let done = runtime.block_on(async { tokio::time::timeout(timeout, work).await });
     done.map_err(|_| format!("no answer within {} s", timeout.as_secs()))?
 }
 
-/// Repeats `work` for as long as an election may take.
-pub(super) fn with_retries<T>(mut work: impl FnMut() -> Outcome<T>) -> Outcome<T> {
+/// Retries `work` with backoff for as long as a leader election may take.
+pub(super) fn with_retries<T>(mut work: impl FnMut() -> CliResult<T>) -> CliResult<T> {
     for delay in RETRY_DELAYS_MS {
         if let Ok(done) = work() {
             return Ok(done);
@@ -60,7 +60,10 @@ pub(super) fn s3_error(status: u16, body: &[u8]) -> String {
 }
 
 /// Requests the stream from one node. The inner error is a refusal: a status and its text.
-async fn request_state(endpoint: &str, method: Method) -> Outcome<Result<Incoming, (u16, String)>> {
+async fn request_state(
+    endpoint: &str,
+    method: Method,
+) -> CliResult<Result<Incoming, (u16, String)>> {
     let stream = access().dial(endpoint, "http/1.1").await.map_err(|e| e.to_string())?;
     let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
@@ -72,7 +75,8 @@ async fn request_state(endpoint: &str, method: Method) -> Outcome<Result<Incomin
     }
     let request = request.body(Empty::<Bytes>::new()).map_err(|e| e.to_string())?;
     let response = sender.send_request(request).await;
-    let response = response.map_err(|e| format!("it does not speak HTTP as expected: {e}"))?;
+    let response =
+        response.map_err(|e| format!("the endpoint does not speak HTTP as expected: {e}"))?;
     let status = response.status().as_u16();
     if status == 200 || status == 405 {
         return Ok(Ok(response.into_body()));
@@ -90,7 +94,7 @@ pub(super) struct StateStream<'a> {
 }
 
 /// Sends the request to the first endpoint that accepts it.
-fn request_any(runtime: &Runtime, connect: &ConnectArgs, method: &Method) -> Outcome<Incoming> {
+fn request_any(runtime: &Runtime, connect: &ConnectArgs, method: &Method) -> CliResult<Incoming> {
     let (timeout, mut failures) = (Duration::from_secs(connect.timeout), Vec::new());
     for endpoint in &connect.endpoints {
         let reason = match block_on(runtime, timeout, request_state(endpoint, method.clone())) {
@@ -110,13 +114,13 @@ fn request_any(runtime: &Runtime, connect: &ConnectArgs, method: &Method) -> Out
 
 /// Checks that a node would send the stream to this user. A node checks the user before the method,
 /// so a POST gets the status 405 and costs nothing.
-pub(super) fn check_access(runtime: &Runtime, connect: &ConnectArgs) -> Outcome {
+pub(super) fn check_access(runtime: &Runtime, connect: &ConnectArgs) -> CliResult {
     request_any(runtime, connect, &Method::POST).map(drop)
 }
 
 impl<'a> StateStream<'a> {
     /// Opens the stream at the first endpoint that serves it.
-    pub(super) fn open(runtime: &'a Runtime, connect: &ConnectArgs) -> Outcome<StateStream<'a>> {
+    pub(super) fn open(runtime: &'a Runtime, connect: &ConnectArgs) -> CliResult<StateStream<'a>> {
         let body = with_retries(|| request_any(runtime, connect, &Method::GET))?;
         Ok(StateStream { runtime, body, unread: Bytes::new() })
     }
@@ -144,9 +148,9 @@ pub(super) struct StorageNodes {
     pub urls: Vec<String>,
 }
 
-pub(super) async fn find_storage_nodes(connect: &ConnectArgs) -> Outcome<StorageNodes> {
+pub(super) async fn find_storage_nodes(connect: &ConnectArgs) -> CliResult<StorageNodes> {
     let client = connect_client(&connect.endpoints).await?;
-    let key_pair = crate::object::access(&client).await?;
+    let key_pair = crate::object::cluster_key_pair(&client).await?;
     let records = client.list(NODES).await.map_err(|e| e.to_string())?;
     let nodes =
         records.iter().filter_map(|(_, json)| serde_json::from_slice::<NodeRecord>(json).ok());
@@ -154,7 +158,8 @@ pub(super) async fn find_storage_nodes(connect: &ConnectArgs) -> Outcome<Storage
     Ok(StorageNodes { key_pair, urls: urls.collect() })
 }
 
-/// The cluster's objects. It connects on first use, so a cluster without objects is never asked.
+/// The cluster's object store. It connects on first use, so a cluster without objects gets no
+/// object requests.
 pub(super) struct ClusterObjects<'a> {
     runtime: &'a Runtime,
     connect: &'a ConnectArgs,
@@ -162,19 +167,20 @@ pub(super) struct ClusterObjects<'a> {
     started_at: Instant,
     hold: BlobId,
     /// When the hold was last requested.
-    renewed: Option<Instant>,
+    hold_renewed_at: Option<Instant>,
 }
 
 impl<'a> ClusterObjects<'a> {
-    /// Call this before the cells are requested: data is kept from now on.
+    /// Call this before requesting the cells: the garbage collection hold covers data from this
+    /// moment on.
     pub(super) fn new(runtime: &'a Runtime, connect: &'a ConnectArgs) -> ClusterObjects<'a> {
         let (started_at, hold) = (Instant::now(), BlobId::new(synod_s3::now()));
-        ClusterObjects { runtime, connect, nodes: None, started_at, hold, renewed: None }
+        ClusterObjects { runtime, connect, nodes: None, started_at, hold, hold_renewed_at: None }
     }
 
     /// Tries each node once. After a failure, the next call looks up the nodes and the key pair
     /// again, because both may have changed.
-    fn send(&mut self, request: &BackupRequest) -> Outcome<Vec<u8>> {
+    fn send(&mut self, request: &BackupRequest) -> CliResult<Vec<u8>> {
         let body = serde_json::to_vec(request).map_err(|e| e.to_string())?;
         let timeout = Duration::from_secs(self.connect.timeout);
         let mut nodes = match self.nodes.take() {
@@ -201,25 +207,25 @@ impl<'a> ClusterObjects<'a> {
         Err(if reasons.is_empty() { "no node serves objects".into() } else { reasons.join("; ") })
     }
 
-    /// Ends the hold. If that fails, the hold expires.
+    /// Releases the garbage collection hold. If that fails, the hold expires.
     pub(super) fn release(mut self) {
-        if self.renewed.is_some() {
+        if self.hold_renewed_at.is_some() {
             let _ = self.send(&BackupRequest::Release { id: self.hold });
         }
     }
 }
 
 impl ObjectSource for ClusterObjects<'_> {
-    fn read(&mut self, ranges: &[BlobRange]) -> Outcome<Vec<u8>> {
+    fn read(&mut self, ranges: &[BlobRange]) -> CliResult<Vec<u8>> {
         let request = BackupRequest::Read { ranges: ranges.to_vec() };
         with_retries(|| self.send(&request))
     }
 
     fn keep_alive(&mut self) {
-        if self.renewed.is_some_and(|at| at.elapsed() < HOLD_RENEWAL_INTERVAL) {
+        if self.hold_renewed_at.is_some_and(|time| time.elapsed() < HOLD_RENEWAL_INTERVAL) {
             return;
         }
-        self.renewed = Some(Instant::now());
+        self.hold_renewed_at = Some(Instant::now());
         let age_ms = self.started_at.elapsed().as_millis() as u64;
         // A cluster that is over its quota rejects the write, and must still be backed up.
         if let Err(reason) = self.send(&BackupRequest::Hold { id: self.hold, age_ms }) {

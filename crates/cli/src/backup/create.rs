@@ -2,7 +2,7 @@
 
 use super::cluster::{self, ClusterObjects, StateStream};
 use super::{new_runtime, open, progress_printer, report_left_out, to_json, volumes};
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::{ConnectArgs, OutputFormat};
 use std::io::Read;
 use std::path::Path;
@@ -24,7 +24,7 @@ struct RunningCluster<'a> {
 }
 
 impl ObjectSource for RunningCluster<'_> {
-    fn read(&mut self, ranges: &[BlobRange]) -> Outcome<Vec<u8>> {
+    fn read(&mut self, ranges: &[BlobRange]) -> CliResult<Vec<u8>> {
         self.objects.read(ranges)
     }
 
@@ -42,12 +42,12 @@ impl ClusterSource for RunningCluster<'_> {
         volumes::dump_all(self.runtime, self.connect, repository, progress)
     }
 
-    fn open_cells(&mut self) -> Outcome<Box<dyn Read + '_>> {
+    fn open_cells(&mut self) -> CliResult<Box<dyn Read + '_>> {
         Ok(Box::new(StateStream::open(self.runtime, self.connect)?))
     }
 }
 
-pub(super) fn run(target: &str, key_file: &Path, connect: &ConnectArgs) -> Outcome {
+pub(super) fn run(target: &str, key_file: &Path, connect: &ConnectArgs) -> CliResult {
     let repository = open(target, key_file)?;
     if let (Ok(key), Ok(dir)) = (key_file.canonicalize(), Path::new(target).canonicalize())
         && key.starts_with(dir)
@@ -62,13 +62,15 @@ pub(super) fn run(target: &str, key_file: &Path, connect: &ConnectArgs) -> Outco
     cluster::check_access(&runtime, connect)?;
     let (started_at, objects) = (SystemTime::now(), ClusterObjects::new(&runtime, connect));
     let mut source = RunningCluster { runtime: &runtime, connect, objects };
-    let done = synod_backup::create(&repository, &mut source, started_at, &progress_printer());
+    let result = synod_backup::create(&repository, &mut source, started_at, &progress_printer());
     source.objects.release();
     let replaced = repository.replaced_chunks();
     if replaced > 0 {
-        note(&format!("damaged chunks replaced: {replaced}; `synod backup check` looks for more"));
+        note(&format!(
+            "damaged chunks replaced: {replaced}; run `synod backup check` to look for more"
+        ));
     }
-    let manifest = done.map_err(|e| e.to_string())?;
+    let manifest = result.map_err(|e| e.to_string())?;
     match connect.output {
         OutputFormat::Json => println!("{}", to_json(&manifest)),
         OutputFormat::Text => println!("{}", summary(&manifest)),
@@ -77,7 +79,7 @@ pub(super) fn run(target: &str, key_file: &Path, connect: &ConnectArgs) -> Outco
     if manifest.has_failed_dump() {
         return Err("a volume dump failed; the rest of the backup is complete".into());
     }
-    if let Err(reason) = record(&runtime, connect, &manifest, started_at) {
+    if let Err(reason) = record_last_backup(&runtime, connect, &manifest, started_at) {
         note(&format!(
             "cannot record the backup in the cluster, so its backup alerts will be out of date: \
              {reason}"
@@ -86,8 +88,8 @@ pub(super) fn run(target: &str, key_file: &Path, connect: &ConnectArgs) -> Outco
     Ok(())
 }
 
-fn left_out(manifest: &Manifest) -> Vec<String> {
-    let missing = manifest.volumes.iter().filter(|volumes| volumes.left_out().is_some());
+fn omitted_volumes(manifest: &Manifest) -> Vec<String> {
+    let missing = manifest.volumes.iter().filter(|volumes| volumes.omission_reason().is_some());
     missing.flat_map(InstanceVolumes::labels).collect()
 }
 
@@ -100,7 +102,7 @@ fn summary(manifest: &Manifest) -> String {
         format_bytes(manifest.blob_bytes),
         format_bytes(manifest.added_bytes)
     );
-    for (heading, labels) in [("dumped", dumped), ("left out", left_out(manifest))] {
+    for (heading, labels) in [("dumped", dumped), ("left out", omitted_volumes(manifest))] {
         if !labels.is_empty() {
             text += &format!("; volumes {heading}: {}", labels.join(", "));
         }
@@ -108,19 +110,19 @@ fn summary(manifest: &Manifest) -> String {
     synod_supervisor::printable(&text)
 }
 
-/// Tells the cluster about its last good backup.
-fn record(
+/// Records this backup in the cluster as its last good backup.
+fn record_last_backup(
     runtime: &Runtime,
     connect: &ConnectArgs,
     manifest: &Manifest,
-    began: SystemTime,
-) -> Outcome {
+    started_at: SystemTime,
+) -> CliResult {
     let last = LastBackup {
         id: manifest.id.clone(),
-        began_ms: began.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
-        took_ms: began.elapsed().unwrap_or_default().as_millis() as u64,
+        began_ms: started_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
+        took_ms: started_at.elapsed().unwrap_or_default().as_millis() as u64,
         added_bytes: manifest.added_bytes,
-        volumes_left_out: left_out(manifest),
+        volumes_left_out: omitted_volumes(manifest),
     };
     let json = serde_json::to_vec(&last).map_err(|e| e.to_string())?;
     cluster::with_retries(|| {

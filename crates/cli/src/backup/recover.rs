@@ -8,7 +8,7 @@ mod keys;
 mod services;
 
 use super::{KeyFileArg, SelectionArgs, describe, new_runtime, open};
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::ConnectArgs;
 use clap::{ArgGroup, Args};
 use std::time::Duration;
@@ -62,7 +62,7 @@ pub(super) struct RecoverArgs {
 #[derive(Default)]
 struct Counts {
     recovered: u64,
-    /// Those that exist, and were left as they are.
+    /// Items that already exist and were left unchanged.
     existing: u64,
     /// Keys that belong to a lease or to Synod itself.
     skipped: u64,
@@ -79,14 +79,14 @@ struct Recovery<'a> {
 
 impl Recovery<'_> {
     /// Runs one request to the cluster.
-    fn call<T, E: ToString>(&self, request: impl Future<Output = Result<T, E>>) -> Outcome<T> {
+    fn call<T, E: ToString>(&self, request: impl Future<Output = Result<T, E>>) -> CliResult<T> {
         let timeout = Duration::from_secs(self.connect.timeout);
         let request = async { request.await.map_err(|e| e.to_string()) };
         super::cluster::block_on(&self.runtime, timeout, request)
     }
 }
 
-pub(super) fn run(args: &RecoverArgs) -> Outcome {
+pub(super) fn run(args: &RecoverArgs) -> CliResult {
     let repository = open(&args.from, &args.key.key_file)?;
     let manifest = repository.select(args.selection.get()).map_err(|e| e.to_string())?;
     note(&format!("recovering from {}", describe(&manifest)));
@@ -111,7 +111,7 @@ pub(super) fn run(args: &RecoverArgs) -> Outcome {
             println!("{line}");
             continue;
         }
-        println!("{kind}: {recovered} recovered, {existing} exist and were not changed");
+        println!("{kind}: {recovered} recovered, {existing} already exist and were not changed");
         if *skipped > 0 {
             note(&format!("skipped {skipped} {kind} that belong to a lease or to Synod itself"));
         }

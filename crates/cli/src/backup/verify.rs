@@ -5,7 +5,7 @@
 
 use super::cluster::block_on;
 use super::{SourceArgs, describe, new_runtime, open, progress_printer, report_left_out, to_json};
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::OutputFormat;
 use bytes::Bytes;
 use serde_json::json;
@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PAGE_KEYS: usize = 1_000;
 const PAGE_BYTES: usize = 4 << 20;
 
-pub(super) fn run(source: &SourceArgs, selection: Selection<'_>, dir: Option<&Path>) -> Outcome {
+pub(super) fn run(source: &SourceArgs, selection: Selection<'_>, dir: Option<&Path>) -> CliResult {
     let repository = open(&source.from, &source.key.key_file)?;
     let manifest = repository.select(selection).map_err(|e| e.to_string())?;
     let parent = dir.map_or_else(std::env::temp_dir, Path::to_path_buf);
@@ -58,7 +58,7 @@ pub(super) fn run(source: &SourceArgs, selection: Selection<'_>, dir: Option<&Pa
     Ok(())
 }
 
-/// Describes a successful verification. `dumps` names the volumes that have one.
+/// Describes a successful verification. `dumps` lists the volumes that have a dump.
 fn summary(manifest: &Manifest, dumps: &[String]) -> String {
     let mut text = format!(
         "verified backup {}: the restored cluster has all {} keys and {} of objects",
@@ -68,13 +68,14 @@ fn summary(manifest: &Manifest, dumps: &[String]) -> String {
     );
     if !dumps.is_empty() {
         let names = dumps.join(", ");
-        text += &format!("; dumps that are intact, but were not loaded into a service: {names}");
+        text += &format!("; dumps that are intact but were not loaded into a service: {names}");
     }
     printable(&text)
 }
 
-/// Refuses to take more than half of the free space, since the disk may be a running node's.
-fn check_space(dir: &Path, manifest: &Manifest) -> Outcome {
+/// Fails if the restore needs more than half of the free space, since a running node may use the
+/// same disk.
+fn check_space(dir: &Path, manifest: &Manifest) -> CliResult {
     let disk = rustix::fs::statvfs(dir).map_err(|e| format!("{}: {e}", dir.display()))?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     let size = manifest.blob_bytes + manifest.cells.iter().map(|c| c.state.bytes).sum::<u64>();
@@ -89,7 +90,7 @@ fn check_space(dir: &Path, manifest: &Manifest) -> Outcome {
     Ok(())
 }
 
-fn member_config(data_dir: &Path) -> Outcome<MemberConfig> {
+fn member_config(data_dir: &Path) -> CliResult<MemberConfig> {
     let mut settings = Settings {
         name: MEMBER_NAME.into(),
         data_dir: data_dir.to_owned(),
@@ -97,14 +98,14 @@ fn member_config(data_dir: &Path) -> Outcome<MemberConfig> {
         ..Settings::default()
     };
     settings.fill_derived();
-    let mut config = settings.host_config()?;
+    let mut config = settings.checked_member_config()?;
     config.listen_peers.clear();
     config.cell.leases_paused = true;
     Ok(config)
 }
 
 /// Waits until every cell has elected its leader and serves reads.
-async fn wait_until_ready(main: &MemberHandle, manifest: &Manifest) -> Outcome {
+async fn wait_until_ready(main: &MemberHandle, manifest: &Manifest) -> CliResult {
     for cell in &manifest.cells {
         loop {
             if let Some(member) = main.for_cell(cell.number)
@@ -118,11 +119,11 @@ async fn wait_until_ready(main: &MemberHandle, manifest: &Manifest) -> Outcome {
     Ok(())
 }
 
-fn restore_and_compare(repository: &Repository, manifest: &Manifest, dir: &Path) -> Outcome {
+fn restore_and_compare(repository: &Repository, manifest: &Manifest, dir: &Path) -> CliResult {
     let (config, progress) = (member_config(dir)?, progress_printer());
     let name = MEMBER_NAME.to_owned();
     let member = NewMember { data_dir: dir.to_owned(), members: vec![name.clone()], name };
-    let begin = || {
+    let create_target = || {
         let MemberConfig { initial_cluster, token, protocol, .. } = &config;
         RestoreTarget::create(
             dir,
@@ -133,7 +134,7 @@ fn restore_and_compare(repository: &Repository, manifest: &Manifest, dir: &Path)
         )
         .map_err(|e| e.to_string())
     };
-    synod_backup::restore(repository, manifest, &member, begin, &progress)
+    synod_backup::restore(repository, manifest, &member, create_target, &progress)
         .map_err(|e| e.to_string())?;
     let runtime = new_runtime()?;
     let started = block_on(&runtime, START_TIMEOUT, async {
@@ -141,7 +142,7 @@ fn restore_and_compare(repository: &Repository, manifest: &Manifest, dir: &Path)
         wait_until_ready(&main, manifest).await.map(|()| main)
     });
     let main = started.map_err(|e| format!("the restored cluster failed to start: {e}"))?;
-    let page = |cell: u32, from: Bytes| -> Outcome<Vec<KeyValue>> {
+    let page = |cell: u32, from: Bytes| -> CliResult<Vec<KeyValue>> {
         let member = main.for_cell(cell).ok_or("the cell has stopped")?;
         let rest = KeyRange { key: from, end: Bytes::from_static(b"\0") };
         member.published().page(&rest, PAGE_KEYS, PAGE_BYTES).map_err(|e| e.to_string())

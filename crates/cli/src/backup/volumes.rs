@@ -1,7 +1,7 @@
 //! Runs the commands with which a service dumps and restores the data in its volumes.
 
 use super::cluster::{block_on, with_retries};
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::exec;
 use std::collections::BTreeMap;
@@ -19,19 +19,19 @@ use tokio::sync::mpsc;
 /// The variables in a service's environment that hold its commands.
 const DUMP_VARIABLE: &str = "SYNOD_BACKUP_DUMP";
 pub(super) const RESTORE_VARIABLE: &str = "SYNOD_BACKUP_RESTORE";
-/// How long a command may neither write nor read.
+/// How long a command may go without reading or writing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// How long a node may be silent. It sends pings while a command runs.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much of a failed command's stderr is reported.
 const STDERR_BYTES_MAX: usize = 1 << 10;
-/// The age at which the view of the jobs is read again.
+/// The maximum age of the job snapshot before it is refreshed.
 const VIEW_MAX_AGE: Duration = Duration::from_secs(1);
-/// The frames that may wait in each direction.
+/// The capacity of the frame queue in each direction.
 const QUEUE_MAX: usize = 16;
 
-/// Returns the command that a service names in a variable.
-pub(super) fn command_of<'a>(
+/// Returns the command in one of a service's environment variables.
+pub(super) fn command_from_env<'a>(
     view: &'a JobSnapshot,
     service: &str,
     variable: &str,
@@ -40,8 +40,8 @@ pub(super) fn command_of<'a>(
     Some(command.trim()).filter(|command| !command.is_empty())
 }
 
-/// Passes on a command's stdout, and fails unless the command exits with 0.
-async fn receive(mut frames: DuplexStream, stdout: mpsc::Sender<Vec<u8>>) -> Outcome {
+/// Forwards a command's stdout, and fails unless the command exits with 0.
+async fn receive(mut frames: DuplexStream, stdout: mpsc::Sender<Vec<u8>>) -> CliResult {
     let mut stderr = Vec::new();
     loop {
         let frame = tokio::time::timeout(SILENCE_TIMEOUT, FrameKind::read(&mut frames)).await;
@@ -66,15 +66,15 @@ async fn receive(mut frames: DuplexStream, stdout: mpsc::Sender<Vec<u8>>) -> Out
 
 /// A shell command that runs in an instance. Dropping it hangs up on the command.
 pub(super) struct RemoteCommand {
-    /// Its own, so that the connection ends with it.
+    /// A dedicated runtime, so that dropping it closes the connection.
     runtime: Runtime,
     input: mpsc::Sender<Vec<u8>>,
     stdout: mpsc::Receiver<Vec<u8>>,
-    result: tokio::task::JoinHandle<Outcome>,
+    result: tokio::task::JoinHandle<CliResult>,
 }
 
 fn stall_error() -> String {
-    format!("it has made no progress for {} s", IDLE_TIMEOUT.as_secs())
+    format!("the command has made no progress for {} s", IDLE_TIMEOUT.as_secs())
 }
 
 impl RemoteCommand {
@@ -83,7 +83,7 @@ impl RemoteCommand {
         view: &JobSnapshot,
         (service, instance): (&str, u32),
         command: &str,
-    ) -> Outcome<RemoteCommand> {
+    ) -> CliResult<RemoteCommand> {
         let runtime = super::new_runtime()?;
         let ((input, frames), (sender, stdout)) =
             (mpsc::channel(QUEUE_MAX), mpsc::channel(QUEUE_MAX));
@@ -96,7 +96,7 @@ impl RemoteCommand {
 
     /// Sends one frame of input, and discards the output meanwhile. Returns false if the command has
     /// ended.
-    fn send(&mut self, data: &[u8]) -> Outcome<bool> {
+    fn send(&mut self, data: &[u8]) -> CliResult<bool> {
         let (input, stdout) = (&self.input, &mut self.stdout);
         let sent = async {
             let ended = async { while stdout.recv().await.is_some() {} };
@@ -110,26 +110,26 @@ impl RemoteCommand {
     }
 
     /// Returns the next piece of stdout, or `None` when the command has ended.
-    fn next_output(&mut self) -> Outcome<Option<Vec<u8>>> {
+    fn next_output(&mut self) -> CliResult<Option<Vec<u8>>> {
         let stdout = &mut self.stdout;
         let next = async { tokio::time::timeout(IDLE_TIMEOUT, stdout.recv()).await };
         self.runtime.block_on(next).map_err(|_| stall_error())
     }
 
     /// Ends the input, discards the rest of the output, and fails unless the command exits with 0.
-    pub fn finish(mut self) -> Outcome {
+    pub fn finish(mut self) -> CliResult {
         self.send(&[])?;
         while self.next_output()?.is_some() {}
         self.runtime.block_on(&mut self.result).map_err(|e| e.to_string())?
     }
 
-    /// Gives the command a dump as its input.
+    /// Streams a dump to the command's stdin.
     pub fn load(
         mut self,
         repository: &Repository,
         dump: &Dump,
         progress: ProgressFn<'_>,
-    ) -> Outcome {
+    ) -> CliResult {
         let mut done = 0;
         'input: for chunk in dump.read(repository) {
             for piece in chunk.map_err(|e| e.to_string())?.chunks(FRAME_BYTES_MAX) {
@@ -142,17 +142,18 @@ impl RemoteCommand {
         }
         self.finish()?;
         if done < dump.bytes {
-            return Err("it exited without reading the whole dump".into());
+            return Err("the command exited without reading the whole dump".into());
         }
         Ok(())
     }
 
-    /// Stores the command's output. The inner error is the command's, and the outer one the target's.
+    /// Stores the command's output. The inner error comes from the command, the outer one from the
+    /// backup target.
     fn dump(
         mut self,
         repository: &Repository,
         progress: ProgressFn<'_>,
-    ) -> Result<Outcome<Dump>, BackupError> {
+    ) -> Result<CliResult<Dump>, BackupError> {
         let mut writer = DumpWriter::new(repository);
         // The queue is empty, so this neither waits nor discards any output.
         let _ = self.input.try_send(FrameKind::Stdin.encode(&[]));
@@ -163,13 +164,14 @@ impl RemoteCommand {
         }
         let dump = writer.finish()?;
         Ok(next.and_then(|_| self.finish()).and_then(|()| match dump.bytes {
-            0 => Err("it wrote nothing to stdout".into()),
+            0 => Err("the command wrote nothing to stdout".into()),
             _ => Ok(dump),
         }))
     }
 }
 
-/// Dumps the volumes of every instance whose service names a command, and lists all others.
+/// Dumps the volumes of every instance whose service has a dump command, and lists all other
+/// volumes as skipped.
 pub(super) fn dump_all(
     runtime: &Runtime,
     connect: &ConnectArgs,
@@ -196,7 +198,7 @@ pub(super) fn dump_all(
             view = with_retries(read_view).map_err(BackupError::Cluster)?;
             read_at = Instant::now();
         }
-        let data = match command_of(&view, &service, DUMP_VARIABLE) {
+        let data = match command_from_env(&view, &service, DUMP_VARIABLE) {
             None if service.is_empty() => VolumeData::Skipped("no service uses it".into()),
             None => VolumeData::Skipped(format!(
                 "service {service} has no dump command in {DUMP_VARIABLE}"

@@ -1,7 +1,7 @@
 //! `synod alarm`: lists and clears the alarms that make a cluster reject requests.
 
 use super::{CellFlag, ConnectArgs, table};
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Subcommand};
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -11,7 +11,7 @@ use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 #[derive(Args)]
 pub struct AlarmArgs {
     #[command(subcommand)]
-    what: AlarmCommand,
+    command: AlarmCommand,
     #[command(flatten)]
     cell: CellFlag,
     #[command(flatten)]
@@ -27,9 +27,9 @@ enum AlarmCommand {
 }
 
 impl AlarmArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let (c, cell) = (&self.connect, &self.cell);
-        let action = match self.what {
+        let action = match self.command {
             AlarmCommand::List => AlarmAction::Get,
             AlarmCommand::Disarm => AlarmAction::Deactivate,
         };
@@ -37,13 +37,13 @@ impl AlarmArgs {
         let mut client = MaintenanceClient::new(channel.clone());
         let get = pb::AlarmRequest { action: AlarmAction::Get.into(), ..Default::default() };
         let get = cell.wrap_request(c, &channel, get).await?;
-        let raised = c.call(client.alarm(get)).await?.alarms;
+        let active_alarms = c.call(client.alarm(get)).await?.alarms;
         if action == AlarmAction::Deactivate {
-            for alarm in &raised {
+            for alarm in &active_alarms {
                 let pb::AlarmMember { member_id, alarm } = *alarm;
-                let take_back = pb::AlarmRequest { action: action.into(), member_id, alarm };
-                let take_back = cell.wrap_request(c, &channel, take_back).await?;
-                c.call(client.alarm(take_back)).await?;
+                let disarm = pb::AlarmRequest { action: action.into(), member_id, alarm };
+                let disarm = cell.wrap_request(c, &channel, disarm).await?;
+                c.call(client.alarm(disarm)).await?;
             }
             return Ok(());
         }
@@ -53,11 +53,11 @@ impl AlarmArgs {
         };
         let row = |a: &pb::AlarmMember| [format!("{:x}", a.member_id), alarm_name(a)];
         if !c.is_json() {
-            let rows: Vec<_> = raised.iter().map(row).collect();
+            let rows: Vec<_> = active_alarms.iter().map(row).collect();
             table::print(["MEMBER", "ALARM"], &rows);
             return Ok(());
         }
-        for alarm in &raised {
+        for alarm in &active_alarms {
             let [member, alarm] = row(alarm);
             println!("{}", serde_json::json!({ "member": member, "alarm": alarm }));
         }

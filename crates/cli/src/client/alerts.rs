@@ -2,7 +2,7 @@
 
 use super::query::{as_text, fetch_data};
 use super::{ConnectArgs, table};
-use crate::{Outcome, rules};
+use crate::{CliResult, rules};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::path::PathBuf;
@@ -56,14 +56,14 @@ enum RulesCommand {
 
 /// Formats the approximate time elapsed since an RFC 3339 timestamp.
 fn format_age(time: &str) -> String {
-    let at = humantime::parse_rfc3339(time).ok();
-    let since = at.and_then(|at| SystemTime::now().duration_since(at).ok());
+    let timestamp = humantime::parse_rfc3339(time).ok();
+    let since = timestamp.and_then(|timestamp| SystemTime::now().duration_since(timestamp).ok());
     let seconds = since.map_or(0, |s| s.as_secs() as i64);
     if seconds == 0 { "0s".into() } else { format_duration(seconds * 1_000) }
 }
 
 impl AlertsArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let data = fetch_data(&self.connect, "/api/v1/alerts", &[("nodes", "all".into())]).await?;
         if self.connect.is_json() {
             println!("{data}");
@@ -133,7 +133,7 @@ fn row(alert: &Value) -> [String; 5] {
 }
 
 impl RulesArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         match self.command {
             RulesCommand::List => list(&self.connect).await,
             RulesCommand::Check { files, lint_fatal } => rules::check(&files, lint_fatal),
@@ -146,16 +146,16 @@ impl RulesArgs {
     }
 }
 
-async fn list(connect: &ConnectArgs) -> Outcome {
+async fn list(connect: &ConnectArgs) -> CliResult {
     let data = fetch_data(connect, "/api/v1/rules", &[]).await?;
     if connect.is_json() {
         println!("{data}");
         return Ok(());
     }
     for group in data["groups"].as_array().into_iter().flatten() {
-        let every = group["interval"].as_f64().unwrap_or(0.0) * 1_000.0;
-        let every = format_duration(every as i64);
-        line!("{} of {}, every {every}", as_text(&group["name"]), as_text(&group["file"]));
+        let interval = group["interval"].as_f64().unwrap_or(0.0) * 1_000.0;
+        let interval = format_duration(interval as i64);
+        line!("{} of {}, every {interval}", as_text(&group["name"]), as_text(&group["file"]));
         let rules = group["rules"].as_array().map_or(&[][..], Vec::as_slice);
         let rows: Vec<[String; 4]> = rules
             .iter()

@@ -2,7 +2,7 @@
 //! application.
 
 use super::ConnectArgs;
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use synod_api_proto::authpb::{Permission, permission::Type};
 use synod_api_proto::etcdserverpb as pb;
@@ -41,13 +41,13 @@ pub(super) struct GrantApplicationArgs {
     read_only: bool,
 }
 
-fn on_key(key: String, kind: Type) -> Permission {
+fn key_permission(key: String, kind: Type) -> Permission {
     Permission { perm_type: kind.into(), key: key.into(), ..Permission::default() }
 }
 
-fn on_prefix(prefix: String, kind: Type) -> Permission {
+fn prefix_permission(prefix: String, kind: Type) -> Permission {
     let range_end = prefix_range(prefix.as_bytes()).end.to_vec().into();
-    Permission { range_end, ..on_key(prefix, kind) }
+    Permission { range_end, ..key_permission(prefix, kind) }
 }
 
 fn files_prefix(application: &str) -> String {
@@ -55,7 +55,7 @@ fn files_prefix(application: &str) -> String {
 }
 
 impl GrantApplicationArgs {
-    fn permissions(&self) -> Outcome<Vec<Permission>> {
+    fn permissions(&self) -> CliResult<Vec<Permission>> {
         let application = &self.application;
         validate_name("application", application)?;
         if application == DEFAULT_APPLICATION {
@@ -66,26 +66,28 @@ impl GrantApplicationArgs {
         // A later permission on the same keys replaces an earlier one.
         for image in &self.images {
             let reference: ImageReference = image.parse()?;
-            permissions.push(on_prefix(image_prefix(&reference.name), Type::Read));
+            permissions.push(prefix_permission(image_prefix(&reference.name), Type::Read));
         }
-        permissions.push(on_prefix(image_prefix(application), kind));
+        permissions.push(prefix_permission(image_prefix(application), kind));
         if !self.read_only {
-            permissions.push(on_prefix(files_prefix(application), kind));
+            permissions.push(prefix_permission(files_prefix(application), kind));
             // Creating the first file creates its directory.
-            permissions.push(on_key(format!("{FILES}{application}"), kind));
+            permissions.push(key_permission(format!("{FILES}{application}"), kind));
         }
         for host in &self.hosts {
             let key = route_key(host)?;
             let name = &key[ROUTES.len()..];
             if name.contains('/') {
-                return Err(format!("--host {host}: give a host name without a path"));
+                return Err(format!("--host {host}: expected a host name without a path"));
             }
-            permissions.push(on_key(host_key(application, name), kind));
+            permissions.push(key_permission(host_key(application, name), kind));
         }
+        permissions.extend(
+            self.networks.iter().map(|name| key_permission(network_key(application, name), kind)),
+        );
         permissions
-            .extend(self.networks.iter().map(|name| on_key(network_key(application, name), kind)));
-        permissions.extend(self.unconfined.then(|| on_key(unconfined_key(application), kind)));
-        permissions.push(on_key(jobs_key(application), kind));
+            .extend(self.unconfined.then(|| key_permission(unconfined_key(application), kind)));
+        permissions.push(key_permission(jobs_key(application), kind));
         Ok(permissions)
     }
 
@@ -93,7 +95,7 @@ impl GrantApplicationArgs {
         &self,
         c: &ConnectArgs,
         auth: &mut AuthClient<Connection>,
-    ) -> Outcome {
+    ) -> CliResult {
         let permissions = self.permissions()?;
         if !c.call(auth.role_list(pb::AuthRoleListRequest {})).await?.roles.contains(&self.role) {
             c.call(auth.role_add(pb::AuthRoleAddRequest { name: self.role.clone() })).await?;
@@ -107,13 +109,13 @@ impl GrantApplicationArgs {
     }
 }
 
-/// Revokes a role's permissions on an application. Those on shared images stay.
+/// Revokes a role's permissions on an application. Permissions on shared images are kept.
 pub(super) async fn revoke(
     c: &ConnectArgs,
     auth: &mut AuthClient<Connection>,
     role: &str,
     application: &str,
-) -> Outcome {
+) -> CliResult {
     let prefixes =
         [application_prefix(application), files_prefix(application), image_prefix(application)];
     let directory = format!("{FILES}{application}");

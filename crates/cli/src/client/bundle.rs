@@ -7,7 +7,7 @@ use super::ConnectArgs;
 use super::diagnosis::{DiagnosisView, IncidentView, NodeView};
 use super::explain::fetch_diagnosis;
 use super::node_http::get;
-use crate::Outcome;
+use crate::CliResult;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -117,52 +117,52 @@ fn safe_samples(page: &str) -> Vec<&str> {
 }
 
 /// Collects node reports and metrics and writes them to a new file.
-pub(super) async fn write(connect: &ConnectArgs, file: &Path) -> Outcome {
+pub(super) async fn write(connect: &ConnectArgs, file: &Path) -> CliResult {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-    let found = fetch_diagnosis(connect, "/synod/diagnosis").await?;
-    let view = DiagnosisView::parse(&found)?;
+    let diagnosis = fetch_diagnosis(connect, "/synod/diagnosis").await?;
+    let view = DiagnosisView::parse(&diagnosis)?;
     let mut metrics = serde_json::Map::new();
-    let mut silent = BTreeSet::new();
+    let mut unreachable_nodes = BTreeSet::new();
     for NodeView { name, url, .. } in &view.nodes {
         match tokio::time::timeout(METRICS_TIMEOUT, get(url, "/metrics")).await {
             Ok(Ok((200, page))) => drop(metrics.insert(name.clone(), json!(safe_samples(&page)))),
-            _ => drop(silent.insert(name.clone())),
+            _ => drop(unreachable_nodes.insert(name.clone())),
         }
     }
     // Run concurrently, because each request may wait for a hung node.
-    let mut moments = JoinSet::new();
+    let mut requests = JoinSet::new();
     for minutes in 1..=PAST_DIAGNOSES {
-        let at = now.saturating_sub(minutes * MINUTE_MS);
+        let at_ms = now.saturating_sub(minutes * MINUTE_MS);
         let connect = connect.clone();
-        moments.spawn(async move {
-            fetch_diagnosis(&connect, &format!("/synod/diagnosis?at={at}")).await
+        requests.spawn(async move {
+            fetch_diagnosis(&connect, &format!("/synod/diagnosis?at={at_ms}")).await
         });
     }
-    let mut past: Vec<Value> = Vec::new();
-    while let Some(snapshot) = moments.join_next().await {
+    let mut history: Vec<Value> = Vec::new();
+    while let Some(snapshot) = requests.join_next().await {
         // There may be no record of that time.
         if let Ok(Ok(snapshot)) = snapshot
             && let Ok(view) = DiagnosisView::parse(&snapshot)
         {
-            past.push(json!({"at_ms": view.at_ms, "incidents": redacted_causes(&view), "nodes": redact(&snapshot["nodes"])}));
+            history.push(json!({"at_ms": view.at_ms, "incidents": redacted_causes(&view), "nodes": redact(&snapshot["nodes"])}));
         }
     }
-    past.sort_by_key(|snapshot| snapshot["at_ms"].as_u64());
-    let moments = past.len();
+    history.sort_by_key(|snapshot| snapshot["at_ms"].as_u64());
+    let sample_count = history.len();
     let bundle = json!({
         "made_ms": now, "by": env!("CARGO_PKG_VERSION"), "incidents": redacted_causes(&view),
-        "nodes": redact(&found["nodes"]), "past": past, "metrics": metrics, "silent": silent,
+        "nodes": redact(&diagnosis["nodes"]), "past": history, "metrics": metrics, "silent": unreachable_nodes,
     });
     let opened = File::options().write(true).create_new(true).mode(0o600).open(file);
     let written = opened.and_then(|mut file| writeln!(file, "{bundle:#}"));
     written.map_err(|e| format!("cannot write {}: {e}", file.display()))?;
     note(&format!(
-        "wrote {}: the metrics and health signals of {} nodes, with {moments} samples from the \
+        "wrote {}: the metrics and health signals of {} nodes, with {sample_count} samples from the \
          last hour; it contains no keys, values, addresses or service names",
         file.display(),
         view.nodes.len()
     ));
-    for name in silent {
+    for name in unreachable_nodes {
         note(&format!(
             "{name} did not respond; the file has only what the other nodes report about it"
         ));
@@ -171,13 +171,13 @@ pub(super) async fn write(connect: &ConnectArgs, file: &Path) -> Outcome {
 }
 
 /// Lists the incidents without any text that may name a service.
-fn redacted_causes(found: &DiagnosisView) -> Value {
+fn redacted_causes(diagnosis: &DiagnosisView) -> Value {
     let format_incident = |incident: &IncidentView| {
-        let is_of_users = matches!(&incident.cause, Some(ReportedCause::Known(cause)) if USER_DATA_CAUSES.contains(cause));
-        let node = (!is_of_users).then_some(&incident.node);
+        let has_user_data = matches!(&incident.cause, Some(ReportedCause::Known(cause)) if USER_DATA_CAUSES.contains(cause));
+        let node = (!has_user_data).then_some(&incident.node);
         json!({"cause": incident.cause, "node": node, "certainty": incident.certainty})
     };
-    found.incidents.iter().map(format_incident).collect()
+    diagnosis.incidents.iter().map(format_incident).collect()
 }
 
 #[cfg(test)]
@@ -195,7 +195,7 @@ mod tests {
                     d{le=\"1\",x=\"a\",le=\"b\"} 4\n";
         assert_eq!(safe_samples(page), ["a 1", "b{le=\"1\",grpc_code=\"OK\"} 2"]);
         let found = json!({"incidents": [{"cause": "service down", "node": "secret", "certainty": "certain"}]});
-        let found = DiagnosisView::parse(&found).expect("a diagnosis");
+        let found = DiagnosisView::parse(&found).unwrap();
         assert!(!redacted_causes(&found).to_string().contains("secret"));
     }
 }

@@ -1,7 +1,7 @@
 //! `synod cell`: lists, creates, changes and removes cells.
 
 use super::{ConnectArgs, display_inline, table, text_or_base64};
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Subcommand};
 use synod_api_proto::synod::v1;
 use synod_api_proto::synod::v1::cells_client::CellsClient;
@@ -10,7 +10,7 @@ use synod_api_proto::synod::v1::cells_client::CellsClient;
 #[derive(Args)]
 pub struct CellArgs {
     #[command(subcommand)]
-    what: CellCommand,
+    command: CellCommand,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -60,10 +60,10 @@ enum CellCommand {
 }
 
 impl CellArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let c = &self.connect;
         let mut client = CellsClient::new(c.open().await?);
-        match self.what {
+        match self.command {
             CellCommand::List => {
                 print(c, &c.call(client.list(v1::CellListRequest {})).await?.cells);
             }
@@ -96,10 +96,10 @@ fn print(c: &ConnectArgs, cells: &[v1::Cell]) {
             1 => "all other keys".to_owned(),
             _ => format!("{}...", display_inline(&cell.prefix)),
         };
-        let of =
+        let quota_suffix =
             if cell.quota_bytes > 0 { format!(" of {}", cell.quota_bytes) } else { String::new() };
         let alarms: String = cell.alarms.iter().map(|alarm| format!(", {alarm}")).collect();
-        let size = format!("revision {}, {}{of} bytes{alarms}", cell.revision, cell.size);
+        let size = format!("revision {}, {}{quota_suffix} bytes{alarms}", cell.revision, cell.size);
         [cell.name.clone(), cell.protocol.clone(), leader.to_owned(), size, keys]
     };
     if !c.is_json() {

@@ -1,7 +1,7 @@
 //! `synod dashboard`: manages the Grafana dashboards that the console draws.
 
 use super::{ConnectArgs, table};
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::io::Read;
@@ -11,7 +11,7 @@ use synod_client::Client;
 use synod_server::dashboards::{self, Dashboard, DashboardSummary};
 use synod_supervisor::{access, line};
 
-/// Maximum size of a file, whose white space does not count towards a dashboard's limit.
+/// Maximum file size. Whitespace in the file does not count towards the size limit of a dashboard.
 const FILE_BYTES_MAX: usize = 16 << 20;
 
 /// Arguments of `synod dashboard`.
@@ -51,7 +51,7 @@ enum DashboardCommand {
 }
 
 impl DashboardArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let connect = &self.connect;
         match &self.command {
             DashboardCommand::Import { file, name, replace } => {
@@ -62,7 +62,7 @@ impl DashboardArgs {
                     return Err("cannot derive a name from the title; pass --name".into());
                 }
                 let client = self.client().await?;
-                self.in_time(dashboards::import(&client, &name, &dashboard, *replace)).await?;
+                self.with_timeout(dashboards::import(&client, &name, &dashboard, *replace)).await?;
                 let summary = dashboard.summary(&name);
                 if connect.is_json() {
                     println!("{}", json!(summary));
@@ -72,32 +72,32 @@ impl DashboardArgs {
             }
             DashboardCommand::List => {
                 let client = self.client().await?;
-                print_list(connect, &self.in_time(dashboards::list(&client)).await?);
+                print_list(connect, &self.with_timeout(dashboards::list(&client)).await?);
             }
             DashboardCommand::Export { name } => {
                 let client = self.client().await?;
-                println!("{:#}", self.in_time(dashboards::get(&client, name)).await?.json());
+                println!("{:#}", self.with_timeout(dashboards::get(&client, name)).await?.json());
             }
             DashboardCommand::Remove { name } => {
                 let client = self.client().await?;
-                self.in_time(dashboards::remove(&client, name)).await?;
+                self.with_timeout(dashboards::remove(&client, name)).await?;
             }
         }
         Ok(())
     }
 
-    async fn client(&self) -> Outcome<Client> {
+    async fn client(&self) -> CliResult<Client> {
         access::connect(&self.connect.endpoints).await
     }
 
-    async fn in_time<T>(&self, work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+    async fn with_timeout<T>(&self, work: impl Future<Output = CliResult<T>>) -> CliResult<T> {
         let seconds = self.connect.timeout;
         let done = tokio::time::timeout(Duration::from_secs(seconds), work).await;
         done.unwrap_or_else(|_| Err(format!("no answer within {seconds} s")))
     }
 }
 
-fn read(file: &Path) -> Outcome<Dashboard> {
+fn read(file: &Path) -> CliResult<Dashboard> {
     let source: Box<dyn Read> = if file == Path::new("-") {
         Box::new(std::io::stdin())
     } else {

@@ -1,10 +1,10 @@
 //! The parts of a diagnosis that commands read.
 //!
-//! The answering node may run another release, so every field is optional, unknown fields are
-//! ignored, and no name is limited to those that this release knows. `--output json` prints the
-//! node's answer itself.
+//! The responding node may run another release, so every field is optional, unknown fields are
+//! ignored, and names that this release does not know are accepted. `--output json` prints the
+//! node's raw response.
 
-use crate::Outcome;
+use crate::CliResult;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use synod_diagnose::{Cause, ReportedCause};
@@ -17,21 +17,24 @@ pub(super) struct DiagnosisView {
     /// Most severe first.
     pub incidents: Vec<IncidentView>,
     pub warnings: Vec<WarningView>,
-    pub unusual: Vec<String>,
+    #[serde(rename = "unusual")]
+    pub anomalies: Vec<String>,
     pub nodes: Vec<NodeView>,
     /// The time of the recording; Unix time, ms.
     pub at_ms: Option<u64>,
     /// The name of the recording node.
-    pub by: Option<String>,
+    #[serde(rename = "by")]
+    pub recorded_by: Option<String>,
     /// The recording node's exit reason, if this is its last record.
-    pub end: Option<String>,
+    #[serde(rename = "end")]
+    pub exit_reason: Option<String>,
     /// The preceding events: Unix time in ms, and a description.
     pub events: Vec<(u64, String)>,
 }
 
 impl DiagnosisView {
-    /// Reads a node's answer.
-    pub fn parse(json: &Value) -> Outcome<DiagnosisView> {
+    /// Parses a node's response.
+    pub fn parse(json: &Value) -> CliResult<DiagnosisView> {
         DiagnosisView::deserialize(json).map_err(|e| format!("cannot read the diagnosis: {e}"))
     }
 
@@ -53,9 +56,11 @@ impl DiagnosisView {
 pub(super) struct IncidentView {
     pub cause: Option<ReportedCause>,
     pub node: String,
-    pub what: String,
+    #[serde(rename = "what")]
+    pub summary: String,
     pub certainty: String,
-    pub harm: String,
+    #[serde(rename = "harm")]
+    pub impact: String,
     pub evidence: Vec<String>,
     pub remedy: String,
     pub since_ms: Option<u64>,
@@ -66,7 +71,8 @@ pub(super) struct IncidentView {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct WarningView {
-    pub what: String,
+    #[serde(rename = "what")]
+    pub summary: String,
     pub remedy: String,
 }
 
@@ -74,7 +80,8 @@ pub(super) struct WarningView {
 #[derive(Deserialize)]
 pub(super) struct ChangeView {
     pub at_ms: Option<u64>,
-    pub what: Option<String>,
+    #[serde(rename = "what")]
+    pub summary: Option<String>,
     pub verdict: Option<String>,
 }
 
@@ -115,11 +122,11 @@ mod tests {
     use synod_diagnose::{ClientPattern, Node, Signals, analyze};
 
     #[test]
-    fn reads_what_this_release_writes() {
+    fn parses_diagnosis_from_this_release() {
         let pattern = ClientPattern {
             client: "ann".into(),
             rate: 2.5,
-            open: 1.5,
+            in_flight: 1.5,
             ..ClientPattern::default()
         };
         let node = |name: &str| Node { id: name.into(), name: name.into(), ..Node::default() };
@@ -127,23 +134,20 @@ mod tests {
         nodes[0].signals =
             Some(Signals { top_requests: vec![pattern.clone()], ..Signals::default() });
         let written = analyze(nodes, &[]);
-        let read = DiagnosisView::parse(&json!(written)).expect("a diagnosis");
+        let read = DiagnosisView::parse(&json!(written)).unwrap();
         assert_eq!(read.summary, written.summary);
         assert!(read.lacks_quorum(), "{}", read.summary);
         assert_eq!(read.incidents[0].remedy, written.incidents[0].remedy);
         assert_eq!(read.reporting_nodes(), 1);
-        assert_eq!(
-            json!(read.nodes[0].signals.as_ref().expect("signals").top_requests),
-            json!([pattern])
-        );
+        assert_eq!(json!(read.nodes[0].signals.as_ref().unwrap().top_requests), json!([pattern]));
     }
 
     #[test]
-    fn reads_what_another_release_writes() {
+    fn parses_diagnosis_from_another_release() {
         let incident = json!({"cause": "solar flare", "certainty": "remote", "new": 1,
             "change": {"at_ms": 5, "kind": "orbit"}});
         let read = DiagnosisView::parse(&json!({"incidents": [incident], "new": true}));
-        let read = read.expect("a diagnosis");
+        let read = read.unwrap();
         assert_eq!(read.incidents[0].cause, Some(ReportedCause::Unknown("solar flare".into())));
         assert!(!read.lacks_quorum() && read.warnings.is_empty());
         assert!(DiagnosisView::parse(&json!({"incidents": 5})).is_err());

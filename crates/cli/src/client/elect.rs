@@ -7,7 +7,7 @@ use super::locks::{
     wait_for_jeopardy,
 };
 use super::observe;
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use synod_client::{Candidacy, Candidate, Client, Error, Leadership, Session, Stop};
 use synod_kv_coordination::HealthTracker;
@@ -52,7 +52,7 @@ impl ElectArgs {
         self.value.is_some() || !self.command.is_empty()
     }
 
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let owner = (!self.command.is_empty()).then(|| self.session.owner());
         let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
         let Some(value) = self.value.clone().or(owner) else {
@@ -75,13 +75,13 @@ impl ElectArgs {
             health: self.checks.health(),
         };
         loop {
-            let ended =
+            let outcome =
                 self.run_candidate(&client, &session, &value, &mut monitor, &mut signals).await;
-            if !matches!(ended, Err(CandidacyError::SessionOver)) {
+            if !matches!(outcome, Err(CandidacyError::SessionOver)) {
                 // If this fails, the session expires after its TTL.
                 let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;
             }
-            match ended {
+            match outcome {
                 Ok(0) => return Ok(()),
                 Ok(code) => terminal::exit(code),
                 Err(CandidacyError::Other(reason)) => return Err(reason),
@@ -94,10 +94,10 @@ impl ElectArgs {
         }
     }
 
-    async fn run_on_etcd(self, value: String) -> Outcome {
+    async fn run_on_etcd(self, value: String) -> CliResult {
         if self.priority != 0 || self.preempt || !self.checks.check.is_empty() {
             return Err(
-                "this server has only etcd's elections, which do not support --priority, --preempt or --check"
+                "this server supports only etcd elections, which do not support --priority, --preempt or --check"
                     .into(),
             );
         }
@@ -123,7 +123,7 @@ impl ElectArgs {
             value: value.to_owned().into(),
         };
         let candidate = session.stand(&self.name, candidacy).await?;
-        let ended = loop {
+        let outcome = loop {
             let leadership =
                 match campaign_until_elected(&candidate, session, monitor, signals).await {
                     Ok(leadership) => leadership,
@@ -146,7 +146,7 @@ impl ElectArgs {
             }
         };
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, candidate.withdraw()).await;
-        ended
+        outcome
     }
 
     /// Runs the command while the candidate is the leader.
@@ -157,7 +157,7 @@ impl ElectArgs {
         leadership: &Leadership<'_>,
         monitor: &mut HealthMonitor,
         signals: &mut Signals,
-    ) -> Outcome<CommandEnd> {
+    ) -> CliResult<CommandEnd> {
         let sequencer = leadership.sequencer().to_string();
         let holding = HeldResource {
             environment: vec![
@@ -177,17 +177,18 @@ impl ElectArgs {
                 }
             }
         };
-        let leave = async {
+        let should_resign = async {
             tokio::select! {
-                reason = monitor.wait_unhealthy() => format!("its health check is failing: {reason}"),
+                reason = monitor.wait_unhealthy() => format!("this candidate's health check is failing: {reason}"),
                 stop = leadership.must_stop(session.kill_margin()) => match stop {
-                    Stop::Outranked(by) => format!("{by} has a higher priority"),
+                    Stop::Outranked(rival) => format!("{rival} has a higher priority"),
                     // The `leadership_lost` future handles these cases by killing the command.
                     Stop::Deadline | Stop::Deposed => std::future::pending().await,
                 },
             }
         };
-        run_until(&self.command, &holding, Some(session), signals, leadership_lost, leave).await
+        run_until(&self.command, &holding, Some(session), signals, leadership_lost, should_resign)
+            .await
     }
 }
 
@@ -249,12 +250,12 @@ async fn campaign_until_elected<'a>(
     signals: &mut Signals,
 ) -> Result<Leadership<'a>, CandidacyError> {
     loop {
-        let won = tokio::select! {
+        let outcome = tokio::select! {
             won = campaign(candidate, monitor) => won,
             () = session.over() => Err(Error::SessionOver),
             signal = signals.termination() => return Err(CandidacyError::Other(interrupted_message(signal))),
         };
-        match won {
+        match outcome {
             Err(Error::Unavailable(_)) => tokio::time::sleep(RETRY_DELAY).await,
             done => return Ok(done?),
         }

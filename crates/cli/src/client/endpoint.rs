@@ -1,7 +1,7 @@
 //! `synod endpoint`: checks the health of each endpoint.
 
 use super::{ConnectArgs, endpoint, table};
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Subcommand};
 use std::time::{Duration, Instant};
 use synod_api_proto::etcdserverpb as pb;
@@ -17,7 +17,7 @@ const HEALTH_KEY: &str = "health";
 #[derive(Args)]
 pub struct EndpointArgs {
     #[command(subcommand)]
-    what: EndpointCommand,
+    command: EndpointCommand,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -35,13 +35,13 @@ enum EndpointCommand {
 /// The result and latency of one endpoint's health check.
 struct ProbeResult {
     endpoint: String,
-    took: Duration,
+    latency: Duration,
     error: Option<String>,
 }
 
 impl EndpointArgs {
-    pub(crate) async fn run(self) -> Outcome {
-        let EndpointCommand::Health { cluster } = self.what;
+    pub(crate) async fn run(self) -> CliResult {
+        let EndpointCommand::Health { cluster } = self.command;
         let endpoints = match cluster || !access::has_explicit_endpoints() {
             false => self.connect.endpoints.clone(),
             true => {
@@ -74,7 +74,7 @@ impl EndpointArgs {
 impl ProbeResult {
     fn row(&self) -> [String; 3] {
         let (health, latency) = match &self.error {
-            None => ("healthy".to_owned(), format!("{:.1} ms", self.took.as_secs_f64() * 1e3)),
+            None => ("healthy".to_owned(), format!("{:.1} ms", self.latency.as_secs_f64() * 1e3)),
             Some(reason) => (format!("failing: {reason}"), String::new()),
         };
         [self.endpoint.clone(), health, latency]
@@ -84,7 +84,7 @@ impl ProbeResult {
     fn json(&self) -> serde_json::Value {
         let mut json = serde_json::json!({
             "endpoint": self.endpoint, "health": self.error.is_none(),
-            "took": format!("{:?}", self.took),
+            "took": format!("{:?}", self.latency),
         });
         if let Some(reason) = &self.error {
             json["error"] = reason.as_str().into();
@@ -107,7 +107,7 @@ async fn probe(address: String, timeout: Duration) -> ProbeResult {
         Ok(done) => done.err(),
         Err(_) => Some(format!("no answer within {} s", timeout.as_secs())),
     };
-    ProbeResult { endpoint: address, took: started.elapsed(), error }
+    ProbeResult { endpoint: address, latency: started.elapsed(), error }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use super::leases::keep_alive;
 use super::{ConnectArgs, display_bytes};
-use crate::Outcome;
+use crate::CliResult;
 use std::time::Duration;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::lease_client::LeaseClient;
@@ -29,23 +29,26 @@ pub(crate) struct EtcdCandidacy {
 }
 
 impl EtcdSession {
-    pub async fn open(c: &ConnectArgs, ttl: i64) -> Outcome<EtcdSession> {
+    pub async fn open(c: &ConnectArgs, ttl: i64) -> CliResult<EtcdSession> {
         let channel = c.open().await?;
         let mut client = LeaseClient::new(channel.clone());
         let lease = c.call(client.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 })).await?;
         let (id, ttl) = (lease.id, lease.ttl);
         let renew_task = tokio::spawn(async move {
-            let mut since = tokio::time::Instant::now();
+            let mut last_renewal = tokio::time::Instant::now();
             loop {
                 tokio::time::sleep(Duration::from_millis(ttl as u64 * 1_000 / 3)).await;
                 let sent_at = tokio::time::Instant::now();
-                let left = Duration::from_secs(ttl as u64).saturating_sub(since.elapsed());
-                match tokio::time::timeout(left, keep_alive(&mut client, id)).await {
-                    Ok(Ok(Some(_))) => since = sent_at,
-                    Ok(Ok(None)) => return format!("lease {id:x} is gone"),
-                    Ok(Err(e)) if since.elapsed() >= Duration::from_secs(ttl as u64) => return e,
+                let remaining_ttl =
+                    Duration::from_secs(ttl as u64).saturating_sub(last_renewal.elapsed());
+                match tokio::time::timeout(remaining_ttl, keep_alive(&mut client, id)).await {
+                    Ok(Ok(Some(_))) => last_renewal = sent_at,
+                    Ok(Ok(None)) => return format!("lease {id:x} has expired or was revoked"),
+                    Ok(Err(e)) if last_renewal.elapsed() >= Duration::from_secs(ttl as u64) => {
+                        return e;
+                    }
                     Ok(Err(_)) => {}
-                    Err(_) => return format!("lease {id:x} could not be kept alive in time"),
+                    Err(_) => return format!("lease {id:x} could not be renewed in time"),
                 }
             }
         });
@@ -53,18 +56,18 @@ impl EtcdSession {
     }
 
     /// Runs the command while holding the lock.
-    pub async fn lock(self, name: &str, command: &[String]) -> Outcome {
+    pub async fn lock(self, name: &str, command: &[String]) -> CliResult {
         let mut client = LockClient::new(self.channel.clone());
         let request = v3lockpb::LockRequest { name: name.to_owned().into(), lease: self.id };
         let locked = async move {
-            let held = client.lock(request).await.map_err(|e| words(&e))?.into_inner();
-            Ok(display_bytes(&held.key))
+            let response = client.lock(request).await.map_err(|e| words(&e))?.into_inner();
+            Ok(display_bytes(&response.key))
         };
         self.hold(locked, command).await
     }
 
     /// Runs the command while elected.
-    pub async fn campaign(self, candidacy: EtcdCandidacy, command: &[String]) -> Outcome {
+    pub async fn campaign(self, candidacy: EtcdCandidacy, command: &[String]) -> CliResult {
         let mut client = ElectionClient::new(self.channel.clone());
         let EtcdCandidacy { name, value } = candidacy;
         let request = v3electionpb::CampaignRequest {
@@ -73,24 +76,24 @@ impl EtcdSession {
             value: value.into(),
         };
         let elected = async move {
-            let won = client.campaign(request).await.map_err(|e| words(&e))?.into_inner();
-            Ok(won.leader.map(|l| display_bytes(&l.key)).unwrap_or_default())
+            let response = client.campaign(request).await.map_err(|e| words(&e))?.into_inner();
+            Ok(response.leader.map(|l| display_bytes(&l.key)).unwrap_or_default())
         };
         self.hold(elected, command).await
     }
 
     async fn hold(
         mut self,
-        acquire: impl Future<Output = Outcome<String>>,
+        acquire: impl Future<Output = CliResult<String>>,
         command: &[String],
-    ) -> Outcome {
+    ) -> CliResult {
         let mut signals = Signals::listen()?;
         let acquired = tokio::select! {
             key = acquire => key,
             lost = &mut self.renew_task => return Err(lost.unwrap_or_default()),
             signal = signals.termination() => Err(interrupted_message(signal)),
         };
-        let ended = match acquired {
+        let exit_code = match acquired {
             Ok(key) => {
                 let environment = vec![("SYNOD_LOCK_KEY", key.clone())];
                 let holding = HeldResource { environment, message: key };
@@ -103,7 +106,7 @@ impl EtcdSession {
         let revoke = pb::LeaseRevokeRequest { id: self.id };
         // If this fails, the lease expires after its TTL.
         let _ = LeaseClient::new(self.channel).lease_revoke(revoke).await;
-        match ended? {
+        match exit_code? {
             0 => Ok(()),
             code => synod_supervisor::terminal::exit(code),
         }

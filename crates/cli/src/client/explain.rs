@@ -3,7 +3,7 @@
 use super::diagnosis::{ChangeView, DiagnosisView};
 use super::node_http::{get_body, get_hedged, rejection_message};
 use super::{ConnectArgs, OutputFormat, explain_service};
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -77,46 +77,47 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 /// Parses a timestamp, or a duration before now, into Unix milliseconds.
 fn parse_time(text: &str) -> Result<u64, String> {
     let now = SystemTime::now();
-    let at = match humantime::parse_duration(text) {
+    let time = match humantime::parse_duration(text) {
         Ok(ago) => now.checked_sub(ago),
         // Also accept the format that this command prints.
         Err(_) => humantime::parse_rfc3339_weak(text.trim_end_matches(" UTC")).ok(),
     };
-    if at.is_some_and(|at| at > now + MAX_CLOCK_SKEW) {
+    if time.is_some_and(|time| time > now + MAX_CLOCK_SKEW) {
         return Err(format!("{text:?} is in the future"));
     }
-    let bad = || format!("{text:?} is neither a timestamp (2026-01-31T14:00:00Z) nor an age (10m)");
-    at.map(unix_ms).ok_or_else(bad)
+    let invalid_time =
+        || format!("{text:?} is neither a timestamp (2026-01-31T14:00:00Z) nor an age (10m)");
+    time.map(unix_ms).ok_or_else(invalid_time)
 }
 
 /// Formats Unix milliseconds as a UTC date and time.
 pub(super) fn format_date(ms: u64) -> String {
-    let at = UNIX_EPOCH + Duration::from_millis(ms);
-    humantime::format_rfc3339_seconds(at).to_string().replace('T', " ").replace('Z', "")
+    let time = UNIX_EPOCH + Duration::from_millis(ms);
+    humantime::format_rfc3339_seconds(time).to_string().replace('T', " ").replace('Z', "")
 }
 
 /// Fetches a diagnosis with hedged requests: any live node can answer, and one may hang.
-pub(super) async fn fetch_diagnosis(connect: &ConnectArgs, path: &str) -> Outcome<Value> {
+pub(super) async fn fetch_diagnosis(connect: &ConnectArgs, path: &str) -> CliResult<Value> {
     fetch_with_exit_code(connect, path).await.map_err(|(_, reason)| reason)
 }
 
 /// Like `fetch_diagnosis`, but errors carry an exit code.
 async fn fetch_with_exit_code(connect: &ConnectArgs, path: &str) -> Result<Value, (i32, String)> {
-    let take =
+    let classify_response =
         |status, text: String| match (status, rejection_message(status, &text, PERMISSION_KEY)) {
             (200, _) => Ok(Ok(text)),
             (_, Some(reason)) => Ok(Err(reason)),
             _ => Err(format!("HTTP status {status}: {}", text.trim())),
         };
-    let failure = match get_hedged(connect, path, take).await {
+    let failure = match get_hedged(connect, path, classify_response).await {
         Ok((_, Ok(text))) => {
-            let no_json = |_| {
+            let not_json_error = |_| {
                 (
                     EXIT_FINDINGS,
                     "the endpoint is not a Synod node: its response is not a diagnosis".into(),
                 )
             };
-            let diagnosis = serde_json::from_str(&text).map_err(no_json)?;
+            let diagnosis = serde_json::from_str(&text).map_err(not_json_error)?;
             return Ok(widest_diagnosis(connect, path, diagnosis).await);
         }
         Ok((_, Err(reason))) => return Err((EXIT_DENIED, reason)),
@@ -145,20 +146,20 @@ async fn widest_diagnosis(connect: &ConnectArgs, path: &str, first: Value) -> Va
         let path = path.to_owned();
         requests.spawn(async move { get_body(&endpoint, &path).await });
     }
-    let seen = |diagnosis: &Value| {
+    let reporting_count = |diagnosis: &Value| {
         DiagnosisView::parse(diagnosis).map_or(0, |view| view.reporting_nodes())
     };
     let mut best = first;
     while let Some(response) = requests.join_next().await {
         let diagnosis = response.ok().flatten().and_then(|text| serde_json::from_str(&text).ok());
-        best = diagnosis.into_iter().chain([best]).max_by_key(seen).unwrap_or_default();
+        best = diagnosis.into_iter().chain([best]).max_by_key(reporting_count).unwrap_or_default();
     }
     best
 }
 
 impl ExplainArgs {
     /// Runs the command.
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         if let Some(kind) = self.about.first() {
             let list = if kind == "job" { "; `synod job list` shows the names" } else { "" };
             let name = |field: &str| {
@@ -196,9 +197,9 @@ impl ExplainArgs {
                 serde_json::json!(load_timeline(&recorder_dir(dir)?).all())
             }
             (None, _) if self.changes => fetch_diagnosis(&self.connect, "/synod/changes").await?,
-            (Some(dir), at) => diagnose_records(dir, at.unwrap_or(u64::MAX))?,
-            (None, Some(at)) => {
-                fetch_diagnosis(&self.connect, &format!("/synod/diagnosis?at={at}")).await?
+            (Some(dir), time_ms) => diagnose_records(dir, time_ms.unwrap_or(u64::MAX))?,
+            (None, Some(time_ms)) => {
+                fetch_diagnosis(&self.connect, &format!("/synod/diagnosis?at={time_ms}")).await?
             }
             (None, None) => fetch_diagnosis(&self.connect, "/synod/diagnosis").await?,
         };
@@ -215,7 +216,7 @@ impl ExplainArgs {
 
 impl DoctorArgs {
     /// Prints the findings, and exits with 1 if there are any.
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         if let Some(file) = &self.bundle {
             return super::bundle::write(&self.connect, file).await;
         }
@@ -248,7 +249,7 @@ impl DoctorArgs {
 }
 
 /// Returns the recorder directory within a node's data directory.
-fn recorder_dir(dir: &Path) -> Outcome<PathBuf> {
+fn recorder_dir(dir: &Path) -> CliResult<PathBuf> {
     let recorder = dir.join("recorder");
     match recorder.metadata() {
         Ok(_) => Ok(recorder),
@@ -261,23 +262,23 @@ fn recorder_dir(dir: &Path) -> Outcome<PathBuf> {
 }
 
 /// Diagnoses a node's records up to `until_ms`. Adds the exit reason if they are the last.
-fn diagnose_records(dir: &Path, until_ms: u64) -> Outcome<Value> {
+fn diagnose_records(dir: &Path, until_ms: u64) -> CliResult<Value> {
     let recorder = recorder_dir(dir)?;
     let recorded = synod_diagnose_recorder::read(&recorder)
         .map_err(|e| format!("{}: {e}", recorder.display()))?;
     let until = recorded.iter().take_while(|record| record.at_ms <= until_ms);
     let read =
         |bytes: &[u8]| serde_json::from_slice::<ClusterRecord>(bytes).map_err(|e| e.to_string());
-    let records = until.map(|record| read(&record.bytes)).collect::<Outcome<Vec<_>>>()?;
+    let records = until.map(|record| read(&record.bytes)).collect::<CliResult<Vec<_>>>()?;
     let Some(last) = records.last() else {
         return Err(format!("{} has no record of that time", recorder.display()));
     };
-    let is_end = records.len() == recorded.len();
-    if !is_end && until_ms.saturating_sub(last.at_ms) > GAP_MS {
+    let is_last_record = records.len() == recorded.len();
+    if !is_last_record && until_ms.saturating_sub(last.at_ms) > GAP_MS {
         let last = format_date(last.at_ms);
         return Err(format!(
-            "the node was not running at that time; to see the last record before it, use --at \
-             '{last}'"
+            "the node was not running at the requested time; \
+             to see the last earlier record, use --at '{last}'"
         ));
     }
     let last_report = records.iter().rev().find(|record| !record.nodes.is_empty());
@@ -292,12 +293,12 @@ fn diagnose_records(dir: &Path, until_ms: u64) -> Outcome<Value> {
     let mut diagnosis = analyze_with(nodes, &services, &findings);
     load_timeline(&recorder).attach_suspects(&mut diagnosis, last.at_ms);
     let mut diagnosis = serde_json::json!(diagnosis);
-    diagnosis["by"] = last.by.clone().into();
+    diagnosis["by"] = last.recorded_by.clone().into();
     diagnosis["at_ms"] = last.at_ms.into();
     diagnosis["events"] = serde_json::json!(events);
-    if is_end {
-        diagnosis["end"] = match &last.end[..] {
-            "" => "unknown: it is still running, was killed, or lost power".into(),
+    if is_last_record {
+        diagnosis["end"] = match &last.exit_reason[..] {
+            "" => "unknown: the node is still running, was killed, or lost power".into(),
             end => end.into(),
         };
     }
@@ -311,12 +312,12 @@ pub(super) fn format_change(change: &ChangeView) -> Option<String> {
     Some(format!(
         "{} UTC  {}{verdict}",
         format_date(change.at_ms?),
-        printable(change.what.as_deref()?)
+        printable(change.summary.as_deref()?)
     ))
 }
 
 /// Formats the timeline with the newest change last, so it stays visible in a terminal.
-fn format_timeline(changes: Value) -> Outcome<String> {
+fn format_timeline(changes: Value) -> CliResult<String> {
     let changes: Vec<ChangeView> =
         serde_json::from_value(changes).map_err(|e| format!("cannot read the changes: {e}"))?;
     let lines: String =
@@ -327,17 +328,17 @@ fn format_timeline(changes: Value) -> Outcome<String> {
 /// Formats a diagnosis as text. Names and reasons are untrusted, so they are escaped.
 pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> String {
     let mut out = String::new();
-    if let Some(at) = diagnosis.at_ms {
-        out += &format!("At {} UTC", format_date(at));
-        match (&diagnosis.by, &diagnosis.end) {
-            (Some(by), Some(end)) => {
+    if let Some(time_ms) = diagnosis.at_ms {
+        out += &format!("At {} UTC", format_date(time_ms));
+        match (&diagnosis.recorded_by, &diagnosis.exit_reason) {
+            (Some(recorder), Some(end)) => {
                 out += &format!(
                     ", the last record of {}. Exit reason: {}",
-                    printable(by),
+                    printable(recorder),
                     printable(end)
                 );
             }
-            (Some(by), None) => out += &format!(", as recorded by {}", printable(by)),
+            (Some(recorder), None) => out += &format!(", as recorded by {}", printable(recorder)),
             _ => {}
         }
         out += "\n\n";
@@ -356,9 +357,9 @@ pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> S
             Some(since) => format!(", since {} UTC", format_date(since)),
             None => String::new(),
         };
-        let (what, certainty) = (printable(&incident.what), printable(&incident.certainty));
-        out += &format!("\n{what} ({certainty}{since})\n");
-        out += &format!("  harm  {}\n", printable(&incident.harm));
+        let (summary, certainty) = (printable(&incident.summary), printable(&incident.certainty));
+        out += &format!("\n{summary} ({certainty}{since})\n");
+        out += &format!("  harm  {}\n", printable(&incident.impact));
         for (i, reason) in incident.evidence.iter().enumerate() {
             out += &format!("  {:4}  {}\n", if i == 0 { "why" } else { "" }, printable(reason));
         }
@@ -368,11 +369,11 @@ pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> S
         out += &format!("  do    {}\n", printable(&incident.remedy));
     }
     for warning in diagnosis.warnings.iter().filter(|_| is_shown("warnings".into())) {
-        let (what, remedy) = (printable(&warning.what), printable(&warning.remedy));
-        out += &format!("\n{what} (warning)\n  do    {remedy}\n");
+        let (summary, remedy) = (printable(&warning.summary), printable(&warning.remedy));
+        out += &format!("\n{summary} (warning)\n  do    {remedy}\n");
     }
-    let unusual = diagnosis.unusual.iter().filter(|_| is_shown("anomalies".into()));
-    for (i, figure) in unusual.enumerate() {
+    let anomalies = diagnosis.anomalies.iter().filter(|_| is_shown("anomalies".into()));
+    for (i, figure) in anomalies.enumerate() {
         if i == 0 {
             out += "\nAnomalies that do not affect clients:\n";
         }
@@ -382,11 +383,11 @@ pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> S
         out +=
             &format!("\nShowing {per_cause} of {count} {kind}. Use `--output json` to see all.\n");
     }
-    for (i, (at, event)) in diagnosis.events.iter().enumerate() {
+    for (i, (time_ms, event)) in diagnosis.events.iter().enumerate() {
         if i == 0 {
             out += "\nEarlier events:\n";
         }
-        out += &format!("  {}  {}\n", format_date(*at), printable(event));
+        out += &format!("  {}  {}\n", format_date(*time_ms), printable(event));
     }
     out
 }
@@ -396,7 +397,7 @@ mod tests {
     use super::*;
 
     fn view(json: Value) -> DiagnosisView {
-        DiagnosisView::parse(&json).expect("a diagnosis")
+        DiagnosisView::parse(&json).unwrap()
     }
 
     #[test]
@@ -436,37 +437,45 @@ mod tests {
                 .expect_err("parse_time fails")
                 .contains("in the future")
         );
-        let ago = unix_ms(SystemTime::now()) - parse_time("10m").expect("a time");
-        assert!((600_000..660_000).contains(&ago));
+        let age_ms = unix_ms(SystemTime::now()) - parse_time("10m").unwrap();
+        assert!((600_000..660_000).contains(&age_ms));
         assert!(parse_time("yesterday").is_err());
         assert_eq!(format_date(1_769_868_000_123), "2026-01-31 14:00:00");
     }
 
     #[test]
     fn stopped_node_is_explained_from_its_recorder_files() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().unwrap();
         assert!(
             diagnose_records(dir.path(), u64::MAX).expect_err("none").contains("data directory")
         );
         let recorder = dir.path().join("recorder");
-        let mut writer = synod_diagnose_recorder::Recorder::open(&recorder, 0).expect("a record");
+        let mut writer = synod_diagnose_recorder::Recorder::open(&recorder, 0).unwrap();
         let mut note = |record: ClusterRecord| {
-            let text = serde_json::to_vec(&record).expect("JSON");
-            writer.write(record.at_ms, &text).expect("written");
+            let text = serde_json::to_vec(&record).unwrap();
+            writer.write(record.at_ms, &text).unwrap();
         };
         let events = vec![(900, "became leader".to_owned())];
-        note(ClusterRecord { at_ms: 1_000, by: "n1".into(), events, ..ClusterRecord::default() });
+        note(ClusterRecord {
+            at_ms: 1_000,
+            recorded_by: "n1".into(),
+            events,
+            ..ClusterRecord::default()
+        });
         let end = "its disk failed a sync".to_owned();
-        note(ClusterRecord { at_ms: 2_000, by: "n1".into(), end, ..ClusterRecord::default() });
+        note(ClusterRecord {
+            at_ms: 2_000,
+            recorded_by: "n1".into(),
+            exit_reason: end,
+            ..ClusterRecord::default()
+        });
         let report = format_diagnosis(
-            &view(diagnose_records(dir.path(), u64::MAX).expect("a record")),
+            &view(diagnose_records(dir.path(), u64::MAX).unwrap()),
             SHOWN_PER_CAUSE,
         );
         assert!(report.contains("failed a sync") && report.contains("became leader"), "{report}");
-        let before = format_diagnosis(
-            &view(diagnose_records(dir.path(), 1_500).expect("a record")),
-            SHOWN_PER_CAUSE,
-        );
+        let before =
+            format_diagnosis(&view(diagnose_records(dir.path(), 1_500).unwrap()), SHOWN_PER_CAUSE);
         assert!(before.contains("as recorded by n1") && !before.contains("sync"), "{before}");
     }
 }

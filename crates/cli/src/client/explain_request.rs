@@ -2,23 +2,23 @@
 
 use super::node_http::get_plain;
 use super::{ConnectArgs, OutputFormat};
-use crate::Outcome;
+use crate::CliResult;
 use serde_json::Value;
 use std::time::Duration;
 use synod_supervisor::printable;
 
 /// Fetches and prints the request's trace from the admin address `proxy`.
-pub(crate) async fn explain(connect: &ConnectArgs, proxy: &str, id: &str) -> Outcome {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.~".contains(&b);
+pub(crate) async fn explain(connect: &ConnectArgs, proxy: &str, id: &str) -> CliResult {
+    let is_unreserved = |b: u8| b.is_ascii_alphanumeric() || b"-_.~".contains(&b);
     let id: String = id
         .bytes()
-        .map(|b| if plain(b) { char::from(b).to_string() } else { format!("%{b:02X}") })
+        .map(|b| if is_unreserved(b) { char::from(b).to_string() } else { format!("%{b:02X}") })
         .collect();
     let path = format!("/requests/{id}");
-    let within = Duration::from_secs(connect.timeout);
-    let response = match tokio::time::timeout(within, get_plain(proxy, &path)).await {
+    let timeout = Duration::from_secs(connect.timeout);
+    let response = match tokio::time::timeout(timeout, get_plain(proxy, &path)).await {
         Ok(response) => response.map_err(|e| e.to_string()),
-        Err(_) => Err(format!("no answer within {} s", within.as_secs())),
+        Err(_) => Err(format!("no answer within {} s", timeout.as_secs())),
     };
     let (status, text) = response.map_err(|e| {
         format!("{proxy}: {e}; pass the status address of a `synod proxy` with --proxy HOST:PORT")
@@ -38,8 +38,8 @@ pub(crate) async fn explain(connect: &ConnectArgs, proxy: &str, id: &str) -> Out
 
 /// Formats a trace as text. Hosts, paths and reasons are untrusted, so they are escaped.
 fn format_trace(trace: &Value) -> String {
-    let text = |of: &Value, name: &str| printable(of[name].as_str().unwrap_or_default());
-    let ms = |of: &Value, name: &str| of[name].as_f64().unwrap_or_default();
+    let text = |object: &Value, name: &str| printable(object[name].as_str().unwrap_or_default());
+    let ms = |object: &Value, name: &str| object[name].as_f64().unwrap_or_default();
     let mut out = format!(
         "{} {}{}: status {} after {} ms, {:.1} s ago\n",
         text(trace, "method"),
@@ -60,11 +60,11 @@ fn format_trace(trace: &Value) -> String {
     }
     let items = |name: &str| trace[name].as_array().into_iter().flatten();
     let attempt = |entry: &Value| {
-        let end = match text(entry, "failure") {
-            why if why.is_empty() => format!("it answered after {} ms", ms(entry, "ms")),
-            why => format!("it failed after {} ms: {why}", ms(entry, "ms")),
+        let outcome = match text(entry, "failure") {
+            error if error.is_empty() => format!("responded after {} ms", ms(entry, "ms")),
+            error => format!("failed after {} ms: {error}", ms(entry, "ms")),
         };
-        format!("{}: {end}", text(entry, "instance"))
+        format!("{}: {outcome}", text(entry, "instance"))
     };
     row("sent to", items("attempts").map(attempt).collect());
     let refused = text(trace, "refused");
@@ -74,7 +74,7 @@ fn format_trace(trace: &Value) -> String {
     let state = |entry: &Value| format!("{}: {}", text(entry, "instance"), text(entry, "state"));
     let instances: Vec<String> = items("instances").map(state).collect();
     if !instances.is_empty() {
-        let first = format!("now, chosen by the policy {}:", text(trace, "policy"));
+        let first = format!("current state, with balancing policy {}:", text(trace, "policy"));
         row("instances", [vec![first], instances].concat());
     }
     out
@@ -92,12 +92,12 @@ mod tests {
             "attempts": [{"instance": "a", "ms": 12.1, "failure": "a broke off"}],
             "instances": [{"instance": "a", "state": "gets requests", "open": 0}],
         });
-        let wanted = "GET web/\\u{1b}[2J: status 502 after 12.5 ms, 4.2 s ago\n  \
+        let expected = "GET web/\\u{1b}[2J: status 502 after 12.5 ms, 4.2 s ago\n  \
                       service    web (by its host)\n  \
-                      sent to    a: it failed after 12.1 ms: a broke off\n  \
+                      sent to    a: failed after 12.1 ms: a broke off\n  \
                       refused    by the proxy: service \"web\": a broke off\n  \
-                      instances  now, chosen by the policy least:\n             \
+                      instances  current state, with balancing policy least:\n             \
                       a: gets requests\n";
-        assert_eq!(format_trace(&trace), wanted);
+        assert_eq!(format_trace(&trace), expected);
     }
 }

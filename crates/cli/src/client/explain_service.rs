@@ -3,7 +3,7 @@
 use super::diagnosis::{ChangeView, DiagnosisView, IncidentView};
 use super::explain::{fetch_diagnosis, format_change, format_date, format_diagnosis};
 use super::{ConnectArgs, top_service};
-use crate::Outcome;
+use crate::CliResult;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -18,13 +18,13 @@ const CHANGES_SHOWN: usize = 5;
 /// The kinds of change whose object is a service.
 const SERVICE_CHANGES: [&str; 3] = ["service", "deployment", "rollback"];
 
-async fn diagnosis_at(connect: &ConnectArgs, at_ms: Option<u64>) -> Outcome<Value> {
-    let query = at_ms.map_or(String::new(), |at| format!("?at={at}"));
+async fn diagnosis_at(connect: &ConnectArgs, at_ms: Option<u64>) -> CliResult<Value> {
+    let query = at_ms.map_or(String::new(), |ms| format!("?at={ms}"));
     fetch_diagnosis(connect, &format!("/synod/diagnosis{query}")).await
 }
 
-/// Returns the verdict in which a service is the origin or suffers.
-fn verdict_on(diagnosis: &Value, service: &str) -> Option<ServiceVerdict> {
+/// Returns the verdict that names a service as the origin or as affected.
+fn verdict_for_service(diagnosis: &Value, service: &str) -> Option<ServiceVerdict> {
     let verdicts = Vec::<ServiceVerdict>::deserialize(&diagnosis["verdicts"]).unwrap_or_default();
     verdicts.into_iter().find(|verdict| verdict.involves(service))
 }
@@ -35,8 +35,8 @@ fn mentions(text: &Value, service: &str) -> bool {
 }
 
 /// Returns the parts of a diagnosis that concern a service.
-fn narrow(diagnosis: &Value, service: &str) -> Value {
-    let verdict = verdict_on(diagnosis, service);
+fn filter_by_service(diagnosis: &Value, service: &str) -> Value {
+    let verdict = verdict_for_service(diagnosis, service);
     let origin = verdict.as_ref().map_or(service, |verdict| &verdict.origin);
     let items = |field: &str| diagnosis[field].as_array().into_iter().flatten();
     let is_relevant = |incident: &&Value| {
@@ -49,10 +49,10 @@ fn narrow(diagnosis: &Value, service: &str) -> Value {
     let incidents: Vec<&Value> = items("incidents").filter(is_relevant).collect();
     let warnings: Vec<&Value> =
         items("warnings").filter(|w| mentions(&w["what"], service)).collect();
-    let unusual: Vec<&Value> = items("unusual").filter(|text| mentions(text, service)).collect();
+    let anomalies: Vec<&Value> = items("unusual").filter(|text| mentions(text, service)).collect();
     let cluster = diagnosis["summary"].as_str().unwrap_or_default();
     let summary = if incidents.is_empty() {
-        format!("No incident is known for {service}. Cluster: {cluster}")
+        format!("No known incident for {service}. Cluster: {cluster}")
     } else if origin == service {
         format!("{service} has an incident.")
     } else {
@@ -65,13 +65,13 @@ fn narrow(diagnosis: &Value, service: &str) -> Value {
         "verdict": verdict,
         "incidents": incidents,
         "warnings": warnings,
-        "unusual": unusual,
+        "unusual": anomalies,
     })
 }
 
 /// Prints what is known about a service, now or at a past time in Unix milliseconds.
-pub(super) async fn explain(connect: &ConnectArgs, service: &str, at_ms: Option<u64>) -> Outcome {
-    let mut report = narrow(&diagnosis_at(connect, at_ms).await?, service);
+pub(super) async fn explain(connect: &ConnectArgs, service: &str, at_ms: Option<u64>) -> CliResult {
+    let mut report = filter_by_service(&diagnosis_at(connect, at_ms).await?, service);
     let timeline = fetch_diagnosis(connect, "/synod/changes").await?;
     let is_relevant = |change: &&Value| {
         change["thing"] == service
@@ -80,7 +80,8 @@ pub(super) async fn explain(connect: &ConnectArgs, service: &str, at_ms: Option<
     };
     let changes = timeline.as_array().into_iter().flatten().filter(is_relevant);
     let changes: Vec<&Value> = changes.take(CHANGES_SHOWN).collect();
-    // The series need a permission of their own, and the rest is useful without them.
+    // Reading the series needs a separate permission, and the rest of the report is useful without
+    // them.
     let usage = top_service::fetch(connect, service, at_ms).await;
     if connect.is_json() {
         report["changes"] = json!(changes);
@@ -101,8 +102,8 @@ pub(super) async fn explain(connect: &ConnectArgs, service: &str, at_ms: Option<
     {
         println!("  {}", format_change(&change).unwrap_or_default());
     }
-    let at = at_ms.map_or(String::new(), |at| format!("?at={at}"));
-    println!("\nGraphs and logs: /console#services/{}{at}", printable(service));
+    let time_query = at_ms.map_or(String::new(), |ms| format!("?at={ms}"));
+    println!("\nGraphs and logs: /console#services/{}{time_query}", printable(service));
     Ok(())
 }
 
@@ -111,8 +112,8 @@ async fn find_verdict(
     connect: &ConnectArgs,
     service: &str,
     at_ms: Option<u64>,
-) -> Outcome<Option<ServiceVerdict>> {
-    let verdict = verdict_on(&diagnosis_at(connect, at_ms).await?, service);
+) -> CliResult<Option<ServiceVerdict>> {
+    let verdict = verdict_for_service(&diagnosis_at(connect, at_ms).await?, service);
     if verdict.is_some() || at_ms.is_some() {
         return Ok(verdict);
     }
@@ -126,7 +127,7 @@ async fn find_verdict(
     };
     // The history records the end of an incident a few seconds after the diagnosis drops it.
     let until = incident["until_ms"].as_u64().unwrap_or_else(synod_jobs::now_ms);
-    Ok(verdict_on(&diagnosis_at(connect, Some(from.midpoint(until))).await?, service))
+    Ok(verdict_for_service(&diagnosis_at(connect, Some(from.midpoint(until))).await?, service))
 }
 
 /// Stores a note on a service's incident, and drops its oldest notes beyond the limit.
@@ -135,12 +136,12 @@ pub(super) async fn add_note(
     service: &str,
     at_ms: Option<u64>,
     note: &str,
-) -> Outcome {
+) -> CliResult {
     if note.is_empty() || note.len() > NOTE_BYTES_MAX {
         return Err(format!("a note must have 1 to {NOTE_BYTES_MAX} bytes"));
     }
     let verdict = find_verdict(connect, service, at_ms).await?.ok_or_else(|| {
-        format!("found no incident that affected clients of {service}; give its time with --at")
+        format!("found no incident that affected clients of {service}; specify the time with --at")
     })?;
     let prefix = format!("{INCIDENT_NOTES}{}/", verdict.origin);
     let key = format!("{prefix}{}", verdict.since_ms);
@@ -182,11 +183,11 @@ mod tests {
             ],
             "unusual": ["the CPU use of web (instance 0) is 2 cores", "the CPU use of web2 is 2 cores"],
         });
-        let web = narrow(&diagnosis, "web");
+        let web = filter_by_service(&diagnosis, "web");
         assert_eq!(web["summary"], "web is affected by an incident at db.");
         assert_eq!(web["incidents"], json!([diagnosis["incidents"][1]]));
         assert_eq!(web["unusual"], json!([diagnosis["unusual"][0]]));
-        assert_eq!(narrow(&diagnosis, "wiki")["summary"], "wiki has an incident.");
-        assert_eq!(narrow(&diagnosis, "mail")["incidents"], json!([]));
+        assert_eq!(filter_by_service(&diagnosis, "wiki")["summary"], "wiki has an incident.");
+        assert_eq!(filter_by_service(&diagnosis, "mail")["incidents"], json!([]));
     }
 }

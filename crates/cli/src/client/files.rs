@@ -2,7 +2,7 @@
 
 use super::leases::parse_id;
 use super::{ConnectArgs, display_bytes};
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Subcommand};
 use std::io::{Read, Write};
 use std::time::Duration;
@@ -21,7 +21,7 @@ const LIST_PAGE_SIZE: i64 = 1_000;
 #[derive(Args)]
 pub struct FileArgs {
     #[command(subcommand)]
-    what: FileCommand,
+    command: FileCommand,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -102,25 +102,25 @@ fn path(input: &str) -> Result<String, std::convert::Infallible> {
 }
 
 impl FileArgs {
-    pub(crate) async fn run(self) -> Outcome {
-        if let FileCommand::Watch { path, events } = &self.what {
+    pub(crate) async fn run(self) -> CliResult {
+        if let FileCommand::Watch { path, events } = &self.command {
             return self.watch(path, *events).await;
         }
-        let reads = matches!(self.what, FileCommand::Get { .. } | FileCommand::List { .. });
-        let within = Duration::from_secs(self.connect.timeout);
+        let is_read = matches!(self.command, FileCommand::Get { .. } | FileCommand::List { .. });
+        let timeout = Duration::from_secs(self.connect.timeout);
         // For reads, the timeout also covers finding a member.
-        match reads {
+        match is_read {
             false => self.execute().await,
-            true => tokio::time::timeout(within, self.execute()).await.unwrap_or_else(|_| {
-                let seconds = within.as_secs();
+            true => tokio::time::timeout(timeout, self.execute()).await.unwrap_or_else(|_| {
+                let seconds = timeout.as_secs();
                 Err(format!("no answer within {seconds} s; does the cluster have a quorum?"))
             }),
         }
     }
 
-    async fn execute(&self) -> Outcome {
+    async fn execute(&self) -> CliResult {
         let files = FileClient::new(self.connect.open().await?).max_decoding_message_size(8 << 20);
-        match &self.what {
+        match &self.command {
             FileCommand::Get { path, stat } => self.get(files, path, *stat).await,
             FileCommand::Set(set) => self.set(files, set).await,
             FileCommand::Del { path, generation, sequencer } => {
@@ -155,24 +155,25 @@ impl FileArgs {
         }
     }
 
-    async fn get(&self, mut files: FileClient<Connection>, path: &str, stat: bool) -> Outcome {
+    async fn get(&self, mut files: FileClient<Connection>, path: &str, stat: bool) -> CliResult {
         let get = v1::FileGetRequest { path: path.into(), cache_for: 0, lock: true };
         let node = self.connect.call(files.get(get)).await?.node;
-        let Some(n) = node else { return Err(format!("there is no file {path:?}")) };
+        let Some(n) = node else { return Err(format!("file {path:?} not found")) };
         let session = format!("{:x}", n.session);
-        let ends = if n.session == 0 { "never".into() } else { format!("with session {session}") };
+        let expiry =
+            if n.session == 0 { "never".into() } else { format!("with session {session}") };
         if self.connect.is_json() {
             let session = if n.session == 0 { serde_json::Value::Null } else { session.into() };
-            let mut about = serde_json::json!({
+            let mut metadata = serde_json::json!({
                 "path": path, "bytes": n.contents.len(), "instance": n.instance,
                 "generation": n.generation, "lock_generation": n.lock_generation,
                 "acl_generation": n.acl_generation, "writes": n.writes,
                 "checksum": format!("{:08x}", n.checksum), "session": session,
             });
             if !stat {
-                about["contents"] = display_bytes(&n.contents).into();
+                metadata["contents"] = display_bytes(&n.contents).into();
             }
-            println!("{about}");
+            println!("{metadata}");
         } else if stat {
             println!("bytes            {}", n.contents.len());
             println!("generation       {} (written {} times)", n.generation, n.writes);
@@ -180,7 +181,7 @@ impl FileArgs {
             println!("lock generation  {}", n.lock_generation);
             println!("ACL generation   {} (there are no access lists yet)", n.acl_generation);
             println!("checksum         {:08x}", n.checksum);
-            println!("ends             {ends}");
+            println!("ends             {expiry}");
         } else {
             let mut out = std::io::stdout().lock();
             let done = out.write_all(&n.contents).and_then(|()| {
@@ -192,7 +193,7 @@ impl FileArgs {
         Ok(())
     }
 
-    async fn set(&self, mut files: FileClient<Connection>, args: &SetArgs) -> Outcome {
+    async fn set(&self, mut files: FileClient<Connection>, args: &SetArgs) -> CliResult {
         let contents = match &args.contents {
             Some(text) => text.clone().into_bytes(),
             None => {
@@ -228,7 +229,7 @@ impl FileArgs {
         Ok(())
     }
 
-    async fn list(&self, mut files: FileClient<Connection>, path: &str) -> Outcome {
+    async fn list(&self, mut files: FileClient<Connection>, path: &str) -> CliResult {
         let mut after = String::new();
         loop {
             let limit = LIST_PAGE_SIZE;
@@ -252,7 +253,7 @@ impl FileArgs {
     }
 
     /// Watches a path, surviving member failures.
-    async fn watch(&self, path: &str, limit: u64) -> Outcome {
+    async fn watch(&self, path: &str, limit: u64) -> CliResult {
         let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
         let mut events = client.file_events(path);
         let mut seen = 0;
@@ -273,7 +274,7 @@ impl FileArgs {
     fn print_event(&self, e: &FileEvent) {
         let revision = e.header.map_or(0, |h| h.revision);
         let kind = event_name(e.kind());
-        let about = match e.kind() {
+        let details = match e.kind() {
             FileEventKind::LockAcquired => {
                 format!("{} {}", display_bytes(e.owner.as_bytes()), e.sequencer)
             }
@@ -286,7 +287,7 @@ impl FileArgs {
             "revision": revision, "event": kind, "name": e.name, "generation": e.generation,
             "sequencer": e.sequencer, "owner": e.owner,
         });
-        self.print_result(json, format!("{revision} {kind} {}", about.trim()).trim().to_owned());
+        self.print_result(json, format!("{revision} {kind} {}", details.trim()).trim().to_owned());
     }
 }
 

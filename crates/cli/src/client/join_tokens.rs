@@ -2,7 +2,7 @@
 
 use super::node_http::get_hedged;
 use super::{ConnectArgs, table};
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::time::{Duration, UNIX_EPOCH};
@@ -17,7 +17,7 @@ use synod_supervisor::{line, note};
 #[derive(Args)]
 pub struct JoinTokenArgs {
     #[command(subcommand)]
-    what: JoinTokenCommand,
+    command: JoinTokenCommand,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -48,45 +48,48 @@ enum JoinTokenCommand {
     },
 }
 
-fn accept(status: u16, text: String) -> Outcome<String> {
+fn check_response(status: u16, text: String) -> CliResult<String> {
     match status {
         200 => Ok(text),
-        401 | 403 => Err(format!("{}; this needs the role root", text.trim_end())),
-        404 | 501 => Err("its version is too old for join tokens: upgrade it first".to_owned()),
+        401 | 403 => Err(format!("{}; this requires the root role", text.trim_end())),
+        404 | 501 => Err("this node is too old for join tokens: upgrade it first".to_owned()),
         _ => Err(text.trim_end().to_owned()),
     }
 }
 
 /// Returns the first endpoint that answers, and its list of tokens.
-async fn fetch_tokens(connect: &ConnectArgs) -> Outcome<(String, String)> {
-    get_hedged(connect, TOKENS_PATH, accept).await.map_err(|failed| failed.reasons.join("\n"))
+async fn fetch_tokens(connect: &ConnectArgs) -> CliResult<(String, String)> {
+    get_hedged(connect, TOKENS_PATH, check_response)
+        .await
+        .map_err(|failed| failed.reasons.join("\n"))
 }
 
-/// Sends a change to one node only, so that it is never made twice.
-async fn post(connect: &ConnectArgs, path: &str, body: Value) -> Outcome<String> {
+/// Sends a change to one node only, so that it is never applied twice.
+async fn post(connect: &ConnectArgs, path: &str, body: Value) -> CliResult<String> {
     let ((endpoint, _), body) = (fetch_tokens(connect).await?, body.to_string());
     let request = access().post(&endpoint, path, body.as_bytes());
     let response = tokio::time::timeout(Duration::from_secs(connect.timeout), request).await;
-    let response = response.map_err(|_| "no answer in time: the change may or may not be made")?;
+    let response = response
+        .map_err(|_| "the request timed out: the change may or may not have been applied")?;
     let (status, _, text) = response.map_err(|e| format!("{endpoint}: {e}"))?;
-    accept(status, String::from_utf8_lossy(&text).into_owned())
+    check_response(status, String::from_utf8_lossy(&text).into_owned())
 }
 
-fn format_end(token: &TokenInfo) -> String {
+fn format_expiry(token: &TokenInfo) -> String {
     let end = UNIX_EPOCH + Duration::from_millis(token.expires_ms);
     humantime::format_rfc3339_seconds(end).to_string()
 }
 
 impl JoinTokenArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let connect = &self.connect;
-        match self.what {
+        match self.command {
             JoinTokenCommand::Create { ttl, uses, hosts, storage } => {
                 create(connect, TokenRequest { ttl_s: ttl.as_secs(), uses, hosts, storage }).await
             }
             JoinTokenCommand::List => list(connect).await,
             JoinTokenCommand::Revoke { id } => {
-                // A whole token has its ID between the dots.
+                // Also accept a full token, whose ID is between the dots.
                 let id = id.split('.').nth(1).unwrap_or(&id);
                 revoke(connect, Revocation::Token(id.to_owned())).await
             }
@@ -94,7 +97,7 @@ impl JoinTokenArgs {
     }
 }
 
-async fn create(connect: &ConnectArgs, request: TokenRequest) -> Outcome {
+async fn create(connect: &ConnectArgs, request: TokenRequest) -> CliResult {
     let text = post(connect, TOKENS_PATH, json!(request)).await?;
     let new: NewToken = serde_json::from_str(&text).map_err(|e| e.to_string())?;
     if connect.is_json() {
@@ -102,17 +105,17 @@ async fn create(connect: &ConnectArgs, request: TokenRequest) -> Outcome {
         return Ok(());
     }
     line!("{}", new.token);
-    let (uses, end) = (new.info.uses, format_end(&new.info));
+    let (uses, end) = (new.info.uses, format_expiry(&new.info));
     let workers = if uses == 1 { "worker" } else { "workers" };
     note(&format!("{uses} {workers} can join until {end}, with `synod worker --join TOKEN`"));
     Ok(())
 }
 
-async fn list(connect: &ConnectArgs) -> Outcome {
+async fn list(connect: &ConnectArgs) -> CliResult {
     let (_, text) = fetch_tokens(connect).await?;
     let tokens: Vec<TokenInfo> = serde_json::from_str(&text).map_err(|e| e.to_string())?;
     if tokens.is_empty() && !connect.is_json() {
-        println!("there are no join tokens; `synod join-token create` makes one");
+        println!("no join tokens found; create one with `synod join-token create`");
     }
     let mut rows = Vec::new();
     for token in tokens {
@@ -123,7 +126,7 @@ async fn list(connect: &ConnectArgs) -> Outcome {
             println!("{entry}");
             continue;
         }
-        let (used, end) = (format!("{} of {}", token.used, token.uses), format_end(&token));
+        let (used, end) = (format!("{} of {}", token.used, token.uses), format_expiry(&token));
         let role = if token.storage { "jobs, storage" } else { "jobs" }.to_owned();
         let hosts = token.hosts.join(",");
         rows.push([token.id, state.into(), used, end, role, token.created_by, hosts]);
@@ -135,7 +138,7 @@ async fn list(connect: &ConnectArgs) -> Outcome {
 }
 
 /// Revokes a token or a worker.
-pub(crate) async fn revoke(connect: &ConnectArgs, revocation: Revocation) -> Outcome {
+pub(crate) async fn revoke(connect: &ConnectArgs, revocation: Revocation) -> CliResult {
     post(connect, REVOKE_PATH, json!(revocation)).await?;
     let (kind, field, name) = match &revocation {
         Revocation::Token(id) => ("token", "id", id),

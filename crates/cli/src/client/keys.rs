@@ -1,7 +1,7 @@
 //! Commands that read, write, delete and watch keys.
 
 use super::{ConnectArgs, FenceFlag, display_bytes, key_range, kv_json};
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub struct GetArgs {
 }
 
 impl GetArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let (key, range_end) = key_range(&self.key, self.prefix, self.end.as_deref());
         let request = pb::RangeRequest {
             key: key.into(),
@@ -76,7 +76,7 @@ impl GetArgs {
             }
         }
         if response.kvs.is_empty() && !self.prefix && self.end.is_none() {
-            return Err(format!("there is no key {:?}", self.key));
+            return Err(format!("key {:?} not found", self.key));
         }
         Ok(())
     }
@@ -95,7 +95,7 @@ pub struct ListArgs {
 }
 
 impl ListArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let ranges = match &self.prefix {
             Some(prefix) => vec![key_range(prefix, true, None)],
             None => {
@@ -144,7 +144,7 @@ pub struct PutArgs {
 }
 
 impl PutArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let lease = self.lease.as_deref().map_or(Ok(0), super::leases::parse_id)?;
         let request = pb::PutRequest {
             key: self.key.into(),
@@ -182,7 +182,7 @@ pub struct DelArgs {
 }
 
 impl DelArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let (key, range_end) = key_range(&self.key, self.prefix, self.end.as_deref());
         let request = pb::DeleteRangeRequest {
             key: key.into(),
@@ -243,7 +243,7 @@ pub struct WatchArgs {
 }
 
 impl WatchArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let (mut next, mut seen) = (self.from, 0);
         loop {
             let channel = self.connect.open().await?;
@@ -259,18 +259,18 @@ impl WatchArgs {
         }
     }
 
-    /// Prints events from revision `next` onward, advancing `next`.
+    /// Prints events from `next_revision` onward, and advances it.
     async fn follow(
         &self,
         channel: Connection,
-        next: &mut i64,
-        seen: &mut u64,
+        next_revision: &mut i64,
+        event_count: &mut u64,
     ) -> Result<(), WatchError> {
         let (key, range_end) = key_range(&self.key, self.prefix, self.end.as_deref());
         let create = pb::WatchCreateRequest {
             key: key.into(),
             range_end: range_end.into(),
-            start_revision: *next,
+            start_revision: *next_revision,
             ..Default::default()
         };
         let request = pb::WatchRequest {
@@ -289,15 +289,15 @@ impl WatchArgs {
                     ),
                 }));
             }
-            if *next == 0 {
-                *next = response.header.as_ref().map_or(0, |header| header.revision + 1);
+            if *next_revision == 0 {
+                *next_revision = response.header.as_ref().map_or(0, |header| header.revision + 1);
                 self.print_hint();
             }
             for event in &response.events {
                 self.print(event);
-                *next = event.kv.as_ref().map_or(*next, |kv| kv.mod_revision + 1);
-                *seen += 1;
-                if self.events > 0 && *seen >= self.events {
+                *next_revision = event.kv.as_ref().map_or(*next_revision, |kv| kv.mod_revision + 1);
+                *event_count += 1;
+                if self.events > 0 && *event_count >= self.events {
                     return Ok(());
                 }
             }
@@ -309,7 +309,7 @@ impl WatchArgs {
     fn print_hint(&self) {
         if std::io::stderr().is_terminal() {
             let key = &self.key;
-            note(&format!("waiting for changes of {key}; --from 1 also shows past changes"));
+            note(&format!("waiting for changes to {key}; --from 1 also shows past changes"));
         }
     }
 

@@ -1,7 +1,7 @@
 //! `synod lease`: grants, renews, inspects and revokes leases.
 
 use super::{CellFlag, ConnectArgs, display_bytes};
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Subcommand};
 use std::time::Duration;
 use synod_api_proto::etcdserverpb as pb;
@@ -9,7 +9,7 @@ use synod_api_proto::etcdserverpb::lease_client::LeaseClient;
 use synod_client::Connection;
 use synod_supervisor::{print, words};
 
-pub(crate) fn parse_id(text: &str) -> Outcome<i64> {
+pub(crate) fn parse_id(text: &str) -> CliResult<i64> {
     let digits = text.trim_start_matches("0x");
     u64::from_str_radix(digits, 16).map(|id| id as i64).map_err(|_| {
         format!("{text:?} is not a valid ID: copy one from `lease list` or `session list`")
@@ -20,7 +20,7 @@ pub(crate) fn parse_id(text: &str) -> Outcome<i64> {
 #[derive(Args)]
 pub struct LeaseArgs {
     #[command(subcommand)]
-    what: LeaseCommand,
+    command: LeaseCommand,
     #[command(flatten)]
     cell: CellFlag,
     #[command(flatten)]
@@ -59,14 +59,14 @@ enum LeaseCommand {
 impl LeaseArgs {
     /// Returns whether this is a keep-alive, which must continue if stdout is closed.
     pub fn is_keep_alive(&self) -> bool {
-        matches!(self.what, LeaseCommand::KeepAlive { .. })
+        matches!(self.command, LeaseCommand::KeepAlive { .. })
     }
 
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let (c, cell) = (&self.connect, &self.cell);
         let channel = c.open().await?;
         let mut client = LeaseClient::new(channel.clone());
-        match self.what {
+        match self.command {
             LeaseCommand::Grant { seconds } => {
                 let request = pb::LeaseGrantRequest { ttl: seconds, id: 0 };
                 let request = cell.wrap_request(c, &channel, request).await?;
@@ -85,7 +85,9 @@ impl LeaseArgs {
                     let keep_alive_request =
                         cell.wrap_request(c, &channel, keep_alive_request).await?;
                     let ttl = renew(&mut client, keep_alive_request).await?;
-                    let ttl = ttl.ok_or_else(|| format!("lease {id:x} is gone"))?;
+                    let ttl = ttl.ok_or_else(|| {
+                        format!("lease {id:x} not found: it may have expired or been revoked")
+                    })?;
                     print_lease(c, id, ttl);
                     if once {
                         break;
@@ -98,7 +100,7 @@ impl LeaseArgs {
                 let request = cell.wrap_request(c, &channel, request).await?;
                 let lease = c.call(client.lease_time_to_live(request)).await?;
                 if lease.ttl < 0 {
-                    return Err(format!("there is no lease {id}"));
+                    return Err(format!("lease {id} not found"));
                 }
                 let keys: Vec<String> = lease.keys.iter().map(|k| display_bytes(k)).collect();
                 if c.is_json() {
@@ -139,7 +141,7 @@ fn print_lease(c: &ConnectArgs, id: i64, ttl: i64) {
 pub(crate) async fn keep_alive(
     client: &mut LeaseClient<Connection>,
     id: i64,
-) -> Outcome<Option<i64>> {
+) -> CliResult<Option<i64>> {
     let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
     renew(client, tonic::Request::new(requests)).await
 }
@@ -147,7 +149,7 @@ pub(crate) async fn keep_alive(
 async fn renew(
     client: &mut LeaseClient<Connection>,
     request: tonic::Request<tokio_stream::Once<pb::LeaseKeepAliveRequest>>,
-) -> Outcome<Option<i64>> {
+) -> CliResult<Option<i64>> {
     let mut responses = client.lease_keep_alive(request).await.map_err(|e| words(&e))?.into_inner();
     let response = responses.message().await.map_err(|e| words(&e))?;
     Ok(response.map(|response| response.ttl).filter(|ttl| *ttl != 0))

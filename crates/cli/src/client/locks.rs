@@ -5,7 +5,7 @@
 
 use super::etcd_locks::EtcdSession;
 use super::{ConnectArgs, EXIT_TEMPFAIL, display_inline as show, table};
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Subcommand};
 use std::convert::Infallible;
 use std::time::Duration;
@@ -71,13 +71,13 @@ impl SessionFlags {
 
     async fn open_session(&self, client: &Client) -> Result<Session, Error> {
         // This process may be the child of another holder, which waits for it.
-        let within =
+        let parent_session =
             std::env::var(SESSION_ENV).ok().and_then(|id| i64::from_str_radix(&id, 16).ok());
-        client.open_session_within(self.options(), within.unwrap_or(0)).await
+        client.open_session_within(self.options(), parent_session.unwrap_or(0)).await
     }
 }
 
-/// Returns `hostname::pid`.
+/// Returns `hostname:pid`.
 pub(crate) fn default_owner() -> String {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     format!("{name}:{}", std::process::id())
@@ -115,11 +115,13 @@ impl LockArgs {
         !self.show
     }
 
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         // `--wait 5` would treat 5 as the program, and fail only after an unbounded wait.
         let seconds = self.command.first().filter(|word| word.parse::<u64>().is_ok());
         if let (Some(None), Some(seconds)) = (self.wait, seconds) {
-            print::note(&format!("to wait at most {seconds} s, use --wait={seconds}"));
+            print::note(&format!(
+                "--wait needs = before its value: to wait at most {seconds} s, use --wait={seconds}"
+            ));
             terminal::exit(EXIT_USAGE);
         }
         let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
@@ -128,13 +130,13 @@ impl LockArgs {
         }
         let mut signals = Signals::listen()?;
         // A deadline that overflows means no deadline.
-        let until =
+        let deadline =
             self.wait.flatten().and_then(|s| Instant::now().checked_add(Duration::from_secs(s)));
         let Some(mut session) = open(&self.connect, &client, &self.session).await? else {
             return self.run_on_etcd().await;
         };
         loop {
-            match self.acquire(&client, &session, until, &mut signals).await {
+            match self.acquire(&client, &session, deadline, &mut signals).await {
                 Ok(lock) => {
                     return hold(session, lock, (&self.name, &self.command), &mut signals).await;
                 }
@@ -144,7 +146,7 @@ impl LockArgs {
                     let reopen = reopen_session(&client, &self.session, &mut signals);
                     session = tokio::select! {
                         session = reopen => session?,
-                        () = sleep_until_deadline(until) => return Err("the cluster did not answer in time".into()),
+                        () = sleep_until_deadline(deadline) => return Err("the cluster did not answer in time".into()),
                     };
                 }
                 Err(reason) => {
@@ -164,12 +166,12 @@ impl LockArgs {
         &self,
         client: &Client,
         session: &Session,
-        until: Option<Instant>,
+        deadline: Option<Instant>,
         signals: &mut Signals,
     ) -> Result<Lock, AcquireError> {
-        let wait = match until {
+        let wait = match deadline {
             _ if self.try_only => Wait::Never,
-            Some(until) => Wait::AtMost(until.saturating_duration_since(Instant::now())),
+            Some(deadline) => Wait::AtMost(deadline.saturating_duration_since(Instant::now())),
             None => Wait::Forever,
         };
         let mode = if self.shared { Mode::Shared } else { Mode::Exclusive };
@@ -181,13 +183,13 @@ impl LockArgs {
         }
     }
 
-    async fn run_on_etcd(self) -> Outcome {
+    async fn run_on_etcd(self) -> CliResult {
         if self.shared || self.try_only || self.wait.flatten().is_some() {
             return Err(
-                "this server has only etcd's lock, which does not support --shared, --try or --wait".into()
+                "this server supports only etcd locks, which do not support --shared, --try or --wait".into()
             );
         }
-        eprintln!("synod: this server has only etcd's lock: there is no fencing token");
+        eprintln!("synod: this server supports only etcd locks, so no fencing token is available");
         let session = EtcdSession::open(&self.connect, self.session.ttl as i64).await?;
         session.lock(&self.name, &self.command).await
     }
@@ -216,8 +218,8 @@ async fn warn_if_blocked(client: &Client, name: &str) -> Infallible {
         && let Some(key) = seen.holders.iter().find(|h| h.session == 0).map(|h| show(&h.key))
     {
         print::note(&format!(
-            "waiting for lock {name:?}: key {key:?} blocks it and has no session \
-             (`synod del {key}` removes it)"
+            "waiting for lock {name:?}: blocked by key {key:?}, which \
+             has no session (remove the key with `synod del {key}`)"
         ));
     }
     std::future::pending().await
@@ -236,7 +238,7 @@ pub(crate) async fn reopen_session(
     client: &Client,
     flags: &SessionFlags,
     signals: &mut Signals,
-) -> Outcome<Session> {
+) -> CliResult<Session> {
     let opening = async {
         loop {
             match flags.open_session(client).await {
@@ -256,15 +258,16 @@ pub(crate) async fn open(
     connect: &ConnectArgs,
     client: &Client,
     flags: &SessionFlags,
-) -> Outcome<Option<Session>> {
+) -> CliResult<Option<Session>> {
     let opening = flags.open_session(client);
     match tokio::time::timeout(Duration::from_secs(connect.timeout), opening).await {
         Ok(Ok(session)) => Ok(Some(session)),
         Ok(Err(Error::Refused(status))) if status.code() == Code::Unimplemented => Ok(None),
         Ok(Err(e)) => Err(e.to_string()),
-        Err(_) => {
-            Err(format!("no session within {} s; does the cluster have a quorum?", connect.timeout))
-        }
+        Err(_) => Err(format!(
+            "cannot open a session within {} s; does the cluster have a quorum?",
+            connect.timeout
+        )),
     }
 }
 
@@ -274,7 +277,7 @@ async fn hold(
     lock: Lock,
     (name, command): (&str, &[String]),
     signals: &mut Signals,
-) -> Outcome {
+) -> CliResult {
     let key = format!("{name}/{:x}", session.id());
     let holding = HeldResource {
         environment: vec![
@@ -292,17 +295,17 @@ async fn hold(
             () = lock.lost() => "the lock was revoked; another client may hold it now".to_owned(),
         }
     };
-    let ended = run_held(command, &holding, Some(&session), signals, lock_lost).await;
+    let exit_code = run_held(command, &holding, Some(&session), signals, lock_lost).await;
     // Skip the release if the session is in doubt.
     if is_session_safe(&session) {
-        let back = async {
+        let release = async {
             match lock.release().await {
                 // `Stale` means the lock was revoked, which has already been reported.
                 Err(e) if !matches!(e, Error::Stale(_)) => Err(e),
                 _ => session.close().await,
             }
         };
-        match tokio::time::timeout(CLOSE_TIMEOUT, back).await {
+        match tokio::time::timeout(CLOSE_TIMEOUT, release).await {
             Ok(Ok(())) => {}
             Ok(Err(e)) => print::note(&format!("cannot release {name}: {e}")),
             Err(_) => {
@@ -310,7 +313,7 @@ async fn hold(
             }
         }
     }
-    let code = ended?;
+    let code = exit_code?;
     if code != 0 {
         // Propagate the command's exit code.
         terminal::exit(code);
@@ -319,11 +322,11 @@ async fn hold(
 }
 
 /// Waits until a command can no longer rely on its session, and returns the reason.
-pub(crate) async fn wait_for_jeopardy(session: &Session, others: &str) -> String {
+pub(crate) async fn wait_for_jeopardy(session: &Session, action: &str) -> String {
     session.closer_than(session.kill_margin()).await;
     match *session.state().borrow() {
-        SessionState::Expired => format!("the session has ended; others may {others}"),
-        _ => format!("the session could not be renewed in time; others may {others}"),
+        SessionState::Expired => format!("the session has ended; others may {action}"),
+        _ => format!("the session could not be renewed in time; others may {action}"),
     }
 }
 
@@ -337,11 +340,11 @@ pub(crate) fn is_session_safe(session: &Session) -> bool {
 pub(crate) async fn with_timeout<T>(
     connect: &ConnectArgs,
     call: impl Future<Output = Result<T, Error>>,
-) -> Outcome<T> {
+) -> CliResult<T> {
     match tokio::time::timeout(Duration::from_secs(connect.timeout), call).await {
         Ok(Ok(response)) => Ok(response),
         Ok(Err(Error::Refused(s))) if s.code() == Code::Unimplemented => {
-            Err("this server has no sessions: it is not Synod".into())
+            Err("this server does not support sessions: it is not a Synod node".into())
         }
         Ok(Err(e)) => Err(e.to_string()),
         Err(_) => {
@@ -350,8 +353,8 @@ pub(crate) async fn with_timeout<T>(
     }
 }
 
-async fn describe(connect: &ConnectArgs, client: &Client, name: &str) -> Outcome {
-    let seen = with_timeout(connect, client.describe(name)).await?;
+async fn describe(connect: &ConnectArgs, client: &Client, name: &str) -> CliResult {
+    let lock_state = with_timeout(connect, client.describe(name)).await?;
     let now = unix_ms();
     let mode = |p: &v1::LockParty| {
         if p.mode() == v1::LockMode::Shared { "shared" } else { "exclusive" }
@@ -366,9 +369,9 @@ async fn describe(connect: &ConnectArgs, client: &Client, name: &str) -> Outcome
         let format_parties =
             |parties: &[v1::LockParty]| parties.iter().map(party).collect::<Vec<_>>();
         let (holders, waiters, delays) = (
-            format_parties(&seen.holders),
-            format_parties(&seen.waiters),
-            format_parties(&seen.delays),
+            format_parties(&lock_state.holders),
+            format_parties(&lock_state.waiters),
+            format_parties(&lock_state.delays),
         );
         println!(
             "{}",
@@ -382,16 +385,16 @@ async fn describe(connect: &ConnectArgs, client: &Client, name: &str) -> Outcome
         } else {
             show(p.owner.as_bytes())
         };
-        let ago = match since {
+        let age = match since {
             0 => "-".into(),
             since => format!("{} s", now.saturating_sub(since) / 1_000),
         };
-        println!("{role:<8} {owner:<24} {:<10} {ago:>8}  token {}", mode(p), p.token);
+        println!("{role:<8} {owner:<24} {:<10} {age:>8}  token {}", mode(p), p.token);
     };
-    seen.holders.iter().for_each(|p| line("holds", p, p.held_ms));
-    seen.delays.iter().for_each(|p| line("lost", p, p.held_ms));
-    seen.waiters.iter().for_each(|p| line("waits", p, p.asked_ms));
-    if seen.holders.is_empty() && seen.delays.is_empty() {
+    lock_state.holders.iter().for_each(|p| line("holds", p, p.held_ms));
+    lock_state.delays.iter().for_each(|p| line("lost", p, p.held_ms));
+    lock_state.waiters.iter().for_each(|p| line("waits", p, p.asked_ms));
+    if lock_state.holders.is_empty() && lock_state.delays.is_empty() {
         println!("free");
     }
     Ok(())
@@ -407,7 +410,7 @@ pub(crate) fn unix_ms() -> u64 {
 #[derive(Args)]
 pub struct SessionArgs {
     #[command(subcommand)]
-    what: SessionCommand,
+    command: SessionCommand,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -419,8 +422,8 @@ enum SessionCommand {
 }
 
 impl SessionArgs {
-    pub(crate) async fn run(self) -> Outcome {
-        let SessionCommand::List = self.what;
+    pub(crate) async fn run(self) -> CliResult {
+        let SessionCommand::List = self.command;
         let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
         let sessions = with_timeout(&self.connect, client.sessions()).await?;
         let mut rows = Vec::new();

@@ -1,7 +1,7 @@
 //! `synod member` and `synod compact`.
 
 use super::{CellFlag, ConnectArgs, endpoint, table};
-use crate::Outcome;
+use crate::CliResult;
 use crate::up::shell_quote;
 use clap::{Args, Subcommand};
 use synod_api_proto::etcdserverpb as pb;
@@ -15,7 +15,7 @@ use synod_supervisor::note;
 #[derive(Args)]
 pub struct MemberArgs {
     #[command(subcommand)]
-    what: MemberCommand,
+    command: MemberCommand,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -60,16 +60,17 @@ enum MemberCommand {
 
 /// Validates a peer URL. The member's name is set later, when it starts.
 fn parse_peer_url(text: &str) -> Result<String, String> {
-    let is_one = text.starts_with("http://") || text.starts_with("https://");
+    let is_url = text.starts_with("http://") || text.starts_with("https://");
     let reason = "expected a peer URL, such as http://10.0.0.4:2380";
-    if is_one { Ok(text.to_owned()) } else { Err(reason.into()) }
+    if is_url { Ok(text.to_owned()) } else { Err(reason.into()) }
 }
 
 /// Resolves a member ID or name. Accepts IDs that are not in `members`.
-fn resolve_member(members: &[pb::Member], wanted: &str) -> Outcome<u64> {
-    let id = u64::from_str_radix(wanted.trim_start_matches("0x"), 16).ok();
-    let named: Vec<u64> = members.iter().filter(|m| m.name == wanted).map(|m| m.id).collect();
-    match (id, &named[..]) {
+fn resolve_member(members: &[pb::Member], name_or_id: &str) -> CliResult<u64> {
+    let id = u64::from_str_radix(name_or_id.trim_start_matches("0x"), 16).ok();
+    let name_matches: Vec<u64> =
+        members.iter().filter(|m| m.name == name_or_id).map(|m| m.id).collect();
+    match (id, &name_matches[..]) {
         (Some(id), _) if members.iter().any(|m| m.id == id) => Ok(id),
         (_, [one]) => Ok(*one),
         (Some(id), []) => Ok(id),
@@ -78,7 +79,7 @@ fn resolve_member(members: &[pb::Member], wanted: &str) -> Outcome<u64> {
             let known_members =
                 members.iter().map(|m| format!("{:x} {}", m.id, m.name).trim().to_owned());
             let known_members = known_members.collect::<Vec<_>>().join(", ");
-            Err(format!("{reason} has the name {wanted:?}; the members are {known_members}"))
+            Err(format!("{reason} has the name {name_or_id:?}; the members are {known_members}"))
         }
     }
 }
@@ -88,9 +89,9 @@ fn join_flags(members: &[pb::Member], peer_url: &str) -> String {
     let names: Vec<&str> = members.iter().map(|m| &*m.name).collect();
     let free = (1..).map(|n| format!("n{n}")).find(|name| !names.contains(&&**name));
     let name = free.unwrap_or_default();
-    let others = members.iter().filter(|m| !m.name.is_empty());
-    let others = others.flat_map(|m| m.peer_ur_ls.iter().map(|url| format!("{}={url}", m.name)));
-    let initial_cluster: Vec<String> = others.chain([format!("{name}={peer_url}")]).collect();
+    let peers = members.iter().filter(|m| !m.name.is_empty());
+    let peers = peers.flat_map(|m| m.peer_ur_ls.iter().map(|url| format!("{}={url}", m.name)));
+    let initial_cluster: Vec<String> = peers.chain([format!("{name}={peer_url}")]).collect();
     format!(
         "--name {name} --initial-cluster {} --initial-cluster-state existing",
         shell_quote(&initial_cluster.join(","))
@@ -98,10 +99,10 @@ fn join_flags(members: &[pb::Member], peer_url: &str) -> String {
 }
 
 impl MemberArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let c = &self.connect;
         let mut client = ClusterClient::new(c.open().await?);
-        match self.what {
+        match self.command {
             MemberCommand::List => {
                 let request = pb::MemberListRequest { linearizable: true };
                 print(c, &c.call(client.member_list(request)).await?.members);
@@ -112,7 +113,7 @@ impl MemberArgs {
                 let added = c.call(client.member_add(request)).await?;
                 print(c, added.member.as_slice());
                 note(&format!(
-                    "start it with {}; keep its other settings the same as on the other members",
+                    "start the new member with {}; keep its other settings the same as on the other members",
                     join_flags(&added.members, &peer_url)
                 ));
             }
@@ -139,13 +140,17 @@ impl MemberArgs {
     }
 }
 
-/// Transfers leadership to `wanted`. The request must go to the current leader.
-async fn transfer_leadership(c: &ConnectArgs, members: &[pb::Member], wanted: &str) -> Outcome {
-    let target = resolve_member(members, wanted)?;
+/// Transfers leadership to the member `name_or_id`. The request must go to the current leader.
+async fn transfer_leadership(
+    c: &ConnectArgs,
+    members: &[pb::Member],
+    name_or_id: &str,
+) -> CliResult {
+    let target = resolve_member(members, name_or_id)?;
     let mut maintenance = MaintenanceClient::new(c.open().await?);
     let leader = c.call(maintenance.status(pb::StatusRequest {})).await?.leader;
     if leader == target {
-        note(&format!("{wanted} is already the leader"));
+        note(&format!("{name_or_id} is already the leader"));
         return Ok(());
     }
     let current_leader = members.iter().find(|member| member.id == leader);
@@ -157,7 +162,7 @@ async fn transfer_leadership(c: &ConnectArgs, members: &[pb::Member], wanted: &s
         let request = pb::MoveLeaderRequest { target_id: target };
         match c.call(server.move_leader(request)).await {
             Ok(_) => {
-                note(&format!("{wanted} leads now instead of {}", current_leader.name));
+                note(&format!("{name_or_id} is now the leader, replacing {}", current_leader.name));
                 return Ok(());
             }
             Err(e) => reason = format!("leader {}: {e}", current_leader.name),
@@ -170,7 +175,7 @@ async fn transfer_leadership(c: &ConnectArgs, members: &[pb::Member], wanted: &s
 async fn local_members(
     c: &ConnectArgs,
     client: &mut ClusterClient<Connection>,
-) -> Outcome<Vec<pb::Member>> {
+) -> CliResult<Vec<pb::Member>> {
     Ok(c.call(client.member_list(pb::MemberListRequest::default())).await?.members)
 }
 
@@ -210,7 +215,7 @@ pub struct CompactArgs {
 }
 
 impl CompactArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let channel = self.connect.open().await?;
         let request = pb::CompactionRequest { revision: self.revision, physical: false };
         let request = self.cell.wrap_request(&self.connect, &channel, request).await?;
@@ -238,10 +243,10 @@ mod tests {
             (resolve_member(&members, "n1"), resolve_member(&members, "ff")),
             (Ok(0xa1), Ok(0xff))
         );
-        let none = resolve_member(&members, "n9").expect_err("resolve_member fails");
+        let unknown_error = resolve_member(&members, "n9").expect_err("resolve_member fails");
         assert!(
-            none.contains("no member has the name \"n9\"; the members are a1 n1, b2"),
-            "{none}"
+            unknown_error.contains("no member has the name \"n9\"; the members are a1 n1, b2"),
+            "{unknown_error}"
         );
         assert!(
             resolve_member(&members, "n2").is_err_and(|reason| reason.starts_with("more than one"))

@@ -61,7 +61,7 @@ pub use top::TopArgs;
 pub use txn::TxnArgs;
 pub use users::{AuthArgs, RoleArgs, UserArgs};
 
-use crate::Outcome;
+use crate::CliResult;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::{Args, Subcommand, ValueEnum};
 use rustix::process::Signal;
@@ -171,7 +171,7 @@ impl ClientCommand {
     }
 
     /// Runs the command.
-    pub fn run(self) -> Outcome {
+    pub fn run(self) -> CliResult {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -215,8 +215,8 @@ impl ClientCommand {
             }
         });
         let interrupted = signals::interrupted_message(Signal::INT);
-        let typed = signals::came_from_terminal(Signal::INT);
-        if typed && done.as_ref().is_err_and(|reason| *reason == interrupted) {
+        let from_terminal = signals::came_from_terminal(Signal::INT);
+        if from_terminal && done.as_ref().is_err_and(|reason| *reason == interrupted) {
             note(&interrupted);
             terminal::exit(terminal::EXIT_INTERRUPTED);
         }
@@ -257,7 +257,7 @@ pub enum OutputFormat {
 }
 
 /// Returns a connection that dials on first use.
-pub(crate) fn endpoint(address: &str) -> Outcome<Connection> {
+pub(crate) fn endpoint(address: &str) -> CliResult<Connection> {
     let settings = |e: Endpoint| e.connect_timeout(DIAL_TIMEOUT).tcp_nodelay(true);
     access::access().lazily(address, settings).map_err(|e| e.to_string())
 }
@@ -283,7 +283,7 @@ async fn probe_endpoint(
     channel: Connection,
     timeout: Duration,
     is_only_endpoint: bool,
-) -> Outcome<(Connection, bool)> {
+) -> CliResult<(Connection, bool)> {
     // Dial separately, because the gRPC transport's errors have no detail.
     let dialled = tokio::time::timeout(DIAL_TIMEOUT, access::access().dial(&address, "h2")).await;
     let dialled = dialled.map_err(|_| format!("{address}: no answer within {DIAL_TIMEOUT:?}"))?;
@@ -324,13 +324,13 @@ pub(crate) fn unreachable_message(failed: &[String]) -> String {
 impl ConnectArgs {
     /// Connects to the first endpoint that responds, preferring one that can serve every call. If
     /// an endpoint is slow or stalled, the next is tried in parallel.
-    pub async fn open(&self) -> Outcome<Connection> {
+    pub async fn open(&self) -> CliResult<Connection> {
         let mut failed = Vec::new();
         let (mut attempts, mut fallback) = (JoinSet::new(), None);
-        let mut others = self.endpoints.iter();
+        let mut remaining = self.endpoints.iter();
         let is_only_endpoint = self.endpoints.len() == 1;
         loop {
-            let next = others.next();
+            let next = remaining.next();
             if let Some(address) = next {
                 let (timeout, endpoint) = (Duration::from_secs(self.timeout), endpoint(address)?);
                 attempts.spawn(probe_endpoint(
@@ -362,7 +362,7 @@ impl ConnectArgs {
     pub async fn call<T>(
         &self,
         call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    ) -> Outcome<T> {
+    ) -> CliResult<T> {
         match tokio::time::timeout(Duration::from_secs(self.timeout), call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(words(&status)),
@@ -398,7 +398,7 @@ impl CellFlag {
         connect: &ConnectArgs,
         channel: &Connection,
         message: T,
-    ) -> Outcome<tonic::Request<T>> {
+    ) -> CliResult<tonic::Request<T>> {
         let mut request = tonic::Request::new(message);
         let Some(name) = &self.cell else { return Ok(request) };
         let mut client = CellsClient::new(channel.clone());
@@ -410,7 +410,10 @@ impl CellFlag {
         };
         if let Some(cells) = cells.filter(|cells| cells.iter().all(|cell| cell.name != *name)) {
             let cell_names: Vec<&str> = cells.iter().map(|cell| &cell.name[..]).collect();
-            return Err(format!("there is no cell {name:?}: there are {}", cell_names.join(", ")));
+            return Err(format!(
+                "cell {name:?} not found; available cells: {}",
+                cell_names.join(", ")
+            ));
         }
         let name = name.parse().map_err(|_| format!("{name:?} is not a valid cell name"))?;
         request.metadata_mut().insert(synod_kv_twophase::CELL_HEADER, name);
@@ -434,11 +437,11 @@ impl FenceFlag {
         connect: &ConnectArgs,
         channel: &Connection,
         message: T,
-    ) -> Outcome<tonic::Request<T>> {
+    ) -> CliResult<tonic::Request<T>> {
         let Some(sequencer) = &self.sequencer else { return Ok(tonic::Request::new(message)) };
         let check = v1::LockCheckRequest { sequencer: sequencer.to_string() };
         let mut locks = LockClient::new(channel.clone());
-        let known = async {
+        let support_check = async {
             match locks.check(check).await {
                 Err(e) if e.code() == tonic::Code::Unimplemented => Err(tonic::Status::new(
                     e.code(),
@@ -447,7 +450,7 @@ impl FenceFlag {
                 known => known,
             }
         };
-        connect.call(known).await?;
+        connect.call(support_check).await?;
         Ok(synod_client::fenced(message, sequencer))
     }
 }

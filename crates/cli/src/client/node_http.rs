@@ -2,7 +2,7 @@
 
 use super::ConnectArgs;
 use std::time::Duration;
-use synod_client::{Page, read_page};
+use synod_client::{Page as HttpResponse, read_page as http_get};
 use synod_supervisor::access::access;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -33,15 +33,15 @@ pub(crate) async fn get_hedged<T>(
     accept: impl Fn(u16, String) -> Result<T, String>,
 ) -> Result<(String, T), HedgeFailure> {
     let (mut requests, mut reasons, mut all_responded) = (JoinSet::new(), Vec::new(), true);
-    let within = Duration::from_secs(connect.timeout);
+    let timeout = Duration::from_secs(connect.timeout);
     for (endpoint, i) in connect.endpoints.iter().cloned().zip(0..) {
         let path = path.to_owned();
         requests.spawn(async move {
             tokio::time::sleep(HEDGE_DELAY * i).await;
-            let left = within.saturating_sub(HEDGE_DELAY * i);
-            let response = match tokio::time::timeout(left, get(&endpoint, &path)).await {
+            let remaining = timeout.saturating_sub(HEDGE_DELAY * i);
+            let response = match tokio::time::timeout(remaining, get(&endpoint, &path)).await {
                 Ok(response) => response.map_err(|e| e.to_string()),
-                Err(_) => Err(format!("no answer within {} s", within.as_secs())),
+                Err(_) => Err(format!("no answer within {} s", timeout.as_secs())),
             };
             (endpoint, response)
         });
@@ -77,13 +77,12 @@ pub(super) async fn get(url: &str, path: &str) -> std::io::Result<(u16, String)>
 }
 
 /// Returns the response's status, headers and body.
-pub(crate) async fn get_bytes(url: &str, path: &str) -> std::io::Result<Page> {
+pub(crate) async fn get_bytes(url: &str, path: &str) -> std::io::Result<HttpResponse> {
     access().get(url, path).await
 }
 
 /// Like `get`, but sends no credentials. Use it for servers that are not cluster nodes.
 pub(super) async fn get_plain(address: &str, path: &str) -> std::io::Result<(u16, String)> {
-    let (status, _, body) =
-        read_page(TcpStream::connect(address).await?, address, path, "").await?;
+    let (status, _, body) = http_get(TcpStream::connect(address).await?, address, path, "").await?;
     String::from_utf8(body).map(|body| (status, body)).map_err(std::io::Error::other)
 }

@@ -2,7 +2,7 @@
 
 use super::locks::unix_ms;
 use super::{ConnectArgs, display_bytes, display_inline};
-use crate::Outcome;
+use crate::CliResult;
 use std::time::Duration;
 use synod_api_proto::mvccpb::KeyValue;
 use synod_api_proto::synod::v1;
@@ -22,15 +22,15 @@ pub(crate) async fn follow(
     client: &Client,
     name: &str,
     once: bool,
-) -> Outcome {
+) -> CliResult {
     let mut observer = client.observe(name);
     let (mut last_leader, mut reached) = (None, false);
     loop {
-        let within = Duration::from_secs(connect.timeout);
+        let timeout = Duration::from_secs(connect.timeout);
         let next = observer.next();
         let observation = match reached {
             true => next.await,
-            false => tokio::time::timeout(within, next).await.unwrap_or_else(|_| {
+            false => tokio::time::timeout(timeout, next).await.unwrap_or_else(|_| {
                 Err(Error::Unavailable(format!("no answer within {} s", connect.timeout)))
             }),
         };
@@ -61,25 +61,25 @@ fn print_leader(name: &str, leader: Option<&v1::ElectionLeader>) {
     }
 }
 
-fn print_all(connect: &ConnectArgs, observation: &v1::ElectionObserveResponse) -> Outcome {
+fn print_all(connect: &ConnectArgs, observation: &v1::ElectionObserveResponse) -> CliResult {
     if connect.is_json() {
         println!("{}", json(observation));
         return Ok(());
     }
     let now = unix_ms();
-    let ago = |since: u64| match since {
+    let format_age = |since: u64| match since {
         0 => "-".into(),
         since => format!("{} s", now.saturating_sub(since) / 1_000),
     };
-    let owner = |owner: &str| match owner {
+    let format_owner = |owner: &str| match owner {
         "" => "(an etcd client)".to_owned(),
         owner => display_inline(owner.as_bytes()),
     };
     match &observation.leader {
         Some(l) => println!(
             "leads    {:<24} {:>10} token {}  {}",
-            owner(&l.owner),
-            ago(l.since_ms),
+            format_owner(&l.owner),
+            format_age(l.since_ms),
             l.token,
             display_inline(&l.value)
         ),
@@ -90,8 +90,8 @@ fn print_all(connect: &ConnectArgs, observation: &v1::ElectionObserveResponse) -
         let preempts = if c.preempts { "  preempts" } else { "" };
         println!(
             "stands   {:<24} {:>10} priority {}  {health}{preempts}",
-            owner(&c.owner),
-            ago(c.since_ms),
+            format_owner(&c.owner),
+            format_age(c.since_ms),
             c.priority
         );
     }
@@ -116,7 +116,7 @@ fn json(observation: &v1::ElectionObserveResponse) -> serde_json::Value {
 }
 
 /// Fallback for servers that support only etcd's election API.
-async fn follow_on_etcd(connect: &ConnectArgs, name: &str, once: bool) -> Outcome {
+async fn follow_on_etcd(connect: &ConnectArgs, name: &str, once: bool) -> CliResult {
     let mut client = ElectionClient::new(connect.open().await?);
     let request = v3electionpb::LeaderRequest { name: name.to_owned().into() };
     if once {

@@ -1,6 +1,6 @@
 //! Reads a new password without exposing it on screen or in the process list.
 
-use crate::Outcome;
+use crate::CliResult;
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 use std::io::{BufRead, Read, stdin};
 
@@ -8,7 +8,7 @@ use std::io::{BufRead, Read, stdin};
 const BYTES_MAX: u64 = 4_096;
 
 /// Prompts twice on a terminal; otherwise reads the first line of stdin.
-pub(super) fn read(user: &str) -> Outcome<String> {
+pub(super) fn read(user: &str) -> CliResult<String> {
     let password = match tcgetattr(stdin()) {
         Err(_) => read_stdin_line()?,
         Ok(original) => {
@@ -18,27 +18,27 @@ pub(super) fn read(user: &str) -> Outcome<String> {
             hidden.special_codes[SpecialCodeIndex::VEOL] =
                 original.special_codes[SpecialCodeIndex::VINTR];
             let set = |modes| tcsetattr(stdin(), OptionalActions::Now, modes);
-            set(&hidden).map_err(|e| format!("cannot hide what you type: {e}"))?;
-            let typed = prompt_twice(user, original.special_codes[SpecialCodeIndex::VINTR]);
+            set(&hidden).map_err(|e| format!("cannot disable terminal echo: {e}"))?;
+            let input = prompt_twice(user, original.special_codes[SpecialCodeIndex::VINTR]);
             let _ = set(&original);
-            typed?
+            input?
         }
     };
     if password.is_empty() {
-        Err("the password is empty: give one, or add the user with --no-password".into())
+        Err("the password is empty: enter one, or add the user with --no-password".into())
     } else {
         Ok(password)
     }
 }
 
-fn prompt_twice(user: &str, interrupt: u8) -> Outcome<String> {
+fn prompt_twice(user: &str, interrupt: u8) -> CliResult<String> {
     let prompt = |question: &str| {
         eprint!("{question}: ");
-        let mut typed = [0; BYTES_MAX as usize];
+        let mut buffer = [0; BYTES_MAX as usize];
         // A terminal returns one line per read.
-        let length = stdin().read(&mut typed).map_err(read_error)?;
+        let length = stdin().read(&mut buffer).map_err(read_error)?;
         eprintln!();
-        match typed[..length].strip_suffix(b"\n") {
+        match buffer[..length].strip_suffix(b"\n") {
             Some(line) if !line.contains(&interrupt) => decode_password(line),
             _ => Err("interrupted; nothing was changed".to_owned()),
         }
@@ -47,17 +47,17 @@ fn prompt_twice(user: &str, interrupt: u8) -> Outcome<String> {
     if prompt("repeat the password")? == first {
         Ok(first)
     } else {
-        Err("the two passwords differ; nothing was changed".into())
+        Err("the passwords do not match; nothing was changed".into())
     }
 }
 
-fn read_stdin_line() -> Outcome<String> {
+fn read_stdin_line() -> CliResult<String> {
     let mut line = Vec::new();
     stdin().lock().take(BYTES_MAX).read_until(b'\n', &mut line).map_err(read_error)?;
     Ok(decode_password(&line)?.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-fn decode_password(bytes: &[u8]) -> Outcome<String> {
+fn decode_password(bytes: &[u8]) -> CliResult<String> {
     String::from_utf8(bytes.to_vec()).map_err(|_| "a password must be UTF-8".into())
 }
 

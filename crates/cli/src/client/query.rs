@@ -1,7 +1,7 @@
 //! `synod query` and `synod targets`: PromQL queries and scrape targets.
 
 use super::{ConnectArgs, node_http, table, unreachable_message};
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use serde_json::Value;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -52,7 +52,7 @@ pub(super) async fn fetch_data(
     connect: &ConnectArgs,
     path: &str,
     params: &[(&str, String)],
-) -> Outcome<Value> {
+) -> CliResult<Value> {
     let (data, warnings) = fetch_with_warnings(connect, path, params).await?;
     for warning in warnings {
         synod_supervisor::note(&warning);
@@ -65,20 +65,20 @@ pub(super) async fn fetch_with_warnings(
     connect: &ConnectArgs,
     path: &str,
     params: &[(&str, String)],
-) -> Outcome<(Value, Vec<String>)> {
+) -> CliResult<(Value, Vec<String>)> {
     let mut form = form_urlencoded::Serializer::new(String::new());
     for (name, value) in params {
         form.append_pair(name, value);
     }
     let path = format!("{path}?{}", form.finish());
-    let take = |status, text: String| match status {
+    let accept = |status, text: String| match status {
         // This node has no series yet.
         503 => Err(text.trim_end().to_owned()),
         _ => Ok((status, text)),
     };
-    let found = node_http::get_hedged(connect, &path, take).await;
+    let result = node_http::get_hedged(connect, &path, accept).await;
     let (endpoint, (status, body)) =
-        found.map_err(|failed| unreachable_message(&failed.reasons))?;
+        result.map_err(|failed| unreachable_message(&failed.reasons))?;
     if let Some(error) = node_http::rejection_message(status, &body, "synod/api/series") {
         return Err(error);
     }
@@ -93,7 +93,7 @@ pub(super) async fn fetch_with_warnings(
 }
 
 impl QueryArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let mut params = vec![("query", self.query.clone())];
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         let range = self.range.unwrap_or_default();
@@ -115,12 +115,12 @@ impl QueryArgs {
             println!("{data}");
             return Ok(());
         }
-        let found = data["result"].as_array().map_or(&[][..], Vec::as_slice);
+        let results = data["result"].as_array().map_or(&[][..], Vec::as_slice);
         match data["resultType"].as_str() {
             Some("scalar" | "string") => line!("{}", as_text(&data["result"][1])),
-            _ if found.is_empty() => line!("nothing matches"),
-            Some("matrix") => found.iter().for_each(|series| print_range(series, &steps)),
-            _ => print_table(found),
+            _ if results.is_empty() => line!("nothing matches"),
+            Some("matrix") => results.iter().for_each(|series| print_range(series, &steps)),
+            _ => print_table(results),
         }
         Ok(())
     }
@@ -136,12 +136,13 @@ fn format_labels(series: &Value) -> String {
     synod_promql::Labels::new(labels.map(|(n, v)| (&**n, as_text(v)))).to_string()
 }
 
-fn print_table(found: &[Value]) {
+fn print_table(results: &[Value]) {
     let value = |s: &Value| match s.get("histogram") {
         Some(histogram) => histogram_text(&histogram[1]),
         None => as_text(&s["value"][1]).to_owned(),
     };
-    let rows: Vec<(String, String)> = found.iter().map(|s| (format_labels(s), value(s))).collect();
+    let rows: Vec<(String, String)> =
+        results.iter().map(|s| (format_labels(s), value(s))).collect();
     let width = rows.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
     for (name, value) in rows {
         line!("{name:<width$}  {value}");
@@ -174,10 +175,10 @@ struct Steps {
 
 impl Steps {
     /// Aligns samples to steps, filling gaps with NaN.
-    fn align(&self, found: impl Iterator<Item = (f64, f64)>) -> Vec<f64> {
+    fn align(&self, samples: impl Iterator<Item = (f64, f64)>) -> Vec<f64> {
         let mut values = Vec::new();
-        for (at, value) in found {
-            let index = ((at - self.start) / self.step).round().max(0.0) as usize;
+        for (time, value) in samples {
+            let index = ((time - self.start) / self.step).round().max(0.0) as usize;
             // A response cannot exceed the server's step limit.
             if index >= values.len() && index < STEPS_MAX {
                 values.resize(index + 1, f64::NAN);
@@ -191,16 +192,16 @@ impl Steps {
 }
 
 fn print_range(series: &Value, steps: &Steps) {
-    let format_points = |name: &str, value: fn(&Value) -> &Value| {
+    let aligned_values = |name: &str, value: fn(&Value) -> &Value| {
         let points = series[name].as_array().into_iter().flatten();
-        let found =
+        let samples =
             points.filter_map(|v| Some((v[0].as_f64()?, as_text(value(&v[1])).parse().ok()?)));
-        steps.align(found)
+        steps.align(samples)
     };
     let values = match series["histograms"].is_array() {
         // Plot the number of observations.
-        true => format_points("histograms", |histogram| &histogram["count"]),
-        false => format_points("values", |value| value),
+        true => aligned_values("histograms", |histogram| &histogram["count"]),
+        false => aligned_values("values", |value| value),
     };
     let finite = || values.iter().copied().filter(|v| v.is_finite());
     let (min, max) =
@@ -240,7 +241,7 @@ pub(super) fn sparkline(values: &[f64], min: f64, max: f64) -> String {
 }
 
 impl TargetsArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let data = fetch_data(&self.connect, "/api/v1/targets", &[]).await?;
         if self.connect.is_json() {
             println!("{data}");
@@ -250,14 +251,15 @@ impl TargetsArgs {
             let duration_ms = t["lastScrapeDuration"].as_f64().unwrap_or(0.0) * 1_000.0;
             let (labels, error) = (&t["labels"], as_text(&t["lastError"]));
             let colon = if error.is_empty() { "" } else { ": " };
-            let last = format!("every {}, took {duration_ms:.1} ms", as_text(&t["scrapeInterval"]));
+            let scrape_summary =
+                format!("every {}, took {duration_ms:.1} ms", as_text(&t["scrapeInterval"]));
             let text = |value: &Value| as_text(value).to_owned();
             [
                 text(&t["health"]),
                 text(&labels["instance"]),
                 text(&labels["job"]),
                 text(&t["discoveredLabels"][NODE]),
-                format!("{last}{colon}{error}"),
+                format!("{scrape_summary}{colon}{error}"),
             ]
         };
         let targets = data["activeTargets"].as_array().into_iter().flatten();

@@ -1,15 +1,15 @@
 //! `synod status --ready`: a readiness probe for images and units that have no other tools.
 
 use super::{ConnectArgs, node_http, unreachable_message};
-use crate::Outcome;
+use crate::CliResult;
 use std::time::Duration;
 
 /// Probes only the first reachable endpoint, so a ready node cannot mask an unready one.
-pub(super) async fn check(connect: &ConnectArgs) -> Outcome {
-    let within = Duration::from_secs(connect.timeout);
-    let mut failed = Vec::new();
+pub(super) async fn check(connect: &ConnectArgs) -> CliResult {
+    let timeout = Duration::from_secs(connect.timeout);
+    let mut errors = Vec::new();
     for address in &connect.endpoints {
-        match tokio::time::timeout(within, node_http::get(address, "/readyz")).await {
+        match tokio::time::timeout(timeout, node_http::get(address, "/readyz")).await {
             Ok(Ok((200, _))) if connect.is_json() => {
                 println!("{}", serde_json::json!({ "endpoint": address, "ready": true }));
                 return Ok(());
@@ -21,11 +21,11 @@ pub(super) async fn check(connect: &ConnectArgs) -> Outcome {
             Ok(Ok((_, checks))) => {
                 return Err(format!("{address} is not ready: {}", failed_checks(&checks)));
             }
-            Ok(Err(e)) => failed.push(format!("{address}: {e}")),
+            Ok(Err(e)) => errors.push(format!("{address}: {e}")),
             Err(_) => return Err(format!("{address}: no answer within {} s", connect.timeout)),
         }
     }
-    Err(unreachable_message(&failed))
+    Err(unreachable_message(&errors))
 }
 
 /// Extracts the failed checks from a `/readyz` response.

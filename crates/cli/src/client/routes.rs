@@ -3,7 +3,7 @@
 pub(crate) mod certificates;
 
 use super::{ConnectArgs, table};
-use crate::Outcome;
+use crate::CliResult;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ use synod_supervisor::{access, note};
 #[derive(Args)]
 pub struct RouteArgs {
     #[command(subcommand)]
-    what: RouteCommand,
+    command: RouteCommand,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -52,16 +52,16 @@ enum RouteCommand {
 }
 
 impl RouteArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let client = access::connect(&self.connect.endpoints).await?;
-        let within = Duration::from_secs(self.connect.timeout);
-        let done = tokio::time::timeout(within, self.what.run(&client, &self.connect)).await;
-        done.unwrap_or_else(|_| Err(format!("no answer within {} s", within.as_secs())))
+        let timeout = Duration::from_secs(self.connect.timeout);
+        let result = tokio::time::timeout(timeout, self.command.run(&client, &self.connect)).await;
+        result.unwrap_or_else(|_| Err(format!("no answer within {} s", timeout.as_secs())))
     }
 }
 
 impl RouteCommand {
-    async fn run(&self, client: &Client, connect: &ConnectArgs) -> Outcome {
+    async fn run(&self, client: &Client, connect: &ConnectArgs) -> CliResult {
         match self {
             RouteCommand::List => print(connect, &list(client).await?),
             RouteCommand::Certificates => certificates::list(client, connect).await?,
@@ -85,11 +85,11 @@ impl RouteCommand {
             RouteCommand::Remove { place: route } => {
                 let key = route_key(route)?;
                 if get(client, &key).await?.is_none() {
-                    return Err(format!("there is no route for {route}; see `synod route list`"));
+                    return Err(format!("route {route} not found; see `synod route list`"));
                 }
                 let delete = vec![synod_client::Change::Delete(key)];
                 if let Err(error) = client.write_if(Vec::new(), delete, None).await {
-                    change_for_application(client, route, None, error).await?;
+                    retry_through_job_api(client, route, None, error).await?;
                 }
             }
         }
@@ -98,19 +98,19 @@ impl RouteCommand {
 }
 
 /// Returns whether a route exists. Fails if it points to another service.
-pub(crate) async fn check_route(client: &Client, route: &str, service: &str) -> Outcome<bool> {
-    let goal = get(client, &route_key(route)?).await?;
-    match goal.and_then(|goal| serde_json::from_slice::<RouteTarget>(&goal).ok()) {
-        Some(goal) if goal.service == service => Ok(true),
+pub(crate) async fn check_route(client: &Client, route: &str, service: &str) -> CliResult<bool> {
+    let stored = get(client, &route_key(route)?).await?;
+    match stored.and_then(|stored| serde_json::from_slice::<RouteTarget>(&stored).ok()) {
+        Some(stored) if stored.service == service => Ok(true),
         Some(RouteTarget { service: other, .. }) => Err(format!(
-            "the requests for {route} go to service {other:?}; `synod route set {route} {service}` changes that"
+            "{route} is routed to service {other:?}; to change the route, run `synod route set {route} {service}`"
         )),
         None => Ok(false),
     }
 }
 
 /// Creates a route if it is missing. Fails if it points to another service.
-pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> Outcome {
+pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> CliResult {
     if !check_route(client, route, service).await? {
         set(client, route, service, false).await?;
     }
@@ -118,39 +118,40 @@ pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> 
 }
 
 /// Routes a host, or a path prefix on it, to a service.
-async fn set(client: &Client, route: &str, service: &str, strip: bool) -> Outcome {
+async fn set(client: &Client, route: &str, service: &str, strip: bool) -> CliResult {
     synod_kv_coordination::check_service_name("service", service)?;
     let target = RouteTarget { service: service.into(), strip };
     let value = serde_json::to_vec(&target).map_err(|e| e.to_string())?;
     match client.put(&route_key(route)?, value, 0).await {
         Ok(()) => Ok(()),
-        Err(error) => change_for_application(client, route, Some(&target), error).await,
+        Err(error) => retry_through_job_api(client, route, Some(&target), error).await,
     }
 }
 
-/// Returns whether the user may not use the route keys. A role that is limited to an application
+/// Returns whether access to the route keys was denied. A role that is limited to an application
 /// goes through the job API instead.
 fn is_denied(error: &Error) -> bool {
     matches!(error, Error::Refused(status) if status.code() == tonic::Code::PermissionDenied)
 }
 
-/// Sets or removes a route through the job API, if `error` says that its key may not be written.
-async fn change_for_application(
+/// Sets or removes a route through the job API if `error` is a permission denial. Otherwise returns
+/// `error`.
+async fn retry_through_job_api(
     client: &Client,
     route: &str,
     target: Option<&RouteTarget>,
     error: Error,
-) -> Outcome {
+) -> CliResult {
     if !is_denied(&error) {
         return Err(error.to_string());
     }
     let request = json!({ "route": route, "target": target });
-    let done = JobClient::new(client.clone()).call_to_write::<Value>("route", &request).await;
-    done.map_err(|e| e.to_string())?.map(drop).ok_or_else(|| error.to_string())
+    let result = JobClient::new(client.clone()).call_once::<Value>("route", &request).await;
+    result.map_err(|e| e.to_string())?.map(drop).ok_or_else(|| error.to_string())
 }
 
 /// Returns the key and the value of each route that the user may see.
-async fn list(client: &Client) -> Outcome<Vec<(Bytes, Bytes)>> {
+async fn list(client: &Client) -> CliResult<Vec<(Bytes, Bytes)>> {
     let error = match client.list(ROUTES).await {
         Err(error) if is_denied(&error) => error,
         all => return all.map_err(|e| e.to_string()),
@@ -165,7 +166,7 @@ async fn list(client: &Client) -> Outcome<Vec<(Bytes, Bytes)>> {
 }
 
 /// Returns a route's value, if the user may see it.
-async fn get(client: &Client, key: &str) -> Outcome<Option<Bytes>> {
+async fn get(client: &Client, key: &str) -> CliResult<Option<Bytes>> {
     match client.get(key).await {
         Err(error) if is_denied(&error) => {
             let mut routes = list(client).await?.into_iter();
@@ -176,11 +177,11 @@ async fn get(client: &Client, key: &str) -> Outcome<Option<Bytes>> {
 }
 
 fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
-    let read = |(key, value): &(Bytes, Bytes)| {
-        let place = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
-        (place, serde_json::from_slice::<RouteTarget>(value).ok())
+    let parse_route = |(key, value): &(Bytes, Bytes)| {
+        let host_path = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
+        (host_path, serde_json::from_slice::<RouteTarget>(value).ok())
     };
-    let targets: Vec<(String, Option<RouteTarget>)> = routes.iter().map(read).collect();
+    let targets: Vec<(String, Option<RouteTarget>)> = routes.iter().map(parse_route).collect();
     if connect.is_json() {
         for (route, goal) in &targets {
             let (service, strip) =
@@ -190,9 +191,9 @@ fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
         return;
     }
     let row = |(route, goal): &(String, Option<RouteTarget>)| {
-        let path = route.find('/').map_or("", |at| &route[at..]);
+        let path = route.find('/').map_or("", |pos| &route[pos..]);
         let (service, description) = match goal {
-            None => (String::new(), "cannot be read: set it again".to_owned()),
+            None => (String::new(), "the stored route is invalid: set the route again".to_owned()),
             Some(goal) if goal.strip && !path.is_empty() => {
                 (goal.service.clone(), format!("the prefix {path} is stripped"))
             }
@@ -201,5 +202,5 @@ fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
         [route.clone(), service, description]
     };
     let rows: Vec<_> = targets.iter().map(row).collect();
-    table::print(["ROUTE", "SERVICE", "HOW"], &rows);
+    table::print(["ROUTE", "SERVICE", "NOTES"], &rows);
 }

@@ -2,7 +2,7 @@
 
 use super::ConnectArgs;
 use super::node_http::get_hedged;
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Subcommand};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
@@ -17,7 +17,7 @@ const MAX_RESPONSE_BYTES: usize = 64 << 10;
 #[derive(Args)]
 pub struct SecretsArgs {
     #[command(subcommand)]
-    what: SecretsCommand,
+    command: SecretsCommand,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -36,15 +36,16 @@ enum SecretsCommand {
 }
 
 impl SecretsArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let (endpoint, mut state) = status(&self.connect).await?;
-        if let SecretsCommand::Rotate { lost_key } = self.what {
+        if let SecretsCommand::Rotate { lost_key } = self.command {
             // Send the request to one node only, so a command never rotates twice.
-            let within = Duration::from_secs(self.connect.timeout);
-            let done = tokio::time::timeout(within, rotate(&endpoint, lost_key)).await;
-            state =
-                done.map_err(|_| "no answer in time: the secrets may or may not be rotated")??;
-            let _ = tokio::time::timeout(within, confirm(&self.connect)).await;
+            let timeout = Duration::from_secs(self.connect.timeout);
+            let result = tokio::time::timeout(timeout, rotate(&endpoint, lost_key)).await;
+            state = result.map_err(
+                |_| "the request timed out: the secrets may or may not have been rotated",
+            )??;
+            let _ = tokio::time::timeout(timeout, confirm(&self.connect)).await;
             synod_supervisor::note(
                 "all earlier login tokens, S3 key pairs and presigned URLs are invalid now; \
                  `synod object key` prints the new pair",
@@ -59,30 +60,30 @@ impl SecretsArgs {
     }
 }
 
-/// Returns the first endpoint that answers, and its answer.
-async fn status(connect: &ConnectArgs) -> Outcome<(String, String)> {
-    let take = |status: u16, text: String| match status {
+/// Returns the first endpoint that responds, and the sealing state that it reports.
+async fn status(connect: &ConnectArgs) -> CliResult<(String, String)> {
+    let accept = |status: u16, text: String| match status {
         200 => Ok(text.trim_end().to_owned()),
-        404 => Err("its version is too old to seal secrets: upgrade it first".to_owned()),
+        404 => Err("this node is too old to seal secrets: upgrade it first".to_owned()),
         _ => Err(text.trim_end().to_owned()),
     };
-    get_hedged(connect, SECRETS_PATH, take).await.map_err(|failed| failed.reasons.join("\n"))
+    get_hedged(connect, SECRETS_PATH, accept).await.map_err(|failed| failed.reasons.join("\n"))
 }
 
-/// Fails unless the cluster is sealed. An older node would store a secret file in clear text, and
-/// a sealed cluster has none.
-pub(super) async fn require_sealed(connect: &ConnectArgs) -> Outcome {
+/// Fails unless the cluster is sealed. An older node would store a secret file in clear text, and a
+/// sealed cluster has no such nodes.
+pub(super) async fn require_sealed(connect: &ConnectArgs) -> CliResult {
     let (endpoint, state) = status(connect).await?;
     if state == SEALED {
         return Ok(());
     }
     Err(format!(
-        "nothing was written: {endpoint} cannot seal it ({state}). Set cluster-file or \
-         sealing-key-file on every node, then run `synod secrets rotate` once"
+        "nothing was written: {endpoint} cannot seal the secret ({state}). Set cluster-file \
+         or sealing-key-file on every node, then run `synod secrets rotate` once"
     ))
 }
 
-async fn rotate(endpoint: &str, lost_key: bool) -> Outcome<String> {
+async fn rotate(endpoint: &str, lost_key: bool) -> CliResult<String> {
     let stream = access().dial(endpoint, "http/1.1").await.map_err(|e| e.to_string())?;
     let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
@@ -104,7 +105,7 @@ async fn rotate(endpoint: &str, lost_key: bool) -> Outcome<String> {
 }
 
 /// Makes the object storage nodes catch up. Fails in a cluster without object storage.
-async fn confirm(connect: &ConnectArgs) -> Outcome {
+async fn confirm(connect: &ConnectArgs) -> CliResult {
     let client = synod_supervisor::access::connect(&connect.endpoints).await?;
     crate::object::confirm_rotation(&client).await.map(drop)
 }

@@ -2,7 +2,7 @@
 
 use super::locks::with_timeout;
 use super::{ConnectArgs, display_inline, table};
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Subcommand, ValueEnum};
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const EXIT_UNAVAILABLE: i32 = 69;
 #[derive(Args)]
 pub struct ServiceArgs {
     #[command(subcommand)]
-    what: ServiceCommand,
+    command: ServiceCommand,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -148,18 +148,18 @@ struct RegisterArgs {
 impl ServiceArgs {
     /// Returns whether this runs an instance's agent, which must continue if stdout is closed.
     pub(crate) fn is_register(&self) -> bool {
-        matches!(self.what, ServiceCommand::Register(_))
+        matches!(self.command, ServiceCommand::Register(_))
     }
 
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
-        match self.what {
+        match self.command {
             ServiceCommand::Register(r) => {
                 let r = *r;
                 let instance = r.instance.unwrap_or_else(super::locks::default_owner);
                 check_service_name("service", &r.name)?;
                 check_service_name("instance", &instance)?;
-                let plan = InstanceConfig {
+                let config = InstanceConfig {
                     service: r.name,
                     instance,
                     address: r.address,
@@ -173,14 +173,14 @@ impl ServiceArgs {
                     },
                     checks: r.checks,
                     phi: r.phi,
-                    reported: None,
+                    initial_report: None,
                     on_promote: r.on_promote,
                     on_demote: r.on_demote,
                     ttl: Duration::from_secs(r.ttl.max(1)),
                     heartbeat: Duration::from_millis(r.heartbeat.max(10)),
                     command: r.command,
                 };
-                agent::run(client, plan).await
+                agent::run(client, config).await
             }
             ServiceCommand::List { name } => list(&self.connect, &client, name.as_deref()).await,
             ServiceCommand::Health { name } => health(&self.connect, &client, &name).await,
@@ -203,14 +203,14 @@ impl ServiceArgs {
 async fn call_or_exit<T>(
     timeout: Duration,
     call: impl Future<Output = Result<T, Error>>,
-) -> Outcome<T> {
+) -> CliResult<T> {
     let reason = match tokio::time::timeout(timeout, call).await {
         Ok(Err(e @ Error::Unavailable(_))) => e.to_string(),
         Err(_) => {
             format!("no answer within {} s; does the cluster have a quorum?", timeout.as_secs())
         }
         Ok(Err(Error::Refused(s))) if s.code() == Code::Unimplemented => {
-            return Err("this server has no service registry: it is not Synod".into());
+            return Err("this server has no service registry: it is not a Synod node".into());
         }
         Ok(done) => return done.map_err(|e| e.to_string()),
     };
@@ -225,7 +225,7 @@ impl ConnectArgs {
     }
 }
 
-async fn list(connect: &ConnectArgs, client: &Client, name: Option<&str>) -> Outcome {
+async fn list(connect: &ConnectArgs, client: &Client, name: Option<&str>) -> CliResult {
     let mut rows = Vec::new();
     for i in call_or_exit(connect.request_timeout(), client.instances(name)).await? {
         let Instance { service, instance, record: r, silent, .. } = &i;
@@ -263,7 +263,7 @@ fn format_health(i: &Instance) -> String {
     }
 }
 
-async fn health(connect: &ConnectArgs, client: &Client, name: &str) -> Outcome {
+async fn health(connect: &ConnectArgs, client: &Client, name: &str) -> CliResult {
     let h = call_or_exit(connect.request_timeout(), client.service_health(name)).await?;
     if connect.is_json() {
         println!(
@@ -287,15 +287,15 @@ async fn failover(
     name: &str,
     to: Option<&str>,
     timeout: Duration,
-) -> Outcome {
+) -> CliResult {
     // Check that the cluster responds before starting the longer wait.
     call_or_exit(connect.request_timeout(), client.service_health(name)).await?;
-    let at_most = timeout.saturating_add(connect.request_timeout());
-    let (after, token) = call_or_exit(at_most, client.failover(name, to, timeout)).await?;
+    let total_timeout = timeout.saturating_add(connect.request_timeout());
+    let (after, token) = call_or_exit(total_timeout, client.failover(name, to, timeout)).await?;
     if connect.is_json() {
         println!("{}", serde_json::json!({ "instance": after, "token": token }));
     } else {
-        println!("{after} is active by token {token}");
+        println!("{after} is now active, with token {token}");
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use super::diagnosis::DiagnosisView;
 use super::node_http::get_body;
 use super::{ConnectArgs, OutputFormat, endpoint, explain};
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -34,7 +34,7 @@ struct MemberStatus {
 }
 
 impl StatusArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         if self.ready {
             return super::ready::check(&self.connect).await;
         }
@@ -44,28 +44,28 @@ impl StatusArgs {
         let fetches: Vec<_> =
             list.members.into_iter().map(|m| tokio::spawn(fetch_status(m))).collect();
         // A plain etcd server has no diagnosis.
-        let found = match self.connect.output {
+        let diagnosis_json = match self.connect.output {
             OutputFormat::Text => {
                 explain::fetch_diagnosis(&self.connect, "/synod/diagnosis").await.ok()
             }
             OutputFormat::Json => None,
         };
-        let found = found.and_then(|json| DiagnosisView::parse(&json).ok());
-        let mut lines = Vec::new();
+        let diagnosis = diagnosis_json.and_then(|json| DiagnosisView::parse(&json).ok());
+        let mut members = Vec::new();
         for fetch in fetches {
-            lines.push(fetch.await.map_err(|e| format!("cannot query a member: {e}"))?);
+            members.push(fetch.await.map_err(|e| format!("cannot query a member: {e}"))?);
         }
-        let last = lines.iter().filter_map(|l| Some(l.status.as_ref()?.raft_index)).max();
+        let last_index = members.iter().filter_map(|l| Some(l.status.as_ref()?.raft_index)).max();
         if self.connect.output == OutputFormat::Text {
-            summary_lines(found.as_ref(), &lines).iter().for_each(|text| line!("{text}"));
+            summary_lines(diagnosis.as_ref(), &members).iter().for_each(|text| line!("{text}"));
         }
-        for line in &lines {
-            print(line, last.unwrap_or(0), self.connect.output);
+        for line in &members {
+            print(line, last_index.unwrap_or(0), self.connect.output);
         }
         if self.connect.output == OutputFormat::Text {
-            print_peers(&lines);
+            print_peers(&members);
         }
-        if lines.iter().any(|line| line.status.as_ref().is_some_and(|s| s.leader != 0)) {
+        if members.iter().any(|line| line.status.as_ref().is_some_and(|s| s.leader != 0)) {
             Ok(())
         } else {
             Err("the cluster has no leader, so writes are unavailable".into())
@@ -74,15 +74,16 @@ impl StatusArgs {
 }
 
 /// Returns the diagnosis's summary and warnings, or else a count of responding nodes.
-fn summary_lines(found: Option<&DiagnosisView>, lines: &[MemberStatus]) -> Vec<String> {
+fn summary_lines(found: Option<&DiagnosisView>, members: &[MemberStatus]) -> Vec<String> {
     let Some(found) = found else {
-        let up: Vec<&pb::StatusResponse> = lines.iter().filter_map(|l| l.status.as_ref()).collect();
-        let leads = |line: &&MemberStatus| up.iter().any(|s| s.leader == line.member.id);
-        let leader = lines.iter().find(leads);
+        let statuses: Vec<&pb::StatusResponse> =
+            members.iter().filter_map(|l| l.status.as_ref()).collect();
+        let is_leader = |line: &&MemberStatus| statuses.iter().any(|s| s.leader == line.member.id);
+        let leader = members.iter().find(is_leader);
         let leader = leader.map_or("no node leads".into(), |l| format!("{} leads", l.member.name));
-        return vec![format!("{} of {} nodes answer, {leader}.", up.len(), lines.len())];
+        return vec![format!("{} of {} nodes answer, {leader}.", statuses.len(), members.len())];
     };
-    let warnings = found.warnings.iter().map(|warning| format!("Warning: {}.", warning.what));
+    let warnings = found.warnings.iter().map(|warning| format!("Warning: {}.", warning.summary));
     [found.summary.clone()].into_iter().chain(warnings).collect()
 }
 
@@ -125,15 +126,15 @@ async fn leadership_reason(url: &str, term: u64) -> Option<String> {
 
 /// Finds when and why the leader won `term`. The events are ordered newest first.
 fn find_election_reason(events: &str, term: u64) -> Option<String> {
-    let won = events.lines().find(|l| l.contains(&format!(": leads term {term} ")))?;
-    let (ago, won) = won.split_once(": ")?;
+    let election = events.lines().find(|l| l.contains(&format!(": leads term {term} ")))?;
+    let (ago, election) = election.split_once(": ")?;
     let find_request = |kind: &str| {
-        let asks = format!("asks for a {kind} of term {term}: ");
-        events.lines().find_map(|l| Some(l.split_once(&asks)?.1.to_owned()))
+        let request_prefix = format!("asks for a {kind} of term {term}: ");
+        events.lines().find_map(|l| Some(l.split_once(&request_prefix)?.1.to_owned()))
     };
     let reason = find_request("pre-vote").or_else(|| find_request("vote"));
     let reason = reason.map_or(String::new(), |reason| format!(": {reason}"));
-    Some(format!("{won} since {}{reason}", ago.trim_end_matches(" ago")))
+    Some(format!("{election} since {}{reason}", ago.trim_end_matches(" ago")))
 }
 
 /// Fetches the member's protocol and view of its peers. Returns `None` for plain etcd.
@@ -151,26 +152,26 @@ fn role(status: &pb::StatusResponse, id: u64) -> &'static str {
     }
 }
 
-fn print(line: &MemberStatus, last: u64, output: OutputFormat) {
-    let m = &line.member;
+fn print(member_status: &MemberStatus, last_index: u64, output: OutputFormat) {
+    let m = &member_status.member;
     if output == OutputFormat::Json {
-        let status = line.status.as_ref().map(|s| {
+        let status = member_status.status.as_ref().map(|s| {
             json!({
                 "role": role(s, m.id), "term": s.raft_term, "index": s.raft_index,
-                "applied": s.raft_applied_index, "lag": last.saturating_sub(s.raft_applied_index),
+                "applied": s.raft_applied_index, "lag": last_index.saturating_sub(s.raft_applied_index),
                 "revision": s.header.as_ref().map_or(0, |h| h.revision),
                 "bytes": s.db_size_in_use, "bytes_on_disk": s.db_size, "errors": s.errors,
             })
         });
         let value = json!({
             "id": format!("{:x}", m.id), "name": m.name, "client_urls": m.client_ur_ls,
-            "protocol": line.protocol, "reachable": status.is_some(), "status": status, "last_change_of_leader": line.election_reason,
-            "peers": line.peers,
+            "protocol": member_status.protocol, "reachable": status.is_some(), "status": status, "last_change_of_leader": member_status.election_reason,
+            "peers": member_status.peers,
         });
         println!("{value}");
         return;
     }
-    let Some(s) = &line.status else {
+    let Some(s) = &member_status.status else {
         line!("{:<16x}  {:<8}  does not answer  ({})", m.id, m.name, m.client_ur_ls.join(","));
         return;
     };
@@ -179,18 +180,18 @@ fn print(line: &MemberStatus, last: u64, output: OutputFormat) {
         m.id,
         m.name,
         role(s, m.id),
-        line.protocol.as_deref().unwrap_or(""),
+        member_status.protocol.as_deref().unwrap_or(""),
         s.raft_term,
         s.raft_applied_index,
-        last.saturating_sub(s.raft_applied_index),
+        last_index.saturating_sub(s.raft_applied_index),
         s.header.as_ref().map_or(0, |h| h.revision),
         s.db_size_in_use / 1024,
         if s.errors.is_empty() { String::new() } else { format!("  {}", s.errors.join("; ")) },
     );
 }
 
-fn print_peers(lines: &[MemberStatus]) {
-    for line in lines {
+fn print_peers(members: &[MemberStatus]) {
+    for line in members {
         if let Some(reason) = &line.election_reason {
             line!("{:<8}  {reason}", line.member.name);
         }
@@ -231,7 +232,7 @@ mod tests {
             "summary": "The keyspace has reached its quota (3 of 3 nodes answer, n1 leads).",
             "warnings": [{"what": "n2 ended 3 min ago, killed", "remedy": "look"}],
         });
-        let found = DiagnosisView::parse(&found).expect("a diagnosis");
+        let found = DiagnosisView::parse(&found).unwrap();
         let text = summary_lines(Some(&found), &lines);
         assert!(text[0].contains("quota") && text[1] == "Warning: n2 ended 3 min ago, killed.");
     }

@@ -6,7 +6,7 @@ use super::diagnosis::{DiagnosisView, RequestPattern};
 use super::explain::fetch_diagnosis;
 use super::query::{as_text, fetch_with_warnings, sparkline};
 use super::{ConnectArgs, table, top_service};
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use serde_json::{Value, json};
@@ -48,7 +48,7 @@ pub struct TopArgs {
 }
 
 impl TopArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         if !(0.1..=3_600.0).contains(&self.every) {
             return Err("--every must be from 0.1 to 3600 seconds".into());
         }
@@ -87,7 +87,7 @@ impl TopArgs {
     }
 
     /// Polls the cluster and renders one screen.
-    async fn frame(&self) -> Outcome<String> {
+    async fn frame(&self) -> CliResult<String> {
         Ok(match &self.service {
             Some(name) => {
                 top_service::render(&top_service::fetch(&self.connect, name, None).await?)
@@ -103,12 +103,12 @@ struct ScreenGuard(Option<Termios>);
 impl ScreenGuard {
     fn open() -> ScreenGuard {
         print!("\x1b[?1049h\x1b[?25l");
-        let before = tcgetattr(std::io::stdin()).ok();
-        if let Some(mut keys) = before.clone() {
+        let original = tcgetattr(std::io::stdin()).ok();
+        if let Some(mut keys) = original.clone() {
             keys.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
             let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &keys);
         }
-        ScreenGuard(before)
+        ScreenGuard(original)
     }
 }
 
@@ -161,13 +161,13 @@ struct NodeMetrics {
     puts: Option<f64>,
     reads: Option<f64>,
     cpu: Option<f64>,
-    sync: Option<f64>,
+    fsync_p99: Option<f64>,
 }
 
 /// An alert, ordered most urgent first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Alert {
-    urgency: u8,
+    severity_rank: u8,
     state: String,
     name: String,
     summary: String,
@@ -192,7 +192,7 @@ struct ClusterMetrics {
 }
 
 impl ClusterMetrics {
-    async fn poll(connect: &ConnectArgs) -> Outcome<ClusterMetrics> {
+    async fn poll(connect: &ConnectArgs) -> CliResult<ClusterMetrics> {
         let mut metrics = ClusterMetrics::default();
         let (now, (puts, reads, cpu, sync), puts_past, reads_past, alerts, diagnosis) = tokio::try_join!(
             query_instant(connect, GAUGES_QUERY),
@@ -224,7 +224,7 @@ impl ClusterMetrics {
                     0 => &mut node.puts,
                     1 => &mut node.reads,
                     2 => &mut node.cpu,
-                    _ => &mut node.sync,
+                    _ => &mut node.fsync_p99,
                 };
                 *field = Some(value).filter(|v| v.is_finite());
             }
@@ -235,7 +235,7 @@ impl ClusterMetrics {
         for alert in alerts["alerts"].as_array().into_iter().flatten() {
             let (labels, text) = (&alert["labels"], |value: &Value| as_text(value).to_owned());
             metrics.alerts.push(Alert {
-                urgency: severity_rank(as_text(&labels["severity"])),
+                severity_rank: severity_rank(as_text(&labels["severity"])),
                 state: text(&alert["state"]),
                 name: text(&labels["alertname"]),
                 summary: text(&alert["annotations"]["summary"]),
@@ -248,14 +248,14 @@ impl ClusterMetrics {
 
     /// Returns the number of entries that a node has not received or not applied.
     fn lag(&self, node: &NodeMetrics) -> Option<f64> {
-        let waiting = node.committed.zip(node.applied).map(|(c, a)| (c - a).max(0.0));
-        let lacks = self.lags.get(&node.id).copied();
-        lacks.map(|l| l + waiting.unwrap_or(0.0)).or(waiting)
+        let unapplied = node.committed.zip(node.applied).map(|(c, a)| (c - a).max(0.0));
+        let lag = self.lags.get(&node.id).copied();
+        lag.map(|l| l + unapplied.unwrap_or(0.0)).or(unapplied)
     }
 
     /// Converts to JSON in base units. Missing values are null.
     fn json(&self) -> Value {
-        let of = |(name, node): (&String, &NodeMetrics)| {
+        let node_json = |(name, node): (&String, &NodeMetrics)| {
             let links: BTreeMap<&str, bool> =
                 node.links.iter().map(|(to, is_up)| (&**to, *is_up)).collect();
             json!({
@@ -267,7 +267,7 @@ impl ClusterMetrics {
                 "cpu_cores": node.cpu,
                 "memory_bytes": node.memory,
                 "behind_entries": self.lag(node),
-                "sync_p99_seconds": node.sync,
+                "sync_p99_seconds": node.fsync_p99,
                 "watches": node.watches,
                 "reaches": links,
             })
@@ -278,7 +278,7 @@ impl ClusterMetrics {
             "leader": self.leader,
             "term": self.term as u64,
             "revision": self.revision as u64,
-            "nodes": self.nodes.iter().map(of).collect::<Vec<_>>(),
+            "nodes": self.nodes.iter().map(node_json).collect::<Vec<_>>(),
             "puts_per_second": self.puts.last(),
             "reads_per_second": self.reads.last(),
             "asks": self.top_clients.iter().map(|(node, pattern)| {
@@ -336,17 +336,17 @@ type WithWarnings<T> = (T, Vec<String>);
 async fn query_instant(
     connect: &ConnectArgs,
     query: &str,
-) -> Outcome<WithWarnings<Vec<(Value, f64)>>> {
+) -> CliResult<WithWarnings<Vec<(Value, f64)>>> {
     let params = [("query", query.to_owned())];
     let (data, warnings) = fetch_with_warnings(connect, "/api/v1/query", &params).await?;
-    let found = data["result"].as_array().cloned().unwrap_or_default();
+    let results = data["result"].as_array().cloned().unwrap_or_default();
     let parse_sample =
         |s: &Value| Some((s["metric"].clone(), as_text(&s["value"][1]).parse().ok()?));
-    Ok((found.iter().filter_map(parse_sample).collect(), warnings))
+    Ok((results.iter().filter_map(parse_sample).collect(), warnings))
 }
 
 /// Returns the sum across nodes for each second of the last minute.
-async fn query_history(connect: &ConnectArgs, query: &str) -> Outcome<WithWarnings<Vec<f64>>> {
+async fn query_history(connect: &ConnectArgs, query: &str) -> CliResult<WithWarnings<Vec<f64>>> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
     let params = [
         ("query", format!("sum({query})")),
@@ -378,11 +378,11 @@ const TEXT_COLUMNS: [usize; 3] = [0, 1, 9];
 /// Renders a frame at most `width` columns wide. Content is wrapped or dropped whole, because a
 /// truncated number would be misleading.
 fn render_frame(metrics: &ClusterMetrics, width: usize) -> String {
-    let up = metrics.nodes.values().filter(|n| n.up == Some(1.0)).count();
+    let up_count = metrics.nodes.values().filter(|n| n.up == Some(1.0)).count();
     let leader =
         metrics.leader.as_deref().map_or("no leader".to_owned(), |l| format!("leader {l}"));
     let title = format!(
-        "cluster {}: {up} of {} nodes up, {leader}, term {}, revision {}",
+        "cluster {}: {up_count} of {} nodes up, {leader}, term {}, revision {}",
         metrics.cluster,
         metrics.nodes.len(),
         metrics.term,
@@ -394,13 +394,13 @@ fn render_frame(metrics: &ClusterMetrics, width: usize) -> String {
     for (name, node) in &metrics.nodes {
         let cells = node_cells(name, node, metrics.lag(node));
         let row = format_row(&cells, width);
-        let lost: Vec<&str> =
+        let unreachable_peers: Vec<&str> =
             node.links.iter().filter(|(_, is_up)| !is_up).map(|(to, _)| to.as_str()).collect();
-        let is_truncated = !lost.is_empty() && !row.ends_with(&*cells[9]);
+        let is_truncated = !unreachable_peers.is_empty() && !row.ends_with(&*cells[9]);
         lines.push(row);
         if is_truncated {
             lines.extend(table::wrap(
-                &format!("{name} does not reach {}", lost.join(", ")),
+                &format!("{name} does not reach {}", unreachable_peers.join(", ")),
                 width,
                 2,
             ));
@@ -410,9 +410,9 @@ fn render_frame(metrics: &ClusterMetrics, width: usize) -> String {
     for (name, values) in [("puts", &metrics.puts), ("reads", &metrics.reads)] {
         let peak = values.iter().copied().fold(0.0, f64::max);
         let last = values.last().map_or("?".to_owned(), |v| format!("{v:.0}"));
-        let room = width.saturating_sub(30).clamp(10, values.len().max(10));
-        let shown = &values[values.len().saturating_sub(room)..];
-        lines.push(format!("{name:<6} {} {last}/s", sparkline(shown, 0.0, peak)));
+        let graph_width = width.saturating_sub(30).clamp(10, values.len().max(10));
+        let visible = &values[values.len().saturating_sub(graph_width)..];
+        lines.push(format!("{name:<6} {} {last}/s", sparkline(visible, 0.0, peak)));
     }
     for (node, pattern) in &metrics.top_clients {
         let RequestPattern { client, call, keys, rate, .. } = pattern;
@@ -428,9 +428,9 @@ fn render_frame(metrics: &ClusterMetrics, width: usize) -> String {
     }
     lines.extend(metrics.warnings.iter().flat_map(|warning| table::wrap(warning, width, 2)));
     // Replace control characters, so that untrusted names cannot control the terminal.
-    let shown = |c: char| if c.is_control() { '?' } else { c };
-    let cut = |line: String| line.chars().take(width).map(shown).collect::<String>() + "\n";
-    lines.into_iter().map(cut).collect()
+    let sanitize = |c: char| if c.is_control() { '?' } else { c };
+    let truncate = |line: String| line.chars().take(width).map(sanitize).collect::<String>() + "\n";
+    lines.into_iter().map(truncate).collect()
 }
 
 /// Formats as many of a row's cells as fit.
@@ -472,7 +472,7 @@ fn node_cells(name: &str, node: &NodeMetrics, lag: Option<f64>) -> [String; COLU
         show(node.cpu, |v| format!("{:.1} %", v * 100.0)),
         show(node.memory, |v| format!("{:.0} MiB", v / f64::from(1 << 20))),
         show(lag, format_integer),
-        show(node.sync, |v| format!("{:.1} ms", v * 1e3)),
+        show(node.fsync_p99, |v| format!("{:.1} ms", v * 1e3)),
         show(node.watches, format_integer),
         format!(" {}", links.join(" ")),
     ]
@@ -500,7 +500,7 @@ mod tests {
         take("n2", "node_status", ("", ""), 0.0);
         metrics.puts = vec![1.0, 2.0, 4.0];
         metrics.alerts = vec![Alert {
-            urgency: 0,
+            severity_rank: 0,
             state: "firing".into(),
             name: "NodeDown".into(),
             summary: "n2 is \x1bgone".into(),
@@ -508,11 +508,10 @@ mod tests {
         metrics.warnings.insert("node n2 did not answer".into());
         let request =
             json!({"client": "10.0.0.7", "call": "KV/Range", "keys": "/jobs/", "rate": 41.7});
-        metrics.top_clients =
-            vec![("n1".into(), serde_json::from_value(request).expect("a request pattern"))];
+        metrics.top_clients = vec![("n1".into(), serde_json::from_value(request).unwrap())];
         let text = render_frame(&metrics, 120);
         assert!(text.contains("cluster c1: 1 of 2 nodes up, leader n1"), "{text}");
-        let line = |name: &str| text.lines().find(|l| l.starts_with(name)).expect("a line");
+        let line = |name: &str| text.lines().find(|l| l.starts_with(name)).unwrap();
         assert!(line("n1").contains("leader") && line("n1").ends_with("not n2"), "{text}");
         assert!(line("n1").split_whitespace().any(|w| w == "2"), "two behind: {text}");
         assert!(line("n2").contains("DOWN") && line("n2").contains('?'), "{text}");
@@ -535,7 +534,7 @@ mod tests {
         metrics.nodes.values_mut().for_each(|node| node.watches = Some(1_234.0));
         let narrow = render_frame(&metrics, 80);
         assert!(narrow.contains(" 1000016971\n"), "{narrow}");
-        let row = narrow.lines().find(|l| l.starts_with("n1 ")).expect("a row");
+        let row = narrow.lines().find(|l| l.starts_with("n1 ")).unwrap();
         assert!(!row.contains("123"), "{row}");
         assert!(narrow.contains("\nn1 does not reach n2\n"), "{narrow}");
         assert!(narrow.contains("sync p99\n") && !narrow.contains("watches"), "{narrow}");

@@ -2,7 +2,7 @@
 
 use super::query::fetch_with_warnings;
 use super::{ConnectArgs, table};
-use crate::Outcome;
+use crate::CliResult;
 use synod_jobs_placement::format_bytes;
 use synod_server::{CallUsage, InstanceUsage, ServiceUsage, USAGE_PATH};
 use synod_supervisor::printable;
@@ -12,9 +12,9 @@ pub(super) async fn fetch(
     connect: &ConnectArgs,
     service: &str,
     at_ms: Option<u64>,
-) -> Outcome<ServiceUsage> {
+) -> CliResult<ServiceUsage> {
     let mut params = vec![("service", service.to_owned())];
-    params.extend(at_ms.map(|at| ("at", at.to_string())));
+    params.extend(at_ms.map(|ms| ("at", ms.to_string())));
     let (data, _) = fetch_with_warnings(connect, USAGE_PATH, &params).await?;
     serde_json::from_value(data).map_err(|e| format!("cannot read the usage of {service}: {e}"))
 }

@@ -2,7 +2,7 @@
 
 use super::{ConnectArgs, EXIT_TEMPFAIL, FenceFlag, display_bytes, display_inline, kv_json};
 use super::{txn_parser, txn_resolve};
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::io::{IsTerminal, Read};
@@ -22,7 +22,7 @@ use synod_kv_twophase::CROSS_CELL_HEADER;
 #[command(verbatim_doc_comment, args_conflicts_with_subcommands = true)]
 pub struct TxnArgs {
     #[command(subcommand)]
-    what: Option<TxnCommand>,
+    command: Option<TxnCommand>,
     /// Condition, such as 'mod(KEY)=0'; all conditions must hold
     #[arg(long = "if", value_name = "CONDITION")]
     conditions: Vec<String>,
@@ -54,7 +54,7 @@ enum TxnCommand {
 }
 
 /// Prints the pending cross-cell transactions known to the contacted member.
-async fn list(c: &ConnectArgs) -> Outcome {
+async fn list(c: &ConnectArgs) -> CliResult {
     let mut client = TransactionClient::new(c.open().await?);
     let transactions = c.call(client.list(v1::TransactionListRequest {})).await?.transactions;
     for txn in transactions {
@@ -70,7 +70,7 @@ async fn list(c: &ConnectArgs) -> Outcome {
 }
 
 /// Runs `synod explain txn`, which shows what a cross-cell transaction is waiting for.
-pub(super) async fn explain(c: &ConnectArgs, id: &str) -> Outcome {
+pub(super) async fn explain(c: &ConnectArgs, id: &str) -> CliResult {
     let mut client = TransactionClient::new(c.open().await?);
     let transactions = c.call(client.list(v1::TransactionListRequest {})).await?.transactions;
     let matching: Vec<_> = transactions.into_iter().filter(|txn| txn.id == id).collect();
@@ -94,10 +94,10 @@ pub(super) async fn explain(c: &ConnectArgs, id: &str) -> Outcome {
     }
     for txn in matching {
         let keys: Vec<String> = txn.keys.iter().map(|key| display_inline(key)).collect();
-        println!("in cell {} it holds {}", txn.cell, keys.join(" "));
+        println!("in cell {}, the transaction holds locks on {}", txn.cell, keys.join(" "));
         println!(
-            "  waiting for cell {} to commit or abort it; if the coordinator has died, that takes \
-             at most a second, provided that {} has a leader (`synod cell list`)",
+            "  waiting for cell {} to commit or abort the transaction; if the coordinator has \
+             died, this takes at most a second, provided that {} has a leader (`synod cell list`)",
             txn.home, txn.home
         );
     }
@@ -106,11 +106,16 @@ pub(super) async fn explain(c: &ConnectArgs, id: &str) -> Outcome {
 
 impl TxnArgs {
     /// Builds the request from the flags, or else from stdin.
-    fn request(&self) -> Outcome<pb::TxnRequest> {
-        let ops =
-            |list: &[String]| list.iter().map(|t| parse_operation(t)).collect::<Outcome<Vec<_>>>();
+    fn request(&self) -> CliResult<pb::TxnRequest> {
+        let ops = |list: &[String]| {
+            list.iter().map(|t| parse_operation(t)).collect::<CliResult<Vec<_>>>()
+        };
         let mut request = pb::TxnRequest {
-            compare: self.conditions.iter().map(|t| parse_condition(t)).collect::<Outcome<_>>()?,
+            compare: self
+                .conditions
+                .iter()
+                .map(|t| parse_condition(t))
+                .collect::<CliResult<_>>()?,
             success: ops(&self.success)?,
             failure: ops(&self.failure)?,
         };
@@ -124,17 +129,15 @@ impl TxnArgs {
             }
         }
         match is_empty(&request) {
-            true => {
-                Err("this transaction would do nothing: pass --if, --then and --else, or give \
-                         the text of etcdctl's txn on standard input"
-                    .into())
-            }
+            true => Err("the transaction is empty: pass --if, --then and --else, \
+                         or provide it on standard input in `etcdctl txn` format"
+                .into()),
             false => Ok(request),
         }
     }
 
-    pub(crate) async fn run(self) -> Outcome {
-        match self.what {
+    pub(crate) async fn run(self) -> CliResult {
+        match self.command {
             Some(TxnCommand::List) => return list(&self.connect).await,
             Some(TxnCommand::Resolve(args)) => return args.run(&self.connect).await,
             None => {}
@@ -158,18 +161,18 @@ impl TxnArgs {
         };
         let (succeeded, responses) = self.connect.call(done).await?;
         let branch = if succeeded { "then" } else { "else" };
-        let mut read = Vec::new();
+        let mut read_kvs = Vec::new();
         for op in responses {
             if let Some(pb::response_op::Response::ResponseRange(r)) = op.response {
-                read.extend(r.kvs);
+                read_kvs.extend(r.kvs);
             }
         }
         if self.connect.is_json() {
-            let kvs: Vec<_> = read.iter().map(kv_json).collect();
+            let kvs: Vec<_> = read_kvs.iter().map(kv_json).collect();
             println!("{}", serde_json::json!({ "branch": branch, "kvs": kvs }));
         } else {
             println!("{branch}");
-            read.iter().for_each(|kv| {
+            read_kvs.iter().for_each(|kv| {
                 println!("{}\t{}", display_bytes(&kv.key), display_bytes(&kv.value))
             });
         }
@@ -180,11 +183,12 @@ impl TxnArgs {
     }
 }
 
-fn parse_condition(text: &str) -> Outcome<pb::Compare> {
+fn parse_condition(text: &str) -> CliResult<pb::Compare> {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
-    let bad = || format!("{text:?} is not a condition such as mod(KEY)=0 or value(KEY)!=x");
-    let (target, rest) = text.split_once('(').ok_or_else(bad)?;
-    let (key, rest) = rest.split_once(')').ok_or_else(bad)?;
+    let invalid_condition =
+        || format!("{text:?} is not a condition such as mod(KEY)=0 or value(KEY)!=x");
+    let (target, rest) = text.split_once('(').ok_or_else(invalid_condition)?;
+    let (key, rest) = rest.split_once(')').ok_or_else(invalid_condition)?;
     let rest = rest.trim();
     let (result, operand) = [
         ("!=", CompareResult::NotEqual),
@@ -194,15 +198,15 @@ fn parse_condition(text: &str) -> Outcome<pb::Compare> {
     ]
     .into_iter()
     .find_map(|(sign, result)| Some((result, rest.strip_prefix(sign)?.trim())))
-    .ok_or_else(bad)?;
-    let number = || operand.parse::<i64>().map_err(|_| bad());
+    .ok_or_else(invalid_condition)?;
+    let number = || operand.parse::<i64>().map_err(|_| invalid_condition());
     let (target, union) = match target.trim() {
         "value" => (CompareTarget::Value, TargetUnion::Value(operand.to_owned().into())),
         "version" => (CompareTarget::Version, TargetUnion::Version(number()?)),
         "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number()?)),
         "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
         "lease" => (CompareTarget::Lease, TargetUnion::Lease(number()?)),
-        _ => return Err(bad()),
+        _ => return Err(invalid_condition()),
     };
     Ok(pb::Compare {
         result: result.into(),
@@ -213,7 +217,7 @@ fn parse_condition(text: &str) -> Outcome<pb::Compare> {
     })
 }
 
-fn parse_operation(text: &str) -> Outcome<pb::RequestOp> {
+fn parse_operation(text: &str) -> CliResult<pb::RequestOp> {
     use pb::request_op::Request;
     let mut args = text.splitn(3, ' ');
     let key = |w: Option<&str>| w.map(|k| k.to_owned().into());
@@ -230,7 +234,9 @@ fn parse_operation(text: &str) -> Outcome<pb::RequestOp> {
             Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
         }
         _ => {
-            return Err(format!("{text:?} is not an operation: put KEY VALUE, get KEY or del KEY"));
+            return Err(format!(
+                "{text:?} is not a valid operation: expected put KEY VALUE, get KEY or del KEY"
+            ));
         }
     };
     Ok(pb::RequestOp { request: Some(request) })

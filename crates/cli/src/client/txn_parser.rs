@@ -2,7 +2,7 @@
 //! each section ending with a blank line.
 
 use super::leases::parse_id;
-use crate::Outcome;
+use crate::CliResult;
 use clap::Parser;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -76,14 +76,14 @@ impl KeyRangeArgs {
 }
 
 /// Parses a complete transaction.
-pub(super) fn parse_txn(text: &str) -> Outcome<pb::TxnRequest> {
+pub(super) fn parse_txn(text: &str) -> CliResult<pb::TxnRequest> {
     let mut lines = text.lines().map(str::trim);
     let mut section = |section_name: &str| {
-        let mut found = Vec::new();
+        let mut section_lines = Vec::new();
         loop {
             match lines.next() {
-                Some("") => return Ok(found),
-                Some(line) => found.push(line),
+                Some("") => return Ok(section_lines),
+                Some(line) => section_lines.push(line),
                 // The input may have been truncated.
                 None => {
                     return Err(format!(
@@ -100,41 +100,43 @@ pub(super) fn parse_txn(text: &str) -> Outcome<pb::TxnRequest> {
         return Err(format!("unexpected text after the end of the transaction: {extra_line:?}"));
     }
     let operations =
-        |lines: Vec<&str>| lines.into_iter().map(parse_operation).collect::<Outcome<_>>();
+        |lines: Vec<&str>| lines.into_iter().map(parse_operation).collect::<CliResult<_>>();
     Ok(pb::TxnRequest {
-        compare: conditions.into_iter().map(parse_comparison).collect::<Outcome<_>>()?,
+        compare: conditions.into_iter().map(parse_comparison).collect::<CliResult<_>>()?,
         success: operations(success)?,
         failure: operations(failure)?,
     })
 }
 
 /// Parses a comparison such as `mod("KEY") > "7"`.
-fn parse_comparison(line: &str) -> Outcome<pb::Compare> {
-    let bad = || format!("{line:?} is not a comparison such as mod(\"KEY\") = \"0\"");
-    let (target, rest) = line.split_once('(').ok_or_else(bad)?;
-    let (key, rest) = parse_quoted(rest).ok_or_else(bad)?;
-    let rest = rest.trim_start().strip_prefix(')').ok_or_else(bad)?;
-    let (sign, value) = rest.trim_start().split_once(char::is_whitespace).ok_or_else(bad)?;
-    let (value, rest) = parse_quoted(value.trim_start()).ok_or_else(bad)?;
+fn parse_comparison(line: &str) -> CliResult<pb::Compare> {
+    let invalid_comparison =
+        || format!("{line:?} is not a comparison such as mod(\"KEY\") = \"0\"");
+    let (target, rest) = line.split_once('(').ok_or_else(invalid_comparison)?;
+    let (key, rest) = parse_quoted(rest).ok_or_else(invalid_comparison)?;
+    let rest = rest.trim_start().strip_prefix(')').ok_or_else(invalid_comparison)?;
+    let (sign, value) =
+        rest.trim_start().split_once(char::is_whitespace).ok_or_else(invalid_comparison)?;
+    let (value, rest) = parse_quoted(value.trim_start()).ok_or_else(invalid_comparison)?;
     if !rest.trim().is_empty() {
-        return Err(bad());
+        return Err(invalid_comparison());
     }
     let result = match sign {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
         ">" => CompareResult::Greater,
         "<" => CompareResult::Less,
-        _ => return Err(bad()),
+        _ => return Err(invalid_comparison()),
     };
-    let words = || std::str::from_utf8(&value).map_err(|_| bad());
-    let number = || words()?.parse::<i64>().map_err(|_| bad());
+    let value_text = || std::str::from_utf8(&value).map_err(|_| invalid_comparison());
+    let number = || value_text()?.parse::<i64>().map_err(|_| invalid_comparison());
     let (target, union) = match target.trim() {
         "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number()?)),
         "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number()?)),
         "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
-        "lease" => (CompareTarget::Lease, TargetUnion::Lease(parse_id(words()?)?)),
+        "lease" => (CompareTarget::Lease, TargetUnion::Lease(parse_id(value_text()?)?)),
         "val" | "value" => (CompareTarget::Value, TargetUnion::Value(value.into())),
-        _ => return Err(bad()),
+        _ => return Err(invalid_comparison()),
     };
     Ok(pb::Compare {
         result: result.into(),
@@ -145,7 +147,7 @@ fn parse_comparison(line: &str) -> Outcome<pb::Compare> {
     })
 }
 
-fn parse_operation(line: &str) -> Outcome<pb::RequestOp> {
+fn parse_operation(line: &str) -> CliResult<pb::RequestOp> {
     let parsed = OperationLine::try_parse_from(split_args(line)?).map_err(|e| {
         let reason = e.to_string();
         let reason = reason.lines().next().unwrap_or_default().trim_start_matches("error: ");
@@ -163,14 +165,14 @@ fn parse_operation(line: &str) -> Outcome<pb::RequestOp> {
             })
         }
         OperationLine::Get { keys, limit, rev, keys_only, order, sort_by } => {
-            let no = |problem: &str| format!("{line:?}: {problem:?} is not a sort order");
+            let invalid_sort = |problem: &str| format!("{line:?}: {problem:?} is not a sort order");
             let order = match &*order.to_ascii_uppercase() {
                 // `--sort-by` alone implies ascending order.
                 "" if !sort_by.is_empty() => SortOrder::Ascend,
                 "" => SortOrder::None,
                 "ASCEND" => SortOrder::Ascend,
                 "DESCEND" => SortOrder::Descend,
-                _ => return Err(no(&order)),
+                _ => return Err(invalid_sort(&order)),
             };
             let target = match &*sort_by.to_ascii_uppercase() {
                 "" | "KEY" => SortTarget::Key,
@@ -178,7 +180,7 @@ fn parse_operation(line: &str) -> Outcome<pb::RequestOp> {
                 "CREATE" => SortTarget::Create,
                 "MODIFY" => SortTarget::Mod,
                 "VALUE" => SortTarget::Value,
-                _ => return Err(no(&sort_by)),
+                _ => return Err(invalid_sort(&sort_by)),
             };
             let (key, range_end) = keys.bounds();
             Request::RequestRange(pb::RangeRequest {
@@ -202,16 +204,16 @@ fn parse_operation(line: &str) -> Outcome<pb::RequestOp> {
 }
 
 /// Splits a line into arguments: bare, single-quoted, or double-quoted with escapes.
-fn split_args(line: &str) -> Outcome<Vec<OsString>> {
+fn split_args(line: &str) -> CliResult<Vec<OsString>> {
     let (mut words, mut rest) = (Vec::new(), line.trim());
     while let Some(first) = rest.chars().next() {
-        let open = || format!("{line:?}: unclosed quote or unknown escape sequence");
+        let quote_error = || format!("{line:?}: unclosed quote or unknown escape sequence");
         let (word, left) = match first {
             '\'' => {
-                let (word, left) = rest[1..].split_once('\'').ok_or_else(open)?;
+                let (word, left) = rest[1..].split_once('\'').ok_or_else(quote_error)?;
                 (word.as_bytes().to_vec(), left)
             }
-            '"' => parse_quoted(rest).ok_or_else(open)?,
+            '"' => parse_quoted(rest).ok_or_else(quote_error)?,
             _ => {
                 let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
                 (rest.as_bytes()[..end].to_vec(), &rest[end..])
@@ -229,20 +231,20 @@ fn parse_quoted(text: &str) -> Option<(Vec<u8>, &str)> {
         return raw.split_once('`').map(|(raw, rest)| (raw.as_bytes().to_vec(), rest));
     }
     let mut rest = text.strip_prefix('"')?;
-    let mut found = Vec::new();
+    let mut bytes = Vec::new();
     loop {
         let next = rest.chars().next()?;
         rest = &rest[next.len_utf8()..];
         match next {
-            '"' => return Some((found, rest)),
-            '\\' => rest = decode_escape(rest, &mut found)?,
-            other => found.extend(other.encode_utf8(&mut [0; 4]).bytes()),
+            '"' => return Some((bytes, rest)),
+            '\\' => rest = decode_escape(rest, &mut bytes)?,
+            other => bytes.extend(other.encode_utf8(&mut [0; 4]).bytes()),
         }
     }
 }
 
 /// Decodes the escape sequence after a backslash, and returns the remaining text.
-fn decode_escape<'a>(text: &'a str, found: &mut Vec<u8>) -> Option<&'a str> {
+fn decode_escape<'a>(text: &'a str, out: &mut Vec<u8>) -> Option<&'a str> {
     let number = |from: usize, digits: usize, base: u32| {
         let digits = text.get(from..from + digits)?;
         let all_digits = digits.chars().all(|c| c.is_digit(base));
@@ -261,13 +263,13 @@ fn decode_escape<'a>(text: &'a str, found: &mut Vec<u8>) -> Option<&'a str> {
         '0'..='7' => (u8::try_from(number(0, 3, 8)?).ok()?, 3),
         long @ ('u' | 'U') => {
             let digits = if long == 'u' { 4 } else { 8 };
-            let letter = char::from_u32(number(1, digits, 16)?)?;
-            found.extend(letter.encode_utf8(&mut [0; 4]).bytes());
+            let character = char::from_u32(number(1, digits, 16)?)?;
+            out.extend(character.encode_utf8(&mut [0; 4]).bytes());
             return text.get(1 + digits..);
         }
         _ => return None,
     };
-    found.push(byte);
+    out.push(byte);
     text.get(length..)
 }
 
@@ -284,7 +286,7 @@ mod tests {
     fn parses_three_sections_separated_by_blank_lines() {
         let text = "mod(\"k\") > \"7\"\r\n  val(\"a b\") = \"x\\\"\\x01\\u00e4\"\n\n\
                     put k \"a b\"\nput 'x y' `z\n\nput --lease=1f k -- -v\n\n";
-        let read = parse_txn(text).expect("parse_txn succeeds");
+        let read = parse_txn(text).unwrap();
         assert_eq!(read.compare.len(), 2);
         assert_eq!(read.compare[0].target_union, Some(TargetUnion::ModRevision(7)));
         let value = TargetUnion::Value(b"x\"\x01\xc3\xa4".to_vec().into());

@@ -7,7 +7,7 @@
 //! transaction: a standby lists none, and a different database lists others.
 
 use super::ConnectArgs;
-use crate::Outcome;
+use crate::CliResult;
 use bytes::Bytes;
 use clap::Args;
 use serde_json::json;
@@ -59,7 +59,8 @@ impl TxnSnapshot<'_> {
         self.keys.contains_key(key.as_bytes())
     }
 
-    /// Returns the decision for `id`. `seen` means it was undecided here at the last poll.
+    /// Returns the decision for `id`. `was_undecided` means that the last poll saw it undecided in
+    /// this cluster.
     fn decision(&self, id: &str, seen: bool) -> Decision {
         let prefix = &self.args.prefix;
         let mark = self.keys.get(outside_mark(prefix).as_bytes());
@@ -95,7 +96,7 @@ struct Database {
 }
 
 /// Parses the output of the queries in [`ResolveArgs::database`].
-fn database(name: &str, output: &str) -> Outcome<Database> {
+fn parse_database(name: &str, output: &str) -> CliResult<Database> {
     let mut lines = output.lines();
     match lines.next() {
         Some("f") => {}
@@ -115,14 +116,14 @@ fn database(name: &str, output: &str) -> Outcome<Database> {
 }
 
 impl ResolveArgs {
-    pub(super) async fn run(self, connect: &ConnectArgs) -> Outcome {
+    pub(super) async fn run(self, connect: &ConnectArgs) -> CliResult {
         let client = access::connect(&connect.endpoints).await?;
         let mut undecided = BTreeSet::new();
         loop {
-            let done = self.resolve_once(&client, connect.is_json(), &mut undecided).await;
-            let Some(seconds) = self.every else { return done };
+            let result = self.resolve_once(&client, connect.is_json(), &mut undecided).await;
+            let Some(seconds) = self.every else { return result };
             // The database or cluster may be down only temporarily, so keep polling.
-            if let Err(reason) = done {
+            if let Err(reason) = result {
                 synod_supervisor::note(&reason);
             }
             tokio::time::sleep(Duration::from_secs(seconds.max(1))).await;
@@ -135,7 +136,7 @@ impl ResolveArgs {
         client: &Client,
         json: bool,
         undecided: &mut BTreeSet<String>,
-    ) -> Outcome {
+    ) -> CliResult {
         // Read decisions first: a transaction that is absent afterwards has been resolved.
         let before = self.read_snapshot(client).await?;
         let database = self.database().await?;
@@ -143,19 +144,19 @@ impl ResolveArgs {
         undecided.retain(|name| database.prepared.contains(name));
         let identity =
             before.keys.get(self.identity_key().as_bytes()).map(|entry| &entry.value[..]);
-        let mut is_right = identity == Some(database.identity.as_bytes());
+        let mut identity_matches = identity == Some(database.identity.as_bytes());
         for name in &database.prepared {
-            let Some((id, of)) = outside_part(name) else { continue };
-            if of != self.name {
+            let Some((id, participant)) = outside_part(name) else { continue };
+            if participant != self.name {
                 continue;
             }
             let decision = snapshot.decision(id, undecided.contains(name));
-            if decision != Decision::Foreign && !is_right {
+            if decision != Decision::Foreign && !identity_matches {
                 // Bind the name to this database from now on.
                 let identity =
                     Change::Put(self.identity_key(), database.identity.clone().into(), 0);
                 self.write(client, identity).await?;
-                is_right = true;
+                identity_matches = true;
             }
             let output = match decision {
                 Decision::Undecided => {
@@ -164,7 +165,7 @@ impl ResolveArgs {
                 }
                 Decision::Commit => {
                     self.finish_prepared("COMMIT", name).await?;
-                    self.forget(client, id).await?;
+                    self.delete_decision(client, id).await?;
                     "committed"
                 }
                 Decision::RollBack => {
@@ -185,14 +186,14 @@ impl ResolveArgs {
             database.prepared.iter().any(|name| outside_part(name) == Some((id, &self.name)))
         };
         let finished: Vec<&str> = before.decided_ids().filter(|id| !is_prepared(id)).collect();
-        if is_right {
+        if identity_matches {
             for id in finished {
-                self.forget(client, id).await?;
+                self.delete_decision(client, id).await?;
             }
         } else if let (Some(id), Some(_)) = (finished.first(), identity) {
             return Err(format!(
-                "transactions of {} were prepared in a different database: check --postgres and \
-                 --name. The decision for {id} is kept",
+                "the transactions for database {} were prepared in a different database from \
+                 the one connected to: check --postgres and --name. The decision for {id} is kept",
                 self.name
             ));
         }
@@ -200,17 +201,17 @@ impl ResolveArgs {
     }
 
     /// Commits or rolls back. Succeeds too if another process already applied the decision.
-    async fn finish_prepared(&self, verb: &str, name: &str) -> Outcome {
+    async fn finish_prepared(&self, verb: &str, name: &str) -> CliResult {
         // The name contains only letters, digits, `_` and `-`.
-        let ended = self.psql(&[&format!("{verb} PREPARED '{name}'")]).await;
-        match ended {
+        let result = self.psql(&[&format!("{verb} PREPARED '{name}'")]).await;
+        match result {
             Err(reason) if self.database().await?.prepared.contains(name) => Err(reason),
             _ => Ok(()),
         }
     }
 
     /// Queries the database's identity and prepared transactions.
-    async fn database(&self) -> Outcome<Database> {
+    async fn database(&self) -> CliResult<Database> {
         // Use one connection and this order, so that a standby promoted between the queries is not
         // mistaken for a primary.
         let output = self.psql(&[
@@ -219,10 +220,10 @@ impl ResolveArgs {
              WHERE datname = current_database()",
             "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()",
         ]);
-        database(&self.name, &output.await?)
+        parse_database(&self.name, &output.await?)
     }
 
-    async fn read_snapshot(&self, client: &Client) -> Outcome<TxnSnapshot<'_>> {
+    async fn read_snapshot(&self, client: &Client) -> CliResult<TxnSnapshot<'_>> {
         let (_, keys) = client.read_all(&self.prefix).await.map_err(|e| e.to_string())?;
         Ok(TxnSnapshot { args: self, keys })
     }
@@ -233,32 +234,36 @@ impl ResolveArgs {
     }
 
     /// Deletes the commit decision of a resolved transaction.
-    async fn forget(&self, client: &Client, id: &str) -> Outcome {
+    async fn delete_decision(&self, client: &Client, id: &str) -> CliResult {
         let key = outside_key(&self.prefix, id, Some(&self.name));
         self.write(client, Change::Delete(key)).await
     }
 
-    async fn write(&self, client: &Client, change: Change) -> Outcome {
-        let none: Vec<Condition> = Vec::new();
-        client.write_if(none, vec![change], None).await.map(drop).map_err(|e| e.to_string())
+    async fn write(&self, client: &Client, change: Change) -> CliResult {
+        let no_conditions: Vec<Condition> = Vec::new();
+        client
+            .write_if(no_conditions, vec![change], None)
+            .await
+            .map(drop)
+            .map_err(|e| e.to_string())
     }
 
     /// Runs the statements in order on one connection.
-    async fn psql(&self, statements: &[&str]) -> Outcome<String> {
+    async fn psql(&self, statements: &[&str]) -> CliResult<String> {
         let mut psql = Command::new("psql");
         // No startup file, plain output, and stop on the first error.
         psql.args(["-X", "-A", "-t", "-q", "-v", "ON_ERROR_STOP=1", "-d", &self.postgres]);
         psql.args(statements.iter().flat_map(|statement| ["-c", statement]));
         psql.stdin(Stdio::null()).kill_on_drop(true);
-        let done = psql
+        let output = psql
             .output()
             .await
             .map_err(|e| format!("cannot run psql: {e}; install the package postgresql-client"))?;
-        if !done.status.success() {
-            let reason = String::from_utf8_lossy(&done.stderr);
+        if !output.status.success() {
+            let reason = String::from_utf8_lossy(&output.stderr);
             return Err(format!("database {} returned an error: {}", self.name, reason.trim()));
         }
-        Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 }
 
@@ -273,7 +278,7 @@ mod tests {
         ResolveArgs { postgres, name, prefix: prefix.into(), every: None }
     }
 
-    fn known<'a>(args: &'a ResolveArgs, keys: &[&str]) -> TxnSnapshot<'a> {
+    fn make_snapshot<'a>(args: &'a ResolveArgs, keys: &[&str]) -> TxnSnapshot<'a> {
         let entry = |value: &'static str| {
             let value = Bytes::from_static(value.as_bytes());
             Entry { value, created: 1, modified: 1, session: 0 }
@@ -288,7 +293,8 @@ mod tests {
         let args = args("pay/");
         let marked = |number: u32| format!("{number:x}{MARK}");
         let keys = [format!("pay/{}", marked(1)), format!("pay/{}/left", marked(2))];
-        let snapshot = known(&args, &[&keys[0], &keys[1], "pay/3", "pay/4/left", "pay/5/right"]);
+        let snapshot =
+            make_snapshot(&args, &[&keys[0], &keys[1], "pay/3", "pay/4/left", "pay/5/right"]);
         let decision = |id: &str| snapshot.decision(id, false);
         assert_eq!(decision(&marked(1)), Decision::Undecided);
         assert_eq!(decision(&marked(2)), Decision::Commit);
@@ -312,11 +318,11 @@ mod tests {
 
     #[test]
     fn postgres_standby_is_rejected() {
-        let output = database("left", "f\n77-5\nsynod-7-left\nmine\n").expect("a primary");
+        let output = parse_database("left", "f\n77-5\nsynod-7-left\nmine\n").unwrap();
         assert_eq!(output.identity, "77-5");
         assert_eq!(output.prepared.len(), 2);
-        let refused = database("left", "t\n77-5\n").err().expect("a standby");
+        let refused = parse_database("left", "t\n77-5\n").err().unwrap();
         assert!(refused.contains("standby"), "{refused}");
-        assert!(database("left", "").is_err());
+        assert!(parse_database("left", "").is_err());
     }
 }

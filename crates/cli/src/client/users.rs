@@ -2,7 +2,7 @@
 
 use super::application_roles::{self, GrantApplicationArgs};
 use super::{ConnectArgs, display_inline, key_range, password, table, text_or_base64};
-use crate::Outcome;
+use crate::CliResult;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use synod_api_proto::authpb::{Permission, permission};
@@ -14,7 +14,7 @@ use synod_kv_coordination::prefix_range;
 #[derive(Args)]
 pub struct UserArgs {
     #[command(subcommand)]
-    what: UserCommand,
+    command: UserCommand,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -63,20 +63,20 @@ enum UserCommand {
     },
 }
 
-/// Rejects etcdctl's `NAME::PASSWORD_VARIABLE` form, which would put the password in the user name.
+/// Rejects etcdctl's `NAME:PASSWORD` form, which would put the password in the user name.
 fn without_password(name: &str) -> Result<String, String> {
     if name.contains(':') {
-        Err("pass only the name, and give the password on standard input".into())
+        Err("a user name cannot contain a colon: pass only the name, and give the password on standard input".into())
     } else {
         Ok(name.to_owned())
     }
 }
 
 impl UserArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let c = &self.connect;
         let mut auth = AuthClient::new(c.open().await?);
-        match self.what {
+        match self.command {
             UserCommand::List => {
                 print_names(
                     c,
@@ -97,9 +97,9 @@ impl UserArgs {
             UserCommand::Passwd { name } => {
                 let message = format!("user {name} has a new password");
                 let password = password::read(&name)?;
-                let new =
+                let request =
                     pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-                print_result(c, c.call(auth.user_change_password(new)).await, &message)?;
+                print_result(c, c.call(auth.user_change_password(request)).await, &message)?;
             }
             UserCommand::Delete { name } => {
                 let message = format!("user {name} was deleted");
@@ -128,7 +128,7 @@ impl UserArgs {
 #[derive(Args)]
 pub struct RoleArgs {
     #[command(subcommand)]
-    what: RoleCommand,
+    command: RoleCommand,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -199,9 +199,9 @@ struct KeyRangeArgs {
 }
 
 impl KeyRangeArgs {
-    fn permission(&self, right: PermissionKind) -> Permission {
+    fn permission(&self, permission_kind: PermissionKind) -> Permission {
         let (key, end) = key_range(&self.key, self.prefix, self.end.as_deref());
-        let kind = match right {
+        let kind = match permission_kind {
             PermissionKind::Read => permission::Type::Read,
             PermissionKind::Write => permission::Type::Write,
             PermissionKind::Readwrite => permission::Type::Readwrite,
@@ -226,10 +226,10 @@ fn format_key_range(Permission { key, range_end, .. }: &Permission) -> String {
 }
 
 impl RoleArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let c = &self.connect;
         let mut auth = AuthClient::new(c.open().await?);
-        match self.what {
+        match self.command {
             RoleCommand::List => {
                 print_names(
                     c,
@@ -270,11 +270,13 @@ impl RoleArgs {
                 print_result(c, c.call(auth.role_grant_permission(grant)).await, &message)?;
             }
             RoleCommand::GrantApplication(args) => {
-                let message = format!("role {} has application {}", args.role, args.application);
+                let message =
+                    format!("role {} has access to application {}", args.role, args.application);
                 print_result(c, args.grant(c, &mut auth).await, &message)?;
             }
             RoleCommand::RevokeApplication { role, application } => {
-                let message = format!("role {role} no longer has application {application}");
+                let message =
+                    format!("role {role} no longer has access to application {application}");
                 let revoked = application_roles::revoke(c, &mut auth, &role, &application).await;
                 print_result(c, revoked, &message)?;
             }
@@ -297,7 +299,7 @@ impl RoleArgs {
 #[derive(Args)]
 pub struct AuthArgs {
     #[command(subcommand)]
-    what: AuthCommand,
+    command: AuthCommand,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -313,10 +315,10 @@ enum AuthCommand {
 }
 
 impl AuthArgs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(self) -> CliResult {
         let c = &self.connect;
         let mut auth = AuthClient::new(c.open().await?);
-        let enabled = match self.what {
+        let enabled = match self.command {
             AuthCommand::Status => {
                 c.call(auth.auth_status(pb::AuthStatusRequest {})).await?.enabled
             }
@@ -360,7 +362,7 @@ fn with_hint(reason: String) -> String {
     format!("{reason}; {advice}")
 }
 
-fn print_result<T>(connect: &ConnectArgs, response: Outcome<T>, message: &str) -> Outcome {
+fn print_result<T>(connect: &ConnectArgs, response: CliResult<T>, message: &str) -> CliResult {
     response.map_err(with_hint)?;
     if connect.is_json() {
         println!("{}", json!({ "done": message }))
@@ -386,7 +388,7 @@ fn print_permissions(connect: &ConnectArgs, permissions: &[Permission]) {
             .iter()
             .map(|permission| [format_access(permission), format_key_range(permission)])
             .collect();
-        return table::print(["RIGHT", "KEYS"], &rows);
+        return table::print(["PERMISSION", "KEYS"], &rows);
     }
     for permission in permissions {
         let (key, end) = (text_or_base64(&permission.key), text_or_base64(&permission.range_end));

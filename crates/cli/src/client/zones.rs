@@ -1,35 +1,35 @@
-//! The part of `synod doctor` that says what the loss of each zone would cost.
+//! The part of `synod doctor` that reports the impact of losing each zone.
 
 use super::ConnectArgs;
 use super::node_http::get_hedged;
 use synod_server::{ZONES_PATH, ZoneLoss, ZoneReport};
 use synod_supervisor::printable;
 
-/// Limit on the services named per zone in text.
+/// Maximum number of services listed per zone in text output.
 const SERVICES_SHOWN: usize = 5;
 
 /// Fetches the report. Returns `None` if no node has one, as with nodes of an older release.
 pub(super) async fn fetch(connect: &ConnectArgs) -> Option<ZoneReport> {
-    let take = |status: u16, text: String| match status {
+    let accept = |status: u16, text: String| match status {
         200 => serde_json::from_str::<ZoneReport>(&text).map_err(|e| e.to_string()),
         _ => Err(text),
     };
-    get_hedged(connect, ZONES_PATH, take).await.ok().map(|(_, report)| report)
+    get_hedged(connect, ZONES_PATH, accept).await.ok().map(|(_, report)| report)
 }
 
 fn format_services(loss: &ZoneLoss) -> String {
     let mut text = format!("instances lost: {}", loss.instances);
     if !loss.services_down.is_empty() {
-        let shown = &loss.services_down[..loss.services_down.len().min(SERVICES_SHOWN)];
-        text += &format!("; down until placed again: {}", printable(&shown.join(", ")));
-        if let omitted @ 1.. = loss.services_down.len() - shown.len() {
+        let listed = &loss.services_down[..loss.services_down.len().min(SERVICES_SHOWN)];
+        text += &format!("; down until rescheduled: {}", printable(&listed.join(", ")));
+        if let omitted @ 1.. = loss.services_down.len() - listed.len() {
             text += &format!(" and {omitted} more");
         }
     }
     text
 }
 
-/// Formats the report, which takes no space in a cluster without zones.
+/// Formats the report. The result is empty for a cluster without zones.
 pub(super) fn format(report: &ZoneReport) -> String {
     let mut out = String::new();
     for loss in &report.zones {
@@ -38,9 +38,9 @@ pub(super) fn format(report: &ZoneReport) -> String {
         out += &format!("\nIf zone {} is lost:\n", printable(&loss.zone));
         out += &format!("  quorum    {quorum}, with {left} of {total} voters\n");
         if let Some(objects) = loss.objects {
-            let first = if report.objects_partial { "the first " } else { "" };
+            let partial_prefix = if report.objects_partial { "the first " } else { "" };
             out += &format!(
-                "  objects   {} unreadable and {} with less redundancy, of {first}{}\n",
+                "  objects   {} unreadable and {} with reduced redundancy, out of {partial_prefix}{}\n",
                 objects.unreadable, objects.degraded, report.objects_examined
             );
         }
@@ -48,7 +48,7 @@ pub(super) fn format(report: &ZoneReport) -> String {
     }
     if !out.is_empty() && !report.voters_without_zone.is_empty() {
         out += &format!(
-            "\nVoters without a zone are taken to survive: {}. Start them with --job-attributes zone=NAME.\n",
+            "\nVoters without a zone are assumed to survive: {}. Start them with --job-attributes zone=NAME.\n",
             printable(&report.voters_without_zone.join(", "))
         );
     }
@@ -77,10 +77,10 @@ mod tests {
             "",
             "If zone a\\u{1b} is lost:",
             "  quorum    LOST, with 1 of 3 voters",
-            "  objects   1 unreadable and 8 with less redundancy, of 9",
-            "  services  instances lost: 7; down until placed again: a, b, c, d, e and 1 more",
+            "  objects   1 unreadable and 8 with reduced redundancy, out of 9",
+            "  services  instances lost: 7; down until rescheduled: a, b, c, d, e and 1 more",
             "",
-            "Voters without a zone are taken to survive: n3. Start them with --job-attributes zone=NAME.",
+            "Voters without a zone are assumed to survive: n3. Start them with --job-attributes zone=NAME.",
         ];
         assert_eq!(format(&report).lines().collect::<Vec<_>>(), expected);
     }

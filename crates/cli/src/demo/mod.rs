@@ -2,7 +2,7 @@
 
 mod service;
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::up::{self, LocalCluster, print_line, this_program};
 use clap::{Args, Subcommand, ValueEnum};
@@ -15,7 +15,7 @@ const DATA_DIR: &str = "synod-demo";
 /// The key that holds the injected fault, as `SERVICE FAULT`.
 const FAULT_KEY: &str = "demo/fault";
 const REQUEST_INTERVAL: Duration = Duration::from_millis(125);
-/// The ranker judges latency only once it has seen a service's usual values.
+/// Time to learn a service's baseline, which the ranker needs before it evaluates latency.
 const BASELINE_TIME: Duration = Duration::from_secs(100);
 
 /// Arguments of `synod demo`.
@@ -103,7 +103,7 @@ impl DemoArgs {
 }
 
 /// Runs `synod demo`.
-pub fn run(args: DemoArgs) -> Outcome {
+pub fn run(args: DemoArgs) -> CliResult {
     let Some(command) = args.command else {
         return up::run_with(up::UpArgs::scratch(DATA_DIR, args.port_offset), Some(run_shop));
     };
@@ -131,11 +131,11 @@ pub fn run(args: DemoArgs) -> Outcome {
     })
 }
 
-async fn connect_to(connect: &ConnectArgs) -> Outcome<Client> {
+async fn connect_to(connect: &ConnectArgs) -> CliResult<Client> {
     synod_supervisor::access::connect(&connect.endpoints).await
 }
 
-async fn set_fault(connect: &ConnectArgs, value: String) -> Outcome {
+async fn set_fault(connect: &ConnectArgs, value: String) -> CliResult {
     let client = connect_to(connect).await?;
     // The demo creates the key, so that this command never writes to a real cluster.
     if client.get(FAULT_KEY).await.map_err(|e| e.to_string())?.is_none() {
@@ -179,7 +179,7 @@ fn run_shop(cluster: LocalCluster) -> up::Workload {
     })
 }
 
-async fn deploy(service: Service, endpoints: &str, proxy: &str) -> Outcome {
+async fn deploy(service: Service, endpoints: &str, proxy: &str) -> CliResult {
     let program = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
     let service = name(service);
     let output = tokio::process::Command::new(&program)

@@ -1,7 +1,7 @@
 //! One instance of a demo service. It knows nothing of the diagnosis, and exports no metrics.
 
 use super::{FAULT_KEY, Fault, Service, fault_value, name};
-use crate::Outcome;
+use crate::CliResult;
 use bytes::Bytes;
 use http_body_util::{Empty, Full};
 use hyper::service::service_fn;
@@ -30,7 +30,7 @@ struct Instance {
 }
 
 /// Serves requests on the port in `$PORT`.
-pub(super) async fn serve(service: Service, proxy: String, client: Client) -> Outcome {
+pub(super) async fn serve(service: Service, proxy: String, client: Client) -> CliResult {
     let port = std::env::var("PORT").map_err(|_| "PORT is not set; run `synod demo`")?;
     let listener = TcpListener::bind(format!("127.0.0.1:{port}")).await;
     let listener = listener.map_err(|e| format!("cannot listen on port {port}: {e}"))?;

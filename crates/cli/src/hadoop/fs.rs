@@ -1,7 +1,7 @@
 //! The subset of `hadoop fs` that scripts around streaming jobs use.
 
 use super::resolve_path;
-use crate::Outcome;
+use crate::CliResult;
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -16,87 +16,91 @@ struct FsPath {
 }
 
 /// Runs `hadoop fs` with the arguments after `fs`.
-pub fn run(args: &[String]) -> Outcome {
+pub fn run(args: &[String]) -> CliResult {
     let (command, rest) = args.split_first().ok_or(SUPPORTED)?;
     let is_flag = |arg: &&String| arg.starts_with('-') && arg.len() > 1;
     let flags: Vec<&str> = rest.iter().take_while(is_flag).map(String::as_str).collect();
     let has_flag = |names: &[&str]| flags.iter().any(|flag| names.contains(flag));
-    let place = |typed: &String| match resolve_path(typed)? {
+    let to_fs_path = |typed: &String| match resolve_path(typed)? {
         path if path.starts_with("s3://") => {
             Err(format!("{typed}: for buckets, use an S3 client such as `aws s3`"))
         }
         path => Ok(FsPath { typed: typed.clone(), path: PathBuf::from(path) }),
     };
-    let typed: Vec<FsPath> = rest[flags.len()..].iter().map(place).collect::<Outcome<_>>()?;
-    if typed.is_empty() {
+    let paths: Vec<FsPath> =
+        rest[flags.len()..].iter().map(to_fs_path).collect::<CliResult<_>>()?;
+    if paths.is_empty() {
         return Err(format!("hadoop fs {command}: missing path"));
     }
     match &**command {
         "-ls" | "-lsr" => {
-            for_each_path(&typed, true, |p| list(p, has_flag(&["-R"]) || command == "-lsr"))
+            for_each_path(&paths, true, |p| list(p, has_flag(&["-R"]) || command == "-lsr"))
         }
-        "-cat" | "-text" => for_each_path(&typed, true, cat),
-        "-mkdir" => for_each_path(&typed, false, |place| {
+        "-cat" | "-text" => for_each_path(&paths, true, cat),
+        "-mkdir" => for_each_path(&paths, false, |to_fs_path| {
             if has_flag(&["-p"]) {
-                fs::create_dir_all(&place.path)
+                fs::create_dir_all(&to_fs_path.path)
             } else {
-                fs::create_dir(&place.path)
+                fs::create_dir(&to_fs_path.path)
             }
         }),
         "-rm" | "-rmr" => {
             let (recursive, quiet) =
                 (has_flag(&["-r", "-R"]) || command == "-rmr", has_flag(&["-f"]));
-            match for_each_path(&typed, true, |place| remove(&place.path, recursive)) {
-                Err(_) if quiet && typed.iter().all(|place| !place.path.exists()) => Ok(()),
+            match for_each_path(&paths, true, |to_fs_path| remove(&to_fs_path.path, recursive)) {
+                Err(_) if quiet && paths.iter().all(|to_fs_path| !to_fs_path.path.exists()) => {
+                    Ok(())
+                }
                 done => done,
             }
         }
         "-put" | "-copyFromLocal" | "-get" | "-copyToLocal" => {
-            let (to, from) = typed.split_last().ok_or("expected a source and a destination")?;
+            let (to, from) = paths.split_last().ok_or("expected a source and a destination")?;
             if has_flag(&["-f"]) || !to.path.is_file() {
-                return for_each_path(from, true, |place| copy(&place.path, &to.path));
+                return for_each_path(from, true, |to_fs_path| copy(&to_fs_path.path, &to.path));
             }
             Err(format!("{}: File exists", to.typed))
         }
         "-test" => {
-            let path = &typed[0].path;
+            let path = &paths[0].path;
             let passes = (has_flag(&["-e"]) && path.exists())
                 || (has_flag(&["-d"]) && path.is_dir())
                 || (has_flag(&["-f"]) && path.is_file());
             if passes { Ok(()) } else { std::process::exit(1) }
         }
-        "-du" => for_each_path(&typed, true, |place| {
-            let size = size(&place.path)?;
-            writeln!(io::stdout(), "{size}  {size}  {}", place.typed)
+        "-du" => for_each_path(&paths, true, |to_fs_path| {
+            let size = size(&to_fs_path.path)?;
+            writeln!(io::stdout(), "{size}  {size}  {}", to_fs_path.typed)
         }),
         _ => Err(format!("hadoop fs {command} is not supported; supported commands: {SUPPORTED}")),
     }
 }
 
-/// Calls `act` for each path, expanding globs if `patterns` is set.
+/// Calls `action` for each path, expanding globs if `expand_globs` is set.
 fn for_each_path(
-    places: &[FsPath],
-    patterns: bool,
-    act: impl Fn(&FsPath) -> io::Result<()>,
-) -> Outcome {
-    for place in places {
-        let mut found = Vec::new();
-        if patterns && !place.path.exists() {
+    fs_paths: &[FsPath],
+    expand_globs: bool,
+    action: impl Fn(&FsPath) -> io::Result<()>,
+) -> CliResult {
+    for place in fs_paths {
+        let mut matches = Vec::new();
+        if expand_globs && !place.path.exists() {
             let pattern = place.path.to_string_lossy();
             let paths = glob::glob(&pattern).map_err(|e| format!("{}: {e}", place.typed))?;
-            found.extend(paths.flatten());
+            matches.extend(paths.flatten());
         }
-        if found.is_empty() {
-            found.push(place.path.clone());
+        if matches.is_empty() {
+            matches.push(place.path.clone());
         }
-        for path in found {
+        for path in matches {
             // Keep the typed scheme and host, so that the printed path is valid input.
-            let before = place.path.to_string_lossy().len() - strip_authority(&place.typed).len();
-            let shown = path.to_string_lossy();
+            let root_len = place.path.to_string_lossy().len() - strip_authority(&place.typed).len();
+            let path_text = path.to_string_lossy();
             let scheme = &place.typed[..place.typed.len() - strip_authority(&place.typed).len()];
-            let typed = format!("{scheme}{}", shown.get(before..).unwrap_or(&shown));
-            let entry = FsPath { typed, path };
-            act(&entry).map_err(|e| match e.kind() {
+            let display_path =
+                format!("{scheme}{}", path_text.get(root_len..).unwrap_or(&path_text));
+            let entry = FsPath { typed: display_path, path };
+            action(&entry).map_err(|e| match e.kind() {
                 io::ErrorKind::NotFound => format!("`{}': No such file or directory", entry.typed),
                 _ => format!("{}: {e}", entry.typed),
             })?;
@@ -108,7 +112,7 @@ fn for_each_path(
 /// Strips the scheme and host.
 fn strip_authority(typed: &str) -> &str {
     match typed.split_once("://") {
-        Some((_, rest)) => rest.find('/').map_or("", |at| &rest[at..]),
+        Some((_, rest)) => rest.find('/').map_or("", |pos| &rest[pos..]),
         None => typed,
     }
 }
@@ -123,8 +127,9 @@ fn list(path: &FsPath, recursive: bool) -> io::Result<()> {
         writeln!(io::stdout(), "Found {} items", names.len())?;
     }
     for name in names {
-        let typed = format!("{}/{}", path.typed.trim_end_matches('/'), name.to_string_lossy());
-        let inner = FsPath { typed, path: path.path.join(name) };
+        let display_path =
+            format!("{}/{}", path.typed.trim_end_matches('/'), name.to_string_lossy());
+        let inner = FsPath { typed: display_path, path: path.path.join(name) };
         print_entry(&inner)?;
         if recursive && inner.path.is_dir() {
             list(&inner, recursive)?;
@@ -135,10 +140,11 @@ fn list(path: &FsPath, recursive: bool) -> io::Result<()> {
 
 /// Prints a line like `-rw-r--r--   1 user group       3276 2026-01-13 14:00 /foo/bar`.
 fn print_entry(path: &FsPath) -> io::Result<()> {
-    let about = fs::metadata(&path.path)?;
+    let metadata = fs::metadata(&path.path)?;
     let (mode, size) =
-        if about.is_dir() { ("drwxr-xr-x   -", 0) } else { ("-rw-r--r--   1", about.len()) };
-    let time = humantime::format_rfc3339_seconds(about.modified()?).to_string().replace('T', " ");
+        if metadata.is_dir() { ("drwxr-xr-x   -", 0) } else { ("-rw-r--r--   1", metadata.len()) };
+    let time =
+        humantime::format_rfc3339_seconds(metadata.modified()?).to_string().replace('T', " ");
     let time = time.get(..16).unwrap_or_default();
     writeln!(io::stdout(), "{mode} synod synod {size:>10} {time} {}", path.typed)
 }
@@ -170,9 +176,9 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn size(path: &Path) -> io::Result<u64> {
-    let about = fs::metadata(path)?;
-    if !about.is_dir() {
-        return Ok(about.len());
+    let metadata = fs::metadata(path)?;
+    if !metadata.is_dir() {
+        return Ok(metadata.len());
     }
     fs::read_dir(path)?.map(|entry| size(&entry?.path())).sum()
 }

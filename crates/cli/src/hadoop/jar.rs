@@ -2,7 +2,7 @@
 //! `synod mapreduce` job.
 
 use super::{expand_paths, hdfs_root, resolve_path};
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::mapreduce::{Backend, OutputStyle, exit_with, job_name, log_line, run_job};
 use clap::{Args, FromArgMatches};
@@ -91,17 +91,18 @@ struct StreamingArgs {
 }
 
 /// Runs `hadoop jar` with the arguments after `jar`.
-pub fn run(args: &[String]) -> Outcome {
-    let refused = |reason| JobError::Settings(reason);
+pub fn run(args: &[String]) -> CliResult {
+    let settings_error = |reason| JobError::Settings(reason);
     let run = || {
-        let parsed = parse_args(args).map_err(refused)?;
-        let on = parsed.setting(&["synod.on"]).unwrap_or("local").parse::<Backend>();
-        let (mut wanted, on) = (parsed.job().map_err(refused)?, on.map_err(refused)?);
-        wanted.remote = on != Backend::Local;
+        let parsed = parse_args(args).map_err(settings_error)?;
+        let backend = parsed.setting(&["synod.on"]).unwrap_or("local").parse::<Backend>();
+        let (mut wanted, backend) =
+            (parsed.job().map_err(settings_error)?, backend.map_err(settings_error)?);
+        wanted.remote = backend != Backend::Local;
         let connect = ConnectArgs::augment_args(clap::Command::new("hadoop"));
         let connect = ConnectArgs::from_arg_matches(&connect.get_matches_from(["hadoop"]));
-        let connect = connect.map_err(|e| refused(e.to_string()))?;
-        let code = run_job(&connect, &wanted, &on, None, OutputStyle::Hadoop)?;
+        let connect = connect.map_err(|e| settings_error(e.to_string()))?;
+        let code = run_job(&connect, &wanted, &backend, None, OutputStyle::Hadoop)?;
         if code == 0 {
             let output = parsed.last("output").unwrap_or_default();
             log_line("streaming.StreamJob", &format!("Output directory: {output}"));
@@ -122,7 +123,7 @@ fn parse_args(args: &[String]) -> Result<StreamingArgs, String> {
             format!("{arg:?}: expected a flag; running programs from a jar is not supported")
         })?;
         let name = name.strip_prefix('-').unwrap_or(name);
-        let mut value = || args.next().cloned().ok_or_else(|| format!("{arg} has no value"));
+        let mut value = || args.next().cloned().ok_or_else(|| format!("{arg} requires a value"));
         match name {
             "verbose" | "debug" => {}
             "lazyOutput" => {
@@ -166,11 +167,11 @@ impl StreamingArgs {
         let name = name.trim();
         let fixed = FIXED_SETTINGS.iter().find(|(known, _)| *known == name);
         // Like Hadoop, ignore case and padding, unless the value is a whitespace separator.
-        let is_usual = |default: &&str| {
+        let matches_default = |default: &&str| {
             value == *default
                 || !default.trim().is_empty() && value.trim().eq_ignore_ascii_case(default)
         };
-        if let Some((_, same)) = fixed.filter(|(_, same)| !same.iter().any(is_usual)) {
+        if let Some((_, same)) = fixed.filter(|(_, same)| !same.iter().any(matches_default)) {
             return Err(match same.first() {
                 Some(default) => {
                     format!("-D {name}={value:?} is not supported: the value is always {default:?}")
@@ -207,9 +208,9 @@ impl StreamingArgs {
 
     /// Returns a class's simple name, or an error if it has no built-in equivalent.
     fn class(&self, name: &str) -> Result<String, String> {
-        let short = name.rsplit('.').next().unwrap_or(name);
-        if BUILTIN_CLASSES.contains(&short) {
-            Ok(short.into())
+        let simple_name = name.rsplit('.').next().unwrap_or(name);
+        if BUILTIN_CLASSES.contains(&simple_name) {
+            Ok(simple_name.into())
         } else {
             Err(format!("{name}: Java classes are not supported"))
         }
@@ -235,7 +236,7 @@ impl StreamingArgs {
 
     fn apply_key_settings(&self, job: &mut Job) -> Result<(), String> {
         job.keys.separator = self.separator(&["stream.map.output.field.separator"])?;
-        job.keys.inner = self.separator(&[
+        job.keys.key_field_separator = self.separator(&[
             "mapreduce.map.output.key.field.separator",
             "map.output.key.field.separator",
         ])?;
@@ -254,9 +255,10 @@ impl StreamingArgs {
                 _ => return Err(format!("{class}: Java classes are not supported")),
             }
         }
-        let old = "mapred.partitioner.class";
-        let class =
-            self.last("partitioner").or(self.setting(&["mapreduce.job.partitioner.class", old]));
+        let deprecated_key = "mapred.partitioner.class";
+        let class = self
+            .last("partitioner")
+            .or(self.setting(&["mapreduce.job.partitioner.class", deprecated_key]));
         if class.map(|class| self.class(class)).transpose()?.as_deref()
             == Some("KeyFieldBasedPartitioner")
         {
@@ -264,10 +266,11 @@ impl StreamingArgs {
                 "mapreduce.partition.keypartitioner.options",
                 "mapred.text.key.partitioner.options",
             ];
-            let first = self.setting(&["num.key.fields.for.partition"]).map(|n| format!("-k1,{n}"));
-            let options = first.or(self.setting(&options).map(str::to_owned));
+            let leading_fields =
+                self.setting(&["num.key.fields.for.partition"]).map(|n| format!("-k1,{n}"));
+            let options = leading_fields.or(self.setting(&options).map(str::to_owned));
             job.keys.partition_by(&options.unwrap_or_default())?;
-            job.keys.as_text = true;
+            job.keys.hash_as_text = true;
         }
         Ok(())
     }
@@ -287,7 +290,7 @@ impl StreamingArgs {
                 "mapreduce.input.lineinputformat.linespermap",
                 "mapred.line.input.format.linespermap",
             ];
-            job.lines_each = self.number::<NonZeroU32>(&lines_per_map, NonZeroU32::MIN)?.get();
+            job.lines_per_map = self.number::<NonZeroU32>(&lines_per_map, NonZeroU32::MIN)?.get();
         }
         if format == KEY_VALUE_FORMAT {
             if !with_keys && !job.mapper.is_empty() {
@@ -295,7 +298,7 @@ impl StreamingArgs {
                     "-D {IGNORE_KEY}=true is not supported for {KEY_VALUE_FORMAT}"
                 ));
             }
-            job.pairs = Some(self.separator(&SEPARATOR_SETTINGS)?);
+            job.input_separator = Some(self.separator(&SEPARATOR_SETTINGS)?);
         } else if !job.mapper.is_empty() {
             job.offsets = with_keys;
         } else if job.reducer.is_empty() {
@@ -313,26 +316,28 @@ impl StreamingArgs {
     fn split_bytes(&self) -> Result<u64, String> {
         let max_split_keys =
             ["mapreduce.input.fileinputformat.split.maxsize", "mapred.max.split.size"];
-        let least = ["mapreduce.input.fileinputformat.split.minsize", "mapred.min.split.size"];
+        let min_split = ["mapreduce.input.fileinputformat.split.minsize", "mapred.min.split.size"];
         // Hadoop's default minimum is 0 or 1, so treat both as unset.
-        let least = self.number(&least, 0)?;
-        Ok(self.number(&max_split_keys, 0)?.max(if least > 1 { least } else { 0 }))
+        let min_split = self.number(&min_split, 0)?;
+        Ok(self.number(&max_split_keys, 0)?.max(if min_split > 1 { min_split } else { 0 }))
     }
 
     fn job(&self) -> Result<JobRequest, String> {
         let default = Job::default();
         let name = self.setting(&["mapreduce.job.name", "mapred.job.name"]).unwrap_or("streamjob");
-        let ms = self
-            .number(&["mapreduce.task.timeout", "mapred.task.timeout"], default.quiet_s * 1_000)?;
-        let mib = self.number(&["mapreduce.map.memory.mb"], default.memory >> 20)?;
+        let timeout_ms = self.number(
+            &["mapreduce.task.timeout", "mapred.task.timeout"],
+            default.idle_timeout_s * 1_000,
+        )?;
+        let memory_mib = self.number(&["mapreduce.map.memory.mb"], default.memory >> 20)?;
         let mut job = Job {
             name: job_name(name),
             mapper: self.program("mapper")?,
             combiner: self.program("combiner")?,
             reduces: self.number(&["mapreduce.job.reduces", "mapred.reduce.tasks"], 1)?,
             attempts: self.number(&["mapreduce.map.maxattempts", "mapred.map.max.attempts"], 2)?,
-            quiet_s: ms.div_ceil(1_000),
-            memory: mib.max(128) << 20,
+            idle_timeout_s: timeout_ms.div_ceil(1_000),
+            memory: memory_mib.max(128) << 20,
             split: self.split_bytes()?,
             per_file: self.setting(&["synod.per.file"]) == Some("true"),
             ..default
@@ -349,10 +354,10 @@ impl StreamingArgs {
         }
         self.apply_key_settings(&mut job)?;
         // Export every setting as an environment variable.
-        let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
+        let sanitize = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
         let settings = self.settings.iter();
         job.env =
-            settings.map(|(n, value)| (n.chars().map(plain).collect(), value.clone())).collect();
+            settings.map(|(n, value)| (n.chars().map(sanitize).collect(), value.clone())).collect();
         // A task that calls `hadoop fs` has a different home directory than the submitter.
         job.env.extend(hdfs_root().to_str().map(|root| ("SYNOD_HDFS".into(), root.into())));
         for variable in self.flag_values("cmdenv") {
@@ -392,25 +397,28 @@ impl StreamingArgs {
 mod tests {
     use super::*;
 
-    fn typed(line: &str) -> Result<JobRequest, String> {
+    fn parse_job(line: &str) -> Result<JobRequest, String> {
         parse_args(&split_command(line)).and_then(|parsed| parsed.job())
     }
 
     #[test]
     fn parses_hadoop_streaming_flags() {
-        let wanted = typed(
+        let request = parse_job(
             "s.jar -D mapred.reduce.tasks=3 -Dstream.num.map.output.key.fields=2 -files a.py,b#c \
              -input /x -input 'y,z' -output /o -mapper 'python3 a.py' -reducer NONE -cmdenv A=b=c",
         );
-        let wanted = wanted.expect("a job");
-        assert_eq!((wanted.job.reduces, wanted.job.keys.fields), (0, 2));
+        let request = request.unwrap();
+        assert_eq!((request.job.reduces, request.job.keys.fields), (0, 2));
         assert_eq!(
-            (&*wanted.input, &*wanted.files),
+            (&*request.input, &*request.files),
             (&["/x", "y", "z"].map(String::from)[..], &["a.py", "b#c"].map(String::from)[..])
         );
-        assert_eq!(wanted.job.mapper, ["python3", "a.py"]);
-        assert_eq!((&*wanted.job.env["A"], &*wanted.job.env["mapred_reduce_tasks"]), ("b=c", "3"));
-        let bad = [
+        assert_eq!(request.job.mapper, ["python3", "a.py"]);
+        assert_eq!(
+            (&*request.job.env["A"], &*request.job.env["mapred_reduce_tasks"]),
+            ("b=c", "3")
+        );
+        let invalid_cases = [
             (
                 "s.jar -input x -output y -mapper org.apache.hadoop.mapred.lib.RegexMapper",
                 "Java classes",
@@ -433,14 +441,17 @@ mod tests {
         // Explicitly set defaults are accepted.
         let explicit_defaults = "s.jar -D mapred.output.compress=False -D 'textoutputformat.separator=\t' \
                      -D stream.num.reduce.output.key.fields=1 -input x -output y -mapper cat";
-        typed(explicit_defaults).expect("a job");
+        parse_job(explicit_defaults).unwrap();
         let several = "s.jar -input a b{1,2} c,d -output o -mapper cat -inputformat \
                        org.apache.hadoop.mapred.KeyValueTextInputFormat -D key.value.separator.in.input.line=,";
-        let wanted = typed(several).expect("a job");
-        assert_eq!((wanted.input.join(" "), wanted.job.pairs), ("a b1 b2 c d".into(), Some(b',')));
-        for (line, wanted) in bad {
-            let reason = typed(line).expect_err(wanted);
-            assert!(reason.contains(wanted), "{line}: {reason}");
+        let request = parse_job(several).unwrap();
+        assert_eq!(
+            (request.input.join(" "), request.job.input_separator),
+            ("a b1 b2 c d".into(), Some(b','))
+        );
+        for (line, request) in invalid_cases {
+            let reason = parse_job(line).expect_err(request);
+            assert!(reason.contains(request), "{line}: {reason}");
         }
     }
 }

@@ -4,7 +4,7 @@
 mod fs;
 mod jar;
 
-use crate::Outcome;
+use crate::CliResult;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
@@ -28,7 +28,7 @@ pub fn expand_alias(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
 }
 
 /// Runs `synod hadoop`.
-pub fn run(args: &[String]) -> Outcome {
+pub fn run(args: &[String]) -> CliResult {
     let (command, rest) = args.split_first().map_or(("help", &[][..]), |(c, rest)| (&**c, rest));
     match command {
         "version" | "-version" | "--version" => {
@@ -65,8 +65,9 @@ fn split_commas(list: &str) -> Vec<&str> {
 /// Splits a comma-separated list of paths and expands braces such as `x{1,2}`.
 fn expand_paths(list: &str) -> Result<Vec<String>, String> {
     let mut expanded = Vec::new();
-    let mut open: Vec<String> = split_commas(list).into_iter().rev().map(str::to_owned).collect();
-    while let Some(path) = open.pop() {
+    let mut pending: Vec<String> =
+        split_commas(list).into_iter().rev().map(str::to_owned).collect();
+    while let Some(path) = pending.pop() {
         let Some(begin) = path.find('{') else {
             expanded.push(path);
             continue;
@@ -79,8 +80,8 @@ fn expand_paths(list: &str) -> Result<Vec<String>, String> {
         });
         let end = end.ok_or_else(|| format!("{list}: unmatched {{"))?;
         let substitute = |word: &str| format!("{before}{word}{}", &rest[end + 1..]);
-        open.extend(split_commas(&rest[..end]).into_iter().rev().map(substitute));
-        if expanded.len() + open.len() > PATHS_MAX {
+        pending.extend(split_commas(&rest[..end]).into_iter().rev().map(substitute));
+        if expanded.len() + pending.len() > PATHS_MAX {
             return Err(format!("{list} expands to more than {PATHS_MAX} paths"));
         }
     }
@@ -89,9 +90,9 @@ fn expand_paths(list: &str) -> Result<Vec<String>, String> {
 
 /// Returns the local directory that backs `hdfs://`.
 fn hdfs_root() -> PathBuf {
-    let home = || PathBuf::from(std::env::var_os("HOME").unwrap_or_else(|| "/".into()));
-    let given = std::env::var_os("SYNOD_HDFS").map(PathBuf::from);
-    given.unwrap_or_else(|| home().join(".local/share/synod/hdfs"))
+    let home_dir = || PathBuf::from(std::env::var_os("HOME").unwrap_or_else(|| "/".into()));
+    let configured = std::env::var_os("SYNOD_HDFS").map(PathBuf::from);
+    configured.unwrap_or_else(|| home_dir().join(".local/share/synod/hdfs"))
 }
 
 /// Converts a Hadoop path or URI to a local path or `s3://` URI.
@@ -103,7 +104,7 @@ fn resolve_path(path: &str) -> Result<String, String> {
     };
     // Skip the host between `//` and the next slash.
     let inner = match rest.strip_prefix("//") {
-        Some(rest) => rest.find('/').map_or("", |at| &rest[at..]),
+        Some(rest) => rest.find('/').map_or("", |pos| &rest[pos..]),
         None => rest,
     };
     match scheme {

@@ -12,7 +12,7 @@ pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
 use super::deploy::wait_healthy;
 use super::logs::{wait_ended, watch_views};
 use super::{show, with_timeout};
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::ConnectArgs;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -25,13 +25,14 @@ use synod_supervisor::{line, note, printable};
 /// Delay before reporting why a one-off service has not finished.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
 
-/// Deploys or stops an application. With `anyway`, services that fit no node are submitted too.
+/// Deploys or stops an application. With `allow_unplaceable`, services that fit no node are
+/// submitted too.
 pub(super) async fn run(
     file: &Path,
     args: &ComposeArgs,
     connect: &ConnectArgs,
-    anyway: bool,
-) -> Outcome {
+    allow_unplaceable: bool,
+) -> CliResult {
     let mut project = load::load(file, args)?;
     if args.print_config {
         return print_config(&project);
@@ -51,14 +52,14 @@ pub(super) async fn run(
     let pending = release::Pending::find(connect, &client, &view, &mut project).await?;
     let conflicts = synod_compose::plan(&project, &view, now_ms()).err();
     project.findings.refused.extend(conflicts.unwrap_or_default());
-    if !anyway {
+    if !allow_unplaceable {
         refuse_unplaceable(&mut project, &view);
     }
     if !project.findings.refused.is_empty() {
         return Err(refusal(connect, &project));
     }
     if !connect.is_json() && !project.findings.ignored.is_empty() {
-        note(describe(&project.findings).trim_start());
+        note(format_findings(&project.findings).trim_start());
     }
     let reported = project.findings.ignored.len();
     let missing = images::pin(connect, &jobs, &view, &mut project, args).await?;
@@ -67,7 +68,7 @@ pub(super) async fn run(
     }
     let unreported = &project.findings.ignored[reported..];
     if !connect.is_json() && !unreported.is_empty() {
-        note(list("ignored or changed", unreported).trim_start());
+        note(format_section("ignored or changed", unreported).trim_start());
     }
 
     // Finding the images may have taken a while.
@@ -97,13 +98,14 @@ pub(super) async fn run(
     Ok(())
 }
 
-fn plan<'a>(project: &'a Project, view: &JobSnapshot) -> Outcome<Vec<Step<'a>>> {
-    synod_compose::plan(project, view, now_ms())
-        .map_err(|conflicts| format!("nothing was deployed{}", list("refused", &conflicts)))
+fn plan<'a>(project: &'a Project, view: &JobSnapshot) -> CliResult<Vec<Step<'a>>> {
+    synod_compose::plan(project, view, now_ms()).map_err(|conflicts| {
+        format!("nothing was deployed{}", format_section("refused", &conflicts))
+    })
 }
 
-/// Prints the project as it was read. Of a secret it shows the file, but never the value.
-fn print_config(project: &Project) -> Outcome {
+/// Prints the parsed project. For secrets, prints the source file but never the value.
+fn print_config(project: &Project) -> CliResult {
     let mut config = findings_json(project);
     config["services"] = json!({});
     for service in &project.services {
@@ -137,7 +139,7 @@ fn refuse_unplaceable(project: &mut Project, view: &JobSnapshot) {
             let reason = reason.to_string();
             let reason: Vec<&str> = reason.lines().map(str::trim).collect();
             let message = format!(
-                "no node can run it (pass --anyway to wait for one): {}",
+                "no node can run this service (pass --anyway to wait for one): {}",
                 reason.join("; ")
             );
             project.findings.refuse(&format!("services.{}", service.name), message);
@@ -145,14 +147,15 @@ fn refuse_unplaceable(project: &mut Project, view: &JobSnapshot) {
     }
 }
 
-fn list(title: &str, findings: &[Finding]) -> String {
+fn format_section(title: &str, findings: &[Finding]) -> String {
     let lines: Vec<String> =
         findings.iter().map(|finding| printable(&finding.to_string())).collect();
     if lines.is_empty() { String::new() } else { format!("\n{title}:\n  {}", lines.join("\n  ")) }
 }
 
-fn describe(findings: &Findings) -> String {
-    list("refused", &findings.refused) + &list("ignored or changed", &findings.ignored)
+fn format_findings(findings: &Findings) -> String {
+    format_section("refused", &findings.refused)
+        + &format_section("ignored or changed", &findings.ignored)
 }
 
 fn findings_json(project: &Project) -> Value {
@@ -165,7 +168,7 @@ fn refusal(connect: &ConnectArgs, project: &Project) -> String {
     if connect.is_json() {
         println!("{}", findings_json(project));
     }
-    format!("nothing was deployed{}", describe(&project.findings))
+    format!("nothing was deployed{}", format_findings(&project.findings))
 }
 
 fn print_plan(
@@ -215,7 +218,7 @@ async fn run_stage(
     jobs: &JobClient,
     view: &JobSnapshot,
     stage: &[Step<'_>],
-) -> Outcome {
+) -> CliResult {
     let mut versions = Vec::new();
     for step in stage {
         let job = &step.service.job;
@@ -246,7 +249,7 @@ async fn run_stage(
 }
 
 /// Waits until a one-off service has ended, and fails unless all its tasks succeeded.
-async fn wait_finished(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> Outcome {
+async fn wait_finished(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> CliResult {
     let mut views = watch_views(connect, &jobs.for_job(name)).await?;
     let mut reported = BTreeSet::new();
     loop {
@@ -272,7 +275,7 @@ async fn wait_finished(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> O
         if tokio::time::timeout(REPORT_DELAY, views.changed()).await.is_err() {
             let message = match view.explain_pending(stored_job) {
                 Some(reason) => {
-                    format!("{name} is pending\n{}", show::indented(&reason.to_string(), "  "))
+                    format!("{name} is pending\n{}", show::indent(&reason.to_string(), "  "))
                 }
                 None => format!("waiting for {name} to finish: `synod job logs {name} --follow`"),
             };
@@ -306,7 +309,7 @@ fn print_ports(connect: &ConnectArgs, project: &Project, view: &JobSnapshot) {
     }
 }
 
-async fn stop_all(connect: &ConnectArgs, jobs: &JobClient, names: &[String]) -> Outcome {
+async fn stop_all(connect: &ConnectArgs, jobs: &JobClient, names: &[String]) -> CliResult {
     for name in names {
         with_timeout(connect, jobs.stop(name)).await?;
         wait_ended(connect, jobs, name).await?;
@@ -321,15 +324,14 @@ async fn down(
     project: &Project,
     view: &JobSnapshot,
     dry_run: bool,
-) -> Outcome {
+) -> CliResult {
     let names = synod_compose::active_jobs(project, view);
     let records = names.iter().filter_map(|name| view.jobs.get(name));
     let mounts = records.flat_map(|known| &known.record.job.volumes);
-    let kept: Vec<&str> = mounts.map(|mount| mount.name.as_str()).collect();
+    let kept_volumes: Vec<&str> = mounts.map(|mount| mount.name.as_str()).collect();
     if connect.is_json() {
         let name = &project.name;
-        let plan =
-            json!({ "application": name, "dry_run": dry_run, "stop": names, "kept_volumes": kept });
+        let plan = json!({ "application": name, "dry_run": dry_run, "stop": names, "kept_volumes": kept_volumes });
         println!("{plan}");
     } else if names.is_empty() {
         line!("{}: nothing is running", project.name);
@@ -337,7 +339,7 @@ async fn down(
         for name in &names {
             line!("{name}: stop");
         }
-        for volume in &kept {
+        for volume in &kept_volumes {
             line!("volume {volume} is kept");
         }
     }

@@ -7,7 +7,7 @@ use super::logs::watch_views;
 use super::scaling::{self, InstanceCount, ScalingTargets, apply_scaling};
 use super::spec_args::{ResourceArgs, parse_variable};
 use super::{jobspec, show, volumes, with_timeout};
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::{ConnectArgs, routes};
 use clap::Args;
 use serde_json::json;
@@ -115,7 +115,7 @@ pub fn service_help(argument: clap::Arg) -> clap::Arg {
 }
 
 /// Runs `synod deploy`.
-pub fn run(args: DeployArgs) -> Outcome {
+pub fn run(args: DeployArgs) -> CliResult {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -138,8 +138,8 @@ pub fn run(args: DeployArgs) -> Outcome {
 }
 
 impl DeployArgs {
-    async fn run(mut self) -> Outcome {
-        if !is_file(&self.name) {
+    async fn run(mut self) -> CliResult {
+        if !is_job_file(&self.name) {
             return self.deploy(None).await;
         }
         let groups = jobspec::read(Path::new(&self.name), true)?;
@@ -154,13 +154,14 @@ impl DeployArgs {
             self.name.clone_from(&group.job.name);
             self.hosts.extend(group.hosts);
             if has_several {
-                // Such a file takes no --no-port, so a group that has no use for a port is a worker.
+                // `--no-port` is not allowed with such a file, so treat a group that needs no port
+                // as a worker.
                 let job = &group.job;
-                let is_checked = job.check_path.is_some() || !job.check.is_default();
+                let has_health_check = job.check_path.is_some() || !job.check.is_default();
                 self.service.no_port = job.extras.ports.is_empty()
                     && self.hosts.is_empty()
                     && job.scaling.is_none()
-                    && !is_checked;
+                    && !has_health_check;
             }
             self.deploy(Some(group.job)).await?;
             self.hosts.clear();
@@ -169,7 +170,7 @@ impl DeployArgs {
     }
 
     /// Deploys one service, from a job file's group or from the flags alone.
-    async fn deploy(&mut self, file: Option<Job>) -> Outcome {
+    async fn deploy(&mut self, file: Option<Job>) -> CliResult {
         if let Some(application) = &self.application {
             self.name = qualified_name(application, &self.name);
         }
@@ -185,7 +186,7 @@ impl DeployArgs {
             return Err(show::unplaceable_message(&job, &reason));
         }
         volumes::warn_of_older_nodes(&view, &job);
-        volumes::warn(&self.connect, &jobs, &job).await;
+        volumes::warn_of_unmounted_volumes(&self.connect, &jobs, &job).await;
         for arg in self.misplaced_options() {
             note(&format!(
                 "{arg} comes after --command, so it is passed to the program; if it is meant for \
@@ -210,20 +211,20 @@ impl DeployArgs {
             .get_arguments()
             .filter_map(|argument| Some(format!("--{}", argument.get_long()?)))
             .collect();
-        let is_own =
+        let is_deploy_flag =
             |arg: &&String| deploy_flags.iter().any(|flag| arg.split('=').next() == Some(flag));
-        self.command.iter().skip(1).filter(is_own).collect()
+        self.command.iter().skip(1).filter(is_deploy_flag).collect()
     }
 
-    /// Puts the service into its application. A new one's image runs in the application's network,
-    /// and an existing service stays in the network that it has.
+    /// Assigns the service to its application. A new container service runs in the application's
+    /// network; an existing one keeps its network.
     fn assign_application(&self, job: &mut Job, current: Option<&Job>) {
-        let named = Some(job.application.clone()).filter(|name| !name.is_empty());
+        let job_application = Some(job.application.clone()).filter(|name| !name.is_empty());
         let inherited = current.map(|current| current.application_name().to_owned());
         if job.isolation.is_none() && job.image.is_some() {
             job.isolation = current.and_then(|current| current.isolation.clone());
         }
-        if let Some(application) = self.application.clone().or(named).or(inherited) {
+        if let Some(application) = self.application.clone().or(job_application).or(inherited) {
             job.set_application(&application);
         }
         job.name.clone_from(&self.name);
@@ -233,7 +234,7 @@ impl DeployArgs {
     }
 
     /// Builds the job by applying the flags to the job file, or else to the current job.
-    fn job(&self, file: Option<&Job>, current: Option<&Job>) -> Outcome<Job> {
+    fn job(&self, file: Option<&Job>, current: Option<&Job>) -> CliResult<Job> {
         let base = match file {
             // Keep the count that the autoscaler chose.
             Some(file) if file.scaling.is_some() => {
@@ -243,7 +244,7 @@ impl DeployArgs {
             None => current.cloned().unwrap_or_else(|| default_service(&self.name)),
         };
         let mut job = self.resources.apply(base);
-        // The volumes' files belong to this user, so a job file that names none keeps it.
+        // The current user owns the volumes' files, so keep that user if the job file names none.
         let owner = current.filter(|current| !current.volumes.is_empty());
         job.user = job.user.or_else(|| owner?.user.clone());
         job.check_path = self.check_path.clone().or(job.check_path);
@@ -256,8 +257,8 @@ impl DeployArgs {
         )?;
         job.at_most_once = self.once.unwrap_or(job.at_most_once);
         // A variable may be in `env` or `env_from`, but not both.
-        let given = self.env.iter().chain(&self.env_from).map(|(name, _)| name);
-        for name in given.chain(&self.unset) {
+        let env_names = self.env.iter().chain(&self.env_from).map(|(name, _)| name);
+        for name in env_names.chain(&self.unset) {
             job.env.remove(name);
             job.env_from.remove(name);
         }
@@ -281,8 +282,8 @@ impl DeployArgs {
         self.assign_application(&mut job, current);
         match job.command.is_empty() && job.image.is_none() {
             true => Err(format!(
-                "there is no service {:?} yet: to create it, pass --image IMAGE or \
-                 --command PROGRAM",
+                "service {:?} not found: to create it, \
+                 pass --image IMAGE or --command PROGRAM",
                 self.name
             )),
             false => Ok(job),
@@ -297,7 +298,7 @@ pub(super) fn default_service(name: &str) -> Job {
 }
 
 /// Returns whether the argument is a job file rather than a job name.
-fn is_file(name: &str) -> bool {
+fn is_job_file(name: &str) -> bool {
     name.contains('/') || name.ends_with(".hcl") || name.ends_with(".nomad")
 }
 
@@ -307,10 +308,10 @@ pub(super) async fn scale(
     jobs: &JobClient,
     name: &str,
     count: InstanceCount,
-) -> Outcome {
+) -> CliResult {
     if count == InstanceCount::Fixed(0) {
         return Err(format!(
-            "`synod job stop {name}` stops it; `synod deploy {name}` starts it again"
+            "the instance count cannot be 0: stop the service with `synod job stop {name}`, and start it again with `synod deploy {name}`"
         ));
     }
     let change = |current: Option<&Job>| {
@@ -324,7 +325,7 @@ pub(super) async fn scale(
 }
 
 /// Runs `synod job restart`: a rolling restart for a service, or a rerun for a batch job.
-pub(super) async fn restart(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> Outcome {
+pub(super) async fn restart(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> CliResult {
     let Some(version) = with_timeout(connect, jobs.restart(name)).await? else {
         show::print_submitted(connect, name);
         return Ok(());
@@ -337,28 +338,28 @@ pub(super) async fn revert(
     connect: &ConnectArgs,
     jobs: &JobClient,
     name: &str,
-    wanted: Option<u64>,
-) -> Outcome {
-    let version = with_timeout(connect, jobs.revert(name, wanted)).await?;
+    target_version: Option<u64>,
+) -> CliResult {
+    let version = with_timeout(connect, jobs.revert(name, target_version)).await?;
     wait_healthy(connect, jobs, name, version).await
 }
 
 pub(super) fn not_a_service(name: &str) -> String {
-    format!("there is no service {name:?}: `synod deploy` creates one")
+    format!("service {name:?} not found: create it with `synod deploy`")
 }
 
-fn require_service(name: &str, current: Option<&Job>) -> Outcome<Job> {
+fn require_service(name: &str, current: Option<&Job>) -> CliResult<Job> {
     current.cloned().ok_or_else(|| not_a_service(name))
 }
 
 /// Makes a relative program path absolute, because an instance starts in an empty directory.
-fn absolute_command(command: &[String]) -> Outcome<Vec<String>> {
+fn absolute_command(command: &[String]) -> CliResult<Vec<String>> {
     let mut command = command.to_vec();
     if let Some(program) = command.first_mut().filter(|program| program.contains('/')) {
         let absolute: PathBuf = std::path::absolute(Path::new(program))
             .map_err(|e| format!("{program}: cannot determine its absolute path: {e}"))?;
         *program = absolute.into_os_string().into_string().map_err(|path| {
-            format!("{}: a program's path has to be UTF-8", path.to_string_lossy())
+            format!("{}: the program path must be valid UTF-8", path.to_string_lossy())
         })?;
     }
     Ok(command)
@@ -381,7 +382,7 @@ pub(super) async fn wait_healthy(
     jobs: &JobClient,
     name: &str,
     version: u64,
-) -> Outcome {
+) -> CliResult {
     let mut views = watch_views(connect, &jobs.for_job(name)).await?;
     let mut progress =
         RolloutProgress { started: Instant::now(), reported: BTreeSet::new(), healthy: 0 };
@@ -401,8 +402,9 @@ pub(super) async fn wait_healthy(
                     "no instance starts until you deploy again",
                 ));
             }
-            let next = format!("the previous version keeps running (version {})", rollout.version);
-            return Err(format_failure(name, failed, &next));
+            let next_step =
+                format!("the previous version keeps running (version {})", rollout.version);
+            return Err(format_failure(name, failed, &next_step));
         }
         if rollout.version != version {
             return Err(format!(
@@ -418,8 +420,9 @@ pub(super) async fn wait_healthy(
         if rollout.previous.is_none()
             && let Some(failed) = view.failure(record, now_ms())
         {
-            let next = format!("it is retried until you stop it: `synod job stop {name}`");
-            return Err(format_failure(name, &failed, &next));
+            let next_step =
+                format!("the service keeps retrying until you stop it: `synod job stop {name}`");
+            return Err(format_failure(name, &failed, &next_step));
         }
         progress.report(&view, stored_job);
         tokio::select! {
@@ -429,14 +432,14 @@ pub(super) async fn wait_healthy(
     }
 }
 
-fn format_failure(name: &str, failed: &RolloutFailure, next: &str) -> String {
-    let RolloutFailure { version, stderr, .. } = failed;
+fn format_failure(name: &str, failure: &RolloutFailure, next_step: &str) -> String {
+    let RolloutFailure { version, stderr, .. } = failure;
     let mut message =
-        format!("version {version} of {name} is unhealthy: {}\n", failed.describe(name));
+        format!("version {version} of {name} is unhealthy: {}\n", failure.describe(name));
     if !stderr.is_empty() {
         message += &format!("  stderr (last lines):\n{}\n", show::printable_lines(stderr, "    "));
     }
-    message + next
+    message + next_step
 }
 
 /// Returns the nodes that run a service's instances.
@@ -457,8 +460,8 @@ struct RolloutProgress {
 
 impl RolloutProgress {
     /// Reports how many instances are healthy and what blocks the rest, without repeats.
-    fn report(&mut self, view: &JobSnapshot, known: &Stored<JobRecord>) {
-        let (record, name) = (&known.record, &known.record.job.name);
+    fn report(&mut self, view: &JobSnapshot, stored_job: &Stored<JobRecord>) {
+        let (record, name) = (&stored_job.record, &stored_job.record.job.name);
         let (healthy, desired) = (view.healthy_count(record), view.desired_count(&record.job));
         if std::mem::replace(&mut self.healthy, healthy) != healthy && healthy > 0 {
             note(&format!("{healthy} of {desired} instances are healthy"));
@@ -467,31 +470,31 @@ impl RolloutProgress {
         if self.started.elapsed() < REPORT_DELAY {
             return;
         }
-        let mut message = Vec::from_iter(show::describe_release_step(record));
+        let mut messages = Vec::from_iter(show::describe_release_step(record));
         if let Some(reason) = view
-            .explain_pending(known)
+            .explain_pending(stored_job)
             .or_else(|| view.explain_blocked_drain(name, now_ms()))
             .or_else(|| view.explain_blocked_update(name, now_ms()))
         {
-            message
-                .push(format!("{name} is pending\n{}", show::indented(&reason.to_string(), "  ")));
+            messages
+                .push(format!("{name} is pending\n{}", show::indent(&reason.to_string(), "  ")));
         }
         for number in 0..=record.job.count {
             if let Some(task) = view.task(name, number).filter(|task| !task.health_error.is_empty())
             {
-                message.push(format!("{name}/{number} is not healthy yet: {}", task.health_error));
+                messages.push(format!("{name}/{number} is not healthy yet: {}", task.health_error));
             }
         }
         if healthy == desired && record.rollout.previous.is_none() {
-            message.push(format!(
+            messages.push(format!(
                 "all instances of {name} are healthy, but the scheduler has not confirmed it: it \
                  may be running an older release"
             ));
         }
-        for message in message {
-            if !self.reported.contains(&message) {
-                note(&message);
-                self.reported.insert(message);
+        for messages in messages {
+            if !self.reported.contains(&messages) {
+                note(&messages);
+                self.reported.insert(messages);
             }
         }
     }
@@ -501,41 +504,41 @@ impl RolloutProgress {
 mod tests {
     use super::*;
 
-    /// Returns the job that `synod deploy db FLAGS` makes of a job file and the current version.
-    fn deployed(flags: &str, file: Option<&Job>, current: Option<&Job>) -> Job {
+    /// Returns the job that `synod deploy db FLAGS` builds from a job file and the current version.
+    fn deployed_job(flags: &str, file: Option<&Job>, current: Option<&Job>) -> Job {
         use clap::FromArgMatches;
         let command = DeployArgs::augment_args(clap::Command::new("deploy"));
         let matches = command.try_get_matches_from(format!("deploy db {flags}").split(' '));
-        let args = DeployArgs::from_arg_matches(&matches.expect("valid flags")).expect("arguments");
-        let job = args.job(file, current).expect("a job");
+        let args = DeployArgs::from_arg_matches(&matches.expect("valid flags")).unwrap();
+        let job = args.job(file, current).unwrap();
         assert_eq!(job.validate(), Ok(()));
         job
     }
 
     #[test]
     fn service_has_a_port_unless_it_was_deployed_without_one() {
-        assert_eq!(deployed("--command web", None, None).extras.ports.len(), 1);
-        let worker = deployed("--no-port --command mail", None, None);
-        assert!(deployed("--command mail2", None, Some(&worker)).extras.ports.is_empty());
-        let web = deployed("--host shop.example/a --check-path /up", None, Some(&worker));
+        assert_eq!(deployed_job("--command web", None, None).extras.ports.len(), 1);
+        let worker = deployed_job("--no-port --command mail", None, None);
+        assert!(deployed_job("--command mail2", None, Some(&worker)).extras.ports.is_empty());
+        let web = deployed_job("--host shop.example/a --check-path /up", None, Some(&worker));
         assert_eq!((web.extras.ports.len(), web.check.host.as_deref()), (1, Some("shop.example")));
     }
 
     #[test]
     fn volumes_stay_attached_until_they_are_unset() {
-        let db = deployed("--volume a:data --volume b --run-as db --command db", None, None);
-        assert_eq!(deployed("--volume a:data", None, Some(&db)), db);
+        let db = deployed_job("--volume a:data --volume b --run-as db --command db", None, None);
+        assert_eq!(deployed_job("--volume a:data", None, Some(&db)), db);
         let file = Job { command: vec!["db2".into()], ..default_service("db") };
-        let from_file = deployed("--detach", Some(&file), Some(&db));
+        let from_file = deployed_job("--detach", Some(&file), Some(&db));
         assert_eq!((&from_file.volumes, &from_file.user), (&db.volumes, &db.user));
-        assert_eq!(deployed("--unset-volume a", None, Some(&db)).volumes, db.volumes[1..]);
+        assert_eq!(deployed_job("--unset-volume a", None, Some(&db)).volumes, db.volumes[1..]);
     }
 
     #[test]
     fn relative_program_path_is_made_absolute() {
         let message =
             |parts: &[&str]| parts.iter().map(|arg| (*arg).to_owned()).collect::<Vec<_>>();
-        let current_dir = std::env::current_dir().expect("a directory").display().to_string();
+        let current_dir = std::env::current_dir().unwrap().display().to_string();
         assert_eq!(
             absolute_command(&message(&["./web", "./a"])),
             Ok(vec![format!("{current_dir}/web"), "./a".into()])

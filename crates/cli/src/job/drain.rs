@@ -2,7 +2,7 @@
 
 use super::logs::watch_views;
 use super::{show, with_timeout};
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::{ConnectArgs, display_inline};
 use clap::Args;
 use serde_json::json;
@@ -36,9 +36,9 @@ pub(super) struct DrainArgs {
 }
 
 impl DrainArgs {
-    pub async fn run(self, connect: &ConnectArgs, jobs: &JobClient) -> Outcome {
+    pub async fn run(self, connect: &ConnectArgs, jobs: &JobClient) -> CliResult {
         let drain = (!self.off).then(|| Drain {
-            now: self.now,
+            force: self.now,
             leave_volumes: self.leave_volumes,
             ..Drain::default()
         });
@@ -61,12 +61,12 @@ impl DrainArgs {
             );
         }
         self.wait_drained(connect, jobs).await?;
-        let next =
+        let message =
             format!("{name} is empty; `synod job drain {name} --off` makes it accept tasks again");
-        print_result(connect, &self.node, true, &next)
+        print_result(connect, &self.node, true, &message)
     }
 
-    async fn wait_drained(&self, connect: &ConnectArgs, jobs: &JobClient) -> Outcome {
+    async fn wait_drained(&self, connect: &ConnectArgs, jobs: &JobClient) -> CliResult {
         let mut views =
             watch_views(connect, &jobs.scoped(synod_jobs::Scope::Node(self.node.clone()))).await?;
         let (mut last_reported, mut waits) = (usize::MAX, BTreeSet::new());
@@ -95,7 +95,7 @@ impl DrainArgs {
     }
 }
 
-fn print_result(connect: &ConnectArgs, node: &str, drained: bool, message: &str) -> Outcome {
+fn print_result(connect: &ConnectArgs, node: &str, drained: bool, message: &str) -> CliResult {
     match connect.is_json() {
         true => println!("{}", json!({ "node": node, "drained": drained })),
         false => println!("{message}"),
@@ -104,24 +104,28 @@ fn print_result(connect: &ConnectArgs, node: &str, drained: bool, message: &str)
 }
 
 fn format_remaining(remaining: &[String]) -> String {
-    let named: Vec<String> =
+    let task_names: Vec<String> =
         remaining.iter().take(TASKS_SHOWN).map(|task| display_inline(task.as_bytes())).collect();
-    let omitted = remaining.len() - named.len();
+    let omitted = remaining.len() - task_names.len();
     let omitted = if omitted > 0 { format!(" and {omitted} more") } else { String::new() };
-    format!("still running: {}{omitted}", named.join(", "))
+    format!("still running: {}{omitted}", task_names.join(", "))
 }
 
 /// Explains which services cannot move yet: no capacity elsewhere, or an unhealthy instance.
 fn blocked_services(view: &JobSnapshot, node: &str) -> Vec<String> {
-    let jobs_on_node: BTreeSet<&String> =
-        view.grants.keys().filter(|(at, ..)| at == node).map(|(_, job, _)| job).collect();
+    let jobs_on_node: BTreeSet<&String> = view
+        .grants
+        .keys()
+        .filter(|(grant_node, ..)| grant_node == node)
+        .map(|(_, job, _)| job)
+        .collect();
     let services = jobs_on_node.into_iter().filter_map(|job| view.jobs.get(job));
     let waiting = services.filter(|known| known.record.job.is_service).filter_map(|known| {
         let name = &known.record.job.name;
         if let Some(reason) =
             view.explain_pending(known).or_else(|| view.explain_blocked_drain(name, now_ms()))
         {
-            let reason = show::indented(&reason.to_string(), "  ");
+            let reason = show::indent(&reason.to_string(), "  ");
             return Some(format!("{name} cannot be placed elsewhere yet\n{reason}"));
         }
         let task = |number| view.task(name, number).filter(|task| !task.health_error.is_empty());

@@ -1,6 +1,6 @@
 //! `synod job exec`: runs a command, or a shell, inside a running task.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::ConnectArgs;
 use bytes::Bytes;
 use clap::Args;
@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Frames of input that may wait to be sent.
+/// Maximum number of input frames queued for sending.
 const QUEUE_MAX: usize = 4;
 
 /// Arguments of `synod job exec`.
@@ -45,7 +45,7 @@ pub(super) struct ExecArgs {
 
 impl ExecArgs {
     /// Runs the command and returns its exit code.
-    pub async fn run(self, connect: &ConnectArgs, view: &JobSnapshot) -> Outcome<i32> {
+    pub async fn run(self, connect: &ConnectArgs, view: &JobSnapshot) -> CliResult<i32> {
         let (address, run) = self.find_run(view)?;
         let has_terminal = !self.no_tty && io::stdin().is_terminal() && io::stdout().is_terminal();
         let terminal = has_terminal.then(|| Terminal {
@@ -64,13 +64,13 @@ impl ExecArgs {
         // A read of stdin cannot be cancelled, so it gets a thread that ends with the process.
         std::thread::spawn(move || send_stdin(&stdin));
         let code = print_output(output).await;
-        // The end of the request is a hangup, so it stays open until now.
+        // Ending the request body signals a hangup, so keep it open until the command has finished.
         drop(input);
         code.map_err(|e| format!("the connection closed before the command finished: {e}"))
     }
 
     /// Returns the address of the task's node, and the name of its run.
-    fn find_run(&self, view: &JobSnapshot) -> Outcome<(String, String)> {
+    fn find_run(&self, view: &JobSnapshot) -> CliResult<(String, String)> {
         let name = &self.job;
         let job =
             view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.clone()).to_string())?;
@@ -97,7 +97,7 @@ pub(crate) async fn start(
     task: u32,
     command: Vec<String>,
     input: mpsc::Receiver<Vec<u8>>,
-) -> Outcome<DuplexStream> {
+) -> CliResult<DuplexStream> {
     let args = ExecArgs { job: job.to_owned(), task: Some(task), no_tty: true, command };
     let (address, run) = args.find_run(view)?;
     let request = ExecRequest { run, command: args.command, terminal: None };
@@ -110,7 +110,7 @@ async fn start_session(
     address: &str,
     request: &ExecRequest,
     input: mpsc::Receiver<Vec<u8>>,
-) -> Outcome<DuplexStream> {
+) -> CliResult<DuplexStream> {
     let request = serde_json::to_string(request).map_err(|e| e.to_string())?;
     let ticket = fetch_ticket(connect, &request).await?;
     let opened = open(address, &request, &ticket, input);
@@ -129,8 +129,8 @@ async fn start_session(
     Ok(reader)
 }
 
-/// Tries the endpoints in turn, to avoid duplicate audit entries.
-async fn fetch_ticket(connect: &ConnectArgs, request: &str) -> Outcome<String> {
+/// Fetches an exec ticket. Tries the endpoints sequentially, to avoid duplicate audit entries.
+async fn fetch_ticket(connect: &ConnectArgs, request: &str) -> CliResult<String> {
     let mut errors = Vec::new();
     for endpoint in &connect.endpoints {
         let response = access().post(endpoint, ISSUE_EXEC_PATH, request.as_bytes());
@@ -153,7 +153,7 @@ async fn open(
     request: &str,
     ticket: &str,
     input: mpsc::Receiver<Vec<u8>>,
-) -> Outcome<Incoming> {
+) -> CliResult<Incoming> {
     let stream = access().dial(address, "http/1.1").await.map_err(|e| e.to_string())?;
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = handshake.map_err(|e| e.to_string())?;
@@ -161,7 +161,7 @@ async fn open(
     let request: String = form_urlencoded::byte_serialize(request.as_bytes()).collect();
     let mut post = hyper::Request::post(format!("{EXEC_PATH}?request={request}&ticket={ticket}"))
         .header(HOST, address_of(address));
-    // In a cluster without users, a worker's address holds its key. Nothing else is sent there.
+    // In a cluster without users, a worker's address contains its key. Send no other credentials.
     if let Some(key) = synod_client::Access::default().header_at(address) {
         post = post.header(AUTHORIZATION, key);
     }
@@ -198,9 +198,9 @@ async fn send_resizes(frames: mpsc::Sender<Vec<u8>>) -> Option<()> {
 }
 
 /// Prints the command's output, and returns its exit code.
-async fn print_output(mut joined: DuplexStream) -> io::Result<i32> {
+async fn print_output(mut output: DuplexStream) -> io::Result<i32> {
     loop {
-        match FrameKind::read(&mut joined).await? {
+        match FrameKind::read(&mut output).await? {
             (FrameKind::Stdout, data) => {
                 io::stdout().write_all(&data)?;
                 io::stdout().flush()?;
@@ -216,16 +216,16 @@ fn window_size() -> (u16, u16) {
     tcgetwinsize(io::stdout()).map_or((24, 80), |size| (size.ws_row, size.ws_col))
 }
 
-/// Passes every key to the task's terminal until it is dropped.
+/// Guard for raw terminal mode, which passes every keystroke to the task's terminal.
 struct RawMode(Termios);
 
 impl RawMode {
     fn enter() -> io::Result<RawMode> {
-        let before = tcgetattr(io::stdin())?;
-        let mut raw = before.clone();
+        let original = tcgetattr(io::stdin())?;
+        let mut raw = original.clone();
         raw.make_raw();
         tcsetattr(io::stdin(), OptionalActions::Now, &raw)?;
-        Ok(RawMode(before))
+        Ok(RawMode(original))
     }
 }
 

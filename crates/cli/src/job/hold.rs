@@ -2,7 +2,7 @@
 
 use super::spec_args::ResourceArgs;
 use super::{show, with_timeout};
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::{ConnectArgs, locks, table};
 use clap::Args;
 use std::time::Duration;
@@ -53,7 +53,7 @@ fn resource_needs(job: &Job) -> ResourceNeeds {
         model: gpus.model.clone(),
         memory: gpus.memory,
     });
-    let constraint = |like: &synod_jobs::JobConstraint| NodeConstraint {
+    let to_node_constraint = |like: &synod_jobs::JobConstraint| NodeConstraint {
         attribute: like.attribute.clone(),
         value: like.value.clone(),
         unlike: !like.equals,
@@ -66,7 +66,7 @@ fn resource_needs(job: &Job) -> ResourceNeeds {
         gpus,
         ports: extras.ports.iter().map(|port| port.number.unwrap_or(0).into()).collect(),
         licences: extras.licences.clone().into_iter().collect(),
-        constraints: job.constraints.iter().map(constraint).collect(),
+        constraints: job.constraints.iter().map(to_node_constraint).collect(),
     }
 }
 
@@ -90,7 +90,7 @@ fn environment(session: &Session, job: &Job, grant: &Grant) -> Vec<(&'static str
 }
 
 impl HoldArgs {
-    pub async fn run(self, connect: &ConnectArgs, client: Client) -> Outcome {
+    pub async fn run(self, connect: &ConnectArgs, client: Client) -> CliResult {
         let job = self.resources.job();
         let owner = self.owner.unwrap_or_else(locks::default_owner);
         let jobs = JobClient::new(client.clone()).scoped(synod_jobs::Scope::Capacity);
@@ -102,7 +102,7 @@ impl HoldArgs {
             return Err(format!(
                 "no node has {}\n{}\nnothing was requested; pass --anyway to wait for such a node",
                 job.resources(),
-                show::indented(&explanation.to_string(), "  ")
+                show::indent(&explanation.to_string(), "  ")
             ));
         }
         let mut signals = Signals::listen()?;
@@ -140,7 +140,10 @@ async fn report_shortage(jobs: &JobClient, job: &Job) {
     if let Ok(view) = jobs.view().await
         && let Some(explanation) = view.explain_unplaceable(job)
     {
-        note(&format!("waiting for room\n{}", show::indented(&explanation.to_string(), "  ")));
+        note(&format!(
+            "waiting for free resources\n{}",
+            show::indent(&explanation.to_string(), "  ")
+        ));
     }
     std::future::pending().await
 }
@@ -151,38 +154,38 @@ async fn hold(
     grant: Grant,
     (job, command): (&Job, &[String]),
     signals: &mut Signals,
-) -> Outcome {
+) -> CliResult {
     let environment = environment(&session, job, &grant);
     let variables = environment.iter().filter(|(name, _)| *name != "SYNOD_SESSION");
     let message =
         variables.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ");
-    let holding = HeldResource { environment, message };
+    let held = HeldResource { environment, message };
     let jeopardy = async {
         tokio::select! {
-            why = locks::wait_for_jeopardy(&session, "have the resources") => why,
+            reason = locks::wait_for_jeopardy(&session, "have the resources") => reason,
             () = grant.lost() => "the resources were revoked; another client may hold them now".to_owned(),
         }
     };
-    let ended = run_held(command, &holding, Some(&session), signals, jeopardy).await;
+    let exit_code = run_held(command, &held, Some(&session), signals, jeopardy).await;
     if locks::is_session_safe(&session) {
-        let back = async {
+        let release = async {
             grant.release().await?;
             session.close().await
         };
-        match tokio::time::timeout(locks::CLOSE_TIMEOUT, back).await {
+        match tokio::time::timeout(locks::CLOSE_TIMEOUT, release).await {
             Ok(Ok(())) => {}
-            Ok(Err(e)) => note(&format!("releasing the resources: {e}")),
+            Ok(Err(e)) => note(&format!("cannot release the resources: {e}")),
             Err(_) => note("the resources could not be released: they expire with their session"),
         }
     }
-    match ended? {
+    match exit_code? {
         0 => Ok(()),
         code => terminal::exit(code),
     }
 }
 
 /// Prints all grants and pending requests.
-pub(super) async fn list(connect: &ConnectArgs, client: &Client) -> Outcome {
+pub(super) async fn list(connect: &ConnectArgs, client: &Client) -> CliResult {
     let grants = locks::with_timeout::<Vec<ResourceGrant>>(connect, client.grants()).await?;
     let ports = |grant: &ResourceGrant| grant.ports.iter().map(u32::to_string).collect::<Vec<_>>();
     if connect.is_json() {
@@ -213,9 +216,12 @@ pub(super) async fn list(connect: &ConnectArgs, client: &Client) -> Outcome {
         parts.extend((!gpus.is_empty()).then(|| format!("GPU {}", gpus.join(", "))));
         parts
             .extend((!grant.ports.is_empty()).then(|| format!("port {}", ports(grant).join(", "))));
-        let ago = format!("{} s", now_ms().saturating_sub(grant.asked_ms) / 1_000);
-        [grant.owner.clone(), location, parts.join(", "), ago]
+        let age = format!("{} s", now_ms().saturating_sub(grant.asked_ms) / 1_000);
+        [grant.owner.clone(), location, parts.join(", "), age]
     };
-    table::print(["owner", "where", "what", "since"], &grants.iter().map(row).collect::<Vec<_>>());
+    table::print(
+        ["owner", "where", "resources", "since"],
+        &grants.iter().map(row).collect::<Vec<_>>(),
+    );
     Ok(())
 }

@@ -10,7 +10,7 @@ use super::jobspec_blocks::{
 };
 use super::lifecycle_args::parse_millis;
 use super::spec_args::strategy;
-use crate::Outcome;
+use crate::CliResult;
 use constraints::{parse_affinity, parse_condition, parse_constraint};
 use hcl::{Attribute, Block, Body, Expression, Structure};
 use resources::parse_resources;
@@ -60,7 +60,7 @@ pub(super) struct JobFile {
 
 /// Reads a job file, and returns a job for each of its groups. Warns where its interpretation differs
 /// from Nomad's. If `is_service` is set, the job type defaults to service.
-pub(super) fn read(path: &Path, is_service: bool) -> Outcome<Vec<JobFile>> {
+pub(super) fn read(path: &Path, is_service: bool) -> CliResult<Vec<JobFile>> {
     let with_path = |e: &dyn std::fmt::Display| format!("in {}: {e}", path.display());
     let size = std::fs::metadata(path).map_err(|e| with_path(&e))?.len();
     if size > BYTES_MAX {
@@ -105,7 +105,7 @@ impl ParseNotes {
     pub fn each_field<'a>(
         &mut self,
         block: &'a Block,
-        mut parse: impl FnMut(&'a Structure, &mut ParseNotes) -> Outcome,
+        mut parse: impl FnMut(&'a Structure, &mut ParseNotes) -> CliResult,
     ) {
         for field in block.body.iter() {
             if let Err(problem) = parse(field, self) {
@@ -119,14 +119,14 @@ impl ParseNotes {
         &mut self,
         field: &Structure,
         context: &str,
-        known: &[&str],
-    ) -> Outcome {
+        supported_fields: &[&str],
+    ) -> CliResult {
         let name = match field {
             Structure::Attribute(attribute) => attribute.key(),
             Structure::Block(block) => block.identifier(),
         };
         if !IGNORED_FIELDS.contains(&name) {
-            return Err(unknown_field(field, context, known));
+            return Err(unknown_field(field, context, supported_fields));
         }
         self.ignored.insert(name.into());
         Ok(())
@@ -141,12 +141,12 @@ impl ParseNotes {
     }
 }
 
-fn parse_file(text: &str, is_service: bool) -> Outcome<Vec<(Job, ParseNotes)>> {
+fn parse_file(text: &str, is_service: bool) -> CliResult<Vec<(Job, ParseNotes)>> {
     let body: Body = hcl::parse(text).map_err(|e| {
         let hcl::Error::Parse(e) = e else { return "invalid HCL".to_owned() };
         let (line, column) = (e.location().line(), e.location().column());
         let reason = if e.message().contains("nesting depth") {
-            "this is nested too deeply"
+            "the nesting is too deep"
         } else if text.lines().nth(line - 1).is_some_and(|text| text.contains('\u{a0}')) {
             "this line contains a no-break space, often copied from a web page: use a plain space"
         } else {
@@ -211,16 +211,19 @@ fn parse_groups(
     jobs
 }
 
-pub(super) fn unknown_field(field: &Structure, context: &str, known: &[&str]) -> String {
+pub(super) fn unknown_field(field: &Structure, context: &str, supported_fields: &[&str]) -> String {
     let name = match field {
         Structure::Attribute(attribute) => format!("{} = ...", attribute.key()),
         Structure::Block(block) => format!("{} {{ ... }}", block.identifier()),
     };
-    format!("{context} has {name}, which is not supported; supported fields: {}", known.join(", "))
+    format!(
+        "{context} has {name}, which is not supported; supported fields: {}",
+        supported_fields.join(", ")
+    )
 }
 
 /// Returns a block's only label.
-pub(super) fn label(block: &Block) -> Outcome<String> {
+pub(super) fn label(block: &Block) -> CliResult<String> {
     match &block.labels[..] {
         [label] => Ok(label.as_str().to_owned()),
         _ => Err(format!("expected {} \"NAME\" {{ ... }}", block.identifier())),
@@ -235,7 +238,7 @@ fn parse_job(
     has_siblings: bool,
     notes: &mut ParseNotes,
     is_service: bool,
-) -> Outcome<Job> {
+) -> CliResult<Job> {
     let field = |key: &str| block.body.attributes().find(|a| a.key() == key).map(text).transpose();
     let (job_name, mut application) = (label(block)?, field("application")?);
     let name =
@@ -303,7 +306,7 @@ fn parse_job(
     Ok(job)
 }
 
-fn parse_group(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
+fn parse_group(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> CliResult {
     let mut tasks = 0;
     let fields = [
         "count",
@@ -369,7 +372,7 @@ fn parse_group(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome 
     }
 }
 
-fn parse_task(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
+fn parse_task(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> CliResult {
     let fields = [
         "driver",
         "user",
@@ -407,7 +410,7 @@ fn parse_task(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
                     let (like, bytes) = parse_condition(b, "size")?;
                     let bytes = bytes.ok_or("input: size is required, such as size = \"10GiB\"")?;
                     let bytes = super::parse_bytes(&bytes)?;
-                    job.preferences.inputs.push(Input { bytes, at: like.into() });
+                    job.preferences.inputs.push(Input { bytes, location: like.into() });
                 }
                 "config" => parse_config(b, job, notes),
                 "env" => job.env.extend(parse_variables(b, "NAME = \"value\"")?),
@@ -440,13 +443,13 @@ fn parse_config(block: &Block, job: &mut Job, notes: &mut ParseNotes) {
                 let Expression::Array(items) = a.expr() else {
                     return Err("args must be a list, such as [\"-c\", \"...\"]".into());
                 };
-                let word = |e: &Expression| {
+                let parse_arg = |e: &Expression| {
                     scalar_text(e).ok_or(
                         "args must be strings, such as \"-c\"; ${...} is not supported: read ports \
                      from environment variables such as $SYNOD_PORT_WEB",
                     )
                 };
-                arguments = items.iter().map(word).collect::<Result<_, _>>()?;
+                arguments = items.iter().map(parse_arg).collect::<Result<_, _>>()?;
             }
             other => return Err(unknown_field(other, "config", &["command", "args", "image"])),
         }
@@ -455,7 +458,7 @@ fn parse_config(block: &Block, job: &mut Job, notes: &mut ParseNotes) {
     job.command = command.into_iter().chain(arguments).collect();
 }
 
-fn mib(attribute: &Attribute) -> Outcome<u64> {
+fn mib(attribute: &Attribute) -> CliResult<u64> {
     Ok(number::<u64>(attribute)?.saturating_mul(1 << 20))
 }
 
@@ -467,20 +470,20 @@ fn scalar_text(expression: &Expression) -> Option<String> {
     }
 }
 
-pub(super) fn text(attribute: &Attribute) -> Outcome<String> {
+pub(super) fn text(attribute: &Attribute) -> CliResult<String> {
     scalar_text(attribute.expr()).ok_or_else(|| {
         format!("{}: expected a string or a number; ${{...}} is not supported", attribute.key())
     })
 }
 
-pub(super) fn boolean(attribute: &Attribute) -> Outcome<bool> {
+pub(super) fn boolean(attribute: &Attribute) -> CliResult<bool> {
     match attribute.expr() {
         Expression::Bool(truth) => Ok(*truth),
         _ => Err(format!("{} must be true or false", attribute.key())),
     }
 }
 
-pub(super) fn number<T: std::str::FromStr>(attribute: &Attribute) -> Outcome<T> {
+pub(super) fn number<T: std::str::FromStr>(attribute: &Attribute) -> CliResult<T> {
     let text = text(attribute)?;
     text.parse().map_err(|_| format!("{} = {text}: expected a whole number", attribute.key()))
 }

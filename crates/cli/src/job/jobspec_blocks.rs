@@ -2,7 +2,7 @@
 
 use super::jobspec::{ParseNotes, label, number, text, unknown_field};
 use super::lifecycle_args::parse_millis;
-use crate::Outcome;
+use crate::CliResult;
 use hcl::{Block, Structure};
 use std::path::Path;
 use synod_jobs::{CustomMetric, DEFAULT_TARGET_REQUESTS, Job, Port, ScalingPolicy};
@@ -10,7 +10,7 @@ use synod_jobs::{CustomMetric, DEFAULT_TARGET_REQUESTS, Job, Port, ScalingPolicy
 /// Parses a `service` block: hostnames and the health check.
 pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes) {
     let known_fields = ["name", "port", "host", "check"];
-    let in_check =
+    let check_fields =
         ["type", "path", "interval", "timeout", "failures_before_critical", "check_restart"];
     notes.each_field(block, |structure, notes| {
         match structure {
@@ -37,7 +37,7 @@ pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes
                             restart = Some(b);
                             continue;
                         }
-                        _ => return Err(unknown_field(inner, "check", &in_check)),
+                        _ => return Err(unknown_field(inner, "check", &check_fields)),
                     };
                     match (a.key(), text(a)?) {
                         ("path", path) => job.check_path = Some(path),
@@ -48,7 +48,7 @@ pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes
                         ("type", kind) => {
                             return Err(format!("check: type = {kind:?}: expected http or tcp"));
                         }
-                        _ => notes.ignore_or_reject(inner, "check", &in_check)?,
+                        _ => notes.ignore_or_reject(inner, "check", &check_fields)?,
                     }
                 }
                 if let Some(block) = restart {
@@ -62,14 +62,15 @@ pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes
 }
 
 /// Parses a `check_restart` block, after the settings of its check.
-fn parse_check_restart(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
+fn parse_check_restart(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> CliResult {
     for structure in block.body.iter() {
         match structure {
             Structure::Attribute(a) if a.key() == "limit" => {
-                // The first failures make the instance unhealthy, and only then does the time count.
+                // The restart timer starts only once the first failures have made the instance
+                // unhealthy.
                 let limit: u32 = number(a)?;
-                let further = u64::from(limit.saturating_sub(job.check.failure_threshold()));
-                let limit_ms = further.saturating_mul(job.check.interval_millis());
+                let extra_failures = u64::from(limit.saturating_sub(job.check.failure_threshold()));
+                let limit_ms = extra_failures.saturating_mul(job.check.interval_millis());
                 job.restart_unhealthy_ms = (limit > 0).then_some(limit_ms);
             }
             other => notes.ignore_or_reject(other, "check_restart", &["limit"])?,
@@ -78,12 +79,13 @@ fn parse_check_restart(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> 
     Ok(())
 }
 
-/// Makes the port with this name or number the first, which is the one that is checked and balanced.
-pub(super) fn move_port_first(job: &mut Job, label: &str) -> Outcome {
+/// Moves the port with this name or number to the front. Health checks and load balancing use the
+/// first port.
+pub(super) fn move_port_first(job: &mut Job, label: &str) -> CliResult {
     let ports = &mut job.extras.ports;
-    let is_it =
+    let matches_label =
         |port: &Port| port.name == label || port.number.is_some_and(|n| label.parse() == Ok(n));
-    match ports.iter().position(is_it) {
+    match ports.iter().position(matches_label) {
         Some(index) => ports[..=index].rotate_right(1),
         // With one port at most, there is nothing to choose.
         None if ports.len() <= 1 => {}
@@ -92,7 +94,7 @@ pub(super) fn move_port_first(job: &mut Job, label: &str) -> Outcome {
     Ok(())
 }
 
-pub(super) fn parse_scaling(block: &Block) -> Outcome<ScalingPolicy> {
+pub(super) fn parse_scaling(block: &Block) -> CliResult<ScalingPolicy> {
     let mut scaling = ScalingPolicy {
         min: 1,
         max: 0,
@@ -128,7 +130,7 @@ pub(super) fn parse_scaling(block: &Block) -> Outcome<ScalingPolicy> {
 pub(super) fn scaling_metric(
     query: Option<String>,
     target: Option<f64>,
-) -> Outcome<Option<CustomMetric>> {
+) -> CliResult<Option<CustomMetric>> {
     match (query, target) {
         (Some(query), Some(target)) => Ok(Some(CustomMetric { query, target })),
         (None, None) => Ok(None),
@@ -163,7 +165,7 @@ pub(super) fn parse_network(block: &Block, job: &mut Job, notes: &mut ParseNotes
 }
 
 /// Parses a block of `NAME = value` pairs.
-pub(super) fn parse_variables(block: &Block, example: &str) -> Outcome<Vec<(String, String)>> {
+pub(super) fn parse_variables(block: &Block, example: &str) -> CliResult<Vec<(String, String)>> {
     let variable = |inner: &Structure| match inner {
         Structure::Attribute(a) => Ok((a.key().to_owned(), text(a)?)),
         other => Err(unknown_field(other, block.identifier(), &[example])),

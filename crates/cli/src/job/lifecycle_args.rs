@@ -98,7 +98,7 @@ impl ServiceArgs {
         let is_replaced = |name: &String| self.volumes.iter().any(|given| given.name == *name);
         job.volumes.retain(|v| !is_replaced(&v.name) && !self.unset_volume.contains(&v.name));
         job.volumes.extend(self.volumes.iter().cloned());
-        // The order must not make a new version.
+        // Sort, so that a different order does not create a new version.
         job.volumes.sort_by(|a, b| a.name.cmp(&b.name));
         job.stop_first = self.stop_first.unwrap_or(job.stop_first);
         job.every_node = self.every_node.unwrap_or(job.every_node);

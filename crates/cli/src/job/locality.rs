@@ -36,23 +36,24 @@ fn s3_account(job: &Job) -> Option<S3Account> {
 
 fn locate(account: S3Account, objects: &[S3Url]) -> Option<DataLocality> {
     let buckets = S3Client::open(account).ok()?;
-    let mut near = DataLocality::new(&buckets.nodes(objects.first()?)?);
+    let mut locality = DataLocality::new(&buckets.nodes(objects.first()?)?);
     let holders = buckets.holders(objects);
-    near.add_task(0, holders.iter().flat_map(|holders| holders.in_range(0, u64::MAX)));
-    Some(near)
+    locality.add_task(0, holders.iter().flat_map(|holders| holders.in_range(0, u64::MAX)));
+    Some(locality)
 }
 
 /// Adds locality hints to a batch job, unless it has its own placement preferences.
 pub(super) async fn add_hints(job: Job) -> Job {
     let objects = referenced_objects(&job);
-    let asks = !objects.is_empty() && job.preferences == Preferences::default() && !job.is_service;
-    let Some(account) = s3_account(&job).filter(|_| asks) else { return job };
+    let wants_locality =
+        !objects.is_empty() && job.preferences == Preferences::default() && !job.is_service;
+    let Some(account) = s3_account(&job).filter(|_| wants_locality) else { return job };
     let (sender, receiver) = tokio::sync::oneshot::channel();
     // The thread is detached, so an unresponsive store blocks nothing.
     std::thread::spawn(move || sender.send(locate(account, &objects)));
-    let near =
+    let locality =
         tokio::time::timeout(LOCATE_TIMEOUT, receiver).await.ok().and_then(Result::ok).flatten();
-    Job { locality: near.unwrap_or_default(), ..job }
+    Job { locality: locality.unwrap_or_default(), ..job }
 }
 
 #[cfg(test)]

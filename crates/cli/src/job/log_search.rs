@@ -2,7 +2,7 @@
 
 use super::logs::{watch_views, write_stream};
 use super::output::OutputClient;
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::ConnectArgs;
 use clap::Args;
 use serde_json::json;
@@ -15,7 +15,7 @@ use synod_supervisor::note;
 
 /// Polling interval for new lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum templates that `--templates` tells apart.
+/// Maximum number of distinct templates for `--templates`.
 const TEMPLATES_MAX: usize = 200;
 
 /// The flags of `synod job logs` that search all runs.
@@ -75,7 +75,7 @@ impl SearchArgs {
         name: &str,
         (task, is_stderr): (Option<u32>, bool),
         follow: bool,
-    ) -> Outcome {
+    ) -> CliResult {
         let grep = self.grep.as_deref().map(LogFilter::pattern).transpose();
         let filter = LogFilter {
             since_ms: self.since,
@@ -93,7 +93,7 @@ impl SearchArgs {
             name,
             follow,
             offsets: BTreeMap::new(),
-            failed: BTreeSet::new(),
+            reported_errors: BTreeSet::new(),
         };
         let has_prefix =
             task.is_none() && view.jobs.get(name).is_none_or(|j| j.record.job.count != 1);
@@ -108,7 +108,8 @@ impl SearchArgs {
             return Ok(());
         }
         printer.print(&lines);
-        // A run that could not be read so far must not repeat what the archive had of it.
+        // A run that was unreadable until now must not repeat the lines already printed from the
+        // archive.
         let printed_until = lines.last().map(|line| line.time_ms + 1).or(filter.since_ms);
         let filter = LogFilter { tail: None, ..filter };
         let mut previous = runs_of(&view, name, false);
@@ -122,8 +123,8 @@ impl SearchArgs {
             let current = runs_of(&view, name, false);
             previous.extend(current.clone());
             let mut matches = Matches::new(&filter);
-            search.on_nodes(&previous, &filter, printed_until, &mut matches).await;
-            printer.print(&complete(matches.into_page()));
+            search.search_nodes(&previous, &filter, printed_until, &mut matches).await;
+            printer.print(&lines_or_warn(matches.into_page()));
             search.offsets.retain(|(run, _), _| current.contains_key(run));
             (previous, keep_following) = (current, is_running(&view));
         }
@@ -131,11 +132,11 @@ impl SearchArgs {
     }
 }
 
-/// Returns a page's lines, and says so if some are missing.
-fn complete(page: LogPage) -> Vec<LogLine> {
+/// Returns a page's lines, and warns if the page is truncated.
+fn lines_or_warn(page: LogPage) -> Vec<LogLine> {
     if page.truncated {
         note(
-            "some older lines are left out; narrow the search with --since, --until, --task or --grep",
+            "some older lines were omitted; narrow the search with --since, --until, --task or --grep",
         );
     }
     page.lines
@@ -152,7 +153,11 @@ fn runs_of(view: &JobSnapshot, name: &str, with_earlier: bool) -> Runs {
         let earlier = view.task(name, number).filter(|_| with_earlier).map(|task| &task.attempts);
         let earlier =
             earlier.into_iter().flatten().filter_map(|run| run.output_location(name, number));
-        runs.extend(earlier.chain(view.output_location(name, number)).map(|(at, run)| (run, at)));
+        runs.extend(
+            earlier
+                .chain(view.output_location(name, number))
+                .map(|(location, run)| (run, location)),
+        );
     }
     runs
 }
@@ -161,10 +166,10 @@ struct Search<'a> {
     outputs: OutputClient,
     name: &'a str,
     follow: bool,
-    /// Where each stream continues.
+    /// The next offset to read in each stream.
     offsets: BTreeMap<(String, OutputStream), u64>,
     /// The errors that have been reported.
-    failed: BTreeSet<String>,
+    reported_errors: BTreeSet<String>,
 }
 
 impl Search<'_> {
@@ -173,7 +178,7 @@ impl Search<'_> {
         &mut self,
         view: &JobSnapshot,
         filter: &LogFilter,
-    ) -> Outcome<Vec<LogLine>> {
+    ) -> CliResult<Vec<LogLine>> {
         let mut matches = Matches::new(filter);
         match self.outputs.search_archive(self.name, filter).await {
             Ok(page) => matches.merge(page.unwrap_or_default()),
@@ -181,16 +186,17 @@ impl Search<'_> {
             Err(error) => return Err(format!("{}; {error}", JobError::NotFound(self.name.into()))),
         }
         let runs = runs_of(view, self.name, true);
-        self.on_nodes(&runs, filter, filter.since_ms, &mut matches).await;
-        let lines = complete(matches.into_page());
+        self.search_nodes(&runs, filter, filter.since_ms, &mut matches).await;
+        let lines = lines_or_warn(matches.into_page());
         if lines.is_empty() && !view.jobs.contains_key(self.name) {
             return Err(JobError::NotFound(self.name.into()).to_string());
         }
         Ok(lines)
     }
 
-    /// Adds the lines that nodes have. A stream that is read for the first time starts at `since_ms`.
-    async fn on_nodes(
+    /// Searches the runs on their nodes and adds the lines to `matches`. A stream that is read for
+    /// the first time starts at `since_ms`.
+    async fn search_nodes(
         &mut self,
         runs: &Runs,
         filter: &LogFilter,
@@ -216,7 +222,7 @@ impl Search<'_> {
                     Ok(None) => {}
                     Err(error) => {
                         silent.insert(address);
-                        if self.failed.insert(error.clone()) {
+                        if self.reported_errors.insert(error.clone()) {
                             note(&format!("{error}; its latest lines may be missing"));
                         }
                     }
@@ -230,7 +236,7 @@ impl Search<'_> {
         view: &JobSnapshot,
         filter: &LogFilter,
         printer: &Printer,
-    ) -> Outcome {
+    ) -> CliResult {
         let name = self.name;
         let stored_job =
             view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
@@ -251,10 +257,11 @@ impl Search<'_> {
                 matches.merge(page);
             }
             let runs = Runs::from([(run.clone(), address)]);
-            self.on_nodes(&runs, &filter, filter.since_ms, &mut matches).await;
+            self.search_nodes(&runs, &filter, filter.since_ms, &mut matches).await;
             let mut page = matches.into_page();
             if page.lines.is_empty() {
-                // The task's record outlasts both copies of the output.
+                // Fall back to the stderr in the task's record, which outlives both the node's and
+                // the archive's copy.
                 let (mut kept, stream) = (Matches::new(&filter), OutputStream::Stderr);
                 for (text, offset) in first.stderr.lines().zip(0..) {
                     let (time_ms, run, text) = (first.run.at_ms, run.clone(), text.to_owned());
@@ -262,7 +269,7 @@ impl Search<'_> {
                 }
                 page = kept.into_page();
             }
-            printer.print(&complete(page));
+            printer.print(&lines_or_warn(page));
         }
         result
     }

@@ -3,7 +3,7 @@
 use super::log_search::SearchArgs;
 use super::output::OutputClient;
 use super::{show, with_timeout};
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::ConnectArgs;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -50,7 +50,7 @@ pub(super) struct LogsArgs {
 }
 
 impl LogsArgs {
-    pub(super) async fn run(self, connect: &ConnectArgs, jobs: &JobClient) -> Outcome {
+    pub(super) async fn run(self, connect: &ConnectArgs, jobs: &JobClient) -> CliResult {
         let LogsArgs { job, task, stderr, follow, earlier, search } = self;
         if earlier {
             let view = with_timeout(connect, jobs.view()).await?;
@@ -100,17 +100,19 @@ impl LogReader {
     }
 
     /// Prints all available output, and returns whether there was any.
-    async fn print(&mut self, outputs: &OutputClient) -> Outcome<bool> {
+    async fn print(&mut self, outputs: &OutputClient) -> CliResult<bool> {
         let mut printed_any = false;
         loop {
             let request = outputs.read(&self.address, &self.run, self.stream, self.offset);
-            let unreached = |e| {
+            let unreachable_error = |e| {
                 let node = address_of(&self.address);
-                format!("the node at {node} has this output, but does not respond: {e}")
+                format!(
+                    "cannot read the task's output, because the node at {node} does not respond: {e}"
+                )
             };
             let response = tokio::time::timeout(RESPONSE_TIMEOUT, request).await;
-            let response = response.map_err(|_| unreached("too late".into()))?;
-            let (status, head, bytes) = response.map_err(|e| unreached(e.to_string()))?;
+            let response = response.map_err(|_| unreachable_error("too late".into()))?;
+            let (status, head, bytes) = response.map_err(|e| unreachable_error(e.to_string()))?;
             if status != 200 {
                 return Err(String::from_utf8_lossy(&bytes).trim_end().to_owned());
             }
@@ -138,8 +140,9 @@ impl LogReader {
         }
     }
 
-    /// Like [`LogReader::print`], but prints the archived copy if the node has none to give.
-    async fn print_any_copy(&mut self, outputs: &OutputClient) -> Outcome<bool> {
+    /// Like [`LogReader::print`], but falls back to the archived copy if nothing can be read from
+    /// the node.
+    async fn print_or_use_archive(&mut self, outputs: &OutputClient) -> CliResult<bool> {
         let error = match self.print(outputs).await {
             Err(error) if self.offset == 0 => error,
             printed => return printed,
@@ -198,7 +201,7 @@ pub(super) fn write_stream(stream: OutputStream, bytes: &[u8]) {
 pub(super) async fn watch_views(
     connect: &ConnectArgs,
     jobs: &JobClient,
-) -> Outcome<watch::Receiver<JobSnapshot>> {
+) -> CliResult<watch::Receiver<JobSnapshot>> {
     let views = tokio::time::timeout(Duration::from_secs(connect.timeout), jobs.watch()).await;
     let views = views.map_err(|_| format!("no endpoint answers within {} s", connect.timeout))?;
     views.map_err(|e| e.to_string())
@@ -214,50 +217,51 @@ struct JobFollower {
     merge_streams: bool,
     /// The last message for each task, and for the job as a whole (`None`).
     last_messages: BTreeMap<Option<u32>, String>,
-    since: Instant,
+    started: Instant,
 }
 
 impl JobFollower {
     /// Prints new output from all tasks.
-    async fn print(&mut self, view: &JobSnapshot, job: &JobRecord, over: bool) {
+    async fn print(&mut self, view: &JobSnapshot, job: &JobRecord, is_final: bool) {
         for (task, is_stderr) in (0..job.job.count).flat_map(|task| [(task, false), (task, true)]) {
             let Some((address, run)) = view.output_location(&self.name, task) else { continue };
             let stream = if is_stderr { OutputStream::Stderr } else { OutputStream::Stdout };
             let prefix = if job.job.count > 1 { format!("{task}| ") } else { String::new() };
             let to = if self.merge_streams { OutputStream::Stdout } else { stream };
-            let new = || LogReader::new((address, run.clone()), stream, to, prefix);
+            let new_reader = || LogReader::new((address, run.clone()), stream, to, prefix);
             let reader = match self.readers.entry((task, is_stderr)) {
                 Entry::Occupied(known) if known.get().run == run => known.into_mut(),
                 // The task was restarted, so read the new run from the start.
                 Entry::Occupied(mut old) => {
                     old.get_mut().finish();
-                    old.insert(new());
+                    old.insert(new_reader());
                     old.into_mut()
                 }
-                Entry::Vacant(none) => none.insert(new()),
+                Entry::Vacant(none) => none.insert(new_reader()),
             };
-            // A job that is being run must not seem to have succeeded with a part of its output.
-            let printed = if over && self.merge_streams {
-                reader.print_any_copy(&self.outputs).await
+            // Only `job logs` falls back to the archive: `job run` must not appear to succeed with
+            // partial output.
+            let printed = if is_final && self.merge_streams {
+                reader.print_or_use_archive(&self.outputs).await
             } else {
                 reader.print(&self.outputs).await
             };
             match printed {
                 // Both streams fail for the same reason; report it once.
-                Err(reason) if over && self.last_messages.get(&Some(task)) != Some(&reason) => {
+                Err(reason) if is_final && self.last_messages.get(&Some(task)) != Some(&reason) => {
                     note(&reason);
                     self.last_messages.insert(Some(task), reason);
                 }
                 Err(_) => {}
-                _ if over => reader.finish(),
+                _ if is_final => reader.finish(),
                 _ => {}
             }
         }
     }
 
     /// Reports why the job is waiting, and task restarts and failures, without repeats.
-    fn report(&mut self, view: &JobSnapshot, known: &Stored<JobRecord>) {
-        let job = &known.record;
+    fn report(&mut self, view: &JobSnapshot, stored_job: &Stored<JobRecord>) {
+        let job = &stored_job.record;
         let mut report = |about: Option<u32>, message: String| {
             if self.last_messages.get(&about) != Some(&message) {
                 note(&message);
@@ -265,15 +269,15 @@ impl JobFollower {
             }
         };
         // Most jobs start immediately.
-        if self.since.elapsed() > REPORT_DELAY
-            && let Some(reason) = view.explain_pending(known)
+        if self.started.elapsed() > REPORT_DELAY
+            && let Some(reason) = view.explain_pending(stored_job)
         {
             report(
                 None,
                 format!(
                     "job {} is pending\n{}",
                     self.name,
-                    show::indented(&reason.to_string(), "  ")
+                    show::indent(&reason.to_string(), "  ")
                 ),
             );
         }
@@ -302,27 +306,27 @@ pub(super) async fn follow_until_done(
     connect: &ConnectArgs,
     jobs: &JobClient,
     name: &str,
-) -> Outcome<i32> {
+) -> CliResult<i32> {
     let mut views = watch_views(connect, &jobs.for_job(name)).await?;
     let (readers, last_messages) = (BTreeMap::new(), BTreeMap::new());
-    let mut shown = JobFollower {
+    let mut follower = JobFollower {
         outputs: OutputClient::new(connect),
         name: name.into(),
         readers,
         merge_streams: false,
         last_messages,
-        since: Instant::now(),
+        started: Instant::now(),
     };
     let mut interrupted = false;
     loop {
         let view = views.borrow_and_update().clone();
         let stored_job = view.jobs.get(name);
         let stored_job = stored_job.ok_or_else(|| format!("job {name:?} was deleted"))?;
-        let over = view.has_ended(&stored_job.record);
-        shown.print(&view, &stored_job.record, over).await;
-        shown.report(&view, stored_job);
-        if over {
-            let lost: u64 = shown.readers.values().map(|reader| reader.lost_bytes).sum();
+        let has_ended = view.has_ended(&stored_job.record);
+        follower.print(&view, &stored_job.record, has_ended).await;
+        follower.report(&view, stored_job);
+        if has_ended {
+            let lost: u64 = follower.readers.values().map(|reader| reader.lost_bytes).sum();
             let code = if interrupted {
                 EXIT_INTERRUPTED
             } else {
@@ -354,7 +358,7 @@ pub(super) async fn follow_until_done(
 
 /// Waits until all tasks of a stopped job have ended. They may first drain their connections and
 /// use their grace period, so the timeout starts after that.
-pub(super) async fn wait_ended(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> Outcome {
+pub(super) async fn wait_ended(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> CliResult {
     let started = Instant::now();
     loop {
         let view = with_timeout(connect, jobs.for_job(name).view()).await?;
@@ -363,7 +367,9 @@ pub(super) async fn wait_ended(connect: &ConnectArgs, jobs: &JobClient, name: &s
         };
         let limit = known.record.specs().map(|job| job.stop.time_limit()).max().unwrap_or_default();
         if started.elapsed().saturating_sub(limit) > Duration::from_secs(connect.timeout) {
-            note(&format!("job {name} is still being stopped: `synod job status {name}` says why"));
+            note(&format!(
+                "job {name} is still stopping: see `synod job status {name}` for the reason"
+            ));
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -372,14 +378,14 @@ pub(super) async fn wait_ended(connect: &ConnectArgs, jobs: &JobClient, name: &s
 
 /// Returns a finished job's exit code: that of its only task, or 1 if any task failed.
 fn job_exit_code(view: &JobSnapshot, job: &JobRecord) -> i32 {
-    let of = |number| match view.task(&job.job.name, number).map(|task| &task.state) {
+    let task_exit_code = |number| match view.task(&job.job.name, number).map(|task| &task.state) {
         Some(TaskState::Ended { end: RunEnd::Exited { code }, .. }) => *code,
         Some(TaskState::Ended { end: RunEnd::Signalled { signal }, .. }) => 128 + signal,
         _ => EXIT_FAILED,
     };
     match job.job.count {
-        1 => of(0),
-        count => i32::from((0..count).any(|number| of(number) != 0)),
+        1 => task_exit_code(0),
+        count => i32::from((0..count).any(|number| task_exit_code(number) != 0)),
     }
 }
 
@@ -391,7 +397,7 @@ pub(super) async fn print_logs(
     name: &str,
     (task, is_stderr): (Option<u32>, bool),
     follow: bool,
-) -> Outcome {
+) -> CliResult {
     let view = with_timeout(connect, jobs.view()).await?;
     let Some(known) = view.jobs.get(name) else {
         // The archive may have outlived the job.
@@ -416,7 +422,7 @@ pub(super) async fn print_earlier_runs(
     view: &JobSnapshot,
     name: &str,
     (task, is_stderr): (Option<u32>, bool),
-) -> Outcome {
+) -> CliResult {
     let stored_job =
         view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
     let job = &stored_job.record.job;
@@ -441,7 +447,7 @@ pub(super) async fn print_earlier_runs(
                 let mut reader =
                     LogReader::new(output.clone(), *stream, OutputStream::Stdout, String::new());
                 // Other runs may be on nodes that are still up.
-                if let Err(reason) = reader.print_any_copy(&outputs).await {
+                if let Err(reason) = reader.print_or_use_archive(&outputs).await {
                     note(&reason);
                     break;
                 }
@@ -451,7 +457,7 @@ pub(super) async fn print_earlier_runs(
     if printed_any {
         Ok(())
     } else {
-        Err(format!("no earlier run is known: `synod job logs {name}` shows the latest"))
+        Err(format!("no earlier run found: `synod job logs {name}` shows the latest run"))
     }
 }
 
@@ -460,27 +466,27 @@ async fn service_logs(
     jobs: &JobClient,
     name: &str,
     follow: bool,
-) -> Outcome {
+) -> CliResult {
     let mut views = watch_views(connect, jobs).await?;
     let (readers, last_messages) = (BTreeMap::new(), BTreeMap::new());
-    let mut shown = JobFollower {
+    let mut follower = JobFollower {
         outputs: OutputClient::new(connect),
         name: name.into(),
         readers,
         merge_streams: true,
         last_messages,
-        since: Instant::now(),
+        started: Instant::now(),
     };
     loop {
         let view = views.borrow_and_update().clone();
         let stored_job =
             view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
-        let over = !follow || view.has_ended(&stored_job.record);
-        shown.print(&view, &stored_job.record, over).await;
-        if over {
-            if shown.readers.is_empty() {
+        let is_done = !follow || view.has_ended(&stored_job.record);
+        follower.print(&view, &stored_job.record, is_done).await;
+        if is_done {
+            if follower.readers.is_empty() {
                 note(&format!(
-                    "no instance of {name} has run yet: `synod job status {name}` says why"
+                    "no instance of {name} has run yet: see `synod job status {name}` for the reason"
                 ));
             }
             return Ok(());
@@ -498,7 +504,7 @@ async fn task_logs(
     (name, task): (&str, u32),
     stream: OutputStream,
     follow: bool,
-) -> Outcome {
+) -> CliResult {
     let mut views = watch_views(connect, jobs).await?;
     let outputs = OutputClient::new(connect);
     let mut reader: Option<LogReader> = None;
@@ -508,9 +514,12 @@ async fn task_logs(
             return Err(JobError::NotFound(name.into()).to_string());
         };
         if task >= known.record.job.count {
-            return Err(format!("job {name:?} has the tasks 0 to {}", known.record.job.count - 1));
+            return Err(format!(
+                "task out of range: job {name:?} has tasks 0 to {}",
+                known.record.job.count - 1
+            ));
         }
-        let over = view.has_ended(&known.record);
+        let has_ended = view.has_ended(&known.record);
         if let Some((address, run)) = view.output_location(name, task) {
             if reader.as_ref().is_none_or(|reader| reader.run != run) {
                 reader = Some(LogReader::new(
@@ -521,7 +530,9 @@ async fn task_logs(
                 ));
             }
             match &mut reader {
-                Some(reader) if over || !follow => reader.print_any_copy(&outputs).await?,
+                Some(reader) if has_ended || !follow => {
+                    reader.print_or_use_archive(&outputs).await?
+                }
                 Some(reader) => reader.print(&outputs).await?,
                 None => false,
             };
@@ -529,7 +540,7 @@ async fn task_logs(
             let state = show::format_task_state(&view, &known.record, task);
             return Err(format!("task {task} of job {name:?} has written nothing: it {state}"));
         }
-        if over || !follow {
+        if has_ended || !follow {
             return Ok(());
         }
         tokio::select! {

@@ -22,7 +22,7 @@ mod spec_args;
 mod volume_command;
 mod volumes;
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::ConnectArgs;
 use clap::{Args, Subcommand};
 pub use deploy::{DeployArgs, run as run_deploy, service_help};
@@ -203,8 +203,8 @@ impl JobArgs {
 }
 
 /// Runs `synod job`.
-pub fn run(args: JobArgs) -> Outcome {
-    let failed = match &args.command {
+pub fn run(args: JobArgs) -> CliResult {
+    let exec_failure = match &args.command {
         JobCommand::Enter { run_as, cgroup_files, command } => {
             Some(shim::exec_task(cgroup_files, run_as.as_deref(), command))
         }
@@ -213,7 +213,7 @@ pub fn run(args: JobArgs) -> Outcome {
         }
         _ => None,
     };
-    if let Some((code, reason)) = failed {
+    if let Some((code, reason)) = exec_failure {
         note(&reason);
         std::process::exit(code);
     }
@@ -225,7 +225,7 @@ pub fn run(args: JobArgs) -> Outcome {
 }
 
 impl JobArgs {
-    async fn run(self) -> Outcome {
+    async fn run(self) -> CliResult {
         if let JobCommand::Keep = self.command {
             return shim::run_shim(&["job".to_owned(), "enter".to_owned()]).await;
         }
@@ -313,7 +313,7 @@ async fn update_queue(
     name: &str,
     weight: Option<u32>,
     (min, max): (Option<u32>, Option<u32>),
-) -> Outcome {
+) -> CliResult {
     let current = with_timeout(connect, jobs.view()).await?.queues.get(name).copied();
     let current = current.unwrap_or_default();
     let share = QueueShare {
@@ -324,8 +324,14 @@ async fn update_queue(
     with_timeout(connect, jobs.set_queue(name, share)).await
 }
 
-/// Streams a submitted job's output and exits as the job does. With `detach`, only prints its name.
-async fn follow_job(connect: &ConnectArgs, jobs: &JobClient, name: &str, detach: bool) -> Outcome {
+/// Streams a submitted job's output and exits with the job's exit code. With `detach`, only prints
+/// its name.
+async fn follow_job(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    name: &str,
+    detach: bool,
+) -> CliResult {
     if detach {
         show::print_submitted(connect, name);
         return Ok(());
@@ -342,7 +348,7 @@ async fn submit(
     jobs: &JobClient,
     spec: JobSpecArgs,
     force: bool,
-) -> Outcome<Job> {
+) -> CliResult<Job> {
     let view = with_timeout(connect, jobs.view()).await?;
     let job = locality::add_hints(spec.job(&view)?).await;
     if !force
@@ -351,13 +357,13 @@ async fn submit(
         return Err(show::unplaceable_message(&job, &reason));
     }
     volumes::warn_of_older_nodes(&view, &job);
-    volumes::warn(connect, jobs, &job).await;
+    volumes::warn_of_unmounted_volumes(connect, jobs, &job).await;
     with_timeout(connect, jobs.submit(&job)).await?;
     Ok(job)
 }
 
 /// Runs `synod explain job`, which shows a job's status and why it is waiting.
-pub(crate) async fn explain(connect: &ConnectArgs, name: &str) -> Outcome {
+pub(crate) async fn explain(connect: &ConnectArgs, name: &str) -> CliResult {
     let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
     show::print_job(connect, &with_timeout(connect, jobs.for_job(name).view()).await?, name)
 }
@@ -366,7 +372,7 @@ pub(crate) async fn explain(connect: &ConnectArgs, name: &str) -> Outcome {
 async fn with_timeout<T>(
     connect: &ConnectArgs,
     call: impl Future<Output = Result<T, JobError>>,
-) -> Outcome<T> {
+) -> CliResult<T> {
     match tokio::time::timeout(Duration::from_secs(connect.timeout), call).await {
         Ok(done) => done.map_err(|e| e.to_string()),
         Err(_) => {

@@ -1,7 +1,7 @@
 //! `synod job nodes`: selects, orders and summarizes the nodes, so that hundreds stay readable.
 
 use super::nodes::{format_attributes, format_free, format_state, last_offer, node_json};
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::{ConnectArgs, table};
 use clap::Args;
 use serde_json::json;
@@ -14,10 +14,10 @@ use synod_supervisor::note;
 
 /// Nodes per page on a terminal, or with `--page` alone.
 const PAGE_SIZE: usize = 40;
-/// A terminal gets the summary for lists that are longer than this.
-const SHORT_LIST: usize = 10;
+/// On a terminal, lists longer than this are preceded by a summary.
+const SUMMARY_THRESHOLD: usize = 10;
 /// The states, the most urgent first.
-const URGENCY: [NodeState; 6] = [
+const STATES_BY_URGENCY: [NodeState; 6] = [
     NodeState::Lost,
     NodeState::Full,
     NodeState::Recovering,
@@ -54,9 +54,11 @@ pub(super) struct NodesArgs {
     page: Option<NonZeroUsize>,
 }
 
-fn parse_state(text: &str) -> Outcome<NodeState> {
-    let found = URGENCY.into_iter().find(|state| state.name() == text);
-    found.ok_or_else(|| format!("expected one of {}", URGENCY.map(NodeState::name).join(", ")))
+fn parse_state(text: &str) -> CliResult<NodeState> {
+    let found = STATES_BY_URGENCY.into_iter().find(|state| state.name() == text);
+    found.ok_or_else(|| {
+        format!("expected one of {}", STATES_BY_URGENCY.map(NodeState::name).join(", "))
+    })
 }
 
 struct Node {
@@ -71,7 +73,7 @@ impl Node {
     }
 
     fn urgency(&self) -> usize {
-        URGENCY.iter().position(|state| *state == self.status.state).unwrap_or_default()
+        STATES_BY_URGENCY.iter().position(|state| *state == self.status.state).unwrap_or_default()
     }
 }
 
@@ -104,25 +106,25 @@ impl NodesArgs {
         if self.summary {
             return print_summary(&nodes, is_json);
         }
-        let is_read = !is_json && std::io::stdout().is_terminal();
-        if is_read && nodes.len() > SHORT_LIST {
+        let is_interactive = !is_json && std::io::stdout().is_terminal();
+        if is_interactive && nodes.len() > SUMMARY_THRESHOLD {
             print_summary(&nodes, false);
             println!();
         }
         if !is_json {
             nodes.sort_by_key(|node| (node.urgency(), !node.is_drained));
         }
-        let default = if is_read || self.page.is_some() { PAGE_SIZE } else { 0 };
-        let size = Some(self.limit.unwrap_or(default)).filter(|size| *size > 0);
+        let default_page_size = if is_interactive || self.page.is_some() { PAGE_SIZE } else { 0 };
+        let size = Some(self.limit.unwrap_or(default_page_size)).filter(|size| *size > 0);
         let (size, page) = (size.unwrap_or(usize::MAX), self.page.map_or(1, NonZeroUsize::get));
-        let shown = nodes.chunks(size).nth(page - 1).unwrap_or_default();
-        print_nodes(shown, view, is_json);
+        let page_nodes = nodes.chunks(size).nth(page - 1).unwrap_or_default();
+        print_nodes(page_nodes, view, is_json);
         let pages = nodes.len().div_ceil(size);
         if !is_json && nodes.is_empty() {
             note("no node matches");
         } else if !is_json && pages.max(page) > 1 {
             note(&format!(
-                "page {page} of {pages}; --page NUMBER shows another, and --limit 0 all"
+                "page {page} of {pages}; use --page NUMBER for another page, or --limit 0 for all nodes"
             ));
         }
     }
@@ -134,9 +136,9 @@ fn print_nodes(nodes: &[Node], view: &JobSnapshot, is_json: bool) {
     let capacity: BTreeMap<&String, &NodeCapacity> = view.offers.keys().zip(&capacity).collect();
     let mut rows = Vec::new();
     for Node { status, offer, is_drained } in nodes {
-        let left = capacity.get(&status.node).copied();
+        let node_capacity = capacity.get(&status.node).copied();
         if is_json {
-            let mut node = node_json(&status.node, offer, left);
+            let mut node = node_json(&status.node, offer, node_capacity);
             node["drained"] = (*is_drained).into();
             node["state"] = status.state.name().into();
             node["since_ms"] = json!(status.since_ms);
@@ -147,7 +149,7 @@ fn print_nodes(nodes: &[Node], view: &JobSnapshot, is_json: bool) {
         rows.push([
             status.node.clone(),
             format_state(status, now_ms),
-            left.map_or("-".into(), format_free),
+            node_capacity.map_or("-".into(), format_free),
             format!("{drained}{}", format_attributes(offer)),
         ]);
     }
@@ -155,9 +157,10 @@ fn print_nodes(nodes: &[Node], view: &JobSnapshot, is_json: bool) {
 }
 
 /// Returns the number of nodes in each state that occurs, and the number that are draining.
-fn count(nodes: &[&Node]) -> Vec<(&'static str, usize)> {
-    let of = |state: NodeState| nodes.iter().filter(|node| node.status.state == state).count();
-    let states = URGENCY.into_iter().map(|state| (state.name(), of(state)));
+fn count_by_state(nodes: &[&Node]) -> Vec<(&'static str, usize)> {
+    let count_in =
+        |state: NodeState| nodes.iter().filter(|node| node.status.state == state).count();
+    let states = STATES_BY_URGENCY.into_iter().map(|state| (state.name(), count_in(state)));
     let draining = ("draining", nodes.iter().filter(|node| node.is_drained).count());
     states.chain([draining]).filter(|(_, count)| *count > 0).collect()
 }
@@ -169,7 +172,7 @@ fn print_summary(nodes: &[Node], is_json: bool) {
     }
     if is_json {
         for (zone, nodes) in zones {
-            let mut states: BTreeMap<&str, usize> = count(&nodes).into_iter().collect();
+            let mut states: BTreeMap<&str, usize> = count_by_state(&nodes).into_iter().collect();
             let drained = states.remove("draining").unwrap_or(0);
             let zone = Some(zone).filter(|zone| *zone != NO_ZONE);
             let summary =
@@ -180,7 +183,7 @@ fn print_summary(nodes: &[Node], is_json: bool) {
     }
     let row = |name: String, nodes: &[&Node]| {
         let counts: Vec<String> =
-            count(nodes).iter().map(|(state, n)| format!("{n} {state}")).collect();
+            count_by_state(nodes).iter().map(|(state, n)| format!("{n} {state}")).collect();
         [name, nodes.len().to_string(), counts.join(", ")]
     };
     let mut rows = vec![row("all".into(), &nodes.iter().collect::<Vec<_>>())];

@@ -8,7 +8,7 @@ use synod_jobs_placement::{NodeCapacity, RESOURCE_KINDS, ResourceKind, Resources
 use synod_server::join::messages::Revocation;
 use synod_supervisor::line;
 
-/// Returns a node's offer. That of a node that is gone has no resources.
+/// Returns a node's offer. For a node that is gone, the offer has no resources.
 pub(super) fn last_offer(view: &JobSnapshot, node: &str) -> NodeOffer {
     match (view.offers.get(node), view.nodes.get(node)) {
         (Some(offer), _) => offer.record.clone(),
@@ -31,7 +31,7 @@ pub(super) fn format_state(status: &NodeStatus, now_ms: u64) -> String {
 }
 
 /// Runs `synod job revoke-node`.
-pub(super) async fn revoke(connect: &ConnectArgs, node: String) -> crate::Outcome {
+pub(super) async fn revoke(connect: &ConnectArgs, node: String) -> crate::CliResult {
     join_tokens::revoke(connect, Revocation::Worker(node)).await
 }
 
@@ -44,14 +44,14 @@ pub(super) fn print_forgotten(connect: &ConnectArgs, node: &str) {
 }
 
 /// Formats a node's nonzero resources: `1 of 2 cores, 3 GiB of 4 GiB of memory, ...`.
-pub(super) fn format_free(left: &NodeCapacity) -> String {
+pub(super) fn format_free(capacity: &NodeCapacity) -> String {
     let number = |kind: ResourceKind, amount: u64| match kind {
         ResourceKind::Cores | ResourceKind::Gpus => format!("{}", amount as f64 / 1_000.0),
         ResourceKind::Memory | ResourceKind::Disk => synod_jobs_placement::format_bytes(amount),
         ResourceKind::Bandwidth => synod_jobs_placement::format_bits(amount),
     };
     let describe = |kind: ResourceKind| {
-        let (free, total) = (left.free.get(kind), left.total.get(kind));
+        let (free, total) = (capacity.free.get(kind), capacity.total.get(kind));
         let total_text = kind.format(total);
         (total > 0).then(|| {
             if free == total {
@@ -85,9 +85,10 @@ fn amounts_json(amounts: &Resources) -> Value {
     })
 }
 
-pub(super) fn node_json(name: &str, offer: &NodeOffer, left: Option<&NodeCapacity>) -> Value {
-    let (total, free) = left.map(|left| (left.total, left.free)).unwrap_or_default();
-    let free_gpus = left.into_iter().flat_map(|left| &left.gpus);
+pub(super) fn node_json(name: &str, offer: &NodeOffer, capacity: Option<&NodeCapacity>) -> Value {
+    let (total, free) =
+        capacity.map(|capacity| (capacity.total, capacity.free)).unwrap_or_default();
+    let free_gpus = capacity.into_iter().flat_map(|capacity| &capacity.gpus);
     let gpu = |(gpu, free): (&synod_jobs::Gpu, &u32)| json!({ "id": gpu.id, "model": gpu.model, "memory": gpu.memory, "free_milli": free });
     json!({
         "node": name, "machine": offer.machine, "attributes": offer.attributes,
@@ -98,13 +99,13 @@ pub(super) fn node_json(name: &str, offer: &NodeOffer, left: Option<&NodeCapacit
 
 /// Prints one line per queue that has allocations or settings.
 pub(super) fn print_queues(connect: &ConnectArgs, view: &JobSnapshot) {
-    let left = free_capacity(&view.cluster_state(now_ms()));
-    if left.queues.is_empty() && !connect.is_json() {
+    let capacity = free_capacity(&view.cluster_state(now_ms()));
+    if capacity.queues.is_empty() && !connect.is_json() {
         println!("no queue is in use; submit a job to one with `synod job run --queue NAME`");
     }
     let percent = |milli: u32| format!("{} %", f64::from(milli) / 10.0);
     let mut rows = Vec::new();
-    for (name, usage) in left.queues {
+    for (name, usage) in capacity.queues {
         let share = view.queues.get(&name).copied().unwrap_or_default();
         if connect.is_json() {
             println!(
@@ -126,11 +127,11 @@ pub(super) fn print_queues(connect: &ConnectArgs, view: &JobSnapshot) {
 
 /// Prints one line per licence.
 pub(super) fn print_licences(connect: &ConnectArgs, view: &JobSnapshot) {
-    let left = free_capacity(&view.cluster_state(now_ms())).licences;
+    let free_licences = free_capacity(&view.cluster_state(now_ms())).licences;
     if view.licences.is_empty() && !connect.is_json() {
         println!("the cluster has no licences; add some with `synod job licence NAME COUNT`");
     }
-    for ((name, licences), free) in view.licences.iter().zip(left) {
+    for ((name, licences), free) in view.licences.iter().zip(free_licences) {
         match connect.is_json() {
             true => {
                 println!("{}", json!({ "licence": name, "count": licences.count, "free": free }))

@@ -1,6 +1,6 @@
 //! Fetches a task's output from the node or worker that keeps it, with a ticket if one is required.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::{ConnectArgs, node_http};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -64,14 +64,14 @@ impl OutputClient {
         filter: &LogFilter,
         from: u64,
         follow: bool,
-    ) -> Outcome<Option<LogPage>> {
+    ) -> CliResult<Option<LogPage>> {
         let mode = if follow { "follow" } else { "all" };
         let query = format!("lines={mode}&from={from}&{}", filter.to_query());
-        let within = Duration::from_secs(self.connect.timeout);
-        let reason = match tokio::time::timeout(within, self.get(address, run, &query)).await {
+        let timeout = Duration::from_secs(self.connect.timeout);
+        let reason = match tokio::time::timeout(timeout, self.get(address, run, &query)).await {
             Ok(Ok((200, _, body))) => match serde_json::from_slice(&body) {
                 Ok(page) => return Ok(Some(page)),
-                Err(_) => "its version is too old to search output".into(),
+                Err(_) => "the node is too old to search output".into(),
             },
             Ok(Ok((404, ..))) => return Ok(None),
             Ok(Ok((_, _, body))) => String::from_utf8_lossy(&body).trim_end().to_owned(),
@@ -86,14 +86,14 @@ impl OutputClient {
         &self,
         job: &str,
         filter: &LogFilter,
-    ) -> Outcome<Option<LogPage>> {
+    ) -> CliResult<Option<LogPage>> {
         let job: String = form_urlencoded::byte_serialize(job.as_bytes()).collect();
         let path = format!("{ARCHIVE_PATH}?job={job}&{}", filter.to_query());
-        let within =
+        let timeout =
             Duration::from_secs(self.connect.timeout).saturating_mul(ARCHIVE_TIMEOUT_FACTOR);
         let (mut failure, mut has_answered) = (None, false);
         for endpoint in &self.connect.endpoints {
-            match tokio::time::timeout(within, node_http::get_bytes(endpoint, &path)).await {
+            match tokio::time::timeout(timeout, node_http::get_bytes(endpoint, &path)).await {
                 Ok(Ok((200, _, body))) => {
                     return serde_json::from_slice(&body).map_err(|e| e.to_string());
                 }
@@ -114,7 +114,7 @@ impl OutputClient {
 
     /// Returns the URL from which to read. A worker chooses its own address, so the user's password
     /// goes only to members.
-    async fn safe_url(&self, address: &str) -> Outcome<String> {
+    async fn safe_url(&self, address: &str) -> CliResult<String> {
         if access().header().is_none() {
             return Ok(address.to_owned());
         }
@@ -153,8 +153,8 @@ impl OutputClient {
     }
 }
 
-/// Adds a user name to an address that is no member's. That name is then sent instead of the caller's
-/// credentials.
+/// Adds a placeholder user name to a non-member address, so that this name is sent instead of the
+/// caller's credentials.
 fn without_password(address: &str, members: &[String]) -> String {
     if Access::default().header_at(address).is_some()
         || members.iter().any(|url| address_of(url) == address_of(address))

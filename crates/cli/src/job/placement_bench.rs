@@ -51,8 +51,8 @@ impl TrialArgs {
                 fill(&state, rule, rng)
             });
             let results: Vec<Utilization> = results.collect();
-            let mean = |of: fn(&Utilization) -> f64| {
-                results.iter().map(of).sum::<f64>() / results.len() as f64
+            let mean = |metric: fn(&Utilization) -> f64| {
+                results.iter().map(metric).sum::<f64>() / results.len() as f64
             };
             rows.push((name, mean(|filled| filled.gpus), mean(|filled| filled.cores)));
         }

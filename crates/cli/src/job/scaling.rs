@@ -1,6 +1,6 @@
 //! Parses a service's instance count and autoscaling options.
 
-use crate::Outcome;
+use crate::CliResult;
 use synod_jobs::{CustomMetric, DEFAULT_TARGET_REQUESTS, Job, ScalingPolicy};
 
 /// An instance count: `3` or `2..10`.
@@ -12,19 +12,19 @@ pub(super) enum InstanceCount {
     Between(u32, u32),
 }
 
-pub(super) fn parse_count(text: &str) -> Outcome<InstanceCount> {
+pub(super) fn parse_count(text: &str) -> CliResult<InstanceCount> {
     let number = |text: &str| text.trim().parse::<u32>();
-    let read = match text.split_once("..") {
+    let parsed = match text.split_once("..") {
         Some((min, max)) => {
             number(min).and_then(|min| Ok(InstanceCount::Between(min, number(max)?)))
         }
         None => number(text).map(InstanceCount::Fixed),
     };
-    read.map_err(|_| format!("{text:?} is not a number or a range MIN..MAX such as 2..10"))
+    parsed.map_err(|_| format!("{text:?} is not a number or a range MIN..MAX such as 2..10"))
 }
 
 /// Parses a latency into milliseconds.
-pub(super) fn parse_latency(text: &str) -> Outcome<u32> {
+pub(super) fn parse_latency(text: &str) -> CliResult<u32> {
     let time = humantime::parse_duration(text).ok();
     let ms = time.and_then(|time| u32::try_from(time.as_nanos().div_ceil(1_000_000)).ok());
     ms.ok_or_else(|| format!("{text:?} is not a latency such as 200ms or 2s"))
@@ -46,7 +46,7 @@ pub(super) fn apply_scaling(
     job: Job,
     count: Option<InstanceCount>,
     targets: ScalingTargets,
-) -> Outcome<Job> {
+) -> CliResult<Job> {
     let range = match (count, &job.scaling) {
         (Some(InstanceCount::Between(min, max)), _) => Some((min, max)),
         (None, Some(previous)) => Some((previous.min, previous.max)),
@@ -108,7 +108,7 @@ mod tests {
             Some(InstanceCount::Between(2, 10)),
             ScalingTargets::default(),
         )
-        .expect("apply_scaling succeeds");
+        .unwrap();
         let default = ScalingPolicy {
             min: 2,
             max: 10,
@@ -119,23 +119,26 @@ mod tests {
         assert_eq!((scaled.count, scaled.scaling.clone()), (2, Some(default.clone())));
         let five = || ScalingTargets { requests: Some(5), ..ScalingTargets::default() };
         // A job that has scaled up keeps its count.
-        let grown = apply_scaling(Job { count: 7, ..scaled }, None, five())
-            .expect("apply_scaling succeeds");
-        let scaling = grown.scaling.clone();
-        assert_eq!((grown.count, scaling), (7, Some(ScalingPolicy { requests: 5, ..default })));
-        let with = |job: &Job, text: Option<&str>| {
+        let scaled_up = apply_scaling(Job { count: 7, ..scaled }, None, five()).unwrap();
+        let scaling = scaled_up.scaling.clone();
+        assert_eq!((scaled_up.count, scaling), (7, Some(ScalingPolicy { requests: 5, ..default })));
+        let with_latency = |job: &Job, text: Option<&str>| {
             let targets = ScalingTargets {
-                latency_ms: text.map(|text| parse_latency(text).expect("a time")),
+                latency_ms: text.map(|text| parse_latency(text).unwrap()),
                 ..ScalingTargets::default()
             };
-            apply_scaling(job.clone(), None, targets).expect("apply_scaling succeeds")
+            apply_scaling(job.clone(), None, targets).unwrap()
         };
-        let fast = with(&grown, Some("0.2s"));
+        let fast = with_latency(&scaled_up, Some("0.2s"));
         assert_eq!(fast.scaling.as_ref().and_then(|scaling| scaling.latency_ms), Some(200));
-        assert_eq!((with(&fast, None), with(&fast, Some("0s"))), (fast, grown.clone()));
+        assert_eq!(
+            (with_latency(&fast, None), with_latency(&fast, Some("0s"))),
+            (fast, scaled_up.clone())
+        );
         assert!(["200", "fast", "-1s", "100d"].iter().all(|bad| parse_latency(bad).is_err()));
-        let fixed = apply_scaling(grown, Some(InstanceCount::Fixed(3)), ScalingTargets::default())
-            .expect("apply_scaling succeeds");
+        let fixed =
+            apply_scaling(scaled_up, Some(InstanceCount::Fixed(3)), ScalingTargets::default())
+                .unwrap();
         assert_eq!((fixed.count, &fixed.scaling), (3, &None));
         assert!(apply_scaling(fixed.clone(), None, five()).is_err());
         assert!(

@@ -2,7 +2,7 @@
 
 use super::jobspec::{boolean, text, unknown_field};
 use super::show;
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use hcl::{Block, Expression, Structure};
 use synod_jobs::{Job, JobError, JobRecord, JobSnapshot, MissedRuns, Overlap, Schedule, now_ms};
@@ -38,7 +38,7 @@ impl ScheduleArgs {
 }
 
 /// Parses a job file's `periodic` block. As in Nomad, runs may overlap by default.
-pub(super) fn parse_periodic(block: &Block) -> Outcome<Schedule> {
+pub(super) fn parse_periodic(block: &Block) -> CliResult<Schedule> {
     let known_fields = ["cron", "crons", "time_zone", "prohibit_overlap", "missed", "enabled"];
     let mut schedule = Schedule { overlap: Overlap::Allow, ..Schedule::default() };
     for structure in block.body.iter() {
@@ -69,7 +69,7 @@ pub(super) fn parse_periodic(block: &Block) -> Outcome<Schedule> {
 }
 
 /// Returns a run of a scheduled job for the current time.
-pub(super) fn run_now(view: &JobSnapshot, name: &str) -> Outcome<Job> {
+pub(super) fn run_now(view: &JobSnapshot, name: &str) -> CliResult<Job> {
     let stored = view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
     if stored.record.job.schedule.is_none() {
         return Err(format!("job {name:?} has no schedule; `synod job restart {name}` reruns it"));
@@ -107,9 +107,9 @@ pub(super) fn print_status(view: &JobSnapshot, record: &JobRecord) {
 mod tests {
     use super::*;
 
-    fn periodic(body: &str) -> Outcome<Schedule> {
+    fn periodic(body: &str) -> CliResult<Schedule> {
         let file = hcl::parse(&format!("periodic {{\n{body}\n}}")).expect("valid HCL");
-        let block = file.blocks().next().expect("one block");
+        let block = file.blocks().next().unwrap();
         parse_periodic(block)
     }
 

@@ -1,6 +1,6 @@
 //! Formats jobs as text and JSON.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::{ConnectArgs, display_inline};
 use serde_json::json;
 use synod_jobs::{
@@ -16,15 +16,16 @@ const TASKS_SHOWN: u32 = 50;
 const RUNS_SHOWN: usize = 3;
 
 /// Indents each line and escapes control characters, since the text may contain user input.
-pub(super) fn indented(text: &str, by: &str) -> String {
-    let lines: Vec<String> = text.lines().map(|line| format!("{by}{}", printable(line))).collect();
+pub(super) fn indent(text: &str, prefix: &str) -> String {
+    let lines: Vec<String> =
+        text.lines().map(|line| format!("{prefix}{}", printable(line))).collect();
     lines.join("\n").trim_end().to_owned()
 }
 
 /// Indents a program's output and escapes it for the terminal.
-pub(super) fn printable_lines(text: &str, by: &str) -> String {
+pub(super) fn printable_lines(text: &str, prefix: &str) -> String {
     let lines: Vec<String> = text.lines().map(|line| display_inline(line.as_bytes())).collect();
-    indented(&lines.join("\n"), by)
+    indent(&lines.join("\n"), prefix)
 }
 
 /// Formats the error for a job that no node can run.
@@ -36,7 +37,7 @@ pub(super) fn unplaceable_message(job: &Job, reason: &Explanation) -> String {
          the job until a suitable node joins",
         job.name,
         job.resources(),
-        indented(&reason.to_string(), "  ")
+        indent(&reason.to_string(), "  ")
     )
 }
 
@@ -48,7 +49,7 @@ pub(super) fn print_submitted(connect: &ConnectArgs, name: &str) {
 }
 
 /// Prints where a job would be placed.
-pub(super) fn print_plan(connect: &ConnectArgs, job: &Job, forecast: &DryRun) {
+pub(super) fn print_plan(connect: &ConnectArgs, job: &Job, dry_run: &DryRun) {
     if connect.is_json() {
         let placement_json = |(task, node): &(u32, String)| json!({ "task": task, "node": node });
         let victim = |(job, task, node): &(String, u32, String)| json!({ "job": job, "task": task, "node": node });
@@ -56,25 +57,25 @@ pub(super) fn print_plan(connect: &ConnectArgs, job: &Job, forecast: &DryRun) {
             "{}",
             json!({
                 "job": job.name,
-                "places": forecast.placements.iter().map(placement_json).collect::<Vec<_>>(),
-                "victims": forecast.victims.iter().map(victim).collect::<Vec<_>>(),
-                "why": forecast.pending_reason.as_ref().map(explanation_json),
+                "places": dry_run.placements.iter().map(placement_json).collect::<Vec<_>>(),
+                "victims": dry_run.victims.iter().map(victim).collect::<Vec<_>>(),
+                "why": dry_run.pending_reason.as_ref().map(explanation_json),
             })
         );
         return;
     }
-    for (task, node) in forecast.placements.iter().take(TASKS_SHOWN as usize) {
+    for (task, node) in dry_run.placements.iter().take(TASKS_SHOWN as usize) {
         line!("{}/{task} would start now on {}", job.name, display_inline(node.as_bytes()));
     }
-    for (victim, task, node) in &forecast.victims {
+    for (victim, task, node) in &dry_run.victims {
         line!("{victim}/{task} on {} would be preempted", display_inline(node.as_bytes()));
     }
-    let waiting = job.count as usize - forecast.placements.len();
+    let waiting = job.count as usize - dry_run.placements.len();
     if waiting > 0 {
         line!("{waiting} of {} would wait", format_task_count(job.count));
     }
-    if let (Some(reason), true) = (&forecast.pending_reason, forecast.victims.is_empty()) {
-        println!("{}", indented(&reason.to_string(), "  "));
+    if let (Some(reason), true) = (&dry_run.pending_reason, dry_run.victims.is_empty()) {
+        println!("{}", indent(&reason.to_string(), "  "));
     }
 }
 
@@ -84,7 +85,7 @@ fn format_task_count(count: u32) -> String {
 
 /// Returns a job's status for display. JSON output keeps the released values `runs` and `waits`.
 pub(super) fn job_status(job: &JobRecord, task_counts: [usize; 4]) -> &'static str {
-    match JobSnapshot::status_word(job, task_counts) {
+    match JobSnapshot::status_name(job, task_counts) {
         "runs" => "running",
         "waits" => "pending",
         other => other,
@@ -102,8 +103,10 @@ pub(super) fn format_earlier_run(job: &JobRecord, run: &Attempt) -> String {
         version if version == 0 || version == job.rollout.version => String::new(),
         version => format!(", version {version}"),
     };
-    let ago = now_ms().saturating_sub(run.at_ms) / 1_000;
-    display_inline(format!("earlier run on {}{version}: {run} ({ago} s ago)", run.node).as_bytes())
+    let age_s = now_ms().saturating_sub(run.at_ms) / 1_000;
+    display_inline(
+        format!("earlier run on {}{version}: {run} ({age_s} s ago)", run.node).as_bytes(),
+    )
 }
 
 /// Prints a service's current version and the versions it can revert to.
@@ -111,11 +114,11 @@ fn print_versions(
     name: &str,
     Rollout { version, in_progress: open, previous: before, failed, past, .. }: &Rollout,
 ) {
-    let before = before.as_ref().filter(|_| *open);
-    match before {
-        Some(before) => line!(
-            "  version {version} is replacing version {}; `synod job revert {name}` cancels that",
-            before.number
+    let replaced = before.as_ref().filter(|_| *open);
+    match replaced {
+        Some(replaced) => line!(
+            "  version {version} is replacing version {}; `synod job revert {name}` cancels the update",
+            replaced.number
         ),
         None if *open => line!("  version {version} is starting"),
         None => line!("  version {version}"),
@@ -129,7 +132,7 @@ fn print_versions(
             "  version {} {}: {}",
             failed.version,
             if failed.version == *version { "cannot start" } else { "was rolled back" },
-            display_inline(failed.why.as_bytes())
+            display_inline(failed.reason.as_bytes())
         );
     }
 }
@@ -145,7 +148,7 @@ pub(super) fn describe_release_step(record: &JobRecord) -> Option<String> {
 }
 
 /// Prints a job's full status.
-pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -> Outcome {
+pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -> CliResult {
     let stored = view.jobs.get(name);
     let stored = stored.ok_or_else(|| synod_jobs::JobError::NotFound(name.into()).to_string())?;
     if connect.is_json() {
@@ -161,31 +164,8 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
         1 => line!("  requires {}", job.job.resources()),
         count => line!("  {count} tasks, each requires {}", job.job.resources()),
     }
-    if let Some(ScalingPolicy { min, max, requests, latency_ms, metric }) = &job.job.scaling {
-        let open = match view.in_flight(name) {
-            Some(open) => format!("{} open now", open.round()),
-            None => "no load balancer is reporting, so the service does not scale down".into(),
-        };
-        line!("  {min} to {max} instances, targeting {requests} open requests each: {open}");
-        if let Some(target) = latency_ms {
-            let observed = match view.latency(name).filter(|seen| seen.per_s > 0.0) {
-                Some(seen) => format!("now {} ms", seen.p95_ms.round()),
-                None => "too few requests to measure".into(),
-            };
-            line!("  target p95 latency {target} ms: {observed}");
-        }
-        if let Some(CustomMetric { query, target }) = metric {
-            let gives = match view.query_results.get(name) {
-                Some(value) => format!("gives {value}"),
-                None => {
-                    "returns no value; the service will not scale down until it returns one".into()
-                }
-            };
-            line!(
-                "  also one instance per {target} of {}, which {gives}",
-                display_inline(query.as_bytes())
-            );
-        }
+    if let Some(policy) = &job.job.scaling {
+        print_scaling(view, name, policy);
     }
     if let Some(image) = &job.job.image {
         let digest = image.digest.as_ref().map_or("", |digest| digest.as_str());
@@ -222,16 +202,44 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
         line!("  ({} more; use --output json to see all)", job.job.count - TASKS_SHOWN);
     }
     if let Some(reason) = view.explain_pending(stored) {
-        println!("  pending:\n{}", indented(&reason.to_string(), "    "));
+        println!("  pending:\n{}", indent(&reason.to_string(), "    "));
     }
     if let Some(reason) = view.explain_blocked_drain(name, now_ms()) {
-        let reason = indented(&reason.to_string(), "    ");
-        println!("  it stays on a drained node until there is room elsewhere:\n{reason}");
+        let reason = indent(&reason.to_string(), "    ");
+        println!("  staying on a drained node until another node has capacity:\n{reason}");
     } else if let Some(reason) = view.explain_blocked_update(name, now_ms()) {
-        let reason = indented(&reason.to_string(), "    ");
-        println!("  the old version runs until there is room for the new one:\n{reason}");
+        let reason = indent(&reason.to_string(), "    ");
+        println!(
+            "  the old version keeps running until there is capacity for the new one:\n{reason}"
+        );
     }
     Ok(())
+}
+
+fn print_scaling(view: &JobSnapshot, name: &str, policy: &ScalingPolicy) {
+    let ScalingPolicy { min, max, requests, latency_ms, metric } = policy;
+    let in_flight_text = match view.in_flight(name) {
+        Some(open) => format!("{} open now", open.round()),
+        None => "no load balancer is reporting, so the service does not scale down".into(),
+    };
+    line!("  {min} to {max} instances, targeting {requests} open requests each: {in_flight_text}");
+    if let Some(target) = latency_ms {
+        let observed = match view.latency(name).filter(|seen| seen.per_s > 0.0) {
+            Some(seen) => format!("now {} ms", seen.p95_ms.round()),
+            None => "too few requests to measure".into(),
+        };
+        line!("  target p95 latency {target} ms: {observed}");
+    }
+    if let Some(CustomMetric { query, target }) = metric {
+        let query_result = match view.query_results.get(name) {
+            Some(value) => format!("gives {value}"),
+            None => "returns no value; the service will not scale down until it returns one".into(),
+        };
+        line!(
+            "  also one instance per {target} of {}, which {query_result}",
+            display_inline(query.as_bytes())
+        );
+    }
 }
 
 /// Prints one line per job, newest last.
@@ -239,7 +247,7 @@ pub(super) async fn list(
     connect: &ConnectArgs,
     jobs: &JobClient,
     application: Option<String>,
-) -> Outcome {
+) -> CliResult {
     let (mut rows, mut next) = (Vec::new(), Some(String::new()));
     while let Some(after) = next {
         let page = jobs.page(after, application.clone(), connect.is_json());
@@ -261,7 +269,7 @@ pub(super) async fn list(
         next = last;
     }
     if rows.is_empty() && !connect.is_json() {
-        line!("there are no jobs; start one with `synod job run --command PROGRAM`");
+        line!("no jobs found; start one with `synod job run --command PROGRAM`");
     }
     rows.sort_by_key(|(submitted_ms, _)| *submitted_ms);
     rows.iter().for_each(|(_, row)| println!("{row}"));
@@ -275,7 +283,7 @@ mod tests {
     #[test]
     fn terminal_escapes_in_reasons_are_neutralized() {
         let reason = "2 nodes lack rack = \x1b[2J\x07\nnearest: n1\u{202e}\n";
-        let shown = "  2 nodes lack rack = \\u{1b}[2J\\u{7}\n  nearest: n1\\u{202e}";
-        assert_eq!(indented(reason, "  "), shown);
+        let expected = "  2 nodes lack rack = \\u{1b}[2J\\u{7}\n  nearest: n1\\u{202e}";
+        assert_eq!(indent(reason, "  "), expected);
     }
 }

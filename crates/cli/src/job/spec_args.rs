@@ -3,7 +3,7 @@
 use super::lifecycle_args::ProcessArgs;
 use super::schedule::ScheduleArgs;
 use super::{deploy, jobspec};
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
@@ -163,14 +163,18 @@ impl ResourceArgs {
 
     /// Overrides the job's resources with the flags that were given.
     pub fn apply(&self, job: Job) -> Job {
-        let given = self.extra_resources();
+        let requested = self.extra_resources();
         let previous = job.extras;
         let extras = ExtraResources {
             disk: self.disk.unwrap_or(previous.disk),
             bandwidth: self.bandwidth.unwrap_or(previous.bandwidth),
-            gpus: if self.requests_gpus() { given.gpus } else { previous.gpus },
-            ports: if given.ports.is_empty() { previous.ports } else { given.ports },
-            licences: if given.licences.is_empty() { previous.licences } else { given.licences },
+            gpus: if self.requests_gpus() { requested.gpus } else { previous.gpus },
+            ports: if requested.ports.is_empty() { previous.ports } else { requested.ports },
+            licences: if requested.licences.is_empty() {
+                previous.licences
+            } else {
+                requested.licences
+            },
         };
         let constraints = match self.constraints.is_empty() {
             true => job.constraints,
@@ -196,7 +200,7 @@ impl ResourceArgs {
 
     fn extra_resources(&self) -> ExtraResources {
         let default = GpuRequest::default();
-        let asks = self.requests_gpus();
+        let wants_gpus = self.requests_gpus();
         let gpus = GpuRequest {
             count: self.gpus.unwrap_or(default.count),
             milli: self.gpu_share.unwrap_or(default.milli),
@@ -206,7 +210,7 @@ impl ResourceArgs {
         ExtraResources {
             disk: self.disk.unwrap_or(0),
             bandwidth: self.bandwidth.unwrap_or(0),
-            gpus: (asks && gpus.count > 0).then_some(gpus),
+            gpus: (wants_gpus && gpus.count > 0).then_some(gpus),
             ports: self.ports.clone(),
             licences: self.licences.iter().cloned().collect(),
         }
@@ -246,9 +250,9 @@ fn default_affinity(constraint: JobConstraint) -> Affinity {
 }
 
 fn input(text: &str) -> Result<Input, String> {
-    let (size, at) =
+    let (size, location) =
         text.split_once('@').ok_or_else(|| format!("{text:?} is not BYTES@NAME=VALUE"))?;
-    Ok(Input { bytes: parse_bytes(size)?, at: parse_constraint(at)?.into() })
+    Ok(Input { bytes: parse_bytes(size)?, location: parse_constraint(location)?.into() })
 }
 
 /// Parses a percentage into thousandths.
@@ -257,7 +261,7 @@ pub(super) fn parse_percent(text: &str) -> Result<u32, String> {
     let percent = percent.filter(|percent| (0.0..=100.0).contains(percent));
     percent
         .map(|percent| (percent * 10.0).round() as u32)
-        .ok_or_else(|| format!("{text:?} is not 0% to 100%"))
+        .ok_or_else(|| format!("{text:?} is not a percentage from 0% to 100%"))
 }
 
 fn port(text: &str) -> Result<Port, String> {
@@ -280,7 +284,8 @@ pub(super) fn parse_variable(text: &str) -> Result<(String, String), String> {
 }
 
 impl JobSpecArgs {
-    /// Returns what [`JobSpecArgs::job`] needs to see: the nodes, and the service of `--like`.
+    /// Returns the scope that [`JobSpecArgs::job`] reads: the nodes, and the service named by
+    /// `--like`.
     pub fn scope(&self) -> synod_jobs::Scope {
         synod_jobs::Scope::Job(self.like_name().unwrap_or_default())
     }
@@ -290,7 +295,7 @@ impl JobSpecArgs {
         self.like.as_ref().map(|name| synod_jobs::qualified_name(application, name))
     }
 
-    pub fn job(self, view: &JobSnapshot) -> Outcome<Job> {
+    pub fn job(self, view: &JobSnapshot) -> CliResult<Job> {
         let like = self.like_name().map(|name| {
             let service = view.jobs.get(&name).filter(|service| service.record.job.is_service);
             service
@@ -334,8 +339,10 @@ impl JobSpecArgs {
         let requested = self.process.apply(self.resources.apply(base));
         // The default name is the base name of the image or program.
         let image = self.image.as_deref().and_then(|image| image.split('@').next());
-        let named = image.or(self.command.first().map(String::as_str));
-        let program = named.and_then(|named| named.rsplit('/').next()).unwrap_or_default();
+        let program_path = image.or(self.command.first().map(String::as_str));
+        let program = program_path
+            .and_then(|program_path| program_path.rsplit('/').next())
+            .unwrap_or_default();
         let program = program.split(':').next().filter(|_| image.is_some()).unwrap_or(program);
         Job {
             // Add a random suffix, because other jobs may run the same program.

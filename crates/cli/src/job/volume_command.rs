@@ -2,7 +2,7 @@
 
 use super::logs::watch_views;
 use super::with_timeout;
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::{ConnectArgs, table};
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -36,7 +36,7 @@ enum VolumeCommand {
 }
 
 /// Runs `synod volume`.
-pub fn run(VolumeArgs { command, connect }: VolumeArgs) -> Outcome {
+pub fn run(VolumeArgs { command, connect }: VolumeArgs) -> CliResult {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -96,11 +96,11 @@ fn list(connect: &ConnectArgs, view: &JobSnapshot) {
 pub(super) fn print_for_job(view: &JobSnapshot, job: &str) {
     for (key, Stored { record, .. }) in &view.volumes {
         if view.volume_user(key) == Some(job) {
-            let waits = match view.offers.contains_key(&record.node) {
+            let down_note = match view.offers.contains_key(&record.node) {
                 true => "",
-                false => ", which is down: the instance waits for it",
+                false => ", which is down: the instance is waiting for that node",
             };
-            line!("  volume {} on {}{waits}", label(key), record.node);
+            line!("  volume {} on {}{down_note}", label(key), record.node);
         }
     }
 }
@@ -111,11 +111,11 @@ async fn remove(
     view: &JobSnapshot,
     volume: &str,
     forget: bool,
-) -> Outcome {
+) -> CliResult {
     let matching = view.volumes.iter().filter(|(key, _)| key.0 == volume || label(key) == volume);
     let matching: Vec<(&VolumeKey, &Stored<VolumeRecord>)> = matching.collect();
     if matching.is_empty() {
-        return Err(format!("there is no volume {volume:?}; `synod volume list` shows all"));
+        return Err(format!("volume {volume:?} not found; see `synod volume list`"));
     }
     // Delete nothing if any of them would be refused.
     matching.iter().try_for_each(|(key, _)| view.check_volume_removal(key, forget))?;
@@ -128,11 +128,11 @@ async fn remove(
             view.volumes.get(key).is_none_or(|current| current.created != stored.created)
         };
         let removal = views.wait_for(is_gone);
-        let within = Duration::from_secs(connect.timeout);
-        if !tokio::time::timeout(within, removal).await.is_ok_and(|removal| removal.is_ok()) {
+        let timeout = Duration::from_secs(connect.timeout);
+        if !tokio::time::timeout(timeout, removal).await.is_ok_and(|removal| removal.is_ok()) {
             return Err(format!(
-                "node {:?} has not finished deleting volume {} and keeps trying; `synod volume list` \
-                 shows it until then",
+                "node {:?} has not finished deleting volume {} and keeps retrying; \
+                 the volume stays in `synod volume list` until it is deleted",
                 stored.record.node,
                 label(key)
             ));

@@ -1,4 +1,4 @@
-//! Warns about data that no volume keeps, and about settings that older nodes ignore.
+//! Warns about data that is not stored on a volume, and about settings that older nodes ignore.
 
 use crate::client::ConnectArgs;
 use std::path::Path;
@@ -24,7 +24,7 @@ pub(super) fn warn_of_older_nodes(view: &JobSnapshot, job: &Job) {
 
 /// Warns if the job's image declares a `VOLUME` that no volume covers. It never fails: an image that
 /// cannot be read is reported when the job is submitted or started.
-pub(super) async fn warn(connect: &ConnectArgs, jobs: &JobClient, job: &Job) {
+pub(super) async fn warn_of_unmounted_volumes(connect: &ConnectArgs, jobs: &JobClient, job: &Job) {
     let Some(image) = &job.image else { return };
     let read = async {
         let registry = Registry::discover(&jobs.client(), "").await.ok()?;
@@ -33,7 +33,8 @@ pub(super) async fn warn(connect: &ConnectArgs, jobs: &JobClient, job: &Job) {
     };
     let paths = tokio::time::timeout(Duration::from_secs(connect.timeout), read).await;
     let mut paths = paths.ok().flatten().unwrap_or_default();
-    // A volume above the path is enough, because nothing else is mounted there.
+    // A volume mounted at a parent directory covers the path, because nothing else is mounted
+    // there.
     paths.retain(|path| !job.volumes.iter().any(|v| Path::new(path).starts_with(&v.path)));
     if let Some(text) = warning(&image.name, &paths) {
         note(&text);
@@ -44,13 +45,13 @@ fn warning(image: &str, paths: &[String]) -> Option<String> {
     if paths.is_empty() {
         return None;
     }
-    let shown = paths[..paths.len().min(PATHS_SHOWN)].join(", ");
+    let path_list = paths[..paths.len().min(PATHS_SHOWN)].join(", ");
     let suffix = match paths.len().saturating_sub(PATHS_SHOWN) {
         0 => String::new(),
         count => format!(" and {count} more"),
     };
     Some(printable(&format!(
-        "warning: image {image} declares VOLUME {shown}{suffix}, but no volume is mounted there: \
+        "warning: image {image} declares VOLUME {path_list}{suffix}, but no volume is mounted there: \
          all data there is lost each time a task restarts, is updated or moves. To keep it, \
          deploy a service with --volume NAME:PATH"
     )))
@@ -63,7 +64,7 @@ mod tests {
     #[test]
     fn volume_warning_names_paths_and_data_loss() {
         assert_eq!(warning("web:1", &[]), None);
-        let text = warning("postgres:17", &["/var/lib/data".into()]).expect("a warning");
+        let text = warning("postgres:17", &["/var/lib/data".into()]).unwrap();
         assert!(text.contains("postgres:17 declares VOLUME /var/lib/data,"), "{text}");
         assert!(text.contains("lost each time a task restarts"), "{text}");
         let paths: Vec<String> = (0..7).map(|number| format!("/{number}")).collect();

@@ -65,8 +65,8 @@ pub async fn run(
     job: &PreparedJob,
     screen: &Arc<Screen>,
 ) -> Result<JobOutcome, JobError> {
-    let within = Duration::from_secs(connect.timeout);
-    let late = || JobError::Io(format!("no endpoint answers within {} s", connect.timeout));
+    let timeout = Duration::from_secs(connect.timeout);
+    let timed_out = || JobError::Io(format!("no endpoint answers within {} s", connect.timeout));
     let client =
         synod_supervisor::access::connect(&connect.endpoints).await.map_err(JobError::Io)?;
     let (jobs, plan) = (JobClient::new(client), &job.plan);
@@ -83,7 +83,7 @@ pub async fn run(
     let first = run.round_job(0, 1).name;
     run.jobs = run.jobs.scoped(Scope::Prefix(first.trim_end_matches('0').to_owned()));
     let view = loop {
-        let view = tokio::time::timeout(within, run.jobs.view()).await.map_err(|_| late())?;
+        let view = tokio::time::timeout(timeout, run.jobs.view()).await.map_err(|_| timed_out())?;
         let view = view.map_err(|e| JobError::Io(e.to_string()))?;
         // In a cluster that has just started, node offers arrive slightly later.
         if !view.offers.is_empty() || started.elapsed() > OFFERS_TIMEOUT {
@@ -100,11 +100,11 @@ pub async fn run(
     {
         return Err(JobError::Settings(format!("no node can run a task of this job\n{reason}")));
     }
-    let done = run.finish().await;
-    if !matches!(done, Ok(JobOutcome::Succeeded(..))) {
+    let outcome = run.run_to_completion().await;
+    if !matches!(outcome, Ok(JobOutcome::Succeeded(..))) {
         run.stop().await;
     }
-    done
+    outcome
 }
 
 impl ClusterRun<'_> {
@@ -145,7 +145,7 @@ impl ClusterRun<'_> {
         }
     }
 
-    async fn finish(&mut self) -> Result<JobOutcome, JobError> {
+    async fn run_to_completion(&mut self) -> Result<JobOutcome, JobError> {
         let mut views = self.jobs.watch().await.map_err(|e| JobError::Io(e.to_string()))?;
         let stopped = wait_for_interrupt();
         tokio::pin!(stopped);
@@ -156,8 +156,8 @@ impl ClusterRun<'_> {
             match self.tasks.status() {
                 JobStatus::Done => {
                     // Wait for redundant attempts, whose writes could interfere with the output.
-                    let late = done.get_or_insert_with(Instant::now).elapsed() > STOP_TIMEOUT;
-                    if late || self.rounds.iter().all(|round| round.unfinished.is_empty()) {
+                    let timed_out = done.get_or_insert_with(Instant::now).elapsed() > STOP_TIMEOUT;
+                    if timed_out || self.rounds.iter().all(|round| round.unfinished.is_empty()) {
                         let reports = self.tasks.reports().clone();
                         return Ok(JobOutcome::Succeeded(Box::new(self.tasks.totals()), reports));
                     }
@@ -180,10 +180,10 @@ impl ClusterRun<'_> {
                 busy = Instant::now();
             }
             if !reported_pending && busy.elapsed() > REPORT_DELAY {
-                let waits = self.rounds.iter().find_map(|round| view.jobs.get(&round.job));
-                if let Some(reason) = waits.and_then(|job| view.explain_pending(job)) {
-                    self.screen.end();
-                    note(&format!("its tasks are pending\n{reason}"));
+                let pending_job = self.rounds.iter().find_map(|round| view.jobs.get(&round.job));
+                if let Some(reason) = pending_job.and_then(|job| view.explain_pending(job)) {
+                    self.screen.clear_progress();
+                    note(&format!("the job's tasks are pending\n{reason}"));
                     reported_pending = true;
                 }
             }
@@ -226,9 +226,9 @@ impl ClusterRun<'_> {
         }
         let Some(copy) = self.tasks.start_backup(now_ms) else { return Ok(()) };
         let node = nodes.remove(&copy.task).into_iter();
-        let elsewhere =
+        let anti_affinity =
             node.map(|value| JobConstraint { attribute: "node".into(), equals: false, value });
-        self.submit_round(vec![copy], elsewhere.collect()).await
+        self.submit_round(vec![copy], anti_affinity.collect()).await
     }
 
     /// Submits the attempts as a new round with the given placement constraints.
@@ -242,8 +242,8 @@ impl ClusterRun<'_> {
         }
         let round = self.rounds.len();
         let job = self.round_job(round, attempts.len() as u32);
-        let near = self.store.locality_hints(&self.job.plan, &attempts);
-        let job = synod_jobs::Job { constraints, locality: near, ..job };
+        let locality = self.store.locality_hints(&self.job.plan, &attempts);
+        let job = synod_jobs::Job { constraints, locality, ..job };
         let is_reduce = attempts.iter().any(|attempt| attempt.task.kind == Phase::Reduce);
         let maps = if is_reduce { self.tasks.map_outputs() } else { Vec::new() };
         let (shared, together) = (self.job.shared.clone(), Together { attempts, maps });
@@ -252,7 +252,8 @@ impl ClusterRun<'_> {
             written.map(|()| together.attempts)
         });
         let written = written.await.map_err(|e| JobError::Io(e.to_string()))?;
-        let attempts = written.map_err(|e| JobError::Io(format!("the task list: {e}")))?;
+        let attempts =
+            written.map_err(|e| JobError::Io(format!("cannot write the task list: {e}")))?;
         self.jobs.submit(&job).await.map_err(|e| JobError::Io(e.to_string()))?;
         let unfinished = (0..).zip(attempts).collect();
         self.rounds.push(Round { job: job.name, unfinished, stopped: false });
@@ -261,7 +262,7 @@ impl ClusterRun<'_> {
 
     /// Records the outcomes of attempts that have ended.
     async fn collect_outcomes(&mut self, view: &JobSnapshot) {
-        let mut over = Vec::new();
+        let mut ended_attempts = Vec::new();
         for round in &mut self.rounds {
             let Some(known) = view.jobs.get(&round.job) else { continue };
             let stopped = view.has_ended(&known.record);
@@ -269,24 +270,27 @@ impl ClusterRun<'_> {
                 let state = view.task(&round.job, number).map(|task| &task.state);
                 match state {
                     Some(TaskState::Ended { end, stderr, node, .. }) => {
-                        over.push((attempt, Some((node.clone(), end.clone(), stderr.clone()))));
+                        ended_attempts
+                            .push((attempt, Some((node.clone(), end.clone(), stderr.clone()))));
                     }
-                    _ if stopped => over.push((attempt, None)),
+                    _ if stopped => ended_attempts.push((attempt, None)),
                     _ => drop(round.unfinished.insert(number, attempt)),
                 }
             }
         }
         // Reading a report from a bucket is slow, so read several concurrently.
-        while !over.is_empty() {
+        while !ended_attempts.is_empty() {
             let mut reports = JoinSet::new();
-            for (attempt, end) in over.drain(over.len().saturating_sub(CONCURRENT_READS)..) {
+            for (attempt, end) in
+                ended_attempts.drain(ended_attempts.len().saturating_sub(CONCURRENT_READS)..)
+            {
                 let shared = self.job.shared.clone();
                 reports.spawn_blocking(move || {
                     let outcome = match end {
                         Some((node, end, stderr)) => {
                             attempt_result(&shared, &attempt, &node, &end, &stderr)
                         }
-                        None => Err(other_failure(&attempt, "it was stopped".into())),
+                        None => Err(other_failure(&attempt, "the task was stopped".into())),
                     };
                     (attempt, outcome)
                 });
@@ -329,7 +333,10 @@ fn attempt_result(
 ) -> Result<TaskReport, TaskFailure> {
     if end.is_success() {
         return shared.take_outcome(attempt.task, false).map_err(|e| {
-            other_failure(attempt, format!("it ran on {node}, but its report cannot be read: {e}"))
+            other_failure(
+                attempt,
+                format!("the task ran on {node}, but its report cannot be read: {e}"),
+            )
         });
     }
     if let Ok(failure) = shared.take_outcome::<TaskFailure>(attempt.task, true) {
@@ -342,7 +349,7 @@ fn attempt_result(
         }
         RunEnd::OutOfMemory { limit } => {
             let limit = limit >> 20;
-            let error = format!("{node}: it used more than {limit} MiB: give it more `memory`");
+            let error = format!("{node}: the task used more than {limit} MiB: increase `memory`");
             FailureCause::Other { error }
         }
         end => FailureCause::Other { error: format!("{node}: {end} {message}") },

@@ -2,7 +2,7 @@
 
 use super::screen::count;
 use super::{Backend, job_file};
-use crate::Outcome;
+use crate::CliResult;
 use serde_json::json;
 use std::path::Path;
 use synod_mapreduce::SlowCause;
@@ -10,21 +10,21 @@ use synod_mapreduce_runner::load_summary;
 use synod_supervisor::printable;
 
 /// Prints what cost the most time in the job that writes to `output`.
-pub fn run(output: &str, as_json: bool) -> Outcome {
+pub fn run(output: &str, as_json: bool) -> CliResult {
     if output.ends_with(".toml") && Path::new(output).is_file() {
         let spec = job_file::read(Path::new(output), &Backend::Local).map_err(|e| e.to_string())?;
         let output_path = Path::new(&spec.output);
-        let named = if spec.output.contains("://") {
+        let location = if spec.output.contains("://") {
             output_path.into()
         } else {
             spec.base.join(output_path)
         };
-        return run(&named.to_string_lossy(), as_json);
+        return run(&location.to_string_lossy(), as_json);
     }
     let summary = load_summary(output)?;
-    let found = summary.diagnose();
+    let causes = summary.diagnose();
     if as_json {
-        let found = found.iter().map(|finding| {
+        let causes = causes.iter().map(|finding| {
             let mut entry = json!(finding);
             entry["text"] = finding.to_string().into();
             entry
@@ -32,7 +32,7 @@ pub fn run(output: &str, as_json: bool) -> Outcome {
         let (job, took_ms) = (&summary.id, summary.took_ms);
         println!(
             "{}",
-            json!({ "job": job, "took_ms": took_ms, "found": found.collect::<Vec<_>>() })
+            json!({ "job": job, "took_ms": took_ms, "found": causes.collect::<Vec<_>>() })
         );
         return Ok(());
     }
@@ -51,20 +51,20 @@ pub fn run(output: &str, as_json: bool) -> Outcome {
     );
     if let Some(task) = failed_task(output) {
         println!(
-            "  it has failed at {task}: `synod mapreduce replay {} {task}` reruns that task",
+            "  the job failed at {task}: `synod mapreduce replay {} {task}` reruns that task",
             printable(output)
         );
         return Ok(());
     }
-    found.iter().map(SlowCause::to_string).for_each(|text| println!("  {}", printable(&text)));
-    if found.is_empty() {
-        let tasks: u64 = summary.done.iter().map(|ran| ran.report.times.all_ms).sum();
+    causes.iter().map(SlowCause::to_string).for_each(|text| println!("  {}", printable(&text)));
+    if causes.is_empty() {
+        let total_task_ms: u64 = summary.done.iter().map(|ran| ran.report.times.total_ms).sum();
         println!(
-            "  no task and no node stands out: {}",
-            match tasks < summary.took_ms / 2 {
+            "  no task or node is unusually slow: {}",
+            match total_task_ms < summary.took_ms / 2 {
                 true =>
-                    "most of the time went into starting its tasks, so a small job is faster on one machine",
-                false => "more nodes would make it faster",
+                    "most of the time was spent starting tasks; a small job is faster on one machine",
+                false => "more nodes would make the job faster",
             }
         );
     }

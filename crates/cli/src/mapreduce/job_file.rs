@@ -83,21 +83,21 @@ pub fn read(path: &Path, backend: &Backend) -> Result<JobRequest, JobError> {
 
 /// Sanitizes a string, such as a file name, into a valid job name.
 pub fn job_name(text: &str) -> String {
-    let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' };
-    text.chars().take(40).map(plain).collect()
+    let sanitize = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' };
+    text.chars().take(40).map(sanitize).collect()
 }
 
-fn parse(text: &str, file: &str, backend: &Backend) -> Result<JobRequest, String> {
+fn parse(text: &str, file_stem: &str, backend: &Backend) -> Result<JobRequest, String> {
     let spec: JobFile = toml_file::parse(text)?;
     let default = Job::default();
-    let name = spec.name.filter(|name| !name.is_empty()).unwrap_or_else(|| job_name(file));
+    let name = spec.name.filter(|name| !name.is_empty()).unwrap_or_else(|| job_name(file_stem));
     let attempts = if *backend == Backend::Local { LOCAL_ATTEMPTS } else { default.attempts };
     let size = |text: Option<String>, default| text.map_or(Ok(default), |text| parse_bytes(&text));
     let mut keys = KeyFormat { fields: spec.key_fields.unwrap_or(1), ..KeyFormat::default() };
     if let Some(separator) = spec.separator {
         let byte = u8::try_from(separator).ok().filter(u8::is_ascii);
         keys.separator = byte.ok_or("separator: expected a single ASCII character")?;
-        keys.inner = keys.separator;
+        keys.key_field_separator = keys.separator;
     }
     keys.partition_by(&spec.partition_by.unwrap_or_default())?;
     keys.sort_by(&spec.sort_by.unwrap_or_default())?;
@@ -110,21 +110,21 @@ fn parse(text: &str, file: &str, backend: &Backend) -> Result<JobRequest, String
         reduces: spec.reduces.unwrap_or(default.reduces),
         env: spec.env,
         attempts: spec.attempts.unwrap_or(attempts),
-        quiet_s: spec.timeout.map_or(Ok(default.quiet_s), |text| parse_seconds(&text))?,
+        idle_timeout_s: spec
+            .timeout
+            .map_or(Ok(default.idle_timeout_s), |text| parse_seconds(&text))?,
         memory: size(spec.memory, default.memory)?,
         split: size(spec.split, default.split)?,
         per_file: spec.per_file,
-        pairs: default.pairs,
+        input_separator: default.input_separator,
         offsets: default.offsets,
-        lines_each: default.lines_each,
+        lines_per_map: default.lines_per_map,
         skip_bad: spec.skip_bad.unwrap_or(default.skip_bad),
     };
     if job.skip_bad > 0 && matches!(backend, Backend::Spark(_)) {
-        return Err(
-            "skip_bad: Spark does not report the line at which a program fails; run the job locally or \
-                    on the cluster"
-                .into(),
-        );
+        return Err("skip_bad is not supported on Spark, which does not report the line \
+                    at which a program fails: run the job locally or on the cluster"
+            .into());
     }
     let input = match spec.input {
         OneOrMany::One(value) => vec![value],
@@ -132,7 +132,9 @@ fn parse(text: &str, file: &str, backend: &Backend) -> Result<JobRequest, String
     };
     let (recursive, output, files) = (spec.recursive, spec.output, spec.files);
     if output.trim().is_empty() {
-        return Err("output is empty: specify a directory that does not exist yet".into());
+        return Err(
+            "the `output` setting is empty: specify a directory that does not exist yet".into()
+        );
     }
     let remote = *backend != Backend::Local;
     Ok(JobRequest { job, input, recursive, output, files, base: ".".into(), remote })
@@ -146,15 +148,18 @@ mod tests {
     fn job_file_is_parsed_or_rejected_with_a_reason() {
         let text = "input = \"logs\"\r\noutput = \"out\"\r\nmapper = \"awk '{print $1}'\"\r\n\
                     reducer = [\"uniq\", \"-c\"]\r\nmemory = \"1GiB\"\r\ntimeout = \"2m\"\r\n";
-        let spec = parse(text, "word count", &Backend::Local).expect("a job");
+        let spec = parse(text, "word count", &Backend::Local).unwrap();
         assert_eq!(spec.job.name, "word-count");
         assert_eq!(spec.job.mapper, ["awk", "{print $1}"]);
         assert_eq!(spec.job.reducer, ["uniq", "-c"]);
-        assert_eq!((spec.job.memory, spec.job.quiet_s, spec.job.attempts), (1 << 30, 120, 2));
-        assert_eq!(parse(text, "x", &Backend::Cluster).expect("a job").job.attempts, 4);
-        let bad = [
+        assert_eq!(
+            (spec.job.memory, spec.job.idle_timeout_s, spec.job.attempts),
+            (1 << 30, 120, 2)
+        );
+        assert_eq!(parse(text, "x", &Backend::Cluster).unwrap().job.attempts, 4);
+        let invalid_cases = [
             ("output = \"o\"", "input is missing"),
-            ("input = \"i\"\noutput = \"\"", "output is empty"),
+            ("input = \"i\"\noutput = \"\"", "`output` setting is empty"),
             (
                 "input = \"i\"\noutput = \"o\"\nmaper = \"x\"",
                 "unknown field \"maper\"; did you mean \"mapper\"?",
@@ -165,7 +170,7 @@ mod tests {
                 "line 1 column 9: expected a string or a list of strings",
             ),
         ];
-        for (text, spec) in bad {
+        for (text, spec) in invalid_cases {
             let reason = parse(text, "x", &Backend::Local).expect_err(spec);
             assert!(reason.contains(spec), "{reason}");
         }

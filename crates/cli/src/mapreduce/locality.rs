@@ -42,10 +42,14 @@ impl StoreLayout {
         let Some(nodes) = first_url.and_then(|place| buckets.nodes(&place)) else {
             return StoreLayout::default();
         };
-        let large =
+        let large_objects =
             objects.into_iter().take(OBJECTS_MAX).filter(|(_, size)| *size >= MIN_LOCATE_BYTES);
-        let large: Vec<S3Url> = large.map(|(place, _)| place).collect();
-        let holders = large.iter().map(S3Url::to_string).zip(buckets.holders(&large)).collect();
+        let large_objects: Vec<S3Url> = large_objects.map(|(place, _)| place).collect();
+        let holders = large_objects
+            .iter()
+            .map(S3Url::to_string)
+            .zip(buckets.holders(&large_objects))
+            .collect();
         let store = StoreLayout { nodes, holders };
         buckets.set_endpoints(None, store.urls());
         store
@@ -63,19 +67,18 @@ impl StoreLayout {
 
     /// Returns locality hints for the attempts.
     pub fn locality_hints(&self, plan: &Plan, attempts: &[Attempt]) -> DataLocality {
-        let mut near = DataLocality::new(&self.nodes);
-        let held = |piece: &FileRange| {
+        let mut locality = DataLocality::new(&self.nodes);
+        let holders_of = |piece: &FileRange| {
             Some(self.holders.get(&piece.path)?.in_range(piece.start, piece.end))
         };
         for task in attempts.iter().map(|attempt| attempt.task) {
             match plan.splits.get(task.number as usize).filter(|_| task.kind == Phase::Map) {
-                Some(split) => {
-                    near.add_task(split.bytes(), split.0.iter().filter_map(held).flatten())
-                }
-                None => near.add_task(0, std::iter::empty()),
+                Some(split) => locality
+                    .add_task(split.bytes(), split.0.iter().filter_map(holders_of).flatten()),
+                None => locality.add_task(0, std::iter::empty()),
             }
         }
-        near
+        locality
     }
 }
 

@@ -10,7 +10,7 @@ mod screen;
 mod spark;
 mod task;
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::ConnectArgs;
 use clap::{Args, Subcommand};
 pub use job_file::job_name;
@@ -68,7 +68,7 @@ enum MapreduceCommand {
     /// Analyse a finished or running job
     Explain {
         #[command(subcommand)]
-        what: ExplainCommand,
+        command: ExplainCommand,
     },
     /// Run one task of a job on a cluster node
     #[command(hide = true)]
@@ -115,7 +115,7 @@ impl FromStr for Backend {
 }
 
 /// Runs `synod mapreduce`.
-pub fn run(args: MapreduceArgs) -> Outcome {
+pub fn run(args: MapreduceArgs) -> CliResult {
     match args.command {
         MapreduceCommand::Run { file, on, tasks } => {
             let style = if args.connect.is_json() { OutputStyle::Json } else { OutputStyle::Text };
@@ -123,7 +123,7 @@ pub fn run(args: MapreduceArgs) -> Outcome {
             exit_with(spec.and_then(|spec| run_job(&args.connect, &spec, &on, tasks, style)))
         }
         MapreduceCommand::Replay { output, task, input } => replay::run(&output, task, input),
-        MapreduceCommand::Explain { what: ExplainCommand::Slow { output } } => {
+        MapreduceCommand::Explain { command: ExplainCommand::Slow { output } } => {
             explain_slow::run(&output, args.connect.is_json())
         }
         MapreduceCommand::Task { place, round } => task::run(&place, round),
@@ -138,7 +138,7 @@ enum JobOutcome {
 }
 
 /// Exits with a job's exit code, or returns if that is 0.
-pub fn exit_with(code: Result<i32, JobError>) -> Outcome {
+pub fn exit_with(code: Result<i32, JobError>) -> CliResult {
     let code = code.unwrap_or_else(|refused| {
         note(&refused.to_string());
         refused.exit_code()
@@ -153,7 +153,7 @@ pub fn exit_with(code: Result<i32, JobError>) -> Outcome {
 pub fn run_job(
     connect: &ConnectArgs,
     spec: &JobRequest,
-    on: &Backend,
+    backend: &Backend,
     tasks: Option<usize>,
     style: OutputStyle,
 ) -> Result<i32, JobError> {
@@ -161,14 +161,14 @@ pub fn run_job(
     let runtime = runtime.map_err(|e| JobError::Io(format!("cannot start a runtime: {e}")))?;
     let job = prepare(spec, VERSION)?;
     let screen = Arc::new(Screen::new(&job.plan, style));
-    let done = match on {
+    let outcome = match backend {
         Backend::Local => runtime.block_on(run_local(&job, &screen, tasks))?,
         Backend::Cluster => runtime.block_on(cluster::run(connect, &job, &screen))?,
         Backend::Spark(master) => runtime.block_on(spark::run(master.as_deref(), &job, &screen))?,
     };
-    match done {
+    match outcome {
         JobOutcome::Succeeded(totals, reports) => {
-            let output = job.commit(&reports, &screen.notes.summary(&reports))?;
+            let output = job.commit(&reports, &screen.stats.summary(&reports))?;
             screen.report_success(&totals, &output);
             Ok(0)
         }
@@ -178,7 +178,7 @@ pub fn run_job(
             Ok(1)
         }
         JobOutcome::Interrupted => {
-            screen.end();
+            screen.clear_progress();
             note("interrupted; the output is not complete");
             Ok(EXIT_INTERRUPTED)
         }
@@ -213,15 +213,15 @@ async fn run_local(
             Ok(JobOutcome::Succeeded(Box::new(tasks.totals()), tasks.reports().clone()))
         }
         Ok(Err(failure)) => Ok(JobOutcome::Failed(failure)),
-        Err(e) => Err(JobError::Io(format!("a task cannot be run: {e}"))),
+        Err(e) => Err(JobError::Io(format!("cannot run a task: {e}"))),
     }
 }
 
 /// Waits for SIGINT, SIGTERM or SIGHUP.
 async fn wait_for_interrupt() {
     use tokio::signal::unix::{SignalKind, signal};
-    let ends = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
-    let [Ok(mut int), Ok(mut term), Ok(mut hup)] = ends.map(signal) else {
+    let stop_signals = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
+    let [Ok(mut int), Ok(mut term), Ok(mut hup)] = stop_signals.map(signal) else {
         return std::future::pending().await;
     };
     tokio::select! {

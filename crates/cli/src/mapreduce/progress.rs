@@ -22,7 +22,7 @@ struct RunProgress {
     /// Offset up to which its output has been fetched.
     offset: u64,
     /// Input bytes that it has read.
-    read: u64,
+    bytes_read: u64,
 }
 
 /// A poller for the progress of running tasks.
@@ -30,30 +30,31 @@ pub struct ProgressPoller {
     outputs: OutputClient,
     runs: Arc<Mutex<BTreeMap<String, RunProgress>>>,
     requests: JoinSet<()>,
-    last: Option<Instant>,
+    last_poll: Option<Instant>,
 }
 
 impl ProgressPoller {
     /// Creates a poller with no known runs.
     pub fn new(connect: &ConnectArgs) -> ProgressPoller {
         let outputs = OutputClient::new(connect);
-        ProgressPoller { outputs, runs: Arc::default(), requests: JoinSet::new(), last: None }
+        ProgressPoller { outputs, runs: Arc::default(), requests: JoinSet::new(), last_poll: None }
     }
 
     /// Returns the last known number of bytes that a run has read.
     pub fn bytes_read(&self, run: &str) -> u64 {
         let progress = self.runs.lock().unwrap_or_else(PoisonError::into_inner);
-        progress.get(run).map_or(0, |progress| progress.read)
+        progress.get(run).map_or(0, |progress| progress.bytes_read)
     }
 
     /// Polls the given `(node address, run)` pairs, if a poll is due.
     pub fn poll(&mut self, running: Vec<(String, String)>) {
         while self.requests.try_join_next().is_some() {}
-        if !self.requests.is_empty() || self.last.is_some_and(|last| last.elapsed() < POLL_INTERVAL)
+        if !self.requests.is_empty()
+            || self.last_poll.is_some_and(|last| last.elapsed() < POLL_INTERVAL)
         {
             return;
         }
-        self.last = Some(Instant::now());
+        self.last_poll = Some(Instant::now());
         let mut progress = self.runs.lock().unwrap_or_else(PoisonError::into_inner);
         progress.retain(|run, _| running.iter().any(|(_, running)| running == run));
         // Poll the runs with the least fetched output first.
@@ -66,13 +67,13 @@ impl ProgressPoller {
             self.requests.spawn(async move {
                 let before =
                     progress.lock().unwrap_or_else(PoisonError::into_inner).get(&run).copied();
-                let RunProgress { offset, read } = before.unwrap_or_default();
+                let RunProgress { offset, bytes_read: read } = before.unwrap_or_default();
                 let request = outputs.read(&address, &run, OutputStream::Stdout, offset);
                 let pending = tokio::time::timeout(RESPONSE_TIMEOUT, request);
                 let Ok(Ok((200, _, text))) = pending.await else { return };
                 let current = RunProgress {
                     offset: offset + text.len() as u64,
-                    read: last(&text).unwrap_or(read),
+                    bytes_read: parse_last_count(&text).unwrap_or(read),
                 };
                 progress.lock().unwrap_or_else(PoisonError::into_inner).insert(run, current);
             });
@@ -81,7 +82,7 @@ impl ProgressPoller {
 }
 
 /// Parses the number on the last complete line.
-fn last(text: &[u8]) -> Option<u64> {
+fn parse_last_count(text: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(text).ok()?;
     text[..text.rfind('\n')?].rsplit('\n').next()?.trim().parse().ok()
 }
@@ -90,8 +91,15 @@ fn last(text: &[u8]) -> Option<u64> {
 mod tests {
     #[test]
     fn progress_uses_the_last_complete_line() {
-        assert_eq!(super::last(b"12\n345\n6"), Some(345));
-        assert_eq!(super::last(b"12\n"), Some(12));
-        assert_eq!((super::last(b""), super::last(b"7"), super::last(b"x\n")), (None, None, None));
+        assert_eq!(super::parse_last_count(b"12\n345\n6"), Some(345));
+        assert_eq!(super::parse_last_count(b"12\n"), Some(12));
+        assert_eq!(
+            (
+                super::parse_last_count(b""),
+                super::parse_last_count(b"7"),
+                super::parse_last_count(b"x\n")
+            ),
+            (None, None, None)
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! `synod mapreduce replay`: reruns one task of a failed job for debugging.
 
 use super::screen::format_failure;
-use crate::Outcome;
+use crate::CliResult;
 use std::io::Write;
 use synod_mapreduce::{Attempt, FailureCause, Plan, TaskFailure, TaskId};
 use synod_mapreduce_runner::{
@@ -14,7 +14,7 @@ pub fn plan_paths(plan: &Plan) -> impl Iterator<Item = &String> {
 }
 
 /// Runs the task and prints its program's output, or prints the task's input.
-pub fn run(output: &str, task: TaskId, input: bool) -> Outcome {
+pub fn run(output: &str, task: TaskId, print_input: bool) -> CliResult {
     let dir = WorkDir::for_output(output);
     let local_store = SharedStore::Dir(dir.path().to_owned());
     let plan = local_store
@@ -25,7 +25,7 @@ pub fn run(output: &str, task: TaskId, input: bool) -> Outcome {
         local_store.read_outcome::<TaskFailure>(task, true).ok().and_then(|failure| match failure
             .cause
         {
-            FailureCause::Program(broken) => Some(broken.fed),
+            FailureCause::Program(broken) => Some(broken.bytes_fed),
             _ => None,
         });
     let s3 = s3_client_for(plan_paths(&plan)).map_err(|e| e.to_string())?;
@@ -37,8 +37,8 @@ pub fn run(output: &str, task: TaskId, input: bool) -> Outcome {
         let _ = std::io::stderr().write_all(&[line, b"\n"].concat());
     };
     let (suffix, cancel) = (format!(".replay-{}", std::process::id()), &CancelHandle::default());
-    let read = |_, _| {};
-    let site = TaskContext {
+    let on_read = |_, _| {};
+    let context = TaskContext {
         plan: &plan,
         shared,
         s3,
@@ -46,7 +46,7 @@ pub fn run(output: &str, task: TaskId, input: bool) -> Outcome {
         suffix,
         cancel,
         log: &log,
-        on_read: &read,
+        on_read: &on_read,
     };
     let mut out = std::io::stdout().lock();
     let mut print = |bytes: &[u8]| match out.write_all(bytes) {
@@ -54,7 +54,7 @@ pub fn run(output: &str, task: TaskId, input: bool) -> Outcome {
         Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => std::process::exit(0),
         done => done.map_err(|e| FailureCause::Other { error: format!("printing: {e}") }),
     };
-    let stream = if input { ReplayStream::Input } else { ReplayStream::Output };
+    let stream = if print_input { ReplayStream::Input } else { ReplayStream::Output };
     let attempt = Attempt { task, number: 0, failed_at, skip: Vec::new() };
-    site.replay(&attempt, stream, &mut print).map_err(|failure| format_failure(&plan, &failure))
+    context.replay(&attempt, stream, &mut print).map_err(|failure| format_failure(&plan, &failure))
 }

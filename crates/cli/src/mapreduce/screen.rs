@@ -32,13 +32,13 @@ pub enum OutputStyle {
 /// A job's progress display.
 pub struct Screen {
     /// The job's summary, saved for later analysis.
-    pub notes: StatsWriter,
-    input: u64,
-    counts: (u32, u32),
+    pub stats: StatsWriter,
+    input_bytes: u64,
+    task_counts: (u32, u32),
     style: OutputStyle,
-    job: String,
+    job_id: String,
     /// Whether to draw a live progress line.
-    terminal: bool,
+    is_terminal: bool,
     state: Mutex<State>,
 }
 
@@ -46,7 +46,7 @@ pub struct Screen {
 struct State {
     totals: JobTotals,
     /// Bytes read by mappers and by reducers.
-    read: [u64; 2],
+    bytes_read: [u64; 2],
     /// Number of running speculative attempts.
     speculative: usize,
     drawn_at: Option<Instant>,
@@ -55,7 +55,7 @@ struct State {
     retries: u32,
     logged_at: Option<Instant>,
     /// Whether a progress line is on screen.
-    line: bool,
+    line_visible: bool,
 }
 
 impl Screen {
@@ -67,7 +67,15 @@ impl Screen {
         if style == OutputStyle::Hadoop {
             log_line("mapreduce.Job", &format!("Running job: {job}"));
         }
-        Screen { notes, input, counts, style, job, terminal, state: Mutex::default() }
+        Screen {
+            stats: notes,
+            input_bytes: input,
+            task_counts: counts,
+            style,
+            job_id: job,
+            is_terminal: terminal,
+            state: Mutex::default(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -76,30 +84,31 @@ impl Screen {
 
     /// Redraws the progress line if a refresh is due.
     fn show(&self, state: &mut State) {
-        if self.terminal && state.drawn_at.is_none_or(|at| at.elapsed() > REFRESH_INTERVAL) {
+        if self.is_terminal && state.drawn_at.is_none_or(|time| time.elapsed() > REFRESH_INTERVAL) {
             state.drawn_at = Some(Instant::now());
-            state.line = true;
-            let line = format_progress(state, self.input, self.counts, self.notes.elapsed());
+            state.line_visible = true;
+            let line =
+                format_progress(state, self.input_bytes, self.task_counts, self.stats.elapsed());
             let _ = write!(std::io::stderr(), "\r\x1b[K{line}");
         }
     }
 
     fn clear(state: &mut State) {
-        if std::mem::take(&mut state.line) {
+        if std::mem::take(&mut state.line_visible) {
             let _ = write!(std::io::stderr(), "\r\x1b[K");
         }
     }
 
     /// Clears the progress line.
-    pub fn end(&self) {
+    pub fn clear_progress(&self) {
         Screen::clear(&mut self.state());
     }
 
     /// Updates the display with the totals of finished tasks and the bytes read by running ones.
-    pub fn totals(&self, totals: JobTotals, running: [u64; 2], speculative: usize) {
+    pub fn update_totals(&self, totals: JobTotals, running: [u64; 2], speculative: usize) {
         let mut state = self.state();
         let read = [totals.map.read + running[0], totals.reduce.read + running[1]];
-        state.read = [state.read[0].max(read[0]), state.read[1].max(read[1])];
+        state.bytes_read = [state.bytes_read[0].max(read[0]), state.bytes_read[1].max(read[1])];
         state.speculative = speculative;
         state.totals = totals;
         if self.style == OutputStyle::Hadoop {
@@ -110,10 +119,10 @@ impl Screen {
 
     /// Logs progress in Hadoop's format if it has changed.
     fn log_percent(&self, state: &mut State) {
-        let of = |done: u32, total: u32| u64::from(done) * 100 / u64::from(total.max(1));
-        let (totals, (maps, reduces)) = (&state.totals, self.counts);
-        let percents = [of(totals.maps, maps), of(totals.reduces, reduces)];
-        let due = state.logged_at.is_none_or(|at| at.elapsed() > LOG_INTERVAL);
+        let percent = |done: u32, total: u32| u64::from(done) * 100 / u64::from(total.max(1));
+        let (totals, (maps, reduces)) = (&state.totals, self.task_counts);
+        let percents = [percent(totals.maps, maps), percent(totals.reduces, reduces)];
+        let due = state.logged_at.is_none_or(|time| time.elapsed() > LOG_INTERVAL);
         if (due || percents.contains(&100)) && state.percent.replace(percents) != Some(percents) {
             state.logged_at = Some(Instant::now());
             log_line("mapreduce.Job", &format!(" map {}% reduce {}%", percents[0], percents[1]));
@@ -123,7 +132,7 @@ impl Screen {
     /// Reports a failed attempt that will be retried.
     pub fn report_retry(&self, failure: &TaskFailure) {
         if self.style == OutputStyle::Hadoop {
-            return self.failed_attempt(failure, &format_cause(&failure.cause));
+            return self.log_failed_attempt(failure, &format_cause(&failure.cause));
         }
         let mut state = self.state();
         Screen::clear(&mut state);
@@ -138,9 +147,9 @@ impl Screen {
         }
     }
 
-    fn failed_attempt(&self, failure: &TaskFailure, reason: &str) {
+    fn log_failed_attempt(&self, failure: &TaskFailure, reason: &str) {
         let letter = if failure.task.kind == Phase::Map { 'm' } else { 'r' };
-        let (run, number) = (self.job.trim_start_matches("job_"), failure.task.number);
+        let (run, number) = (self.job_id.trim_start_matches("job_"), failure.task.number);
         let attempt = format!("attempt_{run}_{letter}_{number:06}_{}", failure.attempt);
         log_line(
             "mapreduce.Job",
@@ -170,11 +179,11 @@ impl Screen {
 
     /// Reports the job's success.
     pub fn report_success(&self, totals: &JobTotals, output: &str) {
-        self.end();
-        let elapsed = self.notes.elapsed();
-        let last = if self.counts.1 == 0 { &totals.map } else { &totals.reduce };
+        self.clear_progress();
+        let elapsed = self.stats.elapsed();
+        let final_phase = if self.task_counts.1 == 0 { &totals.map } else { &totals.reduce };
         if self.style == OutputStyle::Hadoop {
-            log_line("mapreduce.Job", &format!("Job {} completed successfully", self.job));
+            log_line("mapreduce.Job", &format!("Job {} completed successfully", self.job_id));
             return self.log_counters(totals);
         }
         if self.style == OutputStyle::Json {
@@ -182,12 +191,12 @@ impl Screen {
             println!("{}", json!({ "output": output, "took_ms": took_ms, "totals": totals }));
             return;
         }
-        let (maps, reduces) = self.counts;
+        let (maps, reduces) = self.task_counts;
         println!(
             "{}: {}, {}; {} and {} in {:.1} s",
             printable(output),
-            count(last.lines, "line"),
-            format_bytes(last.written),
+            count(final_phase.lines, "line"),
+            format_bytes(final_phase.written),
             count(maps.into(), "map"),
             count(reduces.into(), "reducer"),
             elapsed.as_secs_f64()
@@ -202,10 +211,10 @@ impl Screen {
 
     /// Reports the job's failure.
     pub fn report_failure(&self, plan: &Plan, failure: &TaskFailure) {
-        self.end();
+        self.clear_progress();
         if self.style == OutputStyle::Hadoop {
-            self.failed_attempt(failure, &format_failure(plan, failure));
-            log_line("mapreduce.Job", &format!("Job {} failed", self.job));
+            self.log_failed_attempt(failure, &format_failure(plan, failure));
+            log_line("mapreduce.Job", &format!("Job {} failed", self.job_id));
         }
         if self.style == OutputStyle::Json {
             println!("{}", json!({ "failed": failure }));
@@ -238,7 +247,7 @@ impl ProgressObserver for Screen {
 
     fn on_read(&self, task: TaskId, bytes: u64) {
         let mut state = self.state();
-        state.read[usize::from(task.kind == Phase::Reduce)] += bytes;
+        state.bytes_read[usize::from(task.kind == Phase::Reduce)] += bytes;
         self.show(&mut state);
     }
 
@@ -246,8 +255,8 @@ impl ProgressObserver for Screen {
         if let Some(failure) = failure.filter(|_| !tasks.has_failed()) {
             self.report_retry(failure);
         }
-        self.notes.write(tasks.reports());
-        self.totals(tasks.totals(), tasks.bytes_in_progress(), tasks.backup_count());
+        self.stats.write(tasks.reports());
+        self.update_totals(tasks.totals(), tasks.bytes_in_progress(), tasks.backup_count());
     }
 }
 
@@ -279,26 +288,26 @@ fn format_bytes(bytes: u64) -> String {
 /// Formats a line like `map 37/120, reduce 0/8, 410 MB/s, 2 min 10 s left`.
 fn format_progress(
     state: &State,
-    input: u64,
+    input_bytes: u64,
     (maps, reduces): (u32, u32),
     elapsed: Duration,
 ) -> String {
     let totals = &state.totals;
-    let [mapped, reduced] = state.read;
+    let [mapped, reduced] = state.bytes_read;
     let mut line = format!("map {}/{maps}, reduce {}/{reduces}", totals.maps, totals.reduces);
     if state.speculative > 0 {
         line += &format!(", {} twice", count(state.speculative as u64, "task"));
     }
     // Estimate the reducers' input from the mappers' output ratio so far.
-    let per_byte = totals.map.written as f64 / totals.map.read.max(1) as f64;
-    let to_reduce = if reduces > 0 { input as f64 * per_byte } else { 0.0 };
+    let output_ratio = totals.map.written as f64 / totals.map.read.max(1) as f64;
+    let to_reduce = if reduces > 0 { input_bytes as f64 * output_ratio } else { 0.0 };
     let done = (mapped + reduced) as f64;
-    let left = (input as f64 + to_reduce - done).max(0.0);
+    let remaining = (input_bytes as f64 + to_reduce - done).max(0.0);
     if elapsed.as_secs() > 0 && done > 0.0 {
         let rate = done / elapsed.as_secs_f64();
         line += &format!(", {}/s", format_bytes(rate as u64));
         if totals.maps > 0 {
-            let seconds = (left / rate).round() as u64;
+            let seconds = (remaining / rate).round() as u64;
             let minutes =
                 if seconds < 60 { String::new() } else { format!("{} min ", seconds / 60) };
             line += &format!(", {minutes}{} s left", seconds % 60);
@@ -310,7 +319,7 @@ fn format_progress(
 /// Formats a failure cause as one line.
 fn format_cause(cause: &FailureCause) -> String {
     match cause {
-        FailureCause::Program(broken) => format!("the {}: {}", broken.role, broken.end),
+        FailureCause::Program(broken) => format!("the {}: {}", broken.role, broken.exit_reason),
         FailureCause::Lost { map, error } => format!("the output of m-{map:05}: {error}"),
         FailureCause::Final { error } | FailureCause::Other { error } => printable(error),
     }
@@ -322,8 +331,8 @@ fn describe_input(split: &InputSplit) -> String {
         [] => "nothing".into(),
         [one] => printable(&one.path),
         [first, .., last] => {
-            let ends = [first, last].map(|piece| printable(&piece.path));
-            format!("{} files, from {} to {}", split.0.len(), ends[0], ends[1])
+            let paths = [first, last].map(|piece| printable(&piece.path));
+            format!("{} files, from {} to {}", split.0.len(), paths[0], paths[1])
         }
     }
 }
@@ -345,11 +354,12 @@ pub fn format_failure(plan: &Plan, failure: &TaskFailure) -> String {
                 }
                 (None, None) => format!("line {} of {}", record.line, describe_input(split)),
             };
-            text += &format!("\n  it had read up to {location}:");
+            text += &format!("\n  the task had read up to {location}:");
             text += &format!("\n    {}", line_text(record));
         }
         (Some(record), None) => {
-            text += &format!("\n  it had read up to line {} of its sorted input:", record.line);
+            text +=
+                &format!("\n  the task had read up to line {} of its sorted input:", record.line);
             text += &format!("\n    {}", line_text(record));
         }
         (None, Some(split)) => text += &format!("\n  input: {}", describe_input(split)),
@@ -371,7 +381,7 @@ mod tests {
     fn progress_estimates_the_remaining_time() {
         let map = TaskReport { read: 50_000_000, written: 25_000_000, ..TaskReport::default() };
         let totals = JobTotals { maps: 1, map, ..JobTotals::default() };
-        let state = State { totals, read: [50_000_000, 0], ..State::default() };
+        let state = State { totals, bytes_read: [50_000_000, 0], ..State::default() };
         let line = format_progress(&state, 400_000_000, (8, 2), Duration::from_secs(10));
         // 350 MB of the input are left, and 200 MB for the reducers.
         assert_eq!(line, "map 1/8, reduce 0/2, 5000 kB/s, 1 min 50 s left");

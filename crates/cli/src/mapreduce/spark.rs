@@ -90,8 +90,8 @@ pub async fn run(
             }
             () = tokio::time::sleep(POLL_INTERVAL) => {
                 reports = read_reports(job, reports).await;
-                screen.notes.write(&reports);
-                screen.totals(totals(&reports), [0, 0], 0);
+                screen.stats.write(&reports);
+                screen.update_totals(totals(&reports), [0, 0], 0);
             }
         }
     };
@@ -100,7 +100,7 @@ pub async fn run(
         return Ok(JobOutcome::Succeeded(Box::new(totals(&reports)), reports));
     }
     let shared = job.shared.clone();
-    let failure = tokio::task::spawn_blocking(move || failure(&shared, &reports)).await;
+    let failure = tokio::task::spawn_blocking(move || find_failure(&shared, &reports)).await;
     match failure.unwrap_or_default() {
         Some(failure) => Ok(JobOutcome::Failed(failure)),
         None => Err(JobError::Io(format!("Spark has failed ({status}):\n{}", last_lines(&log)))),
@@ -127,7 +127,7 @@ fn totals(reports: &Reports) -> JobTotals {
 }
 
 /// Returns the failure of a task that did not succeed later.
-fn failure(shared: &SharedStore, reports: &Reports) -> Option<TaskFailure> {
+fn find_failure(shared: &SharedStore, reports: &Reports) -> Option<TaskFailure> {
     let failed = shared.list_outcomes(true).unwrap_or_default();
     let failed = failed.iter().filter(|task| !reports.contains_key(task));
     let failures: Vec<TaskFailure> =
@@ -140,6 +140,6 @@ fn last_lines(log: &Path) -> String {
     let text = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let lines: Vec<&str> = text.lines().collect();
-    let shown = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
-    shown.iter().map(|line| format!("  {}\n", synod_supervisor::printable(line))).collect()
+    let tail = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
+    tail.iter().map(|line| format!("  {}\n", synod_supervisor::printable(line))).collect()
 }

@@ -3,7 +3,7 @@
 use super::VERSION;
 use super::locality::prefer_local_node;
 use super::replay::plan_paths;
-use crate::Outcome;
+use crate::CliResult;
 use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -30,24 +30,24 @@ struct Assignment {
     attempt: Attempt,
 }
 
-fn read(shared: &SharedStore, round: u32, number: usize) -> std::io::Result<Assignment> {
+fn read_assignment(shared: &SharedStore, round: u32, number: usize) -> std::io::Result<Assignment> {
     let (plan, round) = (shared.read_plan()?, shared.read_round(round)?);
     let attempt = round.attempts.get(number).cloned();
-    let attempt = attempt.ok_or_else(|| std::io::Error::other("it has no such attempt"))?;
+    let attempt = attempt.ok_or_else(|| std::io::Error::other("task attempt not found"))?;
     Ok(Assignment { plan, round, attempt })
 }
 
 /// Reports the number of bytes read on stdout, which the submitter polls.
 #[derive(Default)]
 struct ProgressReporter {
-    read: AtomicU64,
-    last: Mutex<Option<Instant>>,
+    bytes_read: AtomicU64,
+    last_report: Mutex<Option<Instant>>,
 }
 
 impl ProgressReporter {
     fn add(&self, bytes: u64) {
-        let read = self.read.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let read = self.bytes_read.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let mut last = self.last_report.lock().unwrap_or_else(PoisonError::into_inner);
         if last.is_none_or(|last| last.elapsed() > REPORT_INTERVAL) {
             *last = Some(Instant::now());
             // A failed write only loses a progress update.
@@ -58,7 +58,7 @@ impl ProgressReporter {
 
 /// Runs this task's attempt in a round. `location` is the location of the job's shared data, or its
 /// parent directory.
-pub fn run(location: &str, round: u32) -> Outcome {
+pub fn run(location: &str, round: u32) -> CliResult {
     let dir = std::env::var(JOB_DIR_ENV).map(|dir| format!("{location}/{dir}"));
     let location = &dir.unwrap_or_else(|_| location.to_owned());
     let variable = |name: &str| std::env::var(name).unwrap_or_default();
@@ -73,7 +73,7 @@ pub fn run(location: &str, round: u32) -> Outcome {
     let s3 = s3_client_for([location]).map_err(|e| e.to_string())?;
     s3.iter().for_each(prefer_local_node);
     let shared = SharedStore::open(location, s3.as_ref());
-    let Assignment { mut plan, round, attempt } = match read(&shared, round, number) {
+    let Assignment { mut plan, round, attempt } = match read_assignment(&shared, round, number) {
         Ok(order) if order.plan.version == VERSION => order,
         Ok(order) => {
             let submitter_version = order.plan.version;
@@ -90,10 +90,12 @@ pub fn run(location: &str, round: u32) -> Outcome {
              directories that all nodes see, or in buckets (s3://BUCKET/PREFIX)"
         )),
     };
-    let work =
+    let work_dir =
         std::env::current_dir().map_err(|e| format!("the task's directory: {e}"))?.join(WORK_DIR);
-    plan.work_dir = work.display().to_string();
-    shared.fetch_files(&WorkDir::from_path(&work)).map_err(|e| format!("the job's files: {e}"))?;
+    plan.work_dir = work_dir.display().to_string();
+    shared
+        .fetch_files(&WorkDir::from_path(&work_dir))
+        .map_err(|e| format!("the job's files: {e}"))?;
     let s3 = match s3 {
         None => {
             s3_client_for(plan_paths(&plan)).map_err(|e| e.to_string())?.inspect(prefer_local_node)
@@ -105,9 +107,9 @@ pub fn run(location: &str, round: u32) -> Outcome {
     };
     let (stop, reporter, suffix) =
         (CancelHandle::default(), ProgressReporter::default(), format!(".{token}"));
-    let read = |_, bytes| reporter.add(bytes);
+    let on_read = |_, bytes| reporter.add(bytes);
     let (plan, map_outputs, s3) = (&plan, &|| round.maps.clone(), s3.as_ref());
-    let site = TaskContext {
+    let context = TaskContext {
         plan,
         shared: &shared,
         s3,
@@ -115,9 +117,9 @@ pub fn run(location: &str, round: u32) -> Outcome {
         suffix,
         cancel: &stop,
         log: &log,
-        on_read: &read,
+        on_read: &on_read,
     };
-    let recorded = match site.run(&attempt) {
+    let recorded = match context.run(&attempt) {
         Ok(mut report) => {
             report.times.node = node;
             shared.write_outcome(attempt.task, false, &report)

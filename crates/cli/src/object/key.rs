@@ -1,7 +1,7 @@
 //! `synod object key`: prints S3 key pairs, and rotates the secrets behind them.
 
-use super::{access, call, call_node, shell_variables, user_key_pair};
-use crate::Outcome;
+use super::{call, call_node, cluster_key_pair, shell_variables, user_key_pair};
+use crate::CliResult;
 use crate::client::node_http::get_hedged;
 use crate::client::{ConnectArgs, OutputFormat};
 use hyper::Method;
@@ -15,20 +15,20 @@ const USER_KEY_PREFIX: &str = "user-";
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the cluster's pair to a caller who may read it, and their own pair to any other user.
-pub(super) async fn credentials(connect: &ConnectArgs, client: &Client) -> Outcome<KeyPair> {
-    match access(client).await {
+pub(super) async fn credentials(connect: &ConnectArgs, client: &Client) -> CliResult<KeyPair> {
+    match cluster_key_pair(client).await {
         Err(error) if error.contains("permission denied") => own_key_pair(connect).await,
         found => found,
     }
 }
 
-async fn own_key_pair(connect: &ConnectArgs) -> Outcome<KeyPair> {
-    let take = |status: u16, text: String| match status {
+async fn own_key_pair(connect: &ConnectArgs) -> CliResult<KeyPair> {
+    let accept = |status: u16, text: String| match status {
         200 => serde_json::from_str(&text).map_err(|e| e.to_string()),
         _ => Err(text.trim_end().to_owned()),
     };
-    let found = get_hedged(connect, "/synod/objects/key", take).await;
-    found.map(|(_, pair)| pair).map_err(|failed| failed.reasons.join("\n"))
+    let result = get_hedged(connect, "/synod/objects/key", accept).await;
+    result.map(|(_, pair)| pair).map_err(|failed| failed.reasons.join("\n"))
 }
 
 /// Runs the command. `caller` is the result of [`credentials`].
@@ -37,11 +37,11 @@ pub(super) async fn run(
     client: &Client,
     caller: KeyPair,
     name: Option<&str>,
-    rotates: bool,
+    should_rotate: bool,
     one_per_line: bool,
-) -> Outcome {
+) -> CliResult {
     let pair = match name {
-        _ if rotates => rotate(client, &caller).await?,
+        _ if should_rotate => rotate(client, &caller).await?,
         Some(name) if !is_pair_of(&caller, name) => user_key_pair(client, &caller, name).await?,
         _ => caller,
     };
@@ -60,23 +60,24 @@ fn is_pair_of(pair: &KeyPair, user: &str) -> bool {
 }
 
 /// Replaces the secrets, and returns the cluster's new pair.
-async fn rotate(client: &Client, caller: &KeyPair) -> Outcome<KeyPair> {
+async fn rotate(client: &Client, caller: &KeyPair) -> CliResult<KeyPair> {
     let () = call(client, caller, &Method::POST, "/", ("synod-rotate", "")).await?;
-    let new = confirm_rotation(client).await?;
+    let new_pair = confirm_rotation(client).await?;
     synod_supervisor::note("all earlier key pairs and presigned URLs are invalid now");
-    Ok(new)
+    Ok(new_pair)
 }
 
 /// Presents the cluster's new key pair to every node, and returns the pair.
-pub(crate) async fn confirm_rotation(client: &Client) -> Outcome<KeyPair> {
-    let new = access(client).await?;
+pub(crate) async fn confirm_rotation(client: &Client) -> CliResult<KeyPair> {
+    let new_pair = cluster_key_pair(client).await?;
     // A node catches up when it sees an unknown access key, and then rejects the old pair. An
     // unresponsive node must catch up anyway before it serves objects again.
     for (_, node) in client.list(NODES).await.map_err(|e| e.to_string())? {
         if let Ok(node) = serde_json::from_slice::<NodeRecord>(&node) {
-            let confirm = call_node(&new, &node.url, &Method::GET, "/", ("max-buckets", "1"), &[]);
+            let confirm =
+                call_node(&new_pair, &node.url, &Method::GET, "/", ("max-buckets", "1"), &[]);
             let _ = tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await;
         }
     }
-    Ok(new)
+    Ok(new_pair)
 }

@@ -1,7 +1,7 @@
 //! `synod object drain` and `synod object forget`.
 
 use super::call_with_body;
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::{ConnectArgs, OutputFormat};
 use clap::Args;
 use hyper::Method;
@@ -10,9 +10,10 @@ use synod_client::Client;
 use synod_s3::{KeyPair, WORKER_PARAM, WorkerCommand, WorkerProgress};
 use synod_supervisor::{note, printable, progress::Progress};
 
-/// Each poll has a member read the records of all objects' data.
+/// Polling interval for drain progress. Each poll makes a member read the data records of all
+/// objects.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The time without progress after which the likely causes are named.
+/// Time without progress after which the likely causes are printed.
 const STALL_NOTE_AFTER: Duration = Duration::from_secs(60);
 
 /// Arguments of `synod object drain`.
@@ -33,7 +34,7 @@ async fn send(
     access: &KeyPair,
     worker: &str,
     command: WorkerCommand,
-) -> Outcome<WorkerProgress> {
+) -> CliResult<WorkerProgress> {
     let body = serde_json::to_vec(&command).map_err(|e| e.to_string())?;
     call_with_body(client, access, (&Method::POST, "/"), (WORKER_PARAM, worker), &body).await
 }
@@ -51,33 +52,33 @@ impl DrainArgs {
         connect: &ConnectArgs,
         client: &Client,
         access: &KeyPair,
-    ) -> Outcome {
+    ) -> CliResult {
         let command = if self.cancel { WorkerCommand::CancelDrain } else { WorkerCommand::Drain };
         let mut state = send(client, access, &self.worker, command).await?;
         if self.cancel {
-            print(connect, &state, "takes data again");
+            print(connect, &state, "accepts data again");
             return Ok(());
         }
-        if self.detach && state.held > 0 {
-            print(connect, &state, &format!("is draining: {} copies are left", state.held));
+        if self.detach && state.blob_count > 0 {
+            print(connect, &state, &format!("is draining: {} copies are left", state.blob_count));
             return Ok(());
         }
-        let (progress, total) = (Progress::new("copies moved"), state.held);
+        let (progress, total) = (Progress::new("copies moved"), state.blob_count);
         let mut stalled_since = Some(Instant::now());
-        while state.held > 0 {
-            progress.show_count(total.saturating_sub(state.held), total);
+        while state.blob_count > 0 {
+            progress.show_count(total.saturating_sub(state.blob_count), total);
             tokio::time::sleep(POLL_INTERVAL).await;
-            let before = state.held;
+            let before = state.blob_count;
             state = send(client, access, &self.worker, WorkerCommand::Progress).await?;
             if !state.draining {
                 return Err("the drain was cancelled".into());
             }
-            if state.held < before {
+            if state.blob_count < before {
                 stalled_since = Some(Instant::now());
             } else if stalled_since.take_if(|since| since.elapsed() > STALL_NOTE_AFTER).is_some() {
                 note(&format!(
-                    "{before} copies have not moved for a minute. Each needs a reachable node that has \
-                     space and holds no other part of its object: see `synod object status`"
+                    "{before} copies have not moved for a minute. Each copy needs a reachable node that \
+                     has free space and holds no other part of the same object: see `synod object status`"
                 ));
             }
         }
@@ -93,9 +94,9 @@ pub(super) async fn forget(
     client: &Client,
     access: &KeyPair,
     worker: &str,
-) -> Outcome {
+) -> CliResult {
     let state = send(client, access, worker, WorkerCommand::Forget).await?;
-    let text = match state.held {
+    let text = match state.blob_count {
         0 => "is forgotten".to_owned(),
         held => format!("is forgotten: other nodes rebuild its {held} copies"),
     };

@@ -1,10 +1,10 @@
 //! Waits for proof that a switched etcd has stopped.
 //!
-//! Lease renewals bypass etcd's log and its alarms. While etcd runs, a client can therefore keep a
-//! lock there whose copy would expire in Synod and go to a second holder.
+//! Lease renewals bypass etcd's log and its alarms. While etcd runs, a client can therefore keep
+//! holding a lock in etcd while the copied lock expires in Synod and goes to a second holder.
 
-use super::{POLL_INTERVAL, last_revision, log_in};
-use crate::Outcome;
+use super::{POLL_INTERVAL, final_revision, log_in};
+use crate::CliResult;
 use crate::client::ConnectArgs;
 use std::io::ErrorKind;
 use synod_api_proto::etcdserverpb::{
@@ -18,7 +18,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 /// Lists etcd's members.
-pub(super) async fn members(connect: &ConnectArgs, etcd: &Connection) -> Outcome<Vec<pb::Member>> {
+pub(super) async fn members(
+    connect: &ConnectArgs,
+    etcd: &Connection,
+) -> CliResult<Vec<pb::Member>> {
     let mut cluster = ClusterClient::new(etcd.clone());
     let request = pb::MemberListRequest { linearizable: true };
     Ok(connect.call(cluster.member_list(request)).await?.members)
@@ -31,7 +34,7 @@ pub(super) async fn wait(
     etcd: &Connection,
     members: &[pb::Member],
     revision: i64,
-) -> Outcome {
+) -> CliResult {
     let confirmation = signal(SignalKind::user_defined1());
     let mut confirmation = confirmation.map_err(|e| format!("cannot listen for SIGUSR1: {e}"))?;
     let (mut running, mut sees_all) = (JoinSet::new(), !members.is_empty());
@@ -56,13 +59,13 @@ pub(super) async fn wait(
         _ = running.join_all(), if sees_all => note("every member of etcd has stopped"),
         _ = confirmation.recv() => note("the operator confirms that etcd has stopped"),
         () = wait_undone(connect, etcd, revision) => {
-            return Err("the switch was undone, so this copy is out of date: run this again".into());
+            return Err("the switch was undone, so this copy is out of date: run this command again".into());
         }
     }
     Ok(())
 }
 
-/// Connects to an advertised URL at which this very member answers. A refused connection at any
+/// Connects to an advertised URL that responds with this member's ID. A refused connection at any
 /// other address, such as `localhost` on the wrong machine, would prove nothing.
 async fn connect_member(
     connect: &ConnectArgs,
@@ -79,15 +82,15 @@ async fn connect_member(
     None
 }
 
-/// Returns when the member has ended its renewal streams and refuses connections. Silence is no
-/// proof: a member that is cut off from this machine may still serve others.
+/// Returns when the member has closed its renewal streams and refuses connections. A timeout is no
+/// proof: a member that is partitioned from this machine may still serve others.
 async fn wait_stopped(url: String, connection: Connection) {
     let address = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
     let address = address.trim_end_matches('/');
     let mut leases = LeaseClient::new(connection);
     loop {
-        // A stopping etcd closes its port first and serves open streams for some more seconds. This
-        // idle stream lasts as long as those of its clients.
+        // A stopping etcd closes its port first and keeps serving open streams for a few seconds.
+        // This idle stream stays open as long as the other clients' streams do.
         let idle = tokio_stream::pending::<pb::LeaseKeepAliveRequest>();
         if let Ok(response) = leases.lease_keep_alive(idle).await {
             let mut stream = response.into_inner();
@@ -105,7 +108,7 @@ async fn wait_stopped(url: String, connection: Connection) {
 
 /// Waits until etcd reports that `revision` is no longer its final revision.
 async fn wait_undone(connect: &ConnectArgs, etcd: &Connection, revision: i64) {
-    while !last_revision(connect, etcd).await.is_ok_and(|last| last != Some(revision)) {
+    while !final_revision(connect, etcd).await.is_ok_and(|last| last != Some(revision)) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

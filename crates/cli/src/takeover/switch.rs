@@ -1,7 +1,7 @@
 //! `synod takeover switch`: raises the alarm that makes etcd refuse writes, or leaves etcd as it was.
 
 use super::{alarm, auth_fingerprint};
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::ConnectArgs;
 use synod_api_proto::etcdserverpb::{
     self as pb, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
@@ -12,7 +12,7 @@ use synod_supervisor::note;
 /// Major and minor version of the oldest etcd that can be taken over.
 const OLDEST_ETCD: (u32, u32) = (3, 5);
 
-pub(super) async fn run(connect: &ConnectArgs, etcd: &Connection) -> Outcome {
+pub(super) async fn run(connect: &ConnectArgs, etcd: &Connection) -> CliResult {
     let checked = check(connect, etcd).await;
     checked.map_err(|reason| format!("{reason}; nothing was changed in etcd"))?;
     let revision = raise_alarm(async |action| alarm(connect, etcd, action).await).await?;
@@ -28,14 +28,14 @@ pub(super) async fn run(connect: &ConnectArgs, etcd: &Connection) -> Outcome {
     Ok(())
 }
 
-/// Checks that copies can finish against this etcd.
-async fn check(connect: &ConnectArgs, etcd: &Connection) -> Outcome {
+/// Checks that this etcd meets the requirements for finishing a copy.
+async fn check(connect: &ConnectArgs, etcd: &Connection) -> CliResult {
     let mut maintenance = MaintenanceClient::new(etcd.clone());
     check_version(&connect.call(maintenance.status(pb::StatusRequest {})).await?.version)?;
     auth_fingerprint(connect, etcd).await.map(drop)
 }
 
-fn check_version(version: &str) -> Outcome {
+fn check_version(version: &str) -> CliResult {
     let mut numbers = version.split('.').map(|number| number.parse::<u32>().ok());
     let found = numbers.next().flatten().zip(numbers.next().flatten());
     if found.is_some_and(|found| found >= OLDEST_ETCD) {
@@ -50,8 +50,8 @@ fn check_version(version: &str) -> Outcome {
 
 /// Raises the alarm and returns etcd's last revision. `send` behaves like [`alarm`].
 async fn raise_alarm(
-    mut send: impl AsyncFnMut(AlarmAction) -> Outcome<Option<i64>>,
-) -> Outcome<i64> {
+    mut send: impl AsyncFnMut(AlarmAction) -> CliResult<Option<i64>>,
+) -> CliResult<i64> {
     // An earlier switch must never be undone: Synod may have taken writes since.
     if let Some(revision) = send(AlarmAction::Get).await? {
         return Ok(revision);
@@ -63,7 +63,7 @@ async fn raise_alarm(
     };
     let reason = match confirmed {
         Ok(Some(revision)) => return Ok(revision),
-        Ok(None) => "etcd does not confirm the alarm".to_owned(),
+        Ok(None) => "etcd did not confirm the alarm".to_owned(),
         Err(reason) => reason,
     };
     Err(match send(AlarmAction::Deactivate).await {
@@ -85,12 +85,12 @@ mod tests {
 
     /// Runs the switch against scripted responses; returns its result and the requests that it
     /// sent.
-    fn switch(responses: Vec<Outcome<Option<i64>>>) -> (Outcome<i64>, Vec<AlarmAction>) {
+    fn switch(responses: Vec<CliResult<Option<i64>>>) -> (CliResult<i64>, Vec<AlarmAction>) {
         let (mut responses, mut sent) = (responses.into_iter(), Vec::new());
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let result = runtime.block_on(raise_alarm(async |action| {
             sent.push(action);
-            responses.next().expect("an answer")
+            responses.next().unwrap()
         }));
         (result, sent)
     }
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn failed_switch_is_rolled_back() {
-        let timeout = || -> Outcome<Option<i64>> { Err("timeout".into()) };
+        let timeout = || -> CliResult<Option<i64>> { Err("timeout".into()) };
         for responses in [
             vec![Ok(None), timeout(), Ok(None)],
             vec![Ok(None), Ok(None), Ok(None), Ok(None)],

@@ -17,18 +17,18 @@ pub(super) async fn s3_banner_lines(nodes: &[Node]) -> Vec<String> {
     }
     let urls: Vec<_> = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
     let keys = async {
-        let endpoints = nodes.iter().map(|node| format!("127.0.0.1:{}", node.client));
+        let endpoints = nodes.iter().map(|node| format!("127.0.0.1:{}", node.client_port));
         let client = Client::connect(endpoints).await.ok()?;
         loop {
-            if let Ok(access) = object::access(&client).await {
+            if let Ok(access) = object::cluster_key_pair(&client).await {
                 return Some(object::shell_variables(&access));
             }
             tokio::time::sleep(Duration::from_millis(30)).await;
         }
     };
     let keys = tokio::time::timeout(S3_KEYS_TIMEOUT, keys).await.ok().flatten();
-    let later = || format!("{} object key  shows the keys", this_program());
-    vec![urls.join("  "), keys.unwrap_or_else(later)]
+    let keys_hint = || format!("{} object key  shows the keys", this_program());
+    vec![urls.join("  "), keys.unwrap_or_else(keys_hint)]
 }
 
 pub(super) fn print_banner(
@@ -37,26 +37,27 @@ pub(super) fn print_banner(
     children: &mut [Child],
     proxy_plan: &ProxyPlan,
     (objects, apis): (&[String], &[(&str, String)]),
-    after: Duration,
+    startup_time: Duration,
 ) {
     let list = |port: fn(&Node) -> u16| {
         nodes.iter().map(|n| format!("127.0.0.1:{}", port(n))).collect::<Vec<_>>().join("  ")
     };
-    let up = children.iter_mut().filter_map(|child| child.try_wait().ok()).filter(Option::is_none);
-    let (up, after) = (up.count(), after.as_secs_f64());
-    if up == nodes.len() {
-        print_line(&format!("{up} nodes are up after {after:.1} s"))
+    let running =
+        children.iter_mut().filter_map(|child| child.try_wait().ok()).filter(Option::is_none);
+    let (running, startup_time) = (running.count(), startup_time.as_secs_f64());
+    if running == nodes.len() {
+        print_line(&format!("{running} nodes are up after {startup_time:.1} s"))
     } else {
-        print_line(&format!("{up} of {} nodes are up after {after:.1} s", nodes.len()))
+        print_line(&format!("{running} of {} nodes are up after {startup_time:.1} s", nodes.len()))
     }
-    print_line(&format!("  etcd clients  {}", list(|n| n.client)));
-    print_line(&format!("  http          {}  (/metrics, /health)", list(|n| n.http)));
+    print_line(&format!("  etcd clients  {}", list(|n| n.client_port)));
+    print_line(&format!("  http          {}  (/metrics, /health)", list(|n| n.http_port)));
     let cluster = LocalCluster::new(nodes, proxy_plan);
     print_line(&format!("  console       {}", cluster.console));
     match proxy_plan {
         ProxyPlan::Enabled(ProxyPorts { listen, pages, dns }) => {
-            let pages = pages.iter().map(|at| format!("  (status page: http://{at}/)"));
-            let dns = dns.iter().map(|at| format!("  (DNS: {at})"));
+            let pages = pages.iter().map(|address| format!("  (status page: http://{address}/)"));
+            let dns = dns.iter().map(|address| format!("  (DNS: {address})"));
             let extra_lines: String = pages.chain(dns).collect();
             print_line(&format!("  services      http://{listen}/NAME/{extra_lines}"));
         }

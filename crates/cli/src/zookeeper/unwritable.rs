@@ -11,11 +11,11 @@ const SET_DATA_OVERHEAD: usize = 20;
 pub struct AclMap(Vec<(AuthId, AuthId)>);
 
 impl AclMap {
-    /// Parses the values of `--map-acl`: pairs of `SCHEME::ID`.
+    /// Parses the values of `--map-acl`: pairs of `SCHEME:ID`.
     pub fn parse(values: &[String]) -> Result<AclMap, String> {
         let mut rules = Vec::new();
         for pair in values.chunks(2) {
-            let [from, to] = pair else { return Err("--map-acl takes FROM and TO".into()) };
+            let [from, to] = pair else { return Err("--map-acl requires FROM and TO".into()) };
             let rule = (parse_id(from)?, parse_id(to)?);
             if !is_supported(&rule.1) {
                 return Err(format!(
@@ -66,24 +66,27 @@ fn is_supported(to: &AuthId) -> bool {
     }
 }
 
-/// Returns a warning for each reason why a client could write this znode only in ZooKeeper.
+/// Returns a warning for each reason why a client that can write this znode in ZooKeeper could not
+/// write it in Synod.
 pub fn warnings(path: &[u8], data_bytes: usize, acl: &Acl) -> Vec<String> {
-    let shown = String::from_utf8_lossy(path);
-    let for_all = acl.0.iter().filter(|entry| entry.grantee == AuthId::ANYONE);
-    let for_all = for_all.fold(0, |perms, entry| perms | entry.perms);
-    let lost =
-        acl.0.iter().filter(|entry| !is_supported(&entry.grantee) && entry.perms & !for_all != 0);
+    let display_path = String::from_utf8_lossy(path);
+    let world_entries = acl.0.iter().filter(|entry| entry.grantee == AuthId::ANYONE);
+    let world_perms = world_entries.fold(0, |perms, entry| perms | entry.perms);
+    let unsupported = acl
+        .0
+        .iter()
+        .filter(|entry| !is_supported(&entry.grantee) && entry.perms & !world_perms != 0);
     let describe = |entry: &AclEntry| {
         let id = [&entry.grantee.scheme[..], &b":"[..], &entry.grantee.id[..]].concat();
         let id = String::from_utf8_lossy(&id);
-        format!("{shown:?}: no client can authenticate as {id:?}: replace it with --map-acl")
+        format!("{display_path:?}: no client can authenticate as {id:?}: replace it with --map-acl")
     };
-    let mut lines: Vec<String> = lost.map(describe).collect();
+    let mut lines: Vec<String> = unsupported.map(describe).collect();
     let max_bytes = Limits::default().message_bytes.saturating_sub(SET_DATA_OVERHEAD + path.len());
     if data_bytes > max_bytes {
         lines.push(format!(
-            "{shown:?}: it has {data_bytes} bytes, and a client can write at most {max_bytes}: \
-             split or shrink its data, or raise zookeeper-max-request-bytes"
+            "{display_path:?}: the znode has {data_bytes} bytes, but a client can write at most \
+             {max_bytes}: split or shrink its data, or raise zookeeper-max-request-bytes"
         ));
     }
     lines
@@ -130,11 +133,11 @@ mod tests {
 
     #[test]
     fn ids_are_mapped_and_keep_their_permissions() {
-        let rules = map("sasl:kafka digest:kafka:hash= sasl:* ip:10.0.0.0/8").expect("valid");
+        let rules = map("sasl:kafka digest:kafka:hash= sasl:* ip:10.0.0.0/8").unwrap();
         let before = acl(&[(31, "sasl:kafka"), (1, "sasl:a"), (1, "sasl:b"), (2, "x509:kafka")]);
         let after = acl(&[(31, "digest:kafka:hash="), (1, "ip:10.0.0.0/8"), (2, "x509:kafka")]);
         assert_eq!(rules.apply(before), after);
-        let open = map("x509:CN=a world:anyone").expect("valid");
+        let open = map("x509:CN=a world:anyone").unwrap();
         assert_eq!(open.apply(acl(&[(perms::ALL, "x509:CN=a")])), Acl::default());
         for bad in ["sasl:a", "a world:anyone", "sasl:a custom:b", "sasl:a digest:a", "sasl:a ip:x"]
         {

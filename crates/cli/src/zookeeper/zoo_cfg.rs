@@ -1,4 +1,4 @@
-//! Translates ZooKeeper's `zoo.cfg` into a node's settings, and says what becomes of every line.
+//! Translates ZooKeeper's `zoo.cfg` into a node's settings, and reports how each line was handled.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -7,7 +7,7 @@ use synod_server::settings::Settings;
 /// ZooKeeper's default `tickTime`, and the session timeouts in ticks.
 const TICK_MS: u64 = 3_000;
 const SESSION_TICKS: (u64, u64) = (2, 20);
-/// Synod's usual peer port, which leaves ZooKeeper's own free while both run.
+/// Synod's default peer port. It differs from ZooKeeper's, so both can run at the same time.
 const PEER_PORT: u16 = 2380;
 
 /// Notes for the properties that have no Synod setting, by name prefix.
@@ -67,12 +67,12 @@ impl<'a> Property<'a> {
         let (peer, client) =
             self.value.split_once(';').map_or((self.value, None), |(p, c)| (p, Some(c.trim())));
         let end =
-            if peer.starts_with('[') { peer.find("]:").map(|at| at + 1) } else { peer.find(':') };
+            if peer.starts_with('[') { peer.find("]:").map(|pos| pos + 1) } else { peer.find(':') };
         let end = end.ok_or_else(|| format!("line {}: expected HOST:PORT:PORT", self.line))?;
         Ok(Member { host: &peer[..end], is_observer: peer.ends_with(":observer"), client })
     }
 
-    /// Says what becomes of this property.
+    /// Returns the setting that this property maps to, or a note if there is none.
     fn outcome(&self) -> &'static str {
         match self.name {
             "clientPort" | "clientPortAddress" | "secureClientPort" | "secureClientPortAddress" => {
@@ -86,9 +86,11 @@ impl<'a> Property<'a> {
                 "no effect: max-connections-per-address would limit all of Synod's APIs"
             }
             "sessionRequireClientSASLAuth" | "enforce.auth.enabled" | "enforce.auth.schemes" => {
-                "zookeeper-require-sasl, if it requires SASL"
+                "zookeeper-require-sasl, if this setting requires SASL"
             }
-            "dynamicConfigFile" => "NOT TRANSLATED: append that file to this one",
+            "dynamicConfigFile" => {
+                "NOT TRANSLATED: append the dynamic configuration file to this file"
+            }
             _ if self.value.ends_with(".SASLAuthenticationProvider") => {
                 "zookeeper-jaas-file: put the JAAS file there; Kerberos is not supported"
             }
@@ -112,7 +114,8 @@ pub fn data_dir(text: &str) -> Option<&str> {
     Some(properties(text).ok()?.iter().rfind(|property| property.name == "dataDir")?.value)
 }
 
-/// Returns the settings of the server `id` as TOML, after a comment on each line of `text`.
+/// Returns the settings of the server `id` as TOML, preceded by one comment for each property in
+/// `text`.
 pub fn translate(text: &str, id: Option<&str>) -> Result<String, String> {
     let entries = properties(text)?;
     let mut toml = String::new();
@@ -144,7 +147,9 @@ fn addresses(properties: &Properties<'_>, id: Option<&str>) -> Result<Translated
     let (mut host, mut client) = ("0.0.0.0", None);
     if !voters.is_empty() {
         let id = id.ok_or("dataDir has no myid file: pass this server's ID with --id")?;
-        let own_server = voters.get(id).ok_or_else(|| format!("there is no voting server.{id}"))?;
+        let own_server = voters
+            .get(id)
+            .ok_or_else(|| format!("server.{id} not found among the voting servers"))?;
         let url = |member: &Member<'_>| format!("http://{}:{PEER_PORT}", member.host);
         let cluster: Vec<String> =
             voters.iter().map(|(id, m)| format!("n{id}={}", url(m))).collect();
@@ -158,7 +163,7 @@ fn addresses(properties: &Properties<'_>, id: Option<&str>) -> Result<Translated
             });
     }
     let value = |name: &str| properties.get(name).map(|property| property.value);
-    let plain = value("clientPort").or(client).map(|port| ("http", "clientPortAddress", port));
+    let plaintext = value("clientPort").or(client).map(|port| ("http", "clientPortAddress", port));
     let secure = value("secureClientPort").map(|port| ("https", "secureClientPortAddress", port));
     let url = |(scheme, address, port): (&str, &str, &str)| match value(address).unwrap_or(host) {
         host if host.contains(':') && !host.starts_with('[') => {
@@ -166,16 +171,16 @@ fn addresses(properties: &Properties<'_>, id: Option<&str>) -> Result<Translated
         }
         host => format!("{scheme}://{host}:{port}"),
     };
-    let urls: Vec<String> = plain.into_iter().chain(secure).map(url).collect();
+    let urls: Vec<String> = plaintext.into_iter().chain(secure).map(url).collect();
     if urls.is_empty() {
-        return Err("it has neither clientPort nor secureClientPort".into());
+        return Err("the file sets neither clientPort nor secureClientPort".into());
     }
     settings.push(("listen-zookeeper-urls", urls.join(",").into()));
     Ok(settings)
 }
 
 fn limits(properties: &Properties<'_>) -> Result<Translated, String> {
-    // ZooKeeper takes -1 for the default.
+    // In ZooKeeper, -1 means the default.
     let number = |name: &str| {
         properties.get(name).filter(|p| p.value != "-1").map(|p| p.number()).transpose()
     };
@@ -188,7 +193,8 @@ fn limits(properties: &Properties<'_>) -> Result<Translated, String> {
     ];
     if let Some(bytes) = number("jute.maxbuffer")? {
         settings.push(("zookeeper-max-request-bytes", bytes.into()));
-        // A log entry holds the request and its expanded ACLs, and a segment four entries.
+        // A log entry must fit the request and its expanded ACLs, and a segment must fit four
+        // entries.
         let (entry, default) = (bytes + (512 << 10), Settings::default());
         if entry > default.max_request_bytes as u64 {
             settings.push(("max-request-bytes", entry.into()));
@@ -220,9 +226,9 @@ mod tests {
 
     #[test]
     fn an_ensemble_becomes_valid_settings() {
-        let text = translate(ENSEMBLE, Some("2")).expect("a valid file");
-        let partial: PartialSettings = synod_server::config::toml_file::parse(&text).expect("TOML");
-        let mut settings = partial.over(PartialSettings::default());
+        let text = translate(ENSEMBLE, Some("2")).unwrap();
+        let partial: PartialSettings = synod_server::config::toml_file::parse(&text).unwrap();
+        let mut settings = partial.merge_over(PartialSettings::default());
         settings.fill_derived();
         assert_eq!(settings.validate(), Ok(()));
         assert_eq!(settings.initial_cluster, "n1=http://10.0.0.1:2380,n2=http://[fd00::2]:2380");
@@ -238,7 +244,7 @@ mod tests {
     fn mistakes_name_their_line() {
         for (text, id, error) in [
             (ENSEMBLE, None, "--id"),
-            (ENSEMBLE, Some("3"), "no voting server.3"),
+            (ENSEMBLE, Some("3"), "server.3 not found among the voting servers"),
             ("clientPort=2181\ntickTime=2s", None, "line 2: tickTime"),
             ("\nclientPort", None, "line 2"),
             ("tickTime=1", None, "clientPort"),

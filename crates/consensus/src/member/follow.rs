@@ -15,7 +15,7 @@ impl<R: ProtocolRules> Member<R> {
         let gap = self.now.since(self.last_tick);
         self.last_tick = self.now;
         if gap > self.limits.election_ms / 2 {
-            self.after_starvation(gap);
+            self.on_process_pause(gap);
         } else {
             self.check_disk_stall();
         }
@@ -27,7 +27,7 @@ impl<R: ProtocolRules> Member<R> {
     }
 
     /// Extends timeouts after a process pause, because peers' messages may still be queued locally.
-    fn after_starvation(&mut self, gap_ms: u64) {
+    fn on_process_pause(&mut self, gap_ms: u64) {
         let extended_ms = gap_ms.min(self.limits.election_ms);
         if let Some(lead) = &mut self.lead {
             lead.quorum_since = self.now.plus(extended_ms);
@@ -66,20 +66,24 @@ impl<R: ProtocolRules> Member<R> {
             self.retry_reads();
             return R::tick_idle(self);
         }
-        let early = self.detector.dropped && self.detector.leader.is_some();
-        let silent = self.detector.silent_ms(self.now);
-        if let Some(leader) = self.detector.leader.filter(|_| silent >= self.limits.election_ms) {
-            self.event(Event::LeaderLost { leader, silent_ms: silent });
+        let is_disconnected = self.detector.dropped && self.detector.leader.is_some();
+        let silent_ms = self.detector.silent_ms(self.now);
+        if let Some(leader) = self.detector.leader.filter(|_| silent_ms >= self.limits.election_ms)
+        {
+            self.event(Event::LeaderLost { leader, silent_ms });
             // The leader may only have paused. Record half the silence so that the timeout does not
             // double at once.
-            self.detector.note_silence(silent / 2, self.now);
+            self.detector.note_silence(silent_ms / 2, self.now);
             self.set_leader(None);
         }
         if !self.may_campaign() {
             return self.reset_election_deadline();
         }
-        let reason =
-            if early { CampaignReason::LeaderDisconnected } else { CampaignReason::LeaderSilent };
+        let reason = if is_disconnected {
+            CampaignReason::LeaderDisconnected
+        } else {
+            CampaignReason::LeaderSilent
+        };
         R::campaign(self, reason, true);
     }
 

@@ -26,6 +26,7 @@ mod transfer;
 use crate::contract::{
     Consensus, Input, Limits, Output, Outputs, Refusal, Role, SnapshotMeta, Status, WriteSeq,
 };
+use crate::durable_state::DurableState;
 use crate::entries::Entries;
 use crate::event::{CampaignReason, Event, StandDownReason};
 use crate::membership::{Change, Membership};
@@ -34,14 +35,13 @@ use crate::parts::failure_detector::LeaderDetector;
 use crate::parts::reads::{FollowerReads, LeaderReads};
 use crate::parts::snapshot_throttle::SnapshotThrottle;
 use crate::parts::writes::WriteTracker;
-use crate::pledge::Pledge;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 use synod_base::{NodeId, Rng, Tick};
 use transfer::LeaderTransfer;
 
-/// A cell member. `own` is the protocol-specific state.
+/// A cell member. `protocol` is the protocol-specific state.
 #[derive(Debug)]
 pub(crate) struct Member<R: ProtocolRules> {
     pub id: NodeId,
@@ -76,10 +76,10 @@ pub(crate) struct Member<R: ProtocolRules> {
     pub catching_up: Backlogs,
 
     pub out: Outputs,
-    pub own: R,
+    pub protocol: R,
 }
 
-/// The state of a leader or prospective leader. `own` is the protocol-specific part.
+/// The state of a leader or prospective leader. `protocol` is the protocol-specific part.
 #[derive(Debug)]
 pub(crate) struct Lead<R: ProtocolRules> {
     pub peers: BTreeMap<NodeId, R::Peer>,
@@ -90,7 +90,7 @@ pub(crate) struct Lead<R: ProtocolRules> {
     /// The earliest time from which the quorum check measures silence. Postponed after a process
     /// pause.
     pub quorum_since: Tick,
-    pub own: R::Lead,
+    pub protocol: R::Lead,
 }
 
 /// The leader's protocol-independent view of a peer.
@@ -133,7 +133,7 @@ pub(crate) trait ProtocolRules: Debug + Send + Sized {
     fn last(&self) -> u64;
     /// Returns the commit index.
     fn commit(&self) -> u64;
-    /// Returns this node's stage in the current ballot (`pledge.rs`).
+    /// Returns this node's stage in the current ballot (`durable_state.rs`).
     fn stage(&self) -> u8;
     /// Returns the metadata for a snapshot at an applied index.
     fn boundary(&self, index: u64) -> Option<SnapshotMeta>;
@@ -157,8 +157,8 @@ pub(crate) trait ProtocolRules: Debug + Send + Sized {
     fn tick_leader(m: &mut Member<Self>);
     /// Handles a tick on a non-leader that is not yet due to campaign.
     fn tick_idle(_: &mut Member<Self>) {}
-    /// The journal was read for a peer that wanted entries from an index on. A protocol that
-    /// pushes entries sends them in [`ProtocolRules::settle`] and needs nothing here.
+    /// Handles a completed journal read for a peer that needs entries from `_next` on. A protocol
+    /// that pushes entries sends them in [`ProtocolRules::settle`] and needs nothing here.
     fn backlog_read(_: &mut Member<Self>, _to: NodeId, _next: u64) {}
 
     /// Returns whether the leader has committed an entry in its ballot, which reads must wait for.
@@ -171,7 +171,7 @@ pub(crate) trait ProtocolRules: Debug + Send + Sized {
 
     /// Returns the index of the next proposal.
     fn next_index(m: &Member<Self>) -> u64 {
-        m.own.last() + 1
+        m.protocol.last() + 1
     }
     /// Returns the accounted size of the uncommitted entries.
     fn uncommitted_bytes(m: &Member<Self>) -> u64;
@@ -196,14 +196,14 @@ pub(crate) trait ProtocolRules: Debug + Send + Sized {
         });
         let Some(id) = leader else { return };
         if id != m.id {
-            let term = m.own.ballot();
+            let term = m.protocol.ballot();
             m.event(Event::FollowsLeader { leader: id, term });
         }
         m.settle_transfer(id);
     }
     /// Returns whether this node is a voter and may campaign.
     fn is_voter(m: &Member<Self>) -> bool {
-        m.own.members().is_voter(m.id)
+        m.protocol.members().is_voter(m.id)
     }
     /// Returns the durable log index after the writes of entries up to `last` have completed.
     fn persisted(m: &Member<Self>, last: u64) -> u64 {
@@ -225,7 +225,7 @@ impl<R: ProtocolRules> Member<R> {
         seed: u64,
         now: Tick,
         [start, applied, persisted]: [u64; 3],
-        own: R,
+        protocol: R,
     ) -> Member<R> {
         let mut rng = Rng::new(seed ^ id.0.rotate_left(32));
         let mut member = Member {
@@ -250,7 +250,7 @@ impl<R: ProtocolRules> Member<R> {
             out: Vec::new(),
             rng,
             limits,
-            own,
+            protocol,
         };
         member.reset_election_deadline();
         member
@@ -262,18 +262,18 @@ impl<R: ProtocolRules> Member<R> {
 
     /// Sends a message in the current ballot.
     pub fn send(&mut self, to: NodeId, body: R::Body, after: WriteSeq) {
-        self.out.push(message_to(self.own.ballot(), to, body, after));
+        self.out.push(message_to(self.protocol.ballot(), to, body, after));
     }
 
     /// Marks the ballot and vote for inclusion in this step's record.
-    pub fn hard_changed(&mut self) {
+    pub fn mark_hard_state_dirty(&mut self) {
         self.hard_dirty = true;
         self.hard_seq = self.writes.next_seq();
     }
 
-    pub fn reject(&mut self, ticket: u64, why: Refusal) {
+    pub fn reject(&mut self, ticket: u64, reason: Refusal) {
         let leader = R::leader(self);
-        self.out.push(Output::Refused { ticket, why, leader });
+        self.out.push(Output::Refused { ticket, reason, leader });
     }
 
     /// Returns the refusal that a non-leader gives to a leader-only request.
@@ -283,7 +283,7 @@ impl<R: ProtocolRules> Member<R> {
 
     /// Returns whether this node alone is a quorum.
     pub fn is_sole_voter(&self) -> bool {
-        self.own.members().is_quorum(|id| id == self.id)
+        self.protocol.members().is_quorum(|id| id == self.id)
     }
 
     /// Returns the age of the oldest pending write, in milliseconds.
@@ -292,9 +292,9 @@ impl<R: ProtocolRules> Member<R> {
     }
 
     /// Reports a message that belongs to another protocol.
-    pub fn report_foreign(&mut self, input: &Input) {
+    pub fn report_wrong_protocol(&mut self, input: &Input) {
         if let Input::Receive { from, .. } = input {
-            self.event(Event::BadMessage { from: *from, what: "of another protocol" });
+            self.event(Event::BadMessage { from: *from, problem: "of another protocol" });
         }
     }
 
@@ -309,8 +309,8 @@ impl<R: ProtocolRules> Member<R> {
         match input {
             Input::Tick => {
                 let lead = self.lead.as_deref();
-                let holds = |id: NodeId| lead?.peers.get(&id).map(Peer::match_index);
-                self.catching_up.tick(self.now, self.limits.election_ms, self.applied, holds);
+                let match_index = |id: NodeId| lead?.peers.get(&id).map(Peer::match_index);
+                self.catching_up.tick(self.now, self.limits.election_ms, self.applied, match_index);
             }
             Input::SnapshotSent { to, installed } => {
                 self.catching_up.sent(*to, *installed, self.now);
@@ -321,7 +321,7 @@ impl<R: ProtocolRules> Member<R> {
     }
 
     fn on_persisted(&mut self, seq: WriteSeq) {
-        let last = self.writes.finished(seq);
+        let last = self.writes.mark_durable(seq);
         self.persisted = R::persisted(self, last);
         if let Some(lead) = &mut self.lead {
             lead.commit_dirty = true;
@@ -361,7 +361,7 @@ impl<R: ProtocolRules> Consensus for Member<R> {
     }
 
     fn status(&self) -> Status {
-        let membership = self.own.members().clone();
+        let membership = self.protocol.members().clone();
         let role = match self.role {
             Role::Follower if !membership.is_voter(self.id) => Role::Learner,
             role => role,
@@ -371,27 +371,31 @@ impl<R: ProtocolRules> Consensus for Member<R> {
         Status {
             id: self.id,
             role,
-            term: self.own.ballot(),
+            term: self.protocol.ballot(),
             leader: R::leader(self),
-            last: self.own.last(),
-            commit: self.own.commit(),
+            last: self.protocol.last(),
+            commit: self.protocol.commit(),
             applied: self.applied,
             persisted: self.persisted,
-            first: self.own.first(),
+            first: self.protocol.first(),
             matched: lead.map(matched).unwrap_or_default(),
             reads_alone: lead.is_some() && R::is_ready(self) && self.is_sole_voter(),
             membership,
         }
     }
 
-    fn pledge(&self) -> Pledge {
-        Pledge { ballot: self.own.ballot(), stage: self.own.stage(), index: self.own.last() }
+    fn durable_state(&self) -> DurableState {
+        DurableState {
+            ballot: self.protocol.ballot(),
+            stage: self.protocol.stage(),
+            index: self.protocol.last(),
+        }
     }
 
     fn boundary(&self, index: u64) -> Option<SnapshotMeta> {
         if index > self.emitted {
             return None;
         }
-        self.own.boundary(index)
+        self.protocol.boundary(index)
     }
 }

@@ -13,18 +13,18 @@ use super::{Body, Member, Peer, ProtocolRules};
 use crate::contract::{Output, Refusal, WriteSeq};
 use crate::event::Event;
 use crate::parts::reads::{LeaderReads, ReadBatch};
-use synod_base::{NodeId, planted};
+use synod_base::{NodeId, is_planted};
 
 impl<R: ProtocolRules> Member<R> {
     pub(super) fn read(&mut self, ticket: u64) {
         let max = self.limits.reads_waiting_max;
         let has_leader = R::leader(self).is_some();
-        let taken = match &mut self.lead {
+        let is_queued = match &mut self.lead {
             Some(lead) => lead.reads.push(ticket, max),
             None if !has_leader => return self.reject(ticket, Refusal::NoLeader),
             None => self.follower_reads.push(ticket, max),
         };
-        if !taken {
+        if !is_queued {
             self.reject(ticket, Refusal::Overloaded);
         }
     }
@@ -35,7 +35,7 @@ impl<R: ProtocolRules> Member<R> {
         }
         let (answered, ready) = (self.acked_round(), R::is_ready(self));
         let Some(lead) = &mut self.lead else { return };
-        let confirmed = lead.reads.confirmed(|round| answered >= round);
+        let confirmed = lead.reads.take_confirmed(|round| answered >= round);
         let batch = ready.then(|| lead.reads.take()).flatten();
         let leased = self.transfer_state.is_none()
             && lead.reads.lease_holds(answered, self.now, &self.limits);
@@ -43,22 +43,22 @@ impl<R: ProtocolRules> Member<R> {
             self.complete_reads(batch, index);
         }
         let Some(batch) = batch else { return };
-        let index = self.own.commit();
-        if self.is_sole_voter() || leased || planted(R::READS_UNGUARDED) {
+        let index = self.protocol.commit();
+        if self.is_sole_voter() || leased || is_planted(R::READS_UNGUARDED) {
             return self.complete_reads(batch, index);
         }
         let round = R::heartbeat(self, index);
         let next = self.now.plus(self.limits.heartbeat_ms);
         if let Some(lead) = &mut self.lead {
             lead.next_heartbeat = next;
-            lead.reads.begin(round, index, batch);
+            lead.reads.open_round(round, index, batch);
         }
     }
 
     /// Returns the newest round that a quorum has acknowledged.
     fn acked_round(&self) -> u64 {
         let Some(lead) = &self.lead else { return 0 };
-        self.own.members().quorum_value(|id| {
+        self.protocol.members().quorum_value(|id| {
             if id == self.id { u64::MAX } else { lead.peers.get(&id).map_or(0, R::Peer::round) }
         })
     }
@@ -105,11 +105,11 @@ impl<R: ProtocolRules> Member<R> {
         }
     }
 
-    fn refuse_reads(&mut self, tickets: Vec<u64>, why: Refusal) {
+    fn refuse_reads(&mut self, tickets: Vec<u64>, reason: Refusal) {
         if !tickets.is_empty() {
-            self.event(Event::ReadsRefused { count: tickets.len(), why });
+            self.event(Event::ReadsRefused { count: tickets.len(), reason });
         }
-        tickets.into_iter().for_each(|ticket| self.reject(ticket, why));
+        tickets.into_iter().for_each(|ticket| self.reject(ticket, reason));
     }
 
     pub fn refuse_follower_reads(&mut self, reason: Refusal) {

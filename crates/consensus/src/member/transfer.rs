@@ -17,7 +17,7 @@ use synod_base::{NodeId, Tick};
 pub(crate) struct LeaderTransfer {
     ticket: Option<u64>,
     to: NodeId,
-    why: TransferReason,
+    reason: TransferReason,
     deadline: Tick,
     notified: bool,
 }
@@ -34,7 +34,7 @@ impl<R: ProtocolRules> Member<R> {
             return self.acknowledge_transfer(ticket);
         }
         let target = match to {
-            Some(id) => Some(id).filter(|id| self.own.members().voters.contains(id)),
+            Some(id) => Some(id).filter(|id| self.protocol.members().voters.contains(id)),
             None => self.best_successor(),
         };
         match target {
@@ -44,28 +44,29 @@ impl<R: ProtocolRules> Member<R> {
     }
 
     fn acknowledge_transfer(&mut self, ticket: u64) {
-        let (index, term) = (self.own.last(), self.own.ballot());
+        let (index, term) = (self.protocol.last(), self.protocol.ballot());
         self.out.push(Output::Accepted { tickets: vec![ticket], index, term });
     }
 
-    fn begin_transfer(&mut self, ticket: Option<u64>, to: NodeId, why: TransferReason) {
-        let timeout_ms = match why {
+    fn begin_transfer(&mut self, ticket: Option<u64>, to: NodeId, reason: TransferReason) {
+        let timeout_ms = match reason {
             TransferReason::Asked => 2 * self.limits.election_ms,
             TransferReason::DiskStalled => self.limits.election_ms,
         };
         let deadline = self.now.plus(timeout_ms);
-        self.transfer_state = Some(LeaderTransfer { ticket, to, why, deadline, notified: false });
-        self.event(Event::TransferStarted { to, why });
+        self.transfer_state =
+            Some(LeaderTransfer { ticket, to, reason, deadline, notified: false });
+        self.event(Event::TransferStarted { to, reason });
     }
 
     /// Returns the most up-to-date of the recently active voters.
     pub fn best_successor(&self) -> Option<NodeId> {
         let lead = self.lead.as_ref()?;
-        let voters = &self.own.members().voters;
+        let voters = &self.protocol.members().voters;
         let is_recent = |t: Tick| self.now.since(t) < self.limits.election_ms;
-        let fit =
+        let eligible =
             lead.peers.iter().filter(|(id, p)| voters.contains(id) && is_recent(p.last_heard()));
-        fit.max_by_key(|(id, p)| (p.match_index(), Reverse(**id))).map(|(&id, _)| id)
+        eligible.max_by_key(|(id, p)| (p.match_index(), Reverse(**id))).map(|(&id, _)| id)
     }
 
     /// Gives up leadership because the local journal is stalled.
@@ -96,14 +97,16 @@ impl<R: ProtocolRules> Member<R> {
 
     pub(super) fn tick_transfer(&mut self) {
         let Some(h) = self.transfer_state.take_if(|h| self.now >= h.deadline) else { return };
-        let held = self.lead.as_ref().and_then(|l| l.peers.get(&h.to)).map(R::Peer::match_index);
-        let behind = held.map_or(0, |held| self.own.last().saturating_sub(held));
-        self.event(Event::TransferAborted { to: h.to, behind });
+        let match_index =
+            self.lead.as_ref().and_then(|l| l.peers.get(&h.to)).map(R::Peer::match_index);
+        let lag =
+            match_index.map_or(0, |match_index| self.protocol.last().saturating_sub(match_index));
+        self.event(Event::TransferAborted { to: h.to, lag });
         if let Some(ticket) = h.ticket {
             self.reject(ticket, Refusal::TransferTimedOut);
         }
         if self.writes.stalled && self.lead.is_some() && !self.is_sole_voter() {
-            match h.why {
+            match h.reason {
                 TransferReason::Asked => self.yield_on_disk_stall(),
                 TransferReason::DiskStalled => {
                     R::step_down(self, Some(StandDownReason::DiskStalled));

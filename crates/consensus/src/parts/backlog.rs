@@ -48,7 +48,7 @@ pub struct Backlogs {
 struct Backlog {
     floor: u64,
     floor_term: u64,
-    /// The peer is known to need nothing up to here.
+    /// The peer is known to have all entries up to this index.
     reached: u64,
     /// The time of the peer's last progress, or `None` during the snapshot transfer.
     progressed: Option<Tick>,
@@ -101,19 +101,19 @@ impl Backlogs {
         now: Tick,
         election_ms: u64,
         applied: u64,
-        holds: impl Fn(NodeId) -> Option<u64>,
+        match_index_of: impl Fn(NodeId) -> Option<u64>,
     ) {
         self.peers.retain(|id, backlog| {
             let Some(progressed) = &mut backlog.progressed else { return true };
-            let held = holds(*id);
-            if let Some(index) = held.filter(|index| *index > backlog.reached) {
+            let match_index = match_index_of(*id);
+            if let Some(index) = match_index.filter(|index| *index > backlog.reached) {
                 (backlog.reached, *progressed) = (index, now);
             }
             let (last, term) = (backlog.window.last(), backlog.window.last_term());
             if backlog.reached >= last {
                 backlog.window.reset(last, term);
             }
-            held.is_none_or(|index| index < applied)
+            match_index.is_none_or(|index| index < applied)
                 && now.since(*progressed) < election_ms * IDLE_ELECTIONS_MAX
         });
     }
@@ -210,15 +210,15 @@ mod tests {
 
     /// A transfer that began when the log started after index 10, and brought the peer to index 20.
     fn after_snapshot() -> Backlogs {
-        let mut all = Backlogs::default();
-        all.begin(PEER, 10, 1);
-        all.sent(PEER, Some(20), Tick(0));
-        all
+        let mut backlogs = Backlogs::default();
+        backlogs.begin(PEER, 10, 1);
+        backlogs.sent(PEER, Some(20), Tick(0));
+        backlogs
     }
 
-    fn ask(all: &mut Backlogs, prev: u64) -> String {
+    fn describe_source(backlogs: &mut Backlogs, prev: u64) -> String {
         let mut out = Vec::new();
-        let source = all.source(PEER, prev, START, &mut out);
+        let source = backlogs.source(PEER, prev, START, &mut out);
         match (source, out.first()) {
             (EntrySource::Memory, _) => "memory".into(),
             (EntrySource::Journal(log), _) => format!("{:?} to {}", log.term(prev), log.last()),
@@ -227,67 +227,71 @@ mod tests {
         }
     }
 
-    fn reported(all: &mut Backlogs) -> Vec<Option<u64>> {
+    fn reported_floors(backlogs: &mut Backlogs) -> Vec<Option<u64>> {
         let mut out = Vec::new();
-        all.report(&mut out);
-        let kept = |output: Output| match output {
+        backlogs.report(&mut out);
+        let keep_from = |output: Output| match output {
             Output::KeepJournal { from } => from,
             other => panic!("{other:?}"),
         };
-        out.into_iter().map(kept).collect()
+        out.into_iter().map(keep_from).collect()
     }
 
     #[test]
     fn backlog_is_read_one_window_at_a_time() {
-        let mut all = after_snapshot();
-        assert_eq!(ask(&mut all, 9), "memory", "below the floor");
-        assert_eq!(ask(&mut all, START), "memory");
-        assert_eq!(ask(&mut all, 20), "read 20-100");
-        assert_eq!(ask(&mut all, 20), "wait");
+        let mut backlogs = after_snapshot();
+        assert_eq!(describe_source(&mut backlogs, 9), "memory", "below the floor");
+        assert_eq!(describe_source(&mut backlogs, START), "memory");
+        assert_eq!(describe_source(&mut backlogs, 20), "read 20-100");
+        assert_eq!(describe_source(&mut backlogs, 20), "wait");
         // A segment may end with the entry that was read for its term.
-        all.read(PEER, 20, entries(20, 20, 2), Tick(1));
-        assert_eq!(ask(&mut all, 20), "read 21-100");
-        assert_eq!(all.read(PEER, 21, entries(21, 50, 3), Tick(2)), Some(21));
-        assert_eq!(ask(&mut all, 20), "Some(2) to 50");
-        assert_eq!(ask(&mut all, 50), "read 51-100");
-        all.read(PEER, 51, entries(51, 100, 3), Tick(3));
-        assert_eq!(ask(&mut all, 50), "Some(3) to 100");
-        assert_eq!(ask(&mut all, 10), "read 11-100", "the floor itself is never read");
+        backlogs.read(PEER, 20, entries(20, 20, 2), Tick(1));
+        assert_eq!(describe_source(&mut backlogs, 20), "read 21-100");
+        assert_eq!(backlogs.read(PEER, 21, entries(21, 50, 3), Tick(2)), Some(21));
+        assert_eq!(describe_source(&mut backlogs, 20), "Some(2) to 50");
+        assert_eq!(describe_source(&mut backlogs, 50), "read 51-100");
+        backlogs.read(PEER, 51, entries(51, 100, 3), Tick(3));
+        assert_eq!(describe_source(&mut backlogs, 50), "Some(3) to 100");
+        assert_eq!(
+            describe_source(&mut backlogs, 10),
+            "read 11-100",
+            "the floor itself is never read"
+        );
     }
 
     #[test]
     fn failed_read_ends_backlog_but_stray_response_does_not() {
         let gap = entries(20, 30, 2).iter().filter(|e| e.index != 25).cloned().collect();
         for bad in [Entries::default(), entries(21, 30, 2), gap] {
-            let mut all = after_snapshot();
-            assert_eq!(ask(&mut all, 20), "read 20-100");
-            all.read(PEER, 15, Entries::default(), Tick(1));
-            assert_eq!(ask(&mut all, 20), "wait");
-            all.read(PEER, 20, bad, Tick(1));
-            assert_eq!(ask(&mut all, 20), "memory");
+            let mut backlogs = after_snapshot();
+            assert_eq!(describe_source(&mut backlogs, 20), "read 20-100");
+            backlogs.read(PEER, 15, Entries::default(), Tick(1));
+            assert_eq!(describe_source(&mut backlogs, 20), "wait");
+            backlogs.read(PEER, 20, bad, Tick(1));
+            assert_eq!(describe_source(&mut backlogs, 20), "memory");
         }
     }
 
     #[test]
     fn journal_is_retained_only_while_peer_needs_it() {
-        let mut all = Backlogs::default();
-        all.begin(PEER, 10, 1);
-        all.begin(PEER, 15, 1);
-        all.tick(Tick(1_000_000), 100, START, |_| None);
-        assert_eq!(reported(&mut all), [Some(10)], "the first transfer is under way");
-        all.sent(PEER, None, Tick(1_000_000));
-        assert_eq!(reported(&mut all), [None], "it failed");
+        let mut backlogs = Backlogs::default();
+        backlogs.begin(PEER, 10, 1);
+        backlogs.begin(PEER, 15, 1);
+        backlogs.tick(Tick(1_000_000), 100, START, |_| None);
+        assert_eq!(reported_floors(&mut backlogs), [Some(10)], "the first transfer is under way");
+        backlogs.sent(PEER, None, Tick(1_000_000));
+        assert_eq!(reported_floors(&mut backlogs), [None], "it failed");
 
-        let mut all = after_snapshot();
-        all.tick(Tick(19_000), 100, START, |_| Some(40));
-        assert_eq!(reported(&mut all), [Some(40)]);
-        all.tick(Tick(38_999), 100, START, |_| Some(40));
-        assert!(reported(&mut all).is_empty());
-        all.tick(Tick(39_000), 100, START, |_| Some(40));
-        assert_eq!(reported(&mut all), [None], "it is idle");
+        let mut backlogs = after_snapshot();
+        backlogs.tick(Tick(19_000), 100, START, |_| Some(40));
+        assert_eq!(reported_floors(&mut backlogs), [Some(40)]);
+        backlogs.tick(Tick(38_999), 100, START, |_| Some(40));
+        assert!(reported_floors(&mut backlogs).is_empty());
+        backlogs.tick(Tick(39_000), 100, START, |_| Some(40));
+        assert_eq!(reported_floors(&mut backlogs), [None], "it is idle");
 
-        let mut all = after_snapshot();
-        all.tick(Tick(1), 100, START, |_| Some(START));
-        assert!(!all.covers(PEER, 20), "it has caught up");
+        let mut backlogs = after_snapshot();
+        backlogs.tick(Tick(1), 100, START, |_| Some(START));
+        assert!(!backlogs.covers(PEER, 20), "it has caught up");
     }
 }

@@ -10,11 +10,11 @@ pub fn put_all(out: &mut Vec<u8>, values: &[u64]) {
     values.iter().for_each(|&v| put_varint(out, v));
 }
 
-pub fn read_bool(r: &mut Reader, what: &'static str) -> Result<bool, DecodeError> {
-    match r.u8(what)? {
+pub fn read_bool(r: &mut Reader, item: &'static str) -> Result<bool, DecodeError> {
+    match r.u8(item)? {
         0 => Ok(false),
         1 => Ok(true),
-        _ => Err(DecodeError { what, at: 0 }),
+        _ => Err(DecodeError { item, offset: 0 }),
     }
 }
 
@@ -23,9 +23,9 @@ pub fn put_option(out: &mut Vec<u8>, value: Option<u64>) {
     put_varint(out, value.unwrap_or(0));
 }
 
-pub fn read_option(r: &mut Reader, what: &'static str) -> Result<Option<u64>, DecodeError> {
-    let is_some = r.u8(what)? != 0;
-    let value = r.varint(what)?;
+pub fn read_option(r: &mut Reader, item: &'static str) -> Result<Option<u64>, DecodeError> {
+    let is_some = r.u8(item)? != 0;
+    let value = r.varint(item)?;
     Ok(is_some.then_some(value))
 }
 
@@ -58,7 +58,7 @@ pub fn entries_len(entries: &[Entry]) -> usize {
     varint_len(entries.len() as u64) + entries.iter().map(entry).sum::<usize>()
 }
 
-/// Seven bits a byte, at least one byte.
+/// Returns the encoded length of a varint: seven bits per byte, and at least one byte.
 fn varint_len(v: u64) -> usize {
     (70 - (v | 1).leading_zeros() as usize) / 7
 }
@@ -70,7 +70,7 @@ pub fn read_entry(r: &mut Reader, index: u64) -> Result<Entry, DecodeError> {
         0 => EntryKind::Command,
         1 => EntryKind::Noop,
         2 => EntryKind::Config,
-        _ => return Err(DecodeError { what: "entry kind", at: 0 }),
+        _ => return Err(DecodeError { item: "entry kind", offset: 0 }),
     };
     Ok(Entry { index, term, kind, data: r.bytes("entry data")? })
 }
@@ -78,12 +78,12 @@ pub fn read_entry(r: &mut Reader, index: u64) -> Result<Entry, DecodeError> {
 /// Decodes count-prefixed entries that start at index `first`.
 pub fn read_entries(r: &mut Reader, first: u64) -> Result<Entries, DecodeError> {
     let n = r.count("entry count")?;
-    // An entry is at least three bytes, so a count cannot make this allocate
-    // more than a small multiple of what was given.
+    // An entry takes at least three bytes, so a bogus count cannot allocate more than a small
+    // multiple of the input size.
     let mut entries = Vec::with_capacity(n.min(r.remaining() / 3));
     for i in 0..n as u64 {
         let Some(index) = first.checked_add(i) else {
-            return Err(DecodeError { what: "entry index", at: 0 });
+            return Err(DecodeError { item: "entry index", offset: 0 });
         };
         entries.push(read_entry(r, index)?);
     }
@@ -107,18 +107,18 @@ pub fn read_refusal(r: &mut Reader) -> Result<Option<VoteRefusal>, DecodeError> 
         2 => Some(VoteRefusal::LogBehind),
         3 => Some(VoteRefusal::AlreadyVoted),
         4 => Some(VoteRefusal::OldTerm),
-        _ => return Err(DecodeError { what: "vote", at: 0 }),
+        _ => return Err(DecodeError { item: "vote", offset: 0 }),
     })
 }
 
-/// Displays entries as `index::term`.
+/// Displays entries as `index:term`.
 pub struct EntryIds<'a>(pub &'a [Entry]);
 
 impl fmt::Display for EntryIds<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, e) in self.0.iter().enumerate() {
-            let gap = if i > 0 { " " } else { "" };
-            write!(f, "{gap}{}:{}", e.index, e.term)?;
+            let separator = if i > 0 { " " } else { "" };
+            write!(f, "{separator}{}:{}", e.index, e.term)?;
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ pub struct LeaderDetector {
     pub dropped: bool,
     /// The leader whose connection dropped. Campaigns do not wait for its vote.
     pub gone: Option<NodeId>,
-    /// Early retries of the election that are left after a drop.
+    /// The number of early election retries left after a disconnect.
     pub eager: u8,
     /// The election deadline.
     pub deadline: Tick,
@@ -47,12 +47,12 @@ impl LeaderDetector {
 
     /// Records a leader silence that ended or caused a timeout.
     pub fn note_silence(&mut self, ms: u64, now: Tick) {
-        if ms >= self.silence_now(now) {
+        if ms >= self.decayed_silence(now) {
             self.silence = (ms, now);
         }
     }
 
-    fn silence_now(&self, now: Tick) -> u64 {
+    fn decayed_silence(&self, now: Tick) -> u64 {
         let (ms, recorded) = self.silence;
         ms.checked_shr((now.since(recorded) / SILENCE_HALF_LIFE_MS) as u32).unwrap_or(0)
     }
@@ -61,7 +61,7 @@ impl LeaderDetector {
     /// detection; Chen, Toueg and Aguilera, DSN'00).
     pub fn reset_deadline(&mut self, now: Tick, limits: &Limits, rng: &mut Rng) {
         let minimum = limits.election_ms;
-        let ms = (2 * self.silence_now(now)).clamp(minimum, TIMEOUT_FACTOR_MAX * minimum);
+        let ms = (2 * self.decayed_silence(now)).clamp(minimum, TIMEOUT_FACTOR_MAX * minimum);
         self.deadline = now.plus(ms + rng.below(ms));
     }
 
@@ -77,11 +77,11 @@ impl LeaderDetector {
     /// Returns whether a lease granted by this node may still be valid. If so, the node neither
     /// votes nor campaigns (Raft thesis, 6.4.1), even if the connection dropped.
     pub fn is_lease_bound(&self, now: Tick, limits: &Limits) -> bool {
-        limits.lease_reads && now < self.bound_until(limits)
+        limits.lease_reads && now < self.lease_expiry(limits)
     }
 
-    fn bound_until(&self, limits: &Limits) -> Tick {
-        // It may have promised a lease just before it restarted.
+    fn lease_expiry(&self, limits: &Limits) -> Tick {
+        // This node may have granted a lease just before it restarted.
         self.last_heard.unwrap_or(self.started).plus(limits.election_ms)
     }
 
@@ -114,16 +114,16 @@ impl LeaderDetector {
     }
 
     /// Handles a dropped connection. If `peer` is the leader, shortens the election timeout.
-    pub fn disconnected(&mut self, peer: NodeId, now: Tick, limits: &Limits, rng: &mut Rng) {
+    pub fn on_disconnect(&mut self, peer: NodeId, now: Tick, limits: &Limits, rng: &mut Rng) {
         if self.leader != Some(peer) || self.dropped {
             return;
         }
         self.dropped = true;
         self.gone = Some(peer);
         self.eager = EAGER_RETRIES;
-        let from = if limits.lease_reads { now.max(self.bound_until(limits)) } else { now };
-        let early = from.plus(rng.below(limits.heartbeat_ms.max(1)));
-        self.deadline = self.deadline.min(early);
+        let from = if limits.lease_reads { now.max(self.lease_expiry(limits)) } else { now };
+        let early_deadline = from.plus(rng.below(limits.heartbeat_ms.max(1)));
+        self.deadline = self.deadline.min(early_deadline);
     }
 
     /// Sets the deadline after a lost campaign. Retries early after a split vote, or while peers
@@ -147,16 +147,16 @@ mod tests {
     fn long_silence_temporarily_extends_election_timeout() {
         let limits = Limits::default();
         let mut rng = Rng::new(1);
-        let mut wait = |watch: &mut LeaderDetector, at: u64| {
-            watch.reset_deadline(Tick(at), &limits, &mut rng);
-            watch.deadline.0 - at
+        let mut wait = |watch: &mut LeaderDetector, now: u64| {
+            watch.reset_deadline(Tick(now), &limits, &mut rng);
+            watch.deadline.0 - now
         };
         let e = limits.election_ms;
         let mut watch = LeaderDetector::new(Tick(0));
         watch.set(Some(NodeId(1)), Tick(0));
-        for at in (0..1_000).step_by(20) {
-            watch.on_message(Tick(at));
-            assert!((e..2 * e).contains(&wait(&mut watch, at)));
+        for now in (0..1_000).step_by(20) {
+            watch.on_message(Tick(now));
+            assert!((e..2 * e).contains(&wait(&mut watch, now)));
         }
         watch.on_message(Tick(980 + e));
         assert!((2 * e..4 * e).contains(&wait(&mut watch, 980 + e)));
@@ -164,7 +164,7 @@ mod tests {
         assert!(
             (TIMEOUT_FACTOR_MAX * e..2 * TIMEOUT_FACTOR_MAX * e).contains(&wait(&mut watch, 1_200))
         );
-        let later = 1_200 + 10 * SILENCE_HALF_LIFE_MS;
-        assert!((e..2 * e).contains(&wait(&mut watch, later)));
+        let later_ms = 1_200 + 10 * SILENCE_HALF_LIFE_MS;
+        assert!((e..2 * e).contains(&wait(&mut watch, later_ms)));
     }
 }

@@ -64,8 +64,8 @@ impl MembershipHistory {
 
     /// Returns the membership in effect at `index` (at or above the log's start).
     pub fn at(&self, index: u64) -> &Membership {
-        let later = self.0.partition_point(|(i, _)| *i <= index);
-        &self.0[later.max(1) - 1].1
+        let end = self.0.partition_point(|(i, _)| *i <= index);
+        &self.0[end.max(1) - 1].1
     }
 }
 
@@ -82,8 +82,8 @@ impl Membership {
         for id in &change.remove {
             next.voters.remove(id);
         }
-        let named = change.promote.iter().chain(&change.add_voters).chain(&change.remove);
-        for id in named.chain(&change.remove_learners) {
+        let changed_ids = change.promote.iter().chain(&change.add_voters).chain(&change.remove);
+        for id in changed_ids.chain(&change.remove_learners) {
             next.learners.remove(id);
         }
         next.learners.extend(&change.add_learners);
@@ -97,9 +97,9 @@ impl Membership {
     fn check(&self, change: &Change) -> Result<(), Refusal> {
         let Change { add_learners, promote, add_voters, remove, remove_learners } = change;
         let sets = [add_learners, promote, add_voters, remove, remove_learners];
-        let named: usize = sets.iter().map(|s| s.len()).sum();
+        let total: usize = sets.iter().map(|s| s.len()).sum();
         let distinct: BTreeSet<_> = sets.into_iter().flatten().collect();
-        if distinct.len() < named || distinct.contains(&NodeId::NONE) {
+        if distinct.len() < total || distinct.contains(&NodeId::NONE) {
             return Err(Refusal::BadChange);
         }
         let mut learners = add_learners.iter().chain(remove_learners);

@@ -34,7 +34,7 @@ struct Run {
 }
 
 impl Run {
-    fn at(&self, index: u64) -> &Entry {
+    fn entry_at(&self, index: u64) -> &Entry {
         &self.entries[(index - self.first) as usize]
     }
 
@@ -53,32 +53,32 @@ impl Run {
 pub fn search_from_end(count: usize, later: impl Fn(usize) -> bool) -> usize {
     let (mut low, mut high, mut step) = (0, count, 1);
     while low < high {
-        let at = high.saturating_sub(step).max(low);
-        if later(at) {
-            (high, step) = (at, 2 * step);
+        let probe = high.saturating_sub(step).max(low);
+        if later(probe) {
+            (high, step) = (probe, 2 * step);
         } else {
-            low = at + 1;
+            low = probe + 1;
             break;
         }
     }
     while low < high {
-        let at = low.midpoint(high);
-        if later(at) {
-            high = at;
+        let mid = low.midpoint(high);
+        if later(mid) {
+            high = mid;
         } else {
-            low = at + 1;
+            low = mid + 1;
         }
     }
     high
 }
 
-/// Returns how many proposals fit within `max`, given `open` uncommitted bytes. The first always
-/// fits if nothing is uncommitted.
-pub fn count_fitting(batch: &[Proposal], mut open: u64, max: u64) -> usize {
+/// Returns how many proposals fit within `max`, given `uncommitted` bytes. The first always fits if
+/// nothing is uncommitted.
+pub fn count_fitting(batch: &[Proposal], mut uncommitted: u64, max: u64) -> usize {
     let fits = |p: &&Proposal| {
-        let (before, cost) = (open, cost(p.data.len()));
-        open += cost;
-        before == 0 || open <= max
+        let (before, cost) = (uncommitted, cost(p.data.len()));
+        uncommitted += cost;
+        before == 0 || uncommitted <= max
     };
     batch.iter().take_while(fits).count()
 }
@@ -114,7 +114,7 @@ impl Log {
         if index <= self.start || index > self.last {
             return None;
         }
-        search_from_end(self.runs.len(), |at| self.runs[at].first > index).checked_sub(1)
+        search_from_end(self.runs.len(), |i| self.runs[i].first > index).checked_sub(1)
     }
 
     fn run(&self, index: u64) -> Option<&Run> {
@@ -129,25 +129,34 @@ impl Log {
         if index == self.start {
             return Some(self.start_term);
         }
-        self.run(index).map(|r| r.at(index).term)
+        self.run(index).map(|r| r.entry_at(index).term)
     }
 
     /// Appends entries to the end of the log.
     pub fn append(&mut self, entries: Entries) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
-        assert_eq!(first.index, self.last + 1, "the log has no gaps");
-        assert!(first.term >= self.last_term, "terms never decrease");
+        assert_eq!(first.index, self.last + 1, "appended entries leave a gap in the log");
+        assert!(
+            first.term >= self.last_term,
+            "appended entry has a lower term than the last entry"
+        );
         let follows = |w: &[Entry]| w[0].index + 1 == w[1].index && w[0].term <= w[1].term;
-        debug_assert!(entries.windows(2).all(follows), "entries follow each other");
-        let sum = self.sum(self.last) + entries.cost();
+        debug_assert!(
+            entries.windows(2).all(follows),
+            "appended entries are not contiguous or their terms decrease"
+        );
+        let sum = self.cumulative_size(self.last) + entries.cost();
         (self.last, self.last_term) = (last.index, last.term);
         self.runs.push_back(Run { first: first.index, entries, sum });
     }
 
     /// Removes the entries from `from` on.
     pub fn truncate(&mut self, from: u64) {
-        assert!(from > self.start, "entries before the log's start are committed");
-        let sum = self.sum(from - 1);
+        assert!(
+            from > self.start,
+            "cannot truncate committed entries at or before the log's start"
+        );
+        let sum = self.cumulative_size(from - 1);
         while self.runs.back().is_some_and(|r| r.first >= from) {
             self.runs.pop_back();
         }
@@ -155,14 +164,14 @@ impl Log {
             (run.entries, run.sum) = (run.part(run.first, from - 1), sum);
         }
         self.last = self.last.min(from - 1);
-        let end = self.runs.back().map(|r| r.at(r.last()).term);
-        self.last_term = end.unwrap_or(self.start_term);
+        let last_term = self.runs.back().map(|r| r.entry_at(r.last()).term);
+        self.last_term = last_term.unwrap_or(self.start_term);
     }
 
     /// Removes the entries up to and including `upto`.
     pub fn drop_to(&mut self, upto: u64) {
         let Some(term) = self.term(upto) else { return };
-        self.start_sum = self.sum(upto);
+        self.start_sum = self.cumulative_size(upto);
         while self.runs.front().is_some_and(|r| r.last() <= upto) {
             self.runs.pop_front();
         }
@@ -178,7 +187,7 @@ impl Log {
     }
 
     /// Returns the cumulative size up to and including `index`.
-    fn sum(&self, index: u64) -> u64 {
+    fn cumulative_size(&self, index: u64) -> u64 {
         let Some(run) = self.run(index.min(self.last)) else { return self.start_sum };
         let after = (index.min(self.last) + 1 - run.first) as usize;
         run.sum - run.entries.cost_of(after..run.entries.len())
@@ -186,7 +195,7 @@ impl Log {
 
     /// Returns the accounted size of the entries in `(after, upto]`.
     pub fn bytes(&self, after: u64, upto: u64) -> u64 {
-        self.sum(upto).saturating_sub(self.sum(after))
+        self.cumulative_size(upto).saturating_sub(self.cumulative_size(after))
     }
 
     /// Returns the entries in `from..=to`, limited to `max` bytes but at least one.
@@ -196,7 +205,7 @@ impl Log {
             return Entries::default();
         };
         let fits = max == u64::MAX || self.bytes(from - 1, to) <= max;
-        let end = if fits { to } else { self.end_of(position, from, max) };
+        let end = if fits { to } else { self.last_index_within(position, from, max) };
         let run = &self.runs[position];
         if end <= run.last() {
             return run.part(from, end);
@@ -214,15 +223,15 @@ impl Log {
     }
 
     /// Returns the last index within `max` bytes from `from`, and at least `from`.
-    fn end_of(&self, position: usize, from: u64, max: u64) -> u64 {
+    fn last_index_within(&self, position: usize, from: u64, max: u64) -> u64 {
         let skipped = (from - self.runs[position].first) as usize;
         let rest = self.runs.range(position..).flat_map(|r| &r.entries).skip(skipped);
         let mut bytes = 0;
-        let within = rest.take_while(|e| {
+        let fitting = rest.take_while(|e| {
             bytes += cost(e.data.len());
             bytes <= max
         });
-        from + (within.count() as u64).max(1) - 1
+        from + (fitting.count() as u64).max(1) - 1
     }
 
     /// Returns the highest index at or below `index` whose term is at most `term`, and its term.
@@ -230,12 +239,12 @@ impl Log {
     /// the start.
     pub fn find_match_point(&self, index: u64, term: u64) -> (u64, u64) {
         let runs = self.runs.partition_point(|r| r.entries[0].term <= term);
-        let within = runs.checked_sub(1).map_or(self.start, |i| {
+        let last_in_term = runs.checked_sub(1).map_or(self.start, |i| {
             let run = &self.runs[i];
             run.first + run.entries.partition_point(|e| e.term <= term) as u64 - 1
         });
-        let at = within.min(index).max(self.start);
-        (at, self.term(at).unwrap_or(self.start_term))
+        let match_index = last_in_term.min(index).max(self.start);
+        (match_index, self.term(match_index).unwrap_or(self.start_term))
     }
 
     /// Returns the index to compact to, if compaction is due. Compacts in steps, because each costs
@@ -244,9 +253,9 @@ impl Log {
         let (bytes, entries) =
             (limits.retained_bytes_max as u64, limits.retained_entries_max as u64);
         let durable = durable.min(self.last);
-        let enough = durable > self.start + entries + entries / 8
+        let should_compact = durable > self.start + entries + entries / 8
             || self.bytes(self.start, durable) > bytes + bytes / 8;
-        enough.then(|| self.droppable(durable, bytes, entries))
+        should_compact.then(|| self.droppable(durable, bytes, entries))
     }
 
     /// Returns the index to compact to so that the retained entries up to `durable` fit both
@@ -256,7 +265,7 @@ impl Log {
         if durable <= self.start {
             return self.start;
         }
-        let floor = self.sum(durable).saturating_sub(bytes_max);
+        let floor = self.cumulative_size(durable).saturating_sub(bytes_max);
         let by_bytes = if floor <= self.start_sum { self.start } else { self.index_at_size(floor) };
         by_bytes.max(durable.saturating_sub(entries_max)).clamp(self.start, durable)
     }
@@ -266,11 +275,11 @@ impl Log {
         let position = self.runs.partition_point(|r| r.sum < floor);
         let Some(run) = self.runs.get(position) else { return self.last };
         let mut sum = run.sum - run.entries.cost();
-        let below = run.entries.iter().take_while(|e| {
+        let below_floor = run.entries.iter().take_while(|e| {
             sum += cost(e.data.len());
             sum < floor
         });
-        run.first + below.count() as u64
+        run.first + below_floor.count() as u64
     }
 }
 
@@ -300,7 +309,7 @@ mod tests {
     fn search_finds_first_match_at_any_position() {
         for count in 0..40 {
             for first in 0..=count {
-                assert_eq!(search_from_end(count, |at| at >= first), first);
+                assert_eq!(search_from_end(count, |i| i >= first), first);
             }
         }
     }
@@ -345,27 +354,27 @@ mod tests {
             for from in (1..=20).step_by(size) {
                 runs.append((from..=20.min(from + size as u64 - 1)).map(entry).collect());
             }
-            let same = |one: &Log, runs: &Log| {
+            let assert_same = |one: &Log, runs: &Log| {
                 assert_eq!(format!("{one:?}"), format!("{runs:?}"));
                 assert_eq!((one.last(), one.last_term()), (runs.last(), runs.last_term()));
                 for (a, b) in (0..22).flat_map(|a| (0..22).map(move |b| (a, b))) {
                     assert_eq!(one.term(a), runs.term(a));
                     assert_eq!(one.bytes(a, b), runs.bytes(a, b));
                     assert_eq!(one.find_match_point(a, b), runs.find_match_point(a, b));
-                    let kept = |log: &Log| log.droppable(a, b * 20, 20 - b.min(20));
-                    assert_eq!(kept(one), kept(runs));
+                    let droppable = |log: &Log| log.droppable(a, b * 20, 20 - b.min(20));
+                    assert_eq!(droppable(one), droppable(runs));
                     for max in [0, 40, 200, u64::MAX] {
                         assert_eq!(one.entries(a, b, max), runs.entries(a, b, max));
                     }
                 }
             };
-            same(&one, &runs);
+            assert_same(&one, &runs);
             one.truncate(18);
             runs.truncate(18);
-            same(&one, &runs);
+            assert_same(&one, &runs);
             one.drop_to(5);
             runs.drop_to(5);
-            same(&one, &runs);
+            assert_same(&one, &runs);
             assert_eq!((runs.start(), runs.start_term(), runs.last()), (5, 2, 17));
         }
     }

@@ -34,9 +34,9 @@ pub struct Progress {
     inflights: VecDeque<Inflight>,
     inflight_bytes: u64,
     /// The peer reported that its log ends or diverges before the retained log.
-    behind: bool,
+    is_behind_log: bool,
     /// The time of the peer's last message in this term.
-    pub heard: Tick,
+    pub last_heard: Tick,
     /// The highest heartbeat round that the peer acknowledged.
     pub round: u64,
     /// Commit index last sent to it.
@@ -52,8 +52,8 @@ impl Progress {
             phase: Phase::Probe { quiet_until: Tick(0) },
             inflights: VecDeque::new(),
             inflight_bytes: 0,
-            behind: false,
-            heard: now,
+            is_behind_log: false,
+            last_heard: now,
             round: 0,
             commit_sent: 0,
         }
@@ -76,7 +76,12 @@ impl Progress {
     }
 
     fn check(&self) {
-        assert!(self.matched < self.next, "matched {} < next {}", self.matched, self.next);
+        assert!(
+            self.matched < self.next,
+            "match index {} is not below next index {}",
+            self.matched,
+            self.next
+        );
     }
 
     pub fn may_send(&self, now: Tick, messages_max: usize, bytes_max: usize) -> bool {
@@ -106,7 +111,7 @@ impl Progress {
 
     /// Records an acknowledgement up to `index`. Returns whether `matched` advanced.
     pub fn on_ack(&mut self, index: u64, log_start: u64) -> bool {
-        let news = index > self.matched;
+        let advanced = index > self.matched;
         self.matched = self.matched.max(index);
         while let Some(f) = self.inflights.front().filter(|f| f.last <= index) {
             self.inflight_bytes -= f.bytes;
@@ -120,14 +125,14 @@ impl Progress {
             Phase::Snapshot => self.next = self.next.max(self.matched + 1),
         }
         self.check();
-        news
+        advanced
     }
 
     /// Probes at the log's start before resorting to a snapshot, because `next` may be a guess from
     /// before the compaction. Returns false if the peer is known to be further behind or is not
     /// being probed.
     pub fn try_start(&mut self, start: u64) -> bool {
-        if self.behind || !matches!(self.phase, Phase::Probe { .. }) {
+        if self.is_behind_log || !matches!(self.phase, Phase::Probe { .. }) {
             return false;
         }
         self.next = self.next.max(start + 1);
@@ -135,23 +140,23 @@ impl Progress {
     }
 
     fn replicate(&mut self) {
-        self.behind = false;
+        self.is_behind_log = false;
         self.phase = Phase::Replicate;
         self.next = self.matched + 1;
         self.clear();
     }
 
     /// Handles the rejection of an append after `rejected`, with the hint that the logs may match
-    /// at `agree`. Returns false if the rejection is stale.
-    pub fn on_rejected(&mut self, rejected: u64, agree: u64, log_start: u64) -> bool {
+    /// at `match_hint`. Returns false if the rejection is stale.
+    pub fn on_rejected(&mut self, rejected: u64, match_hint: u64, log_start: u64) -> bool {
         if rejected <= self.matched {
             return false;
         }
         match self.phase {
             Phase::Replicate => self.probe(Tick(0)),
             Phase::Probe { .. } if rejected == self.next - 1 => {
-                self.behind |= agree < log_start || rejected <= log_start;
-                self.next = (agree + 1).min(rejected).max(self.matched + 1);
+                self.is_behind_log |= match_hint < log_start || rejected <= log_start;
+                self.next = (match_hint + 1).min(rejected).max(self.matched + 1);
                 self.phase = Phase::Probe { quiet_until: Tick(0) };
             }
             _ => return false,
@@ -170,7 +175,7 @@ impl Progress {
     /// Resumes probing after the peer installed a snapshot at `installed`.
     pub fn probe_after(&mut self, installed: u64) {
         self.probe(Tick(0));
-        self.behind = false;
+        self.is_behind_log = false;
         self.next = self.next.max(installed + 1);
     }
 

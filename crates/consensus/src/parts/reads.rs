@@ -19,7 +19,7 @@ const ROUNDS_REMEMBERED_MAX: usize = 64;
 pub struct ReadBatch {
     /// Local reads.
     pub tickets: Vec<u64>,
-    /// Followers' batches, the newest of each.
+    /// The newest batch number of each follower.
     pub peers: BTreeMap<NodeId, u64>,
 }
 
@@ -65,11 +65,11 @@ impl LeaderReads {
     /// Queues a local read. Returns false if `max` reads are already waiting.
     pub fn push(&mut self, ticket: u64, max: usize) -> bool {
         let open = self.open.as_ref().map_or(0, |o| o.batch.tickets.len());
-        let room = self.waiting.tickets.len() + open < max;
-        if room {
+        let has_capacity = self.waiting.tickets.len() + open < max;
+        if has_capacity {
             self.waiting.tickets.push(ticket);
         }
-        room
+        has_capacity
     }
 
     /// Queues a follower's batch. Each follower has one outstanding batch, so a new request
@@ -90,12 +90,12 @@ impl LeaderReads {
     }
 
     /// Opens `round` for `batch` at commit index `index`.
-    pub fn begin(&mut self, round: u64, index: u64, batch: ReadBatch) {
+    pub fn open_round(&mut self, round: u64, index: u64, batch: ReadBatch) {
         self.open = Some(OpenRound { round, index, batch });
     }
 
     /// Takes the open round's batch and read index if `confirmed` holds for the round.
-    pub fn confirmed(&mut self, confirmed: impl Fn(u64) -> bool) -> Option<(ReadBatch, u64)> {
+    pub fn take_confirmed(&mut self, confirmed: impl Fn(u64) -> bool) -> Option<(ReadBatch, u64)> {
         let open = self.open.take_if(|o| confirmed(o.round))?;
         Some((open.batch, open.index))
     }
@@ -105,7 +105,9 @@ impl LeaderReads {
         let sent = self.sent.iter().rev().find(|(r, _)| *r <= round);
         let percent = 100u64.saturating_sub(limits.lease_drift_percent);
         let ms = limits.election_ms * percent / 100;
-        limits.lease_reads && !self.lease_void && sent.is_some_and(|&(_, at)| now.since(at) < ms)
+        limits.lease_reads
+            && !self.lease_void
+            && sent.is_some_and(|&(_, sent_at)| now.since(sent_at) < ms)
     }
 
     /// Returns all pending batches.
@@ -126,7 +128,7 @@ pub struct FollowerReads {
 struct PendingBatch {
     batch: u64,
     tickets: Vec<u64>,
-    at: Tick,
+    sent_at: Tick,
 }
 
 impl FollowerReads {
@@ -138,11 +140,11 @@ impl FollowerReads {
     /// Queues a read. Returns false if `max` reads are already waiting.
     pub fn push(&mut self, ticket: u64, max: usize) -> bool {
         let pending = self.pending.as_ref().map_or(0, |a| a.tickets.len());
-        let room = self.waiting.len() + pending < max;
-        if room {
+        let has_capacity = self.waiting.len() + pending < max;
+        if has_capacity {
             self.waiting.push(ticket);
         }
-        room
+        has_capacity
     }
 
     /// Starts a batch and returns its number, if reads are waiting and no batch is outstanding.
@@ -152,14 +154,14 @@ impl FollowerReads {
         }
         let tickets = std::mem::take(&mut self.waiting);
         self.batch += 1;
-        self.pending = Some(PendingBatch { batch: self.batch, tickets, at: now });
+        self.pending = Some(PendingBatch { batch: self.batch, tickets, sent_at: now });
         Some(self.batch)
     }
 
     /// Returns the outstanding batch if its response is overdue.
     pub fn retry(&mut self, now: Tick, timeout_ms: u64) -> Option<u64> {
-        let pending = self.pending.as_mut().filter(|a| now.since(a.at) >= timeout_ms)?;
-        pending.at = now;
+        let pending = self.pending.as_mut().filter(|a| now.since(a.sent_at) >= timeout_ms)?;
+        pending.sent_at = now;
         Some(pending.batch)
     }
 

@@ -39,11 +39,11 @@ impl fmt::Display for RecoverError {
                 write!(f, "journal record {record} of this cell: {error}")
             }
             RecoverError::Gap { missing, found } => {
-                write!(f, "the journal lacks entry {missing}; the next one it has is {found}")
+                write!(f, "entry {missing} is missing from the journal; the next entry is {found}")
             }
             RecoverError::AppliedAhead { applied, last } => write!(
                 f,
-                "the state has applied {applied}, the journal ends at {last}: journal entries were lost"
+                "the state has applied entry {applied}, but the journal ends at {last}: journal entries were lost"
             ),
         }
     }

@@ -24,24 +24,25 @@ struct TransferState {
 
 impl SnapshotThrottle {
     /// Marks a transfer to `to` as started, if one is allowed now. Returns whether it is.
-    pub fn begin(&mut self, to: NodeId, now: Tick) -> bool {
+    pub fn try_start(&mut self, to: NodeId, now: Tick) -> bool {
         let stream =
             self.0.entry(to).or_insert(TransferState { quiet_until: Some(now), failed: 0 });
-        let may = stream.quiet_until.is_some_and(|until| now >= until);
-        if may {
+        let is_allowed = stream.quiet_until.is_some_and(|until| now >= until);
+        if is_allowed {
             stream.quiet_until = None;
         }
-        may
+        is_allowed
     }
 
     /// Records the end of a transfer, which need not have been started here.
-    pub fn ended(&mut self, to: NodeId, installed: bool, now: Tick, election_ms: u64) {
+    pub fn on_finished(&mut self, to: NodeId, installed: bool, now: Tick, election_ms: u64) {
         if installed {
             self.0.remove(&to);
         } else if let Some(stream) = self.0.get_mut(&to) {
             // Back off, because the cause of the failure probably persists.
-            let times = 1u64.checked_shl(stream.failed).map_or(BACKOFF_MAX, |t| t.min(BACKOFF_MAX));
-            stream.quiet_until = Some(now.plus(election_ms * times));
+            let multiplier =
+                1u64.checked_shl(stream.failed).map_or(BACKOFF_MAX, |t| t.min(BACKOFF_MAX));
+            stream.quiet_until = Some(now.plus(election_ms * multiplier));
             stream.failed = stream.failed.saturating_add(1);
         }
     }
@@ -56,18 +57,18 @@ mod tests {
         let (to, mut streams) = (NodeId(2), SnapshotThrottle::default());
         let mut now = 0;
         for pause in [100, 200, 400, 800, 800, 800] {
-            assert!(streams.begin(to, Tick(now)));
-            assert!(!streams.begin(to, Tick(now + 10_000)), "it is under way");
-            assert!(streams.begin(NodeId(3), Tick(now)), "another");
-            streams.ended(NodeId(3), true, Tick(now), 100);
-            streams.ended(to, false, Tick(now), 100);
-            assert!(!streams.begin(to, Tick(now + pause - 1)));
+            assert!(streams.try_start(to, Tick(now)));
+            assert!(!streams.try_start(to, Tick(now + 10_000)), "it is under way");
+            assert!(streams.try_start(NodeId(3), Tick(now)), "another");
+            streams.on_finished(NodeId(3), true, Tick(now), 100);
+            streams.on_finished(to, false, Tick(now), 100);
+            assert!(!streams.try_start(to, Tick(now + pause - 1)));
             now += pause;
         }
-        assert!(streams.begin(to, Tick(now)));
-        streams.ended(to, true, Tick(now), 100);
-        assert!(streams.begin(to, Tick(now)), "it may need another by now");
-        streams.ended(to, false, Tick(now), 100);
-        assert!(streams.begin(to, Tick(now + 100)));
+        assert!(streams.try_start(to, Tick(now)));
+        streams.on_finished(to, true, Tick(now), 100);
+        assert!(streams.try_start(to, Tick(now)), "it may need another by now");
+        streams.on_finished(to, false, Tick(now), 100);
+        assert!(streams.try_start(to, Tick(now + 100)));
     }
 }

@@ -41,7 +41,7 @@ impl VoteTally {
     /// Returns whether the campaign can no longer win. Expects no vote from the disconnected leader
     /// `departed`, because waiting for it would turn a split vote into a full timeout.
     pub fn is_lost(&self, members: &Membership, departed: Option<NodeId>) -> bool {
-        let may_come = |id| !self.refused.contains_key(&id) && departed != Some(id);
-        !self.refused.is_empty() && !members.is_quorum(may_come)
+        let may_grant = |id| !self.refused.contains_key(&id) && departed != Some(id);
+        !self.refused.is_empty() && !members.is_quorum(may_grant)
     }
 }

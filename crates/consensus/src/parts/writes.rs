@@ -48,7 +48,7 @@ impl WriteTracker {
     }
 
     /// Marks writes up to `seq` as durable and returns the last log index that they covered.
-    pub fn finished(&mut self, seq: WriteSeq) -> u64 {
+    pub fn mark_durable(&mut self, seq: WriteSeq) -> u64 {
         self.done = self.done.max(seq.min(self.last_issued));
         let mut last = 0;
         while let Some(write) = self.pending.front().filter(|w| w.seq <= seq) {
@@ -76,22 +76,22 @@ mod tests {
         let first = writes.issue(7, Tick(0));
         writes.cap_at(3);
         let second = writes.issue(9, Tick(1));
-        assert_eq!(writes.finished(first), 3);
-        assert_eq!(writes.finished(second), 9);
+        assert_eq!(writes.mark_durable(first), 3);
+        assert_eq!(writes.mark_durable(second), 9);
     }
 
     /// openraft #1960: late, duplicate or batched completions neither stall nor reverse progress.
     #[test]
     fn batched_late_or_duplicate_completions_do_not_stall() {
         let mut writes = WriteTracker::default();
-        let all: Vec<WriteSeq> = (1..=5).map(|last| writes.issue(last, Tick(last))).collect();
-        assert_eq!(writes.finished(all[3]), 4);
-        assert_eq!((writes.done(), writes.age(Tick(10))), (all[3], 5));
-        assert_eq!(writes.finished(all[1]), 0, "that is known");
-        assert_eq!(writes.done(), all[3]);
-        assert_eq!(writes.finished(all[4]), 5);
-        assert_eq!((writes.done(), writes.age(Tick(10))), (all[4], 0));
-        assert_eq!(writes.finished(WriteSeq(99)), 0);
-        assert_eq!(writes.done(), all[4], "nothing is durable that was not written");
+        let seqs: Vec<WriteSeq> = (1..=5).map(|last| writes.issue(last, Tick(last))).collect();
+        assert_eq!(writes.mark_durable(seqs[3]), 4);
+        assert_eq!((writes.done(), writes.age(Tick(10))), (seqs[3], 5));
+        assert_eq!(writes.mark_durable(seqs[1]), 0, "that is known");
+        assert_eq!(writes.done(), seqs[3]);
+        assert_eq!(writes.mark_durable(seqs[4]), 5);
+        assert_eq!((writes.done(), writes.age(Tick(10))), (seqs[4], 0));
+        assert_eq!(writes.mark_durable(WriteSeq(99)), 0);
+        assert_eq!(writes.done(), seqs[4], "nothing is durable that was not written");
     }
 }

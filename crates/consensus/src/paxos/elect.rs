@@ -15,39 +15,39 @@ use super::lead::PaxosLeader;
 use super::message::{Body, CHOSEN, PrepareRequest, PrepareResponse, Report};
 use super::recover::Recovery;
 use super::slots::SlotValue;
-use super::{Paxos, check};
+use super::{Paxos, validate_entry};
 use crate::contract::{Role, WriteSeq};
 use crate::event::{CampaignReason, Event, SnapshotReason, StandDownReason, VoteRefusal};
 use crate::member::Member;
 use crate::parts::tally::VoteTally;
-use synod_base::{NodeId, planted};
+use synod_base::{NodeId, is_planted};
 
 impl Member<Paxos> {
     /// Requests promises, or pre-votes if `pre` is set.
-    pub(super) fn campaign(&mut self, why: CampaignReason, pre: bool) {
+    pub(super) fn campaign(&mut self, reason: CampaignReason, pre: bool) {
         self.reset_election_deadline();
-        let round = self.own.round + 1;
-        self.event(Event::Campaigned { term: round, pre, why });
-        self.own.tally = Some(VoteTally::new(round, self.id));
-        self.own.recovery = Recovery::default();
+        let round = self.protocol.round + 1;
+        self.event(Event::Campaigned { term: round, pre, reason });
+        self.protocol.tally = Some(VoteTally::new(round, self.id));
+        self.protocol.recovery = Recovery::default();
         if pre {
             self.role = Role::PreCandidate;
         } else {
             self.role = Role::Candidate;
-            (self.own.round, self.own.promised) = (round, Some(self.id));
+            (self.protocol.round, self.protocol.promised) = (round, Some(self.id));
             self.set_leader(None);
-            self.hard_changed();
+            self.mark_hard_state_dirty();
         }
-        let transfer = why == CampaignReason::Transfer;
-        for to in self.own.members.voters_except(self.id) {
+        let transfer = reason == CampaignReason::Transfer;
+        for to in self.protocol.members.voters_except(self.id) {
             self.request_promise(to, transfer);
         }
         self.count_promises();
     }
 
     pub(super) fn request_promise(&mut self, to: NodeId, transfer: bool) {
-        let round = self.own.round + u64::from(self.role == Role::PreCandidate);
-        let request = PrepareRequest { round, commit: self.own.slots.commit(), transfer };
+        let round = self.protocol.round + u64::from(self.role == Role::PreCandidate);
+        let request = PrepareRequest { round, commit: self.protocol.slots.commit(), transfer };
         match self.role {
             Role::PreCandidate => self.send(to, Body::Canvass(request), WriteSeq(0)),
             // Wait until the local promise is durable, so that a ballot is never reused.
@@ -69,7 +69,7 @@ impl Member<Paxos> {
 
     /// Checks that the slots from `next` on are retained. If not, sends `from` a snapshot.
     fn check_retained(&mut self, from: NodeId, next: u64) -> Result<(), VoteRefusal> {
-        let first = self.own.slots.start() + 1;
+        let first = self.protocol.slots.start() + 1;
         if next >= first {
             return Ok(());
         }
@@ -78,13 +78,13 @@ impl Member<Paxos> {
     }
 
     pub(super) fn on_canvass(&mut self, from: NodeId, request: PrepareRequest) {
-        let verdict = if request.round <= self.own.round {
+        let verdict = if request.round <= self.protocol.round {
             Err(VoteRefusal::OldTerm)
         } else {
             self.check_candidate(from, &request)
         };
-        if let Err(why) = verdict {
-            self.event(Event::VoteRefused { to: from, term: request.round, pre: true, why });
+        if let Err(reason) = verdict {
+            self.event(Event::VoteRefused { to: from, term: request.round, pre: true, reason });
         }
         let response = PrepareResponse { round: request.round, refused: verdict.err() };
         self.send(from, Body::CanvassAnswer(response), self.hard_seq);
@@ -92,29 +92,29 @@ impl Member<Paxos> {
 
     pub(super) fn on_prepare(&mut self, from: NodeId, round: u64, request: PrepareRequest) {
         if request.round != round {
-            return self.event(Event::BadMessage { from, what: "prepare for another round" });
+            return self.event(Event::BadMessage { from, problem: "prepare for another round" });
         }
-        let verdict = if round < self.own.round {
+        let verdict = if round < self.protocol.round {
             Err(VoteRefusal::OldTerm)
         } else {
             self.check_candidate(from, &request)
         };
         let verdict = verdict.and_then(|()| {
-            if round > self.own.round {
+            if round > self.protocol.round {
                 self.become_follower(round, None, Some(StandDownReason::LaterTerm { from }));
             }
-            let other = self.own.promised.is_some_and(|p| p != from);
-            let led = self.detector.leader.is_some_and(|l| l != from);
-            if other || led { Err(VoteRefusal::AlreadyVoted) } else { Ok(()) }
+            let promised_other = self.protocol.promised.is_some_and(|p| p != from);
+            let has_other_leader = self.detector.leader.is_some_and(|l| l != from);
+            if promised_other || has_other_leader { Err(VoteRefusal::AlreadyVoted) } else { Ok(()) }
         });
-        if let Err(why) = verdict {
-            self.event(Event::VoteRefused { to: from, term: round, pre: false, why });
-            let response = PrepareResponse { round, refused: Some(why) };
+        if let Err(reason) = verdict {
+            self.event(Event::VoteRefused { to: from, term: round, pre: false, reason });
+            let response = PrepareResponse { round, refused: Some(reason) };
             return self.send(from, Body::NoPromise(response), self.hard_seq);
         }
-        if self.own.promised.is_none() {
-            self.own.promised = Some(from);
-            self.hard_changed();
+        if self.protocol.promised.is_none() {
+            self.protocol.promised = Some(from);
+            self.mark_hard_state_dirty();
             self.reset_election_deadline();
             self.event(Event::VoteGranted { to: from, term: round });
         }
@@ -125,20 +125,20 @@ impl Member<Paxos> {
     /// Returns the accepted values from slot `from` on that fit in one message.
     fn report(&self, from: u64) -> Report {
         let max = self.limits.append_bytes_max as u64;
-        let (held, next) = self.own.slots.range(from, self.own.slots.last(), max);
+        let (held, next) = self.protocol.slots.range(from, self.protocol.slots.last(), max);
         let to_report = |s: SlotValue| (if s.chosen { CHOSEN } else { s.ballot }, s.entry.clone());
         Report { accepted: held.into_iter().map(to_report).collect(), next }
     }
 
     pub(super) fn on_more(&mut self, from: NodeId, slot: u64) {
-        if self.own.promised != Some(from) {
+        if self.protocol.promised != Some(from) {
             return;
         }
-        if let Err(why) = self.check_retained(from, slot) {
+        if let Err(reason) = self.check_retained(from, slot) {
             // Slots were compacted since the report began, so it cannot be completed.
-            let round = self.own.round;
-            self.event(Event::VoteRefused { to: from, term: round, pre: false, why });
-            let response = PrepareResponse { round, refused: Some(why) };
+            let round = self.protocol.round;
+            self.event(Event::VoteRefused { to: from, term: round, pre: false, reason });
+            let response = PrepareResponse { round, refused: Some(reason) };
             return self.send(from, Body::NoPromise(response), self.hard_seq);
         }
         let report = self.report(slot);
@@ -150,25 +150,30 @@ impl Member<Paxos> {
         if self.role != Role::PreCandidate {
             return;
         }
-        let Some(poll) = self.own.tally.as_mut().filter(is_same_round) else { return };
+        let Some(poll) = self.protocol.tally.as_mut().filter(is_same_round) else { return };
         poll.record(from, response.refused);
         self.count_promises();
     }
 
     pub(super) fn on_no_promise(&mut self, from: NodeId, response: PrepareResponse) {
-        let Some(reason) = response.refused.filter(|_| response.round == self.own.round) else {
+        let Some(reason) = response.refused.filter(|_| response.round == self.protocol.round)
+        else {
             return;
         };
-        self.own.recovery.reporting.remove(&from);
-        if let Some(lead) = self.lead.as_mut().filter(|l| l.own.first.is_none()) {
+        self.protocol.recovery.reporting.remove(&from);
+        if let Some(lead) = self.lead.as_mut().filter(|l| l.protocol.first.is_none()) {
             // This round cannot continue without a quorum of the newly discovered members. The next
             // round may succeed.
-            lead.own.refused.insert(from);
-            let PaxosLeader { promised, refused, .. } = &lead.own;
-            if !self.own.members.is_quorum(|id| promised.contains(&id) || !refused.contains(&id)) {
+            lead.protocol.refused.insert(from);
+            let PaxosLeader { promised, refused, .. } = &lead.protocol;
+            if !self
+                .protocol
+                .members
+                .is_quorum(|id| promised.contains(&id) || !refused.contains(&id))
+            {
                 let refused = refused.iter().copied().collect();
                 self.become_follower(
-                    self.own.round,
+                    self.protocol.round,
                     None,
                     Some(StandDownReason::NoPromise { refused }),
                 );
@@ -176,7 +181,7 @@ impl Member<Paxos> {
             return;
         }
         if self.role == Role::Candidate {
-            if let Some(poll) = &mut self.own.tally {
+            if let Some(poll) = &mut self.protocol.tally {
                 poll.record(from, Some(reason));
             }
             self.count_promises();
@@ -184,102 +189,104 @@ impl Member<Paxos> {
     }
 
     /// Handles one part of a promise's report.
-    pub(super) fn on_report(&mut self, from: NodeId, report: Report, promise: bool) {
-        let recovering = self.lead.as_ref().is_some_and(|l| l.own.first.is_none());
-        if self.own.tally.is_none() && !recovering {
+    pub(super) fn on_report(&mut self, from: NodeId, report: Report, is_promise: bool) {
+        let recovering = self.lead.as_ref().is_some_and(|l| l.protocol.first.is_none());
+        if self.protocol.tally.is_none() && !recovering {
             return;
         }
         // A continuation without the promise would leave a gap, and a duplicate promise would
         // restart the report.
-        let at = self.own.recovery.reporting.get(&from).copied();
-        let continues = at.is_some() && at == report.accepted.first().map(|(_, e)| e.index);
-        if promise == at.is_some() || (!promise && !continues) {
+        let expected_slot = self.protocol.recovery.reporting.get(&from).copied();
+        let continues = expected_slot.is_some()
+            && expected_slot == report.accepted.first().map(|(_, e)| e.index);
+        if is_promise == expected_slot.is_some() || (!is_promise && !continues) {
             return;
         }
         for (ballot, entry) in report.accepted {
-            if let Err(what) = check(&entry, self.own.round) {
-                return self.event(Event::BadMessage { from, what });
+            if let Err(problem) = validate_entry(&entry, self.protocol.round) {
+                return self.event(Event::BadMessage { from, problem });
             }
-            if ballot == CHOSEN && entry.index <= self.own.slots.commit() + super::AHEAD_MAX {
+            if ballot == CHOSEN && entry.index <= self.protocol.slots.commit() + super::AHEAD_MAX {
                 self.learn(entry);
                 self.advance();
-            } else if entry.index > self.own.slots.commit() {
-                self.own.recovery.record(ballot, entry);
+            } else if entry.index > self.protocol.slots.commit() {
+                self.protocol.recovery.record(ballot, entry);
             }
         }
-        match report.next.filter(|_| !planted("paxos: a partial report is treated as complete")) {
+        match report.next.filter(|_| !is_planted("paxos: a partial report is treated as complete"))
+        {
             Some(slot) => {
-                self.own.recovery.reporting.insert(from, slot);
+                self.protocol.recovery.reporting.insert(from, slot);
                 self.reset_election_deadline();
                 self.send(from, Body::More { from: slot }, WriteSeq(0));
             }
             None => {
-                self.own.recovery.reporting.remove(&from);
-                if let Some(poll) = &mut self.own.tally {
+                self.protocol.recovery.reporting.remove(&from);
+                if let Some(poll) = &mut self.protocol.tally {
                     poll.record(from, None);
                 }
                 if let Some(lead) = &mut self.lead {
-                    lead.own.promised.insert(from);
-                    lead.own.refused.remove(&from);
+                    lead.protocol.promised.insert(from);
+                    lead.protocol.refused.remove(&from);
                 }
             }
         }
         if let Some(lead) = &mut self.lead {
-            lead.own.last_progress = self.now;
+            lead.protocol.last_progress = self.now;
         }
         self.count_promises();
     }
 
     pub(super) fn count_promises(&mut self) {
-        let Some(poll) = &self.own.tally else { return };
-        if planted("paxos: leads without a quorum of promises")
+        let Some(poll) = &self.protocol.tally else { return };
+        if is_planted("paxos: leads without a quorum of promises")
             && self.role == Role::Candidate
-            && poll.granted.len() * 2 + 2 > self.own.members.all().len()
+            && poll.granted.len() * 2 + 2 > self.protocol.members.all().len()
         {
             return self.recover();
         }
         let own_durable = self.role == Role::PreCandidate || self.writes.done() >= self.hard_seq;
-        if own_durable && poll.is_won(&self.own.members) {
+        if own_durable && poll.is_won(&self.protocol.members) {
             return match self.role {
                 Role::PreCandidate => self.campaign(CampaignReason::PreVoteWon, false),
                 _ => self.recover(),
             };
         }
-        if poll.is_lost(&self.own.members, self.detector.gone) {
+        if poll.is_lost(&self.protocol.members, self.detector.gone) {
             self.abandon_campaign();
         }
     }
 
     /// Abandons a campaign that cannot win and schedules the next.
     fn abandon_campaign(&mut self) {
-        let Some(poll) = self.own.tally.take() else { return };
+        let Some(poll) = self.protocol.tally.take() else { return };
         let pre = self.role == Role::PreCandidate;
         self.role = Role::Follower;
-        self.own.recovery = Recovery::default();
+        self.protocol.recovery = Recovery::default();
         self.detector.on_campaign_lost(pre, self.now, &self.limits, &mut self.rng);
         let refused = poll.refused.into_iter().collect();
         self.event(Event::CampaignLost { term: poll.term, pre, refused });
     }
 
-    /// Becomes a follower in `round`, of `leader` if known. Reports `why` if this node was a leader
-    /// or candidate.
+    /// Becomes a follower in `round`, of `leader` if known. Reports `reason` if this node was a
+    /// leader or candidate.
     pub(super) fn become_follower(
         &mut self,
         round: u64,
         leader: Option<NodeId>,
-        why: Option<StandDownReason>,
+        reason: Option<StandDownReason>,
     ) {
         let old_role = self.role;
-        if let (Role::Leader | Role::Candidate, Some(why)) = (old_role, why) {
-            self.event(Event::StoodDown { term: self.own.round, why });
+        if let (Role::Leader | Role::Candidate, Some(reason)) = (old_role, reason) {
+            self.event(Event::StoodDown { term: self.protocol.round, reason });
         }
-        self.own.tally = None;
-        self.own.recovery = Recovery::default();
+        self.protocol.tally = None;
+        self.protocol.recovery = Recovery::default();
         self.role = Role::Follower;
-        if round > self.own.round {
-            (self.own.round, self.own.promised) = (round, None);
-            self.own.fetching.leader_commit = 0;
-            self.hard_changed();
+        if round > self.protocol.round {
+            (self.protocol.round, self.protocol.promised) = (round, None);
+            self.protocol.fetching.leader_commit = 0;
+            self.mark_hard_state_dirty();
             self.set_leader(None);
         }
         if let Some(lead) = self.lead.take() {

@@ -19,7 +19,7 @@ use crate::membership::Membership;
 use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
-use synod_base::{NodeId, Tick, planted};
+use synod_base::{NodeId, Tick, is_planted};
 
 /// Multi-Paxos leader state, created at the end of phase 1.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub(crate) struct PaxosLeader {
     /// The accounted size of proposed values not yet known to be chosen.
     open_bytes: u64,
     waiting_bytes: u64,
-    /// Batches waiting for room in the window.
+    /// Batches waiting for a free slot in the window.
     waiting: VecDeque<Entries>,
 }
 
@@ -59,7 +59,7 @@ struct Inflight {
 #[derive(Debug)]
 pub(crate) struct Peer {
     /// The time of the peer's last message in this round.
-    pub heard: Tick,
+    pub last_heard: Tick,
     /// The highest heartbeat that the peer acknowledged.
     pub beat: u64,
     /// All slots up to this one are chosen and durable on the peer.
@@ -76,7 +76,7 @@ pub(crate) struct Peer {
 impl Peer {
     pub fn new(now: Tick) -> Peer {
         Peer {
-            heard: now,
+            last_heard: now,
             beat: 0,
             reached: 0,
             next: 0,
@@ -90,7 +90,7 @@ impl Peer {
     /// Removes the in-flight messages whose slots are committed, or accepted contiguously after
     /// `commit`. The rest are resent when the oldest times out.
     fn release_inflights(&mut self, commit: u64) {
-        let upto = self.accepted.reach(commit + 1);
+        let upto = self.accepted.range_end(commit + 1);
         while let Some(flight) = self.inflights.pop_front_if(|f| f.last <= upto) {
             self.inflight_bytes -= flight.bytes;
         }
@@ -105,7 +105,7 @@ impl Peer {
 
 impl member::Peer for Peer {
     fn last_heard(&self) -> Tick {
-        self.heard
+        self.last_heard
     }
 
     fn round(&self) -> u64 {
@@ -136,7 +136,7 @@ impl PaxosLeader {
 
     /// Returns whether a quorum of `members` has promised.
     pub fn is_promised(&self, members: &Membership) -> bool {
-        planted("paxos: leads without a quorum of promises")
+        is_planted("paxos: leads without a quorum of promises")
             || members.is_quorum(|id| self.promised.contains(&id))
     }
 
@@ -145,7 +145,7 @@ impl PaxosLeader {
         self.next <= commit + 1 && self.waiting.is_empty()
     }
 
-    /// Returns the entries waiting for room in the window.
+    /// Returns the entries waiting for a free slot in the window.
     pub fn waiting(&self) -> impl Iterator<Item = &Entry> {
         self.waiting.iter().flatten()
     }
@@ -164,7 +164,7 @@ impl PaxosLeader {
 impl Lead<Paxos> {
     /// Returns whether the peer has accepted `slot` in this round.
     pub fn has_accepted(&self, peer: NodeId, slot: u64) -> bool {
-        self.peers.get(&peer).is_some_and(|p| p.accepted.reach(slot) >= slot)
+        self.peers.get(&peer).is_some_and(|p| p.accepted.range_end(slot) >= slot)
     }
 
     pub fn set_peers(&mut self, members: &BTreeSet<NodeId>, id: NodeId, now: Tick) {
@@ -176,7 +176,7 @@ impl Lead<Paxos> {
     }
 
     /// Schedules the peer's in-flight messages for resending.
-    pub fn disconnected(&mut self, peer: NodeId) {
+    pub fn on_disconnect(&mut self, peer: NodeId) {
         if let Some(p) = self.peers.get_mut(&peer) {
             p.reset_inflights();
         }
@@ -200,111 +200,120 @@ fn changes_voters(entry: &Entry, voters: &BTreeSet<NodeId>) -> bool {
 }
 
 impl Member<Paxos> {
-    /// Queues a batch until the window has room. A configuration entry is always its own batch.
+    /// Queues a batch until the window has capacity. A configuration entry is always its own batch.
     pub(super) fn queue(&mut self, batch: Entries) {
         let bytes = batch.cost();
         if let Some(lead) = &mut self.lead {
-            lead.own.waiting_bytes += bytes;
-            lead.own.waiting.push_back(batch);
+            lead.protocol.waiting_bytes += bytes;
+            lead.protocol.waiting.push_back(batch);
         }
     }
 
     /// Accepts values locally and opens their slots. `send_accepts` sends them to the peers.
     pub(super) fn propose_slots(&mut self, batch: Entries) {
         let Some(first) = batch.first().map(|e| e.index) else { return };
-        let chosen = first <= self.own.slots.commit();
-        if chosen || self.own.slots.get(first).is_some_and(|s| s.chosen) {
+        let chosen = first <= self.protocol.slots.commit();
+        if chosen || self.protocol.slots.get(first).is_some_and(|s| s.chosen) {
             // A report showed that this slot is already chosen. Recovery re-proposes one slot at a
             // time, and no later slot is chosen.
-            assert_eq!(batch.len(), 1, "none of this leader's values is known to be chosen yet");
+            assert_eq!(
+                batch.len(),
+                1,
+                "a batch of several values starts at a slot that is already chosen"
+            );
             return self.advance();
         }
         let bytes = batch.cost();
         self.accept(batch, false);
         let Some(lead) = &mut self.lead else { return };
-        lead.own.open_bytes += bytes;
+        lead.protocol.open_bytes += bytes;
         lead.commit_dirty = true;
     }
 
     /// Subtracts newly chosen slots from the uncommitted bytes.
-    pub(super) fn close(&mut self, slots: RangeInclusive<u64>) {
+    pub(super) fn release_open_bytes(&mut self, slots: RangeInclusive<u64>) {
         let Some(lead) = &mut self.lead else { return };
-        for run in self.own.slots.runs(slots.clone()).filter(|r| r.is_open(self.own.round)) {
-            lead.own.open_bytes = lead.own.open_bytes.saturating_sub(run.cost(&slots));
+        for run in
+            self.protocol.slots.runs(slots.clone()).filter(|r| r.is_open(self.protocol.round))
+        {
+            lead.protocol.open_bytes = lead.protocol.open_bytes.saturating_sub(run.cost(&slots));
         }
     }
 
     /// Updates the leader state after a snapshot up to `index` was installed.
     pub(super) fn skip_to(&mut self, index: u64) {
-        let (round, commit) = (self.own.round, self.own.slots.commit());
+        let (round, commit) = (self.protocol.round, self.protocol.slots.commit());
         let Some(lead) = &mut self.lead else { return };
-        lead.own.next = lead.own.next.max(index + 1);
-        lead.own.last_progress = self.now;
-        let slots = commit + 1..=lead.own.next - 1;
-        let open = self.own.slots.runs(slots.clone()).filter(|r| r.is_open(round));
-        lead.own.open_bytes = open.map(|r| r.cost(&slots)).sum();
+        lead.protocol.next = lead.protocol.next.max(index + 1);
+        lead.protocol.last_progress = self.now;
+        let slots = commit + 1..=lead.protocol.next - 1;
+        let open = self.protocol.slots.runs(slots.clone()).filter(|r| r.is_open(round));
+        lead.protocol.open_bytes = open.map(|r| r.cost(&slots)).sum();
         lead.commit_dirty = true;
     }
 
     pub(super) fn drive_proposals(&mut self) {
         loop {
-            let commit = self.own.slots.commit();
-            let Some(lead) = self.lead.as_ref().filter(|l| l.own.first.is_some()) else { return };
-            let slot = lead.own.next;
+            let commit = self.protocol.slots.commit();
+            let Some(lead) = self.lead.as_ref().filter(|l| l.protocol.first.is_some()) else {
+                return;
+            };
+            let slot = lead.protocol.next;
             // Fill with no-ops so that a voter change takes effect promptly.
-            let fill_to = lead.own.fill_to.max(self.own.eras.last_from());
-            if lead.own.waiting.is_empty() && slot > fill_to {
+            let fill_to = lead.protocol.fill_to.max(self.protocol.eras.last_from());
+            if lead.protocol.waiting.is_empty() && slot > fill_to {
                 return;
             }
-            let voters = self.own.eras.at(slot);
-            let promised = lead.own.is_promised(voters);
-            if slot > commit + WINDOW || !promised || !self.may_begin(slot) {
+            let voters = self.protocol.eras.at(slot);
+            let promised = lead.protocol.is_promised(voters);
+            if slot > commit + WINDOW || !promised || !self.may_propose(slot) {
                 return;
             }
             // A batch must not span two memberships.
-            let end = (commit + WINDOW).min(self.own.eras.end_of(slot));
+            let end = (commit + WINDOW).min(self.protocol.eras.end_of(slot));
             let noop = |index| {
-                let (term, kind) = (self.own.round, EntryKind::Noop);
+                let (term, kind) = (self.protocol.round, EntryKind::Noop);
                 Entry { index, term, kind, data: Bytes::new() }
             };
             let Some(lead) = &mut self.lead else { return };
-            let batch = match lead.own.waiting.pop_front() {
+            let batch = match lead.protocol.waiting.pop_front() {
                 None => (slot..=end.min(fill_to)).map(noop).collect(),
                 Some(batch) => {
                     let fit = batch.len().min((end + 1 - slot) as usize);
                     if fit < batch.len() {
-                        lead.own.waiting.push_front(batch.skip(fit));
+                        lead.protocol.waiting.push_front(batch.skip(fit));
                     }
                     let batch = batch.subrange(0..fit);
-                    lead.own.waiting_bytes -= batch.cost();
+                    lead.protocol.waiting_bytes -= batch.cost();
                     batch
                 }
             };
             if batch.configs().any(|e| changes_voters(e, &voters.voters)) {
-                lead.own.fill_to = slot + WINDOW;
+                lead.protocol.fill_to = slot + WINDOW;
             }
-            lead.own.next += batch.len() as u64;
+            lead.protocol.next += batch.len() as u64;
             self.propose_slots(batch);
         }
     }
 
     /// Sends each peer its unsent open slots, within the in-flight limits.
     pub(super) fn send_accepts(&mut self) {
-        let (commit, round) = (self.own.slots.commit(), self.own.round);
+        let (commit, round) = (self.protocol.slots.commit(), self.protocol.round);
         let (messages_max, bytes_max) =
             (self.limits.inflight_messages_max.max(1), self.limits.inflight_bytes_max as u64);
         let Some(lead) = &mut self.lead else { return };
-        let end = lead.own.next - 1;
+        let end = lead.protocol.next - 1;
         for (&to, p) in &mut lead.peers {
-            while let Some(first) = next_open(&self.own.slots, p, end, round) {
-                let full = p.inflights.len() >= messages_max || p.inflight_bytes >= bytes_max;
-                if full && !p.inflights.is_empty() {
+            while let Some(first) = next_open(&self.protocol.slots, p, end, round) {
+                let is_full = p.inflights.len() >= messages_max || p.inflight_bytes >= bytes_max;
+                if is_full && !p.inflights.is_empty() {
                     break;
                 }
                 // A message names only its first slot, so the batch must be contiguous.
-                let row_end = self.own.slots.reach(first, end, |r| r.is_open(round));
+                let batch_end =
+                    self.protocol.slots.contiguous_end(first, end, |r| r.is_open(round));
                 let max = self.limits.append_bytes_max as u64;
-                let entries = self.own.slots.row(first, row_end, max);
+                let entries = self.protocol.slots.entries(first, batch_end, max);
                 let (last, bytes) = (first + entries.len() as u64 - 1, entries.cost());
                 p.inflights.push_back(Inflight { last, bytes, sent: self.now });
                 p.inflight_bytes += bytes;
@@ -321,7 +330,7 @@ impl Member<Paxos> {
         self.check_recovery();
         self.resend_prepares();
         self.resend_accepts();
-        let (now, commit, round) = (self.now, self.own.slots.commit(), self.own.round);
+        let (now, commit, round) = (self.now, self.protocol.slots.commit(), self.protocol.round);
         let Some(lead) = &mut self.lead else { return };
         if now >= lead.next_heartbeat {
             lead.next_heartbeat = now.plus(self.limits.heartbeat_ms);
@@ -341,25 +350,25 @@ impl Member<Paxos> {
     }
 
     pub(super) fn on_heartbeat_response(&mut self, from: NodeId, beat: u64, reached: u64) {
-        let commit = self.own.slots.commit();
+        let commit = self.protocol.slots.commit();
         let Some(lead) = &mut self.lead else { return };
         if beat > lead.reads.round() {
-            return self.event(Event::BadMessage { from, what: "answers a beat to come" });
+            return self.event(Event::BadMessage { from, problem: "answers a beat to come" });
         }
         if let Some(p) = lead.peers.get_mut(&from) {
             p.beat = p.beat.max(beat);
             p.reached = p.reached.max(reached.min(commit));
-            if lead.own.first.is_some() {
-                lead.own.promised.insert(from);
+            if lead.protocol.first.is_some() {
+                lead.protocol.promised.insert(from);
             }
         }
     }
 
     pub(super) fn on_accepted(&mut self, from: NodeId, first: u64, last: u64, reached: u64) {
-        let commit = self.own.slots.commit();
+        let commit = self.protocol.slots.commit();
         let Some(lead) = &mut self.lead else { return };
-        if last >= lead.own.next || first > last {
-            return self.event(Event::BadMessage { from, what: "accepts what is not proposed" });
+        if last >= lead.protocol.next || first > last {
+            return self.event(Event::BadMessage { from, problem: "accepts what is not proposed" });
         }
         let Some(p) = lead.peers.get_mut(&from) else { return };
         p.reached = p.reached.max(reached.min(commit));
@@ -367,8 +376,8 @@ impl Member<Paxos> {
             p.accepted.insert(first, last);
         }
         p.release_inflights(commit);
-        if lead.own.first.is_some() {
-            lead.own.promised.insert(from);
+        if lead.protocol.first.is_some() {
+            lead.protocol.promised.insert(from);
         }
         lead.commit_dirty = true;
     }
@@ -379,37 +388,37 @@ impl Member<Paxos> {
     /// range of a quorum are chosen. Acceptances beyond a hole count once any quorum has chosen the
     /// hole, so the loop recomputes the ranges from the new commit index.
     pub(super) fn choose(&mut self) {
-        let moved = self.lead.as_mut().is_some_and(|l| std::mem::take(&mut l.commit_dirty));
-        if !moved {
+        let is_dirty = self.lead.as_mut().is_some_and(|l| std::mem::take(&mut l.commit_dirty));
+        if !is_dirty {
             return;
         }
-        let early = planted("paxos: a leader counts itself before its own write");
-        let (done, round) = (self.writes.done(), self.own.round);
-        let is_accepted = |run: &Run| run.ballot == round && (run.seq <= done || early);
+        let count_early = is_planted("paxos: a leader counts itself before its own write");
+        let (done, round) = (self.writes.done(), self.protocol.round);
+        let is_accepted = |run: &Run| run.ballot == round && (run.seq <= done || count_early);
         self.advance();
         while let Some(lead) = &mut self.lead {
-            let from = self.own.slots.commit() + 1;
-            lead.own.local_accepted = self.own.slots.reach(
-                from.max(lead.own.local_accepted + 1),
-                lead.own.next - 1,
+            let from = self.protocol.slots.commit() + 1;
+            lead.protocol.local_accepted = self.protocol.slots.contiguous_end(
+                from.max(lead.protocol.local_accepted + 1),
+                lead.protocol.next - 1,
                 is_accepted,
             );
-            let reached = self.own.eras.at(from).quorum_value(|id| {
+            let reached = self.protocol.eras.at(from).quorum_value(|id| {
                 if id == self.id {
-                    lead.own.local_accepted
+                    lead.protocol.local_accepted
                 } else {
-                    lead.peers.get(&id).map_or(0, |p| p.accepted.reach(from))
+                    lead.peers.get(&id).map_or(0, |p| p.accepted.range_end(from))
                 }
             });
             // Later slots have different voters.
-            let reached = reached.min(self.own.eras.end_of(from)).min(lead.own.next - 1);
+            let reached = reached.min(self.protocol.eras.end_of(from)).min(lead.protocol.next - 1);
             if reached < from {
                 break;
             }
             self.commit_to(reached);
             self.advance();
         }
-        let commit = self.own.slots.commit();
+        let commit = self.protocol.slots.commit();
         for p in self.lead.iter_mut().flat_map(|l| l.peers.values_mut()) {
             p.release_inflights(commit);
             p.accepted.drop_to(commit);
@@ -419,13 +428,13 @@ impl Member<Paxos> {
     /// Sends a new commit watermark separately if no message is in flight, so that followers apply
     /// promptly. Follower reads wait for it.
     pub(super) fn send_commit(&mut self) {
-        let commit = self.own.slots.commit();
+        let commit = self.protocol.slots.commit();
         let Some(lead) = &mut self.lead else { return };
         for (&to, p) in &mut lead.peers {
             if p.inflights.is_empty() && commit > p.commit_sent {
                 p.commit_sent = commit;
                 self.out.push(message_to(
-                    self.own.round,
+                    self.protocol.round,
                     to,
                     Body::Committed { commit },
                     WriteSeq(0),
@@ -439,10 +448,10 @@ impl Member<Paxos> {
 fn next_open(slots: &Slots, p: &Peer, end: u64, round: u64) -> Option<u64> {
     let mut slot = p.next.max(slots.commit() + 1);
     while slot <= end {
-        slot = p.accepted.reach(slot) + 1;
+        slot = p.accepted.range_end(slot) + 1;
         let run = slots.runs(slot..=end).next()?;
         let found = run.first.max(slot);
-        if run.is_open(round) && p.accepted.reach(found) < found {
+        if run.is_open(round) && p.accepted.range_end(found) < found {
             return Some(found);
         }
         slot = if run.is_open(round) { found } else { run.last() + 1 };

@@ -10,13 +10,13 @@
 
 use super::message::Body;
 use super::slots::{Run, SlotValue};
-use super::{AHEAD_MAX, Paxos, check};
+use super::{AHEAD_MAX, Paxos, validate_entry};
 use crate::contract::{Entry, Role, WriteSeq};
 use crate::entries::Entries;
 use crate::event::{Event, SnapshotReason};
 use crate::member::Member;
 use crate::parts::backlog::EntrySource;
-use synod_base::{NodeId, Tick, planted};
+use synod_base::{NodeId, Tick, is_planted};
 
 /// The state of fetching missing chosen values.
 #[derive(Debug, Default)]
@@ -32,19 +32,21 @@ pub(super) struct FetchState {
 impl Member<Paxos> {
     pub(super) fn on_accept(&mut self, from: NodeId, commit: u64, entries: &Entries) {
         let Some(first) = entries.first().map(|e| e.index) else { return };
-        let room = (self.own.slots.commit() + AHEAD_MAX + 1).saturating_sub(first);
-        let taken = entries.subrange(0..entries.len().min(room as usize));
-        if let Some(what) = taken.iter().find_map(|e| check(e, self.own.round).err()) {
-            return self.event(Event::BadMessage { from, what });
+        let capacity = (self.protocol.slots.commit() + AHEAD_MAX + 1).saturating_sub(first);
+        let admitted = entries.subrange(0..entries.len().min(capacity as usize));
+        if let Some(problem) =
+            admitted.iter().find_map(|e| validate_entry(e, self.protocol.round).err())
+        {
+            return self.event(Event::BadMessage { from, problem });
         }
-        let mut after = self.accept_new(&taken);
+        let mut after = self.accept_new(&admitted);
         self.learn_commit(commit);
         self.refresh_members();
-        if let Some(last) = taken.last().map(|e| e.index) {
-            if planted("paxos: a value is acknowledged before it is durable") {
+        if let Some(last) = admitted.last().map(|e| e.index) {
+            if is_planted("paxos: a value is acknowledged before it is durable") {
                 after = WriteSeq(0);
             }
-            let body = Body::Accepted { first, last, reached: self.reached() };
+            let body = Body::Accepted { first, last, reached: self.durable_chosen() };
             self.send(from, body, after.max(self.hard_seq));
         }
     }
@@ -56,39 +58,43 @@ impl Member<Paxos> {
             return WriteSeq(0);
         };
         let (first, last) = (first.index, last.index);
-        if first > self.own.slots.last() {
+        if first > self.protocol.slots.last() {
             self.accept(entries.clone(), false);
             return self.writes.next_seq();
         }
-        let held = |this: &Member<Paxos>, e: &Entry| {
-            let is_current = |s: SlotValue| s.chosen || s.ballot == this.own.round;
-            e.index <= this.own.slots.start() || this.own.slots.get(e.index).is_some_and(is_current)
+        let is_stored = |this: &Member<Paxos>, e: &Entry| {
+            let is_current = |s: SlotValue| s.chosen || s.ballot == this.protocol.round;
+            e.index <= this.protocol.slots.start()
+                || this.protocol.slots.get(e.index).is_some_and(is_current)
         };
-        let mut at = 0;
-        while at < entries.len() {
-            let new = entries[at..].iter().take_while(|e| !held(self, e)).count();
-            self.accept(entries.subrange(at..at + new), false);
-            at += new.max(1);
+        let mut position = 0;
+        while position < entries.len() {
+            let new = entries[position..].iter().take_while(|e| !is_stored(self, e)).count();
+            self.accept(entries.subrange(position..position + new), false);
+            position += new.max(1);
         }
-        self.own.slots.runs(first..=last).map(|run| run.seq).max().unwrap_or(WriteSeq(0))
+        self.protocol.slots.runs(first..=last).map(|run| run.seq).max().unwrap_or(WriteSeq(0))
     }
 
     /// Returns the slot up to which all values are chosen and locally durable.
-    pub(super) fn reached(&self) -> u64 {
-        self.emitted.max(self.own.slots.start())
+    pub(super) fn durable_chosen(&self) -> u64 {
+        self.emitted.max(self.protocol.slots.start())
     }
 
     /// Handles the leader's commit watermark.
     pub(super) fn learn_commit(&mut self, commit: u64) {
-        self.own.fetching.leader_commit = self.own.fetching.leader_commit.max(commit);
-        let any = planted("paxos: a watermark covers what an earlier ballot accepted");
-        while !self.own.eras.is_blank() && self.own.slots.commit() < self.own.fetching.leader_commit
+        self.protocol.fetching.leader_commit = self.protocol.fetching.leader_commit.max(commit);
+        let any_ballot = is_planted("paxos: a watermark covers what an earlier ballot accepted");
+        while !self.protocol.eras.is_blank()
+            && self.protocol.slots.commit() < self.protocol.fetching.leader_commit
         {
-            let covers = |run: &&Run| run.chosen || run.ballot == self.own.round || any;
-            let Some(run) = self.own.slots.run(self.own.slots.commit() + 1).filter(covers) else {
+            let covers = |run: &&Run| run.chosen || run.ballot == self.protocol.round || any_ballot;
+            let Some(run) =
+                self.protocol.slots.run(self.protocol.slots.commit() + 1).filter(covers)
+            else {
                 return;
             };
-            self.commit_to(run.last().min(self.own.fetching.leader_commit));
+            self.commit_to(run.last().min(self.protocol.fetching.leader_commit));
             self.advance();
         }
     }
@@ -96,15 +102,15 @@ impl Member<Paxos> {
     /// Stores a value that is known to be chosen.
     pub(super) fn learn(&mut self, entry: Entry) {
         let slot = entry.index;
-        let commit = self.own.slots.commit();
-        if slot <= commit || slot > commit + AHEAD_MAX || self.own.eras.is_blank() {
+        let commit = self.protocol.slots.commit();
+        if slot <= commit || slot > commit + AHEAD_MAX || self.protocol.eras.is_blank() {
             return;
         }
-        match self.own.slots.get(slot).map(|held| (held.chosen, held.ballot)) {
+        match self.protocol.slots.get(slot).map(|held| (held.chosen, held.ballot)) {
             Some((true, _)) => {}
-            Some((_, ballot)) if ballot == self.own.round => {
-                self.close(slot..=slot);
-                self.own.slots.set_chosen(slot);
+            Some((_, ballot)) if ballot == self.protocol.round => {
+                self.release_open_bytes(slot..=slot);
+                self.protocol.slots.set_chosen(slot);
             }
             _ => self.accept(entry.into(), true),
         }
@@ -112,7 +118,9 @@ impl Member<Paxos> {
 
     /// Advances the commit index over contiguous chosen slots.
     pub(super) fn advance(&mut self) {
-        while let Some(run) = self.own.slots.run(self.own.slots.commit() + 1).filter(|r| r.chosen) {
+        while let Some(run) =
+            self.protocol.slots.run(self.protocol.slots.commit() + 1).filter(|r| r.chosen)
+        {
             self.commit_to(run.last());
         }
         self.refresh_members();
@@ -120,47 +128,50 @@ impl Member<Paxos> {
 
     /// Commits all slots up to `upto`.
     pub(super) fn commit_to(&mut self, upto: u64) {
-        let slots = self.own.slots.commit() + 1..=upto;
-        self.close(slots.clone());
-        for run in self.own.slots.runs(slots.clone()) {
-            run.part(&slots).configs().for_each(|entry| self.own.eras.record(entry));
+        let slots = self.protocol.slots.commit() + 1..=upto;
+        self.release_open_bytes(slots.clone());
+        for run in self.protocol.slots.runs(slots.clone()) {
+            run.part(&slots).configs().for_each(|entry| self.protocol.eras.record(entry));
         }
-        self.own.slots.set_commit(upto);
+        self.protocol.slots.set_commit(upto);
         if let Some(lead) = &mut self.lead {
-            lead.own.last_progress = self.now;
+            lead.protocol.last_progress = self.now;
         }
     }
 
     pub(super) fn on_heartbeat(&mut self, from: NodeId, commit: u64, beat: u64) {
         self.learn_commit(commit);
-        let body = Body::HeartbeatAnswer { beat, reached: self.reached() };
+        let body = Body::HeartbeatAnswer { beat, reached: self.durable_chosen() };
         self.send(from, body, self.hard_seq);
     }
 
     /// Fetches missing values if the commit index has not advanced since the last check.
     pub(super) fn tick_fetch(&mut self) {
         let Some(leader) = self.detector.leader.filter(|&l| l != self.id) else { return };
-        let commit = self.own.slots.commit();
+        let commit = self.protocol.slots.commit();
         let interval_ms = self.limits.heartbeat_ms;
-        let recent =
-            self.own.fetching.requested_at.is_some_and(|at| self.now.since(at) < interval_ms);
-        if self.own.fetching.leader_commit <= commit || recent || self.role != Role::Follower {
+        let recent = self
+            .protocol
+            .fetching
+            .requested_at
+            .is_some_and(|time| self.now.since(time) < interval_ms);
+        if self.protocol.fetching.leader_commit <= commit || recent || self.role != Role::Follower {
             return;
         }
-        let stuck = self.own.fetching.seen == commit;
-        self.own.fetching.seen = commit;
-        self.own.fetching.requested_at = Some(self.now);
+        let stuck = self.protocol.fetching.seen == commit;
+        self.protocol.fetching.seen = commit;
+        self.protocol.fetching.requested_at = Some(self.now);
         if stuck {
-            let from = if self.own.eras.is_blank() { 0 } else { commit + 1 };
+            let from = if self.protocol.eras.is_blank() { 0 } else { commit + 1 };
             self.send(leader, Body::Fetch { from }, WriteSeq(0));
         }
     }
 
     pub(super) fn on_fetch(&mut self, from: NodeId, slot: u64) {
-        if self.lead.is_none() || !self.own.members.contains(from) {
+        if self.lead.is_none() || !self.protocol.members.contains(from) {
             return;
         }
-        let (start, commit) = (self.own.slots.start(), self.own.slots.commit());
+        let (start, commit) = (self.protocol.slots.start(), self.protocol.slots.commit());
         let max = self.limits.append_bytes_max as u64;
         // Slot 0 requests a snapshot.
         let source = match slot.checked_sub(1) {
@@ -175,7 +186,7 @@ impl Member<Paxos> {
                 let reason = SnapshotReason::BelowLog { next: slot, first: start + 1 };
                 return self.send_snapshot(from, reason);
             }
-            EntrySource::Memory => self.own.slots.row(slot, commit, max),
+            EntrySource::Memory => self.protocol.slots.entries(slot, commit, max),
         };
         if !entries.is_empty() {
             self.send(from, Body::Chosen { commit, first: slot, entries }, WriteSeq(0));
@@ -183,12 +194,17 @@ impl Member<Paxos> {
     }
 
     pub(super) fn on_chosen(&mut self, from: NodeId, commit: u64, entries: &Entries) {
-        let before = self.own.slots.commit();
-        if let Some(what) = entries.iter().find_map(|e| check(e, self.own.round).err()) {
-            return self.event(Event::BadMessage { from, what });
+        let old_commit = self.protocol.slots.commit();
+        if let Some(problem) =
+            entries.iter().find_map(|e| validate_entry(e, self.protocol.round).err())
+        {
+            return self.event(Event::BadMessage { from, problem });
         }
-        let next = entries.first().is_some_and(|e| e.index == before + 1);
-        if next && self.own.slots.last() == before && !self.own.eras.is_blank() {
+        let is_contiguous = entries.first().is_some_and(|e| e.index == old_commit + 1);
+        if is_contiguous
+            && self.protocol.slots.last() == old_commit
+            && !self.protocol.eras.is_blank()
+        {
             self.accept(entries.clone(), true);
             self.advance();
         } else {
@@ -198,10 +214,10 @@ impl Member<Paxos> {
             }
         }
         self.learn_commit(commit);
-        let now = self.own.slots.commit();
-        if now > before && now < self.own.fetching.leader_commit {
-            self.own.fetching.requested_at = Some(self.now);
-            self.send(from, Body::Fetch { from: now + 1 }, WriteSeq(0));
+        let new_commit = self.protocol.slots.commit();
+        if new_commit > old_commit && new_commit < self.protocol.fetching.leader_commit {
+            self.protocol.fetching.requested_at = Some(self.now);
+            self.send(from, Body::Fetch { from: new_commit + 1 }, WriteSeq(0));
         }
     }
 }

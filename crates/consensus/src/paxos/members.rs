@@ -59,21 +59,21 @@ impl MembershipEras {
         // The entry was validated when it was accepted.
         let Ok((membership, _)) = Membership::decode_entry(entry.data.clone()) else { return };
         let slot = entry.index;
-        let same = membership.voters == self.0[self.0.len() - 1].membership.voters;
-        let from = if same { slot } else { slot + WINDOW };
+        let same_voters = membership.voters == self.0[self.0.len() - 1].membership.voters;
+        let from = if same_voters { slot } else { slot + WINDOW };
         self.0.push_back(Era { slot, from, membership });
     }
 
     /// Returns the membership whose voters choose `slot`.
     pub fn at(&self, slot: u64) -> &Membership {
-        let later = self.0.partition_point(|e| e.from <= slot);
-        &self.0[later.max(1) - 1].membership
+        let end = self.0.partition_point(|e| e.from <= slot);
+        &self.0[end.max(1) - 1].membership
     }
 
     /// Returns the last slot that has the same membership as `slot`.
     pub fn end_of(&self, slot: u64) -> u64 {
-        let later = self.0.partition_point(|e| e.from <= slot);
-        self.0.get(later.max(1)).map_or(u64::MAX, |e| e.from - 1)
+        let end = self.0.partition_point(|e| e.from <= slot);
+        self.0.get(end.max(1)).map_or(u64::MAX, |e| e.from - 1)
     }
 
     /// Returns the first slot that the newest voters choose.
@@ -89,8 +89,8 @@ impl MembershipEras {
     /// Returns the membership after `index`, and the last slot that its outgoing voters choose (0
     /// if it has none).
     pub fn after(&self, index: u64) -> (Membership, u64) {
-        let later = self.0.partition_point(|e| e.slot <= index);
-        let newest = &self.0[later.max(1) - 1];
+        let end = self.0.partition_point(|e| e.slot <= index);
+        let newest = &self.0[end.max(1) - 1];
         let mut membership = newest.membership.clone();
         if newest.from <= index {
             return (membership, 0);
@@ -116,53 +116,59 @@ impl MembershipEras {
 impl Member<Paxos> {
     /// Recomputes the effective membership from the chosen entries.
     pub(super) fn refresh_members(&mut self) {
-        if !self.own.members.is_joint() && self.own.members_slot == self.own.eras.last_slot() {
+        if !self.protocol.members.is_joint()
+            && self.protocol.members_slot == self.protocol.eras.last_slot()
+        {
             return;
         }
         // Holding a slot of the new voters proves that all slots of the old voters are chosen, and
         // that a quorum of the new voters stores them (with ballots no lower than the choosing
         // ones). Such a node no longer needs the old voters, even if a crash lost its commit index.
         // A leader waits until such a slot is chosen, because the others must know too.
-        let (mut index, from) = (self.own.slots.commit(), self.own.eras.last_from());
-        if self.lead.is_none() && self.own.slots.last() >= from {
+        let (mut index, from) = (self.protocol.slots.commit(), self.protocol.eras.last_from());
+        if self.lead.is_none() && self.protocol.slots.last() >= from {
             index = index.max(from);
         }
-        let (members, _) = self.own.eras.after(index);
-        self.own.members_slot = self.own.eras.last_slot();
-        if members == *self.own.members {
+        let (members, _) = self.protocol.eras.after(index);
+        self.protocol.members_slot = self.protocol.eras.last_slot();
+        if members == *self.protocol.members {
             return;
         }
-        self.own.members = Arc::new(members);
+        self.protocol.members = Arc::new(members);
         if let Some(lead) = &mut self.lead {
-            lead.set_peers(&self.own.members.all(), self.id, self.now);
+            lead.set_peers(&self.protocol.members.all(), self.id, self.now);
         }
         self.emit_members();
-        self.out.push(Output::Members((*self.own.members).clone()));
+        self.out.push(Output::Members((*self.protocol.members).clone()));
     }
 
     pub(super) fn emit_members(&mut self) {
-        let event = self.own.members.changed_event(self.own.eras.last_slot(), false);
+        let event = self.protocol.members.changed_event(self.protocol.eras.last_slot(), false);
         self.event(event);
     }
 
     /// Returns the membership to propose for `change`.
     pub(super) fn plan(&self, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
-        let Some(lead) = self.lead.as_ref().filter(|l| l.own.first.is_some()) else {
+        let Some(lead) = self.lead.as_ref().filter(|l| l.protocol.first.is_some()) else {
             return Err(self.not_leader());
         };
         if self.transfer_state.is_some() {
             return Err(Refusal::Transferring);
         }
-        if !self.own_chosen() {
+        if !self.is_first_slot_committed() {
             return Err(Refusal::NotReady);
         }
         let config = |e: &Entry| e.kind == EntryKind::Config;
-        let (from, to) = (self.own.slots.commit() + 1, self.own.slots.last());
-        let open = self.own.slots.range(from, to, u64::MAX).0.iter().any(|s| config(s.entry));
-        if self.own.members.is_joint() || open || lead.own.waiting().any(config) {
+        let (from, to) = (self.protocol.slots.commit() + 1, self.protocol.slots.last());
+        let has_open_config =
+            self.protocol.slots.range(from, to, u64::MAX).0.iter().any(|s| config(s.entry));
+        if self.protocol.members.is_joint()
+            || has_open_config
+            || lead.protocol.waiting().any(config)
+        {
             return Err(Refusal::ChangeInProgress);
         }
-        let next = self.own.members.apply_change(change, has_context)?;
+        let next = self.protocol.members.apply_change(change, has_context)?;
         if change.promote.iter().any(|&id| !self.in_sync(id)) {
             return Err(Refusal::LearnerBehind);
         }
@@ -170,48 +176,49 @@ impl Member<Paxos> {
     }
 
     /// Returns whether the leader's first new slot is committed.
-    pub(super) fn own_chosen(&self) -> bool {
-        let first = self.lead.as_ref().and_then(|l| l.own.first);
-        first.is_some_and(|first| self.own.slots.commit() >= first)
+    pub(super) fn is_first_slot_committed(&self) -> bool {
+        let first = self.lead.as_ref().and_then(|l| l.protocol.first);
+        first.is_some_and(|first| self.protocol.slots.commit() >= first)
     }
 
     /// Returns the slot up to which a member is known to have learned the chosen values.
     fn reached_by(&self, id: NodeId) -> u64 {
         let peer = self.lead.as_ref().and_then(|l| l.peers.get(&id));
-        if id == self.id { self.reached() } else { peer.map_or(0, |p| p.reached) }
+        if id == self.id { self.durable_chosen() } else { peer.map_or(0, |p| p.reached) }
     }
 
     /// Returns whether `slot` may be proposed. The new voters' first slots wait until a quorum of
     /// them has learned what the old voters chose.
-    pub(super) fn may_begin(&self, slot: u64) -> bool {
-        let from = self.own.eras.last_from();
+    pub(super) fn may_propose(&self, slot: u64) -> bool {
+        let from = self.protocol.eras.last_from();
         slot < from
-            || !self.own.members.is_joint()
-            || self.own.eras.at(slot).is_quorum(|id| self.reached_by(id) >= from - 1)
+            || !self.protocol.members.is_joint()
+            || self.protocol.eras.at(slot).is_quorum(|id| self.reached_by(id) >= from - 1)
     }
 
     /// Returns whether a learner is active and at most one window behind.
     fn in_sync(&self, id: NodeId) -> bool {
         let Some(p) = self.lead.as_ref().and_then(|l| l.peers.get(&id)) else { return false };
-        self.now.since(p.heard) < self.limits.election_ms
+        self.now.since(p.last_heard) < self.limits.election_ms
             && p.reached > 0
-            && p.reached >= self.own.slots.start()
-            && p.reached + WINDOW >= self.own.slots.commit()
+            && p.reached >= self.protocol.slots.start()
+            && p.reached + WINDOW >= self.protocol.slots.commit()
     }
 
     /// Steps down once this leader's removal has taken effect. Tells the best successor to campaign
     /// immediately, which avoids an election timeout.
     pub(super) fn leave_if_removed(&mut self) {
-        let counted = |from| self.own.members.is_quorum(|id| self.reached_by(id) >= from);
+        let quorum_reached =
+            |from| self.protocol.members.is_quorum(|id| self.reached_by(id) >= from);
         if self.lead.is_none()
-            || self.own.members.is_voter(self.id)
-            || !counted(self.own.eras.last_from())
+            || self.protocol.members.is_voter(self.id)
+            || !quorum_reached(self.protocol.eras.last_from())
         {
             return;
         }
         if let Some(to) = self.best_successor() {
             self.send(to, Body::TimeoutNow, WriteSeq(0));
         }
-        self.become_follower(self.own.round, None, Some(StandDownReason::Removed));
+        self.become_follower(self.protocol.round, None, Some(StandDownReason::Removed));
     }
 }

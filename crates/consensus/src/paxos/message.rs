@@ -268,7 +268,7 @@ impl Message {
             }
             16 => Body::TimeoutNow,
             17 => Body::OldRound,
-            _ => return Err(DecodeError { what: "message kind", at: 0 }),
+            _ => return Err(DecodeError { item: "message kind", offset: 0 }),
         };
         r.clone().end("end of the message")?;
         Ok(Message { round, body })
@@ -304,8 +304,8 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("[")?;
         for (i, (ballot, e)) in self.accepted.iter().enumerate() {
-            let gap = if i > 0 { " " } else { "" };
-            write!(f, "{gap}{}:{}", e.index, e.term)?;
+            let separator = if i > 0 { " " } else { "" };
+            write!(f, "{separator}{}:{}", e.index, e.term)?;
             match *ballot {
                 CHOSEN => f.write_str(" chosen")?,
                 ballot if ballot != e.term => write!(f, " in {ballot}")?,

@@ -44,12 +44,12 @@ use crate::contract::{
     Entry, EntryKind, Input, Limits, Output, Outputs, Recovered, Refusal, Role, SnapshotMeta,
     WriteSeq,
 };
+use crate::durable_state;
 use crate::entries::Entries;
 use crate::event::{CampaignReason, Event, StandDownReason};
 use crate::member::{self, Member, ProtocolRules};
 use crate::membership::{Change, Membership};
 use crate::parts::tally::VoteTally;
-use crate::pledge;
 use lead::{PaxosLeader, Peer};
 use learn::FetchState;
 use members::MembershipEras;
@@ -57,7 +57,7 @@ use ranges::SlotRanges;
 use recover::Recovery;
 use slots::{Run, Slots};
 use std::sync::Arc;
-use synod_base::{NodeId, Tick, planted};
+use synod_base::{NodeId, Tick, is_planted};
 
 /// The maximum number of open slots (Lamport's alpha).
 pub const WINDOW: u64 = 1_024;
@@ -136,7 +136,7 @@ impl Paxos {
             let chosen = slot <= replayed.commit;
             let entries = entry.into();
             let run = Run { first: slot, entries, ballot, seq: WriteSeq(0), chosen };
-            member.own.slots.put(run);
+            member.protocol.slots.put(run);
         }
         member.advance();
         member.emit_members();
@@ -149,45 +149,46 @@ impl Member<Paxos> {
     fn accept(&mut self, entries: Entries, chosen: bool) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
         let (first, last) = (first.index, last.index);
-        self.own.dirty.slots.insert(first, last);
-        let (ballot, seq) = (self.own.round, self.writes.next_seq());
-        self.own.slots.put(Run { first, entries, ballot, seq, chosen });
+        self.protocol.dirty.slots.insert(first, last);
+        let (ballot, seq) = (self.protocol.round, self.writes.next_seq());
+        self.protocol.slots.put(Run { first, entries, ballot, seq, chosen });
     }
 
     /// Returns the end of the contiguous durable prefix of `from..=to`.
     fn durable_upto(&self, from: u64, to: u64) -> u64 {
         let done = self.writes.done();
-        self.own.slots.reach(from, to, |run| run.seq <= done)
+        self.protocol.slots.contiguous_end(from, to, |run| run.seq <= done)
     }
 
     /// Writes what changed in this step, as one record.
     fn flush(&mut self, out: &mut Outputs) {
-        let hard = std::mem::take(&mut self.hard_dirty);
-        let Dirty { slots, boundary } = &self.own.dirty;
-        if hard || *boundary || !slots.is_empty() {
-            let (own_slots, boundary) = (&self.own.slots, *boundary);
+        let hard_state = std::mem::take(&mut self.hard_dirty);
+        let Dirty { slots, boundary } = &self.protocol.dirty;
+        if hard_state || *boundary || !slots.is_empty() {
+            let (own_slots, boundary) = (&self.protocol.slots, *boundary);
             let rows = slots.iter().flat_map(|(first, last)| {
                 let part = move |r: &Run| r.part(&(first..=last));
                 own_slots.runs(first..=last).map(move |r| (r.ballot, part(r)))
             });
             let accepted = rows.collect();
-            let start = boundary.then(|| self.own.boundary(self.own.slots.start())).flatten();
+            let start =
+                boundary.then(|| self.protocol.boundary(self.protocol.slots.start())).flatten();
             let record = Record {
-                round: self.own.round,
+                round: self.protocol.round,
                 promised: self
-                    .own
+                    .protocol
                     .promised
-                    .filter(|_| !planted("paxos: a promise is not persisted")),
-                commit: self.own.slots.commit(),
+                    .filter(|_| !is_planted("paxos: a promise is not persisted")),
+                commit: self.protocol.slots.commit(),
                 boundary: start.map(Box::new),
                 accepted,
             };
             let seq = self.writes.issue(0, self.now);
             out.push(Output::Write { seq, record: crate::Record::Paxos(record) });
             if boundary {
-                self.out.push(Output::Forget { upto: self.own.slots.start() });
+                self.out.push(Output::Forget { upto: self.protocol.slots.start() });
             }
-            self.own.dirty.clear();
+            self.protocol.dirty.clear();
         }
         out.append(&mut self.out);
     }
@@ -212,23 +213,23 @@ impl Member<Paxos> {
                 | Body::Chosen { .. }
                 | Body::TimeoutNow
         );
-        let is_member = self.own.members.contains(from);
+        let is_member = self.protocol.members.contains(from);
         if !is_member
             && !from_leader
             && self.detector.leader != Some(from)
-            && self.own.tally.is_none()
+            && self.protocol.tally.is_none()
         {
             return;
         }
         if let Body::CanvassAnswer(response) = body
-            && (response.refused.is_none() || round <= self.own.round)
+            && (response.refused.is_none() || round <= self.protocol.round)
         {
             return self.on_canvass_response(from, response);
         }
-        if round > self.own.round {
+        if round > self.protocol.round {
             self.become_follower(round, None, Some(StandDownReason::LaterTerm { from }));
         }
-        if round < self.own.round {
+        if round < self.protocol.round {
             // The sender may be a stale leader that was partitioned.
             if from_leader || matches!(body, Body::ReadAsk { .. } | Body::Fetch { .. }) {
                 self.send(from, Body::OldRound, self.hard_seq);
@@ -242,11 +243,11 @@ impl Member<Paxos> {
     fn receive_current(&mut self, from: NodeId, body: Body, from_leader: bool) {
         if from_leader {
             if self.lead.is_some() || self.detector.leader.is_some_and(|l| l != from) {
-                return self.event(Event::BadMessage { from, what: "two leaders in one round" });
+                return self.event(Event::BadMessage { from, problem: "two leaders in one round" });
             }
             self.on_leader_message(from);
         } else if let Some(p) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) {
-            p.heard = self.now;
+            p.last_heard = self.now;
         }
         match body {
             Body::Accept { commit, entries, .. } => self.on_accept(from, commit, &entries),
@@ -271,8 +272,8 @@ impl Member<Paxos> {
 
     fn on_disconnected(&mut self, peer: NodeId) {
         match self.lead.as_mut() {
-            Some(lead) => lead.disconnected(peer),
-            None => self.detector.disconnected(peer, self.now, &self.limits, &mut self.rng),
+            Some(lead) => lead.on_disconnect(peer),
+            None => self.detector.on_disconnect(peer, self.now, &self.limits, &mut self.rng),
         }
     }
 
@@ -293,12 +294,12 @@ impl Member<Paxos> {
     }
 
     fn emit_commits(&mut self) {
-        if self.emitted == self.own.slots.commit() {
+        if self.emitted == self.protocol.slots.commit() {
             return;
         }
-        let upto = self.durable_upto(self.emitted + 1, self.own.slots.commit());
+        let upto = self.durable_upto(self.emitted + 1, self.protocol.slots.commit());
         while self.emitted < upto {
-            let entries = self.own.slots.batch(self.emitted + 1, upto);
+            let entries = self.protocol.slots.batch(self.emitted + 1, upto);
             self.emitted += entries.len() as u64;
             self.out.push(Output::Commit(entries));
         }
@@ -306,7 +307,7 @@ impl Member<Paxos> {
 }
 
 /// Checks that a leader of `round` could have sent this entry.
-fn check(entry: &Entry, round: u64) -> Result<(), &'static str> {
+fn validate_entry(entry: &Entry, round: u64) -> Result<(), &'static str> {
     if entry.term > round {
         return Err("values of a ballot to come");
     }
@@ -344,7 +345,7 @@ impl ProtocolRules for Paxos {
     }
 
     fn stage(&self) -> u8 {
-        if self.promised.is_some() { pledge::VOTED } else { pledge::SEEN }
+        if self.promised.is_some() { durable_state::VOTED } else { durable_state::SEEN }
     }
 
     fn boundary(&self, index: u64) -> Option<SnapshotMeta> {
@@ -361,7 +362,7 @@ impl ProtocolRules for Paxos {
             Input::SnapshotInstalled(meta) => m.on_snapshot_installed(meta),
             Input::SnapshotSent { to, installed } => m.on_snapshot_sent(to, installed),
             Input::Disconnected(peer) => m.on_disconnected(peer),
-            other => m.report_foreign(&other),
+            other => m.report_wrong_protocol(&other),
         }
     }
 
@@ -378,7 +379,7 @@ impl ProtocolRules for Paxos {
     }
 
     fn step_down(m: &mut Member<Paxos>, reason: Option<StandDownReason>) {
-        m.become_follower(m.own.round, None, reason);
+        m.become_follower(m.protocol.round, None, reason);
     }
 
     fn recount_votes(m: &mut Member<Paxos>) {
@@ -403,30 +404,30 @@ impl ProtocolRules for Paxos {
     }
 
     fn is_ready(m: &Member<Paxos>) -> bool {
-        let early = planted("paxos: a leader reads before its first slot is chosen");
-        m.own_chosen() || (m.role == Role::Leader && early)
+        let read_early = is_planted("paxos: a leader reads before its first slot is chosen");
+        m.is_first_slot_committed() || (m.role == Role::Leader && read_early)
     }
 
     fn heartbeat(m: &mut Member<Paxos>, commit: u64) -> u64 {
         let Some(lead) = &mut m.lead else { return 0 };
-        lead.heartbeat(m.own.round, m.now, commit, &mut m.out)
+        lead.heartbeat(m.protocol.round, m.now, commit, &mut m.out)
     }
 
     /// Multi-Paxos does not require an up-to-date target, but one shortens recovery.
     fn is_caught_up(m: &Member<Paxos>, to: NodeId) -> bool {
-        let (commit, Some(lead)) = (m.own.slots.commit(), &m.lead) else { return false };
-        lead.own.is_idle(commit) && lead.peers.get(&to).is_some_and(|p| p.reached >= commit)
+        let (commit, Some(lead)) = (m.protocol.slots.commit(), &m.lead) else { return false };
+        lead.protocol.is_idle(commit) && lead.peers.get(&to).is_some_and(|p| p.reached >= commit)
     }
 
     fn next_index(m: &Member<Paxos>) -> u64 {
-        m.lead.as_ref().map_or(0, |l| l.own.next_slot())
+        m.lead.as_ref().map_or(0, |l| l.protocol.next_slot())
     }
 
     fn uncommitted_bytes(m: &Member<Paxos>) -> u64 {
-        m.lead.as_ref().map_or(0, |l| l.own.open_bytes())
+        m.lead.as_ref().map_or(0, |l| l.protocol.open_bytes())
     }
 
-    /// Queues the entries until the window has room (`drive_proposals`).
+    /// Queues the entries until the window has capacity (`drive_proposals`).
     fn append(m: &mut Member<Paxos>, entries: Entries) {
         m.queue(entries);
     }
@@ -440,8 +441,8 @@ impl ProtocolRules for Paxos {
     }
 
     fn persisted(m: &Member<Paxos>, _: u64) -> u64 {
-        let from = m.persisted.max(m.own.slots.start());
-        m.durable_upto(from + 1, m.own.slots.last())
+        let from = m.persisted.max(m.protocol.slots.start());
+        m.durable_upto(from + 1, m.protocol.slots.last())
     }
 }
 

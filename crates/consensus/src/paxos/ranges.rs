@@ -18,7 +18,7 @@ impl SlotRanges {
     }
 
     /// Returns the last slot of the range that contains `from`, or `from - 1` if there is none.
-    pub fn reach(&self, from: u64) -> u64 {
+    pub fn range_end(&self, from: u64) -> u64 {
         let range = self.0.iter().find(|r| r.1 >= from).filter(|r| r.0 <= from);
         range.map_or(from - 1, |r| r.1)
     }
@@ -31,7 +31,7 @@ impl SlotRanges {
         self.0.iter().copied()
     }
 
-    /// Forgets ranges that end at or below `upto`.
+    /// Removes ranges that end at or below `upto`.
     pub fn drop_to(&mut self, upto: u64) {
         let dropped = self.0.partition_point(|r| r.1 <= upto);
         self.0.drain(..dropped);
@@ -56,11 +56,11 @@ mod tests {
             }
             let reach = |from: u64| (from..).find(|s| !set.contains(s)).map(|end| end - 1);
             for from in 1..80 {
-                prop_assert_eq!(Some(ranges.reach(from)), reach(from));
+                prop_assert_eq!(Some(ranges.range_end(from)), reach(from));
             }
             ranges.drop_to(upto);
             for from in upto + 1..80 {
-                prop_assert_eq!(Some(ranges.reach(from)), reach(from));
+                prop_assert_eq!(Some(ranges.range_end(from)), reach(from));
             }
         }
     }

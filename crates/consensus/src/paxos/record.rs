@@ -45,9 +45,9 @@ pub struct Record {
 impl Record {
     /// Returns the encoded record.
     pub fn to_bytes(&self) -> Bytes {
-        let rows: usize =
+        let batches_len: usize =
             self.accepted.iter().map(|(_, row)| BATCH_HEAD_LEN + entries_len(row)).sum();
-        let mut out = Vec::with_capacity(HEAD_LEN + rows);
+        let mut out = Vec::with_capacity(HEAD_LEN + batches_len);
         self.encode(&mut out);
         out.into()
     }
@@ -72,7 +72,7 @@ impl Record {
         let mut r = Reader::new(bytes);
         let flags = r.u8("record flags")?;
         if flags & !HAS_BOUNDARY != PROTOCOL_TAG {
-            return Err(DecodeError { what: "record flags", at: 0 });
+            return Err(DecodeError { item: "record flags", offset: 0 });
         }
         let round = r.varint("round")?;
         let promised = Some(NodeId(r.varint("promised")?)).filter(|id| id.is_some());
@@ -109,16 +109,16 @@ impl Record {
 fn read_batches(r: &mut Reader) -> Result<Vec<(u64, Entries)>, DecodeError> {
     let n = r.count("row count")?;
     // A batch takes at least six bytes, which bounds the allocation for a bogus count.
-    let mut rows = Vec::with_capacity(n.min(r.remaining() / 6));
+    let mut batches = Vec::with_capacity(n.min(r.remaining() / 6));
     for _ in 0..n {
         let (first, ballot) = (r.varint("first slot")?, r.varint("ballot")?);
-        let row = read_entries(r, first)?;
-        if row.is_empty() {
-            return Err(DecodeError { what: "row of values", at: 0 });
+        let batch = read_entries(r, first)?;
+        if batch.is_empty() {
+            return Err(DecodeError { item: "row of values", offset: 0 });
         }
-        rows.push((ballot, row));
+        batches.push((ballot, batch));
     }
-    Ok(rows)
+    Ok(batches)
 }
 
 /// The state rebuilt by replaying the journal.
@@ -151,15 +151,16 @@ pub(super) fn replay(recovered: Recovered) -> Result<Replayed, String> {
     for slot in start.index + 1..=commit {
         if !accepted.contains_key(&slot) {
             return Err(format!(
-                "the journal lacks slot {slot}, but all up to {commit} were chosen: journal \
-                 entries were lost"
+                "slot {slot} is missing from the journal, but all slots \
+                 up to {commit} were chosen: journal entries were lost"
             ));
         }
     }
     // Accepting a value in a ballot implies having entered that ballot.
-    let seen = accepted.values().map(|(ballot, _)| *ballot).max().unwrap_or(0).max(start.term);
-    if seen > round {
-        (round, promised) = (seen, None);
+    let max_ballot =
+        accepted.values().map(|(ballot, _)| *ballot).max().unwrap_or(0).max(start.term);
+    if max_ballot > round {
+        (round, promised) = (max_ballot, None);
     }
     Ok(Replayed { round, promised, commit, start, accepted })
 }

@@ -23,7 +23,7 @@ use crate::member::{Lead, Member};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
-use synod_base::{NodeId, planted};
+use synod_base::{NodeId, is_planted};
 
 /// The values reported with promises.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ pub(super) struct Recovery {
 
 impl Recovery {
     pub fn record(&mut self, ballot: u64, entry: Entry) {
-        let keep = if planted("paxos: a value of a lower ballot is proposed again") {
+        let keep = if is_planted("paxos: a value of a lower ballot is proposed again") {
             |old: u64, new: u64| old <= new
         } else {
             |old: u64, new: u64| old >= new
@@ -55,20 +55,22 @@ impl Recovery {
     /// of the latter. `term` is the ballot of slot `next - 1`.
     fn prune(&mut self, next: u64, term: u64) -> usize {
         self.values = self.values.split_off(&next);
-        if planted("paxos: values of earlier ballots are reordered") {
+        if is_planted("paxos: values of earlier ballots are reordered") {
             return 0;
         }
         let before = self.values.len();
         let mut by_ballot: Vec<(u64, u64)> =
             self.values.iter().map(|(slot, (ballot, _))| (*ballot, *slot)).collect();
         by_ballot.sort_unstable_by(|a, b| b.cmp(a));
-        let mut kept: BTreeMap<u64, u64> = BTreeMap::new();
+        let mut kept_terms: BTreeMap<u64, u64> = BTreeMap::new();
         for (_, slot) in by_ballot {
             let Some((_, entry)) = self.values.get(&slot) else { continue };
-            let below = kept.range(..slot).next_back().map_or(term, |(_, term)| *term);
-            let above = kept.range((Excluded(slot), Unbounded)).next().map(|(_, term)| *term);
-            if entry.term >= below && above.is_none_or(|above| entry.term <= above) {
-                kept.insert(slot, entry.term);
+            let prev_term = kept_terms.range(..slot).next_back().map_or(term, |(_, term)| *term);
+            let next_term =
+                kept_terms.range((Excluded(slot), Unbounded)).next().map(|(_, term)| *term);
+            if entry.term >= prev_term && next_term.is_none_or(|next_term| entry.term <= next_term)
+            {
+                kept_terms.insert(slot, entry.term);
             } else {
                 self.values.remove(&slot);
             }
@@ -81,20 +83,21 @@ impl Member<Paxos> {
     /// Starts recovery after a quorum has promised. The node becomes the leader when recovery
     /// completes.
     pub(super) fn recover(&mut self) {
-        let Some(poll) = self.own.tally.take() else { return };
-        let commit = self.own.slots.commit();
+        let Some(poll) = self.protocol.tally.take() else { return };
+        let commit = self.protocol.slots.commit();
         // Include the local acceptor's values.
-        let local_values = self.own.slots.range(commit + 1, self.own.slots.last(), u64::MAX).0;
+        let local_values =
+            self.protocol.slots.range(commit + 1, self.protocol.slots.last(), u64::MAX).0;
         let local_values: Vec<(u64, Entry)> = local_values
             .into_iter()
             .map(|s| (if s.chosen { u64::MAX } else { s.ballot }, s.entry.clone()))
             .collect();
         local_values
             .into_iter()
-            .for_each(|(ballot, entry)| self.own.recovery.record(ballot, entry));
+            .for_each(|(ballot, entry)| self.protocol.recovery.record(ballot, entry));
         self.role = Role::Candidate;
-        let others = self.own.members.all().into_iter().filter(|&id| id != self.id);
-        let peers = others.map(|id| (id, Peer::new(self.now)));
+        let peer_ids = self.protocol.members.all().into_iter().filter(|&id| id != self.id);
+        let peers = peer_ids.map(|id| (id, Peer::new(self.now)));
         let leader_state = PaxosLeader::new(commit + 1, poll.granted, self.now);
         self.lead =
             Some(Box::new(Lead::new(peers, self.now, self.limits.heartbeat_ms, leader_state)));
@@ -103,14 +106,14 @@ impl Member<Paxos> {
     /// Resends requests to voters that have not promised. Messages may be lost, and recovery may
     /// discover new members.
     pub(super) fn resend_prepares(&mut self) {
-        if self.now < self.own.resent_at.plus(self.limits.heartbeat_ms) {
+        if self.now < self.protocol.resent_at.plus(self.limits.heartbeat_ms) {
             return;
         }
-        self.own.resent_at = self.now;
-        let voters = self.own.members.voters_except(self.id).into_iter();
-        let silent: Vec<NodeId> = match (&self.lead, &self.own.tally) {
-            (Some(lead), _) if lead.own.first.is_none() => {
-                voters.filter(|id| !lead.own.promised.contains(id)).collect()
+        self.protocol.resent_at = self.now;
+        let voters = self.protocol.members.voters_except(self.id).into_iter();
+        let unanswered: Vec<NodeId> = match (&self.lead, &self.protocol.tally) {
+            (Some(lead), _) if lead.protocol.first.is_none() => {
+                voters.filter(|id| !lead.protocol.promised.contains(id)).collect()
             }
             (None, Some(poll)) if self.role == Role::Candidate => {
                 let responded =
@@ -119,8 +122,8 @@ impl Member<Paxos> {
             }
             _ => return,
         };
-        for to in silent {
-            match self.own.recovery.reporting.get(&to) {
+        for to in unanswered {
+            match self.protocol.recovery.reporting.get(&to) {
                 // Resume an incomplete report instead of restarting it.
                 Some(&from) => self.send(to, Body::More { from }, WriteSeq(0)),
                 None => self.request_promise(to, false),
@@ -133,19 +136,23 @@ impl Member<Paxos> {
     pub(super) fn check_recovery(&mut self) {
         let timeout_ms = self.limits.disk_stall_ms.max(4 * self.limits.election_ms);
         let now = self.now;
-        let Some(lead) = self.lead.as_ref().filter(|l| l.own.first.is_none()) else { return };
-        if now.since(lead.own.last_progress.max(lead.quorum_since)) < timeout_ms {
+        let Some(lead) = self.lead.as_ref().filter(|l| l.protocol.first.is_none()) else { return };
+        if now.since(lead.protocol.last_progress.max(lead.quorum_since)) < timeout_ms {
             return;
         }
-        let slot = self.own.slots.commit() + 1;
-        let promised = self.own.members.is_quorum(|id| lead.own.promised.contains(&id));
+        let slot = self.protocol.slots.commit() + 1;
+        let promised = self.protocol.members.is_quorum(|id| lead.protocol.promised.contains(&id));
         let answered = |id: &NodeId| {
-            if promised { lead.has_accepted(*id, slot) } else { lead.own.promised.contains(id) }
+            if promised {
+                lead.has_accepted(*id, slot)
+            } else {
+                lead.protocol.promised.contains(id)
+            }
         };
-        let voters = self.own.members.voters_except(self.id).into_iter();
+        let voters = self.protocol.members.voters_except(self.id).into_iter();
         let missing = voters.filter(|id| !answered(id)).collect();
         self.become_follower(
-            self.own.round,
+            self.protocol.round,
             None,
             Some(StandDownReason::RecoveryStuck { slot, missing }),
         );
@@ -153,19 +160,21 @@ impl Member<Paxos> {
 
     /// Re-proposes as many recovered values as allowed, and becomes the leader when done.
     pub(super) fn drive_recovery(&mut self) {
-        let Some(lead) = self.lead.as_ref().filter(|l| l.own.first.is_none()) else { return };
-        if !lead.own.is_promised(&self.own.members) {
+        let Some(lead) = self.lead.as_ref().filter(|l| l.protocol.first.is_none()) else { return };
+        if !lead.protocol.is_promised(&self.protocol.members) {
             return;
         }
-        let (from, commit) =
-            (lead.own.next.max(self.own.slots.commit() + 1), self.own.slots.commit());
-        let mut barrier = lead.own.barrier;
+        let (from, commit) = (
+            lead.protocol.next.max(self.protocol.slots.commit() + 1),
+            self.protocol.slots.commit(),
+        );
+        let mut barrier = lead.protocol.barrier;
         let mut term = self.term_before(from);
-        let dropped = self.own.recovery.prune(from, term);
-        let (mut next, last, mut holes) = (from, self.own.recovery.last(), 0);
-        let hole_is_skipped = planted("paxos: a hole is not filled");
+        let dropped = self.protocol.recovery.prune(from, term);
+        let (mut next, last, mut holes) = (from, self.protocol.recovery.last(), 0);
+        let hole_is_skipped = is_planted("paxos: a hole is not filled");
         while next <= last && next <= commit + super::WINDOW && barrier <= commit {
-            let value = self.own.recovery.values.remove(&next).map(|(_, entry)| entry);
+            let value = self.protocol.recovery.values.remove(&next).map(|(_, entry)| entry);
             let hole = value.is_none();
             let noop = Entry { index: next, term, kind: EntryKind::Noop, data: Bytes::new() };
             let entry = value.unwrap_or(noop);
@@ -181,7 +190,7 @@ impl Member<Paxos> {
         }
         if next > from || dropped > 0 {
             self.event(Event::Recovered {
-                term: self.own.round,
+                term: self.protocol.round,
                 from,
                 to: next - 1,
                 holes,
@@ -189,7 +198,7 @@ impl Member<Paxos> {
             });
         }
         let Some(lead) = &mut self.lead else { return };
-        (lead.own.next, lead.own.barrier) = (next, barrier);
+        (lead.protocol.next, lead.protocol.barrier) = (next, barrier);
         if next > last && barrier <= commit {
             self.start_leading(next);
         }
@@ -197,16 +206,16 @@ impl Member<Paxos> {
 
     /// Returns the ballot in which slot `next - 1` was first proposed.
     fn term_before(&self, next: u64) -> u64 {
-        self.own.slots.term(next - 1).unwrap_or(0)
+        self.protocol.slots.term(next - 1).unwrap_or(0)
     }
 
     fn start_leading(&mut self, first: u64) {
         let Some(lead) = &mut self.lead else { return };
-        lead.own.first = Some(first);
+        lead.protocol.first = Some(first);
         self.role = Role::Leader;
-        self.own.recovery = Recovery::default();
+        self.protocol.recovery = Recovery::default();
         self.set_leader(Some(self.id));
-        self.event(Event::BecameLeader { term: self.own.round, index: first });
+        self.event(Event::BecameLeader { term: self.protocol.round, index: first });
         self.append_own(EntryKind::Noop, Bytes::new());
     }
 }

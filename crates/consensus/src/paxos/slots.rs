@@ -23,7 +23,7 @@ pub struct Run {
     pub ballot: u64,
     /// The write that makes them durable.
     pub seq: WriteSeq,
-    /// Whether they are known to be chosen (all up to the commit are).
+    /// Whether they are known to be chosen (all slots up to the commit index are).
     pub chosen: bool,
 }
 
@@ -55,7 +55,7 @@ impl Run {
         self.ballot == round && !self.chosen
     }
 
-    fn at(&self, slot: u64) -> &Entry {
+    fn entry_at(&self, slot: u64) -> &Entry {
         &self.entries[(slot - self.first) as usize]
     }
 }
@@ -106,7 +106,7 @@ impl Slots {
 
     /// Returns the position of the first run that ends at or after `slot`.
     fn run_position(&self, slot: u64) -> usize {
-        search_from_end(self.runs.len(), |at| self.runs[at].last() >= slot)
+        search_from_end(self.runs.len(), |i| self.runs[i].last() >= slot)
     }
 
     /// Returns the run that contains `slot`.
@@ -126,7 +126,7 @@ impl Slots {
 
     fn slot_value<'a>(&self, run: &'a Run, slot: u64) -> SlotValue<'a> {
         let chosen = run.chosen || slot <= self.commit;
-        SlotValue { ballot: run.ballot, entry: run.at(slot), chosen }
+        SlotValue { ballot: run.ballot, entry: run.entry_at(slot), chosen }
     }
 
     /// Returns the ballot in which the slot's value was first proposed.
@@ -151,7 +151,7 @@ impl Slots {
         self.split(last + 1);
         let (from, to) = (self.run_position(first), self.run_position(last + 1));
         for old in self.runs.drain(from..to) {
-            assert!(!old.chosen && old.first > self.commit, "chosen values are never replaced");
+            assert!(!old.chosen && old.first > self.commit, "attempted to replace a chosen value");
             self.bytes -= old.entries.cost();
         }
         self.runs.insert(from, run);
@@ -161,9 +161,9 @@ impl Slots {
     fn split(&mut self, slot: u64) {
         let position = self.run_position(slot);
         let Some(run) = self.runs.get_mut(position).filter(|r| r.first < slot) else { return };
-        let later = Run { first: slot, entries: run.part(&(slot..=run.last())), ..run.clone() };
+        let tail = Run { first: slot, entries: run.part(&(slot..=run.last())), ..run.clone() };
         run.entries = run.part(&(run.first..=slot - 1));
-        self.runs.insert(position + 1, later);
+        self.runs.insert(position + 1, tail);
     }
 
     /// Marks `slot` as chosen.
@@ -181,7 +181,7 @@ impl Slots {
 
     /// Returns the end of the contiguous prefix of `from..=to` whose runs satisfy `fits`, or `from -
     /// 1` if it is empty.
-    pub fn reach(&self, from: u64, to: u64, fits: impl Fn(&Run) -> bool) -> u64 {
+    pub fn contiguous_end(&self, from: u64, to: u64, fits: impl Fn(&Run) -> bool) -> u64 {
         let mut end = from - 1;
         for run in self.runs(from..=to) {
             if run.first > end + 1 || !fits(run) {
@@ -194,14 +194,14 @@ impl Slots {
 
     /// Returns the values in `from..=to`, limited to `max` bytes but at least one. All must be
     /// present.
-    pub fn row(&self, from: u64, to: u64, max: u64) -> Entries {
+    pub fn entries(&self, from: u64, to: u64, max: u64) -> Entries {
         let Some(first) = self.run(from).filter(|_| from <= to) else { return Entries::default() };
         let (mut end, mut left) = (from - 1, max);
         for run in self.runs(from..=to) {
-            let places = run.positions(&(from..=to));
-            let cost_all = run.entries.cost_of(places.clone());
+            let positions = run.positions(&(from..=to));
+            let cost_all = run.entries.cost_of(positions.clone());
             if cost_all <= left {
-                (end, left) = (end + places.len() as u64, left - cost_all);
+                (end, left) = (end + positions.len() as u64, left - cost_all);
                 continue;
             }
             let fits = |e: &&Entry| {
@@ -209,10 +209,10 @@ impl Slots {
                 left = rest.unwrap_or(0);
                 rest.is_some()
             };
-            end += run.entries[places].iter().take_while(fits).count() as u64;
+            end += run.entries[positions].iter().take_while(fits).count() as u64;
             break;
         }
-        self.cut(first, from, end.max(from))
+        self.slice(first, from, end.max(from))
     }
 
     /// Returns the next batch to apply from `from..=to`: the rest of the run, or the whole range if
@@ -221,11 +221,11 @@ impl Slots {
         let Some(run) = self.run(from) else { return Entries::default() };
         let end = run.last().min(to);
         let is_small = end + 1 - from < BATCH_MIN;
-        self.cut(run, from, if is_small { to } else { end })
+        self.slice(run, from, if is_small { to } else { end })
     }
 
     /// Returns the values in `from..=to`. `run` must contain `from`.
-    fn cut(&self, run: &Run, from: u64, to: u64) -> Entries {
+    fn slice(&self, run: &Run, from: u64, to: u64) -> Entries {
         if to <= run.last() {
             return run.part(&(from..=to));
         }
@@ -239,12 +239,12 @@ impl Slots {
         let (mut found, mut bytes) = (Vec::new(), 0);
         for run in self.runs(from..=upto) {
             for slot in from.max(run.first)..=upto.min(run.last()) {
-                let held = self.slot_value(run, slot);
-                bytes += cost(held.entry.data.len());
+                let value = self.slot_value(run, slot);
+                bytes += cost(value.entry.data.len());
                 if bytes > max && !found.is_empty() {
                     return (found, Some(slot));
                 }
-                found.push(held);
+                found.push(value);
             }
         }
         (found, None)
@@ -271,16 +271,16 @@ impl Slots {
     pub fn droppable(&self, durable: u64, bytes_max: u64, entries_max: u64) -> u64 {
         let durable = durable.min(self.commit);
         let (mut upto, mut bytes) = (self.start, self.bytes);
-        let enough = |upto: u64, bytes| {
+        let is_within_limits = |upto: u64, bytes| {
             upto >= durable || (bytes <= bytes_max && durable - upto <= entries_max)
         };
         for run in &self.runs {
-            if !enough(run.last(), bytes - run.entries.cost()) {
+            if !is_within_limits(run.last(), bytes - run.entries.cost()) {
                 (upto, bytes) = (run.last(), bytes - run.entries.cost());
                 continue;
             }
             for entry in &run.entries {
-                if enough(upto, bytes) {
+                if is_within_limits(upto, bytes) {
                     return upto;
                 }
                 (upto, bytes) = (entry.index, bytes - cost(entry.data.len()));
@@ -335,17 +335,17 @@ mod tests {
                 }
             }
             for slot in 1..60 {
-                let held = slots.get(slot).map(|h| (h.ballot, h.entry.clone(), h.chosen));
-                prop_assert_eq!(held, map.get(&slot).cloned());
+                let actual = slots.get(slot).map(|h| (h.ballot, h.entry.clone(), h.chosen));
+                prop_assert_eq!(actual, map.get(&slot).cloned());
             }
             let cost_all: u64 = map.values().map(|(_, e, _)| cost(e.data.len())).sum();
             prop_assert_eq!(slots.bytes(), cost_all);
             prop_assert_eq!(slots.last(), map.last_key_value().map_or(0, |(s, _)| *s));
             let row: Vec<Entry> = (from..=to).map_while(|s| map.get(&s).map(|v| v.1.clone())).collect();
             let end = from + row.len() as u64 - 1;
-            prop_assert_eq!(slots.reach(from, to, |_| true), end);
-            prop_assert_eq!(&slots.row(from, end, u64::MAX)[..], &row[..]);
-            let some = slots.row(from, end, max);
+            prop_assert_eq!(slots.contiguous_end(from, to, |_| true), end);
+            prop_assert_eq!(&slots.entries(from, end, u64::MAX)[..], &row[..]);
+            let some = slots.entries(from, end, max);
             prop_assert_eq!(&some[..], &row[..some.len()]);
             prop_assert!(some.len() <= 1 || some.cost() <= max);
             prop_assert!(some.len() == row.len() || row[..=some.len()].iter().map(|e| cost(e.data.len())).sum::<u64>() > max);
@@ -355,10 +355,10 @@ mod tests {
                 prop_assert!(!batch.is_empty());
             }
             slots.reset(from, 1);
-            let kept = map.split_off(&(from + 1));
+            let tail = map.split_off(&(from + 1));
             let (found, _) = slots.range(1, 60, u64::MAX);
             let found: Vec<u64> = found.iter().map(|h| h.entry.index).collect();
-            prop_assert_eq!(found, kept.keys().copied().collect::<Vec<_>>());
+            prop_assert_eq!(found, tail.keys().copied().collect::<Vec<_>>());
         }
     }
 }

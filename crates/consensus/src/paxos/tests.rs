@@ -36,27 +36,28 @@ fn row(first: u64) -> impl Strategy<Value = Entries> {
 
 /// Runs of entries with their ballots, as stored in a record.
 fn rows() -> impl Strategy<Value = Vec<(u64, Entries)>> {
-    let one = (any::<u64>(), 0..u64::MAX / 2)
+    let ballot_row = (any::<u64>(), 0..u64::MAX / 2)
         .prop_flat_map(|(ballot, first)| row(first).prop_map(move |row| (ballot, row)));
-    let kept = |mut rows: Vec<(u64, Entries)>| {
+    let drop_empty = |mut rows: Vec<(u64, Entries)>| {
         rows.retain(|(_, row)| !row.is_empty());
         rows
     };
-    proptest::collection::vec(one, 0..4).prop_map(kept)
+    proptest::collection::vec(ballot_row, 0..4).prop_map(drop_empty)
 }
 
-fn accepted() -> impl Strategy<Value = Vec<(u64, Entry)>> {
-    let one = (any::<u64>(), any::<u64>())
+fn accepted_entries() -> impl Strategy<Value = Vec<(u64, Entry)>> {
+    let ballot_entry = (any::<u64>(), any::<u64>())
         .prop_flat_map(|(ballot, slot)| entry_at(slot).prop_map(move |entry| (ballot, entry)));
-    proptest::collection::vec(one, 0..4)
+    proptest::collection::vec(ballot_entry, 0..4)
 }
 
 fn reports() -> impl Strategy<Value = Report> {
-    (accepted(), any::<Option<u64>>()).prop_map(|(accepted, next)| Report { accepted, next })
+    (accepted_entries(), any::<Option<u64>>())
+        .prop_map(|(accepted, next)| Report { accepted, next })
 }
 
 fn bodies() -> impl Strategy<Value = Body> {
-    let ask =
+    let vote_request =
         || {
             (any::<[u64; 2]>(), any::<bool>())
                 .prop_map(|([round, commit], transfer)| PrepareRequest { round, commit, transfer })
@@ -76,17 +77,17 @@ fn bodies() -> impl Strategy<Value = Body> {
             row(first).prop_map(move |entries| (commit, first, entries))
         })
     };
-    let three = any::<[u64; 3]>();
+    let triple = any::<[u64; 3]>();
     prop_oneof![
-        ask().prop_map(Body::Canvass),
+        vote_request().prop_map(Body::Canvass),
         answer().prop_map(Body::CanvassAnswer),
-        ask().prop_map(Body::Prepare),
+        vote_request().prop_map(Body::Prepare),
         answer().prop_map(Body::NoPromise),
         reports().prop_map(Body::Promise),
         any::<u64>().prop_map(|from| Body::More { from }),
         reports().prop_map(Body::Report),
         batch().prop_map(|(commit, first, entries)| Body::Accept { commit, first, entries }),
-        three.prop_map(|[first, last, reached]| Body::Accepted { first, last, reached }),
+        triple.prop_map(|[first, last, reached]| Body::Accepted { first, last, reached }),
         any::<u64>().prop_map(|from| Body::Fetch { from }),
         batch().prop_map(|(commit, first, entries)| Body::Chosen { commit, first, entries }),
         any::<[u64; 2]>().prop_map(|[commit, beat]| Body::Heartbeat { commit, beat }),
@@ -138,7 +139,7 @@ fn value(index: u64, term: u64) -> Entry {
     Entry { index, term, kind: EntryKind::Command, data }
 }
 
-fn recovered(records: &[Record]) -> Recovered {
+fn recover_from(records: &[Record]) -> Recovered {
     let membership = Membership::of_voters([1, 2, 3].map(NodeId));
     let snapshot = SnapshotMeta { membership, ..SnapshotMeta::default() };
     Recovered { snapshot, records: records.iter().map(Record::to_bytes).collect(), applied: 0 }
@@ -155,17 +156,17 @@ fn replay_keeps_latest_value_and_rejects_committed_holes() {
     };
     let first = record(1, 0, vec![(1, value(1, 1).into()), (1, value(3, 1).into())]);
     let second = record(2, 1, vec![(2, value(3, 2).into())]);
-    let replayed = replay(recovered(&[first.clone(), second])).unwrap();
+    let replayed = replay(recover_from(&[first.clone(), second])).unwrap();
     assert_eq!((replayed.round, replayed.commit), (2, 1));
     assert_eq!(replayed.accepted[&3], (2, value(3, 2)));
     assert!(!replayed.accepted.contains_key(&2), "a hole stays one");
     let third = record(2, 2, vec![]);
-    let error = replay(recovered(&[first, third])).err().unwrap_or_default();
-    assert!(error.contains("lacks slot 2"), "{error}");
+    let error = replay(recover_from(&[first, third])).err().unwrap_or_default();
+    assert!(error.contains("slot 2 is missing"), "{error}");
 }
 
 fn follower() -> Member<Paxos> {
-    Paxos::start(NodeId(2), Limits::default(), 7, recovered(&[]), Tick(0)).unwrap()
+    Paxos::start(NodeId(2), Limits::default(), 7, recover_from(&[]), Tick(0)).unwrap()
 }
 
 fn receive(node: &mut Member<Paxos>, body: Body) -> Vec<Output> {
@@ -212,7 +213,7 @@ fn watermark_covers_only_slots_accepted_in_its_ballot() {
         accepted: vec![(1, value(1, 1).into())],
     };
     let mut node =
-        Paxos::start(NodeId(2), Limits::default(), 7, recovered(&[old]), Tick(0)).unwrap();
+        Paxos::start(NodeId(2), Limits::default(), 7, recover_from(&[old]), Tick(0)).unwrap();
     let mut out = Vec::new();
     let body = Body::Heartbeat { commit: 1, beat: 1 };
     let message = crate::Message::Paxos(Message { round: 2, body });

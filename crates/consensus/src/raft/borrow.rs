@@ -38,8 +38,8 @@ impl Member<Raft> {
     /// Starts fetching entries from `from`, which refused a pre-vote because the local log is
     /// behind.
     pub(super) fn borrow_from(&mut self, from: NodeId) {
-        if self.detector.leader.is_none() && self.own.lender.replace(from) != Some(from) {
-            self.request_loan(from, self.own.log.last(), self.own.log.last_term());
+        if self.detector.leader.is_none() && self.protocol.lender.replace(from) != Some(from) {
+            self.request_loan(from, self.protocol.log.last(), self.protocol.log.last_term());
         }
     }
 
@@ -51,44 +51,44 @@ impl Member<Raft> {
         if self.lead.is_some() {
             return;
         }
-        if last_index < self.own.log.start() {
-            if !self.snapshots.begin(from, self.now) {
+        if last_index < self.protocol.log.start() {
+            if !self.snapshots.try_start(from, self.now) {
                 return;
             }
-            let (next, first) = (last_index + 1, self.own.log.first());
-            let why = SnapshotReason::BelowLog { next, first };
-            self.event(Event::SnapshotNeeded { to: from, why });
-            self.catching_up.begin(from, self.own.log.start(), self.own.log.start_term());
+            let (next, first) = (last_index + 1, self.protocol.log.first());
+            let reason = SnapshotReason::BelowLog { next, first };
+            self.event(Event::SnapshotNeeded { to: from, reason });
+            self.catching_up.begin(from, self.protocol.log.start(), self.protocol.log.start_term());
             return self.out.push(Output::NeedSnapshot { to: from });
         }
-        let (prev_index, prev_term) = self.own.log.find_match_point(last_index, last_term);
+        let (prev_index, prev_term) = self.protocol.log.find_match_point(last_index, last_term);
         let max = self.limits.append_bytes_max as u64;
-        let entries = self.own.log.entries(prev_index + 1, self.own.log.last(), max);
-        let (last_index, last_term) = (self.own.log.last(), self.own.log.last_term());
+        let entries = self.protocol.log.entries(prev_index + 1, self.protocol.log.last(), max);
+        let (last_index, last_term) = (self.protocol.log.last(), self.protocol.log.last_term());
         let body = Body::Lend { last_index, last_term, prev_index, prev_term, entries };
         self.send(from, body, WriteSeq(0));
     }
 
     pub(super) fn on_lend(&mut self, from: NodeId, loan: Loan) {
-        let newer =
-            (loan.last_term, loan.last_index) > (self.own.log.last_term(), self.own.log.last());
-        let is_expected = self.detector.leader.is_none() && self.own.lender == Some(from);
-        if !is_expected || !newer || loan.prev_index < self.own.log.start() {
+        let newer = (loan.last_term, loan.last_index)
+            > (self.protocol.log.last_term(), self.protocol.log.last());
+        let is_expected = self.detector.leader.is_none() && self.protocol.lender == Some(from);
+        if !is_expected || !newer || loan.prev_index < self.protocol.log.start() {
             return;
         }
-        if let Err(what) = self.check_append(loan.prev_term, &loan.entries) {
-            return self.event(Event::BadMessage { from, what });
+        if let Err(problem) = self.check_append(loan.prev_term, &loan.entries) {
+            return self.event(Event::BadMessage { from, problem });
         }
-        if self.own.log.term(loan.prev_index) != Some(loan.prev_term) {
-            let at = loan.prev_index.saturating_sub(1).min(self.own.log.last());
-            let (index, term) = self.own.log.find_match_point(at, loan.prev_term);
+        if self.protocol.log.term(loan.prev_index) != Some(loan.prev_term) {
+            let probe_index = loan.prev_index.saturating_sub(1).min(self.protocol.log.last());
+            let (index, term) = self.protocol.log.find_match_point(probe_index, loan.prev_term);
             return self.request_loan(from, index, term);
         }
         let Some(last) = loan.entries.last().map(|e| e.index) else { return };
         self.append_missing(from, &loan.entries);
         self.event(Event::Borrowed { from, upto: last });
         if last < loan.last_index {
-            self.request_loan(from, self.own.log.last(), self.own.log.last_term());
+            self.request_loan(from, self.protocol.log.last(), self.protocol.log.last_term());
         }
     }
 }

@@ -19,34 +19,34 @@ use crate::member::{Lead, Member};
 use crate::parts::progress::Progress;
 use crate::parts::tally::VoteTally;
 use bytes::Bytes;
-use synod_base::{NodeId, planted};
+use synod_base::{NodeId, is_planted};
 
 impl Member<Raft> {
     /// Requests votes, or pre-votes if `pre` is set.
-    pub(super) fn campaign(&mut self, why: CampaignReason, pre: bool) {
+    pub(super) fn campaign(&mut self, reason: CampaignReason, pre: bool) {
         self.reset_election_deadline();
-        let term = self.own.term + 1;
-        self.event(Event::Campaigned { term, pre, why });
-        self.own.tally = Some(VoteTally::new(term, self.id));
-        self.own.lender = None;
+        let term = self.protocol.term + 1;
+        self.event(Event::Campaigned { term, pre, reason });
+        self.protocol.tally = Some(VoteTally::new(term, self.id));
+        self.protocol.lender = None;
         if pre {
             self.role = Role::PreCandidate;
         } else {
             self.role = Role::Candidate;
-            (self.own.term, self.own.vote) = (term, Some(self.id));
+            (self.protocol.term, self.protocol.vote) = (term, Some(self.id));
             self.set_leader(None);
-            self.hard_changed();
+            self.mark_hard_state_dirty();
         }
         let request = VoteRequest {
             term,
-            last_index: self.own.log.last(),
-            last_term: self.own.log.last_term(),
-            transfer: why == CampaignReason::Transfer,
+            last_index: self.protocol.log.last(),
+            last_term: self.protocol.log.last_term(),
+            transfer: reason == CampaignReason::Transfer,
         };
         // Wait until the local vote is durable, so that a restarted node cannot campaign twice in
         // one term with different logs.
         let after = if pre { WriteSeq(0) } else { self.hard_seq };
-        for to in self.own.history.current().voters_except(self.id) {
+        for to in self.protocol.history.current().voters_except(self.id) {
             let body = if pre { Body::PreVote(request) } else { Body::Vote(request) };
             self.send(to, body, after);
         }
@@ -58,7 +58,8 @@ impl Member<Raft> {
         if !request.transfer && self.is_leader_alive() && self.detector.leader != Some(from) {
             return Err(VoteRefusal::LeaderAlive);
         }
-        if (request.last_term, request.last_index) < (self.own.log.last_term(), self.own.log.last())
+        if (request.last_term, request.last_index)
+            < (self.protocol.log.last_term(), self.protocol.log.last())
         {
             return Err(VoteRefusal::LogBehind);
         }
@@ -66,13 +67,13 @@ impl Member<Raft> {
     }
 
     pub(super) fn on_pre_vote(&mut self, from: NodeId, _term: u64, request: VoteRequest) {
-        let verdict = if request.term <= self.own.term {
+        let verdict = if request.term <= self.protocol.term {
             Err(VoteRefusal::OldTerm)
         } else {
             self.check_candidate(from, &request)
         };
-        if let Err(why) = verdict {
-            self.event(Event::VoteRefused { to: from, term: request.term, pre: true, why });
+        if let Err(reason) = verdict {
+            self.event(Event::VoteRefused { to: from, term: request.term, pre: true, reason });
         }
         // The response carries our term, from which a stale candidate catches up.
         let response = VoteResponse { term: request.term, refused: verdict.err() };
@@ -81,34 +82,35 @@ impl Member<Raft> {
 
     pub(super) fn on_vote(&mut self, from: NodeId, term: u64, request: VoteRequest) {
         if request.term != term {
-            return self.event(Event::BadMessage { from, what: "vote for another term" });
+            return self.event(Event::BadMessage { from, problem: "vote for another term" });
         }
         let mut verdict = Ok(());
-        if term < self.own.term {
+        if term < self.protocol.term {
             verdict = Err(VoteRefusal::OldTerm);
         } else if !request.transfer && self.is_leader_alive() && self.detector.leader != Some(from)
         {
             verdict = Err(VoteRefusal::LeaderAlive);
         } else {
-            if term > self.own.term {
+            if term > self.protocol.term {
                 self.become_follower(term, None, Some(StandDownReason::LaterTerm { from }));
             }
-            let taken = self.own.vote.is_some_and(|v| v != from) || self.detector.leader.is_some();
-            if taken {
+            let already_voted =
+                self.protocol.vote.is_some_and(|v| v != from) || self.detector.leader.is_some();
+            if already_voted {
                 verdict = Err(VoteRefusal::AlreadyVoted);
-            } else if self.own.vote.is_none() && !planted("raft: any log gets a vote") {
+            } else if self.protocol.vote.is_none() && !is_planted("raft: any log gets a vote") {
                 verdict = self.check_candidate(from, &request);
             }
         }
         match verdict {
-            Ok(()) if self.own.vote.is_none() => {
-                self.own.vote = Some(from);
-                self.hard_changed();
+            Ok(()) if self.protocol.vote.is_none() => {
+                self.protocol.vote = Some(from);
+                self.mark_hard_state_dirty();
                 self.reset_election_deadline();
                 self.event(Event::VoteGranted { to: from, term });
             }
             Ok(()) => {}
-            Err(why) => self.event(Event::VoteRefused { to: from, term, pre: false, why }),
+            Err(reason) => self.event(Event::VoteRefused { to: from, term, pre: false, reason }),
         }
         self.send(
             from,
@@ -118,8 +120,8 @@ impl Member<Raft> {
     }
 
     pub(super) fn on_pre_vote_response(&mut self, from: NodeId, response: VoteResponse) {
-        let behind = response.refused == Some(VoteRefusal::LogBehind);
-        if behind && self.own.tally.as_ref().is_some_and(|p| p.term == response.term) {
+        let is_behind = response.refused == Some(VoteRefusal::LogBehind);
+        if is_behind && self.protocol.tally.as_ref().is_some_and(|p| p.term == response.term) {
             self.borrow_from(from);
         }
         self.record_vote(Role::PreCandidate, from, response);
@@ -131,23 +133,24 @@ impl Member<Raft> {
 
     fn record_vote(&mut self, role: Role, from: NodeId, response: VoteResponse) {
         let current_tally =
-            self.own.tally.as_mut().filter(|p| p.term == response.term && self.role == role);
+            self.protocol.tally.as_mut().filter(|p| p.term == response.term && self.role == role);
         let Some(poll) = current_tally else { return };
         poll.record(from, response.refused);
         self.count_votes();
     }
 
     pub(super) fn count_votes(&mut self) {
-        let Some(poll) = &self.own.tally else { return };
-        let members = self.own.history.current();
-        if planted("raft: leads without a quorum of votes")
+        let Some(poll) = &self.protocol.tally else { return };
+        let members = self.protocol.history.current();
+        if is_planted("raft: leads without a quorum of votes")
             && poll.granted.len() * 2 + 2 > members.all().len()
             && self.role == Role::Candidate
         {
             return self.become_leader();
         }
-        let own_durable = self.role == Role::PreCandidate || self.writes.done() >= self.hard_seq;
-        if own_durable && poll.is_won(members) {
+        let is_own_vote_durable =
+            self.role == Role::PreCandidate || self.writes.done() >= self.hard_seq;
+        if is_own_vote_durable && poll.is_won(members) {
             return match self.role {
                 Role::PreCandidate => self.campaign(CampaignReason::PreVoteWon, false),
                 _ => self.become_leader(),
@@ -160,7 +163,7 @@ impl Member<Raft> {
 
     /// Abandons a campaign that cannot win and schedules the next.
     fn abandon_campaign(&mut self) {
-        let Some(poll) = self.own.tally.take() else { return };
+        let Some(poll) = self.protocol.tally.take() else { return };
         let pre = self.role == Role::PreCandidate;
         self.role = Role::Follower;
         self.detector.on_campaign_lost(pre, self.now, &self.limits, &mut self.rng);
@@ -169,36 +172,37 @@ impl Member<Raft> {
     }
 
     fn become_leader(&mut self) {
-        self.own.tally = None;
+        self.protocol.tally = None;
         self.role = Role::Leader;
-        let last = self.own.log.last();
-        let others = self.own.history.current().all().into_iter().filter(|&id| id != self.id);
-        let peers = others.map(|id| (id, Progress::new(last, self.now)));
+        let last = self.protocol.log.last();
+        let peer_ids =
+            self.protocol.history.current().all().into_iter().filter(|&id| id != self.id);
+        let peers = peer_ids.map(|id| (id, Progress::new(last, self.now)));
         let leader_state = RaftLeader { first: last + 1 };
         self.lead =
             Some(Box::new(Lead::new(peers, self.now, self.limits.heartbeat_ms, leader_state)));
         self.set_leader(Some(self.id));
-        self.event(Event::BecameLeader { term: self.own.term, index: last + 1 });
+        self.event(Event::BecameLeader { term: self.protocol.term, index: last + 1 });
         self.append_own(EntryKind::Noop, Bytes::new());
     }
 
-    /// Becomes a follower in `term`, of `leader` if known. Reports `why` if this node was a leader
-    /// or candidate.
+    /// Becomes a follower in `term`, of `leader` if known. Reports `reason` if this node was a
+    /// leader or candidate.
     pub(super) fn become_follower(
         &mut self,
         term: u64,
         leader: Option<NodeId>,
-        why: Option<StandDownReason>,
+        reason: Option<StandDownReason>,
     ) {
         let old_role = self.role;
-        if let (Role::Leader | Role::Candidate, Some(why)) = (old_role, why) {
-            self.event(Event::StoodDown { term: self.own.term, why });
+        if let (Role::Leader | Role::Candidate, Some(reason)) = (old_role, reason) {
+            self.event(Event::StoodDown { term: self.protocol.term, reason });
         }
-        self.own.tally = None;
+        self.protocol.tally = None;
         self.role = Role::Follower;
-        if term > self.own.term {
-            (self.own.term, self.own.vote) = (term, None);
-            self.hard_changed();
+        if term > self.protocol.term {
+            (self.protocol.term, self.protocol.vote) = (term, None);
+            self.mark_hard_state_dirty();
             self.set_leader(None);
         }
         if let Some(lead) = self.lead.take() {

@@ -20,8 +20,8 @@ use synod_base::NodeId;
 
 impl Member<Raft> {
     pub(super) fn members_changed(&mut self, fell_back: bool) {
-        let (now, last) = (self.now, self.own.log.last());
-        let members = self.own.history.current();
+        let (now, last) = (self.now, self.protocol.log.last());
+        let members = self.protocol.history.current();
         if let Some(lead) = &mut self.lead {
             let member_ids = members.all();
             lead.peers.retain(|id, _| member_ids.contains(id));
@@ -31,11 +31,12 @@ impl Member<Raft> {
             lead.commit_dirty = true;
         }
         self.emit_members(fell_back);
-        self.out.push(Output::Members((**self.own.history.current()).clone()));
+        self.out.push(Output::Members((**self.protocol.history.current()).clone()));
     }
 
     pub(super) fn emit_members(&mut self, fell_back: bool) {
-        let event = self.own.history.current().changed_event(self.own.history.index(), fell_back);
+        let event =
+            self.protocol.history.current().changed_event(self.protocol.history.index(), fell_back);
         self.event(event);
     }
 
@@ -45,21 +46,21 @@ impl Member<Raft> {
         if self.transfer_state.is_some() {
             return Err(Refusal::Transferring);
         }
-        if self.own.commit < lead.own.first {
+        if self.protocol.commit < lead.protocol.first {
             return Err(Refusal::NotReady);
         }
-        let now = self.own.history.current();
-        if now.is_joint() || self.own.history.index() > self.own.commit {
+        let current = self.protocol.history.current();
+        if current.is_joint() || self.protocol.history.index() > self.protocol.commit {
             return Err(Refusal::ChangeInProgress);
         }
-        let mut next = now.apply_change(change, has_context)?;
+        let mut next = current.apply_change(change, has_context)?;
         for &id in &change.promote {
             if !self.in_sync(lead, id) {
                 return Err(Refusal::LearnerBehind);
             }
         }
-        if now.voters.symmetric_difference(&next.voters).count() > 1 {
-            next.outgoing = now.voters.clone();
+        if current.voters.symmetric_difference(&next.voters).count() > 1 {
+            next.outgoing = current.voters.clone();
         }
         Ok(next)
     }
@@ -68,9 +69,9 @@ impl Member<Raft> {
     fn in_sync(&self, lead: &Lead<Raft>, id: NodeId) -> bool {
         lead.peers.get(&id).is_some_and(|p| {
             p.phase() == Phase::Replicate
-                && self.now.since(p.heard) < self.limits.election_ms
-                && p.matched() >= self.own.log.start()
-                && self.own.log.bytes(p.matched(), self.own.log.last())
+                && self.now.since(p.last_heard) < self.limits.election_ms
+                && p.matched() >= self.protocol.log.start()
+                && self.protocol.log.bytes(p.matched(), self.protocol.log.last())
                     <= self.limits.inflight_bytes_max as u64
         })
     }
@@ -78,11 +79,14 @@ impl Member<Raft> {
     /// Appends the final membership once a joint one is committed, even if another leader began the
     /// change.
     pub(super) fn leave_joint(&mut self) {
-        let now = self.own.history.current();
-        if self.lead.is_none() || !now.is_joint() || self.own.history.index() > self.own.commit {
+        let current = self.protocol.history.current();
+        if self.lead.is_none()
+            || !current.is_joint()
+            || self.protocol.history.index() > self.protocol.commit
+        {
             return;
         }
-        let mut next = (**now).clone();
+        let mut next = (**current).clone();
         next.outgoing.clear();
         self.append_own(EntryKind::Config, next.encode_entry(&[]));
     }
@@ -90,14 +94,15 @@ impl Member<Raft> {
     /// Steps down once this leader's removal is committed. Tells the best successor to campaign
     /// immediately, which avoids an election timeout.
     pub(super) fn leave_if_removed(&mut self) {
-        let now = self.own.history.current();
-        let out = !now.is_voter(self.id) && self.own.history.index() <= self.own.commit;
-        if self.lead.is_none() || !out {
+        let current = self.protocol.history.current();
+        let is_removed =
+            !current.is_voter(self.id) && self.protocol.history.index() <= self.protocol.commit;
+        if self.lead.is_none() || !is_removed {
             return;
         }
         if let Some(to) = self.best_successor() {
             self.send(to, Body::TimeoutNow, WriteSeq(0));
         }
-        self.become_follower(self.own.term, None, Some(StandDownReason::Removed));
+        self.become_follower(self.protocol.term, None, Some(StandDownReason::Removed));
     }
 }

@@ -139,8 +139,11 @@ pub struct VoteResponse {
     pub refused: Option<VoteRefusal>,
 }
 
-fn put_request(out: &mut Vec<u8>, a: &VoteRequest) {
-    put_all(out, &[a.term, a.last_index, a.last_term, u64::from(a.transfer)]);
+fn put_request(out: &mut Vec<u8>, request: &VoteRequest) {
+    put_all(
+        out,
+        &[request.term, request.last_index, request.last_term, u64::from(request.transfer)],
+    );
 }
 
 fn read_request(r: &mut Reader) -> Result<VoteRequest, DecodeError> {
@@ -152,9 +155,9 @@ fn read_request(r: &mut Reader) -> Result<VoteRequest, DecodeError> {
     })
 }
 
-fn put_response(out: &mut Vec<u8>, a: &VoteResponse) {
-    put_varint(out, a.term);
-    put_refusal(out, a.refused);
+fn put_response(out: &mut Vec<u8>, response: &VoteResponse) {
+    put_varint(out, response.term);
+    put_refusal(out, response.refused);
 }
 
 fn read_response(r: &mut Reader) -> Result<VoteResponse, DecodeError> {
@@ -238,7 +241,7 @@ impl Message {
                 let entries = read_entries(r, prev_index.saturating_add(1))?;
                 Body::Lend { last_index, last_term, prev_index, prev_term, entries }
             }
-            _ => return Err(DecodeError { what: "message kind", at: 0 }),
+            _ => return Err(DecodeError { item: "message kind", offset: 0 }),
         };
         r.clone().end("end of the message")?;
         Ok(Message { term, body })
@@ -253,10 +256,11 @@ impl fmt::Display for Message {
 
 impl fmt::Display for Body {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verdict = |f: &mut fmt::Formatter<'_>, what: &str, a: &VoteResponse| match a.refused {
-            None => write!(f, "{what} for {}: yes", a.term),
-            Some(reason) => write!(f, "{what} for {}: no, {reason}", a.term),
-        };
+        let write_response =
+            |f: &mut fmt::Formatter<'_>, label: &str, a: &VoteResponse| match a.refused {
+                None => write!(f, "{label} for {}: yes", a.term),
+                Some(reason) => write!(f, "{label} for {}: no, {reason}", a.term),
+            };
         match self {
             Body::PreVote(a) => {
                 write!(f, "pre-vote for {}? last {}:{}", a.term, a.last_index, a.last_term)
@@ -265,8 +269,8 @@ impl fmt::Display for Body {
                 let transfer = if a.transfer { " (transfer)" } else { "" };
                 write!(f, "vote for {}? last {}:{}{transfer}", a.term, a.last_index, a.last_term)
             }
-            Body::PreVoteAnswer(a) => verdict(f, "pre-vote", a),
-            Body::VoteAnswer(a) => verdict(f, "vote", a),
+            Body::PreVoteAnswer(a) => write_response(f, "pre-vote", a),
+            Body::VoteAnswer(a) => write_response(f, "vote", a),
             Body::Append { prev_index, prev_term, commit, entries } => {
                 write!(f, "append after {prev_index}:{prev_term} [{}]", EntryIds(entries))?;
                 write!(f, " commit {commit}")

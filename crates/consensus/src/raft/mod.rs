@@ -34,6 +34,7 @@ pub use record::{Boundary, HardState, Record};
 use crate::contract::{
     Input, Limits, Output, Outputs, Recovered, Refusal, Role, SnapshotMeta, WriteSeq,
 };
+use crate::durable_state;
 use crate::entries::Entries;
 use crate::event::{CampaignReason, Event, StandDownReason};
 use crate::member::{self, Member, ProtocolRules};
@@ -43,10 +44,9 @@ use crate::parts::log::Log;
 use crate::parts::progress::{Phase, Progress};
 use crate::parts::recover::restore_log;
 use crate::parts::tally::VoteTally;
-use crate::pledge;
 use borrow::Loan;
 use std::sync::Arc;
-use synod_base::{NodeId, Tick, planted};
+use synod_base::{NodeId, Tick, is_planted};
 
 /// Raft-specific member state.
 #[derive(Debug)]
@@ -117,12 +117,12 @@ impl Member<Raft> {
     /// Appends entries to the log. The caller must have validated any configuration entries.
     fn append(&mut self, entries: Entries) {
         let Some(index) = entries.first().map(|e| e.index) else { return };
-        self.own.log.append(entries.clone());
-        let from = self.own.dirty.entries_from.map_or(index, |from| from.min(index));
-        self.own.dirty.entries_from = Some(from);
-        self.own.log_seq = self.writes.next_seq();
+        self.protocol.log.append(entries.clone());
+        let from = self.protocol.dirty.entries_from.map_or(index, |from| from.min(index));
+        self.protocol.dirty.entries_from = Some(from);
+        self.protocol.log_seq = self.writes.next_seq();
         for config in entries.configs() {
-            if self.own.history.record(config).is_ok() {
+            if self.protocol.history.record(config).is_ok() {
                 self.members_changed(false);
             }
         }
@@ -130,30 +130,36 @@ impl Member<Raft> {
 
     /// Removes the entries from `from` on.
     fn truncate(&mut self, from: u64) {
-        assert!(from > self.own.commit, "committed entries are never removed");
-        self.own.log.truncate(from);
+        assert!(from > self.protocol.commit, "cannot truncate committed entries");
+        self.protocol.log.truncate(from);
         self.persisted = self.persisted.min(from - 1);
         self.writes.cap_at(from - 1);
-        self.own.dirty.entries_from = self.own.dirty.entries_from.filter(|&first| first < from);
-        if self.own.history.truncate(from) {
+        self.protocol.dirty.entries_from =
+            self.protocol.dirty.entries_from.filter(|&first| first < from);
+        if self.protocol.history.truncate(from) {
             self.members_changed(true);
         }
     }
 
     /// Writes what changed in this step, as one record.
     fn flush(&mut self, out: &mut Outputs) {
-        let hard = std::mem::take(&mut self.hard_dirty);
-        if hard || self.own.dirty.entries_from.is_some() || self.own.dirty.boundary.is_some() {
-            let dirty = std::mem::take(&mut self.own.dirty);
-            let vote = self.own.vote.filter(|_| !planted("raft: a vote is not persisted"));
-            let hard = HardState { term: self.own.term, vote, commit: self.own.commit };
-            let first = dirty.entries_from.unwrap_or(self.own.log.last() + 1);
-            let entries = self.own.log.entries(first, self.own.log.last(), u64::MAX);
+        let hard_state_changed = std::mem::take(&mut self.hard_dirty);
+        if hard_state_changed
+            || self.protocol.dirty.entries_from.is_some()
+            || self.protocol.dirty.boundary.is_some()
+        {
+            let dirty = std::mem::take(&mut self.protocol.dirty);
+            let vote = self.protocol.vote.filter(|_| !is_planted("raft: a vote is not persisted"));
+            let hard_state_changed =
+                HardState { term: self.protocol.term, vote, commit: self.protocol.commit };
+            let first = dirty.entries_from.unwrap_or(self.protocol.log.last() + 1);
+            let entries = self.protocol.log.entries(first, self.protocol.log.last(), u64::MAX);
             if let Some(b) = dirty.boundary.as_deref().filter(|_| dirty.forget) {
                 self.out.push(Output::Forget { upto: b.meta.index });
             }
-            let record = Record { hard, boundary: dirty.boundary, first, entries };
-            let seq = self.writes.issue(self.own.log.last(), self.now);
+            let record =
+                Record { hard: hard_state_changed, boundary: dirty.boundary, first, entries };
+            let seq = self.writes.issue(self.protocol.log.last(), self.now);
             out.push(Output::Write { seq, record: crate::Record::Raft(record) });
         }
         out.append(&mut self.out);
@@ -180,19 +186,19 @@ impl Member<Raft> {
                 | Body::Committed { .. }
                 | Body::TimeoutNow
         );
-        let is_member = self.own.history.current().contains(from);
+        let is_member = self.protocol.history.current().contains(from);
         if !is_member && !from_leader && self.detector.leader != Some(from) {
             return;
         }
         if let Body::PreVoteAnswer(response) = body
-            && (response.refused.is_none() || term <= self.own.term)
+            && (response.refused.is_none() || term <= self.protocol.term)
         {
             return self.on_pre_vote_response(from, response);
         }
-        if term > self.own.term {
+        if term > self.protocol.term {
             self.become_follower(term, None, Some(StandDownReason::LaterTerm { from }));
         }
-        if term < self.own.term {
+        if term < self.protocol.term {
             // The sender may be a stale leader that was partitioned. With pre-vote, it would never
             // learn the new term without this response (the pre-vote deadlock, openraft #1796).
             if from_leader || matches!(body, Body::ReadAsk { .. }) {
@@ -207,11 +213,11 @@ impl Member<Raft> {
     fn receive_current(&mut self, from: NodeId, body: Body, from_leader: bool) {
         if from_leader {
             if self.role == Role::Leader || self.detector.leader.is_some_and(|l| l != from) {
-                return self.event(Event::BadMessage { from, what: "two leaders in one term" });
+                return self.event(Event::BadMessage { from, problem: "two leaders in one term" });
             }
             self.on_leader_message(from);
         } else if let Some(p) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) {
-            p.heard = self.now;
+            p.last_heard = self.now;
         }
         match body {
             Body::Append { prev_index, prev_term, commit, entries } => {
@@ -246,7 +252,7 @@ impl Member<Raft> {
                 p.probe(Tick(0));
             }
         } else {
-            self.detector.disconnected(peer, self.now, &self.limits, &mut self.rng);
+            self.detector.on_disconnect(peer, self.now, &self.limits, &mut self.rng);
         }
     }
 
@@ -265,13 +271,13 @@ impl Member<Raft> {
     }
 
     fn emit_commits(&mut self) {
-        let upto = self.own.commit.min(self.persisted);
+        let upto = self.protocol.commit.min(self.persisted);
         while upto > self.emitted {
-            let entries = self.own.log.batch(self.emitted + 1, upto);
+            let entries = self.protocol.log.batch(self.emitted + 1, upto);
             self.emitted += entries.len() as u64;
             self.out.push(Output::Commit(entries));
         }
-        assert!(self.applied <= self.emitted && self.own.commit <= self.own.log.last());
+        assert!(self.applied <= self.emitted && self.protocol.commit <= self.protocol.log.last());
     }
 }
 
@@ -302,7 +308,7 @@ impl ProtocolRules for Raft {
     }
 
     fn stage(&self) -> u8 {
-        if self.vote.is_some() { pledge::VOTED } else { pledge::SEEN }
+        if self.vote.is_some() { durable_state::VOTED } else { durable_state::SEEN }
     }
 
     fn boundary(&self, index: u64) -> Option<SnapshotMeta> {
@@ -319,7 +325,7 @@ impl ProtocolRules for Raft {
             Input::SnapshotInstalled(meta) => m.on_snapshot_installed(meta),
             Input::SnapshotSent { to, installed } => m.on_snapshot_sent(to, installed),
             Input::Disconnected(peer) => m.on_disconnected(peer),
-            other => m.report_foreign(&other),
+            other => m.report_wrong_protocol(&other),
         }
     }
 
@@ -336,7 +342,7 @@ impl ProtocolRules for Raft {
     }
 
     fn step_down(m: &mut Member<Raft>, reason: Option<StandDownReason>) {
-        m.become_follower(m.own.term, None, reason);
+        m.become_follower(m.protocol.term, None, reason);
     }
 
     fn recount_votes(m: &mut Member<Raft>) {
@@ -352,22 +358,22 @@ impl ProtocolRules for Raft {
     }
 
     fn is_ready(m: &Member<Raft>) -> bool {
-        let started = m.lead.as_ref().is_some_and(|l| m.own.commit >= l.own.first);
-        started || planted("raft: a leader reads before its first commit")
+        let started = m.lead.as_ref().is_some_and(|l| m.protocol.commit >= l.protocol.first);
+        started || is_planted("raft: a leader reads before its first commit")
     }
 
     fn heartbeat(m: &mut Member<Raft>, commit: u64) -> u64 {
         let Some(lead) = &mut m.lead else { return 0 };
-        lead.heartbeat(m.own.term, m.now, commit, &mut m.out)
+        lead.heartbeat(m.protocol.term, m.now, commit, &mut m.out)
     }
 
     fn is_caught_up(m: &Member<Raft>, to: NodeId) -> bool {
         let peer = m.lead.as_ref().and_then(|l| l.peers.get(&to));
-        peer.is_some_and(|p| p.matched() == m.own.log.last())
+        peer.is_some_and(|p| p.matched() == m.protocol.log.last())
     }
 
     fn uncommitted_bytes(m: &Member<Raft>) -> u64 {
-        m.own.log.bytes(m.own.commit, m.own.log.last())
+        m.protocol.log.bytes(m.protocol.commit, m.protocol.log.last())
     }
 
     fn append(m: &mut Member<Raft>, entries: Entries) {
@@ -385,14 +391,14 @@ impl ProtocolRules for Raft {
     /// A node whose removal is not known to be committed still campaigns. It may hold the only copy
     /// of that entry, and then nodes with shorter logs can never win (thesis 4.2.2).
     fn is_voter(m: &Member<Raft>) -> bool {
-        let Raft { history, commit, .. } = &m.own;
+        let Raft { history, commit, .. } = &m.protocol;
         history.current().is_voter(m.id) || history.at(*commit).is_voter(m.id)
     }
 }
 
 impl member::Peer for Progress {
     fn last_heard(&self) -> Tick {
-        self.heard
+        self.last_heard
     }
 
     fn round(&self) -> u64 {

@@ -37,8 +37,8 @@ pub struct HardState {
 pub struct Boundary {
     /// Metadata of the compacted prefix.
     pub meta: SnapshotMeta,
-    /// Whether entries written before this record are void (a snapshot
-    /// replaced a log that did not match).
+    /// Whether to discard the entries written before this record (a snapshot replaced a log that
+    /// did not match).
     pub reset: bool,
 }
 
@@ -65,8 +65,8 @@ const HAS_ENTRIES: u8 = 4;
 impl Record {
     /// Returns the encoded record.
     pub fn to_bytes(&self) -> Bytes {
-        let rest = if self.entries.is_empty() { 0 } else { entries_len(&self.entries) };
-        let mut out = Vec::with_capacity(HEAD_LEN + rest);
+        let entry_bytes = if self.entries.is_empty() { 0 } else { entries_len(&self.entries) };
+        let mut out = Vec::with_capacity(HEAD_LEN + entry_bytes);
         self.encode(&mut out);
         out.into()
     }
@@ -99,11 +99,11 @@ impl Record {
         let mut r = Reader::new(bytes);
         let flags = r.u8("record flags")?;
         if flags & !(HAS_BOUNDARY | HAS_RESET | HAS_ENTRIES) != 0 {
-            return Err(DecodeError { what: "record flags", at: 0 });
+            return Err(DecodeError { item: "record flags", offset: 0 });
         }
         let term = r.varint("term")?;
         let vote = Some(NodeId(r.varint("vote")?)).filter(|id| id.is_some());
-        let hard = HardState { term, vote, commit: r.varint("commit")? };
+        let hard_state = HardState { term, vote, commit: r.varint("commit")? };
         let mut boundary = None;
         if flags & HAS_BOUNDARY != 0 {
             let index = r.varint("boundary index")?;
@@ -118,7 +118,7 @@ impl Record {
             entries = read_entries(&mut r, first)?;
         }
         r.end("end of the record")?;
-        Ok(Record { hard, boundary, first, entries })
+        Ok(Record { hard: hard_state, boundary, first, entries })
     }
 
     pub(crate) fn view(self) -> RecordView {
@@ -148,13 +148,13 @@ pub(super) struct Replayed {
 }
 
 pub(super) fn replay(recovered: Recovered) -> Result<Replayed, RecoverError> {
-    let mut hard = HardState::default();
+    let mut hard_state = HardState::default();
     let mut log: BTreeMap<u64, Entry> = BTreeMap::new();
     let mut start: Option<SnapshotMeta> = None;
     for (i, bytes) in recovered.records.into_iter().enumerate() {
         let record =
             Record::decode(bytes).map_err(|error| RecoverError::Malformed { record: i, error })?;
-        hard = record.hard;
+        hard_state = record.hard;
         if let Some(Boundary { meta, reset }) = record.boundary.map(|b| *b) {
             if reset {
                 log.clear();
@@ -193,11 +193,11 @@ pub(super) fn replay(recovered: Recovered) -> Result<Replayed, RecoverError> {
     if recovered.applied > last {
         return Err(RecoverError::AppliedAhead { applied: recovered.applied, last });
     }
-    // A term seen in the log was entered, even if the hard state lagged.
-    let seen = entries.last().map_or(start.term, |e| e.term);
-    if seen > hard.term {
-        hard = HardState { term: seen, vote: None, commit: hard.commit };
+    // The node must have entered the term of its last entry, even if the hard state lags behind.
+    let last_term = entries.last().map_or(start.term, |e| e.term);
+    if last_term > hard_state.term {
+        hard_state = HardState { term: last_term, vote: None, commit: hard_state.commit };
     }
-    hard.commit = hard.commit.min(last).max(start.index).max(recovered.applied);
-    Ok(Replayed { hard, start, entries })
+    hard_state.commit = hard_state.commit.min(last).max(start.index).max(recovered.applied);
+    Ok(Replayed { hard: hard_state, start, entries })
 }

@@ -18,15 +18,15 @@ use crate::member::{Lead, Member, message_to};
 use crate::membership::Membership;
 use crate::parts::backlog::EntrySource;
 use crate::parts::progress::{Phase, Progress};
-use synod_base::{NodeId, planted};
+use synod_base::{NodeId, is_planted};
 
 impl Member<Raft> {
     pub(super) fn tick_leader(&mut self) {
         self.check_quorum();
-        let (now, commit, term) = (self.now, self.own.commit, self.own.term);
+        let (now, commit, term) = (self.now, self.protocol.commit, self.protocol.term);
         let Some(lead) = &mut self.lead else { return };
         for p in lead.peers.values_mut() {
-            // Only a timeout detects a lost append that no other append follows.
+            // If the last append is lost, only a timeout can detect it.
             if p.is_overdue(now, self.limits.election_ms) {
                 p.probe(now);
             }
@@ -48,12 +48,12 @@ impl Member<Raft> {
             ) {
                 let prev_index = p.next() - 1;
                 let replicating = p.phase() == Phase::Replicate;
-                if replicating && prev_index >= self.own.log.last() {
+                if replicating && prev_index >= self.protocol.log.last() {
                     break;
                 }
-                let start = self.own.log.start();
+                let start = self.protocol.log.start();
                 let log = match self.catching_up.source(to, prev_index, start, &mut self.out) {
-                    EntrySource::Memory => &self.own.log,
+                    EntrySource::Memory => &self.protocol.log,
                     EntrySource::Journal(window) => window,
                     EntrySource::Reading => break,
                 };
@@ -61,11 +61,13 @@ impl Member<Raft> {
                     if p.try_start(start) {
                         continue;
                     }
-                    let why =
-                        SnapshotReason::BelowLog { next: p.next(), first: self.own.log.first() };
+                    let reason = SnapshotReason::BelowLog {
+                        next: p.next(),
+                        first: self.protocol.log.first(),
+                    };
                     p.snapshot();
-                    self.out.push(Output::Event(Event::SnapshotNeeded { to, why }));
-                    self.catching_up.begin(to, start, self.own.log.start_term());
+                    self.out.push(Output::Event(Event::SnapshotNeeded { to, reason }));
+                    self.catching_up.begin(to, start, self.protocol.log.start_term());
                     self.out.push(Output::NeedSnapshot { to });
                     break;
                 };
@@ -74,18 +76,19 @@ impl Member<Raft> {
                 let last = prev_index + entries.len() as u64;
                 let bytes = log.bytes(prev_index, last);
                 p.sent(last, bytes, self.now, self.limits.heartbeat_ms);
-                p.commit_sent = self.own.commit.min(last);
-                let body = Body::Append { prev_index, prev_term, commit: self.own.commit, entries };
-                self.out.push(message_to(self.own.term, to, body, WriteSeq(0)));
+                p.commit_sent = self.protocol.commit.min(last);
+                let body =
+                    Body::Append { prev_index, prev_term, commit: self.protocol.commit, entries };
+                self.out.push(message_to(self.protocol.term, to, body, WriteSeq(0)));
             }
-            send_commit(to, p, self.own.term, self.own.commit, &mut self.out);
+            send_commit(to, p, self.protocol.term, self.protocol.commit, &mut self.out);
         }
     }
 
     pub(super) fn on_heartbeat_response(&mut self, from: NodeId, round: u64) {
         let Some(lead) = &mut self.lead else { return };
         if round > lead.reads.round() {
-            return self.event(Event::BadMessage { from, what: "answers a round to come" });
+            return self.event(Event::BadMessage { from, problem: "answers a round to come" });
         }
         if let Some(p) = lead.peers.get_mut(&from) {
             p.round = p.round.max(round);
@@ -97,8 +100,8 @@ impl Member<Raft> {
         if !std::mem::take(&mut lead.commit_dirty) {
             return;
         }
-        let early = planted("raft: a leader counts itself before its own write");
-        let local_index = if early { self.own.log.last() } else { self.persisted };
+        let count_early = is_planted("raft: a leader counts itself before its own write");
+        let local_index = if count_early { self.protocol.log.last() } else { self.persisted };
         let id = self.id;
         let matched_index = |peer| {
             if peer == id {
@@ -107,21 +110,21 @@ impl Member<Raft> {
                 lead.peers.get(&peer).map_or(0, Progress::matched)
             }
         };
-        let mut reached = self.own.history.current().quorum_value(matched_index);
-        if planted("raft: a change needs no quorum of the old voters") {
-            let voters = self.own.history.current().voters.clone();
-            reached = crate::Membership::of_voters(voters).quorum_value(matched_index);
+        let mut quorum_index = self.protocol.history.current().quorum_value(matched_index);
+        if is_planted("raft: a change needs no quorum of the old voters") {
+            let voters = self.protocol.history.current().voters.clone();
+            quorum_index = crate::Membership::of_voters(voters).quorum_value(matched_index);
         }
         // Count replicas only for entries of the current term (figure 8).
-        let is_current_term = self.own.log.term(reached) == Some(self.own.term)
-            || planted("raft: an entry of an old term is committed directly");
-        if reached > self.own.commit && is_current_term {
-            self.own.commit = reached;
+        let is_current_term = self.protocol.log.term(quorum_index) == Some(self.protocol.term)
+            || is_planted("raft: an entry of an old term is committed directly");
+        if quorum_index > self.protocol.commit && is_current_term {
+            self.protocol.commit = quorum_index;
         }
     }
 
     pub(super) fn learn_commit(&mut self, commit: u64) {
-        self.own.commit = self.own.commit.max(commit.min(self.own.log.last()));
+        self.protocol.commit = self.protocol.commit.max(commit.min(self.protocol.log.last()));
     }
 
     pub(super) fn on_append(
@@ -132,18 +135,22 @@ impl Member<Raft> {
         commit: u64,
         entries: Entries,
     ) {
-        if let Err(what) = self.check_append(prev_term, &entries) {
-            return self.event(Event::BadMessage { from, what });
+        if let Err(problem) = self.check_append(prev_term, &entries) {
+            return self.event(Event::BadMessage { from, problem });
         }
         let end = prev_index.saturating_add(entries.len() as u64);
-        if end <= self.own.commit {
+        if end <= self.protocol.commit {
             // Nothing new: committed entries already match the leader's log.
-            return self.acknowledge(from, self.own.commit);
+            return self.acknowledge(from, self.protocol.commit);
         }
-        // Below the start everything is committed, hence equal.
-        if prev_index >= self.own.log.start() && self.own.log.term(prev_index) != Some(prev_term) {
-            let (hint_index, hint_term) =
-                self.own.log.find_match_point(prev_index.min(self.own.log.last()), prev_term);
+        // Entries before the start of the log are committed, so they match the leader's.
+        if prev_index >= self.protocol.log.start()
+            && self.protocol.log.term(prev_index) != Some(prev_term)
+        {
+            let (hint_index, hint_term) = self
+                .protocol
+                .log
+                .find_match_point(prev_index.min(self.protocol.log.last()), prev_term);
             let body = Body::Conflict { rejected: prev_index, hint_index, hint_term };
             return self.send(from, body, self.hard_seq);
         }
@@ -159,7 +166,7 @@ impl Member<Raft> {
     ) -> Result<(), &'static str> {
         let mut term = prev_term;
         for e in entries {
-            if e.term < term || e.term > self.own.term {
+            if e.term < term || e.term > self.protocol.term {
                 return Err("entries with impossible terms");
             }
             term = e.term;
@@ -172,14 +179,15 @@ impl Member<Raft> {
 
     /// Appends the entries that the log lacks, truncating any conflicting suffix.
     pub(super) fn append_missing(&mut self, leader: NodeId, entries: &Entries) {
-        let held = |e: &&Entry| {
-            let same =
-                |term| term == e.term || planted("raft: a conflicting suffix is not truncated");
-            e.index <= self.own.log.start() || self.own.log.term(e.index).is_some_and(same)
+        let is_stored = |e: &&Entry| {
+            let is_same_term =
+                |term| term == e.term || is_planted("raft: a conflicting suffix is not truncated");
+            e.index <= self.protocol.log.start()
+                || self.protocol.log.term(e.index).is_some_and(is_same_term)
         };
-        let new = entries.skip(entries.iter().take_while(held).count());
+        let new = entries.skip(entries.iter().take_while(is_stored).count());
         let Some(first) = new.first() else { return };
-        let (from, to) = (first.index, self.own.log.last());
+        let (from, to) = (first.index, self.protocol.log.last());
         if from <= to {
             self.truncate(from);
             self.event(Event::LogTruncated { from, to, leader });
@@ -189,30 +197,31 @@ impl Member<Raft> {
 
     fn acknowledge(&mut self, to: NodeId, matched: u64) {
         let durable = matched <= self.persisted
-            || planted("raft: an append is acknowledged before it is durable");
-        let after = if durable { WriteSeq(0) } else { self.own.log_seq };
+            || is_planted("raft: an append is acknowledged before it is durable");
+        let after = if durable { WriteSeq(0) } else { self.protocol.log_seq };
         self.send(to, Body::Appended { matched }, after.max(self.hard_seq));
     }
 
     pub(super) fn on_appended(&mut self, from: NodeId, matched: u64) {
-        let (start, last) = (self.own.log.start(), self.own.log.last());
+        let (start, last) = (self.protocol.log.start(), self.protocol.log.last());
         let Some(p) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) else { return };
         if matched > last {
-            return self.event(Event::BadMessage { from, what: "acknowledges what is not there" });
+            return self
+                .event(Event::BadMessage { from, problem: "acknowledges what is not there" });
         }
-        let news = p.on_ack(matched, start);
+        let advanced = p.on_ack(matched, start);
         if let Some(lead) = &mut self.lead {
-            lead.commit_dirty |= news;
+            lead.commit_dirty |= advanced;
         }
     }
 
     pub(super) fn on_conflict(&mut self, from: NodeId, rejected: u64, hint: u64, hint_term: u64) {
-        let agree = self.own.log.find_match_point(hint, hint_term);
+        let match_point = self.protocol.log.find_match_point(hint, hint_term);
         let Some(p) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) else { return };
         // Terms below the retained log are unknown, so use the hint as is. The peer probably needs
         // a snapshot.
-        let agree = if hint < self.own.log.start() { hint } else { agree.0 };
-        p.on_rejected(rejected, agree, self.own.log.start());
+        let match_index = if hint < self.protocol.log.start() { hint } else { match_point.0 };
+        p.on_rejected(rejected, match_index, self.protocol.log.start());
     }
 }
 

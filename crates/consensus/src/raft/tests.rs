@@ -17,10 +17,11 @@ fn kinds() -> impl Strategy<Value = EntryKind> {
 
 /// Entries whose indexes follow `prev`.
 fn entries(prev: u64) -> impl Strategy<Value = Entries> {
-    let one = (any::<u64>(), kinds(), any::<Vec<u8>>());
-    proptest::collection::vec(one, 0..5).prop_map(move |all| {
-        let all = all.into_iter().zip(prev + 1..);
-        all.map(|((term, kind, data), index)| Entry { index, term, kind, data: data.into() })
+    let entry_parts = (any::<u64>(), kinds(), any::<Vec<u8>>());
+    proptest::collection::vec(entry_parts, 0..5).prop_map(move |all| {
+        let parts = all.into_iter().zip(prev + 1..);
+        parts
+            .map(|((term, kind, data), index)| Entry { index, term, kind, data: data.into() })
             .collect()
     })
 }
@@ -36,7 +37,7 @@ fn refusals() -> impl Strategy<Value = Option<VoteRefusal>> {
 }
 
 fn bodies() -> impl Strategy<Value = Body> {
-    let ask = || {
+    let vote_request = || {
         (any::<[u64; 3]>(), any::<bool>()).prop_map(|([term, last_index, last_term], transfer)| {
             VoteRequest { term, last_index, last_term, transfer }
         })
@@ -52,8 +53,8 @@ fn bodies() -> impl Strategy<Value = Body> {
         })
     });
     prop_oneof![
-        ask().prop_map(Body::PreVote),
-        ask().prop_map(Body::Vote),
+        vote_request().prop_map(Body::PreVote),
+        vote_request().prop_map(Body::Vote),
         answer().prop_map(Body::PreVoteAnswer),
         answer().prop_map(Body::VoteAnswer),
         append,
@@ -137,9 +138,9 @@ fn payloads_share_the_buffer() {
     let mut bytes = Vec::new();
     Message { term: 1, body }.encode(&mut bytes);
     let bytes = Bytes::from(bytes);
-    let within = bytes.as_ptr_range();
+    let buffer_range = bytes.as_ptr_range();
     let Body::Append { entries, .. } = Message::decode(bytes).unwrap().body else { panic!() };
-    assert!(within.contains(&entries[0].data.as_ptr()));
+    assert!(buffer_range.contains(&entries[0].data.as_ptr()));
 }
 
 fn record(commit: u64, first: u64, terms: &[u64]) -> Bytes {
@@ -148,8 +149,8 @@ fn record(commit: u64, first: u64, terms: &[u64]) -> Bytes {
         .zip(first..)
         .map(|(&term, index)| Entry { index, term, kind: EntryKind::Command, data: Bytes::new() })
         .collect();
-    let hard = HardState { term: 9, vote: None, commit };
-    Record { hard, boundary: None, first, entries: entries.into() }.to_bytes()
+    let hard_state = HardState { term: 9, vote: None, commit };
+    Record { hard: hard_state, boundary: None, first, entries: entries.into() }.to_bytes()
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::contract::{Role, WriteSeq};
 use crate::entries::Entries;
 use crate::event::Event;
 use crate::member::Member;
-use synod_base::{NodeId, planted};
+use synod_base::{NodeId, is_planted};
 
 impl Member<Zab> {
     pub(super) fn tick_leader(&mut self) {
@@ -23,20 +23,20 @@ impl Member<Zab> {
         let now = self.now;
         let Some(lead) = &mut self.lead else { return };
         for peer in lead.peers.values_mut() {
-            // Only a timeout detects a lost proposal that no other proposal follows.
+            // If the last proposal is lost, only a timeout can detect it.
             if let Some(s) = &mut peer.session
                 && s.is_overdue(now, self.limits.election_ms)
             {
                 s.probe(now);
             }
         }
-        let (pings, repeats) = (now >= lead.next_heartbeat, now >= lead.own.next_repeat);
+        let (pings, repeats) = (now >= lead.next_heartbeat, now >= lead.protocol.next_repeat);
         let next = now.plus(self.limits.heartbeat_ms);
         if pings {
             lead.next_heartbeat = next;
         }
         if repeats {
-            lead.own.next_repeat = next;
+            lead.protocol.next_repeat = next;
         }
         if pings {
             self.ping();
@@ -50,13 +50,14 @@ impl Member<Zab> {
     /// Starts a heartbeat round. A response proves that the peer still followed this leader after
     /// the round began.
     pub(super) fn ping(&mut self) -> u64 {
-        let (commit, now, established) = (self.own.commit, self.now, self.role == Role::Leader);
+        let (commit, now, established) =
+            (self.protocol.commit, self.now, self.role == Role::Leader);
         let Some(lead) = &mut self.lead else { return 0 };
         let round = lead.reads.new_round(now);
-        let to: Vec<NodeId> =
+        let recipients: Vec<NodeId> =
             lead.peers.iter().filter(|(_, p)| p.session.is_some()).map(|(&id, _)| id).collect();
-        for to in to {
-            self.send(to, Body::Ping { round, commit, established }, WriteSeq(0));
+        for recipients in recipients {
+            self.send(recipients, Body::Ping { round, commit, established }, WriteSeq(0));
         }
         round
     }
@@ -64,7 +65,7 @@ impl Member<Zab> {
     pub(super) fn on_pong(&mut self, from: NodeId, round: u64, active: u64) {
         let Some(lead) = &mut self.lead else { return };
         if round > lead.reads.round() {
-            return self.event(Event::BadMessage { from, what: "answers a round to come" });
+            return self.event(Event::BadMessage { from, problem: "answers a round to come" });
         }
         if let Some(p) = lead.peers.get_mut(&from) {
             p.round = p.round.max(round);
@@ -73,27 +74,29 @@ impl Member<Zab> {
     }
 
     pub(super) fn on_propose(&mut self, from: NodeId, prev: u64, commit: u64, entries: Entries) {
-        let gap = prev > self.own.log.last() && !planted("zab: a gap in the proposals is accepted");
-        if !self.own.following.in_sync || gap {
+        let gap = prev > self.protocol.log.last()
+            && !is_planted("zab: a gap in the proposals is accepted");
+        if !self.protocol.following.in_sync || gap {
             return self.request_resync(from);
         }
         self.append_and_ack(from, prev, entries);
         self.learn_commit(commit);
     }
 
-    pub(super) fn on_ack(&mut self, from: NodeId, matched: u64, counts: bool) {
-        let (start, last) = (self.own.log.start(), self.own.log.last());
-        let Some(lead) = self.lead.as_mut().filter(|l| l.own.stage != Stage::Discovery) else {
+    pub(super) fn on_ack(&mut self, from: NodeId, matched: u64, counts_for_commit: bool) {
+        let (start, last) = (self.protocol.log.start(), self.protocol.log.last());
+        let Some(lead) = self.lead.as_mut().filter(|l| l.protocol.stage != Stage::Discovery) else {
             return;
         };
         let Some(peer) = lead.peers.get_mut(&from) else { return };
         if matched > last {
-            return self.event(Event::BadMessage { from, what: "acknowledges what is not there" });
+            return self
+                .event(Event::BadMessage { from, problem: "acknowledges what is not there" });
         }
         if let Some(s) = &mut peer.session {
             s.on_ack(matched, start);
         }
-        if counts {
+        if counts_for_commit {
             lead.commit_dirty |= matched > peer.acked;
             peer.acked = peer.acked.max(matched);
         }
@@ -101,22 +104,23 @@ impl Member<Zab> {
 
     pub(super) fn advance_commit(&mut self) {
         let Some(lead) = &mut self.lead else { return };
-        if lead.own.stage != Stage::Broadcast || !std::mem::take(&mut lead.commit_dirty) {
+        if lead.protocol.stage != Stage::Broadcast || !std::mem::take(&mut lead.commit_dirty) {
             return;
         }
-        let (own, id) = (self.persisted, self.id);
-        let acked_index =
-            |peer| if peer == id { own } else { lead.peers.get(&peer).map_or(0, |p| p.acked) };
-        let mut reached = self.own.members.now.quorum_value(acked_index);
-        if planted("zab: a change needs no quorum of the old voters") {
-            reached =
-                super::members::without_outgoing(&self.own.members.now).quorum_value(acked_index);
+        let (persisted, id) = (self.persisted, self.id);
+        let acked_index = |peer| {
+            if peer == id { persisted } else { lead.peers.get(&peer).map_or(0, |p| p.acked) }
+        };
+        let mut quorum_index = self.protocol.members.now.quorum_value(acked_index);
+        if is_planted("zab: a change needs no quorum of the old voters") {
+            quorum_index = super::members::without_outgoing(&self.protocol.members.now)
+                .quorum_value(acked_index);
         }
-        if planted("zab: a proposal is committed without a quorum") {
-            reached = own;
+        if is_planted("zab: a proposal is committed without a quorum") {
+            quorum_index = persisted;
         }
-        if reached > self.own.commit {
-            self.own.commit = reached;
+        if quorum_index > self.protocol.commit {
+            self.protocol.commit = quorum_index;
             // Committing a membership may relax the quorum, so recompute the commit index.
             lead.commit_dirty = true;
             self.refresh_members(false);
@@ -124,8 +128,8 @@ impl Member<Zab> {
     }
 
     pub(super) fn learn_commit(&mut self, commit: u64) {
-        if self.own.current == self.own.accepted {
-            self.own.commit = self.own.commit.max(commit.min(self.own.log.last()));
+        if self.protocol.current == self.protocol.accepted {
+            self.protocol.commit = self.protocol.commit.max(commit.min(self.protocol.log.last()));
         }
     }
 }

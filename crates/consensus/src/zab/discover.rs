@@ -20,7 +20,7 @@ use crate::event::{CampaignReason, Event, StandDownReason, VoteRefusal};
 use crate::member::{self, Lead, Member};
 use crate::parts::progress::Progress;
 use std::collections::BTreeMap;
-use synod_base::{NodeId, Tick, planted};
+use synod_base::{NodeId, Tick, is_planted};
 
 /// The phase of an epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,7 +34,7 @@ pub(crate) enum Stage {
 #[derive(Debug)]
 pub(crate) struct ZabLeader {
     pub stage: Stage,
-    why: CampaignReason,
+    reason: CampaignReason,
     /// The members that promised the epoch, with the rank of their history.
     promised: BTreeMap<NodeId, Rank>,
     refused: BTreeMap<NodeId, VoteRefusal>,
@@ -64,7 +64,7 @@ pub(crate) struct Peer {
     pub invite_at: Tick,
     /// When NEWLEADER was last sent.
     pub new_leader_sent: Option<Tick>,
-    pub heard: Tick,
+    pub last_heard: Tick,
     /// The highest ping round that the peer acknowledged.
     pub round: u64,
     /// The index of the last membership that the peer knows to be active.
@@ -87,8 +87,8 @@ struct Fetch {
 impl Lead<Zab> {
     /// Returns whether an entry of this epoch is committed, which enables reads and membership
     /// changes.
-    pub fn opened(&self, commit: u64) -> bool {
-        self.own.stage == Stage::Broadcast && commit > self.own.begins_after
+    pub fn is_established(&self, commit: u64) -> bool {
+        self.protocol.stage == Stage::Broadcast && commit > self.protocol.begins_after
     }
 }
 
@@ -101,7 +101,7 @@ impl Peer {
             acked: 0,
             invite_at: Tick(0),
             new_leader_sent: None,
-            heard: now,
+            last_heard: now,
             round: 0,
             active: 0,
             commit_sent: 0,
@@ -111,7 +111,7 @@ impl Peer {
 
 impl member::Peer for Peer {
     fn last_heard(&self) -> Tick {
-        self.heard
+        self.last_heard
     }
 
     fn round(&self) -> u64 {
@@ -125,21 +125,24 @@ impl member::Peer for Peer {
 
 impl Member<Zab> {
     /// Requests promises for the next epoch.
-    pub(super) fn discover(&mut self, why: CampaignReason) {
+    pub(super) fn discover(&mut self, reason: CampaignReason) {
         self.abandon(None);
-        let bumps = !planted("zab: an epoch is not bumped");
-        let epoch =
-            if bumps { self.next_epoch() } else { self.own.accepted.max(self.own.seen).max(1) };
-        self.event(Event::Campaigned { term: epoch, pre: false, why });
+        let should_bump = !is_planted("zab: an epoch is not bumped");
+        let epoch = if should_bump {
+            self.next_epoch()
+        } else {
+            self.protocol.accepted.max(self.protocol.seen).max(1)
+        };
+        self.event(Event::Campaigned { term: epoch, pre: false, reason });
         self.role = Role::Candidate;
         self.set_leader(None);
-        (self.own.accepted, self.own.accepted_from) = (epoch, Some(self.id));
-        self.hard_changed();
+        (self.protocol.accepted, self.protocol.accepted_from) = (epoch, Some(self.id));
+        self.mark_hard_state_dirty();
         self.reset_election_deadline();
         let peers = self.voters().all().into_iter().filter(|&id| id != self.id);
         let leader_state = ZabLeader {
             stage: Stage::Discovery,
-            why,
+            reason,
             promised: BTreeMap::new(),
             refused: BTreeMap::new(),
             base: self.rank(),
@@ -160,53 +163,58 @@ impl Member<Zab> {
     /// Requests a promise from a peer that has no session.
     pub(super) fn invite(&mut self, to: NodeId) {
         let Some(lead) = &mut self.lead else { return };
-        let won = lead.own.stage != Stage::Discovery;
-        let transfer = lead.own.why == CampaignReason::Transfer;
+        let has_won = lead.protocol.stage != Stage::Discovery;
+        let transfer = lead.protocol.reason == CampaignReason::Transfer;
         let Some(peer) = lead.peers.get_mut(&to) else { return };
-        if won && peer.session.is_some() {
+        if has_won && peer.session.is_some() {
             return;
         }
-        self.send(to, Body::LeaderInfo { won, transfer }, self.hard_seq);
+        self.send(to, Body::LeaderInfo { won: has_won, transfer }, self.hard_seq);
     }
 
     pub(super) fn on_leader_info(&mut self, from: NodeId, epoch: u64, won: bool, transfer: bool) {
-        self.own.seen = self.own.seen.max(epoch);
-        let is_own = epoch == self.own.accepted && self.own.accepted_from == Some(from);
-        if epoch < self.own.accepted {
+        self.protocol.seen = self.protocol.seen.max(epoch);
+        let already_promised =
+            epoch == self.protocol.accepted && self.protocol.accepted_from == Some(from);
+        if epoch < self.protocol.accepted {
             return self.refuse_epoch(from, epoch, VoteRefusal::OldTerm);
         }
-        if epoch == self.own.accepted && !is_own && !won && self.own.accepted_from.is_some() {
+        if epoch == self.protocol.accepted
+            && !already_promised
+            && !won
+            && self.protocol.accepted_from.is_some()
+        {
             return self.refuse_epoch(from, epoch, VoteRefusal::AlreadyVoted);
         }
         let is_from_leader = self.detector.leader == Some(from) && self.lead.is_none();
-        if !is_own && !won && !transfer && !is_from_leader && self.is_leader_alive() {
+        if !already_promised && !won && !transfer && !is_from_leader && self.is_leader_alive() {
             return self.refuse_epoch(from, epoch, VoteRefusal::LeaderAlive);
         }
         if self.lead.is_some() {
             self.abandon(Some(StandDownReason::LaterTerm { from }));
         }
-        if !is_own {
-            (self.own.accepted, self.own.accepted_from) = (epoch, Some(from));
-            self.hard_changed();
+        if !already_promised {
+            (self.protocol.accepted, self.protocol.accepted_from) = (epoch, Some(from));
+            self.mark_hard_state_dirty();
             self.set_leader(None);
             self.event(Event::VoteGranted { to: from, term: epoch });
         }
         self.on_leader_message(from);
         // A repeated LEADERINFO means that the leader has no session with this node.
-        self.own.following.in_sync = false;
+        self.protocol.following.in_sync = false;
         self.request_resync(from);
     }
 
     /// Reports the local history to the leader to request synchronisation.
     pub(super) fn request_resync(&mut self, leader: NodeId) {
-        let (last, pause) = (self.own.log.last(), self.limits.heartbeat_ms);
-        let is_repeat = self
-            .own
+        let (last, pause) = (self.protocol.log.last(), self.limits.heartbeat_ms);
+        let should_send = self
+            .protocol
             .following
             .sync_requested
-            .is_none_or(|(at, from)| from != last || self.now.since(at) >= pause);
-        if is_repeat {
-            self.own.following.sync_requested = Some((self.now, last));
+            .is_none_or(|(time, from)| from != last || self.now.since(time) >= pause);
+        if should_send {
+            self.protocol.following.sync_requested = Some((self.now, last));
             self.send(leader, Body::AckEpoch(self.rank()), self.all_seq());
         }
     }
@@ -219,18 +227,18 @@ impl Member<Zab> {
         reason: VoteRefusal,
     ) {
         let Some(lead) = self.lead.as_mut().filter(|l| l.peers.contains_key(&from)) else { return };
-        if requested_epoch != self.own.accepted {
+        if requested_epoch != self.protocol.accepted {
             return;
         }
-        self.own.seen = self.own.seen.max(accepted);
-        match lead.own.stage {
+        self.protocol.seen = self.protocol.seen.max(accepted);
+        match lead.protocol.stage {
             // The peer has accepted a later epoch, so retry with a higher one.
             Stage::Discovery if accepted > requested_epoch => {
-                let reason = lead.own.why;
+                let reason = lead.protocol.reason;
                 self.discover(reason);
             }
             Stage::Discovery => {
-                lead.own.refused.insert(from, reason);
+                lead.protocol.refused.insert(from, reason);
                 self.count_promises();
             }
             _ if accepted > requested_epoch => {
@@ -249,38 +257,39 @@ impl Member<Zab> {
     /// Handles a peer's promise, which includes the rank of its history.
     pub(super) fn on_ack_epoch(&mut self, from: NodeId, rank: Rank) {
         let Some(lead) = &mut self.lead else { return };
-        if lead.own.stage != Stage::Discovery {
+        if lead.protocol.stage != Stage::Discovery {
             return self.begin_session(from, rank);
         }
-        lead.own.promised.insert(from, rank);
-        lead.own.refused.remove(&from);
+        lead.protocol.promised.insert(from, rank);
+        lead.protocol.refused.remove(&from);
         self.count_promises();
     }
 
     /// Once a quorum has promised, fetches the newest history or starts synchronisation.
     pub(super) fn count_promises(&mut self) {
-        let Some(lead) = self.lead.as_ref().filter(|l| l.own.stage == Stage::Discovery) else {
+        let Some(lead) = self.lead.as_ref().filter(|l| l.protocol.stage == Stage::Discovery) else {
             return;
         };
-        if lead.own.fetch.is_some() {
+        if lead.protocol.fetch.is_some() {
             return;
         }
         let is_durable = self.writes.done() >= self.hard_seq;
-        let members = &self.own.members.now;
+        let members = &self.protocol.members.now;
         let has_promised =
-            |id| if id == self.id { is_durable } else { lead.own.promised.contains_key(&id) };
+            |id| if id == self.id { is_durable } else { lead.protocol.promised.contains_key(&id) };
         if !members.is_quorum(has_promised) {
             let departed = self.detector.gone;
-            let may_come = |id| !lead.own.refused.contains_key(&id) && departed != Some(id);
-            if !lead.own.refused.is_empty() && !members.is_quorum(may_come) {
+            let may_promise = |id| !lead.protocol.refused.contains_key(&id) && departed != Some(id);
+            if !lead.protocol.refused.is_empty() && !members.is_quorum(may_promise) {
                 self.abandon_discovery();
             }
             return;
         }
-        let best = lead.own.promised.iter().max_by_key(|(_, rank)| **rank);
+        let best = lead.protocol.promised.iter().max_by_key(|(_, rank)| **rank);
         match best {
             Some((&from, &goal))
-                if goal > lead.own.base && !planted("zab: the newest history is not chosen") =>
+                if goal > lead.protocol.base
+                    && !is_planted("zab: the newest history is not chosen") =>
             {
                 self.fetch(from, goal);
             }
@@ -290,24 +299,26 @@ impl Member<Zab> {
 
     fn abandon_discovery(&mut self) {
         let Some(lead) = &self.lead else { return };
-        let refused = lead.own.refused.clone().into_iter().collect();
-        let term = self.own.accepted;
+        let refused = lead.protocol.refused.clone().into_iter().collect();
+        let term = self.protocol.accepted;
         self.abandon(None);
         self.detector.on_campaign_lost(false, self.now, &self.limits, &mut self.rng);
         self.event(Event::CampaignLost { term, pre: false, refused });
     }
 
     fn fetch(&mut self, from: NodeId, goal: Rank) {
-        let requested = (self.own.log.last(), self.own.log.last_term());
+        let requested = (self.protocol.log.last(), self.protocol.log.last_term());
         self.event(Event::HistoryBehind { newest: from, last: goal.index, term: goal.term });
         if let Some(lead) = &mut self.lead {
-            lead.own.fetch = Some(Fetch { from, goal, requested, joined: false });
+            lead.protocol.fetch = Some(Fetch { from, goal, requested, joined: false });
         }
         self.send_fetch();
     }
 
     fn send_fetch(&mut self) {
-        let Some(fetch) = self.lead.as_ref().and_then(|l| l.own.fetch.as_ref()) else { return };
+        let Some(fetch) = self.lead.as_ref().and_then(|l| l.protocol.fetch.as_ref()) else {
+            return;
+        };
         let (to, (index, term)) = (fetch.from, fetch.requested);
         self.send(to, Body::Fetch { index, term }, self.hard_seq);
     }
@@ -315,12 +326,12 @@ impl Member<Zab> {
     /// Sends the prospective leader the history that it lacks.
     pub(super) fn on_fetch(&mut self, from: NodeId, index: u64, term: u64) {
         let (prev_index, prev_term) =
-            self.own.log.find_match_point(index.min(self.own.log.last()), term);
-        let start = (self.own.log.start(), self.own.log.start_term());
+            self.protocol.log.find_match_point(index.min(self.protocol.log.last()), term);
+        let start = (self.protocol.log.start(), self.protocol.log.start_term());
         if index < start.0 || (index == start.0 && term != start.1) {
             // The common position has been compacted. The leader abandons the epoch, and fetches
             // the entries after the snapshot in its next campaign.
-            if self.snapshots.begin(from, self.now) {
+            if self.snapshots.try_start(from, self.now) {
                 self.need_snapshot(from, index + 1);
             }
             let entries = Entries::default();
@@ -328,38 +339,43 @@ impl Member<Zab> {
             return self.send(from, body, self.all_seq());
         }
         let max = self.limits.append_bytes_max as u64;
-        let entries = self.own.log.entries(prev_index + 1, self.own.log.last(), max);
+        let entries = self.protocol.log.entries(prev_index + 1, self.protocol.log.last(), max);
         let body = Body::History { prev_index, prev_term, entries };
         self.send(from, body, self.all_seq());
     }
 
     pub(super) fn on_history(&mut self, from: NodeId, prev: u64, term: u64, entries: Entries) {
-        let held = self.own.log.term(prev) == Some(term) && prev >= self.own.commit;
-        let below = self.own.log.find_match_point(prev.min(self.own.log.last()), term);
-        let Some(fetch) = self.lead.as_mut().and_then(|l| l.own.fetch.as_mut()) else { return };
+        let has_prev = self.protocol.log.term(prev) == Some(term) && prev >= self.protocol.commit;
+        let match_point =
+            self.protocol.log.find_match_point(prev.min(self.protocol.log.last()), term);
+        let Some(fetch) = self.lead.as_mut().and_then(|l| l.protocol.fetch.as_mut()) else {
+            return;
+        };
         if fetch.from != from {
             return;
         }
         // The peer's log may not reach back far enough, and compaction keeps shortening it.
-        if prev > fetch.requested.0 || (!fetch.joined && !held && below >= fetch.requested) {
+        if prev > fetch.requested.0
+            || (!fetch.joined && !has_prev && match_point >= fetch.requested)
+        {
             if let Some(lead) = &mut self.lead {
-                lead.own.refused.insert(from, VoteRefusal::LogBehind);
+                lead.protocol.refused.insert(from, VoteRefusal::LogBehind);
             }
             return self.abandon_discovery();
         }
         if !fetch.joined {
-            if !held {
-                fetch.requested = below;
+            if !has_prev {
+                fetch.requested = match_point;
                 return self.send_fetch();
             }
             fetch.joined = true;
-            if prev < self.own.log.last() {
+            if prev < self.protocol.log.last() {
                 self.truncate(prev + 1, from);
             }
         }
         self.reset_election_deadline();
-        if let Err(what) = self.append_missing(prev, entries) {
-            return self.event(Event::BadMessage { from, what });
+        if let Err(problem) = self.append_missing(prev, entries) {
+            return self.event(Event::BadMessage { from, problem });
         }
         self.refresh_members(false);
         self.continue_fetch();
@@ -367,12 +383,12 @@ impl Member<Zab> {
 
     /// Completes the fetch or requests the next part.
     fn continue_fetch(&mut self) {
-        let end = (self.own.log.last(), self.own.log.last_term());
+        let end = (self.protocol.log.last(), self.protocol.log.last_term());
         let Some(lead) = &mut self.lead else { return };
-        let Some(fetch) = &mut lead.own.fetch else { return };
+        let Some(fetch) = &mut lead.protocol.fetch else { return };
         if end == (fetch.goal.index, fetch.goal.term) {
-            lead.own.base = fetch.goal;
-            lead.own.fetch = None;
+            lead.protocol.base = fetch.goal;
+            lead.protocol.fetch = None;
             self.event(Event::HistoryTaken { upto: end.0 });
             return self.count_promises();
         }
@@ -393,34 +409,36 @@ impl Member<Zab> {
         }
         let Some(lead) = self.lead.as_mut().filter(|l| now >= l.next_heartbeat) else { return };
         lead.next_heartbeat = now.plus(pause);
-        let answered =
-            |id: &NodeId| lead.own.promised.contains_key(id) || lead.own.refused.contains_key(id);
-        let silent: Vec<NodeId> = lead.peers.keys().filter(|id| !answered(id)).copied().collect();
-        silent.into_iter().for_each(|id| self.invite(id));
+        let answered = |id: &NodeId| {
+            lead.protocol.promised.contains_key(id) || lead.protocol.refused.contains_key(id)
+        };
+        let unanswered: Vec<NodeId> =
+            lead.peers.keys().filter(|id| !answered(id)).copied().collect();
+        unanswered.into_iter().for_each(|id| self.invite(id));
         self.send_fetch();
     }
 
     /// Starts synchronisation. The leader's history, now the quorum's newest, becomes the epoch's
     /// initial history.
     fn synchronise(&mut self) {
-        let (now, last) = (self.now, self.own.log.last());
-        self.own.current = self.own.accepted;
-        self.hard_changed();
+        let (now, last) = (self.now, self.protocol.log.last());
+        self.protocol.current = self.protocol.accepted;
+        self.mark_hard_state_dirty();
         let own_seq = self.all_seq();
         let Some(lead) = &mut self.lead else { return };
-        lead.own.stage = Stage::Synchronisation;
-        lead.own.begins_after = last;
-        lead.own.own_seq = own_seq;
+        lead.protocol.stage = Stage::Synchronisation;
+        lead.protocol.begins_after = last;
+        lead.protocol.own_seq = own_seq;
         lead.quorum_since = now;
         lead.next_heartbeat = now.plus(self.limits.heartbeat_ms);
-        lead.own.next_repeat = lead.next_heartbeat;
-        let promised = std::mem::take(&mut lead.own.promised);
-        let silent: Vec<NodeId> =
+        lead.protocol.next_repeat = lead.next_heartbeat;
+        let promised = std::mem::take(&mut lead.protocol.promised);
+        let unanswered: Vec<NodeId> =
             lead.peers.keys().filter(|id| !promised.contains_key(id)).copied().collect();
         for (to, rank) in promised {
             self.begin_session(to, rank);
         }
-        silent.into_iter().for_each(|to| self.invite(to));
+        unanswered.into_iter().for_each(|to| self.invite(to));
         self.count_settled();
     }
 }

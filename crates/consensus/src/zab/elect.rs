@@ -37,18 +37,18 @@ pub(super) struct Looking {
     notifications: BTreeMap<NodeId, Look>,
     refused: BTreeMap<NodeId, VoteRefusal>,
     /// Whether this node has two-way connectivity to a quorum.
-    reach: bool,
+    reaches_quorum: bool,
     vote: Option<NodeId>,
     next_send: Tick,
 }
 
 impl Member<Zab> {
     /// Starts an election in `round`.
-    pub(super) fn start_election(&mut self, why: CampaignReason, round: u64) {
+    pub(super) fn start_election(&mut self, reason: CampaignReason, round: u64) {
         self.reset_election_deadline();
         self.role = Role::PreCandidate;
-        self.event(Event::Campaigned { term: self.next_epoch(), pre: true, why });
-        self.enter_round(round, why == CampaignReason::PeerLooks);
+        self.event(Event::Campaigned { term: self.next_epoch(), pre: true, reason });
+        self.enter_round(round, reason == CampaignReason::PeerLooks);
         self.notify_all();
         self.tally_notifications();
     }
@@ -63,7 +63,7 @@ impl Member<Zab> {
     /// be newer and need this node's vote.
     fn electors(&self) -> Vec<NodeId> {
         let mut nodes = self.voters().voters_except(self.id);
-        let senders = self.own.looking.iter().flat_map(|l| l.notifications.keys().copied());
+        let senders = self.protocol.looking.iter().flat_map(|l| l.notifications.keys().copied());
         nodes.extend(senders);
         nodes.sort_unstable();
         nodes.dedup();
@@ -71,14 +71,14 @@ impl Member<Zab> {
     }
 
     fn enter_round(&mut self, round: u64, joined: bool) {
-        self.own.round = round;
-        self.own.looking = Some(Looking {
+        self.protocol.round = round;
+        self.protocol.looking = Some(Looking {
             round,
             seq: 0,
             joined,
             notifications: BTreeMap::new(),
             refused: BTreeMap::new(),
-            reach: false,
+            reaches_quorum: false,
             vote: None,
             next_send: self.now.plus(self.limits.heartbeat_ms),
         });
@@ -86,19 +86,19 @@ impl Member<Zab> {
 
     /// Returns an epoch higher than any known to be accepted.
     pub(super) fn next_epoch(&self) -> u64 {
-        self.own.accepted.max(self.own.seen) + 1
+        self.protocol.accepted.max(self.protocol.seen) + 1
     }
 
     fn notify(&mut self, to: NodeId) {
         let rank = self.rank();
-        let Some(l) = &mut self.own.looking else { return };
+        let Some(l) = &mut self.protocol.looking else { return };
         l.seq += 1;
         let notification = Look {
             round: l.round,
             seq: l.seq,
             rank,
             joined: l.joined,
-            reach: l.reach,
+            reaches_quorum: l.reaches_quorum,
             has_heard_receiver: l.notifications.contains_key(&to),
             vote: l.vote,
         };
@@ -108,25 +108,25 @@ impl Member<Zab> {
     /// Resends notifications that may have been lost.
     pub(super) fn tick_looking(&mut self) {
         let (now, pause) = (self.now, self.limits.heartbeat_ms);
-        let Some(l) = self.own.looking.as_mut().filter(|l| now >= l.next_send) else { return };
+        let Some(l) = self.protocol.looking.as_mut().filter(|l| now >= l.next_send) else { return };
         l.next_send = now.plus(pause);
         let vote = l.vote;
-        let silent = |l: &Looking, id: &NodeId| {
+        let needs_notification = |l: &Looking, id: &NodeId| {
             let reported = l.notifications.get(id);
             // Also notify the preferred candidate, which may have missed the vote.
             !l.refused.contains_key(id)
                 && (reported.is_none_or(|s| !s.has_heard_receiver) || vote == Some(*id))
         };
-        let mut to = self.electors();
-        let Some(l) = &self.own.looking else { return };
-        to.retain(|id| silent(l, id));
-        to.into_iter().for_each(|id| self.notify(id));
+        let mut recipients = self.electors();
+        let Some(l) = &self.protocol.looking else { return };
+        recipients.retain(|id| needs_notification(l, id));
+        recipients.into_iter().for_each(|id| self.notify(id));
     }
 
     pub(super) fn on_notification(&mut self, from: NodeId, accepted: u64, notification: Look) {
-        self.own.seen = self.own.seen.max(accepted);
-        let led = self.detector.leader == Some(from) && self.lead.is_none();
-        if led && accepted >= self.own.accepted {
+        self.protocol.seen = self.protocol.seen.max(accepted);
+        let is_from_leader = self.detector.leader == Some(from) && self.lead.is_none();
+        if is_from_leader && accepted >= self.protocol.accepted {
             // The leader is itself looking for a leader, so stop waiting for it.
             self.set_leader(None);
         }
@@ -137,28 +137,28 @@ impl Member<Zab> {
             // The peer has already been asked for a promise, and is asked again on each heartbeat.
             return;
         }
-        let begins = self.own.looking.is_none();
-        if begins {
+        let is_new_election = self.protocol.looking.is_none();
+        if is_new_election {
             if !self.may_campaign() {
-                return self.support(from, notification);
+                return self.vote_for_requester(from, notification);
             }
-            let (term, why) = (self.next_epoch(), CampaignReason::PeerLooks);
-            self.event(Event::Campaigned { term, pre: true, why });
+            let (term, reason) = (self.next_epoch(), CampaignReason::PeerLooks);
+            self.event(Event::Campaigned { term, pre: true, reason });
             self.reset_election_deadline();
             self.role = Role::PreCandidate;
-            self.enter_round(notification.round.max(self.own.round), true);
+            self.enter_round(notification.round.max(self.protocol.round), true);
         }
-        let Some(l) = &mut self.own.looking else { return };
+        let Some(l) = &mut self.protocol.looking else { return };
         if notification.round > l.round {
             self.enter_round(notification.round, true);
         }
-        let Some(l) = &mut self.own.looking else { return };
+        let Some(l) = &mut self.protocol.looking else { return };
         if notification.round == l.round {
             self.record_notification(from, notification);
         } else {
             self.notify(from);
         }
-        if begins {
+        if is_new_election {
             self.notify_all();
         }
         self.tally_notifications();
@@ -166,23 +166,23 @@ impl Member<Zab> {
 
     /// Records a notification of the current round.
     fn record_notification(&mut self, from: NodeId, notification: Look) {
-        let Some(l) = &mut self.own.looking else { return };
-        let before = l.notifications.get(&from).map(|known| known.seq);
-        if before.is_some_and(|seq| seq >= notification.seq) {
+        let Some(l) = &mut self.protocol.looking else { return };
+        let previous_seq = l.notifications.get(&from).map(|known| known.seq);
+        if previous_seq.is_some_and(|seq| seq >= notification.seq) {
             return;
         }
         l.notifications.insert(from, notification);
         l.refused.remove(&from);
         // The first notification of a round triggers a broadcast anyway.
-        if l.seq > 0 && (before.is_none() || !notification.has_heard_receiver) {
+        if l.seq > 0 && (previous_seq.is_none() || !notification.has_heard_receiver) {
             self.notify(from);
         }
     }
 
     /// Refuses a notification because a leader is alive.
     fn refuse_notification(&mut self, from: NodeId, round: u64) {
-        let (term, why) = (self.next_epoch(), VoteRefusal::LeaderAlive);
-        self.event(Event::VoteRefused { to: from, term, pre: true, why });
+        let (term, reason) = (self.next_epoch(), VoteRefusal::LeaderAlive);
+        self.event(Event::VoteRefused { to: from, term, pre: true, reason });
         self.send(from, Body::LookRefused { round }, WriteSeq(0));
         if let Some(peer) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) {
             // The peer has lost its leader, so drop its session unless it is receiving a snapshot.
@@ -193,7 +193,7 @@ impl Member<Zab> {
 
     /// Votes for the requester, because this node cannot campaign or does not know that it is a
     /// voter.
-    fn support(&mut self, from: NodeId, request: Look) {
+    fn vote_for_requester(&mut self, from: NodeId, request: Look) {
         if request.has_heard_receiver {
             // This is already a response. Responding to it would loop forever.
             return;
@@ -201,7 +201,7 @@ impl Member<Zab> {
         let notification = Look {
             rank: self.rank(),
             joined: true,
-            reach: false,
+            reaches_quorum: false,
             has_heard_receiver: true,
             vote: Some(from),
             ..request
@@ -210,16 +210,16 @@ impl Member<Zab> {
     }
 
     pub(super) fn on_notification_refused(&mut self, from: NodeId, accepted: u64, round: u64) {
-        self.own.seen = self.own.seen.max(accepted);
-        let Some(l) = self.own.looking.as_mut().filter(|l| l.round == round) else { return };
+        self.protocol.seen = self.protocol.seen.max(accepted);
+        let Some(l) = self.protocol.looking.as_mut().filter(|l| l.round == round) else { return };
         l.refused.insert(from, VoteRefusal::LeaderAlive);
         let (refused, departed) = (&l.refused, self.detector.gone);
-        let may_come = |id| !refused.contains_key(&id) && departed != Some(id);
-        if self.own.members.now.is_quorum(may_come) {
+        let may_vote = |id| !refused.contains_key(&id) && departed != Some(id);
+        if self.protocol.members.now.is_quorum(may_vote) {
             return;
         }
         let refused = l.refused.clone().into_iter().collect();
-        self.own.looking = None;
+        self.protocol.looking = None;
         self.role = Role::Follower;
         self.detector.on_campaign_lost(true, self.now, &self.limits, &mut self.rng);
         self.event(Event::CampaignLost { term: self.next_epoch(), pre: true, refused });
@@ -227,46 +227,48 @@ impl Member<Zab> {
 
     /// Updates this node's vote, and starts discovery if it has won.
     fn tally_notifications(&mut self) {
-        let (id, own) = (self.id, self.rank());
-        let able = self.may_campaign();
-        let Some(l) = &mut self.own.looking else { return };
-        let (notifications, members) = (&l.notifications, &self.own.members.now);
-        let reach = able
-            && members.is_quorum(|of| {
-                of == id
+        let (id, local_rank) = (self.id, self.rank());
+        let may_campaign = self.may_campaign();
+        let Some(l) = &mut self.protocol.looking else { return };
+        let (notifications, members) = (&l.notifications, &self.protocol.members.now);
+        let has_quorum_connectivity = may_campaign
+            && members.is_quorum(|member| {
+                member == id
                     || notifications
-                        .get(&of)
+                        .get(&member)
                         .is_some_and(|notification| notification.has_heard_receiver)
             });
-        let others = notifications.iter().filter(|(_, notification)| notification.reach);
-        let others =
-            others.map(|(&of, notification)| (notification.rank, Reverse(notification.joined), of));
-        let own_rank = reach.then_some((own, Reverse(l.joined), id));
-        let vote = others.chain(own_rank).max().map(|(_, _, best)| best);
-        let won = vote == Some(id)
-            && members.is_quorum(|of| {
-                of == id || notifications.get(&of).is_some_and(|k| k.vote == Some(id))
+        let candidates =
+            notifications.iter().filter(|(_, notification)| notification.reaches_quorum);
+        let candidates = candidates.map(|(&member, notification)| {
+            (notification.rank, Reverse(notification.joined), member)
+        });
+        let own_rank = has_quorum_connectivity.then_some((local_rank, Reverse(l.joined), id));
+        let vote = candidates.chain(own_rank).max().map(|(_, _, best)| best);
+        let has_won = vote == Some(id)
+            && members.is_quorum(|member| {
+                member == id || notifications.get(&member).is_some_and(|k| k.vote == Some(id))
             });
-        if won {
+        if has_won {
             return self.discover(CampaignReason::PreVoteWon);
         }
-        if (vote, reach) != (l.vote, l.reach) {
-            (l.vote, l.reach) = (vote, reach);
+        if (vote, has_quorum_connectivity) != (l.vote, l.reaches_quorum) {
+            (l.vote, l.reaches_quorum) = (vote, has_quorum_connectivity);
             self.notify_all();
         }
     }
 
-    /// Steps down to follower. Reports `why` if this node was a leader or prospective leader.
-    pub(super) fn abandon(&mut self, why: Option<StandDownReason>) {
+    /// Steps down to follower. Reports `reason` if this node was a leader or prospective leader.
+    pub(super) fn abandon(&mut self, reason: Option<StandDownReason>) {
         let old_role = self.role;
-        self.own.looking = None;
+        self.protocol.looking = None;
         self.role = Role::Follower;
         if let Some(lead) = self.lead.take() {
-            if let Some(why) = why {
-                self.event(Event::StoodDown { term: self.own.accepted, why });
+            if let Some(reason) = reason {
+                self.event(Event::StoodDown { term: self.protocol.accepted, reason });
             }
             self.detector.set(None, self.now);
-            self.own.following = Following::default();
+            self.protocol.following = Following::default();
             self.refuse_leader_reads(lead.reads);
         }
         if old_role != Role::Follower {
@@ -276,17 +278,17 @@ impl Member<Zab> {
 
     /// Records that a quorum has acknowledged the leader's epoch.
     pub(super) fn epoch_established(&mut self, leader: NodeId) {
-        if self.own.following.established {
+        if self.protocol.following.established {
             return;
         }
-        self.own.following.established = true;
-        self.event(Event::FollowsLeader { leader, term: self.own.accepted });
+        self.protocol.following.established = true;
+        self.event(Event::FollowsLeader { leader, term: self.protocol.accepted });
         self.settle_transfer(leader);
     }
 
-    /// Refuses a leader's message for epoch `asked`.
-    pub(super) fn refuse_epoch(&mut self, to: NodeId, asked: u64, why: VoteRefusal) {
-        self.event(Event::VoteRefused { to, term: asked, pre: false, why });
-        self.send(to, Body::Refused { asked, why }, self.hard_seq);
+    /// Refuses a leader's message for `epoch`.
+    pub(super) fn refuse_epoch(&mut self, to: NodeId, epoch: u64, reason: VoteRefusal) {
+        self.event(Event::VoteRefused { to, term: epoch, pre: false, reason });
+        self.send(to, Body::Refused { epoch, reason }, self.hard_seq);
     }
 }

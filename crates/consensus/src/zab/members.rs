@@ -41,7 +41,7 @@ pub(super) struct EffectiveMembers {
     position: (u64, u64, bool),
     /// Index of the last membership that is known to be active.
     pub active: u64,
-    /// The write that makes that knowledge durable.
+    /// The write that makes `active` durable.
     pub active_seq: WriteSeq,
 }
 
@@ -52,67 +52,68 @@ pub(super) fn without_outgoing(membership: &Membership) -> Membership {
 
 impl Member<Zab> {
     /// Initializes the effective membership at startup.
-    pub(super) fn start_members(&mut self) {
+    pub(super) fn init_members(&mut self) {
         let position = self.members_position();
         let now = self.effective();
         self.event(now.changed_event(position.0, false));
         let active = if position.2 { position.0 } else { 0 };
-        self.own.members =
+        self.protocol.members =
             EffectiveMembers { now: Arc::new(now), position, active, active_seq: WriteSeq(0) };
     }
 
     /// Returns the newest membership, which is joint until it is committed.
     fn effective(&self) -> Membership {
-        if self.own.history.index() > self.own.commit {
-            (**self.own.history.current()).clone()
+        if self.protocol.history.index() > self.protocol.commit {
+            (**self.protocol.history.current()).clone()
         } else {
-            without_outgoing(self.own.history.current())
+            without_outgoing(self.protocol.history.current())
         }
     }
 
     fn members_position(&self) -> (u64, u64, bool) {
-        let index = self.own.history.index();
-        (index, self.own.log.term(index).unwrap_or(0), index <= self.own.commit)
+        let index = self.protocol.history.index();
+        (index, self.protocol.log.term(index).unwrap_or(0), index <= self.protocol.commit)
     }
 
     /// Recomputes the effective membership from the history and the commit index.
     pub(super) fn refresh_members(&mut self, fell_back: bool) {
         let position @ (index, _, committed) = self.members_position();
-        if position == self.own.members.position && !fell_back {
+        if position == self.protocol.members.position && !fell_back {
             return;
         }
         let now = self.effective();
-        let changed = now != *self.own.members.now;
-        (self.own.members.now, self.own.members.position) = (Arc::new(now), position);
-        if committed && index > self.own.members.active {
-            self.own.members.active = index;
+        let changed = now != *self.protocol.members.now;
+        (self.protocol.members.now, self.protocol.members.position) = (Arc::new(now), position);
+        if committed && index > self.protocol.members.active {
+            self.protocol.members.active = index;
             // The log's boundary already records memberships up to its start.
-            if index > self.own.log.start() {
-                self.hard_changed();
-                self.own.members.active_seq = self.hard_seq;
+            if index > self.protocol.log.start() {
+                self.mark_hard_state_dirty();
+                self.protocol.members.active_seq = self.hard_seq;
             }
         }
         if changed || fell_back {
-            self.follow_members();
-            self.event(self.own.members.now.changed_event(index, fell_back));
-            self.out.push(Output::Members((*self.own.members.now).clone()));
+            self.update_peers();
+            self.event(self.protocol.members.now.changed_event(index, fell_back));
+            self.out.push(Output::Members((*self.protocol.members.now).clone()));
         }
     }
 
     /// Updates the leader's peers to match the membership.
-    fn follow_members(&mut self) {
-        let (now, commit, epoch) = (self.now, self.own.commit, self.own.accepted);
-        let member_ids = self.own.members.now.all();
+    fn update_peers(&mut self) {
+        let (now, commit, epoch) = (self.now, self.protocol.commit, self.protocol.accepted);
+        let member_ids = self.protocol.members.now.all();
         let Some(lead) = &mut self.lead else { return };
         // Notify removed members of the commit.
-        let left = lead.peers.iter().filter(|(id, p)| !member_ids.contains(id) && p.settled);
-        let left: Vec<NodeId> = left.map(|(&id, _)| id).collect();
+        let removed_peers =
+            lead.peers.iter().filter(|(id, p)| !member_ids.contains(id) && p.settled);
+        let removed_ids: Vec<NodeId> = removed_peers.map(|(&id, _)| id).collect();
         lead.peers.retain(|id, _| member_ids.contains(id));
         for id in member_ids.into_iter().filter(|&id| id != self.id) {
             lead.peers.entry(id).or_insert_with(|| Peer::new(now));
         }
         lead.commit_dirty = true;
-        for to in left {
+        for to in removed_ids {
             self.out.push(message_to(epoch, to, Body::Commit { commit }, WriteSeq(0)));
         }
         self.invite_idle(now);
@@ -126,19 +127,19 @@ impl Member<Zab> {
         if self.transfer_state.is_some() {
             return Err(Refusal::Transferring);
         }
-        if !lead.opened(self.own.commit) {
+        if !lead.is_established(self.protocol.commit) {
             return Err(Refusal::NotReady);
         }
-        if self.own.history.index() > self.own.commit {
+        if self.protocol.history.index() > self.protocol.commit {
             return Err(Refusal::ChangeInProgress);
         }
-        let now = without_outgoing(self.own.history.current());
-        let mut next = now.apply_change(change, has_context)?;
+        let current = without_outgoing(self.protocol.history.current());
+        let mut next = current.apply_change(change, has_context)?;
         if change.promote.iter().any(|&id| !self.in_sync(id)) {
             return Err(Refusal::LearnerBehind);
         }
-        if next.voters != now.voters {
-            next.outgoing = now.voters;
+        if next.voters != current.voters {
+            next.outgoing = current.voters;
         }
         Ok(next)
     }
@@ -146,21 +147,22 @@ impl Member<Zab> {
     /// Returns whether a learner is active and at most one in-flight window behind.
     fn in_sync(&self, id: NodeId) -> bool {
         let Some(peer) = self.lead.as_ref().and_then(|l| l.peers.get(&id)) else { return false };
-        let flows = peer.session.as_ref().is_some_and(|s| s.phase() == Phase::Replicate);
-        flows
+        let is_replicating = peer.session.as_ref().is_some_and(|s| s.phase() == Phase::Replicate);
+        is_replicating
             && peer.settled
-            && self.now.since(peer.heard) < self.limits.election_ms
-            && peer.acked >= self.own.log.start()
-            && self.own.log.bytes(peer.acked, self.own.log.last())
+            && self.now.since(peer.last_heard) < self.limits.election_ms
+            && peer.acked >= self.protocol.log.start()
+            && self.protocol.log.bytes(peer.acked, self.protocol.log.last())
                 <= self.limits.inflight_bytes_max as u64
     }
 
     pub(super) fn leave_if_removed(&mut self) {
         let Some(lead) = &self.lead else { return };
-        let active = self.own.members.active;
-        let out = active == self.own.history.index() && !self.own.members.now.is_voter(self.id);
+        let active = self.protocol.members.active;
+        let is_removed =
+            active == self.protocol.history.index() && !self.protocol.members.now.is_voter(self.id);
         let has_activated = |id: NodeId| lead.peers.get(&id).is_some_and(|p| p.active >= active);
-        if !out || !self.own.members.now.is_quorum(has_activated) {
+        if !is_removed || !self.protocol.members.now.is_quorum(has_activated) {
             return;
         }
         if let Some(to) = self.best_successor() {

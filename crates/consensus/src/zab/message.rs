@@ -31,7 +31,7 @@ pub struct Message {
 /// The recency of a history. A later current epoch outranks a later zxid.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Rank {
-    /// The last epoch whose history its holder has acknowledged.
+    /// The last epoch whose history the node has acknowledged.
     pub current: u64,
     /// Epoch of the last entry.
     pub term: u64,
@@ -39,7 +39,7 @@ pub struct Rank {
     pub index: u64,
 }
 
-/// A notification of leader election.
+/// A leader election notification.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Look {
     /// The election round, as known to the sender.
@@ -51,7 +51,7 @@ pub struct Look {
     /// Whether the sender joined this election instead of starting it.
     pub joined: bool,
     /// Whether the sender is a voter with two-way connectivity to a quorum.
-    pub reach: bool,
+    pub reaches_quorum: bool,
     /// Whether the sender has heard from the receiver in this round.
     pub has_heard_receiver: bool,
     /// The sender's preferred leader.
@@ -78,9 +78,9 @@ pub enum Body {
     /// Refuses LEADERINFO or another message from a leader.
     Refused {
         /// The epoch of the leader.
-        asked: u64,
+        epoch: u64,
         /// The reason.
-        why: VoteRefusal,
+        reason: VoteRefusal,
     },
     /// ACKEPOCH: a durable promise, with the rank of the sender's history. Also requests
     /// resynchronisation.
@@ -149,7 +149,7 @@ pub enum Body {
         /// The entries.
         entries: Entries,
     },
-    /// ACK: durable up to here, in the leader's epoch.
+    /// ACK: the history is durable up to `matched`, in the leader's epoch.
     Ack {
         /// Last index.
         matched: u64,
@@ -204,7 +204,7 @@ fn read_rank(r: &mut Reader) -> Result<Rank, DecodeError> {
 fn put_look(out: &mut Vec<u8>, l: &Look) {
     put_all(out, &[l.round, l.seq]);
     put_rank(out, &l.rank);
-    [l.joined, l.reach, l.has_heard_receiver].iter().for_each(|&b| out.push(u8::from(b)));
+    [l.joined, l.reaches_quorum, l.has_heard_receiver].iter().for_each(|&b| out.push(u8::from(b)));
     put_varint(out, l.vote.map_or(0, |id| id.0));
 }
 
@@ -214,7 +214,7 @@ fn read_look(r: &mut Reader) -> Result<Look, DecodeError> {
         seq: r.varint("notification number")?,
         rank: read_rank(r)?,
         joined: read_bool(r, "joined flag")?,
-        reach: read_bool(r, "reach flag")?,
+        reaches_quorum: read_bool(r, "reach flag")?,
         has_heard_receiver: read_bool(r, "hearing flag")?,
         vote: Some(NodeId(r.varint("vote")?)).filter(|id| id.is_some()),
     })
@@ -227,9 +227,9 @@ fn put_part(out: &mut Vec<u8>, head: &[u64], entries: &[Entry]) {
 
 fn read_part(r: &mut Reader) -> Result<(u64, u64, Entries), DecodeError> {
     let prev_index = r.varint("previous index")?;
-    let second = r.varint("previous epoch or commit index")?;
+    let term_or_commit = r.varint("previous epoch or commit index")?;
     let entries = read_entries(r, prev_index.saturating_add(1))?;
-    Ok((prev_index, second, entries))
+    Ok((prev_index, term_or_commit, entries))
 }
 
 impl Message {
@@ -243,9 +243,9 @@ impl Message {
             Body::LeaderInfo { won, transfer } => {
                 put_all(out, &[u64::from(*won), u64::from(*transfer)]);
             }
-            Body::Refused { asked, why } => {
+            Body::Refused { epoch: asked, reason } => {
                 put_varint(out, *asked);
-                put_refusal(out, Some(*why));
+                put_refusal(out, Some(*reason));
             }
             Body::AckEpoch(rank) => put_rank(out, rank),
             Body::Fetch { index, term } | Body::Diverged { index, term } => {
@@ -300,9 +300,9 @@ impl Body {
                 Body::LeaderInfo { won, transfer: read_bool(r, "transfer flag")? }
             }
             3 => {
-                let asked = r.varint("asked epoch")?;
-                let why = read_refusal(r)?.ok_or(DecodeError { what: "refusal", at: 0 })?;
-                Body::Refused { asked, why }
+                let epoch = r.varint("asked epoch")?;
+                let reason = read_refusal(r)?.ok_or(DecodeError { item: "refusal", offset: 0 })?;
+                Body::Refused { epoch, reason }
             }
             4 => Body::AckEpoch(read_rank(r)?),
             5 => Body::Fetch { index: r.varint("index")?, term: r.varint("epoch")? },
@@ -337,7 +337,7 @@ impl Body {
                 Body::ReadAnswer { batch, index: read_option(r, "read index")? }
             }
             20 => Body::TakeOver,
-            _ => return Err(DecodeError { what: "message kind", at: 0 }),
+            _ => return Err(DecodeError { item: "message kind", offset: 0 }),
         })
     }
 
@@ -399,13 +399,13 @@ impl fmt::Display for Rank {
 impl fmt::Display for Look {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "looks in round {}, {}", self.round, self.rank)?;
-        for (is_set, what) in [
+        for (is_set, label) in [
             (self.joined, ", joined"),
             (self.has_heard_receiver, ", hears you"),
-            (self.reach, ", reaches a quorum"),
+            (self.reaches_quorum, ", reaches a quorum"),
         ] {
             if is_set {
-                f.write_str(what)?;
+                f.write_str(label)?;
             }
         }
         self.vote.map_or(Ok(()), |id| write!(f, ", for {id:?}"))
@@ -419,13 +419,15 @@ impl fmt::Display for Body {
             Body::LookRefused { round } => write!(f, "round {round}: no, a leader is alive"),
             Body::LeaderInfo { won, transfer } => {
                 f.write_str("leader info")?;
-                let words = [(*won, " (promised by a quorum)"), (*transfer, " (transfer)")];
-                words
+                let labels = [(*won, " (promised by a quorum)"), (*transfer, " (transfer)")];
+                labels
                     .into_iter()
                     .filter(|(is_set, _)| *is_set)
                     .try_for_each(|(_, w)| f.write_str(w))
             }
-            Body::Refused { asked, why } => write!(f, "refuses epoch {asked}: {why}"),
+            Body::Refused { epoch: asked, reason } => {
+                write!(f, "refuses epoch {asked}: {reason}")
+            }
             Body::AckEpoch(rank) => write!(f, "ack epoch, {rank}"),
             Body::Fetch { index, term } => write!(f, "fetch after {index}:{term}"),
             Body::History { prev_index, prev_term, entries } => {

@@ -46,6 +46,7 @@ pub use record::{Boundary, HardState, Record};
 use crate::contract::{
     Input, Limits, Output, Outputs, Recovered, Refusal, Role, SnapshotMeta, WriteSeq,
 };
+use crate::durable_state;
 use crate::entries::Entries;
 use crate::event::{CampaignReason, Event, StandDownReason};
 use crate::member::{self, Member, ProtocolRules};
@@ -54,11 +55,10 @@ use crate::parts::history::MembershipHistory;
 use crate::parts::log::Log;
 use crate::parts::progress::Phase;
 use crate::parts::recover::restore_log;
-use crate::pledge;
 use discover::{Peer, Stage, ZabLeader};
 use elect::Looking;
 use std::sync::Arc;
-use synod_base::{NodeId, Tick, planted};
+use synod_base::{NodeId, Tick, is_planted};
 
 /// Zab-specific member state.
 #[derive(Debug)]
@@ -133,7 +133,7 @@ impl Zab {
             looking: None,
         };
         let mut member = Member::new(id, limits, seed, now, indexes, zab);
-        member.start_members();
+        member.init_members();
         Ok(member)
     }
 }
@@ -141,20 +141,20 @@ impl Zab {
 impl Member<Zab> {
     /// Returns the write that makes all current state durable.
     fn all_seq(&self) -> WriteSeq {
-        self.hard_seq.max(self.own.log_seq)
+        self.hard_seq.max(self.protocol.log_seq)
     }
 
     fn rank(&self) -> Rank {
         Rank {
-            current: self.own.current,
-            term: self.own.log.last_term(),
-            index: self.own.log.last(),
+            current: self.protocol.current,
+            term: self.protocol.log.last_term(),
+            index: self.protocol.log.last(),
         }
     }
 
     /// Returns the effective membership for quorums.
     fn voters(&self) -> &Membership {
-        &self.own.members.now
+        &self.protocol.members.now
     }
 
     /// Appends entries to the log. The caller must have validated any configuration entries.
@@ -162,49 +162,55 @@ impl Member<Zab> {
         let Some(index) = entries.first().map(|e| e.index) else { return };
         for config in entries.configs() {
             // Checked by the caller; an unreadable one would change nothing.
-            let _ = self.own.history.record(config);
+            let _ = self.protocol.history.record(config);
         }
-        self.own.log.append(entries);
-        let from = self.own.dirty.entries_from.map_or(index, |from| from.min(index));
-        self.own.dirty.entries_from = Some(from);
-        self.own.log_seq = self.writes.next_seq();
+        self.protocol.log.append(entries);
+        let from = self.protocol.dirty.entries_from.map_or(index, |from| from.min(index));
+        self.protocol.dirty.entries_from = Some(from);
+        self.protocol.log_seq = self.writes.next_seq();
     }
 
     /// Removes the entries from `from` on, which conflict with `leader`'s history.
     fn truncate(&mut self, from: u64, leader: NodeId) {
-        assert!(from > self.own.commit, "committed entries are never removed");
+        assert!(from > self.protocol.commit, "cannot truncate committed entries");
         assert!(
-            self.own.current < self.own.accepted,
-            "entries acknowledged in this epoch are never removed"
+            self.protocol.current < self.protocol.accepted,
+            "cannot truncate entries acknowledged in this epoch"
         );
-        self.event(Event::LogTruncated { from, to: self.own.log.last(), leader });
-        self.own.log.truncate(from);
+        self.event(Event::LogTruncated { from, to: self.protocol.log.last(), leader });
+        self.protocol.log.truncate(from);
         self.persisted = self.persisted.min(from - 1);
         self.writes.cap_at(from - 1);
-        self.own.dirty.entries_from = self.own.dirty.entries_from.filter(|&first| first < from);
-        self.own.dirty.cut = Some(self.own.dirty.cut.map_or(from, |cut| cut.min(from)));
-        self.own.log_seq = self.writes.next_seq();
-        let fell_back = self.own.history.truncate(from);
+        self.protocol.dirty.entries_from =
+            self.protocol.dirty.entries_from.filter(|&first| first < from);
+        self.protocol.dirty.cut = Some(self.protocol.dirty.cut.map_or(from, |cut| cut.min(from)));
+        self.protocol.log_seq = self.writes.next_seq();
+        let fell_back = self.protocol.history.truncate(from);
         self.refresh_members(fell_back);
     }
 
     /// Writes what changed in this step, as one record.
     fn flush(&mut self, out: &mut Outputs) {
-        let hard = std::mem::take(&mut self.hard_dirty);
-        let Dirty { cut, entries_from, boundary } = std::mem::take(&mut self.own.dirty);
-        if hard || cut.is_some() || entries_from.is_some() || boundary.is_some() {
-            let skip_persist = planted("zab: accepted epoch is not persisted");
-            let accepted = if skip_persist { self.own.current } else { self.own.accepted };
-            let leader = self.own.accepted_from.filter(|_| !skip_persist);
-            let hard =
-                HardState { accepted, leader, current: self.own.current, commit: self.own.commit };
-            let first = entries_from.unwrap_or(self.own.log.last() + 1);
-            let entries = self.own.log.entries(first, self.own.log.last(), u64::MAX);
+        let hard_state_changed = std::mem::take(&mut self.hard_dirty);
+        let Dirty { cut, entries_from, boundary } = std::mem::take(&mut self.protocol.dirty);
+        if hard_state_changed || cut.is_some() || entries_from.is_some() || boundary.is_some() {
+            let skip_persist = is_planted("zab: accepted epoch is not persisted");
+            let accepted =
+                if skip_persist { self.protocol.current } else { self.protocol.accepted };
+            let leader = self.protocol.accepted_from.filter(|_| !skip_persist);
+            let hard_state_changed = HardState {
+                accepted,
+                leader,
+                current: self.protocol.current,
+                commit: self.protocol.commit,
+            };
+            let first = entries_from.unwrap_or(self.protocol.log.last() + 1);
+            let entries = self.protocol.log.entries(first, self.protocol.log.last(), u64::MAX);
             if let Some(b) = &boundary {
                 self.out.push(Output::Forget { upto: b.meta.index });
             }
-            let record = Record { hard, boundary, cut, first, entries };
-            let seq = self.writes.issue(self.own.log.last(), self.now);
+            let record = Record { hard: hard_state_changed, boundary, cut, first, entries };
+            let seq = self.writes.issue(self.protocol.log.last(), self.now);
             out.push(Output::Write { seq, record: crate::Record::Zab(record) });
         }
         out.append(&mut self.out);
@@ -221,9 +227,9 @@ impl Member<Zab> {
             }
             None => {
                 if self.detector.leader == Some(peer) {
-                    self.own.following.in_sync = false;
+                    self.protocol.following.in_sync = false;
                 }
-                self.detector.disconnected(peer, self.now, &self.limits, &mut self.rng);
+                self.detector.on_disconnect(peer, self.now, &self.limits, &mut self.rng);
             }
         }
     }
@@ -243,17 +249,17 @@ impl Member<Zab> {
     }
 
     fn emit_commits(&mut self) {
-        let mut upto = self.own.commit.min(self.persisted);
+        let mut upto = self.protocol.commit.min(self.persisted);
         // Do not apply a membership entry until its activation is durable.
-        if self.writes.done() < self.own.members.active_seq {
-            upto = upto.min(self.own.members.active - 1);
+        if self.writes.done() < self.protocol.members.active_seq {
+            upto = upto.min(self.protocol.members.active - 1);
         }
         while upto > self.emitted {
-            let entries = self.own.log.batch(self.emitted + 1, upto);
+            let entries = self.protocol.log.batch(self.emitted + 1, upto);
             self.emitted += entries.len() as u64;
             self.out.push(Output::Commit(entries));
         }
-        assert!(self.applied <= self.emitted && self.own.commit <= self.own.log.last());
+        assert!(self.applied <= self.emitted && self.protocol.commit <= self.protocol.log.last());
     }
 }
 
@@ -285,9 +291,9 @@ impl ProtocolRules for Zab {
 
     fn stage(&self) -> u8 {
         match self.accepted_from {
-            _ if self.current == self.accepted => pledge::ENTERED,
-            Some(_) => pledge::VOTED,
-            None => pledge::SEEN,
+            _ if self.current == self.accepted => durable_state::ENTERED,
+            Some(_) => durable_state::VOTED,
+            None => durable_state::SEEN,
         }
     }
 
@@ -305,7 +311,7 @@ impl ProtocolRules for Zab {
             Input::SnapshotInstalled(meta) => m.on_snapshot_installed(meta),
             Input::SnapshotSent { to, installed } => m.on_snapshot_sent(to, installed),
             Input::Disconnected(peer) => m.on_disconnected(peer),
-            other => m.report_foreign(&other),
+            other => m.report_wrong_protocol(&other),
         }
     }
 
@@ -318,7 +324,7 @@ impl ProtocolRules for Zab {
     }
 
     fn campaign(m: &mut Member<Zab>, reason: CampaignReason, pre: bool) {
-        if pre { m.start_election(reason, m.own.round + 1) } else { m.discover(reason) }
+        if pre { m.start_election(reason, m.protocol.round + 1) } else { m.discover(reason) }
     }
 
     fn step_down(m: &mut Member<Zab>, reason: Option<StandDownReason>) {
@@ -335,7 +341,7 @@ impl ProtocolRules for Zab {
     }
 
     fn tick_leader(m: &mut Member<Zab>) {
-        match m.lead.as_ref().map(|l| l.own.stage) {
+        match m.lead.as_ref().map(|l| l.protocol.stage) {
             Some(Stage::Discovery) => m.tick_discovery(),
             _ => m.tick_leader(),
         }
@@ -346,7 +352,7 @@ impl ProtocolRules for Zab {
     }
 
     fn is_ready(m: &Member<Zab>) -> bool {
-        m.lead.as_ref().is_some_and(|l| l.opened(m.own.commit))
+        m.lead.as_ref().is_some_and(|l| l.is_established(m.protocol.commit))
     }
 
     fn heartbeat(m: &mut Member<Zab>, _: u64) -> u64 {
@@ -355,11 +361,11 @@ impl ProtocolRules for Zab {
 
     fn is_caught_up(m: &Member<Zab>, to: NodeId) -> bool {
         let peer = m.lead.as_ref().and_then(|l| l.peers.get(&to));
-        peer.is_some_and(|p| p.settled && p.acked == m.own.log.last())
+        peer.is_some_and(|p| p.settled && p.acked == m.protocol.log.last())
     }
 
     fn uncommitted_bytes(m: &Member<Zab>) -> u64 {
-        m.own.log.bytes(m.own.commit, m.own.log.last())
+        m.protocol.log.bytes(m.protocol.commit, m.protocol.log.last())
     }
 
     fn append(m: &mut Member<Zab>, entries: Entries) {
@@ -378,13 +384,13 @@ impl ProtocolRules for Zab {
     fn leader(m: &Member<Zab>) -> Option<NodeId> {
         match &m.lead {
             Some(_) => (m.role == Role::Leader).then_some(m.id),
-            None => m.detector.leader.filter(|_| m.own.following.established),
+            None => m.detector.leader.filter(|_| m.protocol.following.established),
         }
     }
 
     /// Resets the follower state. The new leader is not yet known to have a quorum.
     fn leader_changed(m: &mut Member<Zab>, leader: Option<NodeId>) {
-        m.own.following = Following::default();
+        m.protocol.following = Following::default();
         m.refuse_follower_reads(match leader {
             Some(_) => Refusal::LeaderChanged,
             None => Refusal::NoLeader,

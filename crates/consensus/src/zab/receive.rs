@@ -23,19 +23,22 @@ impl Member<Zab> {
             Body::Look(look) => self.on_notification(from, epoch, look),
             Body::LookRefused { round } => self.on_notification_refused(from, epoch, round),
             Body::LeaderInfo { won, transfer } => self.on_leader_info(from, epoch, won, transfer),
-            Body::Refused { asked, why } => self.on_refused(from, epoch, asked, why),
+            Body::Refused { epoch: asked, reason: cause } => {
+                self.on_refused(from, epoch, asked, cause)
+            }
             _ if body.is_from_leader() => {
                 if self.lead.is_none()
-                    && (epoch, Some(from)) == (self.own.accepted, self.own.accepted_from)
+                    && (epoch, Some(from)) == (self.protocol.accepted, self.protocol.accepted_from)
                 {
                     self.on_leader_message(from);
                     self.receive_from_leader(from, body);
-                } else if epoch <= self.own.accepted {
+                } else if epoch <= self.protocol.accepted {
                     // The sender may be a stale leader that was partitioned. The leader of a later
                     // epoch will request a promise anyway.
-                    let old = epoch < self.own.accepted;
-                    let why = if old { VoteRefusal::OldTerm } else { VoteRefusal::AlreadyVoted };
-                    self.send(from, Body::Refused { asked: epoch, why }, self.hard_seq);
+                    let is_stale = epoch < self.protocol.accepted;
+                    let reason =
+                        if is_stale { VoteRefusal::OldTerm } else { VoteRefusal::AlreadyVoted };
+                    self.send(from, Body::Refused { epoch, reason }, self.hard_seq);
                 }
             }
             _ => self.receive_as_leader(from, epoch, body),
@@ -69,7 +72,7 @@ impl Member<Zab> {
 
     /// Handles a message from a follower.
     fn receive_as_leader(&mut self, from: NodeId, epoch: u64, body: Body) {
-        let current_lead = self.lead.as_mut().filter(|_| epoch == self.own.accepted);
+        let current_lead = self.lead.as_mut().filter(|_| epoch == self.protocol.accepted);
         let Some(peer) = current_lead.and_then(|l| l.peers.get_mut(&from)) else {
             if let Body::ReadAsk { batch } = body {
                 self.out.push(message_to(
@@ -81,7 +84,7 @@ impl Member<Zab> {
             }
             return;
         };
-        peer.heard = self.now;
+        peer.last_heard = self.now;
         match body {
             Body::AckEpoch(rank) => self.on_ack_epoch(from, rank),
             Body::History { prev_index, prev_term, entries } => {

@@ -43,8 +43,8 @@ pub struct HardState {
 pub struct Boundary {
     /// Metadata of the compacted prefix.
     pub meta: SnapshotMeta,
-    /// Whether entries written before this record are void (a snapshot
-    /// replaced a history that did not match).
+    /// Whether to discard the entries written before this record (a snapshot replaced a history
+    /// that did not match).
     pub reset: bool,
 }
 
@@ -76,8 +76,8 @@ const HAS_CUT: u8 = 8;
 impl Record {
     /// Returns the encoded record.
     pub fn to_bytes(&self) -> Bytes {
-        let rest = if self.entries.is_empty() { 0 } else { entries_len(&self.entries) };
-        let mut out = Vec::with_capacity(HEAD_LEN + rest);
+        let entry_bytes = if self.entries.is_empty() { 0 } else { entries_len(&self.entries) };
+        let mut out = Vec::with_capacity(HEAD_LEN + entry_bytes);
         self.encode(&mut out);
         out.into()
     }
@@ -116,12 +116,12 @@ impl Record {
         let mut r = Reader::new(bytes);
         let flags = r.u8("record flags")?;
         if flags & !(HAS_BOUNDARY | HAS_RESET | HAS_ENTRIES | HAS_CUT) != PROTOCOL_TAG {
-            return Err(DecodeError { what: "record flags", at: 0 });
+            return Err(DecodeError { item: "record flags", offset: 0 });
         }
         let accepted = r.varint("accepted epoch")?;
         let leader = Some(NodeId(r.varint("leader")?)).filter(|id| id.is_some());
         let current = r.varint("current epoch")?;
-        let hard = HardState { accepted, leader, current, commit: r.varint("commit")? };
+        let hard_state = HardState { accepted, leader, current, commit: r.varint("commit")? };
         let mut boundary = None;
         if flags & HAS_BOUNDARY != 0 {
             let index = r.varint("boundary index")?;
@@ -137,7 +137,7 @@ impl Record {
             entries = read_entries(&mut r, first)?;
         }
         r.end("end of the record")?;
-        Ok(Record { hard, boundary, cut, first, entries })
+        Ok(Record { hard: hard_state, boundary, cut, first, entries })
     }
 
     pub(crate) fn view(self) -> RecordView {
@@ -165,7 +165,7 @@ pub(super) struct Replayed {
     pub entries: Vec<Entry>,
 }
 
-/// Boundary and history as the records left them.
+/// The state after applying the journal records, before it is reconciled with the snapshot.
 struct RawReplay {
     hard: HardState,
     start: Option<SnapshotMeta>,
@@ -173,26 +173,26 @@ struct RawReplay {
 }
 
 fn read_all(records: Vec<Bytes>) -> Result<RawReplay, RecoverError> {
-    let mut found = RawReplay { hard: HardState::default(), start: None, log: BTreeMap::new() };
+    let mut state = RawReplay { hard: HardState::default(), start: None, log: BTreeMap::new() };
     for (i, bytes) in records.into_iter().enumerate() {
         let record =
             Record::decode(bytes).map_err(|error| RecoverError::Malformed { record: i, error })?;
-        found.hard = record.hard;
+        state.hard = record.hard;
         if let Some(Boundary { meta, reset }) = record.boundary.map(|b| *b) {
             if reset {
-                found.log.clear();
+                state.log.clear();
             }
-            found.start = Some(meta);
+            state.start = Some(meta);
         }
         if let Some(from) = record.cut {
-            found.log.split_off(&from);
+            state.log.split_off(&from);
         }
         if !record.entries.is_empty() {
-            found.log.split_off(&record.first);
-            found.log.extend(record.entries.iter().map(|e| (e.index, e.clone())));
+            state.log.split_off(&record.first);
+            state.log.extend(record.entries.iter().map(|e| (e.index, e.clone())));
         }
     }
-    Ok(found)
+    Ok(state)
 }
 
 pub(super) fn replay(recovered: Recovered) -> Result<Replayed, RecoverError> {
@@ -203,8 +203,8 @@ pub(super) fn replay(recovered: Recovered) -> Result<Replayed, RecoverError> {
         boundary => {
             // A snapshot installed just before a crash may be newer than the
             // journal and replace a history that conflicts with it.
-            let at = boundary.filter(|b| b.index == snapshot.index).map(|b| b.term);
-            let log_term = log.get(&snapshot.index).map(|e| e.term).or(at);
+            let boundary_term = boundary.filter(|b| b.index == snapshot.index).map(|b| b.term);
+            let log_term = log.get(&snapshot.index).map(|e| e.term).or(boundary_term);
             if log_term.is_some_and(|term| term != snapshot.term) {
                 log.clear();
             }
@@ -222,9 +222,9 @@ pub(super) fn replay(recovered: Recovered) -> Result<Replayed, RecoverError> {
         return Err(RecoverError::AppliedAhead { applied: recovered.applied, last });
     }
     // An epoch that appears in the history supersedes all earlier epochs.
-    let seen = entries.last().map_or(start.term, |e| e.term);
-    if seen > hard.accepted {
-        (hard.accepted, hard.leader) = (seen, None);
+    let last_epoch = entries.last().map_or(start.term, |e| e.term);
+    if last_epoch > hard.accepted {
+        (hard.accepted, hard.leader) = (last_epoch, None);
     }
     hard.commit = hard.commit.min(last).max(start.index).max(recovered.applied);
     Ok(Replayed { hard, start, entries })

@@ -22,80 +22,81 @@ use synod_base::NodeId;
 
 impl Member<Zab> {
     pub(super) fn compact(&mut self) {
-        if let Some(upto) = self.own.log.compaction_target(self.durable, &self.limits) {
+        if let Some(upto) = self.protocol.log.compaction_target(self.durable, &self.limits) {
             self.drop_to(upto);
         }
     }
 
     fn drop_to(&mut self, upto: u64) {
-        self.own.log.drop_to(upto);
-        self.own.history.drop_to(upto);
+        self.protocol.log.drop_to(upto);
+        self.protocol.history.drop_to(upto);
         self.write_boundary(false);
     }
 
     fn write_boundary(&mut self, reset: bool) {
         let meta = SnapshotMeta {
-            index: self.own.log.start(),
-            term: self.own.log.start_term(),
-            membership: without_outgoing(self.own.history.at(self.own.log.start())),
+            index: self.protocol.log.start(),
+            term: self.protocol.log.start_term(),
+            membership: without_outgoing(self.protocol.history.at(self.protocol.log.start())),
             joint_until: 0,
         };
-        self.own.dirty.boundary = Some(Box::new(Boundary { meta, reset }));
+        self.protocol.dirty.boundary = Some(Box::new(Boundary { meta, reset }));
         // The record that supersedes older ones must include the hard state.
         self.hard_dirty = true;
     }
 
     pub(super) fn on_snapshot_installed(&mut self, meta: SnapshotMeta) {
         if meta.index <= self.emitted {
-            return self.event(Event::SnapshotStale { index: meta.index, held: self.emitted });
+            return self.event(Event::SnapshotStale { index: meta.index, emitted: self.emitted });
         }
-        let kept_log = self.own.log.term(meta.index) == Some(meta.term);
+        let kept_log = self.protocol.log.term(meta.index) == Some(meta.term);
         if let Some(lead) = &self.lead {
-            if lead.own.stage == Stage::Broadcast && !kept_log {
+            if lead.protocol.stage == Stage::Broadcast && !kept_log {
                 // Impossible unless the driver mixed up cells: a leader has every committed entry.
-                return self.event(Event::SnapshotStale { index: meta.index, held: self.emitted });
+                return self
+                    .event(Event::SnapshotStale { index: meta.index, emitted: self.emitted });
             }
-            if lead.own.stage != Stage::Broadcast && !kept_log {
+            if lead.protocol.stage != Stage::Broadcast && !kept_log {
                 // The prospective leader's history has been replaced. Promises made to and by this
                 // node remain valid.
                 self.abandon(Some(StandDownReason::HistoryReplaced { index: meta.index }));
             }
         }
-        if meta.term > self.own.accepted {
+        if meta.term > self.protocol.accepted {
             self.abandon(None);
-            (self.own.accepted, self.own.accepted_from) = (meta.term, None);
-            self.hard_changed();
+            (self.protocol.accepted, self.protocol.accepted_from) = (meta.term, None);
+            self.mark_hard_state_dirty();
             self.set_leader(None);
         }
         let index = meta.index;
         (self.emitted, self.durable) = (index, index);
         self.applied = self.applied.max(index);
-        self.own.commit = self.own.commit.max(index);
+        self.protocol.commit = self.protocol.commit.max(index);
         if kept_log {
             self.persisted = self.persisted.max(index);
             self.drop_to(index);
         } else {
-            self.own.log.reset(index, meta.term);
+            self.protocol.log.reset(index, meta.term);
             self.persisted = index;
             self.writes.cap_at(0);
-            self.own.history.reset(index, meta.membership);
+            self.protocol.history.reset(index, meta.membership);
             self.write_boundary(true);
-            self.own.dirty.cut = None;
-            self.own.dirty.entries_from = None;
-            self.own.following.in_sync = false;
+            self.protocol.dirty.cut = None;
+            self.protocol.dirty.entries_from = None;
+            self.protocol.following.in_sync = false;
         }
-        self.own.log_seq = self.writes.next_seq();
+        self.protocol.log_seq = self.writes.next_seq();
         self.event(Event::SnapshotAdopted { index, kept_log });
         self.refresh_members(false);
         if let Some(leader) = self.detector.leader.filter(|_| self.lead.is_none()) {
-            self.own.following.sync_requested = None;
+            self.protocol.following.sync_requested = None;
             self.request_resync(leader);
         }
     }
 
     pub(super) fn on_snapshot_sent(&mut self, to: NodeId, installed: Option<u64>) {
-        let (last, now, pause) = (self.own.log.last(), self.now, self.limits.election_ms);
-        self.snapshots.ended(to, installed.is_some(), now, pause);
+        let (last, now, pause) = (self.protocol.log.last(), self.now, self.limits.election_ms);
+        self.snapshots.on_finished(to, installed.is_some(), now, pause);
         let Some(peer) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&to)) else { return };
         let Peer { session: Some(s), .. } = peer else { return };
         if s.phase() != Phase::Snapshot {

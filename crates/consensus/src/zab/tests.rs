@@ -18,10 +18,11 @@ fn kinds() -> impl Strategy<Value = EntryKind> {
 
 /// Entries whose indexes follow `prev`.
 fn entries(prev: u64) -> impl Strategy<Value = Entries> {
-    let one = (any::<u64>(), kinds(), any::<Vec<u8>>());
-    proptest::collection::vec(one, 0..5).prop_map(move |all| {
-        let all = all.into_iter().zip(prev + 1..);
-        all.map(|((term, kind, data), index)| Entry { index, term, kind, data: data.into() })
+    let entry_parts = (any::<u64>(), kinds(), any::<Vec<u8>>());
+    proptest::collection::vec(entry_parts, 0..5).prop_map(move |all| {
+        let parts = all.into_iter().zip(prev + 1..);
+        parts
+            .map(|((term, kind, data), index)| Entry { index, term, kind, data: data.into() })
             .collect()
     })
 }
@@ -43,7 +44,7 @@ fn looks() -> impl Strategy<Value = Look> {
             seq,
             rank,
             joined,
-            reach,
+            reaches_quorum: reach,
             has_heard_receiver,
             vote: Some(NodeId(vote)).filter(|id| id.is_some()),
         },
@@ -64,7 +65,8 @@ fn election() -> impl Strategy<Value = Body> {
         looks().prop_map(Body::Look),
         any::<u64>().prop_map(|round| Body::LookRefused { round }),
         any::<[bool; 2]>().prop_map(|[won, transfer]| Body::LeaderInfo { won, transfer }),
-        (any::<u64>(), refusals()).prop_map(|(asked, why)| Body::Refused { asked, why }),
+        (any::<u64>(), refusals())
+            .prop_map(|(asked, reason)| Body::Refused { epoch: asked, reason }),
         ranks().prop_map(Body::AckEpoch),
         any::<[u64; 2]>().prop_map(|[index, term]| Body::Fetch { index, term }),
         parts().prop_map(|(prev_index, prev_term, entries)| Body::History {
@@ -159,9 +161,9 @@ fn payloads_share_the_buffer() {
     let mut bytes = Vec::new();
     Message { epoch: 1, body }.encode(&mut bytes);
     let bytes = Bytes::from(bytes);
-    let within = bytes.as_ptr_range();
+    let buffer_range = bytes.as_ptr_range();
     let Body::Propose { entries, .. } = Message::decode(bytes).unwrap().body else { panic!() };
-    assert!(within.contains(&entries[0].data.as_ptr()));
+    assert!(buffer_range.contains(&entries[0].data.as_ptr()));
 }
 
 fn record(commit: u64, cut: Option<u64>, first: u64, terms: &[u64]) -> Bytes {
@@ -170,8 +172,8 @@ fn record(commit: u64, cut: Option<u64>, first: u64, terms: &[u64]) -> Bytes {
         .zip(first..)
         .map(|(&term, index)| Entry { index, term, kind: EntryKind::Command, data: Bytes::new() })
         .collect();
-    let hard = HardState { accepted: 9, leader: None, current: 8, commit };
-    Record { hard, boundary: None, cut, first, entries: entries.into() }.to_bytes()
+    let hard_state = HardState { accepted: 9, leader: None, current: 8, commit };
+    Record { hard: hard_state, boundary: None, cut, first, entries: entries.into() }.to_bytes()
 }
 
 fn terms(records: Vec<Bytes>) -> Vec<u64> {

@@ -171,24 +171,27 @@ impl World {
     /// Checks that a new leader has every entry applied anywhere.
     fn check_leader(&self, i: u8, index: u64) {
         let node = &self.nodes[i as usize];
-        let held = node.held();
+        let journal_entries = node.journal_entries();
         for entry in &self.applied {
-            let at = entry.index;
+            let entry_index = entry.index;
             assert_eq!(
-                held.get(&at),
+                journal_entries.get(&entry_index),
                 Some(entry),
                 "{:?} is the leader but lacks applied entries",
                 node.id
             );
-            assert!(index > at, "{:?} leads from {index}, {at} is applied", node.id);
+            assert!(
+                index > entry_index,
+                "{:?} leads from {index}, {entry_index} is applied",
+                node.id
+            );
         }
     }
 
     fn act(&mut self, act: Act) {
         match act {
             Act::Deliver(place) => {
-                let packet =
-                    self.network.iter().nth(place as usize).expect("the item exists").clone();
+                let packet = self.network.iter().nth(place as usize).unwrap().clone();
                 self.network.remove(&packet);
                 let (from, to, bytes) = packet;
                 let message = Message::decode(bytes.into()).expect("own messages can be read");
@@ -216,8 +219,8 @@ impl World {
                 self.network.retain(|(a, b, _)| (*a, *b) != link);
             }
             Act::Shrink(i) => {
-                let others = (0..MEMBERS).filter(|&o| o != i).map(|o| NodeId(u64::from(o) + 1));
-                let change = Box::new(Change { remove: others.collect(), ..Change::default() });
+                let peers = (0..MEMBERS).filter(|&o| o != i).map(|o| NodeId(u64::from(o) + 1));
+                let change = Box::new(Change { remove: peers.collect(), ..Change::default() });
                 let (ticket, context) = (0, bytes::Bytes::new());
                 self.step(i, Input::Reconfigure { ticket, change, context });
             }
@@ -295,9 +298,9 @@ impl Script {
             w.network.iter().filter(|(a, b, _)| (*a, *b) == link).cloned().collect()
         };
         for packet in waiting(&self.world) {
-            let place = self.world.network.iter().position(|p| *p == packet);
-            let place = place.expect("the entry still exists");
-            self.act(Act::Deliver(place as u16));
+            let position = self.world.network.iter().position(|p| *p == packet);
+            let position = position.expect("the entry still exists");
+            self.act(Act::Deliver(position as u16));
         }
         self
     }
@@ -318,13 +321,16 @@ impl Script {
 
     /// Makes a member time out and become a candidate with the other's support. Its vote request
     /// stays in flight.
-    pub fn stand(&mut self, i: u8, with: u8) -> &mut Script {
-        self.lose(i, with).ask(i).until(&[i, with], i, Role::Candidate).act(Act::Persist(i))
+    pub fn become_candidate(&mut self, i: u8, voter: u8) -> &mut Script {
+        self.lose(i, voter)
+            .request_votes(i)
+            .until(&[i, voter], i, Role::Candidate)
+            .act(Act::Persist(i))
     }
 
     /// Stops the given number of events before the member becomes leader.
-    pub fn nearly_lead(&mut self, i: u8, with: u8, short: usize) -> &mut Script {
-        self.lead(i, with);
+    pub fn nearly_lead(&mut self, i: u8, voter: u8, short: usize) -> &mut Script {
+        self.lead(i, voter);
         let mut acts = std::mem::take(&mut self.acts);
         acts.truncate(acts.len() - short);
         *self = Script::new(self.protocol);
@@ -335,13 +341,13 @@ impl Script {
     }
 
     /// Makes a member time out and become leader with the other's vote.
-    pub fn lead(&mut self, i: u8, with: u8) -> &mut Script {
-        self.lose(i, with).ask(i).until(&[i, with], i, Role::Leader)
+    pub fn lead(&mut self, i: u8, voter: u8) -> &mut Script {
+        self.lose(i, voter).request_votes(i).until(&[i, voter], i, Role::Leader)
     }
 
     /// Times out until the member starts a pre-vote. A long silence extends the election timeout,
     /// so this may take several tries.
-    fn ask(&mut self, i: u8) -> &mut Script {
+    fn request_votes(&mut self, i: u8) -> &mut Script {
         for _ in 0..5 {
             self.act(Act::TimeOut(i));
             if self.world.role(i) != Role::Follower {
@@ -375,7 +381,7 @@ pub fn explore(scenario: &Scenario) -> Result<usize, Vec<Act>> {
 }
 
 /// Whether `docs/internals/explorer.md` has a line that starts with this row.
-pub fn documented(row: &str) -> bool {
+pub fn is_documented(row: &str) -> bool {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/explorer.md");
     std::fs::read_to_string(page).is_ok_and(|page| page.lines().any(|l| l.starts_with(row)))
 }

@@ -23,7 +23,7 @@ pub enum Effect {
     Wrote { seq: WriteSeq, record: RecordView },
     Applied(Vec<Entry>),
     Accepted { ticket: u64, index: u64, term: u64 },
-    Refused { ticket: u64, why: Refusal, leader: Option<NodeId> },
+    Refused { ticket: u64, reason: Refusal, leader: Option<NodeId> },
     ReadReady { tickets: Vec<u64>, index: u64 },
     NeedSnapshot { to: NodeId },
     Event(Event),
@@ -57,7 +57,7 @@ pub struct Node {
     buffered: VecDeque<(WriteSeq, u64, Vec<u8>)>,
     done: WriteSeq,
     forget: Vec<(WriteSeq, u64, u64)>,
-    held: Vec<(WriteSeq, NodeId, Message)>,
+    held_messages: Vec<(WriteSeq, NodeId, Message)>,
     pub state: State,
     pub durable: State,
 }
@@ -78,7 +78,7 @@ impl Node {
             buffered: VecDeque::new(),
             done: WriteSeq(0),
             forget: Vec::new(),
-            held: Vec::new(),
+            held_messages: Vec::new(),
             durable: state.clone(),
             state,
         }
@@ -109,15 +109,15 @@ impl Node {
     /// Crashes the process. The given number of pending writes reach the disk.
     pub fn crash(&mut self, survive: usize) {
         let n = survive.min(self.buffered.len());
-        let kept: Vec<_> = self.buffered.drain(..n).map(|(_, i, r)| (i, r)).collect();
-        self.journal.extend(kept);
+        let flushed: Vec<_> = self.buffered.drain(..n).map(|(_, i, r)| (i, r)).collect();
+        self.journal.extend(flushed);
         self.buffered.clear();
-        self.held.clear();
+        self.held_messages.clear();
         self.forget.clear();
         self.core = None;
     }
 
-    pub fn up(&self) -> bool {
+    pub fn is_up(&self) -> bool {
         self.core.is_some()
     }
 
@@ -129,25 +129,25 @@ impl Node {
             self.now,
             self.journal,
             self.buffered,
-            self.held,
+            self.held_messages,
             self.state.applied,
             self.durable.applied.len()
         )
     }
 
     /// Returns the entries in the journal, including pending writes.
-    pub fn held(&self) -> BTreeMap<u64, Entry> {
+    pub fn journal_entries(&self) -> BTreeMap<u64, Entry> {
         let buffered = self.buffered.iter().map(|(_, _, r)| r);
-        let mut held = BTreeMap::new();
+        let mut entries = BTreeMap::new();
         for record in self.journal.iter().map(|(_, r)| r).chain(buffered) {
             let record =
                 RecordView::decode(record.clone().into()).expect("own records can be read");
             if let Some(from) = record.void_from {
-                held.split_off(&from);
+                entries.split_off(&from);
             }
-            held.extend(record.entries.into_iter().map(|(_, e)| (e.index, e)));
+            entries.extend(record.entries.into_iter().map(|(_, e)| (e.index, e)));
         }
-        held
+        entries
     }
 
     pub fn unwritten(&self) -> usize {
@@ -184,7 +184,9 @@ impl Node {
                 Output::Send { to, message, after } if after <= self.done => {
                     fx.push(Effect::Send { to, message });
                 }
-                Output::Send { to, message, after } => self.held.push((after, to, message)),
+                Output::Send { to, message, after } => {
+                    self.held_messages.push((after, to, message))
+                }
                 Output::Commit(entries) => {
                     for e in &entries {
                         assert_eq!(e.index, self.state.index() + 1, "applied in order");
@@ -200,11 +202,15 @@ impl Node {
                     fx.push(Effect::Forget { upto });
                 }
                 Output::Accepted { tickets, index, term } => {
-                    let each = tickets.into_iter().zip(index..);
-                    fx.extend(each.map(|(ticket, index)| Effect::Accepted { ticket, index, term }));
+                    let indexed_tickets = tickets.into_iter().zip(index..);
+                    fx.extend(indexed_tickets.map(|(ticket, index)| Effect::Accepted {
+                        ticket,
+                        index,
+                        term,
+                    }));
                 }
-                Output::Refused { ticket, why, leader } => {
-                    fx.push(Effect::Refused { ticket, why, leader });
+                Output::Refused { ticket, reason: why, leader } => {
+                    fx.push(Effect::Refused { ticket, reason: why, leader });
                 }
                 Output::ReadReady { tickets, index } => {
                     fx.push(Effect::ReadReady { tickets, index });
@@ -212,9 +218,9 @@ impl Node {
                 Output::NeedSnapshot { to } => fx.push(Effect::NeedSnapshot { to }),
                 Output::ReadJournal { to, from, upto } => {
                     // A few at a time, so that a backlog takes several reads.
-                    let wanted = |e: &&Entry| (from..=upto).contains(&e.index);
+                    let in_range = |e: &&Entry| (from..=upto).contains(&e.index);
                     let entries =
-                        self.state.applied.iter().filter(wanted).take(4).cloned().collect();
+                        self.state.applied.iter().filter(in_range).take(4).cloned().collect();
                     inputs.push_back(Input::JournalRead { to, from, entries });
                 }
                 Output::Members(_) | Output::KeepJournal { .. } => {}
@@ -243,7 +249,7 @@ impl Node {
             }
         }
         let done = self.done;
-        self.held.retain(|(after, to, message)| {
+        self.held_messages.retain(|(after, to, message)| {
             if *after <= done {
                 fx.push(Effect::Send { to: *to, message: message.clone() });
             }

@@ -25,7 +25,7 @@ impl Application {
             instance_label: None,
             kind,
             unit,
-            thresholds: Thresholds { resolution: 0.0, harm, ceiling },
+            thresholds: Thresholds { resolution: 0.0, impact_threshold: harm, ceiling },
         };
         let signals = vec![
             signal("the error rate", Kind::Errors, Unit::Share, 0.01, 0.05),
@@ -64,11 +64,11 @@ fn service_that_fails_from_the_start_is_an_incident_for_good() {
     let mut app = Application::new(&[]);
     let report = app.run(2, &[(ERRORS, "web", 0.26)]);
     let verdict = &report.verdicts[0];
-    assert_eq!(verdict.summary, "Requests to web fail. It probably begins at web");
-    assert_eq!(verdict.harm, "the error rate of web is 26 %");
+    assert_eq!(verdict.summary, "Requests to web fail. The problem probably begins at web");
+    assert_eq!(verdict.impact, "the error rate of web is 26 %");
     assert!(verdict.blind_spots.contains(&"how web behaves when healthy".into()));
-    let later = app.run(1_000, &[(ERRORS, "web", 0.26)]);
-    assert_eq!(later.verdicts[0].since_ms, verdict.since_ms);
+    let later_result = app.run(1_000, &[(ERRORS, "web", 0.26)]);
+    assert_eq!(later_result.verdicts[0].since_ms, verdict.since_ms);
     assert_eq!(app.run(2, &[(ERRORS, "web", 0.0)]), Report::default());
 }
 
@@ -83,14 +83,14 @@ fn slow_callee_is_blamed_until_it_recovers() {
     // Longer than the past, which must not absorb the incident.
     let report = app.run(2 * PAST_ROUNDS, &state(0.75, 0.95));
     let [verdict] = &report.verdicts[..] else { panic!("{report:?}") };
-    assert_eq!(verdict.summary, "Requests to shop are slow. It probably begins at pay");
-    assert!(verdict.harm.starts_with("the latency of shop is 840 ms, usually 90 ms"));
+    assert_eq!(verdict.summary, "Requests to shop are slow. The problem probably begins at pay");
+    assert!(verdict.impact.starts_with("the latency of shop is 840 ms, usually 90 ms"));
     assert!(
         verdict
             .evidence
             .contains(&"the CPU use of pay (instance 0) is 0.95 cores, usually 0.03 cores".into())
     );
-    assert_eq!(verdict.suffering, ["shop", "cart", "pay"]);
+    assert_eq!(verdict.affected, ["shop", "cart", "pay"]);
     assert!(verdict.runners_up[0].starts_with("cart: the latency"), "{verdict:?}");
     assert_eq!(app.run(2, &state(0.0, 0.03)), Report::default());
 }
@@ -144,7 +144,7 @@ fn deviation_without_harm_is_only_unusual() {
     let mut app = Application::new(&[]);
     app.run(30, &[(LATENCY, "web", 0.002), (CPU, "batch/0", 0.1)]);
     let report = app.run(3, &[(LATENCY, "web", 0.01), (CPU, "batch/0", 2.0)]);
-    assert_eq!((report.verdicts.len(), report.unusual.len()), (0, 2), "{report:?}");
+    assert_eq!((report.verdicts.len(), report.anomalies.len()), (0, 2), "{report:?}");
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn slow_leak_is_unusual_until_it_is_freed() {
         report = app.run(1, &[(CPU, "web/0", leak), (CPU, "db/0", sawtooth)]);
     }
     let expected = "the CPU use of web (instance 0) has grown steadily from 1 cores to 2.2 cores in 20 minutes";
-    assert_eq!((report.verdicts, report.unusual), (vec![], vec![expected.to_owned()]));
+    assert_eq!((report.verdicts, report.anomalies), (vec![], vec![expected.to_owned()]));
     assert_eq!(app.run(1, &[(CPU, "web/0", 1.0)]), Report::default());
 }
 
@@ -173,7 +173,7 @@ fn unrelated_busy_service_is_not_blamed() {
     let mut app = Application::new(&[]);
     app.run(30, &[(LATENCY, "web", 0.1), (CPU, "batch/0", 0.01)]);
     let report = app.run(3, &[(LATENCY, "web", 0.3), (CPU, "batch/0", 8.0)]);
-    assert_eq!((origins(&report), report.unusual.len()), (vec!["web"], 1));
+    assert_eq!((origins(&report), report.anomalies.len()), (vec!["web"], 1));
 }
 
 #[test]
@@ -201,7 +201,10 @@ fn failures_without_known_calls_are_grouped_by_onset() {
 fn failing_callee_is_blamed_unless_calls_form_a_cycle() {
     let values = [(ERRORS, "web", 1.0), (ERRORS, "db", 1.0)];
     let report = Application::new(&[("web", "db")]).run(2, &values);
-    assert_eq!(report.verdicts[0].summary, "Requests to web fail. It probably begins at db");
+    assert_eq!(
+        report.verdicts[0].summary,
+        "Requests to web fail. The problem probably begins at db"
+    );
     assert_eq!(report.calls, [("web".to_owned(), "db".to_owned())]);
     let report = Application::new(&[("web", "db"), ("db", "web")]).run(2, &values);
     assert!(report.verdicts.len() == 1 && !report.verdicts[0].is_probable, "{report:?}");

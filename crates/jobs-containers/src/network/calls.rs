@@ -1,8 +1,8 @@
 //! Counts the requests that a container sends to services, from the bytes that its relay carries.
 //!
-//! A request begins when the container sends, and ends when the service next answers. In HTTP/1 the
-//! answer has a status. In other protocols only the exchanges are counted: waiting may be their
-//! purpose, as with a queue, so their duration is no latency.
+//! A request starts when the container sends data, and ends when the service next responds. An
+//! HTTP/1 response has a status. For other protocols, exchanges are counted but not timed: they may
+//! block by design, as with a queue, so their duration is not a latency.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 /// The file in the bundle through which the relay passes its counts to the agent.
 const FILE: &str = "calls.json";
 const NEW_FILE: &str = "calls.json.new";
-/// Maximum instances that a container's calls are counted for.
+/// The maximum number of instances for which a container's calls are counted.
 const ROWS_MAX: usize = 100;
 /// How long an instance is listed after the last call.
 const ROW_RETENTION: Duration = Duration::from_secs(600);
@@ -32,7 +32,7 @@ const BAD_GATEWAY: u16 = 502;
 pub struct Calls {
     /// The job that was called.
     pub service: String,
-    /// Its instance, or an empty string for connections that reached none.
+    /// The instance that was called, or an empty string for connections that reached none.
     pub instance: String,
     classes: [u64; CLASSES.len()],
     buckets: [u64; BOUNDS_US.len() + 1],
@@ -40,7 +40,8 @@ pub struct Calls {
 }
 
 impl Calls {
-    /// Reads the counts of the container with this bundle. A container without calls has none.
+    /// Reads the call counts from a container's bundle. The result is empty if the container made
+    /// no calls.
     pub fn load(dir: &Path) -> Vec<Calls> {
         serde_json::from_slice(&fs::read(dir.join(FILE)).unwrap_or_default()).unwrap_or_default()
     }
@@ -63,7 +64,8 @@ impl CallLog {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes an instance's counts. An agent of an older release names no job.
+    /// Updates an instance's counts. Skips a callee without a job name, which agents of older
+    /// releases omit.
     pub fn update(&self, callee: &Callee, change: impl FnOnce(&mut Tally)) {
         let (mut rows, now) = (self.lock(), Instant::now());
         if !rows.contains_key(callee) && !callee.0.is_empty() && rows.len() < ROWS_MAX {
@@ -75,7 +77,7 @@ impl CallLog {
         }
     }
 
-    /// Forgets the idle rows, and returns the others.
+    /// Evicts idle rows and returns the rest.
     pub fn snapshot(&self) -> Vec<Calls> {
         let mut rows = self.lock();
         rows.retain(|_, (_, used)| used.elapsed() <= ROW_RETENTION);
@@ -101,31 +103,31 @@ enum Protocol {
     Unknown,
     Http,
     Opaque,
-    /// HTTP has switched to another protocol, and that was its last request.
+    /// The connection was upgraded from HTTP to another protocol, so no more requests follow.
     Upgraded,
 }
 
-/// Finds the requests in one connection.
+/// Detects request boundaries in one connection.
 struct Meter<'a> {
     log: &'a CallLog,
     callee: Callee,
     protocol: Protocol,
-    /// When the request that has no answer yet began.
-    pending: Option<Instant>,
+    /// The start time of the request that is awaiting a response.
+    pending_since: Option<Instant>,
 }
 
 impl Meter<'_> {
-    fn sent(&mut self, bytes: &[u8]) {
+    fn record_sent(&mut self, bytes: &[u8]) {
         if self.protocol == Protocol::Unknown {
-            let method = bytes.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
-            let is_http = method >= 3 && bytes[method..].starts_with(b" /");
+            let method_len = bytes.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
+            let is_http = method_len >= 3 && bytes[method_len..].starts_with(b" /");
             self.protocol = if is_http { Protocol::Http } else { Protocol::Opaque };
         }
-        self.pending.get_or_insert_with(Instant::now);
+        self.pending_since.get_or_insert_with(Instant::now);
     }
 
     fn record_received(&mut self, mut bytes: &[u8]) {
-        if self.protocol == Protocol::Opaque && self.pending.take().is_some() {
+        if self.protocol == Protocol::Opaque && self.pending_since.take().is_some() {
             self.log.update(&self.callee, Tally::record_opaque);
         }
         while self.protocol == Protocol::Http
@@ -146,7 +148,8 @@ impl Meter<'_> {
 
     /// Counts the pending HTTP request, if there is one.
     fn finish(&mut self, status: u16) {
-        if let Some(started) = self.pending.take().filter(|_| self.protocol == Protocol::Http) {
+        if let Some(started) = self.pending_since.take().filter(|_| self.protocol == Protocol::Http)
+        {
             let us = started.elapsed().as_micros() as u64;
             self.log.update(&self.callee, |tally| tally.record(status, us));
         }
@@ -161,20 +164,20 @@ fn status_of(response: &[u8]) -> Option<u16> {
 pub(super) struct MeteredStream<'a> {
     stream: &'a mut TcpStream,
     meter: Meter<'a>,
-    /// The status of a request that never gets its answer.
-    unanswered: u16,
+    /// The status to record for a request that gets no response.
+    unanswered_status: u16,
 }
 
 impl<'a> MeteredStream<'a> {
     pub fn new(stream: &'a mut TcpStream, log: &'a CallLog, callee: Callee) -> MeteredStream<'a> {
-        let meter = Meter { log, callee, protocol: Protocol::Unknown, pending: None };
-        MeteredStream { stream, meter, unanswered: CLIENT_CLOSED }
+        let meter = Meter { log, callee, protocol: Protocol::Unknown, pending_since: None };
+        MeteredStream { stream, meter, unanswered_status: CLIENT_CLOSED }
     }
 }
 
 impl Drop for MeteredStream<'_> {
     fn drop(&mut self) {
-        self.meter.finish(self.unanswered);
+        self.meter.finish(self.unanswered_status);
     }
 }
 
@@ -187,7 +190,7 @@ impl AsyncRead for MeteredStream<'_> {
         let (this, before) = (self.get_mut(), buf.filled().len());
         let read = ready!(Pin::new(&mut *this.stream).poll_read(cx, buf));
         match &buf.filled()[before..] {
-            [] => this.unanswered = BAD_GATEWAY,
+            [] => this.unanswered_status = BAD_GATEWAY,
             bytes => this.meter.record_received(bytes),
         }
         Poll::Ready(read)
@@ -202,7 +205,7 @@ impl AsyncWrite for MeteredStream<'_> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let count = ready!(Pin::new(&mut *this.stream).poll_write(cx, buf))?;
-        this.meter.sent(&buf[..count]);
+        this.meter.record_sent(&buf[..count]);
         Poll::Ready(Ok(count))
     }
 
@@ -219,24 +222,25 @@ impl AsyncWrite for MeteredStream<'_> {
 mod tests {
     use super::*;
 
-    /// Plays a connection, in which `>` marks what the container sends, and returns the counts.
+    /// Replays a connection, in which `>` marks what the container sends, and returns the counts.
     fn classes(script: &[&str]) -> [u64; CLASSES.len()] {
-        let (log, dir) = (CallLog::default(), tempfile::tempdir().expect("a directory"));
+        let (log, dir) = (CallLog::default(), tempfile::tempdir().unwrap());
         let callee = ("db".to_owned(), "0@n1".to_owned());
-        let mut meter = Meter { log: &log, callee, protocol: Protocol::Unknown, pending: None };
+        let mut meter =
+            Meter { log: &log, callee, protocol: Protocol::Unknown, pending_since: None };
         for step in script {
             match step.strip_prefix('>') {
-                Some(sent) => meter.sent(sent.as_bytes()),
+                Some(sent) => meter.record_sent(sent.as_bytes()),
                 None => meter.record_received(step.as_bytes()),
             }
         }
         meter.finish(BAD_GATEWAY);
-        save(&log.snapshot(), dir.path()).expect("save succeeds");
+        save(&log.snapshot(), dir.path()).unwrap();
         Calls::load(dir.path())[0].tally().classes
     }
 
     #[test]
-    fn requests_are_found_in_http_and_in_other_protocols() {
+    fn requests_are_detected_in_http_and_other_protocols() {
         let http = [
             ">POST /a HTTP/1.1\r\n",
             ">body",

@@ -1,8 +1,9 @@
 //! A shortcut between containers on the same machine: the callee's relay connects to its container
 //! and passes the socket to the caller's relay, so the bytes cross one relay instead of two.
 //!
-//! The exchange is that of [`super::relay`], on an abstract Unix socket, and the answer carries the
-//! socket. The name is derived from the relay's key, so that no other process can claim it first.
+//! The handshake is the same as in [`super::relay`], but uses an abstract Unix socket, and the
+//! reply carries the connected socket. The abstract socket's name is derived from the relay's key,
+//! so that no other process can claim it first.
 
 use super::NetworkSpec;
 use rustix::net::{

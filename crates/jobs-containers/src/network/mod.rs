@@ -5,8 +5,8 @@
 //! namespace redirects to the relay. The relay also brings in the connections to published ports,
 //! and those from other containers' relays.
 //!
-//! The task's shim runs the [`Network`], so it works while no agent does. The agent tells it
-//! where services are through the files of a [`NameTable`].
+//! The task's shim runs the [`Network`], so it keeps working while the agent is down. The agent
+//! passes it the service endpoints through the files of a [`NameTable`].
 
 mod calls;
 mod handoff;
@@ -38,8 +38,8 @@ pub(crate) const NAMESPACE_LINK: &str = "netns";
 /// The files in the bundle that are mounted in the container's `/etc`.
 pub(crate) const ETC_FILES: [&str; 3] = [names::HOSTS, names::HOSTNAME, names::RESOLV_CONF];
 
-/// The container's link, and the addresses that slirp4netns uses in it. Like the virtual addresses,
-/// they are from the range for benchmarks (RFC 2544), so they hide no private network.
+/// The container's subnet, and the addresses that slirp4netns uses in it. Like the virtual
+/// addresses, they are in the benchmarking range (RFC 2544), so they shadow no private network.
 const LINK_RANGE: &str = "198.19.255.0/24";
 const OWN_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 100);
 const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 3);
@@ -52,8 +52,8 @@ const REDIRECT_PORT: u16 = 1;
 
 /// Maximum connections that one container's relay carries at once.
 const CONNECTIONS_MAX: u32 = 8_192;
-/// The limit on open files that the relay asks for, and that the container inherits.
-const OPEN_FILES: u64 = 65_536;
+/// The open file limit that the relay requests and the container inherits.
+const OPEN_FILES_LIMIT: u64 = 65_536;
 /// The file in the bundle that holds the relay's key after a rotation.
 const KEY_FILE: &str = "relay-key";
 const START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -71,10 +71,10 @@ pub struct NetworkSpec {
     pub relay: Option<SocketAddr>,
     /// The published ports, as (host port, container port).
     pub published: Vec<(u16, u16)>,
-    /// The same for UDP.
+    /// The published UDP ports, as (host port, container port).
     #[serde(default)]
     pub published_udp: Vec<(u16, u16)>,
-    /// The address of each host port that is not open on all addresses.
+    /// The bind address of each host port that does not listen on all addresses.
     #[serde(default)]
     pub addresses: Vec<(u16, IpAddr)>,
     /// Whether the container may connect only to services.
@@ -89,7 +89,7 @@ impl NetworkSpec {
         Ok(NetworkSpec { dir: dir.to_owned(), key, ..NetworkSpec::default() })
     }
 
-    /// Returns the address at which a published host port is opened.
+    /// Returns the bind address of a published host port.
     fn host_address(&self, port: u16) -> SocketAddr {
         let ip =
             self.addresses.iter().find(|(known_port, _)| *known_port == port).map(|(_, ip)| *ip);
@@ -101,7 +101,7 @@ impl NetworkSpec {
         std::fs::read_to_string(self.dir.join(KEY_FILE)).unwrap_or_else(|_| self.key.clone())
     }
 
-    /// Makes the running relay demand `key` of new connections.
+    /// Rotates the key: the running relay requires `key` for new connections.
     pub fn replace_key(&self, key: &str) -> io::Result<()> {
         let temporary = self.dir.join(KEY_FILE).with_extension("new");
         std::fs::write(&temporary, key)?;
@@ -111,7 +111,9 @@ impl NetworkSpec {
     /// Returns 128 random bits in hexadecimal.
     pub fn random_key() -> io::Result<String> {
         let mut bytes = [0; 16];
-        SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("no random numbers"))?;
+        SystemRandom::new()
+            .fill(&mut bytes)
+            .map_err(|_| io::Error::other("the system random number generator failed"))?;
         Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
     }
 
@@ -119,12 +121,12 @@ impl NetworkSpec {
     /// different releases talk to each other, so this must not change.
     pub fn derive_key(secret: &str, id: &str) -> String {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), id.as_bytes());
-        let start = tag.as_ref().iter().take(16);
-        format!("{:032x}", start.fold(0_u128, |bits, byte| (bits << 8) | u128::from(*byte)))
+        let prefix = tag.as_ref().iter().take(16);
+        format!("{:032x}", prefix.fold(0_u128, |bits, byte| (bits << 8) | u128::from(*byte)))
     }
 }
 
-/// A running network. It has a thread of its own, which ends when this is dropped.
+/// A running network. Its dedicated thread exits when this is dropped.
 pub struct Network {
     /// One permit for each connection that may still be opened.
     connections: Arc<Semaphore>,
@@ -141,7 +143,7 @@ impl Network {
     /// Sets up the network for a container to join. Raises this process's limit on open files.
     pub async fn start(spec: &NetworkSpec) -> io::Result<Network> {
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-        let target_limit = maximum.unwrap_or(OPEN_FILES).min(OPEN_FILES);
+        let target_limit = maximum.unwrap_or(OPEN_FILES_LIMIT).min(OPEN_FILES_LIMIT);
         let current = current.map(|current| current.max(target_limit));
         setrlimit(Resource::Nofile, Rlimit { current, maximum })?;
         let started = Network::spawn(spec.clone()).await;
@@ -153,7 +155,8 @@ impl Network {
         let (ready, is_ready) = oneshot::channel();
         let (mut failed, failure) = oneshot::channel();
         let permits = connections.clone();
-        // A thread can change its namespace, and keeps traffic away from the shim's deadline.
+        // A dedicated thread can switch namespaces, and keeps traffic from delaying the shim's
+        // deadline handling.
         std::thread::Builder::new().name("network".into()).spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let ended = runtime.and_then(|runtime| {
@@ -171,13 +174,13 @@ impl Network {
         let mut network = Network { connections, failure };
         match timeout(START_TIMEOUT, is_ready).await {
             Ok(Ok(())) => Ok(network),
-            Ok(Err(_)) => Err(network.failed().await),
+            Ok(Err(_)) => Err(network.wait_for_failure().await),
             Err(_) => Err(io::ErrorKind::TimedOut.into()),
         }
     }
 
     /// Waits until the network stops working. Must not be called again after it has returned.
-    pub async fn failed(&mut self) -> io::Error {
+    pub async fn wait_for_failure(&mut self) -> io::Error {
         (&mut self.failure).await.unwrap_or_else(|_| io::Error::other("the relay has stopped"))
     }
 
@@ -205,8 +208,8 @@ async fn run(
     }
     Relay::start(namespace, spec, connections)?;
     let _ = ready.send(());
-    let error = uplink.exited().await;
-    // The shim also kills slirp4netns when the container ends, which is no failure.
+    let error = uplink.wait_for_exit().await;
+    // The shim also kills slirp4netns when the container exits, which is not a failure.
     tokio::time::sleep(2 * FLUSH_TIMEOUT).await;
     Err(error)
 }

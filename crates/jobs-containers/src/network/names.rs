@@ -15,18 +15,19 @@ pub(super) const HOSTNAME: &str = "hostname";
 pub(super) const RESOLV_CONF: &str = "resolv.conf";
 const TABLE: &str = "names.json";
 const NEW_TABLE: &str = "names.json.new";
-/// Maximum number of names that a container learns in its lifetime.
+/// The maximum number of service names in a container's table over its lifetime.
 const NAMES_MAX: usize = 4_096;
 
 /// An application's service names, each with its healthy instances.
 pub type Services = BTreeMap<String, Vec<Endpoint>>;
 
-/// The names that one container knows. The agent writes them, and the relay reads them.
+/// The names that one container can resolve. The agent writes the table, and the relay reads it.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct NameTable {
     /// The names that resolve to the container itself, so that it can listen on them and check
     /// them before it is healthy.
-    own: Vec<String>,
+    #[serde(rename = "own")]
+    own_names: Vec<String>,
     /// The other names. The position determines the virtual address. Programs cache addresses, so
     /// entries are only ever appended.
     services: Vec<(String, Vec<Endpoint>)>,
@@ -43,12 +44,12 @@ impl NameTable {
         names: &[String],
         extra_hosts: &[(String, String)],
     ) -> io::Result<NameTable> {
-        let machine = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-        write_in_place(dir.join(RESOLV_CONF), &resolv_conf(&machine))?;
+        let host_conf = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+        write_in_place(dir.join(RESOLV_CONF), &resolv_conf(&host_conf))?;
         write_in_place(dir.join(HOSTNAME), &format!("{hostname}\n"))?;
         let own_names = [hostname.to_owned()].into_iter().chain(names.iter().cloned()).collect();
         let table =
-            NameTable { own: own_names, services: Vec::new(), extra_hosts: extra_hosts.to_vec() };
+            NameTable { own_names, services: Vec::new(), extra_hosts: extra_hosts.to_vec() };
         table.save(dir)?;
         Ok(table)
     }
@@ -67,14 +68,15 @@ impl NameTable {
     }
 
     /// Returns this table with the instances of `services`, and with any new names.
-    pub fn updated(&self, services: &Services) -> NameTable {
+    pub fn with_services(&self, services: &Services) -> NameTable {
         let existing_names = || self.services.iter().map(|(name, _)| name);
-        let is_new =
-            |name: &&String| !self.own.contains(name) && !existing_names().any(|old| old == *name);
+        let is_new = |name: &&String| {
+            !self.own_names.contains(name) && !existing_names().any(|old| old == *name)
+        };
         let names = existing_names().chain(services.keys().filter(is_new)).take(NAMES_MAX);
         let entry = |name: &String| (name.clone(), services.get(name).cloned().unwrap_or_default());
-        let (own_names, extra_hosts) = (self.own.clone(), self.extra_hosts.clone());
-        NameTable { own: own_names, services: names.map(entry).collect(), extra_hosts }
+        let (own_names, extra_hosts) = (self.own_names.clone(), self.extra_hosts.clone());
+        NameTable { own_names, services: names.map(entry).collect(), extra_hosts }
     }
 
     /// Returns the healthy instances behind a virtual address, or `None` if no name has it.
@@ -86,16 +88,18 @@ impl NameTable {
     fn hosts(&self) -> String {
         let mut text = String::from("127.0.0.1 localhost\n::1 localhost ip6-localhost\n");
         text.extend(self.extra_hosts.iter().map(|(name, address)| format!("{address} {name}\n")));
-        let own_entries = self.own.iter().map(|name| (OWN_ADDRESS, name));
+        let own_entries = self.own_names.iter().map(|name| (OWN_ADDRESS, name));
         let addresses = (FIRST_VIRTUAL_ADDRESS.to_bits()..).map(Ipv4Addr::from_bits);
-        let others = addresses.zip(self.services.iter().map(|(name, _)| name));
-        text.extend(own_entries.chain(others).map(|(address, name)| format!("{address} {name}\n")));
+        let service_entries = addresses.zip(self.services.iter().map(|(name, _)| name));
+        text.extend(
+            own_entries.chain(service_entries).map(|(address, name)| format!("{address} {name}\n")),
+        );
         text
     }
 }
 
-/// Writes a file that is mounted in the container, where a replaced file would not be seen. The
-/// text must begin with the file's old contents, so that readers never see it incomplete.
+/// Overwrites a file in place, because the container's mount would not see a replacement. `text`
+/// must start with the file's old contents, so that readers never see a partial file.
 fn write_in_place(path: PathBuf, text: &str) -> io::Result<()> {
     let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
     // The node's umask would hide it from a container whose user is not root.
@@ -105,10 +109,10 @@ fn write_in_place(path: PathBuf, text: &str) -> io::Result<()> {
 
 /// Returns the machine's resolver settings with slirp4netns as the name server, which can also
 /// reach a resolver on the machine's loopback address.
-fn resolv_conf(machine: &str) -> String {
+fn resolv_conf(host_conf: &str) -> String {
     let is_kept = |line: &&str| ["search", "domain", "options"].iter().any(|k| line.starts_with(k));
     let mut text = format!("nameserver {DNS_ADDRESS}\n");
-    text.extend(machine.lines().filter(is_kept).flat_map(|line| [line, "\n"]));
+    text.extend(host_conf.lines().filter(is_kept).flat_map(|line| [line, "\n"]));
     text
 }
 
@@ -123,14 +127,13 @@ mod tests {
     }
 
     #[test]
-    fn a_name_keeps_its_address_when_others_come_and_go() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let table =
-            NameTable::create(dir.path(), "web-0", &["web".into()], &[]).expect("the files");
-        let first = table.updated(&services(&["db", "web"]));
-        first.updated(&services(&["cache"])).save(dir.path()).expect("save succeeds");
-        let second = NameTable::load(dir.path()).expect("load succeeds");
-        let hosts = fs::read_to_string(dir.path().join(HOSTS)).expect("the hosts file");
+    fn name_keeps_its_address_when_others_are_added_or_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let table = NameTable::create(dir.path(), "web-0", &["web".into()], &[]).unwrap();
+        let first = table.with_services(&services(&["db", "web"]));
+        first.with_services(&services(&["cache"])).save(dir.path()).unwrap();
+        let second = NameTable::load(dir.path()).unwrap();
+        let hosts = fs::read_to_string(dir.path().join(HOSTS)).unwrap();
         assert!(hosts.starts_with(&first.hosts()), "{hosts}");
         assert!(
             hosts.ends_with("198.19.255.100 web\n198.19.0.1 db\n198.19.0.2 cache\n"),

@@ -13,10 +13,10 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 /// The network namespace of the calling thread.
-const CURRENT: &str = "/proc/thread-self/ns/net";
+const CURRENT_NETNS: &str = "/proc/thread-self/ns/net";
 /// How often a new namespace is checked for its default route.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The number of slirp4netns's last messages that an error includes.
+/// The number of trailing slirp4netns messages included in an error.
 const MESSAGES_KEPT: usize = 4;
 
 /// A network namespace. It exists as long as this handle or a process in it does.
@@ -40,10 +40,10 @@ fn spawn_error(program: &str, package: &str, error: io::Error) -> io::Error {
 impl Namespace {
     #[allow(unsafe_code)]
     pub fn create() -> io::Result<Namespace> {
-        let host = File::open(CURRENT)?;
+        let host = File::open(CURRENT_NETNS)?;
         // SAFETY: this thread unshares only its network namespace, and keeps its file descriptors.
         unsafe { unshare_unsafe(UnshareFlags::NEWNET)? };
-        let container = File::open(CURRENT);
+        let container = File::open(CURRENT_NETNS);
         join(&host)?;
         Ok(Namespace { container: container?, host })
     }
@@ -53,10 +53,10 @@ impl Namespace {
         format!("/proc/{}/fd/{}", std::process::id(), self.container.as_raw_fd())
     }
 
-    /// Runs `act` in the namespace. The sockets and processes that it creates stay there.
-    pub fn enter<T>(&self, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    /// Runs `action` in the namespace. The sockets and processes that it creates stay there.
+    pub fn enter<T>(&self, action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         join(&self.container)?;
-        let result = act();
+        let result = action();
         join(&self.host)?;
         result
     }
@@ -85,13 +85,13 @@ impl Namespace {
         };
         tokio::select! {
             () = routed => {}
-            error = uplink.exited() => return Err(error),
+            error = uplink.wait_for_exit() => return Err(error),
         }
         Ok(uplink)
     }
 
-    /// Sends TCP connections to virtual addresses to the relay, and rejects other protocols.
-    /// With `is_internal`, also rejects everything that would leave by the uplink.
+    /// Redirects TCP connections for virtual addresses to the relay, and rejects other protocols.
+    /// With `is_internal`, also rejects all outbound traffic through the uplink.
     pub async fn redirect_services(&self, is_internal: bool) -> io::Result<()> {
         // A redirected connection has a loopback address by the time it is filtered.
         let outbound = if is_internal {
@@ -127,7 +127,7 @@ pub(super) struct Uplink(Child);
 
 impl Uplink {
     /// Waits until slirp4netns has closed its stderr, and returns its last messages.
-    pub async fn exited(&mut self) -> io::Error {
+    pub async fn wait_for_exit(&mut self) -> io::Error {
         let mut messages = Vec::new();
         if let Some(stderr) = &mut self.0.stderr {
             let mut lines = BufReader::new(stderr).split(b'\n');

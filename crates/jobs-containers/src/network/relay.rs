@@ -21,7 +21,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
-/// A relay's answers.
+/// A relay's reply codes.
 const CONNECTED: u8 = 0;
 const REFUSED: u8 = 1;
 /// The time limit for a request to arrive, and for one attempt to reach an instance.
@@ -33,7 +33,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The idle time before a keepalive probe, and between probes.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 const KEEPALIVE_PROBES: u32 = 3;
-/// The buffer for each direction of a connection, bytes.
+/// The buffer size for each direction of a connection, in bytes.
 const BUFFER_BYTES: usize = 16 << 10;
 const BACKLOG: u32 = 4_096;
 /// How often the counts of calls are passed to the agent.
@@ -46,14 +46,14 @@ const UNAVAILABLE: u16 = 503;
 /// The relay of a service instance.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Endpoint {
-    /// Its `HOST:PORT`.
+    /// The relay's `HOST:PORT`.
     pub address: String,
-    /// Its secret.
+    /// The relay's secret key.
     pub key: String,
-    /// Its job, for the request series.
+    /// The instance's job, used to label request metrics.
     #[serde(default)]
     pub service: String,
-    /// Its name in the registry.
+    /// The instance's name in the registry.
     #[serde(default)]
     pub instance: String,
 }
@@ -89,7 +89,8 @@ impl Endpoint {
 
 struct ServiceConnection {
     stream: TcpStream,
-    /// Stays open for as long as the connection, which the instance's relay counts until then.
+    /// Kept open for the connection's lifetime. The instance's relay counts the connection until
+    /// this closes.
     handoff: Option<UnixStream>,
 }
 
@@ -109,11 +110,11 @@ async fn read_request(stream: &mut (impl AsyncRead + Unpin), key: &str) -> io::R
 /// Where a listener's connections come from.
 #[derive(Clone, Copy)]
 enum Source {
-    /// The container, which called a virtual address.
+    /// The container, connecting to a virtual address.
     Container,
     /// Another container's relay.
     Relay,
-    /// A client of the published port that leads to this container port.
+    /// A client of the published port that maps to this container port.
     Published(u16),
 }
 
@@ -122,10 +123,11 @@ pub(super) struct Relay {
     namespace: Arc<Namespace>,
     spec: NetworkSpec,
     connections: Arc<Semaphore>,
-    /// Counts calls, so that they go to a service's instances in turn.
-    turn: AtomicUsize,
+    /// The round-robin counter that spreads calls over a service's instances.
+    round_robin: AtomicUsize,
     calls: CallLog,
-    /// The job that each virtual address last led to, for the time when it has no instance.
+    /// The job that each virtual address last resolved to, used to attribute calls while it has no
+    /// instance.
     last_called: Mutex<BTreeMap<Ipv4Addr, String>>,
 }
 
@@ -145,7 +147,8 @@ impl Relay {
             listeners.push((listen_on_host(spec.host_address(port))?, Source::Published(target)));
         }
         let (turn, calls, last_called) = Default::default();
-        let relay = Arc::new(Relay { namespace, spec, connections, turn, calls, last_called });
+        let relay =
+            Arc::new(Relay { namespace, spec, connections, round_robin: turn, calls, last_called });
         tokio::spawn(relay.clone().save_calls());
         if relay.spec.relay.is_some() {
             tokio::spawn(relay.clone().offer_handoffs());
@@ -167,7 +170,8 @@ impl Relay {
         }
     }
 
-    /// Listens for relays on this machine under the current key. While it does not, they use TCP.
+    /// Listens for local relays under the current key. They fall back to TCP while no listener is
+    /// open.
     async fn offer_handoffs(self: Arc<Relay>) {
         loop {
             let key = self.spec.current_key();
@@ -196,14 +200,15 @@ impl Relay {
             let Ok(permit) = self.connections.clone().try_acquire_owned() else { continue };
             let relay = self.clone();
             tokio::spawn(async move {
-                // The caller takes a closed channel as a refusal.
+                // The caller treats a closed channel as a refusal.
                 let _ = relay.hand_off(channel).await;
                 drop(permit);
             });
         }
     }
 
-    /// Passes on a connection to the container, and returns when the caller has finished with it.
+    /// Connects to the container and passes the socket to the caller. Returns when the caller is
+    /// done with it.
     async fn hand_off(&self, mut channel: UnixStream) -> io::Result<()> {
         let key = self.spec.current_key();
         let port = timeout(CONNECT_TIMEOUT, read_request(&mut channel, &key)).await??;
@@ -254,8 +259,8 @@ impl Relay {
                 server
             }
         };
-        tune(client)?;
-        tune(&server)?;
+        set_socket_options(client)?;
+        set_socket_options(&server)?;
         let copied = match called {
             Some(callee) => {
                 let mut metered = MeteredStream::new(&mut server, &self.calls, callee);
@@ -285,32 +290,32 @@ impl Relay {
         client: &TcpStream,
     ) -> io::Result<(ServiceConnection, Callee)> {
         let last_called = || self.last_called.lock().unwrap_or_else(PoisonError::into_inner);
-        let called = sockopt::ip_original_dst(client)?;
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
+        let destination = sockopt::ip_original_dst(client)?;
+        let turn = self.round_robin.fetch_add(1, Ordering::Relaxed);
         let deadline = Instant::now() + INSTANCE_TIMEOUT;
         while Instant::now() < deadline {
             let table = NameTable::load(&self.spec.dir)?;
-            let instances = table.instances(*called.ip()).ok_or(ErrorKind::HostUnreachable)?;
+            let instances = table.instances(*destination.ip()).ok_or(ErrorKind::HostUnreachable)?;
             let (last, first) = instances.split_at(turn % instances.len().max(1));
             for instance in first.iter().chain(last) {
-                last_called().insert(*called.ip(), instance.service.clone());
+                last_called().insert(*destination.ip(), instance.service.clone());
                 if let Ok(Ok(connection)) =
-                    timeout(CONNECT_TIMEOUT, instance.connect_from_relay(called.port())).await
+                    timeout(CONNECT_TIMEOUT, instance.connect_from_relay(destination.port())).await
                 {
                     return Ok((connection, (instance.service.clone(), instance.instance.clone())));
                 }
             }
             sleep(RETRY_DELAY).await;
         }
-        let service = last_called().get(called.ip()).cloned().unwrap_or_default();
+        let service = last_called().get(destination.ip()).cloned().unwrap_or_default();
         let waited_us = INSTANCE_TIMEOUT.as_micros() as u64;
         self.calls.update(&(service, String::new()), |tally| tally.record(UNAVAILABLE, waited_us));
         Err(ErrorKind::TimedOut.into())
     }
 }
 
-/// Forwards small writes at once, and notices a peer whose machine is gone.
-fn tune(stream: &TcpStream) -> io::Result<()> {
+/// Enables `TCP_NODELAY` for small writes, and keepalives to detect a dead peer machine.
+fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, KEEPALIVE)?;
     sockopt::set_tcp_keepintvl(stream, KEEPALIVE)?;
@@ -344,16 +349,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_right_key_opens_a_port() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("an address").to_string();
+    async fn request_requires_the_correct_key() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
         for (key, wanted) in [("right", Some(5_432)), ("wrong", None)] {
             let endpoint =
                 Endpoint { address: address.clone(), key: key.into(), ..Endpoint::default() };
             let answer = async {
-                let (mut stream, _) = listener.accept().await.expect("a connection");
+                let (mut stream, _) = listener.accept().await.unwrap();
                 let port = read_request(&mut stream, "right").await.ok()?;
-                stream.write_u8(CONNECTED).await.expect("an answer");
+                stream.write_u8(CONNECTED).await.unwrap();
                 Some(port)
             };
             let (connected, port) = tokio::join!(endpoint.connect(5_432), answer);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
-/// Maximum number of clients per port. Beyond it, the one that has been silent longest is dropped.
+/// The maximum number of clients per port. Beyond that, the longest idle client is evicted.
 const CLIENTS_MAX: usize = 1_024;
 /// How long replies are forwarded to a client after its last datagram.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -30,32 +30,33 @@ fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket)
 }
 
-/// Opens a port of the machine, and serves it on the current runtime.
+/// Binds a host port and serves it on the current runtime.
 pub(super) fn publish(
     namespace: Arc<Namespace>,
     address: SocketAddr,
     target: u16,
 ) -> io::Result<()> {
-    let outside = bind(address);
-    let outside =
-        outside.map_err(|e| io::Error::other(format!("UDP port {}: {e}", address.port())))?;
-    tokio::spawn(serve(namespace, Arc::new(outside), target));
+    let host_socket = bind(address);
+    let host_socket =
+        host_socket.map_err(|e| io::Error::other(format!("UDP port {}: {e}", address.port())))?;
+    tokio::spawn(serve(namespace, Arc::new(host_socket), target));
     Ok(())
 }
 
-async fn serve(namespace: Arc<Namespace>, outside: Arc<UdpSocket>, target: u16) {
+async fn serve(namespace: Arc<Namespace>, host_socket: Arc<UdpSocket>, target: u16) {
     let (mut flows, mut buffer) = (BTreeMap::<SocketAddr, Flow>::new(), vec![0; DATAGRAM_MAX]);
     let mut sweeps = tokio::time::interval(IDLE_TIMEOUT);
     loop {
         let received = tokio::select! {
-            received = outside.recv_from(&mut buffer) => received,
+            received = host_socket.recv_from(&mut buffer) => received,
             _ = sweeps.tick() => {
                 flows.retain(|_, flow| flow.last_used.elapsed() < IDLE_TIMEOUT);
                 continue;
             }
         };
         let Ok((length, client)) = received else { continue };
-        let Some(flow) = flows.remove(&client).or_else(|| open(&namespace, &outside, client).ok())
+        let Some(flow) =
+            flows.remove(&client).or_else(|| open_flow(&namespace, &host_socket, client).ok())
         else {
             continue;
         };
@@ -69,14 +70,18 @@ async fn serve(namespace: Arc<Namespace>, outside: Arc<UdpSocket>, target: u16) 
     }
 }
 
-fn open(namespace: &Namespace, outside: &Arc<UdpSocket>, client: SocketAddr) -> io::Result<Flow> {
+fn open_flow(
+    namespace: &Namespace,
+    host_socket: &Arc<UdpSocket>,
+    client: SocketAddr,
+) -> io::Result<Flow> {
     let socket = Arc::new(namespace.enter(|| bind((Ipv4Addr::UNSPECIFIED, 0).into()))?);
-    let (inside, outside) = (socket.clone(), outside.clone());
+    let (inside, host_socket) = (socket.clone(), host_socket.clone());
     let mut replies = tokio::task::JoinSet::new();
     replies.spawn(async move {
         let mut buffer = Vec::with_capacity(DATAGRAM_MAX);
         while inside.recv_buf_from(&mut buffer).await.is_ok() {
-            let _ = outside.send_to(&buffer, client).await;
+            let _ = host_socket.send_to(&buffer, client).await;
             buffer.clear();
         }
     });

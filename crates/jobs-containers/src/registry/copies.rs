@@ -18,8 +18,8 @@ fn origin(reference: &ImageReference) -> (&str, String) {
     }
 }
 
-/// Returns the repository and tag of an image's copy. The repository begins with the host, so that
-/// equal names in two registries stay apart.
+/// Returns the repository and tag of an image's copy. The repository starts with the host, so that
+/// identical names from different registries do not collide.
 pub(super) fn copy_name(reference: &ImageReference) -> (String, String) {
     let name = &reference.name;
     let name = match reference.registry.as_deref() {
@@ -38,29 +38,30 @@ impl Registry {
     /// Parses a reference, and drops its host if that is this registry.
     pub(super) fn parse_reference(&self, text: &str) -> Result<ImageReference, String> {
         let mut reference: ImageReference = text.parse()?;
-        reference.registry.take_if(|host| self.is_own(host));
+        reference.registry.take_if(|host| self.is_own_host(host));
         Ok(reference)
     }
 
-    /// Returns the digest of an image of any registry, if the cluster has it. Blocks on network I/O.
+    /// Returns the digest of the cluster's copy of an image from any registry, if there is one.
+    /// Blocks on network I/O.
     pub fn find_copy(&self, text: &str) -> Result<Option<Digest>, String> {
         let reference = self.parse_reference(text)?;
         let (name, tag) = copy_name(&reference);
         let failed = |e: std::io::Error| format!("image {text}: {e}");
-        match self.buckets.get(&Registry::object(format!("tags/{name}/{tag}"))) {
+        match self.s3.get(&Registry::object(format!("tags/{name}/{tag}"))) {
             Ok(digest) => return String::from_utf8_lossy(&digest).trim().parse().map(Some),
             Err(e) if e.kind() == ErrorKind::NotFound => {}
             Err(e) => return Err(failed(e)),
         }
         let Some(digest) = reference.digest else { return Ok(None) };
-        Ok(self.buckets.find(&Registry::blob(&digest)).map_err(failed)?.map(|_| digest))
+        Ok(self.s3.find(&Registry::blob(&digest)).map_err(failed)?.map(|_| digest))
     }
 
     /// Returns the host that an image would be pulled from, or `None` if it names this registry.
     pub fn origin_host(&self, text: &str) -> Result<Option<String>, String> {
         let reference: ImageReference = text.parse()?;
         let (host, _) = origin(&reference);
-        Ok((!self.is_own(host)).then(|| host.to_owned()))
+        Ok((!self.is_own_host(host)).then(|| host.to_owned()))
     }
 
     /// Copies an image from its registry for nodes of these architectures, and returns the
@@ -85,7 +86,7 @@ impl Registry {
             login,
         };
         let on_blob = |blob: &Descriptor| on_blob(blob.size);
-        copy.run(self.buckets.account(), &on_blob).await
+        copy.run(self.s3.account(), &on_blob).await
     }
 
     /// Returns the name under which to push an image, so that [`Registry::find_copy`] finds it.
@@ -96,7 +97,7 @@ impl Registry {
 
     /// Returns the registry's `HOST:PORT`.
     pub fn address(&self) -> &str {
-        super::host_of(&self.buckets.account().endpoint)
+        super::host_of(&self.s3.account().endpoint)
     }
 }
 
@@ -107,7 +108,7 @@ mod tests {
     #[test]
     fn names_without_a_host_refer_to_docker_hub() {
         let source = |text: &str| {
-            let reference: ImageReference = text.parse().expect("a reference");
+            let reference: ImageReference = text.parse().unwrap();
             let (host, repository) = origin(&reference);
             format!("{host}/{repository}")
         };
@@ -119,7 +120,7 @@ mod tests {
     #[test]
     fn copies_from_different_registries_have_different_names() {
         let copy = |text: &str| {
-            let (name, tag) = copy_name(&text.parse().expect("a reference"));
+            let (name, tag) = copy_name(&text.parse().unwrap());
             format!("{name}:{tag}")
         };
         assert_eq!(copy("redis"), "redis:latest");

@@ -1,6 +1,7 @@
 //! Uploads to the cluster's registry: the content of mounts, and images from `docker save`.
 //!
-//! Uploading an archive needs neither a login of the engine nor its trust in the cluster's CA.
+//! Uploading an archive does not require the container engine to log in or to trust the cluster's
+//! CA.
 
 use super::Registry;
 use super::copies::copy_name;
@@ -72,16 +73,17 @@ impl Registry {
         }
     }
 
-    /// Uploads the content of a mount. It is kept for a day, and while a job refers to it.
+    /// Uploads the content of a mount. It is retained for a day, and for as long as a job refers to
+    /// it.
     pub async fn upload_content(&self, application: &str, archive: &Archive) -> Result<(), String> {
         let digest = archive.content.digest.as_ref().ok_or("the archive has no digest")?;
         let repository = self.repository(&Registry::content_repository(application))?;
         repository.upload(digest, archive.bytes.as_slice()).await
     }
 
-    /// Stores the image in the output of `docker save` as the cluster's copy of `name`, and returns
-    /// its digest. It is unpacked into the empty directory `scratch`. `on_blob` gets the size of
-    /// each blob that is transferred. Blocks on disk I/O.
+    /// Stores the image from the output of `docker save` as the cluster's copy of `name`, and
+    /// returns its digest. The archive is unpacked into the empty directory `scratch`. `on_blob`
+    /// gets the size of each blob that is transferred. Blocks on disk I/O.
     pub async fn push_saved(
         &self,
         name: &str,
@@ -96,7 +98,7 @@ impl Registry {
             serde_json::from_slice(&listing).map_err(|e| failed(e.into()))?;
         let image = images.first().ok_or("the saved archive has no image")?;
         let (name, tag) = copy_name(&self.parse_reference(name)?);
-        let repository = Repository::new(self.buckets.account(), &name)?;
+        let repository = Repository::new(self.s3.account(), &name)?;
         let config =
             upload_file(&repository, &scratch.join(&image.config), CONFIG_TYPE, on_blob).await?;
         let mut layers = Vec::new();

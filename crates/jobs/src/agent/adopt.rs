@@ -88,15 +88,15 @@ pub(crate) async fn take_over(
     runs: &BTreeSet<String>,
     session: i64,
 ) -> Result<BTreeMap<String, i64>, Error> {
-    let mut before = BTreeMap::new();
+    let mut previous_sessions = BTreeMap::new();
     if runs.is_empty() {
-        return Ok(before);
+        return Ok(previous_sessions);
     }
     loop {
         let (_, entries) = client.read_all(&keys::grants(node)).await?;
         let (mut granted, mut rebinds) = (BTreeMap::new(), Vec::new());
         for (run, key, grant) in grants_of(&entries, node, runs) {
-            granted.insert(run.clone(), *before.entry(run).or_insert(grant.session));
+            granted.insert(run.clone(), *previous_sessions.entry(run).or_insert(grant.session));
             rebinds.extend((grant.session != session).then(|| rebind(key, grant, session)));
         }
         if rebinds.is_empty() {

@@ -54,7 +54,7 @@ impl Enforcement {
 /// The parent cgroup of a node's tasks.
 #[derive(Debug)]
 pub struct ParentCgroup {
-    level: Enforcement,
+    enforcement: Enforcement,
     /// One directory for v2, or one per hierarchy for v1.
     dirs: Vec<PathBuf>,
     /// This process's own memory limit, bytes.
@@ -124,17 +124,18 @@ impl ParentCgroup {
             Some(above) if own_dir.ends_with(SERVER_CGROUP) => above.to_owned(),
             _ => own_dir,
         });
-        let limit2 = own_dir.as_ref().and_then(|own_dir| read_number(&own_dir.join("memory.max")));
+        let v2_memory_limit =
+            own_dir.as_ref().and_then(|own_dir| read_number(&own_dir.join("memory.max")));
         if let Some(dir) = own_dir.and_then(|own_dir| create_v2_parent(&own_dir, &name).ok()) {
             return ParentCgroup {
-                level: Enforcement::CgroupV2,
+                enforcement: Enforcement::CgroupV2,
                 dirs: vec![dir],
-                memory_limit: limit2,
+                memory_limit: v2_memory_limit,
             };
         }
         let own_dir = CONTROLLERS.map(|controller| own_cgroup_dir(Some(controller)));
         let memory = own_dir[0].as_ref().map(|own_dir| own_dir.join("memory.limit_in_bytes"));
-        let memory_limit = memory.and_then(|file| read_number(&file)).or(limit2);
+        let memory_limit = memory.and_then(|file| read_number(&file)).or(v2_memory_limit);
         let dir = |own_dir: Option<PathBuf>| {
             let dir = own_dir?.join(&name);
             std::fs::create_dir_all(&dir).ok()?;
@@ -143,14 +144,16 @@ impl ParentCgroup {
         };
         let dirs: Option<Vec<PathBuf>> = own_dir.into_iter().map(dir).collect();
         match dirs {
-            Some(dirs) => ParentCgroup { level: Enforcement::CgroupV1, dirs, memory_limit },
-            None => ParentCgroup { level: Enforcement::Unlimited, dirs: Vec::new(), memory_limit },
+            Some(dirs) => ParentCgroup { enforcement: Enforcement::CgroupV1, dirs, memory_limit },
+            None => {
+                ParentCgroup { enforcement: Enforcement::Unlimited, dirs: Vec::new(), memory_limit }
+            }
         }
     }
 
     /// Returns the enforcement mechanism.
-    pub fn level(&self) -> Enforcement {
-        self.level
+    pub fn enforcement(&self) -> Enforcement {
+        self.enforcement
     }
 
     /// Returns the name of the parent cgroup, if there is one.
@@ -171,11 +174,11 @@ impl ParentCgroup {
     /// Creates a task's cgroup.
     pub fn create(&self, task: &str, limits: &ResourceLimits) -> io::Result<Cgroup> {
         let dirs = self.dirs.iter().map(|dir| dir.join(task)).collect();
-        let group = Cgroup { level: self.level, dirs };
+        let group = Cgroup { enforcement: self.enforcement, dirs };
         for dir in &group.dirs {
             std::fs::create_dir_all(dir)?;
         }
-        match self.level {
+        match self.enforcement {
             Enforcement::CgroupV2 => set_limits_v2(&group.dirs[0], limits)?,
             Enforcement::CgroupV1 => set_limits_v1(&group.dirs, limits)?,
             Enforcement::Unlimited => {}
@@ -190,7 +193,7 @@ impl ParentCgroup {
             let task = entry.file_name();
             if entry.path().is_dir() && !adopted.contains(&*task.to_string_lossy()) {
                 let dirs = self.dirs.iter().map(|dir| dir.join(&task)).collect();
-                Cgroup { level: self.level, dirs }.kill();
+                Cgroup { enforcement: self.enforcement, dirs }.kill();
             }
         }
     }
@@ -223,9 +226,9 @@ fn create_v2_parent(own_dir: &Path, name: &str) -> io::Result<PathBuf> {
     // A cgroup that enables controllers for its children cannot contain processes. The root, which
     // has no `cgroup.type`, is exempt.
     if own_dir.join("cgroup.type").exists() {
-        let inside = std::fs::read_to_string(own_dir.join("cgroup.procs"))?;
-        let me = std::process::id().to_string();
-        if inside.lines().any(|pid| pid != me) {
+        let pids = std::fs::read_to_string(own_dir.join("cgroup.procs"))?;
+        let own_pid = std::process::id().to_string();
+        if pids.lines().any(|pid| pid != own_pid) {
             // Never move other processes.
             return Err(io::ErrorKind::PermissionDenied.into());
         }
@@ -237,7 +240,7 @@ fn create_v2_parent(own_dir: &Path, name: &str) -> io::Result<PathBuf> {
     let dir = own_dir.join(name);
     std::fs::create_dir_all(&dir)?;
     write(&dir, "cgroup.subtree_control", "+memory +cpu +pids")?;
-    // A task's `memory.low` counts only as far as its parent's does.
+    // A task's `memory.low` is capped by its parent's.
     write(&dir, "memory.low", "max")?;
     Ok(dir)
 }
@@ -268,7 +271,7 @@ fn set_limits_v1(dirs: &[PathBuf], limits: &ResourceLimits) -> io::Result<()> {
 /// A task's cgroup. Does nothing if cgroups are unavailable.
 #[derive(Debug)]
 pub struct Cgroup {
-    level: Enforcement,
+    enforcement: Enforcement,
     dirs: Vec<PathBuf>,
 }
 
@@ -288,7 +291,7 @@ impl Cgroup {
 
     /// Returns whether the OOM killer killed a process in this cgroup.
     pub fn was_oom_killed(&self) -> bool {
-        let file = match self.level {
+        let file = match self.enforcement {
             Enforcement::CgroupV2 => "memory.events",
             Enforcement::CgroupV1 => "memory.oom_control",
             Enforcement::Unlimited => return false,
@@ -310,8 +313,8 @@ impl Cgroup {
             // Without `cgroup.kill`, kill processes one by one. The next pass catches any child
             // forked in between.
             if write(dir, "cgroup.kill", 1).is_err() {
-                let inside = std::fs::read_to_string(dir.join("cgroup.procs"));
-                for pid in inside.unwrap_or_default().lines() {
+                let procs = std::fs::read_to_string(dir.join("cgroup.procs"));
+                for pid in procs.unwrap_or_default().lines() {
                     if let Some(pid) = pid.parse().ok().and_then(Pid::from_raw) {
                         let _ = kill_process(pid, Signal::KILL);
                     }

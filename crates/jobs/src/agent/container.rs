@@ -19,7 +19,7 @@ use synod_oci::{ContainerOptions, MountSource};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// The subcommand that launches a task's container ([`synod_jobs_containers::contain`]).
+/// The subcommand that launches a task's container ([`synod_jobs_containers::exec_in_rootfs`]).
 const CONTAIN_COMMAND: [&str; 2] = ["job", "contain"];
 /// Subdirectories for the image cache and the container runtime.
 const IMAGES_DIR: &str = "images";
@@ -78,7 +78,7 @@ impl ContainerSupport {
         cgroups: &ParentCgroup,
         adopted: &BTreeSet<String>,
     ) -> Result<ContainerSupport, String> {
-        let cgroups = match (cgroups.level(), cgroups.name()) {
+        let cgroups = match (cgroups.enforcement(), cgroups.name()) {
             (Enforcement::CgroupV1 | Enforcement::CgroupV2, Some(name)) => name,
             _ => return Err("this process may not create control groups".into()),
         };
@@ -126,7 +126,7 @@ impl Prepared {
                 return Prepared::Abort(Ok(match command {
                     Some(TaskCommand::Stop(reason)) => {
                         *stop_reason = Some(reason);
-                        let error = "it was stopped while its image was being pulled".into();
+                        let error = "the task was stopped while its image was being pulled".into();
                         let end = RunEnd::NotStarted { error };
                         Some(RunOutcome::Ended { end, stderr: String::new() })
                     }
@@ -146,19 +146,19 @@ async fn read_mounted_files(
     shared: &AgentContext,
     options: &ContainerOptions,
 ) -> Result<BTreeMap<String, Vec<u8>>, String> {
-    let mut variables = BTreeMap::new();
+    let mut files = BTreeMap::new();
     for mount in &options.mounts {
         let MountSource::File { name, .. } = &mount.source else { continue };
         let describe =
             |reason: &str| format!("{}: the cluster's file {name:?} {reason}", mount.path);
         let node = shared.session.files().get(name).await;
         let node = node.map_err(|e| describe(&format!("cannot be read: {e}")))?;
-        variables.insert(
+        files.insert(
             name.clone(),
             node.ok_or_else(|| describe("does not exist"))?.contents.to_vec(),
         );
     }
-    Ok(variables)
+    Ok(files)
 }
 
 /// A task's container.
@@ -188,7 +188,7 @@ impl Container {
         let digest = image.digest.as_ref().ok_or("the image has not been resolved to a digest")?;
         let (client, local_node) = (shared.client.clone(), shared.settings.name.clone());
         let registry = async move { Registry::discover(&client, &local_node).await };
-        let files = containers.images.get(digest, registry).await.map_err(failed)?;
+        let cached_image = containers.images.get(digest, registry).await.map_err(failed)?;
         let name = spec.dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let dir = bundle_dir(&spec.dir);
         let mut env: BTreeMap<String, String> = std::mem::take(&mut spec.env);
@@ -200,7 +200,7 @@ impl Container {
         let mut isolated = None;
         if let Some(isolation) = &job.isolation {
             let peers = containers.directory.peers(&shared.client, isolation).await?;
-            let (node, image) = (&shared.settings.address, &files.config);
+            let (node, image) = (&shared.settings.address, &cached_image.config);
             let task =
                 IsolatedTask::new(job, isolation, image, &dir, node, &peers.secret, &mut env);
             isolated = Some((task.map_err(|e| e.to_string())?, peers.services));
@@ -224,7 +224,7 @@ impl Container {
             options,
             registry,
         };
-        let (runtime, unpacked) = (containers.runtime.clone(), files.clone());
+        let (runtime, unpacked) = (containers.runtime.clone(), cached_image.clone());
         let prepared = tokio::task::spawn_blocking(move || runtime.prepare(&unpacked, &task)).await;
         let (start, env) = prepared.map_err(|e| e.to_string())?.map_err(failed)?;
         if let Some(((isolated, services), isolation)) = isolated.zip(job.isolation.as_ref()) {
@@ -233,32 +233,32 @@ impl Container {
             spec.network = Some(Box::new(isolated.network));
         }
         let _names = containers.publish_names(&shared.client, job, &dir);
-        let show = |path: &Path| path.display().to_string();
+        let path_string = |path: &Path| path.display().to_string();
         let contain = ["/proc/self/exe"].into_iter().chain(CONTAIN_COMMAND).map(str::to_owned);
-        let paths = [show(&files.root), show(&dir), "--".into()];
+        let paths = [path_string(&cached_image.root), path_string(&dir), "--".into()];
         spec.command = contain.chain(paths).chain(start).collect();
         spec.env = env;
         if containers.runtime.joins_cgroup() {
             spec.procs_files = Vec::new();
         }
-        spec.stop_signal = spec.stop_signal.or(files.config.stop_signal());
-        spec.container_exec = containers.runtime.exec_words(&name);
+        spec.stop_signal = spec.stop_signal.or(cached_image.config.stop_signal());
+        spec.container_exec = containers.runtime.exec_args(&name);
         spec.pid_file = Some(ContainerRuntime::pid_file(&dir));
         let (runtime, image) = (containers.runtime.clone(), image.name.clone());
-        Ok(Some(Container { runtime, name, image, dir, _pinned_image: Some(files), _names }))
+        Ok(Some(Container { runtime, name, image, dir, _pinned_image: Some(cached_image), _names }))
     }
 
     /// Returns the container of an adopted task, if its job has an image.
-    pub async fn adopt(shared: &AgentContext, job: &Job, task: &Path) -> Option<Container> {
+    pub async fn adopt(shared: &AgentContext, job: &Job, run_dir: &Path) -> Option<Container> {
         let (containers, image) = (shared.containers.as_ref()?, job.image.as_ref()?);
         let (client, local_node) = (shared.client.clone(), shared.settings.name.clone());
         let registry = async move { Registry::discover(&client, &local_node).await };
-        let files = containers.images.get(image.digest.as_ref()?, registry).await.ok();
+        let cached_image = containers.images.get(image.digest.as_ref()?, registry).await.ok();
         let (runtime, image) = (containers.runtime.clone(), image.name.clone());
-        let name = task.file_name()?.to_string_lossy().into_owned();
-        let dir = bundle_dir(task);
+        let name = run_dir.file_name()?.to_string_lossy().into_owned();
+        let dir = bundle_dir(run_dir);
         let _names = containers.publish_names(&shared.client, job, &dir);
-        Some(Container { runtime, name, image, dir, _pinned_image: files, _names })
+        Some(Container { runtime, name, image, dir, _pinned_image: cached_image, _names })
     }
 
     /// Translates the runtime's exit status into that of the contained program.

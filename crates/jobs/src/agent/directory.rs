@@ -1,5 +1,5 @@
-//! Follows the services of all applications, and keeps each isolated container's names and keys
-//! current.
+//! Watches the services of all applications, and keeps each isolated container's names and keys up
+//! to date.
 
 use crate::agent::isolated::IsolatedTask;
 use crate::model::applications::{Applications, applications, reachable};
@@ -20,13 +20,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The time a new container waits for the node's first list of services.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often the relay secret is fetched. Relays retry for longer, so a rotation fails no call.
+/// How often the relay secret is fetched. Relays retry for longer than this, so a rotation does not
+/// fail any calls.
 const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The page at which nodes serve the secret from which the keys of relays are derived.
+/// The path at which nodes serve the secret from which relay keys are derived.
 pub const RELAY_SECRET_PATH: &str = "/synod/job/relay-secret";
 
-/// The latest relay secret and list of services, or `None` until both were first read.
+/// The latest relay secret and list of services, or `None` until both have been read.
 type Updates = watch::Receiver<Option<(String, Applications)>>;
 
 /// The data that a container needs to call the services of its application, and to be called.
@@ -36,8 +37,8 @@ pub(crate) struct Peers {
     pub services: Services,
 }
 
-/// A node's view of the applications. It follows the cluster from its first use, so a node without
-/// isolated containers pays nothing.
+/// A node's view of the applications. It starts watching the cluster on first use, so it costs
+/// nothing on a node without isolated containers.
 #[derive(Clone, Default)]
 pub(crate) struct Directory(Arc<OnceLock<Updates>>);
 
@@ -84,7 +85,7 @@ fn peers_of(updates: &mut Updates, isolation: &Isolation) -> Option<Peers> {
     Some(Peers { secret: secret.clone(), services: reachable(applications, isolation) })
 }
 
-/// Polls the relay secret. It is in no key, so a watch cannot follow it.
+/// Polls the relay secret. It is not stored in a key, so it cannot be watched.
 async fn poll_secret(client: Client, sender: watch::Sender<Option<String>>) {
     loop {
         match client.fetch(RELAY_SECRET_PATH).await {
@@ -100,7 +101,7 @@ async fn poll_secret(client: Client, sender: watch::Sender<Option<String>>) {
     }
 }
 
-/// Mirrors the jobs and their instances. While the cluster is unreachable, the last list stays.
+/// Mirrors the jobs and their instances. Keeps the last list while the cluster is unreachable.
 async fn follow(client: &Client, sender: &watch::Sender<Option<(String, Applications)>>) {
     let (mut records, mut instances) = (client.mirror(JOB_RECORDS), client.mirror(SERVICES));
     let (secret_sender, mut secrets) = watch::channel(None);
@@ -115,7 +116,7 @@ async fn follow(client: &Client, sender: &watch::Sender<Option<(String, Applicat
         };
         let secret = secrets.borrow().clone();
         if let Err(e) = changed {
-            tracing::debug!(error = %e, "cannot follow the services of applications");
+            tracing::debug!(error = %e, "cannot watch the services of applications");
             tokio::time::sleep(RETRY_DELAY).await;
         } else if let Some(secret) = secret
             && records.revision() > 0

@@ -1,8 +1,9 @@
 //! Runs an additional command in a task, for `synod job exec`.
 //!
-//! The task's shim starts the command, because only the shim has the task's environment, and so
-//! that it ends with the task. The shim listens on a socket in the task's directory, and the node
-//! authorizes every connection to it. A shim outlives an upgrade, so frame types can only be added.
+//! The task's shim starts the command, because only the shim has the task's environment and the
+//! command must end with the task. The shim listens on a socket in the task's directory, and the
+//! node authorizes every connection to it. A shim outlives an upgrade, so frame types can only be
+//! added.
 
 use crate::agent::shim::LaunchSpec;
 use crate::agent::shim_handle::with_short_path;
@@ -33,9 +34,9 @@ const SESSIONS_MAX: usize = 16;
 pub const FRAME_BYTES_MAX: usize = 32 << 10;
 /// Timeout for the first frame.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long output may pause after the command has exited.
+/// How long to wait for more output after the command has exited.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
-/// Time between pings, which find a client that is gone.
+/// The interval between pings, which detect a disconnected client.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// Exit codes above this mean termination by a signal.
 const SIGNAL_EXIT_BASE: i32 = 128;
@@ -65,7 +66,7 @@ pub struct Terminal {
 pub enum FrameKind {
     /// From the node to the shim: an [`ExecRequest`] in JSON. Always the first frame.
     Start = 0,
-    /// Input. An empty frame is its end.
+    /// Input. An empty frame signals EOF.
     Stdin = 1,
     /// The terminal's new rows and columns, two bytes each in network order.
     Resize = 2,
@@ -75,7 +76,7 @@ pub enum FrameKind {
     Stderr = 4,
     /// The exit code in one byte. Always the last frame.
     Exit = 5,
-    /// Nothing.
+    /// A keepalive without data.
     Ping = 6,
 }
 
@@ -86,15 +87,15 @@ impl FrameKind {
     }
 
     /// Reads the next frame of a known kind.
-    pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<(FrameKind, Vec<u8>)> {
+    pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<(FrameKind, Vec<u8>)> {
         use FrameKind::*;
         loop {
-            let (number, length) = (from.read_u8().await?, from.read_u32().await? as usize);
+            let (number, length) = (reader.read_u8().await?, reader.read_u32().await? as usize);
             if length > FRAME_BYTES_MAX {
                 return Err(io::Error::other(format!("a frame exceeds {FRAME_BYTES_MAX} bytes")));
             }
             let mut data = vec![0; length];
-            from.read_exact(&mut data).await?;
+            reader.read_exact(&mut data).await?;
             let kinds = [Start, Stdin, Resize, Stdout, Stderr, Exit, Ping];
             if let Some(kind) = kinds.into_iter().find(|kind| *kind as u8 == number) {
                 return Ok((kind, data));
@@ -105,7 +106,8 @@ impl FrameKind {
 
 /// Starts a command in the task whose directory is `dir`. The connection then carries frames.
 pub async fn connect(dir: &Path, request: &ExecRequest) -> io::Result<UnixStream> {
-    let stream = with_short_path(dir, SOCKET, |at| std::os::unix::net::UnixStream::connect(at))?;
+    let stream =
+        with_short_path(dir, SOCKET, |path| std::os::unix::net::UnixStream::connect(path))?;
     stream.set_nonblocking(true)?;
     let mut stream = UnixStream::from_std(stream)?;
     stream.write_all(&FrameKind::Start.encode(&serde_json::to_vec(request)?)).await?;
@@ -114,7 +116,7 @@ pub async fn connect(dir: &Path, request: &ExecRequest) -> io::Result<UnixStream
 
 /// Opens the socket of the task in `dir`.
 pub(crate) fn listen(dir: &Path) -> io::Result<UnixListener> {
-    let listener = with_short_path(dir, SOCKET, |at| UnixListener::bind(at))?;
+    let listener = with_short_path(dir, SOCKET, |path| UnixListener::bind(path))?;
     fs::set_permissions(dir.join(SOCKET), Permissions::from_mode(0o600))?;
     Ok(listener)
 }
@@ -147,7 +149,9 @@ async fn session(
     let request: ExecRequest = serde_json::from_slice(&request)?;
     let client = Client(Mutex::new(to));
     let started = if is_full {
-        Err(io::Error::other(format!("the task already has {SESSIONS_MAX} sessions")))
+        Err(io::Error::other(format!(
+            "the task has reached its limit of {SESSIONS_MAX} exec sessions"
+        )))
     } else {
         command_for(&request, &exec_args, &spec)
             .and_then(|command| Session::start(command, request.terminal.as_ref()))
@@ -196,7 +200,7 @@ struct Session {
     program: Program,
     input: pipe::Sender,
     stdout: pipe::Receiver,
-    /// A terminal has only one output.
+    /// `None` with a terminal, which has only one output stream.
     stderr: Option<pipe::Receiver>,
     terminal: Option<OwnedFd>,
 }
@@ -207,7 +211,8 @@ fn nonblocking(file: OwnedFd) -> io::Result<OwnedFd> {
 }
 
 impl Session {
-    /// Starts the command. Its own ends of the pipes close in this process when it is dropped.
+    /// Starts the command. Dropping `command` closes this process's copies of the child's pipe
+    /// ends.
     fn start(mut command: Command, terminal: Option<&Terminal>) -> io::Result<Session> {
         let master = terminal.map(|terminal| attach_terminal(&mut command, terminal.size));
         let master = master.transpose()?;
@@ -229,24 +234,24 @@ impl Session {
         })
     }
 
-    /// Returns the exit code, or an error if the client left first.
-    async fn run(self, from: OwnedReadHalf, client: &Client) -> io::Result<i32> {
+    /// Returns the exit code, or an error if the client disconnected first.
+    async fn run(self, reader: OwnedReadHalf, client: &Client) -> io::Result<i32> {
         let Session { program, input, stdout, stderr, terminal } = self;
         let finished = async {
             tokio::try_join!(
                 copy_output(Some(stdout), FrameKind::Stdout, &program, client),
                 copy_output(stderr, FrameKind::Stderr, &program, client)
             )?;
-            program.exited().await
+            program.wait_for_exit().await
         };
         let status = tokio::select! {
             status = finished => status,
-            error = copy_input(from, input, terminal) => Err(error),
+            error = copy_input(reader, input, terminal) => Err(error),
             error = ping(client) => Err(error),
         };
         if status.is_err() {
             program.terminate(Signal::HUP);
-            program.exited().await?;
+            program.wait_for_exit().await?;
         }
         let status = status?;
         Ok(status.code().unwrap_or_else(|| SIGNAL_EXIT_BASE + status.signal().unwrap_or(0)))
@@ -273,10 +278,10 @@ async fn copy_output(
     loop {
         // A process in the background may hold the pipe open.
         let drained = async {
-            let _ = program.exited().await;
+            let _ = program.wait_for_exit().await;
             tokio::time::sleep(DRAIN_TIMEOUT).await;
         };
-        // A terminal reports its end as an error.
+        // A terminal reports EOF as an error.
         let count = tokio::select! {
             biased;
             read = pipe.read(&mut bytes) => read.unwrap_or(0),
@@ -289,15 +294,15 @@ async fn copy_output(
     }
 }
 
-/// Passes on the client's frames until it is gone.
+/// Forwards the client's frames until it disconnects.
 async fn copy_input(
-    mut from: OwnedReadHalf,
+    mut reader: OwnedReadHalf,
     input: pipe::Sender,
     terminal: Option<OwnedFd>,
 ) -> io::Error {
     let mut input = Some(input);
     loop {
-        let (kind, data) = match FrameKind::read(&mut from).await {
+        let (kind, data) = match FrameKind::read(&mut reader).await {
             Ok(frame) => frame,
             Err(e) => return e,
         };
@@ -339,7 +344,7 @@ fn unlock(master: &OwnedFd) -> io::Result<libc::c_uint> {
 }
 
 /// Makes stdin this process's controlling terminal, if it is a terminal.
-pub(crate) fn take_terminal() -> io::Result<()> {
+pub(crate) fn set_controlling_terminal() -> io::Result<()> {
     use rustix::process::{getpgid, getppid, ioctl_tiocsctty, setpgid, setsid};
     if rustix::termios::isatty(io::stdin()) {
         // The leader of a process group cannot start a session.

@@ -34,8 +34,8 @@ fn detect_bandwidth() -> u64 {
     let interfaces = std::fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
     let speed = |dir: std::path::PathBuf| {
         let read = |file: &str| std::fs::read_to_string(dir.join(file)).ok();
-        let up = read("operstate")?.trim() == "up";
-        read("speed")?.trim().parse::<u64>().ok().filter(|_| up)
+        let is_up = read("operstate")?.trim() == "up";
+        read("speed")?.trim().parse::<u64>().ok().filter(|_| is_up)
     };
     let fastest = interfaces.filter_map(|interface| speed(interface.path())).max();
     fastest.unwrap_or(0).saturating_mul(1_000_000)
@@ -76,19 +76,20 @@ pub(crate) async fn build_offer(
     dir: &Path,
     overrides: &MachineSettings,
 ) -> NodeOffer {
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     // A container has its own limits and PID namespace, so it counts as a separate machine.
-    let processes = std::fs::read_link("/proc/self/ns/pid").unwrap_or_default();
+    let pid_namespace = std::fs::read_link("/proc/self/ns/pid").unwrap_or_default();
     let cores = || std::thread::available_parallelism().map_or(1, usize::from) as u64 * 1_000;
     let memory =
         || total_memory().min(cgroups.memory_limit().unwrap_or(u64::MAX)) / 10 * OFFERED_TENTHS;
-    let builtin = [node, std::env::consts::OS, std::env::consts::ARCH, cgroups.level().name()];
+    let builtin =
+        [node, std::env::consts::OS, std::env::consts::ARCH, cgroups.enforcement().name()];
     let builtin =
         BUILTIN_ATTRIBUTES.into_iter().zip(builtin).chain([SERVICES_ATTRIBUTE, VOLUMES_ATTRIBUTE]);
     let builtin = builtin.map(|(name, value)| (name.into(), value.into()));
     NodeOffer {
         address: address.to_owned(),
-        machine: format!("{} {}", boot.trim(), processes.display()),
+        machine: format!("{} {}", boot_id.trim(), pid_namespace.display()),
         cores_milli: overrides.cores_milli.unwrap_or_else(cores),
         memory: overrides.memory.unwrap_or_else(memory),
         attributes: overrides.attributes.clone().into_iter().chain(builtin).collect(),
@@ -113,7 +114,7 @@ mod tests {
             "GPU-5d1f, Tesla V100-SXM2-16GB, 16160\nGPU-77aa, NVIDIA A10, 23028\n\nNo devices\n";
         let gpus = parse_gpus(text);
         assert_eq!(gpus.len(), 2);
-        let wanted = ("GPU-5d1f", "Tesla V100-SXM2-16GB", 16_160 << 20);
-        assert_eq!((&*gpus[0].id, &*gpus[0].model, gpus[0].memory), wanted);
+        let expected = ("GPU-5d1f", "Tesla V100-SXM2-16GB", 16_160 << 20);
+        assert_eq!((&*gpus[0].id, &*gpus[0].model, gpus[0].memory), expected);
     }
 }

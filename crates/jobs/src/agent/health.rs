@@ -26,7 +26,7 @@ pub(crate) async fn monitor(
 ) {
     let cache = Arc::new(OutputCache(dir));
     let registered = cache.clone();
-    // Registering waits for an eviction that is under way.
+    // Registering blocks until any eviction in progress finishes.
     let _ = tokio::task::spawn_blocking(move || synod_disk::register(&registered)).await;
     let mut is_full = false;
     loop {
@@ -60,7 +60,8 @@ fn log_disk_change(is_full: bool, free_bytes: u64) {
     }
 }
 
-/// Records that the agent of `session` stops on purpose, so that the node does not count as lost.
+/// Records that the agent of `session` is stopping deliberately, so that the node does not count as
+/// lost.
 pub(crate) async fn record_stop(client: Client, node: String, session: i64, stop: AgentStop) {
     let state = match stop {
         AgentStop::Shutdown | AgentStop::Restart => NodeState::Stopped,

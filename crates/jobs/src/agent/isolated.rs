@@ -32,8 +32,8 @@ pub(crate) struct IsolatedTask {
 }
 
 impl IsolatedTask {
-    /// Derives the settings from the job and the task's variables `env`, which name its host ports.
-    /// Changes the variables to what holds inside the container.
+    /// Derives the settings from the job and the task's variables `env`, which hold its host ports.
+    /// Rewrites `env` with the in-container values.
     pub fn new(
         job: &Job,
         isolation: &Isolation,
@@ -47,7 +47,8 @@ impl IsolatedTask {
         let key = NetworkSpec::derive_key(secret, &relay_id);
         let is_internal = isolation.internal;
         let mut network = NetworkSpec { key, is_internal, ..NetworkSpec::new(bundle)? };
-        // The job's first port is usually in `PORT`, but a mapped port is the image's own choice.
+        // `PORT` normally holds the job's first port, but is unset if that port maps to a container
+        // port, which the image chooses.
         let mut keeps_port = job.env.contains_key("PORT") || job.env_from.contains_key("PORT");
         for (index, port) in job.extras.ports.iter().enumerate() {
             let host = env.remove(&port.variable()).and_then(|number| number.parse::<u16>().ok());
@@ -79,7 +80,7 @@ impl IsolatedTask {
             hostname,
             network,
             relay_id,
-            check: ContainerCheck::of(job, &image.health_check()),
+            check: ContainerCheck::for_job(job, &image.health_check()),
         })
     }
 
@@ -89,7 +90,7 @@ impl IsolatedTask {
         let names: Vec<String> = isolation.all_names().cloned().collect();
         let extra = isolation.extra_hosts.iter().map(|(name, ip)| (name.clone(), ip.to_string()));
         let table = NameTable::create(bundle, &self.hostname, &names, &extra.collect::<Vec<_>>())?;
-        table.updated(services).save(bundle)?;
+        table.with_services(services).save(bundle)?;
         std::fs::write(bundle.join(SETTINGS_FILE), encode(self))
     }
 
@@ -105,7 +106,7 @@ impl IsolatedTask {
         if key != task.network.current_key() {
             task.network.replace_key(&key)?;
         }
-        NameTable::load(bundle)?.updated(services).save(bundle)
+        NameTable::load(bundle)?.with_services(services).save(bundle)
     }
 
     /// Runs one health check.
@@ -123,7 +124,8 @@ impl IsolatedTask {
         if !check.command.is_empty() {
             return runtime.check_health(name, dir, &check.command, limit).await;
         }
-        // The published ports themselves always accept, so ask the relay about the container's.
+        // Published host ports always accept connections, so probe the container's ports through
+        // the relay.
         let mut address = relay.ok_or("the container has no relay")?;
         if address.ip().is_unspecified() {
             address.set_ip(Ipv4Addr::LOCALHOST.into());
@@ -146,8 +148,8 @@ impl IsolatedTask {
     }
 }
 
-/// Returns the address on which a relay listens: the node's, which is the one that callers use. If
-/// that is a name or belongs to a NAT gateway, the relay listens on all addresses.
+/// Returns the relay's listen address: the node's address, which callers use. If that is a host
+/// name or belongs to a NAT gateway, the relay listens on all addresses.
 fn relay_ip(node_address: &str) -> IpAddr {
     let host = host_of(node_address);
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
@@ -157,13 +159,14 @@ fn relay_ip(node_address: &str) -> IpAddr {
     }
 }
 
-/// The additions of an isolated container to its service registration.
+/// The extra data that an isolated container adds to its service registration.
 #[derive(Default)]
 pub(crate) struct IsolatedInstance {
     /// The tags that tell other containers how to reach it.
     pub tags: Vec<String>,
-    /// Its health, unless it has the usual HTTP check. Each result is a verdict.
-    pub verdicts: Option<mpsc::Receiver<CheckResult>>,
+    /// The health check results, or `None` if it uses the regular HTTP check. Each result is
+    /// conclusive.
+    pub check_results: Option<mpsc::Receiver<CheckResult>>,
 }
 
 impl IsolatedInstance {
@@ -176,7 +179,7 @@ impl IsolatedInstance {
         let task = IsolatedTask::load(&bundle_dir(run_dir)).ok()?;
         let tags = vec![relay_tag(task.network.relay?.port(), &task.relay_id)];
         let Some(check) = task.check.clone() else {
-            return Some(IsolatedInstance { tags, verdicts: None });
+            return Some(IsolatedInstance { tags, check_results: None });
         };
         let runtime = shared.containers.as_ref()?.runtime().clone();
         let name = run_dir.file_name()?.to_string_lossy().into_owned();
@@ -197,7 +200,7 @@ impl IsolatedInstance {
                 }
             }
         });
-        Some(IsolatedInstance { tags, verdicts: Some(verdicts) })
+        Some(IsolatedInstance { tags, check_results: Some(verdicts) })
     }
 }
 
@@ -215,9 +218,9 @@ mod tests {
         let mut env = BTreeMap::from(variables.map(|(name, port)| (name, format!("2000{port}"))));
         let extras = ExtraResources { ports: ports.into(), ..ExtraResources::default() };
         let job = Job { name: "web".into(), extras, ..Job::default() };
-        let image = ImageConfig::parse(image.as_bytes()).expect("a configuration");
+        let image = ImageConfig::parse(image.as_bytes()).unwrap();
         let task = IsolatedTask::new(&job, &isolation, &image, Path::new("/b"), "", "s", &mut env);
-        let network = task.expect("settings").network;
+        let network = task.unwrap().network;
         assert_eq!(network.relay, Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 20_002))));
         assert_eq!(env["SYNOD_PORT_HTTP"], network.published[0].1.to_string());
         assert_eq!(env["HOSTNAME"], "web-0");
@@ -233,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn port_leads_to_its_mapping_then_to_expose_then_to_the_same_number() {
+    fn container_port_falls_back_from_mapping_to_expose_to_host_port() {
         let exposes = r#"{"config":{"ExposedPorts":{"80/tcp":{}}}}"#;
         assert_eq!(ports(&[("http", 81)], exposes), (vec![(20_001, 81)], false));
         assert_eq!(ports(&[], exposes), (vec![(20_001, 80)], false));

@@ -45,20 +45,21 @@ pub(crate) async fn complete(
         .map_err(|e| format!("cannot prepare {}: {e}", work.display()))
 }
 
-/// Creates the working directory with its links to the volumes, and gives it to the task's user.
-/// A volume changes its owner only while it is empty.
+/// Creates the working directory with its links to the volumes, and makes the task's user its
+/// owner. A volume's owner is changed only while the volume is empty.
 fn prepare_dirs(job: &Job, work: &Path, data: &[PathBuf], user: Option<&RunAs>) -> io::Result<()> {
-    let give = |dir: &Path| user.map_or(Ok(()), |user| chown(dir, Some(user.uid), Some(user.gid)));
+    let chown_to_user =
+        |dir: &Path| user.map_or(Ok(()), |user| chown(dir, Some(user.uid), Some(user.gid)));
     fs::create_dir_all(work)?;
     for (mount, dir) in job.volumes.iter().zip(data) {
         if !mount.path.is_empty() {
             symlink(dir, work.join(&mount.path))?;
         }
         if fs::read_dir(dir)?.next().is_none() {
-            give(dir)?;
+            chown_to_user(dir)?;
         }
     }
-    give(work)
+    chown_to_user(work)
 }
 
 /// Reads `env_from` values from cluster files, which keeps them out of the job's records.

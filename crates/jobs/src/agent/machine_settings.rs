@@ -53,7 +53,7 @@ impl MachineSettings {
             Some(("memory", value)) => self.memory = Some(parse_bytes(value)?),
             Some(("disk", value)) => self.disk = Some(parse_bytes(value)?),
             Some(("bandwidth", value)) => self.bandwidth = Some(parse_bandwidth(value)?),
-            Some(("ports", value)) => self.ports = Some(ports(value)?),
+            Some(("ports", value)) => self.ports = Some(parse_port_range(value)?),
             Some(("gpus", "0")) => self.gpus = Some(Vec::new()),
             Some(("gpus", value)) => add_gpus(self.gpus.get_or_insert_default(), value)?,
             _ => {
@@ -71,21 +71,21 @@ impl MachineSettings {
             part.split_once('=').ok_or_else(|| format!("{part:?} is not NAME=VALUE"))?;
         validate_name("attribute", name)?;
         if value.len() > VALUE_BYTES_MAX {
-            return Err(format!("{name}: a value has at most {VALUE_BYTES_MAX} bytes"));
+            return Err(format!("{name}: the value must not exceed {VALUE_BYTES_MAX} bytes"));
         }
         if BUILTIN_ATTRIBUTES.contains(&name) {
             return Err(format!("{name:?} is a built-in attribute: choose another name"));
         }
         self.attributes.insert(name.into(), value.into());
         if self.attributes.len() > ATTRIBUTES_MAX {
-            Err(format!("a node has at most {ATTRIBUTES_MAX} attributes"))
+            Err(format!("a node can have at most {ATTRIBUTES_MAX} attributes"))
         } else {
             Ok(())
         }
     }
 }
 
-fn ports(text: &str) -> Result<(u16, u16), String> {
+fn parse_port_range(text: &str) -> Result<(u16, u16), String> {
     let range = text
         .split_once('-')
         .and_then(|(first, last)| Some((first.parse::<u16>().ok()?, last.parse::<u16>().ok()?)));
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_are_parsed_and_invalid_ones_named() {
+    fn settings_are_parsed_and_errors_name_the_setting() {
         let offer = "cores=8, memory=32GiB,ports=1000-2000,gpus=2xV100:16GiB,gpus=T4";
         let settings =
             MachineSettings::parse(offer, "rack=r7,disk=ssd").expect("the input is valid");
@@ -127,7 +127,7 @@ mod tests {
             (settings.cores_milli, settings.memory, settings.disk),
             (Some(8_000), Some(32 << 30), None)
         );
-        let gpus = settings.gpus.expect("GPUs");
+        let gpus = settings.gpus.unwrap();
         let parsed: Vec<_> = gpus.iter().map(|g| (&*g.id, &*g.model, g.memory >> 30)).collect();
         assert_eq!(parsed, [("0", "V100", 16), ("1", "V100", 16), ("2", "T4", 0)]);
         assert_eq!(settings.attributes["rack"], "r7");

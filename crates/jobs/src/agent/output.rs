@@ -119,18 +119,18 @@ impl OutputWriter {
     /// Appends bytes. Bytes that cannot be written are skipped, leaving a gap in the offsets.
     pub fn write(&mut self, mut bytes: &[u8], now_ms: u64) -> io::Result<()> {
         while !bytes.is_empty() {
-            let room = self.file_bytes - self.written % self.file_bytes;
-            let (chunk, rest) = bytes.split_at(bytes.len().min(room as usize));
-            let done = self.write_into_file(chunk, now_ms);
+            let remaining = self.file_bytes - self.written % self.file_bytes;
+            let (chunk, rest) = bytes.split_at(bytes.len().min(remaining as usize));
+            let result = self.write_into_file(chunk, now_ms);
             self.written += chunk.len() as u64;
             let is_index_full = self.file.as_ref().is_some_and(|file| file.entries >= TIMES_MAX);
-            if done.is_err() || is_index_full || self.written.is_multiple_of(self.file_bytes) {
+            if result.is_err() || is_index_full || self.written.is_multiple_of(self.file_bytes) {
                 // Start a new file, so that its name matches the offset.
                 self.file = None;
             }
-            if done.is_err() {
+            if result.is_err() {
                 self.written += rest.len() as u64;
-                return done;
+                return result;
             }
             bytes = rest;
         }
@@ -141,12 +141,12 @@ impl OutputWriter {
     /// nothing else.
     fn claim(&self, bytes: usize) -> io::Result<SpaceClaim> {
         loop {
-            let full = match synod_disk::claim(&self.dir, WriteClass::Logs, bytes as u64) {
+            let full_error = match synod_disk::claim(&self.dir, WriteClass::Logs, bytes as u64) {
                 Err(e) if e.kind() == io::ErrorKind::StorageFull => e,
                 claimed => return claimed,
             };
             let [oldest, _, ..] = file_offsets(&self.dir, self.stream)?[..] else {
-                return Err(full);
+                return Err(full_error);
             };
             self.remove(oldest)?;
         }
@@ -174,7 +174,7 @@ impl OutputWriter {
                 self.file.insert(OpenFile { data, index, entries: 0 })
             }
         };
-        // The entry comes first, so that a reader never sees data without it.
+        // Write the index entry first, so that a reader never sees unindexed data.
         if file.entries == 0 || now_ms.abs_diff(self.indexed_ms) >= TIME_RESOLUTION_MS {
             file.index.write_all(&[self.written.to_be_bytes(), now_ms.to_be_bytes()].concat())?;
             (file.entries, self.indexed_ms) = (file.entries + 1, now_ms);
@@ -183,7 +183,7 @@ impl OutputWriter {
     }
 }
 
-/// Looks up when bytes of a stream were written. They must have been read before it is first used.
+/// Looks up when bytes of a stream were written. Read those bytes before the first lookup.
 pub(crate) struct WriteTimes<'a> {
     dir: &'a Path,
     stream: OutputStream,
@@ -200,7 +200,7 @@ impl<'a> WriteTimes<'a> {
     }
 
     /// Returns the time of the byte at `offset`, Unix time, ms.
-    pub fn at(&mut self, offset: u64) -> u64 {
+    pub fn timestamp_at(&mut self, offset: u64) -> u64 {
         if !self.loaded.contains(&offset) {
             let starts = file_offsets(self.dir, self.stream).unwrap_or_default();
             let (earlier, later) =
@@ -276,25 +276,25 @@ pub fn length(dir: &Path, stream: OutputStream) -> io::Result<u64> {
 /// later if the requested data is gone.
 pub fn read(dir: &Path, stream: OutputStream, from: u64) -> io::Result<(u64, Vec<u8>)> {
     let starts = file_offsets(dir, stream)?;
-    let mut at = from;
+    let mut offset = from;
     for (number, start) in starts.iter().enumerate() {
-        if starts.get(number + 1).is_some_and(|next| *next <= at) {
+        if starts.get(number + 1).is_some_and(|next| *next <= offset) {
             continue;
         }
-        at = at.max(*start);
+        offset = offset.max(*start);
         let mut file = match File::open(file_path(dir, stream, *start)) {
             // The file was just rotated away.
             Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
             file => file?,
         };
-        file.seek(SeekFrom::Start(at - start))?;
+        file.seek(SeekFrom::Start(offset - start))?;
         let mut bytes = Vec::new();
         file.take(READ_MAX as u64).read_to_end(&mut bytes)?;
         if !bytes.is_empty() {
-            return Ok((at, bytes));
+            return Ok((offset, bytes));
         }
     }
-    Ok((at, Vec::new()))
+    Ok((offset, Vec::new()))
 }
 
 #[cfg(test)]
@@ -303,45 +303,44 @@ mod tests {
 
     #[test]
     fn all_output_is_evictable_except_the_active_file() {
-        let node = tempfile::tempdir().expect("a temporary directory");
+        let node = tempfile::tempdir().unwrap();
         let (ended, running) = (node.path().join("a.0.1"), node.path().join("b.0.2"));
         for task in [&ended, &running] {
-            std::fs::create_dir(task).expect("the directory is created");
+            std::fs::create_dir(task).unwrap();
             OutputWriter::with_file_size(task, OutputStream::Stdout, 10)
                 .write(&[0; 25], 0)
-                .expect("write succeeds");
+                .unwrap();
         }
-        std::fs::write(running.join(crate::agent::shim::SOCKET), "").expect("a file");
+        std::fs::write(running.join(crate::agent::shim::SOCKET), "").unwrap();
         let cache = OutputCache(node.path().to_owned());
         for entry in cache.entries() {
-            assert!(cache.evict(&entry.path).expect("evict succeeds"));
+            assert!(cache.evict(&entry.path).unwrap());
         }
-        let left = [&ended, &running]
-            .map(|task| file_offsets(task, OutputStream::Stdout).expect("file_offsets succeeds"));
+        let left = [&ended, &running].map(|task| file_offsets(task, OutputStream::Stdout).unwrap());
         assert_eq!(left, [vec![], vec![20]]);
     }
 
     #[test]
     fn rotated_output_is_readable_from_any_offset() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let mut writer = OutputWriter::with_file_size(dir, OutputStream::Stdout, 10);
         let all_bytes: Vec<u8> = (0..=255).collect();
         for piece in all_bytes.chunks(7) {
-            writer.write(piece, 0).expect("write succeeds");
+            writer.write(piece, 0).unwrap();
         }
-        let files = file_offsets(dir, OutputStream::Stdout).expect("files");
+        let files = file_offsets(dir, OutputStream::Stdout).unwrap();
         assert_eq!(files, [220, 230, 240, 250]);
-        assert_eq!(length(dir, OutputStream::Stdout).expect("a length"), 256);
-        let read_all = |mut at: u64| {
-            let first = read(dir, OutputStream::Stdout, at).expect("read succeeds").0;
+        assert_eq!(length(dir, OutputStream::Stdout).unwrap(), 256);
+        let read_all = |mut offset: u64| {
+            let first = read(dir, OutputStream::Stdout, offset).unwrap().0;
             let mut received = Vec::new();
             loop {
-                let (from, bytes) = read(dir, OutputStream::Stdout, at).expect("read succeeds");
+                let (from, bytes) = read(dir, OutputStream::Stdout, offset).unwrap();
                 if bytes.is_empty() {
                     return (first, received);
                 }
-                at = from + bytes.len() as u64;
+                offset = from + bytes.len() as u64;
                 received.extend(bytes);
             }
         };
@@ -350,6 +349,6 @@ mod tests {
             assert_eq!(first, from.max(220));
             assert_eq!(received, all_bytes[first as usize..]);
         }
-        assert!(read(dir, OutputStream::Stderr, 3).expect("read succeeds").1.is_empty());
+        assert!(read(dir, OutputStream::Stderr, 3).unwrap().1.is_empty());
     }
 }

@@ -29,7 +29,9 @@ pub(crate) async fn environment(
                 Err(Error::Unavailable(_)) if !runner.shared.should_give_up() => {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
-                Err(e) => return Err(format!("cannot read the addresses of its peers: {e}")),
+                Err(e) => {
+                    return Err(format!("cannot read the addresses of the task's peers: {e}"));
+                }
             }
         };
         records.extend(entries);

@@ -1,4 +1,4 @@
-//! Reads what a task's processes use from `/proc` and from the task's cgroup.
+//! Reads the resource usage of a task's processes from `/proc` and from the task's cgroup.
 
 use crate::agent::cgroups::Enforcement;
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,9 +92,9 @@ impl ProcessTree {
 
 impl Reading {
     /// Measures the descendants of a task's shim.
-    pub fn of_descendants(shim_pid: i32, tree: &ProcessTree) -> Reading {
+    pub fn from_descendants(shim_pid: i32, tree: &ProcessTree) -> Reading {
         let pids = tree.descendants(shim_pid);
-        let mut reading = Reading::of_processes(shim_pid, &pids);
+        let mut reading = Reading::from_processes(shim_pid, &pids);
         reading.waiting_us = waiting_by_thread(&pids);
         let resident = |pid: &i32| number_after(&read(format!("/proc/{pid}/status"))?, "VmRSS:");
         reading.memory_bytes = pids.iter().filter_map(resident).sum::<u64>() << 10;
@@ -102,12 +102,12 @@ impl Reading {
     }
 
     /// Measures a task's cgroup. With v1, `dir` is in the hierarchy of the memory controller.
-    pub fn of_cgroup(shim_pid: i32, level: Enforcement, dir: &Path) -> Reading {
+    pub fn from_cgroup(shim_pid: i32, enforcement: Enforcement, dir: &Path) -> Reading {
         let file = |name: &str| read(dir.join(name)).unwrap_or_default();
         let pids: BTreeSet<i32> =
             file("cgroup.procs").lines().filter_map(|pid| pid.parse().ok()).collect();
-        let mut reading = Reading::of_processes(shim_pid, &pids);
-        let (usage, inactive) = match level {
+        let mut reading = Reading::from_processes(shim_pid, &pids);
+        let (usage, inactive) = match enforcement {
             Enforcement::CgroupV2 => ("memory.current", "inactive_file"),
             _ => ("memory.usage_in_bytes", "total_inactive_file"),
         };
@@ -123,7 +123,7 @@ impl Reading {
         reading
     }
 
-    fn of_processes(shim_pid: i32, pids: &BTreeSet<i32>) -> Reading {
+    fn from_processes(shim_pid: i32, pids: &BTreeSet<i32>) -> Reading {
         // The shim reaps the task's orphans.
         let cpu_us = Stat::read(shim_pid).map_or(0, |stat| stat.reaped_us);
         let mut reading = Reading { cpu_us, ..Reading::default() };
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stat_is_parsed_whatever_the_process_is_called() {
+    fn stat_is_parsed_for_any_process_name() {
         let text = "9 (a) b) S 7 9 9 0 -1 4194304 90 0 0 0 11 2 30 4 20 0 5 0 100 200 300\n";
         let expected = Stat { parent: 7, own_us: 130_000, reaped_us: 340_000, threads: 5 };
         assert_eq!(Stat::parse(text), Some(expected));
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn cgroup_v2_supplies_cpu_waiting_and_memory() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let pid = std::process::id().to_string();
         for (name, text) in [
             ("cgroup.procs", pid.as_str()),
@@ -185,20 +185,20 @@ mod tests {
             ("memory.current", "9000\n"),
             ("memory.stat", "active_file 1\ninactive_file 2000\n"),
         ] {
-            fs::write(dir.path().join(name), text).expect("a file");
+            fs::write(dir.path().join(name), text).unwrap();
         }
-        let reading = Reading::of_cgroup(0, Enforcement::CgroupV2, dir.path());
+        let reading = Reading::from_cgroup(0, Enforcement::CgroupV2, dir.path());
         assert_eq!((reading.cpu_us, reading.memory_bytes), (1_500, 7_000));
         assert_eq!(reading.waiting_us, BTreeMap::from([(0, 70)]));
         assert!(reading.threads >= 1 && reading.open_files >= 1, "{reading:?}");
     }
 
     #[test]
-    fn without_cgroups_the_descendants_of_the_keeper_are_measured() {
+    fn shim_descendants_are_measured_without_cgroups() {
         let tree = ProcessTree([(1, vec![2, 3]), (3, vec![4]), (4, vec![3]), (5, vec![6])].into());
         assert_eq!(tree.descendants(1), BTreeSet::from([2, 3, 4]));
         let parent = Stat::read(std::process::id() as i32).expect("this process").parent;
-        let reading = Reading::of_descendants(parent, &ProcessTree::scan());
+        let reading = Reading::from_descendants(parent, &ProcessTree::scan());
         assert!(reading.memory_bytes > 1 << 20 && reading.threads >= 1, "{reading:?}");
     }
 }

@@ -20,7 +20,8 @@ use tokio::task::JoinSet;
 
 /// Delay before retrying a failed read or write.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The delay doubles up to this, so that hundreds of agents do not overload voters that recover.
+/// The cap of the exponential backoff, which keeps hundreds of agents from overloading recovering
+/// voters.
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(1_600);
 /// Timeout for handing tasks over during a reload. Shorter than their session's TTL.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -74,7 +75,8 @@ impl Agent {
         let mut background = JoinSet::new();
         background.spawn(health::monitor(shared.settings.dir.clone(), recovering_until, sender));
         background.spawn(volumes::serve_removals(shared.client.clone(), shared.settings.clone()));
-        // The start of the node's state. No offer is made before the disk has been measured.
+        // When the node entered its current state. No offer is published before the disk has been
+        // measured.
         let mut since_ms: Option<u64> = None;
         let mut retry_delay = RETRY_DELAY;
         loop {
@@ -168,8 +170,8 @@ impl Agent {
         for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let token = name.rsplit_once('.').and_then(|(_, token)| token.parse().ok());
-            let over = token.filter(|_| !self.commands.contains_key(&name));
-            run_dirs.extend(over.map(|token| (token, entry.path())));
+            let finished_token = token.filter(|_| !self.commands.contains_key(&name));
+            run_dirs.extend(finished_token.map(|token| (token, entry.path())));
         }
         run_dirs.sort();
         let oldest = run_dirs.iter().take(run_dirs.len().saturating_sub(OUTPUT_DIRS_MAX));
@@ -184,7 +186,7 @@ impl Agent {
 
     /// Stops tasks and waits for them. Returns the tasks handed over to the next agent.
     pub async fn shut_down(mut self, stop: AgentStop) -> Vec<Handover> {
-        let _ = self.shared.closing.set(Instant::now());
+        let _ = self.shared.shutdown_started.set(Instant::now());
         let command = match stop {
             AgentStop::Shutdown => TaskCommand::Shutdown,
             AgentStop::Restart => TaskCommand::Restart,
@@ -209,7 +211,8 @@ impl Agent {
                 .commands
                 .into_keys()
                 .filter(|run| handovers.iter().all(|handover| handover.run != *run));
-            let slow: Vec<_> = slow.map(|run| Handover { run, registered: None }).collect();
+            let slow: Vec<_> =
+                slow.map(|run| Handover { run, registration_session: None }).collect();
             handovers.extend(slow);
         }
         handovers

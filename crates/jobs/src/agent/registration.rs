@@ -12,8 +12,8 @@ use synod_supervisor::health_check::{Check, CheckFailure, CheckFlags, CheckResul
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-/// The TTL of a registration. It stays short when the node's session is made longer, because an
-/// instance that loses it only leaves the balancers until it has registered again.
+/// The TTL of a registration. It stays short even if the node's session TTL is raised, because an
+/// expired registration only removes the instance from the balancers until it registers again.
 const TTL: Duration = Duration::from_secs(6);
 /// Delay before retrying a cluster request.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -52,15 +52,15 @@ pub(crate) struct InstanceSpec {
 
 /// Returns an instance name that is valid in the registry.
 pub(crate) fn instance_name(task: u32, node: &str) -> String {
-    let plain = |c: char| if c.is_ascii_graphic() && c != '/' { c } else { '-' };
-    let node: String = node.chars().map(plain).take(100).collect();
+    let sanitize = |c: char| if c.is_ascii_graphic() && c != '/' { c } else { '-' };
+    let node: String = node.chars().map(sanitize).take(100).collect();
     format!("{task}@{node}")
 }
 
 /// Extracts the host from a node's address.
 pub(crate) fn host_of(address: &str) -> String {
-    let plain = address_of(address);
-    let host = plain.rsplit_once(':').map_or(plain, |(host, _)| host);
+    let host_port = address_of(address);
+    let host = host_port.rsplit_once(':').map_or(host_port, |(host, _)| host);
     if host.is_empty() { "127.0.0.1".into() } else { host.into() }
 }
 
@@ -73,7 +73,7 @@ pub(crate) struct Registration {
     is_tcp: bool,
     health: watch::Receiver<CheckStatus>,
     /// Whether it was ever healthy, and so may have requests in flight.
-    served: bool,
+    was_healthy: bool,
     stop: watch::Sender<Directive>,
     registrar: JoinHandle<Option<Session>>,
 }
@@ -91,23 +91,23 @@ enum Directive {
 }
 
 impl Registration {
-    /// Registers the instance and keeps it registered across session loss. `served` means it was
-    /// healthy under a previous agent, whose registration may still exist.
+    /// Registers the instance and keeps it registered across session loss. `was_healthy` means it
+    /// was healthy under a previous agent, whose registration may still exist.
     pub fn start(
         client: Client,
         spec: InstanceSpec,
-        served: bool,
+        was_healthy: bool,
         isolated: Option<IsolatedInstance>,
     ) -> Registration {
-        let IsolatedInstance { tags, verdicts } = isolated.unwrap_or_default();
-        let (port, at) = (spec.port, format!("{}:{}", spec.host, spec.port));
+        let IsolatedInstance { tags, check_results: verdicts } = isolated.unwrap_or_default();
+        let (port, address) = (spec.port, format!("{}:{}", spec.host, spec.port));
         let (is_tcp, settings) = (spec.is_tcp, &spec.check);
         let check = match spec.path.clone() {
             Some(path) => {
-                let host = settings.host.clone().unwrap_or_else(|| at.clone());
-                Check::HttpHost { authority: at.clone(), host, path }
+                let host = settings.host.clone().unwrap_or_else(|| address.clone());
+                Check::HttpHost { authority: address.clone(), host, path }
             }
-            None => Check::Tcp(at.clone()),
+            None => Check::Tcp(address.clone()),
         };
         let checks = CheckFlags::with_defaults(vec![check]).with_timing(
             Duration::from_millis(settings.interval_millis()),
@@ -115,24 +115,31 @@ impl Registration {
             settings.failure_threshold(),
         );
         let (mode, version) = (ServiceMode::ActiveActive, spec.version.to_string());
-        let record = InstanceRecord { address: at, mode, version, tags, ..Default::default() };
+        let record = InstanceRecord { address, mode, version, tags, ..Default::default() };
         let (status, health) = watch::channel(None);
         let (stop, stopped) = watch::channel(Directive::Run);
         let (results, checked) = match verdicts {
             Some(verdicts) => (verdicts, HealthTracker::new(1, 1)),
             None => (checks.run(None, None), checks.health()),
         };
-        let agent = Registrar {
+        let registrar = Registrar {
             client,
             spec,
-            resumes: served,
+            should_resume: was_healthy,
             record,
             results,
             health: checked,
             status,
-            stopped,
+            directives: stopped,
         };
-        Registration { port, is_tcp, health, served, stop, registrar: tokio::spawn(agent.run()) }
+        Registration {
+            port,
+            is_tcp,
+            health,
+            was_healthy,
+            stop,
+            registrar: tokio::spawn(registrar.run()),
+        }
     }
 
     /// Hands the registration over to the next agent. Returns its session, which is renewed until
@@ -148,25 +155,25 @@ impl Registration {
             // The registration task has exited because the instance is stopping.
             std::future::pending::<()>().await;
         }
-        let checked = self.health.borrow_and_update().clone();
-        self.served |= checked == Some(Ok(()));
-        checked
+        let status = self.health.borrow_and_update().clone();
+        self.was_healthy |= status == Some(Ok(()));
+        status
     }
 
-    /// Deregisters the instance, first draining it for at most `timeout` if it has served. Balancers
-    /// treat a deregistered instance as lost and retry its requests elsewhere.
+    /// Deregisters the instance, first draining it for at most `timeout` if it was ever healthy.
+    /// Balancers treat a deregistered instance as lost and retry its requests elsewhere.
     pub async fn deregister(self, timeout: Duration) {
-        if self.served || *self.health.borrow() == Some(Ok(())) {
+        if self.was_healthy || *self.health.borrow() == Some(Ok(())) {
             let _ = self.stop.send(Directive::Drain);
             let (port, is_tcp, propagation_delay) =
                 (self.port, self.is_tcp, PROPAGATION_DELAY.min(timeout));
-            let quiet = async {
+            let wait_for_idle = async {
                 tokio::time::sleep(propagation_delay).await;
                 while !is_tcp && has_socket(port, ESTABLISHED) {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
-            let _ = tokio::time::timeout(timeout, quiet).await;
+            let _ = tokio::time::timeout(timeout, wait_for_idle).await;
         }
         let _ = self.stop.send(Directive::Deregister);
         let _ = self.registrar.await;
@@ -180,16 +187,16 @@ fn has_socket(port: u16, state: &str) -> bool {
 
 /// Counts the sockets with this local port and state in a kernel socket table.
 fn count_sockets(list: &str, port: u16, state: &str) -> usize {
-    let of_port = |line: &&str| {
+    let is_match = |line: &&str| {
         let mut fields = line.split_whitespace().skip(1);
         let local = fields.next().and_then(|local| local.rsplit_once(':'));
         let port_matches = local.is_some_and(|(_, p)| u16::from_str_radix(p, 16) == Ok(port));
         port_matches && fields.nth(1) == Some(state)
     };
-    list.lines().skip(1).filter(of_port).count()
+    list.lines().skip(1).filter(is_match).count()
 }
 
-fn options(name: &str) -> SessionOptions {
+fn session_options(name: &str) -> SessionOptions {
     SessionOptions { ttl: TTL, grace: Duration::MAX, ..SessionOptions::named(name) }
 }
 
@@ -207,43 +214,43 @@ struct Registrar {
     client: Client,
     spec: InstanceSpec,
     /// Whether it still has to look for a previous agent's registration.
-    resumes: bool,
+    should_resume: bool,
     record: InstanceRecord,
     results: mpsc::Receiver<CheckResult>,
     health: HealthTracker,
     status: watch::Sender<CheckStatus>,
-    stopped: watch::Receiver<Directive>,
+    directives: watch::Receiver<Directive>,
 }
 
 impl Registrar {
     async fn open(&mut self) -> Result<Session, Error> {
         let InstanceSpec { service, instance, .. } = &self.spec;
-        let options = options(&format!("{service}/{instance}"));
-        if self.resumes {
+        let options = session_options(&format!("{service}/{instance}"));
+        if self.should_resume {
             let instances = self.client.instances(Some(service)).await?.into_iter();
             let mut same_address =
                 instances.filter(|known| known.record.address == self.record.address);
             if let Some(previous) = same_address.find(|known| known.instance == *instance) {
                 match resume_session(&self.client, previous.session, options.clone()).await {
                     Ok(session) => {
-                        (self.resumes, self.record) = (false, previous.record);
+                        (self.should_resume, self.record) = (false, previous.record);
                         return Ok(session);
                     }
                     Err(e @ Error::Unavailable(_)) => return Err(e),
                     Err(_) => {}
                 }
             }
-            self.resumes = false;
+            self.should_resume = false;
         }
         self.client.open_session(options).await
     }
 
     async fn run(mut self) -> Option<Session> {
-        let mut stopped = self.stopped.clone();
+        let mut stopped = self.directives.clone();
         let stop = async move {
-            let ends =
+            let should_deregister =
                 |stop: &Directive| matches!(stop, Directive::Deregister | Directive::HandOver);
-            let stop = stopped.wait_for(ends).await;
+            let stop = stopped.wait_for(should_deregister).await;
             stop.map_or(Directive::Deregister, |stop| *stop)
         };
         let mut stop = std::pin::pin!(stop);
@@ -256,15 +263,15 @@ impl Registrar {
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             };
-            let stops = tokio::select! {
+            let directive = tokio::select! {
                 () = self.maintain(&session) => Directive::Run,
                 stops = &mut stop => stops,
             };
-            if stops == Directive::HandOver {
+            if directive == Directive::HandOver {
                 return Some(session);
             }
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;
-            if stops == Directive::Deregister {
+            if directive == Directive::Deregister {
                 return None;
             }
         }
@@ -273,7 +280,7 @@ impl Registrar {
     /// Keeps the registration up to date until `session` ends.
     async fn maintain(&mut self, session: &Session) {
         let InstanceSpec { service, instance, .. } = &self.spec;
-        let mut directives = self.stopped.clone();
+        let mut directives = self.directives.clone();
         // A starting instance is not failing, so register it only once it is healthy.
         let (mut registered, mut last_error) = (self.record.healthy.is_none(), String::new());
         let mut reported_at = Instant::now();
@@ -303,7 +310,8 @@ impl Registrar {
                                 error = explanation,
                                 "an instance is not registered yet"
                             );
-                            let explanation = format!("it is not registered: {explanation}");
+                            let explanation =
+                                format!("the instance is not registered: {explanation}");
                             self.status.send_replace(Some(Err(explanation)));
                             last_error = e.to_string();
                         }
@@ -324,13 +332,14 @@ impl Registrar {
             };
             let (is_healthy, explanation) =
                 (result.is_ok(), explain_failure(result, self.spec.port));
-            let changed = match &*self.status.borrow() {
+            let error_changed = match &*self.status.borrow() {
                 Some(Err(before)) => {
                     !is_healthy && *before != explanation && reported_at.elapsed() > REPORT_INTERVAL
                 }
                 _ => false,
             };
-            if let Some(healthy) = self.health.record_check(is_healthy).or(changed.then_some(false))
+            if let Some(healthy) =
+                self.health.record_check(is_healthy).or(error_changed.then_some(false))
             {
                 if !healthy {
                     reported_at = Instant::now();
@@ -380,8 +389,8 @@ mod tests {
 
     #[test]
     fn wrong_bind_address_is_distinguished_from_wrong_port() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let port = listener.local_addr().expect("an address").port();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
         let failure = CheckFailure { message: "Connection refused".into(), is_refused: true };
         let explanation = || explain_failure(Err(failure.clone()), port);
         assert!(explanation().contains("at another address"), "{}", explanation());

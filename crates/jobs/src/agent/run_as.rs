@@ -23,8 +23,8 @@ pub struct RunAs {
 }
 
 impl RunAs {
-    /// Looks up `USER[:GROUP]` on this machine. Returns `None` if a node without privileges already
-    /// runs as that user.
+    /// Looks up `USER[:GROUP]` on this machine. Returns `None` if the node is unprivileged and
+    /// already runs as that user.
     pub(crate) fn resolve(user: &str, dirs: Vec<PathBuf>) -> Result<Option<RunAs>, String> {
         let read = |file: &str| std::fs::read_to_string(file).unwrap_or_default();
         let found = RunAs::parse(user, &read("/etc/passwd"), &read("/etc/group"))?;
@@ -39,7 +39,7 @@ impl RunAs {
     fn parse(user: &str, passwd: &str, group: &str) -> Result<RunAs, String> {
         let User { uid, gid, groups, .. } =
             User::resolve(user, passwd, group).map_err(|e| e.to_string())?;
-        // A number without an account must not end up in root's group.
+        // A numeric UID without an account must not end up in root's group.
         let gid = if gid == 0 && !user.contains(':') { uid } else { gid };
         // The kernel reads this ID as "leave unchanged".
         if [uid, gid].iter().chain(&groups).any(|id| *id == u32::MAX) {
@@ -59,7 +59,7 @@ impl RunAs {
         self.uid == 0 || dir.mode() & bit != 0
     }
 
-    /// Takes on the identity. It applies to the calling thread only, which must `exec` next.
+    /// Switches to this identity. It applies only to the calling thread, which must `exec` next.
     pub(crate) fn assume(&self) -> io::Result<()> {
         synod_jobs_containers::expose_dirs(&self.dirs, |dir| self.may_search(dir))?;
         let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_never_keep_the_ids_of_root_by_accident() {
+    fn users_do_not_inherit_root_ids() {
         let ids = |user: &str| {
             RunAs::parse(user, "db:x:70:71::/:\n", "").map(|found| (found.uid, found.gid))
         };

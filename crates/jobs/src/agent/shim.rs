@@ -43,7 +43,8 @@ const STDERR_MAX: usize = 4 << 10;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum sleep, since timers do not count time spent in system suspend.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a task waits for its volumes, beyond the grace period that their last user may need.
+/// How long a task waits for its volumes, in addition to the grace period that the previous run may
+/// need.
 const VOLUME_WAIT: Duration = Duration::from_secs(30);
 const VOLUME_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum message size, bytes. Fits an escaped command and environment.
@@ -82,7 +83,8 @@ pub struct LaunchSpec {
     /// The run time limit, s.
     pub run_s: Option<u64>,
     /// The initial deadline.
-    pub until: u64,
+    #[serde(rename = "until")]
+    pub deadline_ms: u64,
     /// Maximum time to run without an agent, ms.
     #[serde(rename = "alone_ms")]
     pub adoption_timeout_ms: u64,
@@ -92,7 +94,7 @@ pub struct LaunchSpec {
     /// The time between the stop signal and `SIGKILL`, if not the default, ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace_ms: Option<u64>,
-    /// The directories of the volumes to lock, in the order of the job's.
+    /// The directories of the volumes to lock, in the order in which the job lists them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<PathBuf>,
     /// The user to switch to, for a task without an image.
@@ -108,18 +110,14 @@ pub struct LaunchSpec {
 }
 
 impl LaunchSpec {
-    /// Builds a command that runs `words` with the task's user, environment, directory and cgroups.
-    pub(crate) fn command_for(
-        &self,
-        exec_args: &[String],
-        words: &[String],
-    ) -> io::Result<Command> {
+    /// Builds a command that runs `argv` with the task's user, environment, directory and cgroups.
+    pub(crate) fn command_for(&self, exec_args: &[String], argv: &[String]) -> io::Result<Command> {
         let mut command = Command::new("/proc/self/exe");
         command.args(exec_args);
         if let Some(user) = &self.run_as {
             command.arg("--run-as").arg(serde_json::to_string(user)?);
         }
-        command.args(&self.procs_files).arg("--").args(words);
+        command.args(&self.procs_files).arg("--").args(argv);
         command.env_clear().envs(&self.env).current_dir(self.dir.join(WORK_DIR));
         Ok(command)
     }
@@ -160,10 +158,13 @@ pub fn exec_task(
 ) -> (i32, String) {
     for procs_file in procs_files {
         if let Err(e) = std::fs::write(procs_file, "0") {
-            return (EXIT_NOT_EXECUTABLE, format!("cannot enter {}: {e}", procs_file.display()));
+            return (
+                EXIT_NOT_EXECUTABLE,
+                format!("cannot join the control group at {}: {e}", procs_file.display()),
+            );
         }
     }
-    if let Err(e) = exec::take_terminal() {
+    if let Err(e) = exec::set_controlling_terminal() {
         return (EXIT_NOT_EXECUTABLE, format!("cannot take over the terminal: {e}"));
     }
     // Unlike the node's own files, a task's files are world-readable.
@@ -177,12 +178,14 @@ pub fn exec_task(
         }
     }
     // Die with the shim, which may have been killed already. Switching users resets this.
-    let tied = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
-    if tied.is_err() || rustix::process::getppid().is_none_or(|parent| parent == Pid::INIT) {
-        return (EXIT_NOT_EXECUTABLE, "its job-keeper process has exited".into());
+    let death_signal_set = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
+    if death_signal_set.is_err()
+        || rustix::process::getppid().is_none_or(|parent| parent == Pid::INIT)
+    {
+        return (EXIT_NOT_EXECUTABLE, "the task's job-keeper process has exited".into());
     }
     let Some((program, arguments)) = command.split_first() else {
-        return (EXIT_NOT_EXECUTABLE, "there is no command".into());
+        return (EXIT_NOT_EXECUTABLE, "no command specified".into());
     };
     let e = Command::new(program).args(arguments).exec();
     let code = exit_code_of(&e);
@@ -293,7 +296,7 @@ async fn lock_volumes(spec: &mut LaunchSpec, agent: &mut AgentConnection) -> io:
             locked => return locked,
         };
         match tokio::time::timeout(VOLUME_POLL_INTERVAL, agent.next()).await {
-            Ok(AgentEvent::Command(ShimCommand::Deadline(later @ 1..))) => spec.until = later,
+            Ok(AgentEvent::Command(ShimCommand::Deadline(later @ 1..))) => spec.deadline_ms = later,
             Err(_) if tokio::time::Instant::now() < deadline => {}
             // The time is up, the task is to stop, or the agent is gone.
             _ => return Err(busy),
@@ -303,10 +306,10 @@ async fn lock_volumes(spec: &mut LaunchSpec, agent: &mut AgentConnection) -> io:
 
 /// Returns whether the task may start. A slow start can outlast the first deadline while the agent
 /// has already sent later ones.
-async fn renew_deadline(until: &mut u64, agent: &mut AgentConnection) -> bool {
-    while *until <= since_boot_ms() {
+async fn renew_deadline(deadline_ms: &mut u64, agent: &mut AgentConnection) -> bool {
+    while *deadline_ms <= since_boot_ms() {
         match tokio::time::timeout(POLL_INTERVAL, agent.next()).await {
-            Ok(AgentEvent::Command(ShimCommand::Deadline(later @ 1..))) => *until = later,
+            Ok(AgentEvent::Command(ShimCommand::Deadline(later @ 1..))) => *deadline_ms = later,
             _ => return false,
         }
     }
@@ -323,7 +326,7 @@ async fn run_task(
         Some(network) => Some(Network::start(network).await?),
         None => None,
     };
-    if !renew_deadline(&mut spec.until, agent).await {
+    if !renew_deadline(&mut spec.deadline_ms, agent).await {
         return Ok(ShimReport::DeadlineMissed);
     }
     let spec = &*spec;
@@ -331,7 +334,7 @@ async fn run_task(
     std::fs::create_dir_all(&work)
         .map_err(|e| io::Error::other(format!("{}: {e}", work.display())))?;
     // A task runs even if its socket cannot be created.
-    let sessions = exec::listen(&spec.dir).ok();
+    let exec_listener = exec::listen(&spec.dir).ok();
     let mut command = spec.command_for(exec_args, &spec.command)?;
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut program = Program::start(&mut command, Tracking::All)?;
@@ -349,11 +352,11 @@ async fn run_task(
     let end = tokio::select! {
         end = supervise(&program, spec, agent, gaps) => end,
         never = main_process::watch(&program, spec.pid_file.as_deref()) => match never {},
-        never = exec::serve(sessions, exec_args, spec) => match never {},
+        never = exec::serve(exec_listener, exec_args, spec) => match never {},
         error = network_failure(&mut network) => Err(error),
     };
     program.kill();
-    let _ = program.exited().await;
+    let _ = program.wait_for_exit().await;
     let Some(end) = end? else { return Ok(ShimReport::DeadlineMissed) };
     if let Some(network) = &network {
         network.flush().await;
@@ -365,12 +368,12 @@ async fn run_task(
 /// Waits until the task's network stops working, or forever if it has none of its own.
 async fn network_failure(network: &mut Option<Network>) -> io::Error {
     match network {
-        Some(network) => network.failed().await,
+        Some(network) => network.wait_for_failure().await,
         None => std::future::pending().await,
     }
 }
 
-fn end_of(status: ExitStatus) -> RunEnd {
+fn run_end_from_status(status: ExitStatus) -> RunEnd {
     match (status.code(), status.signal()) {
         (Some(code), _) => RunEnd::Exited { code },
         (None, signal) => RunEnd::Signalled { signal: signal.unwrap_or(0) },
@@ -382,21 +385,21 @@ async fn supervise(
     program: &Program,
     spec: &LaunchSpec,
     agent: &mut AgentConnection,
-    mut gaps: mpsc::Receiver<String>,
+    mut output_errors: mpsc::Receiver<String>,
 ) -> io::Result<Option<RunEnd>> {
     let time_limit = tokio::time::sleep(spec.run_s.map_or(Duration::MAX, Duration::from_secs));
     tokio::pin!(time_limit);
     let mut terminate = signal(SignalKind::terminate())?;
     let stop = spec.stop_signal.and_then(Signal::from_named_raw).unwrap_or(Signal::TERM);
     let grace = spec.grace_period();
-    let (mut deadline, mut timed_out, mut terminated) = (spec.until, None, false);
+    let (mut deadline, mut timed_out, mut terminated) = (spec.deadline_ms, None, false);
     loop {
         let remaining = Duration::from_millis(deadline.saturating_sub(since_boot_ms()));
         tokio::select! {
             biased;
-            status = program.exited() => {
+            status = program.wait_for_exit() => {
                 // If the shim got SIGTERM, the task did not exit on its own and is rerun.
-                return Ok(Some(timed_out.unwrap_or(end_of(status?))).filter(|_| !terminated));
+                return Ok(Some(timed_out.unwrap_or(run_end_from_status(status?))).filter(|_| !terminated));
             }
             event = agent.next() => match event {
                 AgentEvent::Connected => agent.send(&ShimReport::Started).await,
@@ -406,7 +409,7 @@ async fn supervise(
                 AgentEvent::Command(ShimCommand::Start(_)) => {}
                 AgentEvent::Disconnected => deadline = deadline.min(since_boot_ms().saturating_add(spec.adoption_timeout_ms)),
             },
-            Some(why) = gaps.recv() => agent.send(&ShimReport::OutputLost(why)).await,
+            Some(reason) = output_errors.recv() => agent.send(&ShimReport::OutputLost(reason)).await,
             _ = terminate.recv() => {
                 terminated = true;
                 program.terminate_within(stop, grace);
@@ -430,7 +433,7 @@ async fn supervise(
 async fn copy_output(
     pipe: Option<impl AsyncRead + Unpin>,
     mut writer: OutputWriter,
-    gap: mpsc::Sender<String>,
+    output_errors: mpsc::Sender<String>,
 ) -> String {
     let Some(mut pipe) = pipe else { return String::new() };
     let (mut bytes, mut tail) = (vec![0; 64 << 10], VecDeque::new());
@@ -438,12 +441,12 @@ async fn copy_output(
     while let Ok(count @ 1..) = pipe.read(&mut bytes).await {
         // A full disk leaves a gap in the output but does not stop the task.
         if let (Err(e), false) = (writer.write(&bytes[..count], now_ms()), failed) {
-            let _ = gap.try_send(e.to_string());
+            let _ = output_errors.try_send(e.to_string());
             failed = true;
         }
         tail.extend(&bytes[..count]);
-        let old = tail.len().saturating_sub(STDERR_MAX);
-        tail.drain(..old);
+        let excess = tail.len().saturating_sub(STDERR_MAX);
+        tail.drain(..excess);
     }
     String::from_utf8_lossy(tail.make_contiguous()).into_owned()
 }
@@ -453,21 +456,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn slow_start_uses_the_deadlines_that_were_sent_meanwhile() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let listener = UnixListener::bind(dir.path().join(SOCKET)).expect("a socket");
-        let (mut sender, stream) = UnixStream::pair().expect("a connection");
+    async fn slow_start_uses_the_renewed_deadline() {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = UnixListener::bind(dir.path().join(SOCKET)).unwrap();
+        let (mut sender, stream) = UnixStream::pair().unwrap();
         let stream = Some(BufReader::new(stream));
         let mut agent = AgentConnection { listener, stream, line: Vec::new() };
-        let later = since_boot_ms() + 3_600_000;
+        let deadline_ms = since_boot_ms() + 3_600_000;
         for command in
-            [ShimCommand::Deadline(2), ShimCommand::Deadline(later), ShimCommand::Deadline(0)]
+            [ShimCommand::Deadline(2), ShimCommand::Deadline(deadline_ms), ShimCommand::Deadline(0)]
         {
-            let line = serde_json::to_string(&command).expect("JSON") + "\n";
-            sender.write_all(line.as_bytes()).await.expect("write succeeds");
+            let line = serde_json::to_string(&command).unwrap() + "\n";
+            sender.write_all(line.as_bytes()).await.unwrap();
         }
         let mut until = 1;
-        assert!(renew_deadline(&mut until, &mut agent).await && until == later);
+        assert!(renew_deadline(&mut until, &mut agent).await && until == deadline_ms);
         assert!(!renew_deadline(&mut 1, &mut agent).await, "the agent has withdrawn the task");
     }
 }

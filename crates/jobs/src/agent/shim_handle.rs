@@ -24,15 +24,15 @@ pub(crate) struct ShimHandle {
     unread: Vec<u8>,
 }
 
-/// Calls `act` with a short path to a socket in `dir`, since the real path may exceed the limit for
-/// socket addresses.
+/// Calls `action` with a short path to a socket in `dir`, since the real path may exceed the limit
+/// for socket addresses.
 pub(crate) fn with_short_path<T>(
     dir: &Path,
     name: &str,
-    act: impl FnOnce(&Path) -> io::Result<T>,
+    action: impl FnOnce(&Path) -> io::Result<T>,
 ) -> io::Result<T> {
     let dir = File::open(dir)?;
-    act(Path::new(&format!("/proc/self/fd/{}/{name}", dir.as_raw_fd())))
+    action(Path::new(&format!("/proc/self/fd/{}/{name}", dir.as_raw_fd())))
 }
 
 fn connect(dir: &Path) -> io::Result<UnixStream> {
@@ -52,7 +52,7 @@ impl ShimHandle {
         // alive when nodes are killed by name, so they can still stop their tasks.
         let mut command = Command::new("/proc/self/exe");
         command.arg0(PROCESS_NAME).args(arguments).process_group(0);
-        // A balancer tells by this directory which job a process belongs to.
+        // A balancer identifies a process's job by this working directory.
         command.current_dir(dir);
         // The shim makes no connections, and would fail on paths relative to the node's directory.
         for variable in ["SYNOD_CLUSTER_FILE", "SYNOD_CACERT", "SYNOD_CERT", "SYNOD_KEY"] {
@@ -123,23 +123,22 @@ mod tests {
 
     #[tokio::test]
     async fn shim_is_found_by_its_directory() {
-        let temp_dir = tempfile::tempdir().expect("a temporary directory");
+        let temp_dir = tempfile::tempdir().unwrap();
         // The path exceeds the length limit of a Unix socket address.
         let dir = temp_dir.path().join("x".repeat(200));
-        fs::create_dir(&dir).expect("the directory is created");
-        let listener =
-            with_short_path(&dir, SOCKET, |socket| UnixListener::bind(socket)).expect("a socket");
-        let mut shim = ShimHandle::find(&dir, 0).expect("a match exists");
-        let (mut stream, _) = listener.accept().expect("accept succeeds");
-        stream.write_all(b"\"of_a_later_release\"\n\"began\"\n\"alo").expect("written");
+        fs::create_dir(&dir).unwrap();
+        let listener = with_short_path(&dir, SOCKET, |socket| UnixListener::bind(socket)).unwrap();
+        let mut shim = ShimHandle::find(&dir, 0).unwrap();
+        let (mut stream, _) = listener.accept().unwrap();
+        stream.write_all(b"\"of_a_later_release\"\n\"began\"\n\"alo").unwrap();
         drop((stream, listener));
         assert_eq!(shim.recv().await, Some(ShimReport::Started));
         assert_eq!(shim.recv().await, None, "it was killed");
-        fs::remove_file(dir.join(SOCKET)).expect("removed");
+        fs::remove_file(dir.join(SOCKET)).unwrap();
         assert!(ShimHandle::find(&dir, 0).is_none());
 
-        fs::write(dir.join(FINAL_REPORT), "\"alone\"").expect("written");
-        let mut shim = ShimHandle::find(&dir, 0).expect("a match exists");
+        fs::write(dir.join(FINAL_REPORT), "\"alone\"").unwrap();
+        let mut shim = ShimHandle::find(&dir, 0).unwrap();
         assert_eq!(shim.recv().await, Some(ShimReport::DeadlineMissed));
     }
 }

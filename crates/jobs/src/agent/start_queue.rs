@@ -1,4 +1,5 @@
-//! Runs the blocking steps of a task's start off the runtime's threads, which renew the session.
+//! Runs the blocking steps of starting a task outside the async worker threads, which must stay
+//! free to renew the session.
 
 use std::io;
 use tokio::sync::Semaphore;
@@ -29,9 +30,9 @@ mod tests {
         let step = move || renewed.recv_timeout(Duration::from_secs(30)).map_err(io::Error::other);
         let renewal = async move {
             tokio::task::yield_now().await;
-            renew.send("renewed").expect("the step waits");
+            renew.send("renewed").unwrap();
         };
         let (received, ()) = tokio::join!(run(step), renewal);
-        assert_eq!(received.expect("the runtime ran"), "renewed");
+        assert_eq!(received.unwrap(), "renewed");
     }
 }

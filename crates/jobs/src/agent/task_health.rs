@@ -7,9 +7,10 @@ use std::time::Duration;
 use synod_client::Session;
 use tokio::time::Instant;
 
-/// An instance without a port is healthy once it has run this long, so a crash at start is not.
+/// An instance without a port becomes healthy after running this long, so one that crashes at
+/// startup never does.
 const PORTLESS_START_MS: u64 = 1_000;
-/// How often a hung instance's node looks whether it reaches the cluster again.
+/// How often a node with a hung instance checks whether the cluster is reachable again.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A task's last known health.
@@ -26,14 +27,14 @@ pub(crate) struct TaskHealth {
 
 impl TaskHealth {
     /// Returns the health that a previous agent recorded.
-    pub fn recorded(record: &TaskRecord) -> TaskHealth {
+    pub fn from_record(record: &TaskRecord) -> TaskHealth {
         let (since_ms, error) = (record.healthy_ms, record.health_error.clone());
         TaskHealth { since_ms, error, failing_since: None, was_healthy: since_ms.is_some() }
     }
 
-    pub fn updated(&self, checked: CheckStatus) -> TaskHealth {
-        let is_healthy = matches!(checked, Some(Ok(())));
-        let error = checked.and_then(Result::err);
+    pub fn with_check(&self, status: CheckStatus) -> TaskHealth {
+        let is_healthy = matches!(status, Some(Ok(())));
+        let error = status.and_then(Result::err);
         TaskHealth {
             since_ms: is_healthy.then(|| self.since_ms.unwrap_or_else(now_ms)),
             failing_since: error.is_some().then(|| self.failing_since.unwrap_or_else(Instant::now)),
@@ -43,7 +44,7 @@ impl TaskHealth {
     }
 
     /// Completes when the instance has been unhealthy for longer than its job allows. An instance
-    /// that is still starting has as long as a rollout would give it.
+    /// that is still starting gets at least the rollout's health deadline.
     pub async fn wait_until_hung(&self, job: &Job, session: &Session) {
         let (Some(limit_ms), Some(since)) = (job.restart_unhealthy_ms, self.failing_since) else {
             return std::future::pending().await;

@@ -63,7 +63,7 @@ pub(crate) struct AgentContext {
     /// The container runtime, if available.
     pub containers: Option<ContainerSupport>,
     /// The time the agent began shutting down.
-    pub closing: OnceLock<Instant>,
+    pub shutdown_started: OnceLock<Instant>,
 }
 
 impl AgentContext {
@@ -71,7 +71,10 @@ impl AgentContext {
     /// Without a quorum the session stays alive, so retries continue.
     pub fn should_give_up(&self) -> bool {
         *self.session.state().borrow() == SessionState::Expired
-            || self.closing.get().is_some_and(|since| since.elapsed() >= SHUTDOWN_WRITE_TIMEOUT)
+            || self
+                .shutdown_started
+                .get()
+                .is_some_and(|since| since.elapsed() >= SHUTDOWN_WRITE_TIMEOUT)
     }
 
     /// Returns the node's current offer.
@@ -89,12 +92,12 @@ impl AgentContext {
 
 /// Returns the first of `ports` that a process outside the scheduler's control has bound.
 fn first_busy_port(ports: &[u16]) -> Option<u16> {
-    let used = |port: &u16| {
+    let is_in_use = |port: &u16| {
         // Leave permission errors on privileged ports to the task.
-        let listens = TcpListener::bind((Ipv4Addr::UNSPECIFIED, *port));
-        listens.is_err_and(|e| e.kind() == std::io::ErrorKind::AddrInUse)
+        let bind_result = TcpListener::bind((Ipv4Addr::UNSPECIFIED, *port));
+        bind_result.is_err_and(|e| e.kind() == std::io::ErrorKind::AddrInUse)
     };
-    ports.iter().copied().find(used)
+    ports.iter().copied().find(is_in_use)
 }
 
 /// A task placed on this node.
@@ -112,7 +115,7 @@ pub(crate) struct Handover {
     /// The run name.
     pub run: String,
     /// The session of its service registration.
-    pub registered: Option<Session>,
+    pub registration_session: Option<Session>,
 }
 
 impl TaskRunner {
@@ -150,9 +153,10 @@ impl TaskRunner {
         let is_granted = |(version, _): &(u64, &Job)| [0, *version].contains(&self.grant.version);
         let Some((_, job)) = record.runnable().filter(is_granted) else {
             // The job changed since placement and may need a different node.
-            let waits = encode(&TaskRecord::transition(previous.as_ref(), TaskState::Waiting));
+            let waiting_record =
+                encode(&TaskRecord::transition(previous.as_ref(), TaskState::Waiting));
             let key = keys::task(&self.job, self.task);
-            self.write(vec![Change::Put(key, waits, 0)], true).await;
+            self.write(vec![Change::Put(key, waiting_record, 0)], true).await;
             return None;
         };
         if let Some(port) = first_busy_port(&self.grant.extras.ports) {
@@ -224,7 +228,7 @@ impl TaskRunner {
         if job.is_service && stop_reason.is_none() {
             self.count_restart(&run);
         }
-        let ran = RunInfo {
+        let run_info = RunInfo {
             node: self.shared.settings.name.clone(),
             address: self.shared.settings.address.clone(),
             token: self.token,
@@ -232,9 +236,10 @@ impl TaskRunner {
             at_ms: now_ms(),
             version: self.grant.version,
         };
-        let reruns = RestartPolicy { max_reruns: job.reruns, is_service: job.is_service };
-        let node = ran.node.clone();
-        let (end, record) = run_outcome::task_record(run, stop_reason, previous, reruns, ran);
+        let restart_policy = RestartPolicy { max_reruns: job.reruns, is_service: job.is_service };
+        let node = run_info.node.clone();
+        let (end, record) =
+            run_outcome::task_record(run, stop_reason, previous, restart_policy, run_info);
         JobEvent::Ended { job: self.job.clone(), task: self.task, node, end }.log();
         record
     }
@@ -255,7 +260,7 @@ impl TaskRunner {
         };
         let (cgroups, name) = (self.shared.cgroups.clone(), self.name());
         let cgroup = start_queue::run(move || cgroups.create(&name, &limits)).await;
-        let cgroup = cgroup.map_err(|e| format!("cannot set its resource limits: {e}"))?;
+        let cgroup = cgroup.map_err(|e| format!("cannot set the task's resource limits: {e}"))?;
         let (container, done) = match shim {
             Some(shim) => {
                 let container = Container::adopt(&self.shared, job, &self.dir()).await;
@@ -313,7 +318,7 @@ impl TaskRunner {
                     Ok(shim) => {
                         Ok(self.supervise(job, previous, shim, commands, stop_reason).await)
                     }
-                    Err(e) => Err(format!("cannot start its job-keeper process: {e}")),
+                    Err(e) => Err(format!("cannot start the task's job-keeper process: {e}")),
                 };
                 (container, done)
             }
@@ -334,7 +339,7 @@ impl TaskRunner {
             return Err(e);
         }
         // Refresh the deadline, since the image pull may have been slow.
-        let spec = LaunchSpec { until: self.may_run_until_ms(job), ..spec };
+        let spec = LaunchSpec { deadline_ms: self.may_run_until_ms(job), ..spec };
         shim.send(&ShimCommand::Start(Box::new(spec))).await;
         Ok(shim)
     }
@@ -351,7 +356,7 @@ impl TaskRunner {
             procs_files: cgroup.procs_files(),
             network: None,
             run_s: job.run_s,
-            until: self.may_run_until_ms(job),
+            deadline_ms: self.may_run_until_ms(job),
             adoption_timeout_ms: self.shared.settings.adoption_timeout.as_millis() as u64,
             stop_signal: job.stop.signal_number(),
             grace_ms: job.stop.grace_ms,
@@ -371,7 +376,7 @@ impl TaskRunner {
         commands: &mut mpsc::Receiver<TaskCommand>,
         stop_reason: &mut Option<StopReason>,
     ) -> Outcome {
-        let _measured = self.track_usage(job, shim.pid);
+        let _usage_guard = self.track_usage(job, shim.pid);
         let (mut started, mut health) = self.recorded_status(previous);
         // A task adopted without a grant only needs to be stopped.
         let had_grant = !commands.is_closed();
@@ -389,11 +394,11 @@ impl TaskRunner {
                 status_write =
                     Some(Box::pin(self.report_running(previous, since_ms, health.clone())));
             }
-            let until = self.may_run_until_ms(job);
+            let deadline_ms = self.may_run_until_ms(job);
             if had_grant {
-                shim.send(&ShimCommand::Deadline(until)).await;
+                shim.send(&ShimCommand::Deadline(deadline_ms)).await;
             }
-            let left = Duration::from_millis(until.saturating_sub(since_boot_ms()));
+            let remaining = Duration::from_millis(deadline_ms.saturating_sub(since_boot_ms()));
             let is_portless = job.is_service && self.grant.extras.ports.is_empty();
             let starting = started.filter(|_| is_portless && health.since_ms.is_none());
             tokio::select! {
@@ -414,7 +419,7 @@ impl TaskRunner {
                 },
                 () = await_pending(&mut status_write) => status_write = None,
                 checked = next_health(&mut instance, starting) => {
-                    (health, is_dirty) = (health.updated(checked), true);
+                    (health, is_dirty) = (health.with_check(checked), true);
                 }
                 () = health.wait_until_hung(job, &self.shared.session), if instance.is_some() => {
                     hung = Some(RunEnd::Unhealthy { error: health.error.clone() });
@@ -444,7 +449,7 @@ impl TaskRunner {
                     }
                     None => break Outcome::Abandoned,
                 },
-                () = tokio::time::sleep((left / 4).max(DEADLINE_INTERVAL_MIN)) => {}
+                () = tokio::time::sleep((remaining / 4).max(DEADLINE_INTERVAL_MIN)) => {}
             }
         };
         drop(instance);
@@ -474,7 +479,7 @@ impl TaskRunner {
     fn recorded_status(&self, record: Option<&TaskRecord>) -> (Option<u64>, TaskHealth) {
         match record.map(|record| (&record.state, record)) {
             Some((TaskState::Running { token, since_ms, .. }, record)) if *token == self.token => {
-                (Some(*since_ms), TaskHealth::recorded(record))
+                (Some(*since_ms), TaskHealth::from_record(record))
             }
             _ => (None, TaskHealth::default()),
         }
@@ -486,7 +491,10 @@ impl TaskRunner {
             Some(instance) => instance.hand_over().await,
             None => None,
         };
-        Outcome::HandedOver(Box::new(Handover { run: self.name(), registered }))
+        Outcome::HandedOver(Box::new(Handover {
+            run: self.name(),
+            registration_session: registered,
+        }))
     }
 
     /// Returns the task's current deadline, on the [`since_boot_ms`] clock.
@@ -511,19 +519,19 @@ impl TaskRunner {
         variables
     }
 
-    /// Returns the variables that a job cannot override. They say what the task was granted, and an
-    /// isolated container's published ports are taken from them.
+    /// Returns the variables that a job cannot override. They describe the task's grant, and an
+    /// isolated container's published ports are derived from them.
     pub(super) fn assigned_variables(&self, job: &Job) -> BTreeMap<String, String> {
         let settings = &self.shared.settings;
         let ports = job.extras.ports.iter().zip(&self.grant.extras.ports);
-        let mut port_variables: BTreeMap<String, String> =
+        let mut variables: BTreeMap<String, String> =
             ports.map(|(port, number)| (port.variable(), number.to_string())).collect();
         if !self.shared.offer().gpus.is_empty() {
             // Without this variable, a program would use every GPU.
             let gpus: Vec<&str> = self.grant.extras.gpus.iter().map(|part| &*part.id).collect();
-            port_variables.insert("CUDA_VISIBLE_DEVICES".into(), gpus.join(","));
+            variables.insert("CUDA_VISIBLE_DEVICES".into(), gpus.join(","));
         }
-        let of_task = [
+        let task_variables = [
             ("SYNOD_JOB", self.job.clone()),
             ("SYNOD_TASK", self.task.to_string()),
             ("SYNOD_TASKS", job.count.to_string()),
@@ -531,8 +539,8 @@ impl TaskRunner {
             ("SYNOD_NODE", settings.name.clone()),
             ("SYNOD_ENDPOINTS", settings.endpoints.join(",")),
         ];
-        port_variables.extend(of_task.map(|(name, value)| (name.to_owned(), value)));
-        port_variables
+        variables.extend(task_variables.map(|(name, value)| (name.to_owned(), value)));
+        variables
     }
 
     fn log_start(&self) {
@@ -554,9 +562,9 @@ impl TaskRunner {
             check: job.check.clone(),
             is_tcp: job.tcp,
         };
-        let served = health.since_ms.is_some();
-        let isolated = IsolatedInstance::start(&self.shared, &self.dir(), served);
-        Some(Registration::start(self.shared.client.clone(), spec, served, isolated))
+        let was_healthy = health.since_ms.is_some();
+        let isolated = IsolatedInstance::start(&self.shared, &self.dir(), was_healthy);
+        Some(Registration::start(self.shared.client.clone(), spec, was_healthy, isolated))
     }
 
     /// Records that the task is running, and its health.
@@ -589,11 +597,11 @@ impl TaskRunner {
         }
     }
 
-    /// Writes `changes` if the grant still exists. With `ended`, also releases the grant.
-    async fn write(&self, changes: Vec<Change>, ended: bool) {
+    /// Writes `changes` if the grant still exists. With `release`, also releases the grant.
+    async fn write(&self, changes: Vec<Change>, release: bool) {
         let key = keys::grant(&self.shared.settings.name, &self.job, self.task);
-        let back = ended.then(|| Change::Delete(key.clone()));
-        let mut changes: Vec<Change> = changes.into_iter().chain(back).collect();
+        let release_grant = release.then(|| Change::Delete(key.clone()));
+        let mut changes: Vec<Change> = changes.into_iter().chain(release_grant).collect();
         let conditions = vec![Condition::Created(key, self.token)];
         loop {
             let write = self.shared.client.write_if(conditions.clone(), changes.clone(), None);
@@ -607,7 +615,7 @@ impl TaskRunner {
                 Err(e) => {
                     let (job, task) = (&*self.job, self.task);
                     tracing::warn!(job, task, error = %e, "cannot record a task's state");
-                    if !ended || changes.len() == 1 || self.shared.should_give_up() {
+                    if !release || changes.len() == 1 || self.shared.should_give_up() {
                         return;
                     }
                     // While the grant exists, the task would count as running and could not be
@@ -646,14 +654,14 @@ type PendingFuture<'a> = Option<Pin<Box<dyn Future<Output = ()> + Send + 'a>>>;
 /// The outcome of a task on this node.
 enum Outcome {
     Finished(RunOutcome),
-    /// The task gives up or has lost its grant, and the scheduler records its state.
+    /// The task was abandoned or has lost its grant, so the scheduler records its state.
     Abandoned,
     /// The task is handed over to the next agent.
     HandedOver(Box<Handover>),
 }
 
 impl Outcome {
-    /// Replaces the way in which a finished run ended, if `replacement` is set.
+    /// Overrides the exit reason of a finished run, if `replacement` is set.
     fn with_end(self, replacement: Option<RunEnd>) -> Outcome {
         match (self, replacement) {
             (Outcome::Finished(RunOutcome::Ended { stderr, .. }), Some(end)) => {

@@ -22,7 +22,8 @@ const BATCH_AGE_MIN_MS: u64 = 60_000;
 const RESTARTS_RETENTION_MS: u64 = 120_000;
 /// A run that was placed longer ago than this may have been adopted.
 const FRESH_RUN_MS: u64 = 10_000;
-/// The variable by which a service keeps its log templates out of the series, with `off`.
+/// The environment variable that a service sets to `off` to exclude its log templates from the
+/// series.
 const TEMPLATES_VARIABLE: &str = "SYNOD_LOG_TEMPLATES";
 
 /// The job name and instance name of a task.
@@ -35,9 +36,9 @@ pub struct TaskSample {
     pub job: String,
     /// The task's name, as balancers list it.
     pub instance: String,
-    /// How often the task has ended on this node without being asked to.
+    /// The number of times the task has exited unexpectedly on this node.
     pub restarts: u64,
-    /// The exit code of the last such end, or 128 plus its signal.
+    /// The exit code of the last unexpected exit, or 128 plus its signal.
     pub last_exit_code: Option<i32>,
     /// `None` while the task is not running.
     pub resources: Option<TaskResources>,
@@ -62,7 +63,8 @@ pub struct TaskResources {
     pub open_files: u64,
 }
 
-/// Counters built from readings, which fall when a thread or process ends unobserved.
+/// Monotonic counters built from readings. A raw reading can decrease when a thread or process
+/// exits unobserved.
 #[derive(Default, Debug)]
 struct Totals {
     last: Reading,
@@ -164,10 +166,10 @@ impl TaskUsage {
 
     /// Counts the services' lines. Reads files, so it must not run on an async worker thread.
     pub fn count_lines(&self, now_ms: u64) -> Vec<LineCount> {
-        let new =
+        let new_logs =
             std::mem::take(&mut *self.new_logs.lock().unwrap_or_else(PoisonError::into_inner));
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
-        new.into_iter().for_each(|log| lines.follow(log.service, log.dir, log.is_adopted));
+        new_logs.into_iter().for_each(|log| lines.follow(log.service, log.dir, log.is_adopted));
         lines.update(now_ms)
     }
 
@@ -207,9 +209,9 @@ impl Run {
     /// Returns `None` if the run has no process yet, or none left.
     fn measure(&self, tree: &mut Option<ProcessTree>) -> Option<TaskResources> {
         let reading = match &self.cgroup {
-            Some((level, dir)) => Reading::of_cgroup(self.shim_pid, *level, dir),
+            Some((level, dir)) => Reading::from_cgroup(self.shim_pid, *level, dir),
             None => {
-                Reading::of_descendants(self.shim_pid, tree.get_or_insert_with(ProcessTree::scan))
+                Reading::from_descendants(self.shim_pid, tree.get_or_insert_with(ProcessTree::scan))
             }
         };
         let mut totals = self.totals.lock().unwrap_or_else(PoisonError::into_inner);
@@ -222,7 +224,7 @@ impl TaskRunner {
         (self.job.clone(), instance_name(self.task, &self.shared.settings.name))
     }
 
-    /// Has this run measured until the guard is dropped.
+    /// Tracks this run's resource usage until the guard is dropped.
     pub(crate) fn track_usage(&self, job: &Job, shim_pid: i32) -> TrackedRun<'_> {
         let cgroups = &self.shared.cgroups;
         let name = run_name(&self.job, self.task, self.token);
@@ -235,7 +237,7 @@ impl TaskRunner {
         }
         let run = Run {
             shim_pid,
-            cgroup: dir.map(|dir| (cgroups.level(), dir)),
+            cgroup: dir.map(|dir| (cgroups.enforcement(), dir)),
             memory_limit: job.memory_max.unwrap_or(self.grant.memory),
             bundle: job.isolation.as_ref().map(|_| bundle_dir(&run_dir)),
             totals: Mutex::default(),
@@ -265,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_never_fall_when_threads_or_processes_end() {
+    fn counters_never_decrease_when_threads_or_processes_exit() {
         let mut totals = Totals::default();
         let mut update = |cpu_us, waiting: &[(i32, u64)]| {
             let waiting_us = waiting.iter().copied().collect();

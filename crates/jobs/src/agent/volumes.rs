@@ -1,8 +1,9 @@
 //! The directories of this node's volumes: creating, locking and deleting them.
 //!
 //! Each volume has a directory with its data and a lock file. The shim locks that file before it
-//! starts a task, and the task inherits the lock. So a second task cannot start while the shim or
-//! a process of the first one is left, whatever the agent or the cluster believes.
+//! starts a task, and the task inherits the lock. A second task therefore cannot start while the
+//! shim or any process of the first task is alive, regardless of the state in the agent or the
+//! cluster.
 
 use crate::agent::task_runner::{AgentContext, TaskRunner};
 use crate::model::keys;
@@ -45,7 +46,9 @@ pub(crate) async fn open(runner: &TaskRunner, name: &str) -> Result<PathBuf, Str
             {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            Err(OpenError::Changed) => return Err(failed(&"its record has changed")),
+            Err(OpenError::Changed) => {
+                return Err(failed(&"the volume's record was modified concurrently"));
+            }
             Err(OpenError::Cluster(e)) => return Err(failed(&e)),
             Err(OpenError::Unusable(reason)) => return Err(failed(&reason)),
         }
@@ -94,7 +97,7 @@ fn ensure_dir(dir: &Path, initialized: bool) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&data)?;
     File::options().create(true).append(true).open(dir.join(LOCK_FILE))?;
     if !initialized {
-        // The volume's own directory, that of all volumes, and the node's.
+        // Sync the volume's directory, the `volumes` directory and the node's directory.
         for parent in dir.ancestors().take(3) {
             File::open(parent)?.sync_all()?;
         }
@@ -191,23 +194,23 @@ mod tests {
 
     #[test]
     fn initialized_volume_is_never_recreated_empty() {
-        let node = tempfile::tempdir().expect("a directory");
+        let node = tempfile::tempdir().unwrap();
         let dir = node.path().join("volumes/data.0.7");
         assert!(ensure_dir(&dir, true).is_err_and(|e| e.to_string().contains("missing")));
         assert!(!dir.exists());
-        ensure_dir(&dir, false).expect("ensure_dir succeeds");
-        ensure_dir(&dir, true).expect("ensure_dir succeeds");
+        ensure_dir(&dir, false).unwrap();
+        ensure_dir(&dir, true).unwrap();
     }
 
     #[test]
-    fn locked_volume_is_neither_locked_again_nor_deleted() {
-        let node = tempfile::tempdir().expect("a directory");
+    fn locked_volume_cannot_be_relocked_or_deleted() {
+        let node = tempfile::tempdir().unwrap();
         let dirs = ["volumes/used.0.7", "volumes/free.0.7"].map(|dir| node.path().join(dir));
-        dirs.iter().for_each(|dir| ensure_dir(dir, false).expect("ensure_dir succeeds"));
-        let _held = lock(&dirs[0]).expect("lock succeeds");
+        dirs.iter().for_each(|dir| ensure_dir(dir, false).unwrap());
+        let _held = lock(&dirs[0]).unwrap();
         assert!(lock_for_task(&dirs).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock));
         assert!(delete_dir(&dirs[0]).is_err() && dirs[0].join(DATA_DIR).exists());
-        delete_dir(&dirs[1]).expect("delete_dir succeeds");
+        delete_dir(&dirs[1]).unwrap();
         delete_dir(&dirs[1]).expect("deleting is idempotent");
         assert!(!dirs[1].exists());
     }

@@ -10,9 +10,10 @@ use std::path::PathBuf;
 const SERVICES_MAX: usize = 200;
 const TEMPLATES_MAX: usize = 30;
 const OTHER: &str = "(other)";
-/// How long a template keeps its place after its last line.
+/// How long a template is retained after its last line.
 const RETENTION_MS: u64 = 600_000;
-/// Maximum bytes read of a stream in one round. The count of the rest is estimated from them.
+/// The maximum bytes read from a stream per round. The line count of the rest is extrapolated from
+/// this sample.
 const SAMPLE_BYTES_MAX: u64 = 64 << 10;
 
 /// The lines of one template.
@@ -68,7 +69,8 @@ pub struct LogCounter {
 }
 
 impl LogCounter {
-    /// Counts a run's lines until it ends. Those of an adopted run have been counted up to now.
+    /// Counts a run's lines until it ends. An adopted run's existing lines are skipped, since they
+    /// were already counted.
     pub(crate) fn follow(&mut self, service: String, dir: PathBuf, is_adopted: bool) {
         let start = |stream| if is_adopted { length(&dir, stream).unwrap_or(0) } else { 0 };
         let offsets = OutputStream::BOTH.map(start);
@@ -133,7 +135,7 @@ impl FollowedRun {
             else {
                 continue;
             };
-            // A sample begins within a line.
+            // A sample starts mid-line, so skip its first line.
             for (_, line) in chunk.lines().skip(usize::from(weight > 1)) {
                 visit(&String::from_utf8_lossy(line), weight);
             }
@@ -148,22 +150,22 @@ mod tests {
     use crate::agent::output::OutputWriter;
 
     #[test]
-    fn random_lines_cannot_create_more_than_the_limit_of_series() {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join(crate::agent::shim::SOCKET), "").expect("a file");
+    fn random_lines_cannot_exceed_the_series_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(crate::agent::shim::SOCKET), "").unwrap();
         let mut writer = OutputWriter::new(dir.path(), OutputStream::Stdout);
         let mut counter = LogCounter::default();
         counter.follow("web".into(), dir.path().to_owned(), false);
         let word =
             |n: u32| String::from_iter(n.to_string().bytes().map(|digit| char::from(digit + 49)));
         let random: String = (0..500).map(|n| word(n) + " " + &word(n + 500) + "\n").collect();
-        writer.write(random.as_bytes(), 0).expect("write succeeds");
+        writer.write(random.as_bytes(), 0).unwrap();
         let counts = counter.update(0);
         assert_eq!(counts.len(), TEMPLATES_MAX + 1);
         assert_eq!(counts.iter().map(|count| count.lines).sum::<u64>(), 500);
         assert!(counter.update(RETENTION_MS + 1).is_empty());
 
-        writer.write("served 1 request\n".repeat(100_000).as_bytes(), 0).expect("write succeeds");
+        writer.write("served 1 request\n".repeat(100_000).as_bytes(), 0).unwrap();
         let counts = counter.update(RETENTION_MS + 2);
         assert_eq!((counts.len(), &*counts[0].template), (1, "served * request"));
         assert!(counts[0].lines.abs_diff(100_000) < 1_000, "{counts:?}");

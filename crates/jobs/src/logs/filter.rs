@@ -1,4 +1,4 @@
-//! Log lines, and the choice of the newest ones that match.
+//! Log lines, and selection of the newest lines that match a filter.
 
 use crate::agent::output::OutputStream;
 use crate::logs::parse_run;
@@ -34,29 +34,29 @@ pub struct LogPage {
     pub lines: Vec<LogLine>,
     /// Whether a limit has cut off older lines that were asked for.
     pub truncated: bool,
-    /// In a search of one stream, the offset at which the next one continues.
+    /// For a single-stream search, the offset at which the next search resumes.
     #[serde(default)]
     pub next: u64,
 }
 
-/// A choice of lines. The default is all of them.
+/// A filter for log lines. The default matches all lines.
 #[derive(Clone, Debug, Default)]
 pub struct LogFilter {
     /// The earliest time, Unix time, ms.
     pub since_ms: Option<u64>,
-    /// The time from which lines are left out.
+    /// The exclusive upper time bound.
     pub until_ms: Option<u64>,
     /// A pattern that the text must contain.
     pub grep: Option<Regex>,
     /// How many of the newest lines are wanted.
     pub tail: Option<usize>,
-    /// The only task.
+    /// Restricts the search to this task.
     pub task: Option<u32>,
-    /// The only run.
+    /// Restricts the search to this run.
     pub run: Option<String>,
-    /// The only stream.
+    /// Restricts the search to this stream.
     pub stream: Option<OutputStream>,
-    /// Leaves out the runs whose tokens are not above this. It is not part of a query string.
+    /// Includes only runs whose token is greater than this. Not part of the query string.
     pub placed_after: i64,
 }
 
@@ -131,7 +131,7 @@ impl LogFilter {
     }
 }
 
-/// A line without its text. The order is that of time, and within a stream that of writing.
+/// A line's sort key: by time, then by write order within a stream.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     time_ms: u64,
@@ -160,11 +160,11 @@ impl<'a> Matches<'a> {
             return;
         }
         let LogLine { time_ms, run, stream, offset, text } = line;
-        let kept = self.lines.entry(Position { time_ms, run, stream, offset }).or_default();
+        let stored_line = self.lines.entry(Position { time_ms, run, stream, offset }).or_default();
         // One copy may have been read before the task had finished the line.
-        if text.len() > kept.len() {
-            self.text_bytes += text.len() - kept.len();
-            *kept = text;
+        if text.len() > stored_line.len() {
+            self.text_bytes += text.len() - stored_line.len();
+            *stored_line = text;
         }
         let tail_lines = self.filter.tail.unwrap_or(usize::MAX);
         while self.lines.len() > tail_lines.min(LINES_MAX) || self.text_bytes > TEXT_BYTES_MAX {
@@ -179,8 +179,8 @@ impl<'a> Matches<'a> {
         page.lines.into_iter().for_each(|line| self.add(line));
     }
 
-    /// Returns whether a line written at this time could still get in.
-    pub fn has_room_at(&self, time_ms: u64) -> bool {
+    /// Returns whether a line written at this time could still be included in the result.
+    pub fn could_include(&self, time_ms: u64) -> bool {
         let is_full = self.truncated || self.filter.tail == Some(self.lines.len());
         !is_full || self.lines.first_key_value().is_some_and(|(first, _)| first.time_ms <= time_ms)
     }
@@ -200,8 +200,8 @@ mod tests {
     use super::*;
 
     fn search(query: &str, times: impl IntoIterator<Item = u64>) -> (Vec<u64>, bool) {
-        let filter = LogFilter::from_query(query).expect("a filter");
-        let filter = LogFilter::from_query(&filter.to_query()).expect("the same filter");
+        let filter = LogFilter::from_query(query).unwrap();
+        let filter = LogFilter::from_query(&filter.to_query()).unwrap();
         let mut matches = Matches::new(&filter);
         for time_ms in times {
             let (run, text) = (format!("a.b.{}.9", time_ms % 2), format!("line {time_ms}"));

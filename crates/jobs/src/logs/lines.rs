@@ -7,7 +7,8 @@ use std::path::Path;
 
 /// A longer line is split after this many bytes.
 const LINE_BYTES_MAX: usize = 16 << 10;
-/// The bytes that a search reads at once, and in all. A busy task must not keep it going forever.
+/// The chunk size and the maximum chunks per search, so that a busy task cannot keep a search
+/// running forever.
 const CHUNK_BYTES: usize = 1 << 20;
 const CHUNKS_MAX: usize = 32;
 
@@ -19,22 +20,22 @@ pub(super) struct Chunk {
 
 impl Chunk {
     /// Reads whole lines from offset `from`, or from the first data after it, until it has about
-    /// `wanted` bytes. An unfinished line at the end of the stream is included if `is_final`.
+    /// `min_bytes` bytes. An unfinished line at the end of the stream is included if `is_final`.
     pub fn read(
         dir: &Path,
         stream: OutputStream,
         from: u64,
-        wanted: usize,
+        min_bytes: usize,
         is_final: bool,
     ) -> io::Result<Chunk> {
         let (start, mut bytes) = read(dir, stream, from)?;
         let mut ends_line = is_final;
         // A line may continue in the next file.
-        while !bytes.is_empty() && bytes.len() < wanted.max(LINE_BYTES_MAX + 1) {
+        while !bytes.is_empty() && bytes.len() < min_bytes.max(LINE_BYTES_MAX + 1) {
             let end = start + bytes.len() as u64;
-            let (at, chunk) = read(dir, stream, end)?;
-            if at != end || chunk.is_empty() {
-                ends_line |= at != end;
+            let (offset, chunk) = read(dir, stream, end)?;
+            if offset != end || chunk.is_empty() {
+                ends_line |= offset != end;
                 return Ok(Chunk { start, bytes }.trim_partial_line(ends_line));
             }
             bytes.extend(chunk);
@@ -42,12 +43,12 @@ impl Chunk {
         Ok(Chunk { start, bytes }.trim_partial_line(false))
     }
 
-    fn trim_partial_line(mut self, keeps_rest: bool) -> Chunk {
+    fn trim_partial_line(mut self, keep_partial: bool) -> Chunk {
         let complete_len =
-            self.bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+            self.bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |pos| pos + 1);
         // The byte after a piece of a long line decides whether the line ends there.
         let pieces = (self.bytes.len() - complete_len).saturating_sub(1) / LINE_BYTES_MAX;
-        if !keeps_rest {
+        if !keep_partial {
             self.bytes.truncate(complete_len + pieces * LINE_BYTES_MAX);
         }
         self
@@ -64,13 +65,13 @@ impl Chunk {
 
     /// Yields each line's offset, and its bytes without the newline.
     pub fn lines(&self) -> impl Iterator<Item = (u64, &[u8])> {
-        let mut at = 0;
+        let mut position = 0;
         std::iter::from_fn(move || {
-            let rest = self.bytes.get(at..).filter(|rest| !rest.is_empty())?;
-            let offset = self.start + at as u64;
+            let rest = self.bytes.get(position..).filter(|rest| !rest.is_empty())?;
+            let offset = self.start + position as u64;
             let newline = rest.iter().take(LINE_BYTES_MAX + 1).position(|byte| *byte == b'\n');
             let length = newline.unwrap_or(rest.len().min(LINE_BYTES_MAX));
-            at += length + usize::from(newline.is_some());
+            position += length + usize::from(newline.is_some());
             Some((offset, &rest[..length]))
         })
     }
@@ -80,7 +81,8 @@ impl Chunk {
         let run = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let mut times = WriteTimes::new(dir, stream);
         for (offset, text) in self.lines() {
-            let (time_ms, text) = (times.at(offset), String::from_utf8_lossy(text).into_owned());
+            let (time_ms, text) =
+                (times.timestamp_at(offset), String::from_utf8_lossy(text).into_owned());
             visit(LogLine { time_ms, run: run.clone(), stream, offset, text });
         }
     }
@@ -115,18 +117,18 @@ mod tests {
 
     #[test]
     fn lines_have_the_time_of_their_first_byte_and_are_read_whole() {
-        let node = tempfile::tempdir().expect("a directory");
+        let node = tempfile::tempdir().unwrap();
         let (dir, stream) = (node.path().join("web.0.7"), OutputStream::Stdout);
-        std::fs::create_dir(&dir).expect("a directory");
-        std::fs::write(dir.join(crate::agent::shim::SOCKET), "").expect("a file");
+        std::fs::create_dir(&dir).unwrap();
+        std::fs::write(dir.join(crate::agent::shim::SOCKET), "").unwrap();
         let mut writer = OutputWriter::with_file_size(&dir, stream, 20_000);
         let long_line = "x".repeat(2 * LINE_BYTES_MAX) + "\n";
         for (text, now_ms) in [("a\nb", 100), ("c\n", 200), (&*long_line, 300), ("d", 400)] {
-            writer.write(text.as_bytes(), now_ms).expect("write succeeds");
+            writer.write(text.as_bytes(), now_ms).unwrap();
         }
         let search = |from, follows| {
             let page = search_stream(&dir, stream, from, follows, &LogFilter::default());
-            let page = page.expect("a page");
+            let page = page.unwrap();
             (Vec::from_iter(page.lines.iter().map(|l| (l.time_ms, l.text.len()))), page.next)
         };
         let (lines, next) = search(0, true);

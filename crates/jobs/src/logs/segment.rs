@@ -13,13 +13,13 @@ use std::io::{self, BufRead, BufReader, Read};
 pub const SEGMENT_BYTES_MAX: usize = 4 << 20;
 /// Maximum bytes read from a segment after decompression.
 const EXPANDED_BYTES_MAX: u64 = 256 << 20;
-/// Maximum size of one line's JSON, in which a byte of text takes up to six.
+/// The maximum size of one line's JSON. Escaping expands a byte of text to at most six.
 const RECORD_BYTES_MAX: u64 = 128 << 10;
 const SUFFIX: &str = ".jsonl.gz";
 /// Segments that begin in the same hour are merged once it is over, up to this size.
 const MERGE_WINDOW_MS: u64 = 3_600_000;
 const MERGED_BYTES_MAX: u64 = 1 << 20;
-/// The least that a segment counts towards the budget, which so bounds their number too.
+/// The minimum size charged per segment, so that the budget also bounds the number of segments.
 const CHARGED_BYTES_MIN: u64 = 8 << 10;
 
 /// Calls `visit` with the lines of a segment.
@@ -80,8 +80,8 @@ pub struct ArchiveBudget {
 }
 
 impl ArchiveBudget {
-    /// Removes and returns the segments of the sorted `stored` that exceed the budget. The job
-    /// that uses the most loses its oldest first, so a noisy job does not displace the others.
+    /// Removes and returns the segments that exceed the budget. `stored` must be sorted. The oldest
+    /// segments of the largest job are evicted first, so a noisy job does not displace the others.
     pub fn evict(&self, stored: &mut Vec<SegmentInfo>, now_ms: u64) -> Vec<SegmentInfo> {
         let mut evicted = Vec::new();
         let mut jobs = BTreeMap::<String, (u64, VecDeque<SegmentInfo>)>::new();
@@ -107,18 +107,18 @@ impl ArchiveBudget {
         evicted
     }
 
-    /// Returns the groups of sorted segments that should each become one.
+    /// Returns the groups of segments to merge. `segments` must be sorted.
     pub fn merges(segments: &[SegmentInfo], now_ms: u64) -> Vec<Vec<SegmentInfo>> {
         let hour = |segment: &SegmentInfo| segment.first_ms / MERGE_WINDOW_MS;
         let mut groups: Vec<Vec<SegmentInfo>> = Vec::new();
         for segment in segments.iter().filter(|segment| hour(segment) < now_ms / MERGE_WINDOW_MS) {
-            let fits = |group: &Vec<SegmentInfo>| {
+            let can_append = |group: &Vec<SegmentInfo>| {
                 let bytes = group.iter().map(|info| info.bytes).sum::<u64>() + segment.bytes;
                 let is_same = group[0].job == segment.job && hour(&group[0]) == hour(segment);
                 is_same && bytes <= MERGED_BYTES_MAX
             };
             match groups.last_mut() {
-                Some(group) if fits(group) => group.push(segment.clone()),
+                Some(group) if can_append(group) => group.push(segment.clone()),
                 _ => groups.push(vec![segment.clone()]),
             }
         }
@@ -136,8 +136,8 @@ mod tests {
     }
 
     #[test]
-    fn old_segments_go_first_and_then_those_of_the_largest_job() {
-        let noisy = [20, 30, 40].map(|at| segment("noisy", at, 1 << 20));
+    fn expired_segments_are_evicted_before_those_of_the_largest_job() {
+        let noisy = [20, 30, 40].map(|time| segment("noisy", time, 1 << 20));
         let quiet = [segment("quiet", 1, 1), segment("quiet", 15, 1)];
         let mut combined = [&noisy[..], &quiet[..]].concat();
         let evicted = ArchiveBudget { bytes: 2 << 20, age_ms: 90 }.evict(&mut combined, 100);

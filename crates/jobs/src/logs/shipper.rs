@@ -32,7 +32,7 @@ pub struct Shipment {
     pub job: String,
     /// The segment. It is empty if there are no new lines.
     pub bytes: Vec<u8>,
-    /// The progress of each run once it is stored.
+    /// Each run's progress after this segment is stored.
     progress: Vec<(String, Progress)>,
     is_full: bool,
 }
@@ -56,7 +56,7 @@ impl LogShipper {
         LogShipper { dir: dir.to_owned(), runs: BTreeMap::new(), due_ms: BTreeMap::new() }
     }
 
-    /// Returns the jobs whose next segment is due, or of which a run has ended.
+    /// Returns the jobs whose next segment is due, or that have a run that ended.
     pub fn due_jobs(&mut self, now_ms: u64) -> Vec<String> {
         let (mut runs, mut due_ms) = (std::mem::take(&mut self.runs), BTreeMap::new());
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
@@ -83,16 +83,18 @@ impl LogShipper {
     /// Builds a job's next segment. Runs that have ended come first, since their output may soon be
     /// removed.
     pub fn prepare(&self, job: &str) -> io::Result<Shipment> {
-        let is_own = |run: &str| parse_run(run).is_some_and(|(of, _)| of == job);
+        let belongs_to_job = |run: &str| parse_run(run).is_some_and(|(run_job, _)| run_job == job);
         let open_runs =
-            self.runs.iter().filter(|(run, progress)| !progress.is_complete && is_own(run));
+            self.runs.iter().filter(|(run, progress)| !progress.is_complete && belongs_to_job(run));
         let mut open_runs: Vec<_> =
-            open_runs.map(|(run, at)| (has_ended(&self.dir.join(run)), run, *at)).collect();
-        open_runs.sort_by_key(|(is_final, _, at)| (!*is_final, at.offsets[0] + at.offsets[1]));
+            open_runs.map(|(run, cursor)| (has_ended(&self.dir.join(run)), run, *cursor)).collect();
+        open_runs.sort_by_key(|(is_final, _, cursor)| {
+            (!*is_final, cursor.offsets[0] + cursor.offsets[1])
+        });
         let (mut text, mut progress) = (Vec::<u8>::new(), Vec::new());
-        for (is_final, run, mut at) in open_runs {
+        for (is_final, run, mut cursor) in open_runs {
             let dir = self.dir.join(run);
-            for (stream, offset) in OutputStream::BOTH.into_iter().zip(&mut at.offsets) {
+            for (stream, offset) in OutputStream::BOTH.into_iter().zip(&mut cursor.offsets) {
                 // The directory may have been removed meanwhile.
                 while text.len() < TEXT_BYTES_MAX
                     && let Ok(chunk) = Chunk::read(&dir, stream, *offset, 0, is_final)
@@ -104,7 +106,7 @@ impl LogShipper {
                             *offset = line.offset.min(*offset);
                             return;
                         }
-                        // Neither a line nor a vector can make this fail.
+                        // Serializing a line into a `Vec` cannot fail.
                         let _ = serde_json::to_writer(&mut text, &line);
                         text.push(b'\n');
                     });
@@ -114,9 +116,9 @@ impl LogShipper {
             let is_old = dir.metadata().and_then(|dir| dir.modified()).is_ok_and(|modified| {
                 modified.elapsed().is_ok_and(|age| age.as_millis() > u128::from(INTERVAL_MS))
             });
-            let is_settled = at.offsets != [0, 0] || is_old;
-            at.is_complete = is_final && is_settled && text.len() < TEXT_BYTES_MAX;
-            progress.push((run.clone(), at));
+            let is_settled = cursor.offsets != [0, 0] || is_old;
+            cursor.is_complete = is_final && is_settled && text.len() < TEXT_BYTES_MAX;
+            progress.push((run.clone(), cursor));
         }
         let mut bytes = Vec::new();
         if !text.is_empty() {
@@ -154,9 +156,9 @@ mod tests {
     fn ship(shipper: &mut LogShipper, now_ms: u64) -> Vec<String> {
         let mut texts = Vec::new();
         for job in shipper.due_jobs(now_ms) {
-            let shipment = shipper.prepare(&job).expect("a segment");
+            let shipment = shipper.prepare(&job).unwrap();
             if !shipment.bytes.is_empty() {
-                read_segment(&shipment.bytes, |line| texts.push(line.text)).expect("lines");
+                read_segment(&shipment.bytes, |line| texts.push(line.text)).unwrap();
             }
             shipper.commit(shipment, now_ms);
         }
@@ -164,19 +166,19 @@ mod tests {
     }
 
     #[test]
-    fn each_line_is_shipped_once_and_the_last_ones_at_once() {
-        let node = tempfile::tempdir().expect("a directory");
+    fn lines_are_shipped_once_and_final_lines_immediately() {
+        let node = tempfile::tempdir().unwrap();
         let dir = node.path().join("web.0.7");
-        fs::create_dir(&dir).expect("a directory");
-        fs::write(dir.join(SOCKET), "").expect("a file");
+        fs::create_dir(&dir).unwrap();
+        fs::write(dir.join(SOCKET), "").unwrap();
         let mut writer = OutputWriter::new(&dir, OutputStream::Stderr);
-        writer.write(b"one\ntw", 1).expect("write succeeds");
+        writer.write(b"one\ntw", 1).unwrap();
         let mut shipper = LogShipper::new(node.path());
         assert_eq!(ship(&mut shipper, 0), ["one"]);
-        writer.write(b"o\nthree", 2).expect("write succeeds");
+        writer.write(b"o\nthree", 2).unwrap();
         assert!(ship(&mut shipper, INTERVAL_MS - 1).is_empty());
         assert_eq!(ship(&mut shipper, INTERVAL_MS), ["two"]);
-        fs::remove_file(dir.join(SOCKET)).expect("the run ends");
+        fs::remove_file(dir.join(SOCKET)).unwrap();
         assert_eq!(ship(&mut shipper, INTERVAL_MS + 1), ["three"]);
         assert!(shipper.due_jobs(u64::MAX).is_empty());
         assert!(ship(&mut LogShipper::new(node.path()), 0).is_empty(), "after a restart");
@@ -184,12 +186,12 @@ mod tests {
 
     #[test]
     fn backlog_is_shipped_in_bounded_segments() {
-        let node = tempfile::tempdir().expect("a directory");
+        let node = tempfile::tempdir().unwrap();
         let dir = node.path().join("web.0.7");
-        fs::create_dir(&dir).expect("a directory");
+        fs::create_dir(&dir).unwrap();
         let lines: Vec<String> = (0..3_000).map(|n| format!("{n:01000}")).collect();
         let mut writer = OutputWriter::new(&dir, OutputStream::Stdout);
-        writer.write(lines.join("\n").as_bytes(), 1).expect("write succeeds");
+        writer.write(lines.join("\n").as_bytes(), 1).unwrap();
         let mut shipper = LogShipper::new(node.path());
         let (first, second) = (ship(&mut shipper, 0), ship(&mut shipper, 0));
         assert!(!second.is_empty() && [first, second].concat() == lines);

@@ -3,14 +3,14 @@
 //! A template is the first words of a line, with `*` for whatever looks like data. A line that
 //! differs from a template in a few words joins it, and turns those words into `*`.
 
-/// Maximum words in a template, and maximum bytes in a word and of a line that are looked at.
+/// The maximum words per template, bytes per word, and bytes examined per line.
 const WORDS_MAX: usize = 16;
 const WORD_BYTES_MAX: usize = 24;
 const LINE_BYTES_MAX: usize = 512;
 const WILDCARD: &str = "*";
 /// Words that distinguish statements, however similar they are otherwise.
 const LEVELS: [&str; 7] = ["debug", "info", "warn", "warning", "error", "fatal", "critical"];
-/// The word after one that ends like this may be a credential.
+/// A word that follows one with any of these suffixes may be a credential.
 const SECRET_NAMES: [&str; 7] = ["password", "passwd", "secret", "token", "key", "bearer", "basic"];
 const DATE_WORDS: [&str; 19] = [
     "Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun", "Jan", "Feb", "Mar", "Apr", "May", "Jun",
@@ -21,7 +21,7 @@ fn is_level(word: &str) -> bool {
     LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level))
 }
 
-fn names_secret(word: &str) -> bool {
+fn is_secret_name(word: &str) -> bool {
     let end = |name: &str| word.get(word.len().saturating_sub(name.len())..).unwrap_or_default();
     SECRET_NAMES.iter().any(|name| end(name).eq_ignore_ascii_case(name))
 }
@@ -39,10 +39,10 @@ fn words(line: &str) -> Vec<&str> {
             && word.starts_with(char::is_alphabetic)
             && word.chars().all(|c| c.is_alphabetic() || c == '_' || c == '-')
             && !DATE_WORDS.contains(&word);
-        let kept = if is_text && !is_secret { word } else { WILDCARD };
-        is_secret = names_secret(word);
-        if kept != WILDCARD || tokens.last() != Some(&WILDCARD) {
-            tokens.push(kept);
+        let masked = if is_text && !is_secret { word } else { WILDCARD };
+        is_secret = is_secret_name(word);
+        if masked != WILDCARD || tokens.last() != Some(&WILDCARD) {
+            tokens.push(masked);
         }
         if tokens.len() == WORDS_MAX {
             break;
@@ -51,7 +51,8 @@ fn words(line: &str) -> Vec<&str> {
     tokens
 }
 
-/// Returns in how many words a line differs from a template, if it belongs to it.
+/// Returns the number of words in which a line differs from a template, or `None` if it does not
+/// match the template.
 fn distance(template: &[String], words: &[&str]) -> Option<usize> {
     if template.len() != words.len() {
         return None;
@@ -72,31 +73,31 @@ fn distance(template: &[String], words: &[&str]) -> Option<usize> {
 /// A bounded set of templates, each with a value.
 #[derive(Debug)]
 pub struct Templates<T> {
-    all: Vec<(Vec<String>, T)>,
+    entries: Vec<(Vec<String>, T)>,
     max: usize,
 }
 
 impl<T: Default> Templates<T> {
     /// Creates a set of at most `max` templates.
     pub fn new(max: usize) -> Templates<T> {
-        Templates { all: Vec::new(), max }
+        Templates { entries: Vec::new(), max }
     }
 
     /// Returns the value of a line's template, and whether the line has changed the template.
-    /// Returns `None` if the line needs a new template and there is no room.
+    /// Returns `None` if the line needs a new template and the set is full.
     pub fn classify(&mut self, line: &str) -> Option<(&mut T, bool)> {
         let words = words(line);
-        let candidates = self.all.iter().enumerate();
+        let candidates = self.entries.iter().enumerate();
         let nearest =
             candidates.filter_map(|(i, (known, _))| Some((distance(known, &words)?, i))).min();
         let Some((different, index)) = nearest else {
-            if self.all.len() >= self.max {
+            if self.entries.len() >= self.max {
                 return None;
             }
-            self.all.push((words.into_iter().map(str::to_owned).collect(), T::default()));
-            return self.all.last_mut().map(|(_, value)| (value, false));
+            self.entries.push((words.into_iter().map(str::to_owned).collect(), T::default()));
+            return self.entries.last_mut().map(|(_, value)| (value, false));
         };
-        let (template, value) = &mut self.all[index];
+        let (template, value) = &mut self.entries[index];
         for (known, word) in template.iter_mut().zip(words) {
             if known.as_str() != word {
                 WILDCARD.clone_into(known);
@@ -107,7 +108,7 @@ impl<T: Default> Templates<T> {
 
     /// Calls `keep` with each template's text and value, and drops those for which it is false.
     pub fn retain(&mut self, mut keep: impl FnMut(String, &mut T) -> bool) {
-        self.all.retain_mut(|(words, value)| {
+        self.entries.retain_mut(|(words, value)| {
             keep(if words.is_empty() { WILDCARD.into() } else { words.join(" ") }, value)
         });
     }
@@ -129,7 +130,7 @@ mod tests {
             r#"{"msg":"cannot connect","db_password":"letmein","took":1.5}"#,
             "",
         ] {
-            *templates.classify(line).expect("classify succeeds").0 += 1;
+            *templates.classify(line).unwrap().0 += 1;
         }
         assert!(templates.classify("one too many").is_none());
         let mut found = Vec::new();

@@ -1,5 +1,5 @@
-//! Keeps applications apart: what one may not take from another, and which instances the service
-//! names of each network lead to.
+//! Isolation between applications: the resources that one may not take from another, and the
+//! instances that each network's service names resolve to.
 
 use crate::{Isolation, Job, JobRecord, JobSnapshot};
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use synod_kv_coordination::InstanceRecord;
 /// relay's key is derived from the ID and a secret.
 const RELAY_TAG: &str = "synod-relay=";
 
-/// The services of each network of the applications, by the network's ID.
+/// The services on each application network, by network ID.
 pub(crate) type Applications = BTreeMap<String, Services>;
 
 /// Returns the tag by which an instance announces its relay.
@@ -45,7 +45,7 @@ pub(crate) fn applications(
     secret: &str,
     instances: impl Fn(&str) -> Vec<(String, InstanceRecord)>,
 ) -> Applications {
-    let mut by_name = Applications::new();
+    let mut by_network = Applications::new();
     for job in jobs.iter().filter(|job| job.is_service) {
         let Some(isolation) = &job.isolation else { continue };
         let healthy: Vec<Endpoint> = instances(&job.name)
@@ -53,17 +53,18 @@ pub(crate) fn applications(
             .filter_map(|instance| endpoint(&job.name, instance, secret))
             .collect();
         for (network, aliases) in isolation.network_ids() {
-            let services = by_name.entry(network).or_default();
+            let services = by_network.entry(network).or_default();
             for name in isolation.names.iter().chain(aliases) {
                 services.entry(name.clone()).or_default().extend_from_slice(&healthy);
             }
         }
     }
-    by_name
+    by_network
 }
 
-/// Returns the services that a container reaches: those on any of its networks. A name on one of
-/// the application's own networks hides the same name on a shared one, which anybody there can take.
+/// Returns the services that a container can reach: those on any of its networks. A name on one of
+/// the application's own networks shadows the same name on a shared network, where any member can
+/// claim it.
 pub(crate) fn reachable(applications: &Applications, isolation: &Isolation) -> Services {
     let merge = |shared: bool| {
         let mut merged = Services::new();
@@ -112,8 +113,9 @@ impl JobRecord {
 }
 
 impl JobSnapshot {
-    /// Checks that a spec takes no port, name or volume of another application. An active job keeps
-    /// what it has, since an administrator may have arranged that. Errors name no other job.
+    /// Checks that a spec claims no port, name or volume of another application. An active job
+    /// keeps its existing claims, since an administrator may have assigned them. Errors do not
+    /// reveal other jobs.
     pub fn check_claims(&self, job: &Job) -> Result<(), String> {
         let is_foreign = |other: &JobRecord| other.job.application_name() != job.application_name();
         let current = self.jobs.get(&job.name).map(|stored| &stored.record);
@@ -127,22 +129,23 @@ impl JobSnapshot {
                 return Err(format!("port {port} belongs to another application"));
             }
         }
-        // A job's release step and scheduled runs have such names, and do not start if one is taken.
+        // A job's release step and scheduled runs are named with the job's name and a dot as a
+        // prefix, and do not start if that name is taken.
         let mut parents =
-            job.name.match_indices('.').filter_map(|(at, _)| self.jobs.get(&job.name[..at]));
+            job.name.match_indices('.').filter_map(|(pos, _)| self.jobs.get(&job.name[..pos]));
         if current.is_none() && parents.any(|parent| is_foreign(&parent.record)) {
             return Err(format!("job {:?}: the name belongs to another application", job.name));
         }
         if active.is_some() { Ok(()) } else { self.check_volume_owners(job) }
     }
 
-    /// Checks that those of a spec's volumes that exist belong to its application.
+    /// Checks that a spec's existing volumes belong to its application.
     pub fn check_volume_owners(&self, job: &Job) -> Result<(), String> {
-        let foreign = self.volumes.iter().find(|((name, _), stored)| {
+        let foreign_volume = self.volumes.iter().find(|((name, _), stored)| {
             stored.record.application_name() != job.application_name()
                 && job.volumes.iter().any(|mount| mount.name == *name)
         });
-        foreign.map_or(Ok(()), |((name, _), _)| {
+        foreign_volume.map_or(Ok(()), |((name, _), _)| {
             Err(format!("volume {name:?} belongs to another application"))
         })
     }
@@ -165,7 +168,7 @@ mod tests {
     }
 
     fn add(view: &mut JobSnapshot, job: &Job, stopped: bool) {
-        let record = JobRecord { stopped, ..JobRecord::submitted(job, None, 0) };
+        let record = JobRecord { stopped, ..JobRecord::from_submission(job, None, 0) };
         view.jobs.insert(job.name.clone(), stored(record));
     }
 
@@ -206,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn name_on_a_shared_network_does_not_capture_an_own_service() {
+    fn name_on_a_shared_network_does_not_shadow_own_service() {
         let endpoint = |service: &str| Endpoint {
             address: String::new(),
             key: String::new(),
@@ -233,7 +236,7 @@ mod tests {
 
     #[test]
     fn a_container_reaches_only_the_services_on_its_networks() {
-        let on = |application: &str, name: &str, networks: &[&str]| {
+        let job_on_networks = |application: &str, name: &str, networks: &[&str]| {
             let join = |network: &&str| NetworkMembership {
                 name: (*network).into(),
                 shared: *network == "edge",
@@ -246,22 +249,26 @@ mod tests {
                 ..Isolation::default()
             }
         };
-        let (db, web) = (on("shop", "db", &["back"]), on("shop", "web", &["back", "edge"]));
-        let other = on("blog", "cache", &["back", "edge"]);
+        let (db, web) = (
+            job_on_networks("shop", "db", &["back"]),
+            job_on_networks("shop", "web", &["back", "edge"]),
+        );
+        let other = job_on_networks("blog", "cache", &["back", "edge"]);
         let job = |isolation: &Isolation| Job {
             is_service: true,
             isolation: Some(isolation.clone()),
             ..Job::default()
         };
         let by_name = applications(&[&db, &web, &other].map(job), "secret", |_| Vec::new());
-        let names =
-            |of: &Isolation| reachable(&by_name, of).into_keys().collect::<Vec<_>>().join(" ");
+        let names = |settings: &Isolation| {
+            reachable(&by_name, settings).into_keys().collect::<Vec<_>>().join(" ")
+        };
         assert_eq!(names(&db), "db db.back web web.back");
         assert_eq!(names(&other), "cache cache.back cache.edge web web.edge");
     }
 
     #[test]
-    fn names_lead_to_healthy_instances_of_the_same_application() {
+    fn names_resolve_to_healthy_instances_of_the_same_application() {
         let job = |application: &str, name: &str| Job {
             name: format!("{application}-{name}"),
             is_service: true,
@@ -280,11 +287,11 @@ mod tests {
             ..InstanceRecord::default()
         };
         let jobs = [job("shop", "db"), job("blog", "db"), job("blog", "web"), Job::default()];
-        let all = applications(&jobs, "secret", |job| match job {
+        let summaries = applications(&jobs, "secret", |job| match job {
             "shop-db" => {
-                let all =
+                let records =
                     [instance(1, false, None), instance(2, true, Some(0)), instance(3, true, None)];
-                all.map(|record| ("0@n1".to_owned(), record)).into()
+                records.map(|record| ("0@n1".to_owned(), record)).into()
             }
             _ => Vec::new(),
         });
@@ -296,11 +303,11 @@ mod tests {
             service: "shop-db".into(),
             instance: "0@n1".into(),
         };
-        assert_eq!(all["shop/default"], Services::from([("db".into(), vec![healthy])]));
+        assert_eq!(summaries["shop/default"], Services::from([("db".into(), vec![healthy])]));
         assert_eq!(
-            all["blog/default"],
+            summaries["blog/default"],
             Services::from([("db".into(), vec![]), ("web".into(), vec![])])
         );
-        assert_eq!(all.len(), 2);
+        assert_eq!(summaries.len(), 2);
     }
 }

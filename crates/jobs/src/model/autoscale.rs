@@ -16,7 +16,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use synod_base::planted;
+use synod_base::is_planted;
 use synod_client::{Change, Condition};
 
 /// A service at most doubles within this time.
@@ -53,7 +53,7 @@ impl ScalingPolicy {
         let ScalingPolicy { min, max, requests, latency_ms, metric } = self;
         if *min == 0 || min > max || *max > TASKS_MAX {
             return Err(format!(
-                "scaling from {min} to {max} instances: use 1 to {TASKS_MAX}, the smaller number first"
+                "scaling from {min} to {max} instances: both must be 1 to {TASKS_MAX}, and the minimum must not exceed the maximum"
             ));
         }
         metric.as_ref().map_or(Ok(()), CustomMetric::validate)?;
@@ -73,10 +73,11 @@ impl ScalingPolicy {
 
     /// Rounds a fractional recommendation up, or keeps `count` if it is within the tolerance.
     fn desired_count(&self, exact: f64, count: u32) -> u32 {
-        let differs = (exact - f64::from(count)).abs() > TOLERANCE * f64::from(count)
-            || planted("autoscale: small differences cause scaling");
+        let exceeds_tolerance = (exact - f64::from(count)).abs() > TOLERANCE * f64::from(count)
+            || is_planted("autoscale: small differences cause scaling");
         // Cap the value before the cast.
-        let desired = if differs { exact.ceil().min(f64::from(TASKS_MAX)) as u32 } else { count };
+        let desired =
+            if exceeds_tolerance { exact.ceil().min(f64::from(TASKS_MAX)) as u32 } else { count };
         self.clamp_count(desired)
     }
 }
@@ -109,7 +110,8 @@ impl JobSnapshot {
         let reports = self.loads.values().map(|load| load.record.in_flight.get(service).copied());
         // Ignore invalid values.
         let reports = reports.flatten().filter(|open| open.is_finite() && *open > 0.0);
-        let has_reports = !self.loads.is_empty() || planted("autoscale: silence counts as no load");
+        let has_reports =
+            !self.loads.is_empty() || is_planted("autoscale: silence counts as no load");
         has_reports.then_some(reports.fold(0.0, |sum, open| sum + open))
     }
 
@@ -167,13 +169,13 @@ impl ScalingHistory {
         if self.probe.0 != job.rollout.version {
             self.probe = (job.rollout.version, LatencyProbe::default());
         }
-        let seen = view.latency(&job.job.name);
-        let by = ScalingSignal::Latency {
-            ms: seen.unwrap_or_default().p95_ms.round() as u64,
+        let observed = view.latency(&job.job.name);
+        let signal = ScalingSignal::Latency {
+            ms: observed.unwrap_or_default().p95_ms.round() as u64,
             target_ms,
         };
-        let seen = seen.filter(|_| view.healthy_count(job) == count as usize);
-        Some((self.probe.1.recommend(now_ms, target_ms, count, seen), by))
+        let observed = observed.filter(|_| view.healthy_count(job) == count as usize);
+        Some((self.probe.1.recommend(now_ms, target_ms, count, observed), signal))
     }
 
     fn record(&mut self, now_ms: u64, desired: u32) {
@@ -184,7 +186,7 @@ impl ScalingHistory {
         while self
             .window_max
             .front()
-            .is_some_and(|(at, _)| at.saturating_add(STABILIZATION_MS) < now_ms)
+            .is_some_and(|(time, _)| time.saturating_add(STABILIZATION_MS) < now_ms)
         {
             self.window_max.pop_front();
         }
@@ -200,7 +202,7 @@ impl ScalingHistory {
             }
             return desired.min(self.last_scale_up.1.saturating_mul(2)).max(count);
         }
-        if planted("autoscale: scales down immediately") {
+        if is_planted("autoscale: scales down immediately") {
             return desired;
         }
         let stable = self.since_ms.saturating_add(STABILIZATION_MS) <= now_ms;
@@ -215,7 +217,7 @@ pub(crate) struct Autoscaler(BTreeMap<String, ScalingHistory>);
 
 impl Autoscaler {
     /// Drops the history of a service that is no longer autoscaled.
-    pub fn forget(&mut self, service: &str) {
+    pub fn remove(&mut self, service: &str) {
         self.0.remove(service);
     }
 
@@ -231,25 +233,26 @@ impl Autoscaler {
         for (name, stored, scaling) in view.autoscaled_services() {
             let (record, open) = (&stored.record, view.in_flight(name));
             let count = record.job.count;
-            let new = || ScalingHistory { since_ms: now_ms, ..ScalingHistory::default() };
-            let history = self.0.entry(name.clone()).or_insert_with(new);
+            let new_history = || ScalingHistory { since_ms: now_ms, ..ScalingHistory::default() };
+            let history = self.0.entry(name.clone()).or_insert_with(new_history);
             // Missing data is no reason to scale down.
             let recommended =
                 |exact: Option<f64>| exact.map_or(count, |n| scaling.desired_count(n, count));
             let per_instance = scaling.requests;
-            let by = ScalingSignal::Requests {
+            let signal = ScalingSignal::Requests {
                 open: open.unwrap_or(0.0).round() as u64,
                 each: per_instance,
             };
-            let of_requests = (recommended(open.map(|open| open / f64::from(per_instance))), by);
-            let of_query = scaling.metric.as_ref().map(|metric| {
+            let by_requests =
+                (recommended(open.map(|open| open / f64::from(per_instance))), signal);
+            let by_query = scaling.metric.as_ref().map(|metric| {
                 let exact = view.query_results.get(name).map(|value| value / metric.target);
                 (recommended(exact), ScalingSignal::Query(exact.map_or(count, |n| n.ceil() as u32)))
             });
-            let of_latency =
-                history.recommend_by_latency(view, record, now_ms).map(|(recommended, by)| {
+            let by_latency =
+                history.recommend_by_latency(view, record, now_ms).map(|(recommended, signal)| {
                     match recommended {
-                        Recommendation::ScaleTo(desired) => (scaling.clamp_count(desired), by),
+                        Recommendation::ScaleTo(desired) => (scaling.clamp_count(desired), signal),
                         Recommendation::Ineffective => {
                             let events =
                                 vec![JobEvent::ScaleUpIneffective { job: name.clone(), count }];
@@ -258,20 +261,20 @@ impl Autoscaler {
                                 conditions: Vec::new(),
                                 changes: Vec::new(),
                             });
-                            (count, by)
+                            (count, signal)
                         }
                     }
                 });
-            let proposals = [of_requests].into_iter().chain(of_query).chain(of_latency);
-            let (desired, by) =
-                proposals.max_by_key(|(desired, _)| *desired).unwrap_or(of_requests);
+            let proposals = [by_requests].into_iter().chain(by_query).chain(by_latency);
+            let (desired, signal) =
+                proposals.max_by_key(|(desired, _)| *desired).unwrap_or(by_requests);
             history.record(now_ms, desired);
             let next = scaling.clamp_count(history.next_count(now_ms, count, desired));
             if next == count {
                 continue;
             }
             let job = Job { count: next, ..record.job.clone() };
-            let event = JobEvent::Scaled { job: name.clone(), from: count, to: next, by };
+            let event = JobEvent::Scaled { job: name.clone(), from: count, to: next, signal };
             let key = keys::job(name);
             txns.push(Transaction {
                 events: vec![event],
@@ -304,7 +307,7 @@ mod tests {
             let mut keys = FakeKeyspace::default();
             let job = Job { name: "web".into(), is_service: true, count: 2, ..Job::default() };
             let job = Job { scaling: Some(SCALING), ..job };
-            keys.put(keys::job("web"), encode(&JobRecord::submitted(&job, None, 0)), 0);
+            keys.put(keys::job("web"), encode(&JobRecord::from_submission(&job, None, 0)), 0);
             World { keys, sizes: Autoscaler::default(), now: 1_000_000, changes: Vec::new() }
         }
 

@@ -8,7 +8,7 @@
 
 use crate::JobSnapshot;
 use serde::{Deserialize, Serialize};
-use synod_base::planted;
+use synod_base::is_planted;
 
 /// Time for which all instances must be healthy, and latency on one side of the target, before a
 /// size is judged. Longer than the balancers' window, so a single spike has no effect.
@@ -17,8 +17,9 @@ const STEADY_MS: u64 = 20_000;
 const STEP_DIVISOR: u32 = 4;
 /// Relative differences below this are treated as noise.
 const TOLERANCE: f64 = 0.1;
-/// The lifetime of an observed overload rate, since workloads and machines change.
-const OVERLOAD_MEMORY_MS: u64 = 6 * 3_600_000;
+/// How long an observed overload rate stays valid. It expires because workloads and machines
+/// change.
+const OVERLOAD_TTL_MS: u64 = 6 * 3_600_000;
 
 /// A service's recent latency and throughput.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Debug, Default)]
@@ -97,7 +98,7 @@ impl LatencyProbe {
             let helped = !is_slow
                 || latency.p95_ms < last.latency.p95_ms * (1.0 - TOLERANCE)
                 || latency.per_s > last.latency.per_s * (1.0 + TOLERANCE)
-                || planted("latency: scaling up never stops");
+                || is_planted("latency: scaling up never stops");
             if !helped {
                 self.last_step = Some(ScaleUpStep { ineffective: true, ..last });
                 return if last.ineffective {
@@ -106,9 +107,9 @@ impl LatencyProbe {
                     Recommendation::Ineffective
                 };
             }
-            if !last.ineffective && !planted("latency: an overload is forgotten") {
+            if !last.ineffective && !is_planted("latency: an overload is forgotten") {
                 let per_instance = last.latency.per_s / f64::from(last.count);
-                self.overload = Some((per_instance, now_ms.saturating_add(OVERLOAD_MEMORY_MS)));
+                self.overload = Some((per_instance, now_ms.saturating_add(OVERLOAD_TTL_MS)));
             }
         }
         let step = count.div_ceil(STEP_DIVISOR);
@@ -117,10 +118,10 @@ impl LatencyProbe {
             return Recommendation::ScaleTo(count + step);
         }
         let overload = self.overload.filter(|(_, until_ms)| now_ms < *until_ms);
-        let least = overload.map_or(0, |(per_instance, _)| {
+        let min_count = overload.map_or(0, |(per_instance, _)| {
             (latency.per_s / (per_instance * (1.0 - TOLERANCE))).ceil() as u32
         });
-        Recommendation::ScaleTo(least.clamp(count - step, count))
+        Recommendation::ScaleTo(min_count.clamp(count - step, count))
     }
 }
 
@@ -171,8 +172,9 @@ mod tests {
         fn load(&mut self, minutes: u64, per_s: f64, database_ms: f64) {
             for _ in 0..minutes * 12 {
                 self.world.now += 5_000;
-                let mut about = |number: f64| number * (0.97 + self.rng.below(60) as f64 / 1_000.0);
-                let (per_s, own_ms) = (about(per_s), about(60.0));
+                let mut jitter =
+                    |number: f64| number * (0.97 + self.rng.below(60) as f64 / 1_000.0);
+                let (per_s, own_ms) = (jitter(per_s), jitter(60.0));
                 let able = ABLE * f64::from(self.count());
                 // Cap the latency, because clients eventually time out.
                 self.p95_ms = database_ms + own_ms / (1.0 - per_s / able).max(0.02);
@@ -193,7 +195,7 @@ mod tests {
         }
 
         /// Counts the reversals of scaling direction.
-        fn turns(&self) -> usize {
+        fn direction_changes(&self) -> usize {
             self.counts
                 .windows(3)
                 .filter(|window| (window[0] < window[1]) != (window[1] < window[2]))
@@ -209,7 +211,7 @@ mod tests {
         shop.load(4, 250.0, 0.0);
         assert!(shop.p95_ms < f64::from(TARGET_MS) && shop.count() <= 10, "{:?}", shop.counts);
         shop.load(30, 50.0, 0.0);
-        assert_eq!((shop.count(), shop.turns()), (2, 1), "{:?}", shop.counts);
+        assert_eq!((shop.count(), shop.direction_changes()), (2, 1), "{:?}", shop.counts);
     }
 
     #[test]
@@ -218,7 +220,7 @@ mod tests {
             let mut shop = Shop::new(seed as u64);
             shop.load(45, per_s, 0.0);
             // The autoscaler may probe an intermediate size once.
-            assert!(shop.turns() <= 2, "{per_s}: {:?}", shop.counts);
+            assert!(shop.direction_changes() <= 2, "{per_s}: {:?}", shop.counts);
         }
     }
 

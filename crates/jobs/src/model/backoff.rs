@@ -20,7 +20,8 @@ pub struct RestartBackoff {
     pub exits: u32,
     /// The earliest start of the next run, Unix time, ms.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub from_ms: u64,
+    #[serde(rename = "from_ms")]
+    pub not_before_ms: u64,
     /// The HTTP address that serves the last run's output.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub address: String,
@@ -30,7 +31,7 @@ pub struct RestartBackoff {
     /// The tail of the last run's stderr.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub stderr: String,
-    /// The run with which these consecutive exits began. Later ones often fail only because of it.
+    /// The first run in this streak of exits. Later runs often fail only as a result of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_failure: Option<Box<FailedRun>>,
 }
@@ -44,7 +45,7 @@ pub struct FailedRun {
     pub stderr: String,
 }
 
-/// Returns the delay after `ends` consecutive exits: none after the first, then 1, 2, 4 s and so
+/// Returns the delay after `exits` consecutive exits: none after the first, then 1, 2, 4 s and so
 /// on.
 fn delay_ms(exits: u32) -> u64 {
     match exits {
@@ -59,16 +60,16 @@ impl RestartBackoff {
         previous: Option<&RestartBackoff>,
         version: u64,
         ran_ms: u64,
-        at_ms: u64,
+        ended_ms: u64,
     ) -> RestartBackoff {
-        let same =
+        let is_same_streak =
             |previous: &&RestartBackoff| ran_ms < RESET_AFTER_MS && previous.version == version;
-        let previous = previous.filter(same);
+        let previous = previous.filter(is_same_streak);
         let exits = previous.map_or(0, |previous| previous.exits).saturating_add(1);
         RestartBackoff {
             version,
             exits,
-            from_ms: at_ms.saturating_add(delay_ms(exits)),
+            not_before_ms: ended_ms.saturating_add(delay_ms(exits)),
             first_failure: previous.and_then(|previous| previous.first_failure.clone()),
             ..RestartBackoff::default()
         }
@@ -76,7 +77,7 @@ impl RestartBackoff {
 
     /// Returns the remaining delay, ms.
     pub fn remaining_ms(&self, now_ms: u64) -> u64 {
-        let remaining = self.from_ms.saturating_sub(now_ms);
+        let remaining = self.not_before_ms.saturating_sub(now_ms);
         // A longer delay means that the writer's clock is wrong.
         if remaining > DELAY_MAX_MS { 0 } else { remaining }
     }
@@ -104,12 +105,15 @@ mod tests {
 
     #[test]
     fn clock_skew_does_not_delay_a_restart() {
-        let ahead = RestartBackoff::after_run(
+        let future_backoff = RestartBackoff::after_run(
             Some(&RestartBackoff { exits: 3, ..RestartBackoff::default() }),
             0,
             5,
             7_200_000,
         );
-        assert_eq!((ahead.remaining_ms(0), ahead.remaining_ms(7_200_000)), (0, 4_000));
+        assert_eq!(
+            (future_backoff.remaining_ms(0), future_backoff.remaining_ms(7_200_000)),
+            (0, 4_000)
+        );
     }
 }

@@ -52,7 +52,7 @@ pub(crate) fn format_time(time: i64) -> String {
 /// A time zone's offsets from UTC, in seconds. The default is UTC.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct ZoneRules {
-    /// Changes of the offset, oldest first. The other fields apply from the last one on.
+    /// Offset transitions, oldest first. The other fields apply after the last transition.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     transitions: Vec<(i64, i32)>,
     standard: i32,
@@ -86,8 +86,8 @@ impl YearlyTime {
     fn in_year(self, year: i64) -> i64 {
         let month = i64::from(self.month);
         let first = month_start(year, month);
-        let ahead = (i64::from(self.weekday) - weekday(first)).rem_euclid(7);
-        let day = first + ahead + 7 * (i64::from(self.week) - 1);
+        let days_ahead = (i64::from(self.weekday) - weekday(first)).rem_euclid(7);
+        let day = first + days_ahead + 7 * (i64::from(self.week) - 1);
         let day = if day < month_start(year, month + 1) { day } else { day - 7 };
         day * DAY + i64::from(self.second)
     }
@@ -118,7 +118,7 @@ impl ZoneRules {
         }
         let (standard, daylight) = match zone.extra_rule().as_ref()? {
             TransitionRule::Fixed(always) => (always.ut_offset(), None),
-            // This is how the format spells daylight saving time all year.
+            // This is how the format encodes year-round daylight saving time.
             TransitionRule::Alternate(rule) if matches!(rule.dst_start(), RuleDay::Julian0WithLeap(day) if day.get() == 0) => {
                 (rule.dst().ut_offset(), None)
             }
@@ -134,7 +134,7 @@ impl ZoneRules {
         Some(ZoneRules { transitions, standard, daylight })
     }
 
-    /// Returns the number of listed changes of the offset.
+    /// Returns the number of explicit offset transitions.
     pub(crate) fn transition_count(&self) -> usize {
         self.transitions.len()
     }

@@ -4,14 +4,15 @@
 use crate::{JobRecord, JobSnapshot};
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use synod_base::planted;
+use synod_base::is_planted;
 
 /// Minimum number of failures for a verdict. A balancer ejects an instance after this many in a
 /// row.
 const FAILED_MIN: u64 = 5;
 /// Minimum difference between the error rates.
 const RATE_DIFFERENCE_MIN: f64 = 0.01;
-/// Z-score thresholds: `Z_SIGNIFICANT` is significant even under repeated testing, `Z_SUSPICIOUS` only suspicious.
+/// Z-score thresholds. `Z_SIGNIFICANT` holds up under repeated testing; `Z_SUSPICIOUS` only makes
+/// the rollout wait for more requests.
 const Z_SIGNIFICANT: f64 = 4.0;
 const Z_SUSPICIOUS: f64 = 2.0;
 
@@ -51,7 +52,7 @@ impl CanaryComparison {
         if difference < RATE_DIFFERENCE_MIN || self.new.requests == 0 || self.old.requests == 0 {
             return 0.0;
         }
-        if planted("canary: random noise counts as a regression") {
+        if is_planted("canary: random noise counts as a regression") {
             return Z_SIGNIFICANT;
         }
         let pooled = self.new.plus(self.old).error_rate();
@@ -67,7 +68,7 @@ impl CanaryComparison {
     /// Returns whether the rollout should wait for more requests.
     pub fn is_suspicious(&self) -> bool {
         self.z_score() >= Z_SUSPICIOUS
-            && !planted("canary: the verdict does not wait for enough requests")
+            && !is_planted("canary: the verdict does not wait for enough requests")
     }
 }
 
@@ -76,7 +77,7 @@ impl fmt::Display for CanaryComparison {
         let CanaryComparison { new, old, old_version } = self;
         write!(
             f,
-            "{} of {} requests to it failed, compared with {} of {} for version {old_version}",
+            "{} of {} requests to the new version failed, compared with {} of {} for version {old_version}",
             new.failed, new.requests, old.failed, old.requests
         )
     }
@@ -86,14 +87,18 @@ impl JobSnapshot {
     /// Sums the counts of all balancers for a service's rollout, if one is in progress.
     pub(crate) fn compare_canary(&self, job: &JobRecord) -> Option<CanaryComparison> {
         let old_version = job.rollout.previous.as_ref().filter(|_| job.rollout.in_progress)?.number;
-        let of = |version: u64| {
+        let stats_for = |version: u64| {
             let responses =
                 self.loads.values().filter_map(|load| load.record.responses.get(&job.job.name));
             responses
                 .filter_map(|responses| responses.get(&version))
                 .fold(RequestCounts::default(), |sum, counts| sum.plus(*counts))
         };
-        Some(CanaryComparison { new: of(job.rollout.version), old: of(old_version), old_version })
+        Some(CanaryComparison {
+            new: stats_for(job.rollout.version),
+            old: stats_for(old_version),
+            old_version,
+        })
     }
 }
 
@@ -109,7 +114,11 @@ mod tests {
     /// Rolls out an update to two instances while two load balancers send each one requests at a
     /// fixed interval, with the given failure percentages for the old and new versions. Returns the
     /// reason for the rollback, if any.
-    fn update(seed: u64, every: u64, percent: [u64; 2]) -> Option<RolloutFailure> {
+    fn update(
+        seed: u64,
+        request_interval: u64,
+        failure_percent: [u64; 2],
+    ) -> Option<RolloutFailure> {
         let (mut world, rng) = (World::new(), &mut Rng::new(seed));
         world.deploy(&job("v1", 2), false);
         world.settle();
@@ -124,12 +133,12 @@ mod tests {
             let serves = |task: u32| view.task("web", task).is_some_and(|t| t.healthy_ms.is_some());
             let serving = view.grants.iter().filter(|((.., task), _)| serves(*task));
             let versions: Vec<u64> = serving.map(|(_, grant)| grant.record.version).collect();
-            if moment % every != 0 || !versions.contains(&1) || !versions.contains(&2) {
+            if moment % request_interval != 0 || !versions.contains(&1) || !versions.contains(&2) {
                 continue;
             }
             for (balancer, counted) in counted.iter_mut().enumerate() {
                 for version in &versions {
-                    let failed = u64::from(rng.below(100) < percent[*version as usize - 1]);
+                    let failed = u64::from(rng.below(100) < failure_percent[*version as usize - 1]);
                     let sum = counted.entry(*version).or_default();
                     *sum = sum.plus(RequestCounts { requests: 1, failed });
                 }
@@ -151,7 +160,7 @@ mod tests {
     fn version_with_a_higher_error_rate_is_rolled_back() {
         for percent in [[0, 100], [0, 40], [30, 100]] {
             let failed = update(1, 1, percent).expect("the rollout is abandoned");
-            assert!(failed.version == 2 && failed.why.contains("for version 1"), "{failed:?}");
+            assert!(failed.version == 2 && failed.reason.contains("for version 1"), "{failed:?}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! The changes that users make to jobs, and the writes that carry them out.
+//! User changes to jobs, and the writes that apply them.
 
 use crate::model::keys;
 use crate::model::records::encode;
@@ -59,10 +59,10 @@ pub enum JobChange {
     },
 }
 
-/// The conditional write that carries out a change. It is empty if nothing needs to be done.
+/// The conditional write that applies a change. Empty if the change is a no-op.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct JobWrite {
-    /// The conditions under which the write is still right.
+    /// The preconditions of the write.
     pub conditions: Vec<Condition>,
     /// The changes to keys.
     pub changes: Vec<Change>,
@@ -85,7 +85,7 @@ impl JobWrite {
         }
     }
 
-    /// Also deletes the task records of the finished job that is replaced.
+    /// Also deletes the task records of the finished job being replaced.
     fn with_fresh_tasks(mut self, name: &str) -> JobWrite {
         self.changes.insert(0, Change::DeleteAll(keys::tasks(name)));
         self
@@ -93,7 +93,7 @@ impl JobWrite {
 }
 
 impl JobChange {
-    /// Returns the name of the job or volume that changes.
+    /// Returns the name of the affected job or volume.
     pub fn name(&self) -> &str {
         match self {
             JobChange::Submit { job, .. } | JobChange::Deploy { job, .. } => &job.name,
@@ -102,7 +102,7 @@ impl JobChange {
         }
     }
 
-    /// Returns the spec that the change brings, if any.
+    /// Returns the job spec in this change, if any.
     pub fn job_mut(&mut self) -> Option<&mut Job> {
         match self {
             JobChange::Submit { job, .. } | JobChange::Deploy { job, .. } => Some(&mut **job),
@@ -130,7 +130,7 @@ impl JobSnapshot {
         match change {
             JobChange::Submit { job, anyway } => {
                 self.check_spec(job, *anyway, now_ms)?;
-                self.submission(job, now_ms)
+                self.prepare_submit(job, now_ms)
             }
             JobChange::Deploy { job, anyway, restart, revision } => {
                 let current = self.jobs.get(&job.name).map_or(0, |stored| stored.modified);
@@ -138,9 +138,9 @@ impl JobSnapshot {
                     return Err(JobError::Contended(job.name.clone()));
                 }
                 self.check_spec(job, *anyway, now_ms)?;
-                self.deployment(job, *restart, now_ms)
+                self.prepare_deploy(job, *restart, now_ms)
             }
-            JobChange::Revert { name, version } => self.reversion(name, *version, now_ms),
+            JobChange::Revert { name, version } => self.prepare_revert(name, *version, now_ms),
             JobChange::Stop { name } => {
                 let stored = self.jobs.get(name).ok_or_else(|| JobError::NotFound(name.clone()))?;
                 if stored.record.stopped || self.has_ended(&stored.record) {
@@ -160,9 +160,9 @@ impl JobSnapshot {
         }
     }
 
-    fn check_spec(&self, job: &Job, anyway: bool, now_ms: u64) -> Result<(), JobError> {
+    fn check_spec(&self, job: &Job, allow_unplaceable: bool, now_ms: u64) -> Result<(), JobError> {
         job.validate().map_err(JobError::Invalid)?;
-        if !anyway
+        if !allow_unplaceable
             && let Some(explanation) =
                 self.explain_unplaceable_at(job, now_ms).filter(|w| !w.fits_empty)
         {
@@ -174,7 +174,7 @@ impl JobSnapshot {
         Ok(())
     }
 
-    fn submission(&self, job: &Job, now_ms: u64) -> Result<JobWrite, JobError> {
+    fn prepare_submit(&self, job: &Job, now_ms: u64) -> Result<JobWrite, JobError> {
         let previous = self.jobs.get(&job.name);
         let active = previous.filter(|stored| !self.has_ended(&stored.record));
         if let Some(stored) = active.filter(|stored| !stored.record.is_replaceable_by(job)) {
@@ -186,17 +186,17 @@ impl JobSnapshot {
             });
         }
         self.admit(job).map_err(JobError::Invalid)?;
-        let record = JobRecord::submitted(job, previous.map(|stored| &stored.record), now_ms);
+        let record = JobRecord::from_submission(job, previous.map(|stored| &stored.record), now_ms);
         Ok(JobWrite::replacing(previous, record).with_fresh_tasks(&job.name))
     }
 
-    fn deployment(&self, job: &Job, restart: bool, now_ms: u64) -> Result<JobWrite, JobError> {
+    fn prepare_deploy(&self, job: &Job, restart: bool, now_ms: u64) -> Result<JobWrite, JobError> {
         if !job.is_service {
             return Err(JobError::Invalid(format!("job {:?} is not a service", job.name)));
         }
         let previous = self.jobs.get(&job.name);
         let Some(active) = previous.filter(|stored| !self.has_ended(&stored.record)) else {
-            return self.submission(job, now_ms);
+            return self.prepare_submit(job, now_ms);
         };
         if active.record.stopped {
             return Err(JobError::Stopping(job.name.clone()));
@@ -207,16 +207,21 @@ impl JobSnapshot {
         self.admit(job).map_err(JobError::Invalid)?;
         // Retry a failed version, since the cause may have been external.
         let restart = restart || self.failure(&active.record, now_ms).is_some();
-        Ok(JobWrite::replacing(previous, active.record.updated(job, restart, now_ms)))
+        Ok(JobWrite::replacing(previous, active.record.with_update(job, restart, now_ms)))
     }
 
-    fn reversion(&self, name: &str, to: Option<u64>, now_ms: u64) -> Result<JobWrite, JobError> {
+    fn prepare_revert(
+        &self,
+        name: &str,
+        version: Option<u64>,
+        now_ms: u64,
+    ) -> Result<JobWrite, JobError> {
         let stored = self.jobs.get(name).filter(|stored| stored.record.job.is_service);
         let stored = stored.ok_or_else(|| JobError::NotFound(name.into()))?;
         if stored.record.stopped {
             return Err(JobError::Stopping(name.into()));
         }
-        let record = stored.record.reverted(to, now_ms).map_err(JobError::Invalid)?;
+        let record = stored.record.with_rollback(version, now_ms).map_err(JobError::Invalid)?;
         self.admit(&record.job).map_err(JobError::Invalid)?;
         Ok(JobWrite::replacing(Some(stored), record))
     }

@@ -17,7 +17,7 @@ const INTERVAL_MS_MIN: u64 = 100;
 /// A health check with all defaults filled in.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ContainerCheck {
-    /// The command to run in the container. If it is empty, the published ports are tried.
+    /// The command to run in the container. If empty, the check probes the published ports.
     pub command: Vec<String>,
     pub timeout_ms: u64,
     interval_ms: u64,
@@ -26,7 +26,7 @@ pub(crate) struct ContainerCheck {
     retries: u32,
 }
 
-/// Returns the program and arguments of a test in Docker's form.
+/// Returns the program and arguments of a Docker-style health check `test`.
 fn command_of(test: &[String]) -> Vec<String> {
     match test.split_first() {
         Some((kind, command)) if kind == "CMD" => command.to_vec(),
@@ -38,8 +38,8 @@ fn command_of(test: &[String]) -> Vec<String> {
 }
 
 impl ContainerCheck {
-    /// Returns the check of an isolated service, or `None` if it has the usual HTTP check.
-    pub fn of(job: &Job, image: &ImageHealthCheck) -> Option<ContainerCheck> {
+    /// Returns the check of an isolated service, or `None` if it uses the standard HTTP check.
+    pub fn for_job(job: &Job, image: &ImageHealthCheck) -> Option<ContainerCheck> {
         let health_check =
             &job.isolation.as_ref().filter(|_| job.check_path.is_none())?.health_check;
         let command =
@@ -55,19 +55,23 @@ impl ContainerCheck {
             });
         }
         // As in Docker, 0 means unset.
-        let ms = |health_check: Option<u64>, image_ns: i64| {
+        let resolve_ms = |health_check: Option<u64>, image_ns: i64| {
             let image = u64::try_from(image_ns / 1_000_000).ok();
             health_check.into_iter().chain(image).find(|ms| *ms > 0)
         };
         let retries = [health_check.retries, job.check.failures, u32::try_from(image.retries).ok()];
         Some(ContainerCheck {
             command,
-            timeout_ms: ms(health_check.timeout_ms.or(job.check.timeout_ms), image.timeout)
+            timeout_ms: resolve_ms(health_check.timeout_ms.or(job.check.timeout_ms), image.timeout)
                 .unwrap_or(TIMEOUT_MS),
-            interval_ms: ms(health_check.interval_ms.or(job.check.interval_ms), image.interval)
-                .unwrap_or(INTERVAL_MS),
-            start_period_ms: ms(health_check.start_period_ms, image.start_period).unwrap_or(0),
-            start_interval_ms: ms(health_check.start_interval_ms, image.start_interval)
+            interval_ms: resolve_ms(
+                health_check.interval_ms.or(job.check.interval_ms),
+                image.interval,
+            )
+            .unwrap_or(INTERVAL_MS),
+            start_period_ms: resolve_ms(health_check.start_period_ms, image.start_period)
+                .unwrap_or(0),
+            start_interval_ms: resolve_ms(health_check.start_interval_ms, image.start_interval)
                 .unwrap_or(COMMAND_START_INTERVAL_MS),
             retries: retries.into_iter().flatten().find(|count| *count > 0).unwrap_or(RETRIES),
         })
@@ -86,12 +90,12 @@ impl CheckHistory {
         CheckHistory { has_passed, failures: 0 }
     }
 
-    /// Records a check that ended `age_ms` after the start. Returns whether its result decides the
-    /// container's health, and the time until the next check, ms.
+    /// Records a check that ended `age_ms` after the container started. Returns whether the result
+    /// is conclusive for the container's health, and the time until the next check, ms.
     pub fn record(&mut self, check: &ContainerCheck, passed: bool, age_ms: u64) -> (bool, u64) {
         self.has_passed |= passed;
         self.failures = if passed { 0 } else { self.failures.saturating_add(1) };
-        // The quick checks of a starting container must not use up its retries early.
+        // The frequent checks during startup must not exhaust the retries early.
         let retries_ms = check.interval_ms.saturating_mul(check.retries.into());
         let is_starting =
             !self.has_passed && age_ms < check.start_period_ms.saturating_add(retries_ms);
@@ -126,23 +130,23 @@ mod tests {
 
     #[test]
     fn job_settings_override_the_image_one_by_one() {
-        let of = |own| ContainerCheck::of(&job(own), &image()).expect("a check");
-        let check = of(CommandCheck { retries: Some(7), ..CommandCheck::default() });
+        let make_check = |job_check| ContainerCheck::for_job(&job(job_check), &image()).unwrap();
+        let check = make_check(CommandCheck { retries: Some(7), ..CommandCheck::default() });
         assert_eq!(check.command, ["/bin/sh", "-c", "pg_isready -q"]);
         assert_eq!((check.interval_ms, check.timeout_ms, check.retries), (5_000, 30_000, 7));
         let test = vec!["CMD".into(), "true".into()];
-        assert_eq!(of(CommandCheck { test, ..CommandCheck::default() }).command, ["true"]);
+        assert_eq!(make_check(CommandCheck { test, ..CommandCheck::default() }).command, ["true"]);
         let test = vec!["NONE".into()];
-        assert!(of(CommandCheck { test, ..CommandCheck::default() }).command.is_empty());
+        assert!(make_check(CommandCheck { test, ..CommandCheck::default() }).command.is_empty());
         let http = Job { check_path: Some("/up".into()), ..job(CommandCheck::default()) };
-        assert_eq!(ContainerCheck::of(&http, &image()), None);
+        assert_eq!(ContainerCheck::for_job(&http, &image()), None);
     }
 
     #[test]
-    fn failures_count_only_after_the_start_and_in_a_row() {
-        let check = ContainerCheck::of(&job(CommandCheck::default()), &image()).expect("a check");
-        let mut never = CheckHistory::new(false);
-        let failing = [0, 1_000, 9_000, 10_000].map(|age| never.record(&check, false, age));
+    fn only_consecutive_failures_after_startup_count() {
+        let check = ContainerCheck::for_job(&job(CommandCheck::default()), &image()).unwrap();
+        let mut never_healthy = CheckHistory::new(false);
+        let failing = [0, 1_000, 9_000, 10_000].map(|age| never_healthy.record(&check, false, age));
         assert_eq!(failing, [(false, 1_000), (false, 1_000), (false, 1_000), (true, 5_000)]);
         let mut history = CheckHistory::new(false);
         let results = [true, false, true, false, false];

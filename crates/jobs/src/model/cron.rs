@@ -47,28 +47,29 @@ impl Values {
 }
 
 impl Field {
-    fn value(&self, text: &str) -> Option<i64> {
+    fn parse_value(&self, text: &str) -> Option<i64> {
         let mut names = self.names.split_whitespace();
-        let named = names.position(|name| name.eq_ignore_ascii_case(text));
-        let value = named.map(|index| self.min + index as i64).or_else(|| text.parse().ok());
+        let name_index = names.position(|name| name.eq_ignore_ascii_case(text));
+        let value = name_index.map(|index| self.min + index as i64).or_else(|| text.parse().ok());
         value.filter(|value| (self.min..=self.max).contains(value))
     }
 
     /// Parses `*`, `A` or `A-B`, with an optional `/STEP`, into a bit set.
-    fn range(&self, text: &str) -> Option<u64> {
+    fn parse_range(&self, text: &str) -> Option<u64> {
         let (range, step) = text.split_once('/').unwrap_or((text, "1"));
         let step = step.parse::<usize>().ok().filter(|step| (1..=60).contains(step))?;
         let (first, last) = match range.split_once('-') {
-            Some((first, last)) => (self.value(first)?, self.value(last)?),
+            Some((first, last)) => (self.parse_value(first)?, self.parse_value(last)?),
             None if range == "*" => (self.min, self.max),
-            None if text.contains('/') => (self.value(range)?, self.max),
-            None => (self.value(range)?, self.value(range)?),
+            None if text.contains('/') => (self.parse_value(range)?, self.max),
+            None => (self.parse_value(range)?, self.parse_value(range)?),
         };
         (first <= last).then(|| (first..=last).step_by(step).map(|value| 1u64 << value).sum())
     }
 
     fn parse(&self, text: &str) -> Result<Values, String> {
-        let bits = text.split(',').try_fold(0u64, |bits, part| Some(bits | self.range(part)?));
+        let bits =
+            text.split(',').try_fold(0u64, |bits, part| Some(bits | self.parse_range(part)?));
         let Field { name, min, max, .. } = self;
         bits.map(Values).ok_or_else(|| {
             format!("{text:?} is not a valid {name}: use {min} to {max}, *, A-B, */STEP or a list")
@@ -136,7 +137,11 @@ impl Cron {
                 let mut days =
                     (yesterday..yesterday + SEARCH_DAYS).filter(|day| fields.matches_day(*day));
                 days.find_map(|day| {
-                    fields.times_on(day, zone).into_iter().filter(|at| *at > time).min()
+                    fields
+                        .times_on(day, zone)
+                        .into_iter()
+                        .filter(|candidate| *candidate > time)
+                        .min()
                 })
             }
         }
@@ -147,19 +152,26 @@ impl Fields {
     /// Returns whether a day matches, counted from 1970.
     fn matches_day(&self, day: i64) -> bool {
         let (date, weekday) = (Date::from_days(day), weekday(day));
-        let by_week = self.weekdays.contains(weekday) || weekday == 0 && self.weekdays.contains(7);
-        let by_month = self.month_days.contains(date.day);
-        let by_day = if self.either_day { by_week || by_month } else { by_week && by_month };
-        by_day && self.months.contains(date.month)
+        let matches_weekday =
+            self.weekdays.contains(weekday) || weekday == 0 && self.weekdays.contains(7);
+        let matches_month_day = self.month_days.contains(date.day);
+        let day_matches = if self.either_day {
+            matches_weekday || matches_month_day
+        } else {
+            matches_weekday && matches_month_day
+        };
+        day_matches && self.months.contains(date.month)
     }
 
-    /// Lists the matching times of a local day. When the clocks change, an hourly schedule follows
-    /// real time. Any other runs once for a local time that is skipped or repeated.
+    /// Lists the matching times of a local day. Across a daylight saving transition, an hourly
+    /// schedule follows elapsed time. Any other schedule runs once for a skipped or repeated local
+    /// time.
     fn times_on(&self, day: i64, zone: &ZoneRules) -> Vec<i64> {
         let (before, after) = (zone.offset_at((day - 1) * DAY), zone.offset_at((day + 2) * DAY));
         let is_hourly = (0..24).all(|hour| self.hours.contains(hour));
-        let minutes = (0..DAY / 60)
-            .filter(|at| self.hours.contains(at / 60) && self.minutes.contains(at % 60));
+        let minutes = (0..DAY / 60).filter(|minute_of_day| {
+            self.hours.contains(minute_of_day / 60) && self.minutes.contains(minute_of_day % 60)
+        });
         let mut times = Vec::new();
         for local in minutes.map(|minute| day * DAY + minute * 60) {
             let exists = |offset: i64| zone.offset_at(local - offset) == offset;
@@ -193,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn matches_steps_names_and_both_kinds_of_days() {
+    fn matches_steps_names_and_both_day_fields() {
         let utc = |cron: &str| next::<2>(cron, "UTC0", 0);
         assert_eq!(utc("*/20 9-17 * * *"), ["2025-01-01T09:00", "2025-01-01T09:20"]);
         assert_eq!(utc("0 3 * * SAT,7"), ["2025-01-04T03:00", "2025-01-05T03:00"]);

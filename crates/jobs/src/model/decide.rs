@@ -24,12 +24,12 @@ const VOLUMES_MAX: usize = 40;
 const RETURNS_MAX: usize = 10;
 /// Maximum transactions per scheduling round. The rest wait for the next round.
 pub(crate) const TRANSACTIONS_MAX: usize = 200;
-/// A task that ran this long is not what crashes its nodes, so its loss count resets.
+/// A task that ran this long is not the cause of its nodes' crashes, so its loss count resets.
 const LOSS_RESET_MS: u64 = 600_000;
 /// Maximum number of finished jobs retained.
 pub(crate) const FINISHED_JOBS_MAX: usize = 1_000;
-/// A loss recorded this long after the node's process started proves that the process survived it.
-/// A restarted process starts within seconds of the loss being recorded.
+/// If a node's loss is recorded this long after its process started, the process only stalled. A
+/// restarted process starts within seconds of the loss being recorded.
 const STALL_PROOF_MS: u64 = 30_000;
 
 /// One atomic transaction.
@@ -79,19 +79,19 @@ fn handle_lost_tasks(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
         .collect();
     let mut pacer = if lost.is_empty() { None } else { Pacer::detect(view, now_ms) };
     if pacer.is_some() {
-        // Each instance goes to the service that has the fewest by then.
+        // Order the replacements so that the service with the fewest instances always goes next.
         let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
         for (job, _) in &granted {
             *counts.entry(job.as_str()).or_default() += 1;
         }
-        let mut turns = Vec::new();
+        let mut ranked = Vec::new();
         for (key, task) in lost {
             let count = counts.entry(key.0.as_str()).or_default();
-            turns.push((*count, key, task));
+            ranked.push((*count, key, task));
             *count += 1;
         }
-        turns.sort_by_key(|(count, ..)| *count);
-        lost = turns.into_iter().map(|(_, key, task)| (key, task)).collect();
+        ranked.sort_by_key(|(count, ..)| *count);
+        lost = ranked.into_iter().map(|(_, key, task)| (key, task)).collect();
     }
     let txn = |((job, number), task): (&(String, u32), &Stored<TaskRecord>)| {
         let (node, address, token) = match &task.record.state {
@@ -150,15 +150,16 @@ fn handle_lost_tasks(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
 /// Refunds the rerun of each task whose node was declared lost but only stalled, and came back as
 /// the same process.
 fn refund_stalled_runs(view: &JobSnapshot) -> Vec<Transaction> {
-    let paused = |attempt: &Attempt| {
-        let begun = view.offers.get(&attempt.node).map_or(0, |stored| stored.record.started_ms);
-        begun != 0 && begun.saturating_add(STALL_PROOF_MS) < attempt.at_ms
+    let is_stall = |attempt: &Attempt| {
+        let started_ms =
+            view.offers.get(&attempt.node).map_or(0, |stored| stored.record.started_ms);
+        started_ms != 0 && started_ms.saturating_add(STALL_PROOF_MS) < attempt.at_ms
     };
     let txn = |((job, number), task): (&(String, u32), &Stored<TaskRecord>)| {
         if let TaskState::Ended { .. } = task.record.state {
             return None;
         }
-        let record = task.record.refund_stalls(paused)?;
+        let record = task.record.refund_stalls(is_stall)?;
         let key = keys::task(job, *number);
         Some(Transaction {
             events: Vec::new(),
@@ -190,15 +191,15 @@ fn release_reservations(view: &JobSnapshot) -> Vec<Transaction> {
 
 /// Builds the transaction that asks a task to stop.
 pub(crate) fn request_stop(
-    placement: &(String, String, u32),
+    grant_key: &(String, String, u32),
     grant: &Stored<Grant>,
     reason: StopReason,
 ) -> Transaction {
-    let (node, job, task) = placement.clone();
+    let (node, job, task) = grant_key.clone();
     let key = keys::grant(&node, &job, task);
     let record = Grant { stop_reason: Some(reason.clone()), ..grant.record.clone() };
     Transaction {
-        events: vec![JobEvent::StopRequested { job, task, node, why: reason }],
+        events: vec![JobEvent::StopRequested { job, task, node, reason }],
         conditions: vec![Condition::Modified(key.clone(), grant.modified)],
         changes: vec![Change::Put(key, encode(&record), grant.session)],
     }
@@ -209,12 +210,14 @@ fn stop_unwanted_tasks(view: &JobSnapshot) -> Vec<Transaction> {
     let is_active = |job: &String| view.jobs.get(job).is_some_and(|stored| !stored.record.stopped);
     let is_stopping =
         |grant: &Stored<Grant>| matches!(grant.record.stop_reason, Some(StopReason::Stopped));
-    let over =
+    let inactive_grants =
         view.grants.iter().filter(|((_, job, _), grant)| !is_active(job) && !is_stopping(grant));
-    over.map(|(placement, grant)| request_stop(placement, grant, StopReason::Stopped)).collect()
+    inactive_grants
+        .map(|(placement, grant)| request_stop(placement, grant, StopReason::Stopped))
+        .collect()
 }
 
-/// Places the instances whose volumes exist, before any other task can take their room.
+/// Places the instances whose volumes already exist, before any other task can take their capacity.
 fn return_to_volumes(view: &JobSnapshot, state: &ClusterState) -> Option<Transaction> {
     let returning = state.pending.iter().filter(|request| view.returns_to_volumes(request));
     let pending: Vec<PlacementRequest> = returning.cloned().collect();
@@ -226,15 +229,15 @@ fn return_to_volumes(view: &JobSnapshot, state: &ClusterState) -> Option<Transac
 }
 
 fn preempt_victims(view: &JobSnapshot, state: &ClusterState, plan: &Plan) -> Vec<Transaction> {
-    let txn = |by: &String, victim: usize| {
+    let preempt = |job_name: &String, victim: usize| {
         let victim = &state.running[victim];
-        let placement = (victim.node.clone(), victim.job.clone(), victim.task);
-        let grant = view.grants.get(&placement)?;
-        Some(request_stop(&placement, grant, StopReason::Preempted { by: by.clone() }))
+        let grant_key = (victim.node.clone(), victim.job.clone(), victim.task);
+        let grant = view.grants.get(&grant_key)?;
+        Some(request_stop(&grant_key, grant, StopReason::Preempted { preemptor: job_name.clone() }))
     };
     let preemptions = plan.preemptions.iter().flat_map(|preemption| {
-        let by = &state.pending[preemption.request].job;
-        preemption.victims.iter().filter_map(move |victim| txn(by, *victim))
+        let preemptor = &state.pending[preemption.request].job;
+        preemption.victims.iter().filter_map(move |victim| preempt(preemptor, *victim))
     });
     preemptions.collect()
 }
@@ -245,16 +248,20 @@ fn place_tasks(view: &JobSnapshot, state: &ClusterState, plan: &Plan) -> Option<
     let mut builder = PlacementBuilder::new(view, state.now_ms);
     for placement in &plan.placements {
         let request = &state.pending[placement.request];
-        let given = placement
+        let assignments = placement
             .nodes
             .iter()
             .map(|node| &*state.offers[*node].node)
             .zip(&placement.allocations);
         match reservation_id(request) {
-            Some(id) => given.for_each(|(node, allocation)| builder.reserve(id, node, allocation)),
-            None => (request.tasks.iter().zip(given)).for_each(|(number, (node, allocation))| {
-                builder.place_task(request, *number, node, allocation)
-            }),
+            Some(id) => {
+                assignments.for_each(|(node, allocation)| builder.reserve(id, node, allocation))
+            }
+            None => {
+                (request.tasks.iter().zip(assignments)).for_each(|(number, (node, allocation))| {
+                    builder.place_task(request, *number, node, allocation)
+                })
+            }
         }
     }
     let PlacementBuilder { expected, mut changes, events, .. } = builder;
@@ -262,7 +269,8 @@ fn place_tasks(view: &JobSnapshot, state: &ClusterState, plan: &Plan) -> Option<
         return None;
     }
     changes.push(Change::Put(keys::PLACEMENT_FENCE.into(), encode(&state.now_ms), 0));
-    let conditions = expected.into_iter().map(|(key, at)| Condition::Modified(key, at)).collect();
+    let conditions =
+        expected.into_iter().map(|(key, revision)| Condition::Modified(key, revision)).collect();
     Some(Transaction { events, conditions, changes })
 }
 
@@ -290,8 +298,8 @@ impl<'a> PlacementBuilder<'a> {
     fn claim_volumes(&mut self, job: &Job, number: u32, node: &str, ports: &[u16]) -> bool {
         let volume_keys: Vec<VolumeKey> =
             job.volumes.iter().map(|v| (v.name.clone(), number)).collect();
-        let is_taken = volume_keys.iter().any(|key| self.volumes.contains(key));
-        if is_taken || self.volumes.len() + volume_keys.len() > VOLUMES_MAX {
+        let is_claimed = volume_keys.iter().any(|key| self.volumes.contains(key));
+        if is_claimed || self.volumes.len() + volume_keys.len() > VOLUMES_MAX {
             return false;
         }
         let view = self.view;
@@ -342,11 +350,11 @@ impl<'a> PlacementBuilder<'a> {
             return;
         }
         let volumes: Vec<String> = spec.volumes.iter().map(|v| v.name.clone()).collect();
-        let before = self.view.tasks.get(&(job.clone(), number));
+        let previous = self.view.tasks.get(&(job.clone(), number));
         let key = keys::task(job, number);
-        self.expected.insert(key.clone(), before.map_or(0, |stored| stored.modified));
+        self.expected.insert(key.clone(), previous.map_or(0, |stored| stored.modified));
         let state = TaskState::Granted { node: node.to_owned() };
-        let record = TaskRecord::transition(before.map(|stored| &stored.record), state);
+        let record = TaskRecord::transition(previous.map(|stored| &stored.record), state);
         let grant = Grant {
             cores_milli: allocation.amounts.cores,
             memory: allocation.amounts.memory,
@@ -359,12 +367,18 @@ impl<'a> PlacementBuilder<'a> {
             extras: ExtraAllocation { volumes, ..ExtraAllocation::from_allocation(allocation) },
         };
         // The grant expires with the agent's session.
-        let placement = keys::grant(node, job, number);
-        self.changes.push(Change::Put(placement, encode(&grant), offer.session));
+        let grant_key = keys::grant(node, job, number);
+        self.changes.push(Change::Put(grant_key, encode(&grant), offer.session));
         self.changes.push(Change::Put(key, encode(&record), 0));
         let (job, node, extras) = (job.clone(), node.to_owned(), grant.extras);
-        let near = request.preferred_nodes.clone();
-        self.events.push(JobEvent::Placed { job, task: number, node, extras, near });
+        let preferred_nodes = request.preferred_nodes.clone();
+        self.events.push(JobEvent::Placed {
+            job,
+            task: number,
+            node,
+            extras,
+            near: preferred_nodes,
+        });
     }
 
     /// Reserves resources for a program that is not a job.
@@ -377,17 +391,17 @@ impl<'a> PlacementBuilder<'a> {
         self.expected.insert(keys::offer(node), offer.modified);
         self.expected.insert(keys::reservation_request(id), ask.modified);
         let (owner, queue) = (ask.record.owner.clone(), ask.record.queue.clone());
-        let held = GrantedReservation {
+        let reservation = GrantedReservation {
             node: node.to_owned(),
             machine: offer.record.machine.clone(),
-            holds: allocation.clone(),
+            allocation: allocation.clone(),
             owner: owner.clone(),
             queue,
             since_ms: self.now_ms,
         };
-        // Another user's session cannot be named here. The request expires with that session, and
-        // `release_reservations` then deletes this key.
-        self.changes.push(Change::Put(keys::reservation(id), encode(&held), 0));
+        // This key cannot be attached to another user's session. The request expires with that
+        // session, and `release_reservations` then deletes this key.
+        self.changes.push(Change::Put(keys::reservation(id), encode(&reservation), 0));
         let (node, extras) = (node.to_owned(), ExtraAllocation::from_allocation(allocation));
         self.events.push(JobEvent::Reserved { owner, node, extras });
     }
@@ -401,8 +415,8 @@ fn prune_finished_jobs(view: &JobSnapshot) -> Vec<Transaction> {
     let mut ended: Vec<_> =
         view.jobs.iter().filter(|(_, stored)| view.has_ended(&stored.record)).collect();
     ended.sort_by_key(|(_, stored)| stored.modified);
-    let old = (ended.len() + view.settled_finished).saturating_sub(FINISHED_JOBS_MAX);
-    ended.iter().take(old).map(|(_, stored)| prune_job(stored)).collect()
+    let excess = (ended.len() + view.settled_finished).saturating_sub(FINISHED_JOBS_MAX);
+    ended.iter().take(excess).map(|(_, stored)| prune_job(stored)).collect()
 }
 
 /// Builds the transaction that deletes a finished job.
@@ -449,8 +463,12 @@ mod tests {
     }
 
     /// Records a task's outcome as an agent would, conditional on still holding the grant.
-    fn end(keys: &mut FakeKeyspace, placement: &(String, String, u32), grant: &Stored<Grant>) {
-        let (node, job, task) = placement.clone();
+    fn finish_task(
+        keys: &mut FakeKeyspace,
+        grant_key: &(String, String, u32),
+        grant: &Stored<Grant>,
+    ) {
+        let (node, job, task) = grant_key.clone();
         let (key, token) = (keys::grant(&node, &job, task), grant.created);
         let state = match &grant.record.stop_reason {
             Some(StopReason::Preempted { .. }) => TaskState::Waiting,
@@ -474,7 +492,7 @@ mod tests {
         let (mut cores, mut granted) = (BTreeMap::new(), BTreeSet::new());
         for ((node, job, task), grant) in &view.grants {
             assert!(granted.insert((job, task)), "seed {seed}: {job}/{task} has two places");
-            let machine = node.parse::<i64>().expect("a number").max(1);
+            let machine = node.parse::<i64>().unwrap().max(1);
             *cores.entry(machine).or_insert(0) += grant.record.cores_milli;
         }
         assert!(cores.values().all(|cores| *cores <= 4_000), "seed {seed}: {cores:?}");
@@ -496,8 +514,8 @@ mod tests {
                         // A session expires with all its keys, and a new one starts.
                         let node = rng.below(NODES as u64) as i64;
                         let name = keys::offer(&node.to_string());
-                        let over = keys.entries[name.as_bytes()].session;
-                        keys.entries.retain(|_, entry| entry.session != over);
+                        let expired_session = keys.entries[name.as_bytes()].session;
+                        keys.entries.retain(|_, entry| entry.session != expired_session);
                         session += 1;
                         offer(&mut keys, node, session);
                     }
@@ -505,10 +523,9 @@ mod tests {
                     3 | 4 => txns.extend(decide(&old.snapshot(), turn)),
                     5 | 6 => {
                         let view = keys.snapshot();
-                        view.grants
-                            .iter()
-                            .filter(|_| rng.below(3) == 0)
-                            .for_each(|(placement, grant)| end(&mut keys, placement, grant));
+                        view.grants.iter().filter(|_| rng.below(3) == 0).for_each(
+                            |(placement, grant)| finish_task(&mut keys, placement, grant),
+                        );
                     }
                     _ => txns.extend(decide(&keys.snapshot(), turn)),
                 }
@@ -524,7 +541,7 @@ mod tests {
                         lost += u32::from(matches!(event, JobEvent::Lost { .. }));
                         let reason = matches!(
                             event,
-                            JobEvent::StopRequested { why: StopReason::Preempted { .. }, .. }
+                            JobEvent::StopRequested { reason: StopReason::Preempted { .. }, .. }
                         );
                         preempted += u32::from(reason);
                     }
@@ -541,7 +558,9 @@ mod tests {
                 if view.jobs.values().all(|stored| view.has_ended(&stored.record)) {
                     break;
                 }
-                view.grants.iter().for_each(|(placement, grant)| end(&mut keys, placement, grant));
+                view.grants
+                    .iter()
+                    .for_each(|(placement, grant)| finish_task(&mut keys, placement, grant));
             }
             let view = keys.snapshot();
             let open = view.jobs.values().find(|stored| !view.has_ended(&stored.record));

@@ -23,7 +23,8 @@ pub struct JobDetail {
     /// The tasks, ordered by number.
     pub tasks: Vec<TaskDetail>,
     /// The reason tasks are pending; empty if none is.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub pending_reason: String,
     /// The service's in-flight requests, if any balancer reports.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub open_requests: Option<f64>,
@@ -64,7 +65,7 @@ pub struct FinishedRun {
 impl JobSnapshot {
     /// Returns a task's human-readable status.
     pub fn task_status(&self, job: &JobRecord, number: u32, now_ms: u64) -> String {
-        let ago = |ms: u64| format!("{} s", now_ms.saturating_sub(ms) / 1_000);
+        let format_age = |ms: u64| format!("{} s", now_ms.saturating_sub(ms) / 1_000);
         let task = self.task(&job.job.name, number);
         let backoff_ms =
             task.and_then(|task| task.backoff.as_ref()).map(|backoff| backoff.remaining_ms(now_ms));
@@ -83,10 +84,10 @@ impl JobSnapshot {
             },
             Some(TaskState::Granted { node }) => format!("starting on {node}"),
             Some(TaskState::Running { node, since_ms, .. }) => {
-                format!("running on {node} for {}", ago(*since_ms))
+                format!("running on {node} for {}", format_age(*since_ms))
             }
             Some(TaskState::Ended { node, end, at_ms, .. }) => {
-                format!("{end} (on {node}, {} ago)", ago(*at_ms))
+                format!("{end} (on {node}, {} ago)", format_age(*at_ms))
             }
         }
     }
@@ -123,7 +124,7 @@ impl JobSnapshot {
         let record = &stored.record;
         let task = |number: u32| {
             let task = self.task(name, number);
-            let ended = |run: &crate::Attempt| FinishedRun {
+            let to_finished_run = |run: &crate::Attempt| FinishedRun {
                 node: run.node.clone(),
                 at_ms: run.at_ms,
                 outcome: run.to_string(),
@@ -133,7 +134,8 @@ impl JobSnapshot {
                 healthy_ms: task.and_then(|task| task.healthy_ms),
                 health_error: task.map_or(String::new(), |task| task.health_error.clone()),
                 stderr_tail: self.stderr_tail(name, number).to_owned(),
-                attempts: task.map_or(Vec::new(), |task| task.attempts.iter().map(ended).collect()),
+                attempts: task
+                    .map_or(Vec::new(), |task| task.attempts.iter().map(to_finished_run).collect()),
             }
         };
         let without_env = |job: &Job| Job { env: BTreeMap::new(), ..job.clone() };
@@ -145,11 +147,11 @@ impl JobSnapshot {
         });
         Some(JobDetail {
             job: without_env(&record.job),
-            state: JobSnapshot::status_word(record, self.task_counts(record)),
+            state: JobSnapshot::status_name(record, self.task_counts(record)),
             submitted_ms: record.submitted_ms,
             rollout,
             tasks: (0..self.shown_tasks(record).min(TASKS_MAX)).map(task).collect(),
-            why: self
+            pending_reason: self
                 .explain_pending_at(stored, now_ms)
                 .map_or(String::new(), |reason| reason.to_string()),
             open_requests: self.in_flight(name).filter(|_| record.job.is_service),

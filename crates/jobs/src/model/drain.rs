@@ -22,7 +22,8 @@ pub struct Drain {
     pub since_ms: u64,
     /// Whether to also preempt batch tasks, which then restart elsewhere.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub now: bool,
+    #[serde(rename = "now")]
+    pub force: bool,
     /// Whether to stop instances with volumes, which then wait for the drain to end.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leave_volumes: bool,
@@ -36,32 +37,33 @@ pub(crate) fn attribute() -> (String, String) {
 /// Returns the constraint that excludes draining nodes.
 pub(crate) fn not_draining() -> Constraint {
     let (attribute, value) = attribute();
-    Constraint { attribute, test: Operator::IsNot, value }
+    Constraint { attribute, operator: Operator::IsNot, value }
 }
 
-/// Preempts batch tasks on nodes drained with `now`.
+/// Preempts batch tasks on nodes drained with `--now`.
 pub(crate) fn transactions(view: &JobSnapshot) -> Vec<Transaction> {
-    let is_urgent = |node: &str| view.drains.get(node).is_some_and(|drain| drain.now);
-    let batch = |job: &str| view.jobs.get(job).is_some_and(|known| !known.record.job.is_service);
+    let is_urgent = |node: &str| view.drains.get(node).is_some_and(|drain| drain.force);
+    let is_batch = |job: &str| view.jobs.get(job).is_some_and(|known| !known.record.job.is_service);
     let victims = view.grants.iter().filter(|((node, job, _), grant)| {
-        grant.record.stop_reason.is_none() && is_urgent(node) && batch(job)
+        grant.record.stop_reason.is_none() && is_urgent(node) && is_batch(job)
     });
-    let stop_reason = || StopReason::Preempted { by: DRAIN_PREEMPTOR.into() };
+    let stop_reason = || StopReason::Preempted { preemptor: DRAIN_PREEMPTOR.into() };
     victims.map(|(place, grant)| request_stop(place, grant, stop_reason())).collect()
 }
 
 impl JobSnapshot {
-    /// Whether this is an instance on a drained node that has to stop before its replacement starts.
-    /// It must not stop unless the replacement has room.
+    /// Returns whether this instance is on a draining node and has to stop before its replacement
+    /// starts. It must not stop unless there is capacity for the replacement.
     fn must_stop_to_move(&self, (node, job, _): &GrantKey) -> bool {
-        let moves = |r: &JobRecord| {
+        let is_stop_first_service = |r: &JobRecord| {
             r.job.is_service && !r.job.every_node && r.job.volumes.is_empty() && self.stops_first(r)
         };
         self.drains.contains_key(node)
-            && self.jobs.get(job).is_some_and(|known| moves(&known.record))
+            && self.jobs.get(job).is_some_and(|known| is_stop_first_service(&known.record))
     }
 
-    /// Whether such an instance is stopping. They move one at a time, or two could count on the same room.
+    /// Returns whether a stop-first instance on a draining node is stopping. These instances move
+    /// one at a time, or two could count on the same free capacity.
     pub(crate) fn is_move_in_progress(&self) -> bool {
         let mut grants = self.grants.iter();
         grants.any(|(place, grant)| {
@@ -69,7 +71,8 @@ impl JobSnapshot {
         })
     }
 
-    /// The scheduler's state once an instance has stopped, and the request for its replacement.
+    /// Returns the cluster state after an instance stops, and the placement request for its
+    /// replacement.
     fn state_after_stop(
         &self,
         (_, job, task): &GrantKey,
@@ -83,39 +86,44 @@ impl JobSnapshot {
         let request =
             self.request(&stored_job.record.job, vec![*task], stored_job.modified.unsigned_abs());
         if self.returns_to_volumes(&request) {
-            // It is placed before all others.
+            // An instance that returns to its volumes is placed before all other requests.
             state.pending.clear();
         }
         Some((state, request))
     }
 
-    /// Whether an instance would get another place if it stopped now, without taking the room of a task
-    /// that is about to start.
-    pub(crate) fn has_room_elsewhere(&self, place: &GrantKey, now_ms: u64) -> bool {
-        let Some((mut state, request)) = self.state_after_stop(place, now_ms) else { return false };
+    /// Returns whether an instance could be placed elsewhere if it stopped now, without taking the
+    /// capacity of a task that is about to start.
+    pub(crate) fn has_capacity_elsewhere(&self, grant_key: &GrantKey, now_ms: u64) -> bool {
+        let Some((mut state, request)) = self.state_after_stop(grant_key, now_ms) else {
+            return false;
+        };
         let (first_drained, others) =
             (state.pending.len(), plan(&state, usize::MAX).placements.len());
         state.pending.push(request);
         let plan = plan(&state, usize::MAX);
-        let placed = plan.placements.iter().any(|place| place.request == first_drained);
+        let placed = plan.placements.iter().any(|grant_key| grant_key.request == first_drained);
         let preempts =
             plan.preemptions.iter().any(|preemption| preemption.request == first_drained);
         (placed || preempts) && plan.placements.len() >= others + usize::from(placed)
     }
 
-    /// Whether the desired version would be placed if this instance stopped now.
-    pub(crate) fn has_room_for_update(&self, place: &GrantKey, now_ms: u64) -> bool {
-        let Some((mut state, request)) = self.state_after_stop(place, now_ms) else { return false };
-        let first_drained = state.pending.len();
+    /// Returns whether the desired version would be placed if this instance stopped now.
+    pub(crate) fn has_capacity_for_update(&self, grant_key: &GrantKey, now_ms: u64) -> bool {
+        let Some((mut state, request)) = self.state_after_stop(grant_key, now_ms) else {
+            return false;
+        };
+        let request_index = state.pending.len();
         state.pending.push(request);
         let plan = plan(&state, usize::MAX);
-        plan.placements.iter().any(|place| place.request == first_drained)
-            || plan.preemptions.iter().any(|preemption| preemption.request == first_drained)
+        plan.placements.iter().any(|grant_key| grant_key.request == request_index)
+            || plan.preemptions.iter().any(|preemption| preemption.request == request_index)
     }
 
-    /// Why an update in place leaves an old instance running, if the new version has no room.
+    /// Explains why a stop-first update leaves an old instance running, if there is no capacity for
+    /// the new version.
     pub fn explain_blocked_update(&self, job: &str, now_ms: u64) -> Option<Explanation> {
-        if let Some(found) = &self.obstacles {
+        if let Some(found) = &self.blocked_reasons {
             return found.get(job)?.update.clone();
         }
         let record = &self.jobs.get(job)?.record;
@@ -126,23 +134,24 @@ impl JobSnapshot {
             place.1 == job
                 && grant.record.version != record.rollout.version
                 && grant.record.stop_reason.is_none()
-                && !self.has_room_for_update(place, now_ms)
+                && !self.has_capacity_for_update(place, now_ms)
         })?;
         let (mut state, request) = self.state_after_stop(place, now_ms)?;
         state.pending.push(request.clone());
         explain(&state, &request)
     }
 
-    /// Why an instance of a `once` service keeps running on a drained node, if there is no room elsewhere.
+    /// Explains why a stop-first instance keeps running on a draining node, if there is no capacity
+    /// elsewhere.
     pub fn explain_blocked_drain(&self, job: &str, now_ms: u64) -> Option<Explanation> {
-        if let Some(found) = &self.obstacles {
+        if let Some(found) = &self.blocked_reasons {
             return found.get(job)?.drain.clone();
         }
         let (place, _) = self.grants.iter().find(|(place, grant)| {
             place.1 == job
                 && grant.record.stop_reason.is_none()
                 && self.must_stop_to_move(place)
-                && !self.has_room_elsewhere(place, now_ms)
+                && !self.has_capacity_elsewhere(place, now_ms)
         })?;
         let (mut state, request) = self.state_after_stop(place, now_ms)?;
         state.pending.push(request.clone());
@@ -151,9 +160,11 @@ impl JobSnapshot {
 
     /// Lists what still runs on a node: tasks as `job/number`, and reservations by owner.
     pub fn remaining_on(&self, node: &str) -> Vec<String> {
-        let tasks = self.grants.keys().filter(|(at, ..)| at == node);
+        let tasks = self.grants.keys().filter(|(grant_node, ..)| grant_node == node);
         let tasks = tasks.map(|(_, job, task)| format!("{job}/{task}"));
-        let held = self.reservations.values().filter(|held| held.record.node == node);
-        tasks.chain(held.map(|held| format!("{:?}", held.record.owner))).collect()
+        let reservations = self.reservations.values().filter(|held| held.record.node == node);
+        tasks
+            .chain(reservations.map(|reservations| format!("{:?}", reservations.record.owner)))
+            .collect()
     }
 }

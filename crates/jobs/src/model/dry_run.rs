@@ -20,7 +20,7 @@ impl JobSnapshot {
     pub(crate) fn dry_run_at(&self, job: &Job, now_ms: u64) -> DryRun {
         let job = &job.to_stored();
         let mut state = self.cluster_state(now_ms);
-        let others = state.pending.len();
+        let existing_count = state.pending.len();
         let task_numbers = 0..job.count;
         let tasks = if job.gang {
             vec![task_numbers.collect()]
@@ -31,24 +31,26 @@ impl JobSnapshot {
             .pending
             .extend(tasks.into_iter().map(|tasks: Vec<u32>| self.request(job, tasks, u64::MAX)));
         let plan = plan(&state, usize::MAX);
-        let mut forecast = DryRun::default();
-        for placement in plan.placements.iter().filter(|placement| placement.request >= others) {
+        let mut result = DryRun::default();
+        for placement in
+            plan.placements.iter().filter(|placement| placement.request >= existing_count)
+        {
             let tasks = &state.pending[placement.request].tasks;
             let nodes = placement.nodes.iter().map(|node| state.offers[*node].node.clone());
-            forecast.placements.extend(tasks.iter().copied().zip(nodes));
+            result.placements.extend(tasks.iter().copied().zip(nodes));
         }
-        for preemption in plan.preemptions.iter().filter(|p| p.request >= others) {
+        for preemption in plan.preemptions.iter().filter(|p| p.request >= existing_count) {
             let victims = preemption.victims.iter().map(|victim| &state.running[*victim]);
-            forecast.victims.extend(victims.map(|v| (v.job.clone(), v.task, v.node.clone())));
+            result.victims.extend(victims.map(|v| (v.job.clone(), v.task, v.node.clone())));
         }
-        let pending = (others..state.pending.len())
+        let pending = (existing_count..state.pending.len())
             .find(|request| !plan.placements.iter().any(|placement| placement.request == *request));
         // Tasks that would start now also consume resources.
         let started = plan.placements.iter().flat_map(|placement| {
             let request = &state.pending[placement.request];
             let nodes = placement.nodes.iter().map(|node| state.offers[*node].node.clone());
-            let given = nodes.zip(&placement.allocations);
-            request.tasks.iter().zip(given).map(|(task, (node, holds))| RunningTask {
+            let assignments = nodes.zip(&placement.allocations);
+            request.tasks.iter().zip(assignments).map(|(task, (node, holds))| RunningTask {
                 job: request.job.clone(),
                 task: *task,
                 node,
@@ -62,8 +64,8 @@ impl JobSnapshot {
         let pending = pending.map(|pending| state.pending[pending].clone());
         state.running.extend(started);
         state.pending.clear();
-        forecast.pending_reason = pending.and_then(|pending| explain(&state, &pending));
-        forecast
+        result.pending_reason = pending.and_then(|pending| explain(&state, &pending));
+        result
     }
 
     /// Explains why a job's tasks are pending. Returns `None` if none is, or they are about to
@@ -73,7 +75,7 @@ impl JobSnapshot {
         job: &Stored<JobRecord>,
         now_ms: u64,
     ) -> Option<Explanation> {
-        if let Some(found) = &self.obstacles {
+        if let Some(found) = &self.blocked_reasons {
             return found.get(&job.record.job.name)?.pending.clone();
         }
         let state = self.cluster_state(now_ms);

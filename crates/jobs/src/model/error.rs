@@ -1,4 +1,4 @@
-//! The errors of requests about jobs.
+//! Errors of the jobs API.
 
 use std::fmt;
 use synod_client::Error;
@@ -35,7 +35,7 @@ impl fmt::Display for JobError {
                 write!(f, "job {name:?} is being stopped: try again in a few seconds")
             }
             JobError::NotFound(name) => {
-                write!(f, "there is no job {name:?} (`synod job list` shows all)")
+                write!(f, "job {name:?} not found (see `synod job list`)")
             }
             JobError::Contended(name) => {
                 write!(f, "job {name:?} was changed concurrently; try again")

@@ -37,7 +37,7 @@ pub enum JobEvent {
         job: String,
         /// The instance's number.
         task: u32,
-        /// The node that it was lost with.
+        /// The lost node.
         node: String,
         /// The extent of the loss.
         delay: ReplacementDelay,
@@ -53,7 +53,7 @@ pub enum JobEvent {
         /// The node.
         node: String,
         /// The reason.
-        why: StopReason,
+        reason: StopReason,
     },
     /// Resources were reserved for a program that is not a job.
     Reserved {
@@ -105,7 +105,7 @@ pub enum JobEvent {
         /// The new count.
         to: u32,
         /// The signal that required the most instances.
-        by: ScalingSignal,
+        signal: ScalingSignal,
     },
     /// Scaling up did not improve a service's latency, so the autoscaler stops adding instances.
     ScaleUpIneffective {
@@ -153,7 +153,7 @@ pub enum JobEvent {
         /// The name that the run would have had.
         run: String,
         /// The reason.
-        why: SkipReason,
+        reason: SkipReason,
     },
     /// A service's release step was submitted.
     ReleaseSubmitted {
@@ -176,14 +176,14 @@ pub enum JobEvent {
         /// The failure.
         failed: RolloutFailure,
     },
-    /// The machines of a service that runs on every node changed.
+    /// The set of machines changed for a service that runs on every node.
     NodesChanged {
         /// The service name.
         job: String,
-        /// The number of instances that it should have.
+        /// The desired instance count.
         count: usize,
     },
-    /// An instance with volumes got its node, and waits for its peers to get theirs.
+    /// An instance with volumes was assigned a node, and waits until its peers are assigned too.
     Assigned {
         /// The service name.
         job: String,
@@ -259,7 +259,7 @@ impl fmt::Display for ScalingSignal {
             ScalingSignal::Requests { open, each } => {
                 write!(f, "{open} requests are open, and the target is {each} per instance")
             }
-            ScalingSignal::Query(count) => write!(f, "its query calls for {count}"),
+            ScalingSignal::Query(count) => write!(f, "its scaling query requires {count}"),
             ScalingSignal::Latency { ms, target_ms } => {
                 write!(f, "its latency is {ms} ms, and the target is {target_ms} ms")
             }
@@ -339,25 +339,28 @@ fn format_extras(extras: &ExtraAllocation) -> String {
     if parts.is_empty() { String::new() } else { format!(" with {}", parts.join(", ")) }
 }
 
-/// Explains the choice of a node. `near` lists the nodes that hold the task's data.
-fn placement_reason(node: &str, near: &[String]) -> String {
-    let first = "the first ranked node with room";
-    if near.iter().any(|holder| holder == node) {
-        "it has the task's data".into()
-    } else if near.is_empty() {
-        first.into()
+/// Explains the choice of a node. `data_nodes` lists the nodes that hold the task's data.
+fn placement_reason(node: &str, data_nodes: &[String]) -> String {
+    let default_reason = "the highest-ranked node with capacity";
+    if data_nodes.iter().any(|holder| holder == node) {
+        "the node has the task's data".into()
+    } else if data_nodes.is_empty() {
+        default_reason.into()
     } else {
-        format!("{first}; its data is on {}, where it cannot start now", near.join(", "))
+        format!(
+            "{default_reason}; the task's data is on {}, where the task cannot start now",
+            data_nodes.join(", ")
+        )
     }
 }
 
 fn stop_reason(reason: &StopReason) -> String {
     match reason {
         StopReason::Stopped => "its job was stopped".into(),
-        StopReason::Preempted { by } if by == DRAIN_PREEMPTOR => {
+        StopReason::Preempted { preemptor } if preemptor == DRAIN_PREEMPTOR => {
             "its node is drained with --now".into()
         }
-        StopReason::Preempted { by } => format!("preempted by {by}"),
+        StopReason::Preempted { preemptor } => format!("preempted by {preemptor}"),
     }
 }
 
@@ -369,27 +372,30 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job}/{task} is placed on {node}{with}: {reason}")
             }
             JobEvent::Reserved { owner, node, extras } => {
-                let with = format_extras(extras);
+                let extras_text = format_extras(extras);
                 write!(
                     f,
-                    "{owner:?} gets resources of {node}{with}: the first ranked node with room"
+                    "{owner:?} reserved resources on {node}{extras_text}: the highest-ranked node with capacity"
                 )
             }
             JobEvent::Released { owner, node } => {
                 write!(
                     f,
-                    "{owner:?} no longer holds resources of {node}: it released them, or its session ended"
+                    "{owner:?} no longer holds resources on {node}: it released them, or its session ended"
                 )
             }
             JobEvent::Lost { job, task, node, rescheduled } => {
-                let next = if *rescheduled { "rescheduling it" } else { "it was lost too often" };
-                write!(f, "{job}/{task} was lost with the session of {node}: {next}")
+                let next = if *rescheduled { "rescheduling it" } else { "lost too many times" };
+                write!(f, "{job}/{task} was lost when the session of {node} ended: {next}")
             }
             JobEvent::Delayed { job, task, delay, wait_ms, .. } => {
                 let (lost, total, s) = (delay.lost_workers, delay.workers, wait_ms.div_ceil(1_000));
-                write!(f, "{job}/{task} waits {s} s: {lost} of {total} workers were lost at once")
+                write!(
+                    f,
+                    "{job}/{task} is delayed by {s} s: {lost} of {total} workers were lost at once"
+                )
             }
-            JobEvent::StopRequested { job, task, node, why: reason } => {
+            JobEvent::StopRequested { job, task, node, reason } => {
                 write!(f, "{job}/{task} on {node} is stopping: {}", stop_reason(reason))
             }
             JobEvent::Pruned { job } => {
@@ -401,8 +407,8 @@ impl fmt::Display for JobEvent {
             JobEvent::Moved { job, task, node } => {
                 write!(f, "{job}/{task} on {node} is stopping: its node is drained")
             }
-            JobEvent::Scaled { job, from, to, by } => {
-                write!(f, "{job} scales from {from} to {to} instances: {by}")
+            JobEvent::Scaled { job, from, to, signal } => {
+                write!(f, "{job} scales from {from} to {to} instances: {signal}")
             }
             JobEvent::ScaleUpIneffective { job, count } => {
                 write!(f, "{job} did not get faster with {count} instances: check its dependencies")
@@ -415,13 +421,12 @@ impl fmt::Display for JobEvent {
             }
             JobEvent::RollingBack { job, to, failed } => {
                 let (version, reason) = (failed.version, failed.describe(job));
-                write!(
-                    f,
-                    "rolling {job} back to version {to}, because version {version} failed: {reason}"
-                )
+                write!(f, "rolling {job} back to version {to}: version {version} failed: {reason}")
             }
             JobEvent::RunSubmitted { job, run } => write!(f, "{job} is due: submitted {run}"),
-            JobEvent::RunSkipped { run, why: reason, .. } => write!(f, "skipped {run}: {reason}"),
+            JobEvent::RunSkipped { run, reason, .. } => {
+                write!(f, "skipped {run}: {reason}")
+            }
             JobEvent::ReleaseSubmitted { job, version } => {
                 write!(f, "version {version} of {job} waits for its release command")
             }
@@ -429,7 +434,7 @@ impl fmt::Display for JobEvent {
                 write!(f, "rolling out version {version} of {job}: its release command succeeded")
             }
             JobEvent::ReleaseFailed { job, failed } => {
-                write!(f, "version {} of {job} does not start: {}", failed.version, failed.why)
+                write!(f, "version {} of {job} does not start: {}", failed.version, failed.reason)
             }
             JobEvent::NodesChanged { job, count } => {
                 write!(f, "{job} now runs on {count} machines")

@@ -63,18 +63,21 @@ impl JobSnapshot {
         slots.get(&number).map(|node| node_constraint(Operator::Is, node))
     }
 
-    /// Returns whether a node is draining and only services for every node are left. They stop
+    /// Returns whether a node is draining and only `every_node` services remain on it. They stop
     /// last, because other tasks may depend on them.
     fn is_drained(&self, node: &str) -> bool {
-        let is_everywhere =
+        let is_every_node =
             |job: &String| self.jobs.get(job).is_some_and(|j| j.record.job.every_node);
         self.drains.contains_key(node)
-            && self.grants.keys().all(|(at, job, _)| at != node || is_everywhere(job))
+            && self
+                .grants
+                .keys()
+                .all(|(grant_node, job, _)| grant_node != node || is_every_node(job))
     }
 }
 
-/// Adjusts a service's count to its machines, and stops the instances that are not wanted where
-/// they run.
+/// Updates a service's count to match its machines, and stops the instances whose node should no
+/// longer run one.
 pub(crate) fn transactions(view: &JobSnapshot, stored: &Stored<JobRecord>) -> Vec<Transaction> {
     let job = &stored.record.job;
     if !job.every_node {

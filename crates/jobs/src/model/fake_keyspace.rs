@@ -17,7 +17,7 @@ pub(crate) struct FakeKeyspace {
 impl FakeKeyspace {
     pub fn write(&mut self, conditions: &[Condition], changes: Vec<Change>) -> bool {
         let entry_at = |key: &String| self.entries.get(key.as_bytes());
-        let holds = |condition: &Condition| match condition {
+        let is_satisfied = |condition: &Condition| match condition {
             Condition::Created(key, revision) => {
                 entry_at(key).map_or(0, |e| e.created) == *revision
             }
@@ -25,8 +25,11 @@ impl FakeKeyspace {
                 entry_at(key).map_or(0, |e| e.modified) == *revision
             }
         };
-        assert!(conditions.len() <= 128 && changes.len() <= 128, "a server would refuse it");
-        if !conditions.iter().all(holds) {
+        assert!(
+            conditions.len() <= 128 && changes.len() <= 128,
+            "transaction exceeds the server's limit of 128 conditions or changes"
+        );
+        if !conditions.iter().all(is_satisfied) {
             return false;
         }
         self.revision += 1;
@@ -63,8 +66,8 @@ impl FakeKeyspace {
         self.delete_if(|_, entry| entry.session == session);
     }
 
-    fn delete_if(&mut self, is_gone: impl Fn(&Bytes, &Entry) -> bool) {
-        let removed = self.entries.extract_if(.., |key, entry| is_gone(key, entry));
+    fn delete_if(&mut self, should_delete: impl Fn(&Bytes, &Entry) -> bool) {
+        let removed = self.entries.extract_if(.., |key, entry| should_delete(key, entry));
         self.changed.extend(removed.map(|(key, _)| key));
     }
 }

@@ -77,7 +77,7 @@ struct Process {
     /// The time of the last session renewal.
     renewed: u64,
     /// Resources in use, each with its kill deadline.
-    uses: BTreeMap<String, (Usage, u64)>,
+    usages: BTreeMap<String, (Usage, u64)>,
     /// The runs it has started.
     started: BTreeSet<String>,
     /// The outcomes of finished runs.
@@ -86,7 +86,7 @@ struct Process {
 
 struct Usage {
     machine: &'static str,
-    holds: Allocation,
+    allocation: Allocation,
     /// The job and task number, if used by a task.
     task: Option<(String, u32)>,
 }
@@ -106,7 +106,7 @@ struct World {
     stale: Rc<JobSnapshot>,
     bug: Option<Bug>,
     /// The number of resource uses checked.
-    used: u64,
+    checked_usages: u64,
     /// The number of tasks adopted.
     adopted: u64,
     /// How often each run of the scheduled job was submitted, by its key.
@@ -127,7 +127,7 @@ impl World {
             view: Rc::default(),
             stale: Rc::default(),
             bug,
-            used: 0,
+            checked_usages: 0,
             adopted: 0,
             submitted: BTreeMap::new(),
             starts: BTreeMap::new(),
@@ -165,7 +165,7 @@ impl World {
             health: Health::Healthy,
             session,
             renewed: self.now,
-            uses: BTreeMap::new(),
+            usages: BTreeMap::new(),
             started: BTreeSet::new(),
             finished: BTreeMap::new(),
         }
@@ -201,9 +201,9 @@ impl World {
 
     /// Submits a scheduled job, and a service with volumes.
     fn submit_application(&mut self) {
-        let small = Job { cores_milli: 500, memory: 1 << 20, reruns: 1_000, ..Job::default() };
+        let small_job = Job { cores_milli: 500, memory: 1 << 20, reruns: 1_000, ..Job::default() };
         let schedule = Schedule { overlap: Overlap::Allow, ..Schedule::new("@every 2s") };
-        let report = Job { name: "report".into(), schedule: Some(schedule), ..small.clone() };
+        let report = Job { name: "report".into(), schedule: Some(schedule), ..small_job.clone() };
         let ports = vec![Port { name: "peer".into(), number: None }];
         let database = Job {
             name: "db".into(),
@@ -212,10 +212,14 @@ impl World {
             is_service: true,
             volumes: vec![VolumeMount { name: "data".into(), path: String::new() }],
             extras: ExtraResources { ports, ..ExtraResources::default() },
-            ..small
+            ..small_job
         };
         for job in [report, database] {
-            self.keys.put(keys::job(&job.name), encode(&JobRecord::submitted(&job, None, 0)), 0);
+            self.keys.put(
+                keys::job(&job.name),
+                encode(&JobRecord::from_submission(&job, None, 0)),
+                0,
+            );
         }
     }
 
@@ -233,7 +237,7 @@ impl World {
             (Health::Dead, _) | (Health::Exited, Health::Hung) => {}
             (_, Health::Dead) => {
                 process.health = health;
-                process.uses.clear();
+                process.usages.clear();
             }
             _ => process.health = health,
         }
@@ -242,16 +246,16 @@ impl World {
     /// Restarts an agent, which takes over the grants it read and stops the other tasks.
     fn restart(&mut self, node: usize, rng: &mut Rng) {
         let next = self.start_process(node);
-        let Process { uses, started, finished, session: earlier, .. } =
+        let Process { usages: uses, started, finished, session: earlier, .. } =
             std::mem::replace(&mut self.processes[node], next);
         let (name, session) = (node.to_string(), self.processes[node].session);
-        let read = self.keys.entries.clone();
+        let entries = self.keys.entries.clone();
         if rng.below(3) == 0 {
             // The old session expires between the read and the takeover.
             self.keys.end_session(earlier);
         }
         let mut granted = BTreeSet::new();
-        for (run, key, grant) in grants_of(&read, &name, &started) {
+        for (run, key, grant) in grants_of(&entries, &name, &started) {
             let (condition, change) = rebind(key, grant, session);
             if self.bug != Some(Bug::AdoptsBlindly) && self.keys.write(&[condition], vec![change]) {
                 granted.insert(run);
@@ -261,8 +265,8 @@ impl World {
         let agent = &mut self.processes[node];
         let is_adopted =
             |run: &String| granted.contains(run) || self.bug == Some(Bug::AdoptsBlindly);
-        agent.uses = uses.into_iter().filter(|(run, _)| is_adopted(run)).collect();
-        self.adopted += agent.uses.len() as u64;
+        agent.usages = uses.into_iter().filter(|(run, _)| is_adopted(run)).collect();
+        self.adopted += agent.usages.len() as u64;
         (agent.started, agent.finished) = (started, finished);
     }
 
@@ -270,11 +274,11 @@ impl World {
     fn tick(&mut self) {
         self.now += 1;
         let now = self.now;
-        let over = self.sessions.extract_if(.., |_, renewed| now >= *renewed + TTL);
-        for (session, _) in over.collect::<Vec<_>>() {
+        let expired = self.sessions.extract_if(.., |_, renewed| now >= *renewed + TTL);
+        for (session, _) in expired.collect::<Vec<_>>() {
             self.keys.end_session(session);
         }
-        let late = if self.bug == Some(Bug::OutlivesSession) { TTL } else { 0 };
+        let overrun = if self.bug == Some(Bug::OutlivesSession) { TTL } else { 0 };
         for number in 0..self.processes.len() {
             let process = &mut self.processes[number];
             if process.health == Health::Healthy {
@@ -286,9 +290,9 @@ impl World {
             }
             let process = &mut self.processes[number];
             if process.renewed == now {
-                process.uses.values_mut().for_each(|(_, until)| *until = now + KILL_AFTER);
+                process.usages.values_mut().for_each(|(_, until)| *until = now + KILL_AFTER);
             }
-            process.uses.retain(|_, (_, until)| *until + late > now);
+            process.usages.retain(|_, (_, until)| *until + overrun > now);
         }
     }
 
@@ -299,31 +303,33 @@ impl World {
         if agent.health != Health::Healthy || until <= self.now {
             return;
         }
-        let own_grants = view.grants.iter().filter(|((at, ..), stored)| {
-            stored.session == agent.session && *at == node.to_string()
+        let own_grants = view.grants.iter().filter(|((grant_node, ..), stored)| {
+            stored.session == agent.session && *grant_node == node.to_string()
         });
         for ((_, job, task), stored) in own_grants {
             let run = run_name(job, *task, stored.created);
             if agent.started.insert(run.clone()) {
-                let holds = stored
+                let allocation = stored
                     .record
                     .extras
                     .to_allocation(stored.record.cores_milli, stored.record.memory);
                 if !stored.record.extras.volumes.is_empty() {
-                    self.starts.entry(*task).or_default().push((node, holds.ports.clone()));
+                    self.starts.entry(*task).or_default().push((node, allocation.ports.clone()));
                 }
                 let task = Some((job.clone(), *task));
-                agent.uses.insert(run, (Usage { machine: MACHINES[node], holds, task }, until));
-            } else if !agent.uses.contains_key(&run) {
+                agent
+                    .usages
+                    .insert(run, (Usage { machine: MACHINES[node], allocation, task }, until));
+            } else if !agent.usages.contains_key(&run) {
                 // The run already ended: the write may have been lost, or the agent stalled.
-                let paused = match self.bug == Some(Bug::StallEndsTask) {
+                let fallback_outcome = match self.bug == Some(Bug::StallEndsTask) {
                     true => failed_outcome(),
                     false => RunOutcome::Stalled { started: true },
                 };
-                let over = agent.finished.get(&run).cloned().unwrap_or(paused);
-                self.writes.push(end_transaction(&node.to_string(), job, *task, stored, over));
+                let outcome = agent.finished.get(&run).cloned().unwrap_or(fallback_outcome);
+                self.writes.push(end_transaction(&node.to_string(), job, *task, stored, outcome));
             } else if rng.below(6) == 0 || stored.record.stop_reason.is_some() {
-                agent.uses.remove(&run);
+                agent.usages.remove(&run);
                 let done =
                     RunOutcome::Ended { end: RunEnd::Exited { code: 0 }, stderr: String::new() };
                 agent.finished.insert(run, done.clone());
@@ -340,8 +346,8 @@ impl World {
         }
         let id = format!("{:x}/1", program.session);
         match self.view.reservations.get(&id) {
-            Some(_) if !program.uses.is_empty() && rng.below(8) == 0 => {
-                program.uses.clear();
+            Some(_) if !program.usages.is_empty() && rng.below(8) == 0 => {
+                program.usages.clear();
                 program.started.insert(id.clone());
                 let deletions = vec![
                     Change::Delete(keys::reservation_request(&id)),
@@ -350,27 +356,29 @@ impl World {
                 assert!(self.keys.write(&[], deletions));
             }
             // The snapshot may still show a reservation that the program released.
-            Some(held) if !program.started.contains(&id) && program.uses.is_empty() => {
-                let machine = MACHINES[held.record.node.parse::<usize>().expect("a number")];
-                let used = Usage { machine, holds: held.record.holds.clone(), task: None };
-                program.uses.insert(id, (used, until));
+            Some(held) if !program.started.contains(&id) && program.usages.is_empty() => {
+                let machine =
+                    MACHINES[held.record.node.parse::<usize>().expect("node name is not a number")];
+                let used =
+                    Usage { machine, allocation: held.record.allocation.clone(), task: None };
+                program.usages.insert(id, (used, until));
             }
             None if !program.started.contains(&id)
                 && !self.view.reservation_requests.contains_key(&id) =>
             {
-                let needs = Requirements {
+                let requirements = Requirements {
                     amounts: Resources { cores: 1_000, ..Resources::default() },
                     gpus: Some(GpuRequest::default()),
                     ports: vec![None],
                     ..Requirements::default()
                 };
-                let ask = ReservationRequest {
-                    needs,
+                let request = ReservationRequest {
+                    requirements,
                     queue: "default".into(),
                     priority: 60,
                     ..ReservationRequest::default()
                 };
-                self.keys.put(keys::reservation_request(&id), encode(&ask), program.session);
+                self.keys.put(keys::reservation_request(&id), encode(&request), program.session);
             }
             _ => {}
         }
@@ -378,27 +386,27 @@ impl World {
 
     /// Runs a scheduler that believes it is the leader, possibly on a stale snapshot.
     fn step_scheduler(&mut self, rng: &mut Rng) {
-        let mut stored = if rng.below(3) == 0 { self.stale.clone() } else { self.view.clone() };
+        let mut snapshot = if rng.below(3) == 0 { self.stale.clone() } else { self.view.clone() };
         if self.bug == Some(Bug::ForgetsVolumes) {
-            let JobSnapshot { volumes, offers, .. } = Rc::make_mut(&mut stored);
+            let JobSnapshot { volumes, offers, .. } = Rc::make_mut(&mut snapshot);
             volumes.retain(|_, volume| offers.contains_key(&volume.record.node));
         }
-        for mut step in decide(&stored, self.now * TICK_MS) {
+        for mut step in decide(&snapshot, self.now * TICK_MS) {
             if self.bug == Some(Bug::SplitsScheduleWrite) && submitted_run(&step.changes).is_some()
             {
                 self.writes.push((step.conditions.split_off(1), vec![step.changes.remove(0)]));
             }
             if self.bug == Some(Bug::StaleSnapshots) {
-                let turn = |c: &Condition| matches!(c, Condition::Modified(key, _) if key == keys::PLACEMENT_FENCE);
-                step.conditions.retain(|condition| !turn(condition));
+                let is_fence = |c: &Condition| matches!(c, Condition::Modified(key, _) if key == keys::PLACEMENT_FENCE);
+                step.conditions.retain(|condition| !is_fence(condition));
             }
             self.writes.push((step.conditions, step.changes));
         }
         if self.bug == Some(Bug::FreedTooEarly) {
             for program in &self.processes[MACHINES.len()..] {
                 if self.now > program.renewed + 2 {
-                    let held = keys::reservation(&format!("{:x}/1", program.session));
-                    self.keys.write(&[], vec![Change::Delete(held)]);
+                    let reservation_key = keys::reservation(&format!("{:x}/1", program.session));
+                    self.keys.write(&[], vec![Change::Delete(reservation_key)]);
                 }
             }
         }
@@ -430,7 +438,7 @@ impl World {
         }
     }
 
-    /// Checks that each run that the schedule has passed was submitted exactly once.
+    /// Checks that every past run of the schedule was submitted exactly once.
     fn check_schedule(&self) -> Result<(), String> {
         let Some(stored) = self.view.jobs.get("report") else { return Ok(()) };
         let next_ms = stored.record.schedule.next_ms.ok_or("the schedule has ended")?;
@@ -472,18 +480,18 @@ impl World {
         let mut cores: BTreeMap<&str, u64> = BTreeMap::new();
         let (mut gpus, mut ports, mut licences) = (BTreeMap::new(), BTreeSet::new(), 0);
         let mut tasks = BTreeSet::new();
-        for (used, _) in self.processes.iter().flat_map(|process| process.uses.values()) {
-            self.used += 1;
-            *cores.entry(used.machine).or_default() += used.holds.amounts.cores;
-            for part in &used.holds.gpus {
+        for (used, _) in self.processes.iter().flat_map(|process| process.usages.values()) {
+            self.checked_usages += 1;
+            *cores.entry(used.machine).or_default() += used.allocation.amounts.cores;
+            for part in &used.allocation.gpus {
                 *gpus.entry((used.machine, &part.id)).or_insert(0) += part.milli;
             }
-            for port in &used.holds.ports {
+            for port in &used.allocation.ports {
                 if !ports.insert((used.machine, port)) {
                     return Err(format!("port {port} of {} is in use twice", used.machine));
                 }
             }
-            licences += used.holds.licences.values().sum::<u64>();
+            licences += used.allocation.licences.values().sum::<u64>();
             if let Some(task) = &used.task
                 && !tasks.insert(task)
             {
@@ -521,10 +529,10 @@ fn end_transaction(
     job: &str,
     task: u32,
     grant: &Stored<Grant>,
-    run: RunOutcome,
+    outcome: RunOutcome,
 ) -> (Vec<Condition>, Vec<Change>) {
     let (key, token) = (keys::grant(node, job, task), grant.created);
-    let ran = RunInfo {
+    let run_info = RunInfo {
         node: node.into(),
         address: String::new(),
         token,
@@ -532,16 +540,16 @@ fn end_transaction(
         at_ms: 1,
         version: 0,
     };
-    let reruns = RestartPolicy { max_reruns: 1_000, is_service: false };
+    let policy = RestartPolicy { max_reruns: 1_000, is_service: false };
     let (_, record) =
-        run_outcome::task_record(run, grant.record.stop_reason.clone(), None, reruns, ran);
+        run_outcome::task_record(outcome, grant.record.stop_reason.clone(), None, policy, run_info);
     let put = Change::Put(keys::task(job, task), encode(&record), 0);
     (vec![Condition::Created(key.clone(), token)], vec![put, Change::Delete(key)])
 }
 
 /// Simulates one cluster. Returns the numbers of resource uses and adopted tasks.
 fn simulate(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
-    run_world(seed, World::new(bug)).map(|world| (world.used, world.adopted))
+    run_world(seed, World::new(bug)).map(|world| (world.checked_usages, world.adopted))
 }
 
 /// Simulates one cluster that also has a scheduled job and a service with volumes.
@@ -575,8 +583,8 @@ fn run_world(seed: u64, mut world: World) -> Result<World, String> {
 
 #[test]
 fn nothing_is_in_use_twice_under_all_faults() {
-    let lives = (0..60).map(|seed| simulate(seed, None).expect("no resource is granted twice"));
-    let (used, adopted) = lives.fold((0, 0), |sum, life| (sum.0 + life.0, sum.1 + life.1));
+    let results = (0..60).map(|seed| simulate(seed, None).expect("no resource is granted twice"));
+    let (used, adopted) = results.fold((0, 0), |sum, life| (sum.0 + life.0, sum.1 + life.1));
     assert!(used > 20_000 && adopted > 10, "{used} {adopted}");
 }
 

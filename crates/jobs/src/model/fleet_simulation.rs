@@ -1,8 +1,8 @@
 //! Simulates a large fleet under the real scheduler: a partition cuts off 30 % of the workers, a zone
 //! is lost, and all voters restart. Checks that no instance on a healthy, reachable worker is lost.
 //!
-//! Sessions and workers are models. A worker that boots too many instances at once stops renewing
-//! its session, which is how one failure causes the next.
+//! Sessions and workers are simulated. A worker that boots too many instances at once stops
+//! renewing its session, which is how failures cascade.
 
 use crate::model::fake_keyspace::FakeKeyspace;
 use crate::model::incremental::Scheduler;
@@ -35,7 +35,7 @@ const INSTANCES: usize = 10;
 enum Bug {
     /// Services prefer the same few workers, and the scheduler does not notice a mass loss.
     PacksAndHurries,
-    /// Sessions run down while the voters are away.
+    /// Sessions keep expiring while the voters are down.
     SessionsExpireWithoutQuorum,
     /// A new scheduler reads only some of the grants.
     ReloadMissesGrants,
@@ -49,7 +49,7 @@ struct Worker {
     recovering_until_ms: Option<u64>,
     /// The instances that must not be lost, by service and number.
     instances: BTreeMap<(String, u32), i64>,
-    /// The instances that are not healthy yet, each with the time at which it will be.
+    /// The instances that are still booting, each with the time it becomes healthy.
     booting: Vec<(String, u32, u64)>,
 }
 
@@ -116,21 +116,21 @@ impl Fleet {
             let prefer = |group: i32| {
                 let (attribute, value) = ("group".to_owned(), group.to_string());
                 Affinity {
-                    to: Constraint { attribute, test: Operator::Is, value },
+                    to: Constraint { attribute, operator: Operator::Is, value },
                     weight: 9 - group,
                 }
             };
             job.preferences.affinities = (0..9).map(prefer).collect();
         }
-        let record = JobRecord::submitted(&job, None, self.now_ms);
+        let record = JobRecord::from_submission(&job, None, self.now_ms);
         self.keys.put(keys::job(&job.name), encode(&record), 0);
     }
 
     /// Expires, renews or opens a worker's session, and reports its instances' health.
     fn step_worker(&mut self, index: usize) {
         let (now_ms, worker) = (self.now_ms, &mut self.workers[index]);
-        let is_late = now_ms >= worker.renewed_ms + SESSION_TTL_MS;
-        if let Some(session) = worker.session.take_if(|_| is_late) {
+        let is_expired = now_ms >= worker.renewed_ms + SESSION_TTL_MS;
+        if let Some(session) = worker.session.take_if(|_| is_expired) {
             worker.recovering_until_ms = Some(u64::MAX);
             self.keys.end_session(session);
         }
@@ -146,8 +146,8 @@ impl Fleet {
                 TaskRecord { healthy_ms: Some(now_ms), ..TaskRecord::transition(None, state) };
             self.keys.put(keys::task(&job, task), encode(&record), 0);
         }
-        let is_turn = (now_ms / TICK_MS + index as u64).is_multiple_of(RENEWAL_TICKS);
-        if !is_turn || worker.booting.len() > BOOTING_MAX {
+        let is_renewal_due = (now_ms / TICK_MS + index as u64).is_multiple_of(RENEWAL_TICKS);
+        if !is_renewal_due || worker.booting.len() > BOOTING_MAX {
             return;
         }
         worker.renewed_ms = now_ms;
@@ -282,7 +282,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Checks that no worker and no zone has much more than its share.
+    /// Checks that no worker or zone has much more than its fair share of instances.
     fn check_spread(&self) -> Result<(), String> {
         let mut in_zone: BTreeMap<(&str, usize), usize> = BTreeMap::new();
         for (index, worker) in self.workers.iter().enumerate() {
@@ -316,7 +316,7 @@ fn simulate(workers: usize, seed: u64, bug: Option<Bug>) -> Result<(), String> {
     }
     fleet.boots_slowly = true;
 
-    // Three of every ten workers, so that the loss takes from every part of the fleet.
+    // Cut off three of every ten workers, so that the loss is spread across the fleet.
     let rng = &mut Rng::new(seed);
     let offsets: Vec<usize> = (0..workers.div_ceil(10)).map(|_| rng.below(10) as usize).collect();
     fleet.cut_off(|index| (index + offsets[index / 10]) % 10 < 3)?;

@@ -26,9 +26,9 @@ use synod_jobs_placement::{PRIORITY_GAP, RunningTask, plan};
 enum Trigger {
     /// This time has come, Unix time, ms.
     Time(u64),
-    /// The offer of this node changes, on which a run was lost.
+    /// The offer of this node changes. One of the family's runs was lost on the node.
     Offer(String),
-    /// This node, which runs one of its tasks, is drained.
+    /// This node, which runs one of the family's tasks, is drained.
     Drain(String),
     /// Any offer or drain changes.
     Nodes,
@@ -48,7 +48,7 @@ enum Trigger {
 struct Family {
     /// Its jobs, tasks and grants, and the volumes that those hold.
     records: JobSnapshot,
-    /// Its part of the settled usage.
+    /// Its contribution to the settled usage.
     running: Vec<RunningTask>,
     /// Its entries in [`Scheduler::finished`].
     finished: Vec<(i64, String)>,
@@ -58,13 +58,13 @@ struct Family {
 /// The decisions of one round.
 pub(crate) struct Round {
     pub transactions: Vec<Transaction>,
-    /// The time until the next round is due although no key changes, ms.
+    /// The time until the next round is due even if no key changes, ms.
     pub timer_ms: Option<u64>,
-    /// The records of jobs, tasks, grants and volumes that the round had to look at.
+    /// The number of job, task, grant and volume records that the round examined.
     pub examined: usize,
 }
 
-/// The job state, kept current key by key.
+/// The job state, updated incrementally as keys change.
 #[derive(Default)]
 pub(crate) struct Scheduler {
     /// All keys that are not about jobs, and the families that are awake.
@@ -133,7 +133,7 @@ impl Scheduler {
         let record = self.view.jobs.get(&name).map(|stored| &stored.record);
         let scaling = record.filter(|r| !r.stopped).and_then(|r| r.job.scaling.as_ref());
         if scaling.is_none() {
-            self.autoscaler.forget(&name);
+            self.autoscaler.remove(&name);
         }
         match scaling.and_then(|scaling| scaling.metric.as_ref()) {
             Some(metric) => self.queries.insert(name, metric.query.clone()),
@@ -163,11 +163,11 @@ impl Scheduler {
         if is_complete {
             self.park_settled(&transactions, now_ms);
         }
-        let parked = match self.triggers.keys().next() {
+        let parked_timer_ms = match self.triggers.keys().next() {
             Some(Trigger::Time(at_ms)) => Some(at_ms.saturating_sub(now_ms).clamp(1, TIMER_MAX_MS)),
             _ => None,
         };
-        let timer_ms = self.view.next_timer_ms(now_ms).into_iter().chain(parked).min();
+        let timer_ms = self.view.next_timer_ms(now_ms).into_iter().chain(parked_timer_ms).min();
         Round { transactions, timer_ms, examined }
     }
 
@@ -222,22 +222,25 @@ impl Scheduler {
         }
     }
 
-    /// Wakes the tasks that a request may preempt or wait for, if one needs to.
+    /// Wakes the parked tasks that a pending request may preempt or wait for, if there is
+    /// contention.
     fn wake_contenders(&mut self, now_ms: u64) {
         let view = &self.view;
         let jobs = || view.jobs.values().flat_map(|stored| specs(&stored.record));
-        let asks = (view.reservation_requests.iter())
+        let pending_reservations = (view.reservation_requests.iter())
             .filter(|(id, _)| !view.reservations.contains_key(*id))
             .map(|(_, ask)| (ask.record.priority, &ask.record.queue));
         // A queue reclaims its guaranteed share from tasks of any priority.
-        let highest_victim = |(priority, queue): (u8, &String)| {
+        let max_victim_priority = |(priority, queue): (u8, &String)| {
             let is_guaranteed = view.queues.get(queue).is_some_and(|share| share.min > 0);
             if is_guaranteed { Some(u8::MAX) } else { priority.checked_sub(PRIORITY_GAP) }
         };
-        let requests = jobs().map(|job| (job.priority, &job.queue)).chain(asks);
-        let victims = requests.filter_map(highest_victim).max();
+        let requests = jobs().map(|job| (job.priority, &job.queue)).chain(pending_reservations);
+        let victim_priority = requests.filter_map(max_victim_priority).max();
         let mut ranges = vec![Trigger::TimeLimit..=Trigger::TimeLimit];
-        ranges.extend(victims.map(|priority| Trigger::Priority(0)..=Trigger::Priority(priority)));
+        ranges.extend(
+            victim_priority.map(|priority| Trigger::Priority(0)..=Trigger::Priority(priority)),
+        );
         if jobs().any(|job| job.preferences.strategy == Strategy::Fast) {
             ranges.push(Trigger::Batch..=Trigger::Batch);
         }
@@ -296,17 +299,18 @@ impl Scheduler {
     }
 }
 
-/// Returns whether a plan of this round may depend on other jobs' single tasks, and not only on
-/// the sums of their resources.
+/// Returns whether this round's plan may depend on other jobs' individual tasks, rather than only
+/// on the sums of their resources.
 fn is_contended(view: &JobSnapshot, now_ms: u64) -> bool {
-    // Before such an instance stops, a plan of its own checks that the replacement has room.
-    let is_replaced_in_place = view.grants.iter().any(|((node, job, _), grant)| {
+    // Before a stop-first instance stops, a separate plan checks that there is capacity for its
+    // replacement.
+    let has_stop_first_replacement = view.grants.iter().any(|((node, job, _), grant)| {
         view.jobs.get(job).map(|stored| &stored.record).is_some_and(|record| {
             (grant.record.version != record.rollout.version || view.drains.contains_key(node))
                 && view.stops_first(record)
         })
     });
-    if is_replaced_in_place {
+    if has_stop_first_replacement {
         return true;
     }
     let Some(state) = view.state_if_pending(now_ms) else { return false };
@@ -335,7 +339,7 @@ fn unsettled_families(view: &JobSnapshot) -> BTreeSet<String> {
     names.map(|job| family_of(job).to_owned()).collect()
 }
 
-/// Returns the reasons, besides a change of its own keys, to look at a settled family again.
+/// Returns the triggers that wake a settled family, besides a change to its own keys.
 fn triggers_of(records: &JobSnapshot, now_ms: u64) -> BTreeSet<Trigger> {
     let mut triggers: BTreeSet<Trigger> =
         volume_names(records).cloned().map(Trigger::Volume).collect();
@@ -356,8 +360,8 @@ fn triggers_of(records: &JobSnapshot, now_ms: u64) -> BTreeSet<Trigger> {
         triggers.extend(is_batch.then_some(Trigger::Batch));
     }
     let tasks = records.tasks.values().map(|stored| &stored.record);
-    let open = tasks.filter(|task| !matches!(task.state, TaskState::Ended { .. }));
-    let lost = open.flat_map(|task| &task.attempts).filter(|run| run.end == RunEnd::NodeLost);
-    triggers.extend(lost.filter(|run| !run.paused).map(|run| Trigger::Offer(run.node.clone())));
+    let unfinished = tasks.filter(|task| !matches!(task.state, TaskState::Ended { .. }));
+    let lost = unfinished.flat_map(|task| &task.attempts).filter(|run| run.end == RunEnd::NodeLost);
+    triggers.extend(lost.filter(|run| !run.stalled).map(|run| Trigger::Offer(run.node.clone())));
     triggers
 }

@@ -83,7 +83,7 @@ fn service(name: &str, count: u32) -> Job {
 }
 
 fn submit(store: &mut FakeKeyspace, job: &Job, now_ms: u64) {
-    store.put(keys::job(&job.name), encode(&JobRecord::submitted(job, None, now_ms)), 0);
+    store.put(keys::job(&job.name), encode(&JobRecord::from_submission(job, None, now_ms)), 0);
 }
 
 /// Records that an instance is running and healthy.
@@ -145,16 +145,16 @@ impl History {
         let record = match view.jobs.get(&name).map(|stored| &stored.record) {
             Some(old) if view.has_ended(old) => {
                 assert!(self.store.write(&[], vec![Change::DeleteAll(keys::tasks(&name))]));
-                JobRecord::submitted(&job, Some(old), self.now_ms)
+                JobRecord::from_submission(&job, Some(old), self.now_ms)
             }
             Some(old) if !is_service || old.stopped || self.one_in(3) => {
                 JobRecord { stopped: true, ..old.clone() }
             }
-            Some(old) if self.one_in(2) => old.updated(&job, false, self.now_ms),
+            Some(old) if self.one_in(2) => old.with_update(&job, false, self.now_ms),
             Some(old) => {
-                old.updated(&Job { count: job.count, ..old.job.clone() }, false, self.now_ms)
+                old.with_update(&Job { count: job.count, ..old.job.clone() }, false, self.now_ms)
             }
-            None => JobRecord::submitted(&job, None, self.now_ms),
+            None => JobRecord::from_submission(&job, None, self.now_ms),
         };
         self.store.put(keys::job(&name), encode(&record), 0);
     }
@@ -170,7 +170,7 @@ impl History {
         let node = self.rng.below(Self::NODES);
         match self.rng.below(5) {
             0 => {
-                let drain = Drain { now: self.one_in(2), ..Drain::default() };
+                let drain = Drain { force: self.one_in(2), ..Drain::default() };
                 self.toggle(keys::drain(&format!("n{}", node % 2)), encode(&drain));
             }
             1 => {
@@ -179,9 +179,10 @@ impl History {
             }
             2 => {
                 let amounts = Resources { cores: 1_000, ..Resources::default() };
-                let needs = Requirements { amounts, ..Requirements::default() };
-                let ask = ReservationRequest { needs, priority: 70, ..Default::default() };
-                self.toggle(keys::reservation_request("1/1"), encode(&ask));
+                let requirements = Requirements { amounts, ..Requirements::default() };
+                let request =
+                    ReservationRequest { requirements, priority: 70, ..Default::default() };
+                self.toggle(keys::reservation_request("1/1"), encode(&request));
             }
             3 if self.one_in(3) => {
                 (2..Self::NODES).for_each(|n| self.store.end_session(1 + n as i64))
@@ -205,10 +206,10 @@ impl History {
         let release = Change::Delete(keys::grant(&node, &job, task));
         let (since_ms, version) = (grant.record.since_ms, grant.record.version);
         let (address, token, at_ms) = (String::new(), grant.created, self.now_ms);
-        let ran = RunInfo { node, address, token, since_ms, at_ms, version };
+        let run_info = RunInfo { node, address, token, since_ms, at_ms, version };
         let run = RunOutcome::Ended { end, stderr: String::new() };
         let policy = RestartPolicy { max_reruns: 3, is_service };
-        let (_, record) = run_outcome::task_record(run, stop_reason, before, policy, ran);
+        let (_, record) = run_outcome::task_record(run, stop_reason, before, policy, run_info);
         let put = Change::Put(keys::task(&job, task), encode(&record), 0);
         assert!(self.store.write(&[], vec![put, release]));
     }
@@ -258,7 +259,7 @@ fn compare_histories(seeds: std::ops::Range<u64>) -> (usize, BTreeMap<&'static s
 
 #[test]
 fn random_histories_give_the_transactions_of_a_full_recomputation() {
-    let seeds = std::env::var("SYNOD_SEEDS").map_or(12, |text| text.parse().expect("a number"));
+    let seeds = std::env::var("SYNOD_SEEDS").map_or(12, |text| text.parse().unwrap());
     let (partial_rounds, events) = compare_histories(0..seeds);
     assert!(partial_rounds as u64 > 150 * seeds, "{partial_rounds} rounds left records out");
     let expected = "task_placed task_lost task_delayed task_leaves task_replaced task_moved \
@@ -351,8 +352,7 @@ fn mass_loss_is_paced_until_the_workers_return() {
     assert_eq!(placed_at(&mut store, 3_000), 0);
     let view = store.snapshot();
     assert_eq!(view.task_counts(&view.jobs["once"].record)[0], 0, "these do not run any more");
-    let explanation =
-        view.explain_pending_at(&view.jobs["web"], 3_000).expect("a reason").to_string();
+    let explanation = view.explain_pending_at(&view.jobs["web"], 3_000).unwrap().to_string();
     assert!(explanation.starts_with("5 of 8 workers were lost at once"), "{explanation}");
     assert!(explanation.ends_with("4 of this service within 2 s"), "{explanation}");
     assert_eq!((view.totals(3_000).delayed, view.next_timer_ms(3_000)), (4, Some(500)));
@@ -368,7 +368,7 @@ fn work_of_one_deploy(tasks: u32) -> usize {
     for number in 0..tasks {
         let (node, job, task) = (1 + number % 100, format!("s{}", number / 50), number % 50);
         if task == 0 {
-            let mut record = JobRecord::submitted(&service(&job, 50), None, 0);
+            let mut record = JobRecord::from_submission(&service(&job, 50), None, 0);
             record.rollout.in_progress = false;
             store.put(keys::job(&job), encode(&record), 0);
         }
@@ -384,9 +384,9 @@ fn work_of_one_deploy(tasks: u32) -> usize {
             version: 1,
             extras: ExtraAllocation { ports, ..ExtraAllocation::default() },
         };
-        let place = (format!("n{node}"), job, task);
-        store.put(keys::grant(&place.0, &place.1, task), encode(&grant), 1);
-        report_healthy(&mut store, &place, None);
+        let placement = (format!("n{node}"), job, task);
+        store.put(keys::grant(&placement.0, &placement.1, task), encode(&grant), 1);
+        report_healthy(&mut store, &placement, None);
     }
     let mut scheduler = Scheduler::default();
     scheduler.load(&store.entries);

@@ -29,8 +29,9 @@ const CHECK_BYTES_MAX: usize = 16 << 10;
 pub struct Isolation {
     /// The application, such as a Compose project. Names resolve only within it.
     pub application: String,
-    /// The names that this service answers to, such as `db` and its aliases. A name that several
-    /// jobs share reaches all of them. A job that is not a service can call, but has no names.
+    /// The names that resolve to this service, such as `db` and its aliases. A name that several
+    /// jobs share reaches all of them. A job that is not a service can connect to services, but has
+    /// no names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
     /// The container's host name. The default is `JOB-TASK`.
@@ -42,14 +43,14 @@ pub struct Isolation {
     /// of the image's `EXPOSE`, or else to the same number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub published: BTreeMap<String, u16>,
-    /// The same for UDP. A port that is listed only here is not published for TCP.
+    /// Like `published`, for UDP. A port that is listed only here is not published for TCP.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub published_udp: BTreeMap<String, u16>,
-    /// The machine's address on which a port is open, by the port's name. The default is all.
+    /// The host address that each port binds to, by the port's name. The default is all addresses.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub addresses: BTreeMap<String, IpAddr>,
-    /// The networks whose services the container reaches, and on which it has its names. If there
-    /// are none, it is on the application's default network.
+    /// The networks that the container joins. It reaches their services, and its names resolve on
+    /// them. If empty, it joins the application's default network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<NetworkMembership>,
     /// Whether the container may connect only to services.
@@ -68,7 +69,7 @@ pub struct Isolation {
     pub health_check: CommandCheck,
 }
 
-/// A container's place on a network.
+/// A container's membership in a network.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct NetworkMembership {
     /// The network's name.
@@ -122,7 +123,7 @@ impl CommandCheck {
         let bytes: usize = words.iter().map(|word| word.len()).sum();
         if bytes > CHECK_BYTES_MAX || words.iter().any(|word| word.contains('\0')) {
             return Err(format!(
-                "health check: the test has at most {CHECK_BYTES_MAX} bytes, and no zero byte"
+                "health check: the test must not exceed {CHECK_BYTES_MAX} bytes or contain a NUL byte"
             ));
         }
         Ok(())
@@ -152,10 +153,10 @@ impl Isolation {
         self.names.iter().chain(self.networks.iter().flat_map(|network| &network.aliases))
     }
 
-    /// Returns the settings of a one-off job that works like this service. It can call the same
-    /// services and has the same files, but has no names, ports or volumes.
+    /// Returns the settings for a one-off job based on this service. The job can connect to the
+    /// same services and has the same files, but has no names, ports or volumes.
     pub fn for_one_off(&self) -> Isolation {
-        let unnamed = |membership: &NetworkMembership| NetworkMembership {
+        let without_aliases = |membership: &NetworkMembership| NetworkMembership {
             aliases: Vec::new(),
             ..membership.clone()
         };
@@ -163,7 +164,7 @@ impl Isolation {
         container.mounts.retain(|mount| !matches!(mount.source, MountSource::Volume(_)));
         Isolation {
             application: self.application.clone(),
-            networks: self.networks.iter().map(unnamed).collect(),
+            networks: self.networks.iter().map(without_aliases).collect(),
             internal: self.internal,
             extra_hosts: self.extra_hosts.clone(),
             container,
@@ -187,8 +188,8 @@ impl Isolation {
 
     /// Returns the host name of one of the job's tasks.
     pub(crate) fn hostname_of(&self, job: &str, task: &str) -> String {
-        let room = HOSTNAME_MAX.saturating_sub(task.len() + 1);
-        self.hostname.clone().unwrap_or_else(|| format!("{job:.room$}-{task}"))
+        let max_len = HOSTNAME_MAX.saturating_sub(task.len() + 1);
+        self.hostname.clone().unwrap_or_else(|| format!("{job:.max_len$}-{task}"))
     }
 
     /// Validates these settings as part of `job`.
@@ -198,13 +199,19 @@ impl Isolation {
         }
         validate_name("application", &self.application)?;
         if self.all_names().count().max(self.extra_hosts.len()) > NAMES_MAX {
-            return Err(format!("job {:?}: a service has at most {NAMES_MAX} names", job.name));
+            return Err(format!(
+                "job {:?}: a service can have at most {NAMES_MAX} names",
+                job.name
+            ));
         }
         for name in self.all_names().chain(self.extra_hosts.iter().map(|(name, _)| name)) {
             validate_name("service name", name)?;
         }
         if self.networks.len() > NETWORKS_MAX {
-            return Err(format!("job {:?}: it has at most {NETWORKS_MAX} networks", job.name));
+            return Err(format!(
+                "job {:?}: a job can have at most {NETWORKS_MAX} networks",
+                job.name
+            ));
         }
         for network in &self.networks {
             validate_name("network", &network.name)?;
@@ -213,7 +220,7 @@ impl Isolation {
         if let Some(hostname) = &self.hostname {
             validate_name("hostname", hostname)?;
             if hostname.len() > HOSTNAME_MAX {
-                return Err(format!("hostname {hostname:?}: it has at most {HOSTNAME_MAX} bytes"));
+                return Err(format!("hostname {hostname:?}: must not exceed {HOSTNAME_MAX} bytes"));
             }
         }
         let mut targets = self.published.iter().chain(&self.published_udp);
@@ -222,7 +229,9 @@ impl Isolation {
         }
         if job.check_path.is_some() {
             if self.health_check.test.first().is_some_and(|kind| kind != "NONE") {
-                return Err("a service has a check path or a check command, not both".into());
+                return Err(
+                    "a service can have a check path or a check command, but not both".into()
+                );
             }
             if job.extras.ports.iter().all(|port| port.name == RELAY_PORT) {
                 return Err("a check path needs a published port".into());
@@ -278,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn default_hostname_fits_the_kernel() {
+    fn default_hostname_fits_the_kernel_limit() {
         let hostname = shop().hostname_of(&"x".repeat(64), "12");
         assert!(hostname.len() == HOSTNAME_MAX && hostname.ends_with("x-12"), "{hostname}");
     }

@@ -58,10 +58,10 @@ impl StopSettings {
     /// Returns the number of the stop signal, if one is set and known.
     pub(crate) fn signal_number(&self) -> Option<i32> {
         let signal = self.signal.as_ref()?.to_ascii_uppercase();
-        let is_wanted = |(name, number): &(&str, i32)| {
+        let is_match = |(name, number): &(&str, i32)| {
             signal == *name || signal == name[3..] || signal.parse() == Ok(*number)
         };
-        STOP_SIGNALS.into_iter().find(is_wanted).map(|(_, number)| number)
+        STOP_SIGNALS.into_iter().find(is_match).map(|(_, number)| number)
     }
 
     pub(crate) fn validate(&self) -> Result<(), String> {

@@ -43,7 +43,7 @@ fn service_is_stopping_until_its_surplus_instance_has_ended() {
     view.tasks.remove(&("web".to_owned(), 0));
     for (first, state) in [(1, "stopping"), (2, "stopped")] {
         view.grants.retain(|(.., number), _| *number >= first);
-        assert_eq!(JobSnapshot::status_word(&record, view.task_counts(&record)), state);
+        assert_eq!(JobSnapshot::status_name(&record, view.task_counts(&record)), state);
     }
 }
 
@@ -60,7 +60,7 @@ fn release_step_runs_once_per_release_and_not_for_restarts() {
     world.settle();
     world.deploy(&Job { count: 3, ..with_step("v2", "succeeds") }, false);
     world.settle();
-    let reverted = world.record().reverted(Some(1), world.now).expect("version 1 is kept");
+    let reverted = world.record().with_rollback(Some(1), world.now).expect("version 1 is kept");
     assert_eq!((steps_run(&world), reverted.rollout.release), (2, None));
 }
 
@@ -77,8 +77,8 @@ fn no_instance_of_a_version_starts_before_its_step_succeeds() {
     let before = instances(&world);
     world.deploy(&with_step("v2", "crashes"), false);
     assert_eq!((world.settle(), instances(&world)), (2, before));
-    let failed = world.record().rollout.failed.expect("the release failed");
-    assert!(failed.why.contains("exit code 7") && failed.stderr == "it was me", "{failed:?}");
+    let failed = world.record().rollout.failed.unwrap();
+    assert!(failed.reason.contains("exit code 7") && failed.stderr == "it was me", "{failed:?}");
 
     // This step never ends. An instance that is lost meanwhile comes back with the old version.
     world.deploy(&with_step("v2", "sick"), false);
@@ -101,9 +101,9 @@ fn no_instance_of_a_version_starts_before_its_step_succeeds() {
 
 #[test]
 fn service_on_every_node_follows_the_machines() {
-    let everywhere = |command: &str| Job { every_node: true, ..job(command, 1) };
+    let every_node_job = |command: &str| Job { every_node: true, ..job(command, 1) };
     let mut world = World::new();
-    world.deploy(&everywhere("v1"), false);
+    world.deploy(&every_node_job("v1"), false);
     run(&mut world, 20);
     let (initial_nodes, first) = (nodes(&world), instances(&world));
     assert_eq!(initial_nodes.values().collect::<Vec<_>>(), ["n0", "n1", "n2"]);
@@ -114,7 +114,7 @@ fn service_on_every_node_follows_the_machines() {
     run(&mut world, 20);
     assert_eq!(instances(&world), first[1..]);
     assert_eq!(world.keys.snapshot().task_counts(&world.record()), [0, 2, 0, 0]);
-    world.deploy(&everywhere("v2"), false);
+    world.deploy(&every_node_job("v2"), false);
     run(&mut world, 100);
     assert_eq!((versions(&world), world.record().rollout.in_progress), (vec![2, 2], false));
 
@@ -142,7 +142,7 @@ fn peers_have_addresses_before_any_starts_and_keep_them() {
     stop(&mut world, "web");
     run(&mut world, 5);
     let other = Job { name: "other".into(), ..job("v1", 3) };
-    world.keys.put(keys::job("other"), encode(&JobRecord::submitted(&other, None, 0)), 0);
+    world.keys.put(keys::job("other"), encode(&JobRecord::from_submission(&other, None, 0)), 0);
     run(&mut world, 5);
     world.deploy(&database("v2", 3), false);
     run(&mut world, 20);
@@ -154,15 +154,15 @@ fn peers_have_addresses_before_any_starts_and_keep_them() {
 
 #[test]
 fn instance_with_a_volume_keeps_its_room() {
-    let large = |command: &str| Job { cores_milli: 3_000, ..database(command, 1) };
+    let large_job = |command: &str| Job { cores_milli: 3_000, ..database(command, 1) };
     let mut world = World::new();
-    world.deploy(&large("v1"), false);
+    world.deploy(&large_job("v1"), false);
     world.settle();
     // One task of this job always waits for the instance's machine, with a higher priority.
     let greedy = Job { name: "greedy".into(), priority: 100, cores_milli: 3_000, ..job("v1", 3) };
-    world.keys.put(keys::job("greedy"), encode(&JobRecord::submitted(&greedy, None, 0)), 0);
+    world.keys.put(keys::job("greedy"), encode(&JobRecord::from_submission(&greedy, None, 0)), 0);
     for command in ["v2", "crashes", "v2"] {
-        world.deploy(&large(command), false);
+        world.deploy(&large_job(command), false);
         run(&mut world, 150);
         let grants = world.keys.snapshot().grants;
         assert_eq!(grants.keys().filter(|(_, job, _)| job == "greedy").count(), 2, "{command}");

@@ -27,19 +27,27 @@ impl DataLocality {
         DataLocality { nodes: nodes.clone().into_iter().collect(), tasks: Vec::new() }
     }
 
-    /// Adds a task that reads `reads` bytes; `held` gives the bytes on each node. The task prefers
-    /// nodes that hold at least half as much as the best one.
-    pub fn add_task<'a>(&mut self, reads: u64, held: impl Iterator<Item = (&'a str, u64)>) {
+    /// Adds a task that reads `input_bytes` bytes; `bytes_by_node` gives the bytes on each node.
+    /// The task prefers nodes that hold at least half as much as the best one.
+    pub fn add_task<'a>(
+        &mut self,
+        input_bytes: u64,
+        bytes_by_node: impl Iterator<Item = (&'a str, u64)>,
+    ) {
         let mut bytes: BTreeMap<usize, u64> = BTreeMap::new();
-        for (node, held_bytes) in held {
+        for (node, held_bytes) in bytes_by_node {
             if let Ok(number) = self.nodes.binary_search_by_key(&node, |(name, _)| name) {
                 let sum = bytes.entry(number).or_default();
                 *sum = sum.saturating_add(held_bytes);
             }
         }
-        let least =
-            bytes.values().max().map_or(0, |most| most.div_ceil(2)).max(reads / SHARE_DIVISOR);
-        let mut best: Vec<usize> = bytes.keys().copied().filter(|n| bytes[n] >= least).collect();
+        let min_bytes = bytes
+            .values()
+            .max()
+            .map_or(0, |most| most.div_ceil(2))
+            .max(input_bytes / SHARE_DIVISOR);
+        let mut best: Vec<usize> =
+            bytes.keys().copied().filter(|n| bytes[n] >= min_bytes).collect();
         best.sort_by_key(|number| Reverse(bytes[number]));
         best.truncate(NODES_MAX);
         self.tasks.push(best);
@@ -52,9 +60,9 @@ impl DataLocality {
 
     /// Returns a task's preferred nodes, best first.
     pub fn preferred_nodes(&self, task: u32) -> Vec<String> {
-        let task_inputs = self.tasks.get(if self.tasks.len() == 1 { 0 } else { task as usize });
+        let node_indexes = self.tasks.get(if self.tasks.len() == 1 { 0 } else { task as usize });
         let name = |number: &usize| Some(self.nodes.get(*number)?.0.clone());
-        task_inputs.into_iter().flatten().filter_map(name).collect()
+        node_indexes.into_iter().flatten().filter_map(name).collect()
     }
 
     /// Returns the URL of a node's own S3 endpoint.
@@ -71,14 +79,15 @@ mod tests {
     #[test]
     fn task_prefers_nodes_holding_much_of_its_data() {
         let nodes = [("a", "http://a"), ("b", ""), ("c", "http://c")];
-        let mut near =
+        let mut locality =
             DataLocality::new(&nodes.map(|(name, url)| (name.into(), url.into())).into());
-        near.add_task(100, [("a", 60), ("b", 10), ("c", 60), ("c", 40), ("lost", 100)].into_iter());
-        assert_eq!(near.preferred_nodes(7), ["c", "a"], "one list is that of all tasks");
-        near.add_task(100, [("a", 5), ("b", 5)].into_iter());
-        assert!(near.preferred_nodes(1).is_empty() && near.preferred_nodes(7).is_empty());
+        locality
+            .add_task(100, [("a", 60), ("b", 10), ("c", 60), ("c", 40), ("lost", 100)].into_iter());
+        assert_eq!(locality.preferred_nodes(7), ["c", "a"], "one list is that of all tasks");
+        locality.add_task(100, [("a", 5), ("b", 5)].into_iter());
+        assert!(locality.preferred_nodes(1).is_empty() && locality.preferred_nodes(7).is_empty());
         assert_eq!(
-            [near.s3_url("a"), near.s3_url("b"), near.s3_url("w")],
+            [locality.s3_url("a"), locality.s3_url("b"), locality.s3_url("w")],
             [Some("http://a"), None, None]
         );
     }

@@ -1,8 +1,9 @@
 //! Paces the replacement of instances when many workers are lost at once.
 //!
-//! Such a loss is more often a fault of the network than of the machines, and then the instances
-//! still run. Starting all replacements at once could overload the workers that are left. Each lost
-//! instance therefore gets a start time, which is kept in its record and so survives the scheduler.
+//! A mass loss is more often a network fault than a machine failure, in which case the instances
+//! are still running. Starting all replacements at once could overload the remaining workers. Each
+//! lost instance therefore gets a start time, which is stored in its record and so survives a
+//! scheduler restart.
 
 use crate::{Job, JobSnapshot, NodeState, TaskRecord, TaskState};
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,8 @@ use synod_jobs_placement::{Explanation, Pacing};
 
 /// Losses within this time count as simultaneous.
 const WINDOW_MS: u64 = 60_000;
-/// A loss is paced if it takes at least this many workers, and one in `SHARE_DIVISOR` of all.
+/// Replacements are paced if at least this many workers, and at least 1/`SHARE_DIVISOR` of all
+/// workers, are lost.
 const LOST_MIN: usize = 4;
 const SHARE_DIVISOR: usize = 20;
 /// On average, each remaining worker gets one replacement within this time.
@@ -25,18 +27,18 @@ const DELAY_MAX_MS: u64 = 600_000;
 pub struct ReplacementDelay {
     /// The earliest start of the replacement, Unix time, ms.
     pub until_ms: u64,
-    /// The workers that had been lost together by then.
+    /// The number of workers lost together when the delay was assigned.
     pub lost_workers: usize,
-    /// All workers before the loss.
+    /// The total number of workers before the loss.
     pub workers: usize,
 }
 
-/// Hands out the start times of replacements during a mass loss.
+/// Assigns start times to replacements during a mass loss.
 pub(crate) struct Pacer {
-    /// The delay that was handed out last.
+    /// The most recently assigned delay.
     last: ReplacementDelay,
     interval_ms: u64,
-    limit_ms: u64,
+    latest_start_ms: u64,
 }
 
 impl Pacer {
@@ -55,17 +57,17 @@ impl Pacer {
         Some(Pacer {
             last: ReplacementDelay { until_ms, lost_workers, workers },
             interval_ms: interval_ms.clamp(1, INTERVAL_MAX_MS),
-            limit_ms: now_ms + DELAY_MAX_MS,
+            latest_start_ms: now_ms + DELAY_MAX_MS,
         })
     }
 
-    /// Returns the delay for a job's next lost task. Other tasks than plain instances get none:
-    /// they were killed with the session, or can run only on their node.
+    /// Returns the delay for a job's next lost task. Only plain service instances are delayed:
+    /// other tasks were killed with the session, or can run only on their node.
     pub fn delay(&mut self, job: &Job) -> Option<ReplacementDelay> {
         if !job.is_service || job.at_most_once || job.every_node || !job.volumes.is_empty() {
             return None;
         }
-        self.last.until_ms = self.limit_ms.min(self.last.until_ms + self.interval_ms);
+        self.last.until_ms = self.latest_start_ms.min(self.last.until_ms + self.interval_ms);
         Some(self.last)
     }
 }
@@ -74,11 +76,12 @@ impl JobSnapshot {
     /// Returns how long a lost instance's replacement still has to wait, ms.
     pub(crate) fn replacement_wait_ms(&self, task: &TaskRecord, now_ms: u64) -> u64 {
         let Some(delay) = task.delay.filter(|_| task.state == TaskState::Waiting) else { return 0 };
-        // A worker that returns stops the instances that it has lost.
-        let is_back = task.attempts.last().is_some_and(|last| self.offers.contains_key(&last.node));
+        // A worker that reconnects stops its lost instances.
+        let has_reconnected =
+            task.attempts.last().is_some_and(|last| self.offers.contains_key(&last.node));
         let wait_ms = delay.until_ms.saturating_sub(now_ms);
         // A longer wait means that the writer's clock was wrong.
-        if is_back || wait_ms > DELAY_MAX_MS { 0 } else { wait_ms }
+        if has_reconnected || wait_ms > DELAY_MAX_MS { 0 } else { wait_ms }
     }
 
     /// Returns the waits of all replacements that are still delayed, ms.
@@ -86,11 +89,11 @@ impl JobSnapshot {
         let tasks = self.tasks.iter().filter(move |((job, _), task)| {
             task.record.delay.is_some() && self.jobs.get(job).is_some_and(|job| !job.record.stopped)
         });
-        let waits = tasks.map(move |(_, task)| self.replacement_wait_ms(&task.record, now_ms));
-        waits.filter(|wait_ms| *wait_ms > 0)
+        let delays_ms = tasks.map(move |(_, task)| self.replacement_wait_ms(&task.record, now_ms));
+        delays_ms.filter(|wait_ms| *wait_ms > 0)
     }
 
-    /// Explains that a job's lost instances wait for their turn, if any does.
+    /// Explains that a job's replacements are delayed by pacing, if any are.
     pub(crate) fn explain_pacing(&self, job: &str, now_ms: u64) -> Option<Explanation> {
         let record = &self.jobs.get(job)?.record;
         let delays: Vec<ReplacementDelay> = (0..record.job.count)

@@ -12,11 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs_placement::{Constraint, DISK_FULL_ATTRIBUTE, RECOVERING_ATTRIBUTE, disk_not_full};
 
 const DAY_MS: u64 = 86_400_000;
-/// How long a lost node is remembered.
+/// How long a lost node's record is retained.
 const LOST_RETENTION_MS: u64 = 7 * DAY_MS;
-/// How long a cleanly stopped node is remembered.
+/// How long a cleanly stopped node's record is retained.
 const STOPPED_RETENTION_MS: u64 = DAY_MS;
-/// Maximum records of nodes that are gone. Stopped nodes are forgotten first, then the oldest.
+/// Maximum records of offline nodes. Stopped nodes are pruned first, then the oldest.
 const ABSENT_MAX: usize = 1_000;
 /// A node that reloads its binary is lost if it is not back within this time.
 const RELOAD_GRACE_MS: u64 = 30_000;
@@ -35,7 +35,7 @@ pub enum NodeState {
     Reloading,
     /// It was stopped cleanly.
     Stopped,
-    /// Its session expired: it is dead, hangs or is cut off.
+    /// Its session expired: it is dead, hung or partitioned.
     Lost,
 }
 
@@ -89,7 +89,7 @@ impl NodeOffer {
     }
 }
 
-/// The record of a node that outlives its session.
+/// A node's persistent record, which outlives the node's session.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct NodeRecord {
     /// The last recorded state.
@@ -111,7 +111,7 @@ impl NodeRecord {
         NodeRecord { state: offer.state(), since_ms, session, machine, attributes }
     }
 
-    /// Returns when time alone changes the state of this node, or ends its retention.
+    /// Returns the time at which this state times out or the record's retention ends.
     fn deadline_ms(&self) -> u64 {
         self.since_ms.saturating_add(match self.state {
             NodeState::Ready | NodeState::Recovering | NodeState::Full => 0,
@@ -196,7 +196,7 @@ impl JobSnapshot {
         self.offers.values().any(is_full).then(disk_not_full)
     }
 
-    /// Decides which losses to record and which nodes to forget.
+    /// Decides which losses to record and which node records to delete.
     pub fn node_upkeep(&self, now_ms: u64) -> NodeUpkeep {
         let (mut changes, mut retained) = (Vec::new(), Vec::new());
         for (node, stored) in &self.nodes {
@@ -205,13 +205,13 @@ impl JobSnapshot {
             let change = match self.offers.get(node) {
                 Some(offer) if offer.session == record.session => continue,
                 // An older release does not record a clean stop, so it would look like a loss.
-                Some(_) => RecordChange::Forget("it runs an older release"),
+                Some(_) => RecordChange::Forget("the node runs an older release"),
                 None if state != record.state => {
                     let since_ms = since_ms.unwrap_or(now_ms);
                     RecordChange::MarkLost(NodeRecord { state, since_ms, ..record.clone() })
                 }
                 None if now_ms >= record.deadline_ms() => {
-                    RecordChange::Forget("it has been gone for too long")
+                    RecordChange::Forget("the node has been offline for too long")
                 }
                 None => {
                     retained.push((node, stored));
@@ -224,7 +224,7 @@ impl JobSnapshot {
             (stored.record.state == NodeState::Stopped, Reverse(stored.record.since_ms))
         });
         for (node, stored) in retained.iter().skip(ABSENT_MAX) {
-            let change = RecordChange::Forget("too many nodes are gone");
+            let change = RecordChange::Forget("too many nodes are offline");
             changes.push(((*node).clone(), stored.modified, change));
         }
         let deadlines = retained.iter().map(|(_, stored)| stored.record.deadline_ms());
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn clean_stop_is_no_loss_but_a_failed_reload_is() {
+    fn failed_reload_counts_as_lost_but_clean_stop_does_not() {
         let mut store = FakeKeyspace::default();
         put_record(&mut store, "a", NodeState::Stopped, 10);
         put_record(&mut store, "b", NodeState::Reloading, 10);
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_stopped_nodes_are_forgotten_first() {
+    fn oldest_stopped_nodes_are_pruned_first() {
         let mut store = FakeKeyspace::default();
         put_record(&mut store, "lost", NodeState::Lost, 0);
         for number in 1..=ABSENT_MAX as u64 {
@@ -340,7 +340,7 @@ mod tests {
         join(&mut store, "a", NodeState::Full);
         let run = store.snapshot().dry_run_at(&job, 20);
         assert!(run.placements.is_empty(), "{run:?}");
-        let reason = run.pending_reason.expect("a reason").to_string();
+        let reason = run.pending_reason.unwrap().to_string();
         assert!(reason.contains("1 node with a full disk"), "{reason}");
 
         join(&mut store, "b", NodeState::Recovering);

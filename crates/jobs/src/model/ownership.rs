@@ -1,7 +1,8 @@
 //! Applications: the namespaces that own jobs and volumes.
 //!
-//! A job's spec names its application, and a volume's record names that of the job that created
-//! it. Names are unique in the whole cluster, so those of an application start with its name.
+//! A job's spec names its application, and a volume belongs to the application of the job that
+//! created it. Names are unique across the cluster, so they are prefixed with the application's
+//! name.
 
 use crate::{Isolation, Job, VolumeRecord};
 use synod_jobs_placement::validate_name;
@@ -19,7 +20,7 @@ pub fn qualified_name(application: &str, name: &str) -> String {
     }
 }
 
-/// Returns whether a job's or a volume's name starts with that of the application.
+/// Returns whether a job or volume name is prefixed with the application's name.
 pub fn is_named_after(application: &str, name: &str) -> bool {
     name.strip_prefix(application).is_some_and(|rest| rest.starts_with(['-', '_']))
 }
@@ -36,13 +37,13 @@ impl Job {
         )
     }
 
-    /// Returns the application as records store it, where the default one is empty.
+    /// Returns the application name as stored in records: empty for the default application.
     pub(crate) fn stored_application(&self) -> String {
         let name = self.application_name();
         if name == DEFAULT_APPLICATION { String::new() } else { name.to_owned() }
     }
 
-    /// Puts the job into an application, and adds the application's name to its own.
+    /// Assigns the job to an application, and prefixes the job's name with the application's.
     pub fn set_application(&mut self, application: &str) {
         self.name = qualified_name(application, &self.name);
         let is_default = application == DEFAULT_APPLICATION;
@@ -52,14 +53,15 @@ impl Job {
         }
     }
 
-    /// Runs an application's image in its network, where a service has its short name.
+    /// Isolates a job with an image in its application's network, where a service is reachable by
+    /// its short name.
     pub fn isolate_in_application(&mut self) {
         let application = self.stored_application();
         if self.image.is_none() || self.isolation.is_some() || application.is_empty() {
             return;
         }
-        let short = self.name.strip_prefix(&format!("{application}-")).unwrap_or(&self.name);
-        let names = if self.is_service { vec![short.to_owned()] } else { Vec::new() };
+        let short_name = self.name.strip_prefix(&format!("{application}-")).unwrap_or(&self.name);
+        let names = if self.is_service { vec![short_name.to_owned()] } else { Vec::new() };
         self.isolation = Some(Isolation { application, names, ..Isolation::default() });
     }
 
@@ -110,14 +112,14 @@ mod tests {
         job.set_application("shop");
         job.isolate_in_application();
         assert_eq!((job.validate(), job.to_stored().application_name()), (Ok(()), "shop"));
-        assert_eq!(job.isolation.expect("an isolated job").names, ["web"]);
+        assert_eq!(job.isolation.unwrap().names, ["web"]);
     }
 
     #[test]
     fn older_releases_skip_the_jobs_of_applications() {
         let is_skipped = |application: &str| {
             let job = Job { application: application.into(), ..Job::default() };
-            encode(&JobRecord::submitted(&job, None, 0)).starts_with(b"{\"job_v2\"")
+            encode(&JobRecord::from_submission(&job, None, 0)).starts_with(b"{\"job_v2\"")
         };
         assert!(is_skipped("shop") && !is_skipped("default") && !is_skipped(""));
     }

@@ -173,7 +173,8 @@ pub enum StopReason {
     /// A higher-priority job needs its resources.
     Preempted {
         /// The preempting job.
-        by: String,
+        #[serde(rename = "by")]
+        preemptor: String,
     },
 }
 
@@ -207,7 +208,8 @@ pub enum RunEnd {
     /// The task was preempted.
     Preempted {
         /// The preempting job.
-        by: String,
+        #[serde(rename = "by")]
+        preemptor: String,
     },
     /// The task's node was lost.
     NodeLost,
@@ -244,12 +246,12 @@ impl fmt::Display for RunEnd {
                 write!(f, "run time limit reached: {limit_s} s (--run-time)")
             }
             RunEnd::Stopped => write!(f, "stopped"),
-            RunEnd::Preempted { by } if by == DRAIN_PREEMPTOR => {
+            RunEnd::Preempted { preemptor } if preemptor == DRAIN_PREEMPTOR => {
                 write!(f, "its node was drained")
             }
-            RunEnd::Preempted { by } => match by.split_once(VERSION_SEPARATOR) {
+            RunEnd::Preempted { preemptor } => match preemptor.split_once(VERSION_SEPARATOR) {
                 Some((_, version)) => write!(f, "version {version} replaced it"),
-                None => write!(f, "preempted by job {by}"),
+                None => write!(f, "preempted by job {preemptor}"),
             },
             RunEnd::NodeLost => write!(f, "its node was lost"),
             RunEnd::Unhealthy { error } => write!(f, "restarted because it was unhealthy: {error}"),
@@ -269,7 +271,8 @@ pub struct Attempt {
     pub at_ms: u64,
     /// Whether the node only stalled. Such a run does not count against `reruns`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub paused: bool,
+    #[serde(rename = "paused")]
+    pub stalled: bool,
     /// The HTTP address that serves the output; empty if the run never started.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub address: String,
@@ -285,7 +288,7 @@ impl Attempt {
     /// Creates an attempt without output or version.
     pub(crate) fn new(node: &str, end: RunEnd, at_ms: u64) -> Attempt {
         let (node, address) = (node.to_owned(), String::new());
-        Attempt { node, end, at_ms, paused: false, address, token: 0, version: 0 }
+        Attempt { node, end, at_ms, stalled: false, address, token: 0, version: 0 }
     }
 
     /// Returns the node address and run name that locate the output, if the run started.
@@ -297,7 +300,7 @@ impl Attempt {
 
 impl fmt::Display for Attempt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.paused {
+        match self.stalled {
             true => write!(f, "its node stalled"),
             false => write!(f, "{}", self.end),
         }
@@ -376,10 +379,10 @@ pub enum TaskState {
 const ATTEMPTS_MAX: usize = 8;
 
 impl TaskRecord {
-    /// Creates a record in `state` that keeps the history of `before`.
-    pub(crate) fn transition(before: Option<&TaskRecord>, state: TaskState) -> TaskRecord {
-        let (lost, backoff) = before.map_or((0, None), |b| (b.lost, b.backoff.clone()));
-        let attempts = before.map_or_else(Vec::new, |b| b.attempts.clone());
+    /// Creates a record in `state` that keeps the history of `previous`.
+    pub(crate) fn transition(previous: Option<&TaskRecord>, state: TaskState) -> TaskRecord {
+        let (lost, backoff) = previous.map_or((0, None), |b| (b.lost, b.backoff.clone()));
+        let attempts = previous.map_or_else(Vec::new, |b| b.attempts.clone());
         TaskRecord {
             state,
             attempts,
@@ -393,23 +396,23 @@ impl TaskRecord {
 
     /// Appends an attempt to the history.
     pub(crate) fn with_attempt(mut self, attempt: Attempt) -> TaskRecord {
-        self.lost += u32::from(attempt.end == RunEnd::NodeLost && !attempt.paused);
+        self.lost += u32::from(attempt.end == RunEnd::NodeLost && !attempt.stalled);
         self.attempts.push(attempt);
-        let old = self.attempts.len().saturating_sub(ATTEMPTS_MAX);
-        self.attempts.drain(..old);
+        let excess = self.attempts.len().saturating_sub(ATTEMPTS_MAX);
+        self.attempts.drain(..excess);
         self
     }
 
-    /// Reclassifies the node losses matched by `paused` as stalls. Returns `None` if nothing
+    /// Reclassifies the node losses matched by `is_stall` as stalls. Returns `None` if nothing
     /// changes.
-    pub(crate) fn refund_stalls(&self, paused: impl Fn(&Attempt) -> bool) -> Option<TaskRecord> {
-        let wrong = |a: &Attempt| a.end == RunEnd::NodeLost && !a.paused && paused(a);
-        if !self.attempts.iter().any(wrong) {
+    pub(crate) fn refund_stalls(&self, is_stall: impl Fn(&Attempt) -> bool) -> Option<TaskRecord> {
+        let is_misclassified = |a: &Attempt| a.end == RunEnd::NodeLost && !a.stalled && is_stall(a);
+        if !self.attempts.iter().any(is_misclassified) {
             return None;
         }
         let mut record = self.clone();
-        for attempt in record.attempts.iter_mut().filter(|a| wrong(a)) {
-            attempt.paused = true;
+        for attempt in record.attempts.iter_mut().filter(|a| is_misclassified(a)) {
+            attempt.stalled = true;
             record.lost = record.lost.saturating_sub(1);
         }
         Some(record)
@@ -432,14 +435,14 @@ mod tests {
     #[test]
     fn records_of_older_releases_are_read() {
         let offer = r#"{"address":"http://a","machine":"m","cores_milli":2000,"memory":5,"attributes":{"os":"linux"}}"#;
-        let offer: NodeOffer = decode(offer.as_bytes()).expect("an offer");
+        let offer: NodeOffer = decode(offer.as_bytes()).unwrap();
         assert_eq!((offer.cores_milli, offer.gpus.len(), offer.ports), (2_000, 0, (0, 0)));
         let grant = r#"{"cores_milli":1000,"memory":5,"queue":"default","priority":50,"since_ms":7,"ends_ms":null}"#;
-        let grant: Grant = decode(grant.as_bytes()).expect("a grant");
+        let grant: Grant = decode(grant.as_bytes()).unwrap();
         assert_eq!((grant.cores_milli, grant.extras), (1_000, ExtraAllocation::default()));
         let job = r#"{"job":{"name":"a","command":["true"],"count":1,"together":false,"cores_milli":1000,
             "memory":5,"priority":50,"queue":"default","reruns":10},"submitted_ms":1,"stopped":false}"#;
-        let job: JobRecord = decode(job.as_bytes()).expect("a job");
+        let job: JobRecord = decode(job.as_bytes()).unwrap();
         assert_eq!(job.job.extras, crate::ExtraResources::default());
     }
 

@@ -14,11 +14,11 @@ use crate::{
     RolloutFailure, Stored, TaskState,
 };
 use serde::{Deserialize, Serialize};
-use synod_base::planted;
+use synod_base::is_planted;
 use synod_client::{Change, Condition};
 use synod_jobs_placement::NAME_MAX;
 
-/// The end of the name of a release step's job.
+/// The name suffix of a release step's job.
 const SUFFIX: &str = ".release";
 
 /// The state of a release step that has not succeeded.
@@ -42,16 +42,21 @@ impl Job {
     pub(crate) fn validate_release_command(&self) -> Result<(), String> {
         let Some(program) = self.release_command.first() else { return Ok(()) };
         if !self.is_service || program.is_empty() {
-            return Err("a release command needs a service, and a program to run".into());
+            return Err(
+                "a release command is valid only for a service, and must name a program to run"
+                    .into(),
+            );
         }
         let name_max = NAME_MAX - SUFFIX.len();
         if self.name.len() > name_max {
-            return Err(format!("with a release command, a name has at most {name_max} bytes"));
+            return Err(format!(
+                "the name of a service with a release command must not exceed {name_max} bytes"
+            ));
         }
         Ok(())
     }
 
-    /// Returns the first state of a new version's release step, if it has one.
+    /// Returns the initial state of a new version's release step, if it has one.
     pub(crate) fn release_step(&self) -> Option<ReleaseStep> {
         (!self.release_command.is_empty()).then_some(ReleaseStep::Pending)
     }
@@ -60,7 +65,7 @@ impl Job {
     fn release_job(&self) -> Job {
         let mut isolation = self.isolation.as_ref().map(Isolation::for_one_off);
         if let Some(isolation) = &mut isolation {
-            // The service's entry point would take the command for its arguments.
+            // The service's entry point would treat the command as its arguments.
             isolation.container.entrypoint = None;
         }
         Job {
@@ -92,7 +97,7 @@ impl JobRecord {
     /// first release step is unfinished.
     pub(crate) fn runnable(&self) -> Option<(u64, &Job)> {
         if self.rollout.release.is_none()
-            || planted("release: an instance does not wait for the step")
+            || is_planted("release: an instance does not wait for the step")
         {
             return Some((self.rollout.version, &self.job));
         }
@@ -129,7 +134,7 @@ pub(crate) fn advance(
     if state == ReleaseStep::Pending {
         let event = JobEvent::ReleaseSubmitted { job, version };
         let mut txn = with_state(Some(ReleaseStep::Submitted), event);
-        let submitted = JobRecord::submitted(&record.job.release_job(), None, now_ms);
+        let submitted = JobRecord::from_submission(&record.job.release_job(), None, now_ms);
         let key = keys::job(&name);
         txn.conditions.push(Condition::Modified(key.clone(), step.map_or(0, |step| step.modified)));
         txn.changes.push(Change::DeleteAll(keys::tasks(&name)));
@@ -149,7 +154,7 @@ pub(crate) fn advance(
 fn fail(stored: &Stored<JobRecord>, reason: &str, stderr: &str) -> Transaction {
     let failed = RolloutFailure {
         version: stored.record.rollout.version,
-        why: format!("its release command did not succeed: {reason}"),
+        reason: format!("its release command did not succeed: {reason}"),
         stderr: stderr.to_owned(),
         ..RolloutFailure::default()
     };

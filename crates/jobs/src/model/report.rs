@@ -65,7 +65,8 @@ pub struct JobReport {
     /// Failed tasks.
     pub failed: usize,
     /// The reason it is pending; empty if it is not, or if too many jobs are.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub pending_reason: String,
 }
 
 /// Totals over all jobs.
@@ -77,7 +78,8 @@ pub struct JobTotals {
     pub running: usize,
     /// Pending tasks and reservations.
     pub waiting: usize,
-    /// Lost instances that wait for their turn after a mass loss. They do not count as `waiting`.
+    /// Lost instances whose replacement is delayed after a mass loss. They do not count as
+    /// `waiting`.
     pub delayed: usize,
     /// The time the oldest pending task became pending, Unix time, ms.
     pub since_ms: Option<u64>,
@@ -147,7 +149,7 @@ impl JobSnapshot {
     }
 
     /// Returns a job's one-word status from its task counts.
-    pub fn status_word(job: &JobRecord, [waiting, running, _, failed]: [usize; 4]) -> &'static str {
+    pub fn status_name(job: &JobRecord, [waiting, running, _, failed]: [usize; 4]) -> &'static str {
         match (waiting, running, failed) {
             (_, 1.., _) if job.stopped => "stopping",
             (_, 1.., _) => "runs",
@@ -167,11 +169,13 @@ impl JobSnapshot {
         mut is_wanted: impl FnMut(&JobRecord) -> bool,
     ) -> ClusterReport {
         let state = self.cluster_state(now_ms);
-        let left = free_capacity(&state);
-        let node =
-            |(offer, left): (&synod_jobs_placement::Offer, &synod_jobs_placement::NodeCapacity)| {
-                NodeReport { node: offer.node.clone(), total: left.total, free: left.free }
-            };
+        let capacity = free_capacity(&state);
+        let node = |(offer, capacity): (
+            &synod_jobs_placement::Offer,
+            &synod_jobs_placement::NodeCapacity,
+        )| {
+            NodeReport { node: offer.node.clone(), total: capacity.total, free: capacity.free }
+        };
         let mut jobs: Vec<_> = self.jobs.values().map(|stored| &stored.record).collect();
         jobs.retain(|job| is_wanted(job));
         jobs.sort_by_key(|job| std::cmp::Reverse(job.submitted_ms));
@@ -195,7 +199,7 @@ impl JobSnapshot {
             };
             JobReport {
                 job: job.job.name.clone(),
-                state: JobSnapshot::status_word(job, counts),
+                state: JobSnapshot::status_name(job, counts),
                 queue: job.job.queue.clone(),
                 submitted_ms: job.submitted_ms,
                 waiting,
@@ -203,13 +207,13 @@ impl JobSnapshot {
                 unhealthy: (0..job.job.count).filter(is_unhealthy).count(),
                 done,
                 failed,
-                why: if waiting > 0 { describe(&job.job.name) } else { String::new() },
+                pending_reason: if waiting > 0 { describe(&job.job.name) } else { String::new() },
             }
         };
         let queue = |(queue, share)| QueueReport { queue, share: share as f64 / 1e9 };
         ClusterReport {
-            nodes: state.offers.iter().zip(&left.nodes).map(node).collect(),
-            queues: left.queues.into_iter().map(queue).collect(),
+            nodes: state.offers.iter().zip(&capacity.nodes).map(node).collect(),
+            queues: capacity.queues.into_iter().map(queue).collect(),
             jobs: jobs.into_iter().take(JOBS_MAX).map(job).collect(),
         }
     }
@@ -219,7 +223,7 @@ impl JobSnapshot {
         let services =
             services.filter(|record| record.job.is_service && !record.stopped).take(SERVICES_MAX);
         let serving = self.serving_counts();
-        let load = |record: &JobRecord| {
+        let to_status = |record: &JobRecord| {
             let name = &*record.job.name;
             ServiceStatus {
                 service: name.to_owned(),
@@ -228,36 +232,41 @@ impl JobSnapshot {
                 in_flight: self.in_flight(name),
             }
         };
-        services.map(load).collect()
+        services.map(to_status).collect()
     }
 
     /// Returns totals over all jobs.
     pub fn totals(&self, now_ms: u64) -> JobTotals {
         let state = self.cluster_state(now_ms);
-        let left = free_capacity(&state);
+        let capacity = free_capacity(&state);
         // Count a machine once, even if several nodes share it.
         let mut machines: Vec<&str> = Vec::new();
         let (mut total, mut free) = (Resources::default(), Resources::default());
-        for (offer, node) in state.offers.iter().zip(&left.nodes) {
+        for (offer, node) in state.offers.iter().zip(&capacity.nodes) {
             if !machines.contains(&&*offer.machine) {
                 machines.push(&offer.machine);
                 (total, free) = (total.plus(&node.total), free.plus(&node.free));
             }
         }
-        let pending = |stored: &&crate::Stored<JobRecord>| self.task_counts(&stored.record)[0] > 0;
-        let jobs =
-            self.jobs.values().filter(pending).map(|stored| self.pending_since(&stored.record));
-        let asks =
+        let has_pending_tasks =
+            |stored: &&crate::Stored<JobRecord>| self.task_counts(&stored.record)[0] > 0;
+        let jobs = self
+            .jobs
+            .values()
+            .filter(has_pending_tasks)
+            .map(|stored| self.pending_since(&stored.record));
+        let pending_reservations =
             self.reservation_requests.iter().filter(|(id, _)| !self.reservations.contains_key(*id));
-        let since_ms = jobs.chain(asks.map(|(_, stored)| stored.record.asked_ms)).min();
+        let since_ms =
+            jobs.chain(pending_reservations.map(|(_, stored)| stored.record.requested_ms)).min();
         let mut unplaceable: Vec<_> =
-            unschedulable(&state).iter().map(|at| &state.pending[*at]).collect();
+            unschedulable(&state).iter().map(|index| &state.pending[*index]).collect();
         let is_service =
             |name: &str| self.jobs.get(name).is_some_and(|stored| stored.record.job.is_service);
         unplaceable.sort_by_key(|request| !is_service(&request.job));
         let names: BTreeSet<&str> = unplaceable.iter().map(|request| &*request.job).collect();
         let blocked = state.pending.iter().filter(|request| names.contains(&*request.job));
-        let lacks = |request: &&synod_jobs_placement::PlacementRequest| {
+        let describe = |request: &&synod_jobs_placement::PlacementRequest| {
             let explanation = explain(&state, request)
                 .and_then(|explanation| explanation.to_string().lines().next().map(str::to_owned));
             (request.job.clone(), explanation.unwrap_or_default())
@@ -272,11 +281,11 @@ impl JobSnapshot {
             failing: self.failing_instances(),
             services: self.service_statuses(),
             schedules: self.schedule_statuses(),
-            unschedulable: unplaceable.iter().take(UNSCHEDULABLE_MAX).map(lacks).collect(),
+            unschedulable: unplaceable.iter().take(UNSCHEDULABLE_MAX).map(describe).collect(),
             unschedulable_tasks: blocked.map(|request| request.tasks.len()).sum(),
             total,
             free,
-            queues: left
+            queues: capacity
                 .queues
                 .into_iter()
                 .map(|(queue, share)| (queue, share as f64 / 1e9))

@@ -2,7 +2,7 @@
 //!
 //! A service with N instances has tasks 0 to N-1. During a rollout, an extra task N runs the new
 //! version as a canary. Once the canary is healthy, the others are replaced one by one, each when N
-//! others are healthy. A service that cannot have an extra task is updated in place instead: each
+//! others are healthy. A service that cannot have an extra task is updated stop-first instead: each
 //! instance stops before its replacement starts.
 
 use crate::model::canary::CanaryComparison;
@@ -17,7 +17,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_base::planted;
+use synod_base::is_planted;
 use synod_client::{Change, Condition};
 
 /// Separates service name and version in the preemptor name of a replaced instance.
@@ -80,7 +80,8 @@ pub struct RolloutFailure {
     /// The node it last ran on; empty if no single task was at fault.
     pub node: String,
     /// A description of the failure.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// The tail of the task's stderr.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub stderr: String,
@@ -89,7 +90,7 @@ pub struct RolloutFailure {
 impl RolloutFailure {
     /// Describes the failure and where it occurred.
     pub fn describe(&self, job: &str) -> String {
-        let RolloutFailure { task, node, why: reason, .. } = self;
+        let RolloutFailure { task, node, reason, .. } = self;
         if node.is_empty() { reason.clone() } else { format!("{job}/{task} on {node}: {reason}") }
     }
 }
@@ -102,17 +103,17 @@ impl Rollout {
     /// Completes the rollout of `job` and moves the previous version to the history.
     fn complete(&mut self, job: &Job) {
         self.in_progress = false;
-        let differs = |before: &ServiceVersion| before.job.with_size_of(job) != *job;
-        // A mere restart is not a useful rollback target.
-        if let Some(before) = self.previous.take().filter(|before| differs(before)) {
+        let has_changed = |before: &ServiceVersion| before.job.with_size_of(job) != *job;
+        // A version that differs only by a restart is not a useful rollback target.
+        if let Some(before) = self.previous.take().filter(|before| has_changed(before)) {
             self.past.insert(0, *before);
         }
         let mut bytes = 0;
-        let fits = self.past.iter().take(HISTORY_MAX).take_while(|version| {
+        let retained = self.past.iter().take(HISTORY_MAX).take_while(|version| {
             bytes += encode(*version).len();
             bytes <= HISTORY_BYTES_MAX
         });
-        self.past.truncate(fits.count());
+        self.past.truncate(retained.count());
     }
 
     /// Returns the next version number. Numbers are never reused.
@@ -123,7 +124,11 @@ impl Rollout {
 
 impl JobRecord {
     /// Creates the record of a new job, replacing the finished job `previous`.
-    pub(crate) fn submitted(job: &Job, previous: Option<&JobRecord>, now_ms: u64) -> JobRecord {
+    pub(crate) fn from_submission(
+        job: &Job,
+        previous: Option<&JobRecord>,
+        now_ms: u64,
+    ) -> JobRecord {
         let version = if job.is_service {
             previous.map_or(1, |previous| previous.rollout.next_version())
         } else {
@@ -139,9 +144,9 @@ impl JobRecord {
         JobRecord { job: job.to_stored(), submitted_ms: now_ms, stopped: false, rollout, schedule }
     }
 
-    /// Returns the record after updating a running service to `job`. A change of size alone keeps
-    /// the version, unless `force_restart` forces a restart.
-    pub(crate) fn updated(&self, job: &Job, force_restart: bool, now_ms: u64) -> JobRecord {
+    /// Returns the record after updating a running service to `job`. Scaling alone keeps the
+    /// version, unless `force_restart` is set.
+    pub(crate) fn with_update(&self, job: &Job, force_restart: bool, now_ms: u64) -> JobRecord {
         let mut job = job.to_stored();
         if job.every_node {
             job.count = self.job.count;
@@ -151,7 +156,8 @@ impl JobRecord {
             return JobRecord { job, ..self.clone() };
         }
         let rollout = &self.rollout;
-        // The target of a rollback was healthy before, so it remains the version to go back to.
+        // The target of a rollback in progress was healthy before, so it remains the rollback
+        // target.
         let is_rollback = rollout.failed.as_ref().is_some_and(|f| f.version > rollout.version);
         let previous = if rollout.in_progress && !is_rollback {
             rollout.previous.clone()
@@ -162,7 +168,7 @@ impl JobRecord {
             version: rollout.next_version(),
             in_progress: true,
             previous,
-            // A mere restart is no release.
+            // A plain restart does not rerun the release step.
             release: job.release_step().filter(|_| !is_unchanged || rollout.release.is_some()),
             ..rollout.clone()
         };
@@ -171,9 +177,9 @@ impl JobRecord {
 
     /// Returns the record after rolling back the failed version.
     pub(crate) fn rolled_back(&self, failed: RolloutFailure) -> Option<JobRecord> {
-        let before = self.rollout.previous.as_ref()?;
-        let job = before.job.with_size_of(&self.job);
-        let (version, past) = (before.number, self.rollout.past.clone());
+        let previous = self.rollout.previous.as_ref()?;
+        let job = previous.job.with_size_of(&self.job);
+        let (version, past) = (previous.number, self.rollout.past.clone());
         let rollout = Rollout {
             version,
             in_progress: true,
@@ -187,20 +193,27 @@ impl JobRecord {
 
 impl JobRecord {
     /// Returns the record after a manual rollback, abandoning any rollout in progress.
-    pub(crate) fn reverted(&self, to: Option<u64>, now_ms: u64) -> Result<JobRecord, String> {
+    pub(crate) fn with_rollback(
+        &self,
+        target_version: Option<u64>,
+        now_ms: u64,
+    ) -> Result<JobRecord, String> {
         let Rollout { version, in_progress: open, previous: before, past, .. } = &self.rollout;
         let name = &self.job.name;
         let before = before.as_ref().filter(|_| *open);
-        if before.is_some_and(|before| to.is_none_or(|to| to == before.number)) {
-            let reason = "it was reverted".into();
-            let failed =
-                RolloutFailure { version: *version, why: reason, ..RolloutFailure::default() };
+        if before.is_some_and(|before| {
+            target_version.is_none_or(|target_version| target_version == before.number)
+        }) {
+            let reason = "the version was reverted".into();
+            let failed = RolloutFailure { version: *version, reason, ..RolloutFailure::default() };
             return self
                 .rolled_back(failed)
                 .ok_or_else(|| format!("{name} has no earlier version"));
         }
         let stored = || before.into_iter().map(|before| &**before).chain(past);
-        let found = stored().find(|stored| to.is_none_or(|to| to == stored.number));
+        let found = stored().find(|stored| {
+            target_version.is_none_or(|target_version| target_version == stored.number)
+        });
         let Some(found) = found else {
             let stored: Vec<String> = stored().map(|version| version.number.to_string()).collect();
             return Err(match stored.is_empty() {
@@ -208,7 +221,7 @@ impl JobRecord {
                 false => format!("{name} can only be reverted to versions {}", stored.join(", ")),
             });
         };
-        let mut record = self.updated(&found.job.with_size_of(&self.job), false, now_ms);
+        let mut record = self.with_update(&found.job.with_size_of(&self.job), false, now_ms);
         // That version's release step has run before, and an old migration may reject a newer schema.
         record.rollout.release = None;
         Ok(record)
@@ -221,7 +234,7 @@ struct Instance<'a> {
     key: &'a GrantKey,
     grant: &'a Stored<Grant>,
     record: Option<&'a TaskRecord>,
-    /// Whether a drain asks it to leave its node.
+    /// Whether a drain requires the instance to leave its node.
     draining: bool,
 }
 
@@ -311,11 +324,11 @@ impl JobSnapshot {
 
     /// Counts each service's healthy instances of any version, excluding those that are stopping.
     pub(crate) fn serving_counts(&self) -> BTreeMap<String, usize> {
-        let serve = |instances: Vec<Instance<'_>>| {
+        let count_healthy = |instances: Vec<Instance<'_>>| {
             instances.iter().filter(|instance| instance.healthy_since().is_some()).count()
         };
         let by_service = self.instances().into_iter();
-        by_service.map(|(name, instances)| (name.to_owned(), serve(instances))).collect()
+        by_service.map(|(name, instances)| (name.to_owned(), count_healthy(instances))).collect()
     }
 
     /// Returns the number of tasks to display, including a rollout's extra task.
@@ -337,13 +350,13 @@ impl JobSnapshot {
     /// Counts a service's healthy instances of the desired version.
     pub fn healthy_count(&self, job: &JobRecord) -> usize {
         let instances = self.instances();
-        let of_job = instances.get(&*job.job.name).into_iter().flatten();
+        let job_instances = instances.get(&*job.job.name).into_iter().flatten();
         let healthy = |instance: &&Instance<'_>| {
             instance.number < job.job.count
                 && is_current(job, instance)
                 && instance.healthy_since().is_some()
         };
-        of_job.filter(healthy).count()
+        job_instances.filter(healthy).count()
     }
 
     /// Returns the evidence that a service's current version has failed, if any.
@@ -352,32 +365,32 @@ impl JobSnapshot {
             return job.rollout.failed.clone().filter(|_| step == ReleaseStep::Failed);
         }
         let version = job.rollout.version;
-        let of_task = |number: u32| {
+        let task_failure = |number: u32| {
             let record = self.task(&job.job.name, number)?;
             let backoff = record.backoff.as_ref().filter(|backoff| backoff.version == version);
             if let Some(backoff) = backoff.filter(|backoff| backoff.exits >= CRASHES_MAX) {
                 let last = record.attempts.last();
                 let node = last.map_or_else(String::new, |last| last.node.clone());
                 let end = last.map_or_else(String::new, |last| last.end.to_string());
-                let reason = format!("it exited {} times in a row: {end}", backoff.exits);
+                let reason = format!("an instance exited {} times in a row: {end}", backoff.exits);
                 return Some(RolloutFailure {
                     version,
                     task: number,
                     node,
-                    why: reason,
+                    reason,
                     stderr: backoff.stderr.clone(),
                 });
             }
             let TaskState::Running { node, since_ms, .. } = &record.state else { return None };
-            let late = remaining_ms(*since_ms, HEALTHY_DEADLINE_MS, now_ms) == 0;
-            let runs = self.grants.iter().any(|((_, name, n), grant)| {
+            let is_overdue = remaining_ms(*since_ms, HEALTHY_DEADLINE_MS, now_ms) == 0;
+            let runs_version = self.grants.iter().any(|((_, name, n), grant)| {
                 *name == job.job.name && *n == number && grant.record.version == version
             });
-            (record.healthy_ms.is_none() && late && runs).then(|| RolloutFailure {
+            (record.healthy_ms.is_none() && is_overdue && runs_version).then(|| RolloutFailure {
                 version,
                 task: number,
                 node: node.clone(),
-                why: format!(
+                reason: format!(
                     "its checks did not pass within {} min: {}",
                     HEALTHY_DEADLINE_MS / 60_000,
                     record.health_error
@@ -385,18 +398,18 @@ impl JobSnapshot {
                 stderr: String::new(),
             })
         };
-        (0..=job.job.count).find_map(of_task).or_else(|| {
+        (0..=job.job.count).find_map(task_failure).or_else(|| {
             let reason = self.compare_canary(job).filter(CanaryComparison::is_worse)?.to_string();
-            Some(RolloutFailure { version, why: reason, ..RolloutFailure::default() })
+            Some(RolloutFailure { version, reason, ..RolloutFailure::default() })
         })
     }
 
     /// Returns the first few services with a crash-looping or unhealthy instance, each with a
     /// description.
     pub(crate) fn crashing_services(&self, now_ms: u64) -> Vec<(String, String)> {
-        let of_job = |(name, stored): (&String, &Stored<JobRecord>)| {
+        let describe_service = |(name, stored): (&String, &Stored<JobRecord>)| {
             let version = stored.record.rollout.version;
-            let task = |number: u32| {
+            let describe_task = |number: u32| {
                 let record = self.task(name, number).filter(|task| task.healthy_ms.is_none())?;
                 if let TaskState::Running { node, since_ms, .. } = &record.state
                     && !record.health_error.is_empty()
@@ -414,33 +427,34 @@ impl JobSnapshot {
                 );
                 Some((name.clone(), detail))
             };
-            (0..=stored.record.job.count).find_map(task)
+            (0..=stored.record.job.count).find_map(describe_task)
         };
-        self.services().filter_map(of_job).take(CRASHING_MAX).collect()
+        self.services().filter_map(describe_service).take(CRASHING_MAX).collect()
     }
 
     /// Returns the time a job's tasks became pending, which for a service can be long after
     /// submission.
     pub(crate) fn pending_since(&self, job: &JobRecord) -> u64 {
-        let waits =
+        let pending_tasks =
             (0..job.job.count).filter(|number| job.job.is_service && self.is_pending(job, *number));
-        let ended = |number: u32| {
+        let pending_since_ms = |number: u32| {
             let record = self.task(&job.job.name, number)?;
-            let due = record.backoff.as_ref().map_or(0, |backoff| backoff.from_ms);
+            let due = record.backoff.as_ref().map_or(0, |backoff| backoff.not_before_ms);
             record.attempts.last().map(|last| last.at_ms.max(due))
         };
-        let since = waits.map(|number| ended(number).unwrap_or(job.submitted_ms)).min();
+        let since =
+            pending_tasks.map(|number| pending_since_ms(number).unwrap_or(job.submitted_ms)).min();
         since.unwrap_or(job.submitted_ms)
     }
 
     /// Returns the time until the next rollout timer fires, ms.
     pub(crate) fn rollout_timer_ms(&self, now_ms: u64) -> Option<u64> {
-        let changes = |stored: &Stored<JobRecord>, by_service: &[Instance<'_>]| {
+        let is_replacing = |stored: &Stored<JobRecord>, by_service: &[Instance<'_>]| {
             stored.record.rollout.in_progress || by_service.iter().any(|i| i.draining)
         };
         let by_service = self.instances();
         let of_job = self.services().filter_map(|(name, stored)| {
-            by_service.get(&**name).filter(|instances| changes(stored, instances))
+            by_service.get(&**name).filter(|instances| is_replacing(stored, instances))
         });
         let of_job = of_job.flatten();
         let due = of_job.filter_map(|instance| {
@@ -468,8 +482,9 @@ fn is_settled(job: &JobRecord, instance: &Instance<'_>) -> bool {
     is_current(job, instance) && !instance.draining
 }
 
-/// Returns whether an instance of another version can be replaced without a canary: it is not
-/// healthy, and there is no version to go back to. A failed update would otherwise leave two.
+/// Returns whether an instance of another version can be replaced without a canary: it is
+/// unhealthy, and there is no rollback target. Otherwise a failed update would leave two versions
+/// running.
 fn is_expendable(job: &JobRecord, instance: &Instance<'_>) -> bool {
     job.rollout.previous.is_none()
         && !is_current(job, instance)
@@ -481,24 +496,24 @@ fn is_expendable(job: &JobRecord, instance: &Instance<'_>) -> bool {
 fn task_count(view: &JobSnapshot, job: &JobRecord, instances: &[Instance<'_>]) -> u32 {
     let count = job.job.count;
     let has_no_extra =
-        view.stops_first(job) && !planted("service: an update starts too many instances");
+        view.stops_first(job) && !is_planted("service: an update starts too many instances");
     if has_no_extra || job.rollout.release.is_some() {
         return count;
     }
     let is_old = |i: &Instance<'_>| !is_settled(job, i) && !is_expendable(job, i);
-    let old = instances.iter().any(|i| i.number < count && is_old(i));
-    let extra = |i: &Instance<'_>| i.number == count && is_settled(job, i) && !i.is_stopping();
+    let has_old = instances.iter().any(|i| i.number < count && is_old(i));
+    let is_extra = |i: &Instance<'_>| i.number == count && is_settled(job, i) && !i.is_stopping();
     let healthy =
         |i: &&Instance<'_>| i.number < count && is_settled(job, i) && i.healthy_since().is_some();
     let all_healthy = instances.iter().filter(healthy).count() == count as usize;
-    count + u32::from(old || !all_healthy && instances.iter().any(extra))
+    count + u32::from(has_old || !all_healthy && instances.iter().any(is_extra))
 }
 
 /// Returns the rollout transactions of all services.
 pub(crate) fn transactions(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
     let by_service = view.instances();
     let mut moving = view.is_move_in_progress();
-    let of_job = |(name, stored): (&String, &Stored<JobRecord>)| {
+    let service_txns = |(name, stored): (&String, &Stored<JobRecord>)| {
         if stored.record.rollout.release.is_some() {
             return Vec::from_iter(release::advance(view, stored, now_ms));
         }
@@ -509,12 +524,14 @@ pub(crate) fn transactions(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> 
         let instances = by_service.get(&**name).map_or(&[][..], |instances| instances);
         let steps = advance(view, stored, instances, now_ms);
         if steps.is_empty() {
-            next(view, stored, instances, now_ms, &mut moving).into_iter().collect()
+            replace_next_instance(view, stored, instances, now_ms, &mut moving)
+                .into_iter()
+                .collect()
         } else {
             steps
         }
     };
-    view.services().flat_map(of_job).collect()
+    view.services().flat_map(service_txns).collect()
 }
 
 /// Builds the transaction that replaces a job's record if it is unchanged.
@@ -542,7 +559,7 @@ fn advance(
     let (name, count, version) = (&record.job.name, record.job.count, record.rollout.version);
     if record.rollout.in_progress {
         if record.rollout.previous.is_some()
-            && !planted("service: a bad version is not rolled back")
+            && !is_planted("service: a bad version is not rolled back")
             && let Some(failed) = view.failure(record, now_ms)
             && let Some(rollback) = record.rolled_back(failed.clone())
         {
@@ -575,8 +592,8 @@ fn advance(
             }
         })
         .collect();
-    let beyond = view.tasks.range((name.clone(), target_count)..=(name.clone(), u32::MAX));
-    for ((_, number), task) in beyond {
+    let surplus_records = view.tasks.range((name.clone(), target_count)..=(name.clone(), u32::MAX));
+    for ((_, number), task) in surplus_records {
         if instances.iter().all(|instance| instance.number != *number) {
             let key = keys::task(name, *number);
             steps.push(Transaction {
@@ -592,9 +609,9 @@ fn advance(
     steps
 }
 
-/// Stops the next instance that is due for replacement, if any. `moving` is set while an instance
-/// of a `once` service is leaving a draining node.
-fn next(
+/// Stops the next instance that is due for replacement, if any. `moving` is set while a stop-first
+/// instance is leaving a draining node.
+fn replace_next_instance(
     view: &JobSnapshot,
     stored: &Stored<JobRecord>,
     instances: &[Instance<'_>],
@@ -604,52 +621,55 @@ fn next(
     let record = &stored.record;
     let suspicious = view.compare_canary(record).is_some_and(|compared| compared.is_suspicious());
     let steady_ms = if suspicious { SUSPECT_HEALTHY_MS } else { MIN_HEALTHY_MS };
-    let proven = |i: &Instance<'_>| {
+    let is_stable = |i: &Instance<'_>| {
         is_settled(record, i)
             && i.healthy_since().is_some_and(|since| remaining_ms(since, steady_ms, now_ms) == 0)
     };
     let count = record.job.count;
     let old = || instances.iter().filter(|i| !is_settled(record, i) && !i.is_stopping());
-    let enough = instances.iter().filter(|i| i.healthy_since().is_some()).count() > count as usize
-        || planted("service: an old instance does not wait for the next");
+    let has_surplus = instances.iter().filter(|i| i.healthy_since().is_some()).count()
+        > count as usize
+        || is_planted("service: an old instance does not wait for the next");
     // Replace unhealthy instances first, since they serve no traffic.
-    let next = match instances.iter().any(proven) {
+    let next = match instances.iter().any(is_stable) {
         // No extra task: each instance stops before its replacement starts, while the others serve.
         _ if view.stops_first(record) => {
-            let waits = |i: &Instance<'_>| i.is_stopping() || is_settled(record, i) && !proven(i);
-            let moves = |i: &Instance<'_>| i.draining && !i.has_volumes();
-            let all_there =
-                instances.len() == view.desired_count(&record.job) && !instances.iter().any(waits);
+            let is_unsettled =
+                |i: &Instance<'_>| i.is_stopping() || is_settled(record, i) && !is_stable(i);
+            let needs_move = |i: &Instance<'_>| i.draining && !i.has_volumes();
+            let all_stable = instances.len() == view.desired_count(&record.job)
+                && !instances.iter().any(is_unsettled);
             // A replacement that is never placed would never fail, so nothing would roll it back.
-            let fits = |i: &Instance<'_>| i.draining || view.has_room_for_update(i.key, now_ms);
-            let replaceable = old().filter(|i| all_there && fits(i));
+            let has_capacity =
+                |i: &Instance<'_>| i.draining || view.has_capacity_for_update(i.key, now_ms);
+            let replaceable = old().filter(|i| all_stable && has_capacity(i));
             let mut due = old().filter(|i| i.healthy_since().is_none()).chain(replaceable);
-            let found =
-                due.find(|i| !moves(i) || !*moving && view.has_room_elsewhere(i.key, now_ms));
-            *moving |= found.is_some_and(moves);
+            let found = due
+                .find(|i| !needs_move(i) || !*moving && view.has_capacity_elsewhere(i.key, now_ms));
+            *moving |= found.is_some_and(needs_move);
             found
         }
-        true => {
-            old().find(|i| i.healthy_since().is_none()).or_else(|| old().next().filter(|_| enough))
-        }
+        true => old()
+            .find(|i| i.healthy_since().is_none())
+            .or_else(|| old().next().filter(|_| has_surplus)),
         // A canary of an earlier version blocks this version's canary. An unhealthy instance on a
         // draining node can also move at once.
         false => old().find(|i| {
             let is_extra = i.number >= count && !is_current(record, i);
-            is_extra && enough
+            is_extra && has_surplus
                 || is_expendable(record, i)
                 || i.healthy_since().is_none() && (is_extra || is_current(record, i))
         }),
     }?;
     let (job, version) = (record.job.name.clone(), record.rollout.version);
     // Like any preempted task, the instance is requeued once it has stopped.
-    let moved = is_current(record, next);
-    let by =
-        if moved { DRAIN_PREEMPTOR.into() } else { format!("{job}{VERSION_SEPARATOR}{version}") };
-    let mut step = request_stop(next.key, next.grant, StopReason::Preempted { by });
+    let is_move = is_current(record, next);
+    let preemptor =
+        if is_move { DRAIN_PREEMPTOR.into() } else { format!("{job}{VERSION_SEPARATOR}{version}") };
+    let mut step = request_stop(next.key, next.grant, StopReason::Preempted { preemptor });
     step.conditions.push(Condition::Modified(keys::job(&job), stored.modified));
     let (node, task) = (next.key.0.clone(), next.number);
-    step.events = vec![match moved {
+    step.events = vec![match is_move {
         true => JobEvent::Moved { job, task, node },
         false => JobEvent::Replaced { job, task, node, version },
     }];

@@ -96,10 +96,10 @@ impl World {
         let record = match self.keys.snapshot().jobs.get("web") {
             Some(stored) if stored.record.stopped => {
                 self.keys.write(&[], vec![Change::DeleteAll(keys::tasks("web"))]);
-                JobRecord::submitted(job, Some(&stored.record), self.now)
+                JobRecord::from_submission(job, Some(&stored.record), self.now)
             }
-            Some(stored) => stored.record.updated(job, force_restart, self.now),
-            None => JobRecord::submitted(job, None, self.now),
+            Some(stored) => stored.record.with_update(job, force_restart, self.now),
+            None => JobRecord::from_submission(job, None, self.now),
         };
         self.keys.put(keys::job("web"), encode(&record), 0);
     }
@@ -110,12 +110,12 @@ impl World {
         let record = &view.jobs[&name].record;
         let (token, version) = (grant.created, grant.record.version);
         let before = view.task(&name, task).cloned();
-        let begun = self.runs.entry((task, token)).or_insert_with(|| {
+        let run_start = self.runs.entry((task, token)).or_insert_with(|| {
             let (wanted, job) = record.runnable().expect("a placed task has a version to run");
             assert_eq!(version, wanted, "a new run starts with the desired version");
             (self.now, job.command[0].clone())
         });
-        let (since_ms, command) = begun.clone();
+        let (since_ms, command) = run_start.clone();
         let program = self.programs[&command];
         let end = match (program, &grant.record.stop_reason) {
             (_, Some(_)) => Some(RunEnd::Signalled { signal: 15 }),
@@ -130,7 +130,7 @@ impl World {
             Some(end) => {
                 let run = RunOutcome::Ended { end, stderr: "it was me".into() };
                 let (at_ms, address) = (self.now, "http://n".to_owned());
-                let ran = RunInfo { node, address, token, since_ms, at_ms, version };
+                let run_info = RunInfo { node, address, token, since_ms, at_ms, version };
                 let reruns = RestartPolicy { max_reruns: 0, is_service: record.job.is_service };
                 changes.push(Change::Delete(grants.clone()));
                 run_outcome::task_record(
@@ -138,7 +138,7 @@ impl World {
                     grant.record.stop_reason.clone(),
                     before.as_ref(),
                     reruns,
-                    ran,
+                    run_info,
                 )
                 .1
             }
@@ -180,9 +180,9 @@ impl World {
             fewest = fewest.min(self.step());
             let (view, record) = (self.keys.snapshot(), self.record());
             let count = record.job.count as usize;
-            let over = !record.rollout.in_progress && view.healthy_count(&record) == count;
+            let is_complete = !record.rollout.in_progress && view.healthy_count(&record) == count;
             let tasks = view.tasks.keys().filter(|(job, _)| job == "web").count();
-            if over && view.grants.len() == count && tasks == count {
+            if is_complete && view.grants.len() == count && tasks == count {
                 return fewest;
             }
         }
@@ -192,9 +192,10 @@ impl World {
     /// Returns whether the instances are evenly spread over the nodes.
     fn is_spread(&self) -> bool {
         let view = self.keys.snapshot();
-        let on = |node: u32| view.grants.keys().filter(|(n, ..)| *n == format!("n{node}")).count();
-        let most = self.record().job.count.div_ceil(NODES) as usize;
-        (0..NODES).all(|node| on(node) <= most)
+        let grants_on =
+            |node: u32| view.grants.keys().filter(|(n, ..)| *n == format!("n{node}")).count();
+        let max_per_node = self.record().job.count.div_ceil(NODES) as usize;
+        (0..NODES).all(|node| grants_on(node) <= max_per_node)
     }
 
     /// Returns the running commands, ordered by task number.
@@ -304,7 +305,7 @@ fn a_bad_version_goes_and_the_good_one_stays() {
         assert_eq!(world.commands(), ["v1"; 3]);
         let failed = world.record().rollout.failed.expect("the rollout has failed");
         assert_eq!((failed.version, failed.task), (2, 3), "{failed:?}");
-        assert!(failed.why.contains(if bad == "sick" { "checks" } else { "exit code 7" }));
+        assert!(failed.reason.contains(if bad == "sick" { "checks" } else { "exit code 7" }));
         let stay = before.keys().filter(|(task, token)| {
             world
                 .keys
@@ -316,8 +317,8 @@ fn a_bad_version_goes_and_the_good_one_stays() {
         assert_eq!(stay.count(), 3, "healthy instances are not restarted");
         world.deploy(&job("v2", 3), false);
         assert_eq!((world.settle(), world.record().rollout.version), (3, 3));
-        let past = world.record().rollout.past;
-        assert_eq!(past.iter().map(|version| version.number).collect::<Vec<_>>(), [1]);
+        let history = world.record().rollout.past;
+        assert_eq!(history.iter().map(|version| version.number).collect::<Vec<_>>(), [1]);
     }
 }
 
@@ -331,17 +332,17 @@ fn a_later_version_does_not_wait_for_an_update_that_hangs() {
         let mut fewest = 3;
         for hangs in ["sick", "v2", "sick"] {
             world.deploy(&job(hangs, 3), false);
-            fewest = (0..10).map(|_| world.step()).min().expect("steps").min(fewest);
+            fewest = (0..10).map(|_| world.step()).min().unwrap().min(fewest);
         }
-        let begun = world.now;
+        let started_ms = world.now;
         if taken_back {
             let record =
-                world.record().reverted(None, world.now).expect("an earlier version exists");
+                world.record().with_rollback(None, world.now).expect("an earlier version exists");
             world.keys.put(keys::job("web"), encode(&record), 0);
         } else {
             world.deploy(&job("v2", 3), false);
         }
-        assert_eq!((world.settle().min(fewest), world.now - begun < 60_000), (3, true));
+        assert_eq!((world.settle().min(fewest), world.now - started_ms < 60_000), (3, true));
         assert_eq!(world.commands(), [if taken_back { "v1" } else { "v2" }; 3]);
         // Version numbers are never reused.
         world.deploy(&job("v2", 3), true);
@@ -356,15 +357,15 @@ fn who_goes_back_finds_another_version() {
         world.deploy(&job(command, 1), force_restart);
         world.settle();
     }
-    let mut back = |to| {
-        let record = world.record().reverted(to, world.now)?;
+    let mut roll_back = |to| {
+        let record = world.record().with_rollback(to, world.now)?;
         world.keys.put(keys::job("web"), encode(&record), 0);
         world.settle();
         Ok::<_, String>(world.commands().remove(0))
     };
-    assert_eq!(back(None), Ok("v1".into()));
-    assert_eq!(back(Some(4)), Ok("v2".into()));
-    assert!(back(Some(77)).is_err_and(|error| error.contains("versions")));
+    assert_eq!(roll_back(None), Ok("v1".into()));
+    assert_eq!(roll_back(Some(4)), Ok("v2".into()));
+    assert!(roll_back(Some(77)).is_err_and(|error| error.contains("versions")));
 }
 
 /// Spreading ignores the rollout's extra instance, which is removed at the end.
@@ -377,7 +378,7 @@ fn what_came_together_is_spread_by_an_update() {
     world.settle();
     assert!(!world.is_spread());
     for (key, entry) in entries.into_iter().filter(|(_, entry)| entry.session > 1) {
-        let key = String::from_utf8(key.to_vec()).expect("a key");
+        let key = String::from_utf8(key.to_vec()).unwrap();
         world.keys.put(key, entry.value, entry.session);
     }
     world.deploy(&job("v2", 3), false);
@@ -416,9 +417,9 @@ fn a_first_version_that_crashes_is_tried_again() {
     assert!(record.rollout.in_progress && world.runs.len() > 4, "{}", world.runs.len());
     // A new version skips the restart backoff.
     world.deploy(&job("v1", 1), false);
-    let begun = world.now;
+    let started_ms = world.now;
     world.settle();
-    assert!(world.now - begun < 3_000, "{}", world.now - begun);
+    assert!(world.now - started_ms < 3_000, "{}", world.now - started_ms);
 }
 
 /// Instances on a draining node stop only after their replacements run.
@@ -488,15 +489,19 @@ fn two_once_services_do_not_stop_for_the_same_room() {
     (2..=i64::from(NODES)).for_each(|session| world.keys.end_session(session));
     for name in ["db", "web"] {
         let job = Job { name: name.into(), at_most_once: true, cores_milli: 2_000, ..job("v1", 1) };
-        world.keys.put(keys::job(name), encode(&JobRecord::submitted(&job, None, world.now)), 0);
+        world.keys.put(
+            keys::job(name),
+            encode(&JobRecord::from_submission(&job, None, world.now)),
+            0,
+        );
     }
     for _ in 0..100 {
         world.step();
     }
     assert_eq!(world.keys.snapshot().remaining_on("n0").len(), 2);
 
-    let small = NodeOffer { cores_milli: 2_000, ..spare.record };
-    world.keys.put(keys::offer("n1"), encode(&small), spare.session);
+    let small_offer = NodeOffer { cores_milli: 2_000, ..spare.record };
+    world.keys.put(keys::offer("n1"), encode(&small_offer), spare.session);
     world.keys.put(keys::drain("n0"), encode(&Drain::default()), 0);
     for _ in 0..100 {
         world.step();

@@ -2,14 +2,14 @@
 
 use crate::{Attempt, FailedRun, RestartBackoff, RunEnd, StopReason, TaskRecord, TaskState};
 
-/// The most bytes of an error that are logged and recorded. Errors can quote an image or a command, and
-/// the cluster refuses a record that is too large.
+/// Maximum length of a logged and recorded error, bytes. Errors can quote an image or a command,
+/// and the cluster rejects a record that is too large.
 const ERROR_MAX: usize = 1_024;
-/// The most bytes of stderr that a record keeps of a crash loop's first run.
+/// Maximum stderr retained from the first run of a crash loop, bytes.
 const FIRST_STDERR_MAX: usize = 1_024;
 const ELLIPSIS: &str = " ... ";
 
-/// Cuts the middle out of a long error: its start names the subject, and its end the cause.
+/// Cuts the middle out of a long error, keeping the subject at its start and the cause at its end.
 fn truncate_middle(error: String) -> String {
     if error.len() <= ERROR_MAX {
         return error;
@@ -63,14 +63,14 @@ pub(crate) struct RestartPolicy {
 
 /// Returns the reason a run ended and the task's new record.
 pub(crate) fn task_record(
-    run: RunOutcome,
+    outcome: RunOutcome,
     stop_reason: Option<StopReason>,
     previous: Option<&TaskRecord>,
     policy: RestartPolicy,
     info: RunInfo,
 ) -> (RunEnd, TaskRecord) {
     let RunInfo { node, address, token, since_ms, at_ms, version } = info;
-    let run = match run {
+    let outcome = match outcome {
         RunOutcome::Ended { end: RunEnd::NotStarted { error }, stderr } => {
             RunOutcome::Ended { end: RunEnd::NotStarted { error: truncate_middle(error) }, stderr }
         }
@@ -78,11 +78,14 @@ pub(crate) fn task_record(
     };
     let requeue = |end: RunEnd, paused: bool| {
         let (node, address) = (node.clone(), address.clone());
-        let attempt = Attempt { node, end: end.clone(), at_ms, paused, address, token, version };
+        let attempt =
+            Attempt { node, end: end.clone(), at_ms, stalled: paused, address, token, version };
         (end, TaskRecord::transition(previous, TaskState::Waiting).with_attempt(attempt))
     };
-    let (end, stderr) = match (stop_reason, run) {
-        (Some(StopReason::Preempted { by }), _) => return requeue(RunEnd::Preempted { by }, false),
+    let (end, stderr) = match (stop_reason, outcome) {
+        (Some(StopReason::Preempted { preemptor }), _) => {
+            return requeue(RunEnd::Preempted { preemptor }, false);
+        }
         (Some(StopReason::Stopped), RunOutcome::Ended { stderr, .. }) => (RunEnd::Stopped, stderr),
         (Some(StopReason::Stopped), RunOutcome::Stalled { .. }) => (RunEnd::Stopped, String::new()),
         (None, RunOutcome::Ended { end, stderr }) if policy.is_service => {
@@ -90,10 +93,11 @@ pub(crate) fn task_record(
             let last = previous.and_then(|previous| previous.backoff.as_ref());
             let mut last =
                 RestartBackoff::after_run(last, version, at_ms.saturating_sub(since_ms), at_ms);
-            if let Some(run) = record.attempts.last().filter(|_| last.exits == 1).cloned() {
-                let from = stderr.ceil_char_boundary(stderr.len().saturating_sub(FIRST_STDERR_MAX));
+            if let Some(outcome) = record.attempts.last().filter(|_| last.exits == 1).cloned() {
+                let tail_start =
+                    stderr.ceil_char_boundary(stderr.len().saturating_sub(FIRST_STDERR_MAX));
                 last.first_failure =
-                    Some(Box::new(FailedRun { run, stderr: stderr[from..].into() }));
+                    Some(Box::new(FailedRun { run: outcome, stderr: stderr[tail_start..].into() }));
             }
             record.backoff = Some(RestartBackoff { address, token, stderr, ..last });
             return (end, record);
@@ -116,7 +120,7 @@ pub(crate) fn task_record(
 mod tests {
     use super::*;
 
-    fn ran() -> RunInfo {
+    fn run_info() -> RunInfo {
         RunInfo {
             node: "n1".into(),
             address: String::new(),
@@ -127,7 +131,7 @@ mod tests {
         }
     }
 
-    fn lost(max_reruns: u32) -> RestartPolicy {
+    fn batch_policy(max_reruns: u32) -> RestartPolicy {
         RestartPolicy { max_reruns, is_service: false }
     }
 
@@ -141,15 +145,15 @@ mod tests {
             RunOutcome::Ended { end: RunEnd::Signalled { signal: 9 }, stderr: String::new() };
         let mut record = None;
         for run in [exited(0), RunOutcome::Stalled { started: true }, killed, exited(3)] {
-            record = Some(task_record(run, None, record.as_ref(), service, ran()).1);
+            record = Some(task_record(run, None, record.as_ref(), service, run_info()).1);
             let state = record.as_ref().map(|record| &record.state);
             assert_eq!(state, Some(&TaskState::Waiting));
         }
         let requeue =
             record.clone().and_then(|record| record.backoff).expect("the ended run has a backoff");
-        assert_eq!((requeue.exits, requeue.from_ms, &*requeue.stderr), (3, 2_030, "3"));
+        assert_eq!((requeue.exits, requeue.not_before_ms, &*requeue.stderr), (3, 2_030, "3"));
         let stopped =
-            task_record(exited(0), Some(StopReason::Stopped), record.as_ref(), service, ran());
+            task_record(exited(0), Some(StopReason::Stopped), record.as_ref(), service, run_info());
         assert!(matches!(stopped.1.state, TaskState::Ended { end: RunEnd::Stopped, .. }));
     }
 
@@ -158,19 +162,25 @@ mod tests {
         let mut record = None;
         for _ in 0..50 {
             let paused = RunOutcome::Stalled { started: true };
-            record = Some(task_record(paused, None, record.as_ref(), lost(1), ran()).1);
+            record =
+                Some(task_record(paused, None, record.as_ref(), batch_policy(1), run_info()).1);
         }
-        let record = record.expect("a record");
+        let record = record.unwrap();
         // Stalls never count as node losses, however many there are.
         assert_eq!((&record.state, record.lost), (&TaskState::Waiting, 0));
-        assert_eq!(record.attempts.last().expect("a run").to_string(), "its node stalled");
+        assert_eq!(record.attempts.last().unwrap().to_string(), "its node stalled");
     }
 
     #[test]
     fn stalled_task_is_not_rerun_when_forbidden_or_stopped() {
         for (started, end) in [(true, Some(RunEnd::NodeLost)), (false, None)] {
-            let (_, record) =
-                task_record(RunOutcome::Stalled { started }, None, None, lost(0), ran());
+            let (_, record) = task_record(
+                RunOutcome::Stalled { started },
+                None,
+                None,
+                batch_policy(0),
+                run_info(),
+            );
             let ended = match record.state {
                 TaskState::Ended { end, .. } => Some(end),
                 _ => None,
@@ -181,8 +191,8 @@ mod tests {
             RunOutcome::Stalled { started: true },
             Some(StopReason::Stopped),
             None,
-            lost(10),
-            ran(),
+            batch_policy(10),
+            run_info(),
         );
         assert_eq!(stopped.0, RunEnd::Stopped);
         assert!(matches!(stopped.1.state, TaskState::Ended { ran_ms: 20, .. }));
@@ -191,11 +201,11 @@ mod tests {
     #[test]
     fn exited_task_is_final_unless_preempted() {
         let run = RunOutcome::Ended { end: RunEnd::Exited { code: 3 }, stderr: "why".into() };
-        let (end, record) = task_record(run.clone(), None, None, lost(10), ran());
+        let (end, record) = task_record(run.clone(), None, None, batch_policy(10), run_info());
         assert_eq!(end, RunEnd::Exited { code: 3 });
         assert!(matches!(record.state, TaskState::Ended { stderr, .. } if stderr == "why"));
-        let by = Some(StopReason::Preempted { by: "b".into() });
-        let (_, record) = task_record(run, by, None, lost(10), ran());
+        let stop_reason = Some(StopReason::Preempted { preemptor: "b".into() });
+        let (_, record) = task_record(run, stop_reason, None, batch_policy(10), run_info());
         assert_eq!((record.state, record.attempts.len()), (TaskState::Waiting, 1));
     }
 
@@ -203,7 +213,7 @@ mod tests {
     fn long_error_is_truncated_before_it_is_recorded() {
         let error = format!("image a: {}: name too long", "ä".repeat(1 << 20));
         let run = RunOutcome::Ended { end: RunEnd::NotStarted { error }, stderr: String::new() };
-        let (end, record) = task_record(run, None, None, lost(0), ran());
+        let (end, record) = task_record(run, None, None, batch_policy(0), run_info());
         let RunEnd::NotStarted { error } = end else { panic!("another end") };
         assert!(error.len() <= ERROR_MAX);
         assert!(error.starts_with("image a: ä") && error.ends_with("ä: name too long"), "{error}");

@@ -17,14 +17,15 @@ pub(crate) fn grants_of<'a>(
     runs: &'a BTreeSet<String>,
 ) -> impl Iterator<Item = (String, String, &'a Entry)> {
     entries.iter().filter_map(move |(key, entry)| {
-        let Key::Grant(at, job, task) = keys::parse(key)? else { return None };
+        let Key::Grant(grant_node, job, task) = keys::parse(key)? else { return None };
         let run = run_name(&job, task, entry.created);
-        (at == node && runs.contains(&run)).then(|| (run, keys::grant(node, &job, task), entry))
+        (grant_node == node && runs.contains(&run))
+            .then(|| (run, keys::grant(node, &job, task), entry))
     })
 }
 
 /// Rebinds a grant to another session, preserving its token.
 pub(crate) fn rebind(key: String, grant: &Entry, session: i64) -> (Condition, Change) {
-    let same = Condition::Modified(key.clone(), grant.modified);
-    (same, Change::Put(key, grant.value.clone(), session))
+    let unchanged = Condition::Modified(key.clone(), grant.modified);
+    (unchanged, Change::Put(key, grant.value.clone(), session))
 }

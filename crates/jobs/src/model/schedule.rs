@@ -1,9 +1,9 @@
-//! Scheduled jobs. Such a job has no tasks of its own. Each time it is due, the scheduler submits a
-//! run: a copy of the job whose name ends in that time.
+//! Scheduled jobs. A scheduled job has no tasks of its own. Each time it is due, the scheduler
+//! submits a run: a copy of the job with the scheduled time appended to its name.
 //!
 //! **Invariant**: one transaction creates a run and advances the job's next time, on condition that
-//! the job's record is unchanged. So each time starts at most one run and none is forgotten,
-//! whichever scheduler acts, and however late its transaction arrives.
+//! the job's record is unchanged. Each scheduled time therefore starts at most one run and none is
+//! lost, whichever scheduler acts and however late its transaction arrives.
 
 use crate::model::calendar::{HISTORY_START, ZoneRules, format_time};
 use crate::model::cron::Cron;
@@ -18,7 +18,7 @@ use std::str::FromStr;
 use synod_client::{Change, Condition};
 use synod_jobs_placement::NAME_MAX;
 
-/// The shape of the end of a run's name, with `0` for any digit.
+/// The pattern of a run's name suffix, with `0` for any digit.
 const RUN_SUFFIX: &str = ".00000000T000000Z";
 /// The variable that holds the time for which a run was scheduled.
 const TIME_VARIABLE: &str = "SYNOD_SCHEDULED_TIME";
@@ -30,11 +30,11 @@ const ACTIVE_RUNS_MAX: usize = 100;
 const FINISHED_RUNS_MAX: usize = 10;
 /// Maximum length of a cron expression and of a time zone's name, bytes.
 const TEXT_MAX: usize = 256;
-/// Maximum listed changes of a time zone's offset.
+/// Maximum explicit offset transitions in a time zone.
 const TRANSITIONS_MAX: usize = 1_000;
 /// Maximum schedules reported.
 const REPORTED_MAX: usize = 500;
-/// The scheduler reads the clock at least this often, because it may be set.
+/// The scheduler reads the clock at least this often, because the clock may be adjusted.
 pub(crate) const TIMER_MAX_MS: u64 = 30_000;
 
 /// When a job runs.
@@ -109,7 +109,7 @@ pub struct ScheduleState {
     /// The time of the next run, Unix time, ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_ms: Option<u64>,
-    /// How often runs were skipped.
+    /// The number of skipped runs.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub skipped: u64,
     /// The time of the last skipped run, and the reason.
@@ -127,7 +127,7 @@ pub enum SkipReason {
     TooManyRuns,
     /// No scheduler was active at its time.
     Missed,
-    /// A job of its name existed.
+    /// A job with the run's name already existed.
     Exists,
 }
 
@@ -149,7 +149,7 @@ pub struct ScheduleStatus {
     pub job: String,
     /// Its progress.
     pub state: ScheduleState,
-    /// Whether the latest run that has ended did not succeed.
+    /// Whether the most recent finished run failed.
     pub last_run_failed: bool,
 }
 
@@ -166,7 +166,9 @@ impl Schedule {
     pub(crate) fn validate(&self) -> Result<(), String> {
         let Schedule { cron, time_zone, zone_rules, .. } = self;
         if cron.len() > TEXT_MAX || time_zone.as_ref().is_some_and(|zone| zone.len() > TEXT_MAX) {
-            return Err(format!("a schedule and its time zone have at most {TEXT_MAX} bytes each"));
+            return Err(format!(
+                "a schedule and its time zone must not exceed {TEXT_MAX} bytes each"
+            ));
         }
         let parsed = Cron::parse(cron).map_err(|error| format!("schedule {cron:?}: {error}"))?;
         if parsed.next_after(HISTORY_START, &ZoneRules::default()).is_none() {
@@ -179,7 +181,7 @@ impl Schedule {
             return Err(format!("time zone {zone:?}: use a name such as Europe/Berlin"));
         }
         if zone_rules.as_ref().is_some_and(|rules| rules.transition_count() > TRANSITIONS_MAX) {
-            return Err(format!("a time zone has at most {TRANSITIONS_MAX} transitions"));
+            return Err(format!("a time zone can have at most {TRANSITIONS_MAX} transitions"));
         }
         Ok(())
     }
@@ -226,7 +228,7 @@ impl Job {
         }
         let name_max = NAME_MAX - RUN_SUFFIX.len();
         if self.name.len() > name_max {
-            return Err(format!("the name of a scheduled job has at most {name_max} bytes"));
+            return Err(format!("the name of a scheduled job must not exceed {name_max} bytes"));
         }
         schedule.validate()
     }
@@ -243,7 +245,7 @@ impl Job {
 }
 
 impl JobRecord {
-    /// Returns whether submitting `job` replaces this job although it has not ended.
+    /// Returns whether submitting `job` may replace this job while it is still active.
     pub(crate) fn is_replaceable_by(&self, job: &Job) -> bool {
         self.job.schedule.is_some() && job.schedule.is_some()
     }
@@ -257,8 +259,8 @@ impl JobSnapshot {
             shape.eq(RUN_SUFFIX.chars())
         };
         // '/' is the character after '.'.
-        let named = self.jobs.range(format!("{job}.")..format!("{job}/"));
-        let runs = named.filter(|(name, _)| is_suffix(&name[job.len()..]));
+        let candidates = self.jobs.range(format!("{job}.")..format!("{job}/"));
+        let runs = candidates.filter(|(name, _)| is_suffix(&name[job.len()..]));
         let owner = self.jobs.get(job).map(|stored| stored.record.job.application_name());
         let is_own = |run: &Job| !run.is_service && Some(run.application_name()) == owner;
         runs.map(|(_, stored)| stored).filter(|stored| is_own(&stored.record.job)).collect()
@@ -283,8 +285,9 @@ impl JobSnapshot {
     /// Returns the time until the next run is due, ms.
     pub(crate) fn schedule_timer_ms(&self, now_ms: u64) -> Option<u64> {
         let active = self.jobs.values().filter(|stored| !stored.record.stopped);
-        let ahead = active.filter_map(|stored| stored.record.schedule.next_ms?.checked_sub(now_ms));
-        ahead.filter(|ms| *ms > 0).min().map(|ms| ms.min(TIMER_MAX_MS))
+        let delays_ms =
+            active.filter_map(|stored| stored.record.schedule.next_ms?.checked_sub(now_ms));
+        delays_ms.filter(|ms| *ms > 0).min().map(|ms| ms.min(TIMER_MAX_MS))
     }
 }
 
@@ -332,14 +335,14 @@ fn handle_due_run(
         Some(reason) => {
             record.schedule.skipped += 1;
             record.schedule.last_skipped = Some((due_ms, reason));
-            JobEvent::RunSkipped { job: name, run: run.name, why: reason }
+            JobEvent::RunSkipped { job: name, run: run.name, reason }
         }
         None => {
             let run_key = keys::job(&run.name);
             conditions.push(Condition::Modified(run_key.clone(), 0));
             changes.push(Change::Put(
                 run_key,
-                encode(&JobRecord::submitted(&run, None, now_ms)),
+                encode(&JobRecord::from_submission(&run, None, now_ms)),
                 0,
             ));
             JobEvent::RunSubmitted { job: name, run: run.name }
@@ -362,7 +365,7 @@ mod tests {
             Job { name: "a".into(), command: vec!["true".into()], schedule, ..Job::default() };
         assert_eq!(job.validate(), Ok(()));
         let mut keys = FakeKeyspace::default();
-        keys.put(keys::job("a"), encode(&JobRecord::submitted(&job, None, 1)), 0);
+        keys.put(keys::job("a"), encode(&JobRecord::from_submission(&job, None, 1)), 0);
         keys
     }
 
@@ -428,7 +431,7 @@ mod tests {
     fn replacing_the_command_keeps_a_run_that_is_due() {
         let before = hourly(Overlap::Skip, MissedRuns::RunOnce).snapshot().jobs["a"].record.clone();
         let job = Job { command: vec!["false".into()], ..before.job.clone() };
-        let after = JobRecord::submitted(&job, Some(&before), HOUR_MS + 1);
+        let after = JobRecord::from_submission(&job, Some(&before), HOUR_MS + 1);
         assert_eq!(after.schedule.next_ms, Some(HOUR_MS));
         assert!(
             Schedule::new("0 0 30 2 *").validate().is_err_and(|error| error.contains("no date"))

@@ -1,7 +1,7 @@
-//! The part of the job state that a request is about and that its caller may see.
+//! Selects the part of the job state that a request covers and its caller may see.
 //!
-//! A selection holds the keys of the chosen jobs, and the keys about machines. Its size does not
-//! depend on the number of other jobs.
+//! A selection holds the keys of the selected jobs, and the keys that describe machines. Its size
+//! does not depend on the number of other jobs.
 
 use crate::model::keys::{self, Key};
 use crate::model::records::{decode, encode};
@@ -20,22 +20,22 @@ pub const PAGE_JOBS_MAX: usize = 200;
 /// Keys and their values.
 pub type Entries = BTreeMap<Bytes, Entry>;
 
-/// Reads the keys from the first argument up to the second, at most as many as the third; 0 means
-/// all. Every call sees the same revision.
+/// Reads a key range. The arguments are the start key, the end key and a limit (0 for no limit).
+/// Every call sees the same revision.
 pub type ReadRange<'a> = &'a dyn Fn(Bytes, Bytes, usize) -> Result<Entries, JobError>;
 
-/// A choice of jobs.
+/// The set of jobs that a request covers.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(rename_all = "snake_case")]
 pub enum Scope {
     /// Everything.
     #[default]
     All,
-    /// One job, and those that it starts, whose names continue with a dot.
+    /// One job, and the jobs that it starts, which are named `NAME.*`.
     Job(String),
     /// The jobs whose names start with this.
     Prefix(String),
-    /// An application's jobs, and others that have its names or mount its volumes.
+    /// An application's jobs, and other jobs that use its name prefix or mount its volumes.
     Application(String),
     /// Up to [`PAGE_JOBS_MAX`] jobs, in the order of their names.
     Page {
@@ -71,7 +71,7 @@ impl Visibility<'_> {
     }
 }
 
-/// Why a job does not make progress. It takes the whole state to find that out.
+/// The reasons a job is blocked. Computing them requires the full job state.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug, Default)]
 pub struct Obstacles {
     /// Why its tasks are pending.
@@ -91,12 +91,12 @@ fn mounts(record: &JobRecord) -> impl Iterator<Item = &str> {
     live_specs(record).flat_map(|job| &job.volumes).map(|mount| mount.name.as_str())
 }
 
-fn end_of(prefix: &str) -> Bytes {
+fn prefix_end(prefix: &str) -> Bytes {
     prefix_range(prefix.as_bytes()).end
 }
 
 /// Returns the first key after `key`.
-fn after(key: &[u8]) -> Bytes {
+fn key_after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
@@ -108,17 +108,18 @@ struct Selection<'a> {
 }
 
 impl Selection<'_> {
-    fn prefix(&self, prefix: &str) -> Result<Entries, JobError> {
-        (self.read)(prefix.to_owned().into(), end_of(prefix), 0)
+    fn read_prefix(&self, prefix: &str) -> Result<Entries, JobError> {
+        (self.read)(prefix.to_owned().into(), prefix_end(prefix), 0)
     }
 
     fn add_job(&mut self, name: &str) -> Result<(), JobError> {
         let key = Bytes::from(keys::job(name));
-        let found = (self.read)(key.clone(), after(&key), 0)?;
+        let found = (self.read)(key.clone(), key_after(&key), 0)?;
         self.add_jobs(found, usize::MAX, |_| true)
     }
 
-    /// Adds the wanted ones among job records, with their tasks and grants, up to `max` in all.
+    /// Adds the job records that match `is_wanted`, with their tasks and grants, until the
+    /// selection has `max` jobs.
     fn add_jobs(
         &mut self,
         records: Entries,
@@ -144,16 +145,16 @@ impl Selection<'_> {
     }
 
     fn add_tasks(&mut self, job: &str) -> Result<(), JobError> {
-        let tasks = self.prefix(&keys::tasks(job))?;
+        let tasks = self.read_prefix(&keys::tasks(job))?;
         let node = |entry: &Entry| match decode::<TaskRecord>(&entry.value)?.state {
             TaskState::Granted { node } | TaskState::Running { node, .. } => Some(node),
             _ => None,
         };
         for node in tasks.values().filter_map(node).collect::<BTreeSet<String>>() {
-            let mut grants = self.prefix(&format!("{}{job}/", keys::grants(&node)))?;
+            let mut grants = self.read_prefix(&format!("{}{job}/", keys::grants(&node)))?;
             // Node names may contain slashes, so the prefix can match another node's grants.
             grants.retain(
-                |key, _| matches!(keys::parse(key), Some(Key::Grant(_, of, _)) if of == job),
+                |key, _| matches!(keys::parse(key), Some(Key::Grant(_, grant_job, _)) if grant_job == job),
             );
             self.entries.extend(grants);
         }
@@ -162,11 +163,11 @@ impl Selection<'_> {
     }
 
     fn add_page(&mut self, last: &str, application: Option<&str>) -> Result<(), JobError> {
-        let mut from = after(keys::job(last).as_bytes());
+        let mut from = key_after(keys::job(last).as_bytes());
         while self.jobs.len() < PAGE_JOBS_MAX {
-            let records = (self.read)(from, end_of(keys::JOBS), PAGE_JOBS_MAX)?;
+            let records = (self.read)(from, prefix_end(keys::JOBS), PAGE_JOBS_MAX)?;
             let Some(last) = records.keys().next_back() else { break };
-            from = after(last);
+            from = key_after(last);
             self.add_jobs(records, PAGE_JOBS_MAX, |record| {
                 application.is_none_or(|wanted| record.job.application_name() == wanted)
             })?;
@@ -179,10 +180,10 @@ impl Selection<'_> {
         let (mut context, mut from) = (Entries::new(), Bytes::from(keys::ROOT));
         for skipped in [keys::GRANTS, keys::JOBS, keys::TASKS] {
             context.extend((self.read)(from, skipped.into(), 0)?);
-            from = end_of(skipped);
+            from = prefix_end(skipped);
         }
-        context.extend((self.read)(from, end_of(keys::ROOT), 0)?);
-        let is_about_nodes = matches!(scope, Scope::Node(_) | Scope::Capacity);
+        context.extend((self.read)(from, prefix_end(keys::ROOT), 0)?);
+        let is_node_scope = matches!(scope, Scope::Node(_) | Scope::Capacity);
         let mounted: BTreeSet<&str> = self.jobs.values().flat_map(mounts).collect();
         let is_selected = |service: &String| self.jobs.contains_key(service);
         for (key, mut entry) in context {
@@ -195,7 +196,7 @@ impl Selection<'_> {
                         let is_wanted = match scope {
                             Scope::Volumes => true,
                             Scope::Application(application) if application == owner => true,
-                            _ => is_about_nodes || mounted.contains(name.as_str()),
+                            _ => is_node_scope || mounted.contains(name.as_str()),
                         };
                         is_wanted && self.visibility.includes(owner)
                     })
@@ -216,7 +217,7 @@ impl Selection<'_> {
                     entry.value = encode(&values);
                     !values.is_empty()
                 }
-                Some(_) => is_about_nodes,
+                Some(_) => is_node_scope,
                 None => false,
             };
             if is_wanted {
@@ -236,68 +237,80 @@ impl Scope {
     ) -> Result<Entries, JobError> {
         let is_cluster_wide = matches!(self, Scope::All | Scope::Node(_) | Scope::Capacity);
         if is_cluster_wide && !matches!(visibility, Visibility::All) {
-            let reason = format!("this needs READ on the prefix {}", keys::ROOT);
+            let reason =
+                format!("this request requires READ permission on the prefix {}", keys::ROOT);
             return Err(JobError::Denied(reason));
         }
-        let mut chosen =
+        let mut selection =
             Selection { read, visibility, entries: Entries::new(), jobs: BTreeMap::new() };
         match self {
-            Scope::All => return chosen.prefix(keys::ROOT),
+            Scope::All => return selection.read_prefix(keys::ROOT),
             Scope::Job(name) => {
-                chosen.add_job(name)?;
-                let started = chosen.prefix(&keys::job(&format!("{name}.")))?;
-                chosen.add_jobs(started, usize::MAX, |_| true)?;
+                selection.add_job(name)?;
+                let child_jobs = selection.read_prefix(&keys::job(&format!("{name}.")))?;
+                selection.add_jobs(child_jobs, usize::MAX, |_| true)?;
             }
             Scope::Prefix(prefix) => {
-                let records = chosen.prefix(&keys::job(prefix))?;
-                chosen.add_jobs(records, usize::MAX, |_| true)?;
+                let records = selection.read_prefix(&keys::job(prefix))?;
+                selection.add_jobs(records, usize::MAX, |_| true)?;
             }
             Scope::Application(application) => {
-                let records = chosen.prefix(keys::JOBS)?;
-                chosen.add_jobs(records, usize::MAX, |record| {
+                let records = selection.read_prefix(keys::JOBS)?;
+                selection.add_jobs(records, usize::MAX, |record| {
                     record.job.application_name() == application
                         || is_named_after(application, &record.job.name)
                         || mounts(record).any(|volume| is_named_after(application, volume))
                 })?;
             }
-            Scope::Page { after, application } => chosen.add_page(after, application.as_deref())?,
+            Scope::Page { after, application } => {
+                selection.add_page(after, application.as_deref())?
+            }
             Scope::Node(node) => {
-                let grants = chosen.prefix(&keys::grants(node))?;
+                let grants = selection.read_prefix(&keys::grants(node))?;
                 let job = |key: &Bytes| match keys::parse(key)? {
                     Key::Grant(_, job, _) => Some(job),
                     _ => None,
                 };
                 for name in grants.keys().filter_map(job).collect::<BTreeSet<String>>() {
-                    chosen.add_job(&name)?;
+                    selection.add_job(&name)?;
                 }
-                chosen.entries.extend(grants);
+                selection.entries.extend(grants);
             }
             Scope::Volumes => {
-                let records = chosen.prefix(keys::JOBS)?;
-                chosen.add_jobs(records, usize::MAX, |record| mounts(record).next().is_some())?;
+                let records = selection.read_prefix(keys::JOBS)?;
+                selection
+                    .add_jobs(records, usize::MAX, |record| mounts(record).next().is_some())?;
             }
-            Scope::Capacity => chosen.entries = chosen.prefix(keys::GRANTS)?,
+            Scope::Capacity => selection.entries = selection.read_prefix(keys::GRANTS)?,
         }
-        chosen.add_context(self)?;
-        Ok(chosen.entries)
+        selection.add_context(self)?;
+        Ok(selection.entries)
     }
 }
 
 impl JobSnapshot {
-    /// Returns whether a job may have [`Obstacles`]. The job's own keys are enough to tell.
+    /// Returns whether a job may be blocked (see [`Obstacles`]). This needs only the job's own
+    /// keys.
     pub fn may_be_blocked(&self, record: &JobRecord) -> bool {
         let may_move = record.job.is_service && !self.drains.is_empty();
         let Job { name, count, .. } = &record.job;
-        let lacks_extra = || {
+        let is_extra_pending = || {
             self.is_pending(record, *count)
                 && self.service_task_counts().get(name.as_str()).is_some_and(|total| total > count)
         };
-        let may_update = record.rollout.in_progress && (self.stops_first(record) || lacks_extra());
+        let may_update =
+            record.rollout.in_progress && (self.stops_first(record) || is_extra_pending());
         !record.stopped && (self.task_counts(record)[0] > 0 || may_update || may_move)
     }
 
-    /// Finds a job's obstacles in the whole state, without naming jobs that the caller may not see.
-    pub fn obstacles_of(&self, name: &str, visibility: Visibility<'_>, now_ms: u64) -> Obstacles {
+    /// Computes why a job is blocked from the full state, without naming jobs that the caller may
+    /// not see.
+    pub fn blocked_reasons_of(
+        &self,
+        name: &str,
+        visibility: Visibility<'_>,
+        now_ms: u64,
+    ) -> Obstacles {
         let redact = |explanation: Explanation| self.redact(explanation, visibility);
         let pending = self.jobs.get(name).and_then(|job| self.explain_pending_at(job, now_ms));
         Obstacles {
@@ -314,7 +327,7 @@ impl JobSnapshot {
             || self.jobs.get(job).is_some_and(|stored| includes(&stored.record.job))
     }
 
-    /// Removes the holders of resources that the caller may not see.
+    /// Removes the resource holders that the caller may not see from an explanation.
     pub(crate) fn redact(
         &self,
         mut explanation: Explanation,
@@ -339,7 +352,7 @@ mod tests {
         for (application, name) in names.chain([("shop", "shop-web".to_owned())]) {
             let job = Job { name: name.clone(), application: application.into(), ..Job::default() };
             let task = TaskRecord::transition(None, TaskState::Granted { node: "n".into() });
-            let record = JobRecord::submitted(&job, None, 0);
+            let record = JobRecord::from_submission(&job, None, 0);
             entries.insert(keys::job(&name).into(), entry(encode(&record)));
             entries.insert(keys::task(&name, 0).into(), entry(encode(&task)));
             entries.insert(keys::grant("n", &name, 0).into(), entry(Bytes::new()));
@@ -366,7 +379,7 @@ mod tests {
     #[test]
     fn one_job_is_selected_without_the_others() {
         let found = select(&keyspace(500), Scope::Job("shop-web".into()), Visibility::All);
-        assert_eq!(found.expect("a selection"), SHOP);
+        assert_eq!(found.unwrap(), SHOP);
     }
 
     #[test]
@@ -374,7 +387,7 @@ mod tests {
         let entries = keyspace(PAGE_JOBS_MAX + 9);
         let jobs = |after: &str| {
             let page = Scope::Page { after: after.into(), application: None };
-            let keys = select(&entries, page, Visibility::All).expect("a page");
+            let keys = select(&entries, page, Visibility::All).unwrap();
             keys.iter().filter(|key| key.starts_with("job/")).count()
         };
         assert_eq!([jobs(""), jobs("blog-0199"), jobs("shop-web")], [PAGE_JOBS_MAX, 10, 0]);
@@ -387,10 +400,10 @@ mod tests {
         for scope in
             [Scope::Prefix(String::new()), Scope::Page { after: "".into(), application: None }]
         {
-            assert_eq!(select(&entries, scope, shop).expect("a selection"), SHOP);
+            assert_eq!(select(&entries, scope, shop).unwrap(), SHOP);
         }
         for scope in [Scope::Job("blog-0001".into()), Scope::Application("blog".into())] {
-            assert_eq!(select(&entries, scope, shop).expect("a selection"), ["offer/n"]);
+            assert_eq!(select(&entries, scope, shop).unwrap(), ["offer/n"]);
         }
         for scope in [Scope::All, Scope::Capacity, Scope::Node("n".into())] {
             assert!(matches!(select(&entries, scope, shop), Err(JobError::Denied(_))));

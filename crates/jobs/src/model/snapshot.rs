@@ -34,7 +34,7 @@ fn decode_entry<T: DeserializeOwned>(entry: &Entry) -> Option<Stored<T>> {
     decode(&entry.value).map(|record| Stored { record, created, modified, session })
 }
 
-/// Stores a value under its key, or removes the key if there is none.
+/// Inserts a value, or removes the key if `value` is `None`.
 fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
     match value {
         Some(value) => map.insert(key, value),
@@ -76,11 +76,11 @@ pub struct JobSnapshot {
     pub reservations: BTreeMap<String, Stored<GrantedReservation>>,
     /// Volumes by name and instance number.
     pub volumes: BTreeMap<VolumeKey, Stored<VolumeRecord>>,
-    /// Set if the snapshot holds only some jobs: the obstacles that a node has found for them.
-    pub obstacles: Option<BTreeMap<String, crate::Obstacles>>,
+    /// Why each job is blocked, as computed by a node. Set if the snapshot holds only some jobs.
+    pub blocked_reasons: Option<BTreeMap<String, crate::Obstacles>>,
     /// The resources of the settled jobs that the scheduler has left out of its snapshot.
     pub settled_usage: Arc<SettledUsage>,
-    /// The number of those jobs that have ended.
+    /// The number of those settled jobs that have finished.
     pub settled_finished: usize,
 }
 
@@ -106,27 +106,29 @@ impl JobSnapshot {
 
     /// Applies a key's new value, or its deletion.
     pub(crate) fn apply(&mut self, key: Key, entry: Option<&Entry>) {
-        fn stored<T: DeserializeOwned>(entry: Option<&Entry>) -> Option<Stored<T>> {
+        fn decode_stored<T: DeserializeOwned>(entry: Option<&Entry>) -> Option<Stored<T>> {
             decode_entry(entry?)
         }
-        fn plain<T: DeserializeOwned>(entry: Option<&Entry>) -> Option<T> {
+        fn decode_value<T: DeserializeOwned>(entry: Option<&Entry>) -> Option<T> {
             decode(&entry?.value)
         }
         match key {
             Key::PlacementFence => self.fence_revision = entry.map_or(0, |entry| entry.modified),
-            Key::Offer(node) => set(&mut self.offers, node, stored(entry)),
-            Key::Node(node) => set(&mut self.nodes, node, stored(entry)),
-            Key::Job(name) => set(&mut self.jobs, name, stored(entry)),
-            Key::Task(job, n) => set(&mut self.tasks, (job, n), stored(entry)),
-            Key::Grant(node, job, n) => set(&mut self.grants, (node, job, n), stored(entry)),
-            Key::Licences(name) => set(&mut self.licences, name, plain(entry)),
-            Key::Queue(name) => set(&mut self.queues, name, plain(entry)),
-            Key::Drain(node) => set(&mut self.drains, node, plain(entry)),
-            Key::Load(name) => set(&mut self.loads, name, stored(entry)),
-            Key::QueryResults => self.query_results = plain(entry).unwrap_or_default(),
-            Key::ReservationRequest(id) => set(&mut self.reservation_requests, id, stored(entry)),
-            Key::Reservation(id) => set(&mut self.reservations, id, stored(entry)),
-            Key::Volume(name, n) => set(&mut self.volumes, (name, n), stored(entry)),
+            Key::Offer(node) => set(&mut self.offers, node, decode_stored(entry)),
+            Key::Node(node) => set(&mut self.nodes, node, decode_stored(entry)),
+            Key::Job(name) => set(&mut self.jobs, name, decode_stored(entry)),
+            Key::Task(job, n) => set(&mut self.tasks, (job, n), decode_stored(entry)),
+            Key::Grant(node, job, n) => set(&mut self.grants, (node, job, n), decode_stored(entry)),
+            Key::Licences(name) => set(&mut self.licences, name, decode_value(entry)),
+            Key::Queue(name) => set(&mut self.queues, name, decode_value(entry)),
+            Key::Drain(node) => set(&mut self.drains, node, decode_value(entry)),
+            Key::Load(name) => set(&mut self.loads, name, decode_stored(entry)),
+            Key::QueryResults => self.query_results = decode_value(entry).unwrap_or_default(),
+            Key::ReservationRequest(id) => {
+                set(&mut self.reservation_requests, id, decode_stored(entry))
+            }
+            Key::Reservation(id) => set(&mut self.reservations, id, decode_stored(entry)),
+            Key::Volume(name, n) => set(&mut self.volumes, (name, n), decode_stored(entry)),
         }
     }
 
@@ -145,7 +147,7 @@ impl JobSnapshot {
             && !self.is_vacant(&job.job, number)
     }
 
-    /// Returns the rest of a pending task's restart backoff or replacement delay, ms.
+    /// Returns a pending task's remaining restart backoff or replacement delay, ms.
     fn backoff_ms(&self, job: &str, number: u32, now_ms: u64) -> u64 {
         let Some(task) = self.task(job, number) else { return 0 };
         let runnable = self.jobs.get(job).and_then(|stored| stored.record.runnable());
@@ -160,14 +162,15 @@ impl JobSnapshot {
     pub(crate) fn next_timer_ms(&self, now_ms: u64) -> Option<u64> {
         let pending =
             self.tasks.iter().filter(|(_, stored)| stored.record.state == TaskState::Waiting);
-        let pause = |((job, number), _): (&(String, u32), _)| self.backoff_ms(job, *number, now_ms);
-        let pauses = pending.map(pause).filter(|pause| *pause > 0);
+        let delay_ms =
+            |((job, number), _): (&(String, u32), _)| self.backoff_ms(job, *number, now_ms);
+        let delays_ms = pending.map(delay_ms).filter(|delay_ms| *delay_ms > 0);
         let timers = [
             self.rollout_timer_ms(now_ms),
             self.autoscale_timer_ms(),
             self.schedule_timer_ms(now_ms),
         ];
-        pauses.chain(timers.into_iter().flatten()).min()
+        delays_ms.chain(timers.into_iter().flatten()).min()
     }
 
     /// Returns whether none of a job's tasks will run again.
@@ -175,12 +178,12 @@ impl JobSnapshot {
         if job.job.is_service || job.job.schedule.is_some() {
             return job.stopped && !self.grants.keys().any(|(_, name, _)| *name == job.job.name);
         }
-        let over = |number| match self.task(&job.job.name, number).map(|task| &task.state) {
+        let has_ended = |number| match self.task(&job.job.name, number).map(|task| &task.state) {
             Some(TaskState::Ended { .. }) => true,
             Some(TaskState::Granted { .. } | TaskState::Running { .. }) => false,
             Some(TaskState::Waiting) | None => job.stopped,
         };
-        (0..job.job.count).all(over)
+        (0..job.job.count).all(has_ended)
     }
 
     /// Returns the median run time of each job's successful tasks.
@@ -200,7 +203,8 @@ impl JobSnapshot {
         by_job.into_iter().map(median).collect()
     }
 
-    /// Returns whether a placed task has yet to start, or as an instance to become healthy.
+    /// Returns whether a placed task has not started yet or, for a service instance, is not healthy
+    /// yet.
     fn is_starting(&self, job: &str, number: u32) -> bool {
         let is_service = self.jobs.get(job).is_some_and(|stored| stored.record.job.is_service);
         self.task(job, number).is_none_or(|task| {
@@ -251,30 +255,31 @@ impl JobSnapshot {
         self.state_with(self.pending_tasks(now_ms), now_ms)
     }
 
-    /// Builds the same input, unless there is nothing to place.
+    /// Like `cluster_state`, but returns `None` if there is nothing to place.
     pub(crate) fn state_if_pending(&self, now_ms: u64) -> Option<ClusterState> {
         let pending = self.pending_tasks(now_ms);
-        let is_asked =
+        let has_pending_reservations =
             self.reservation_requests.keys().any(|id| !self.reservations.contains_key(id));
-        (is_asked || !pending.is_empty()).then(|| self.state_with(pending, now_ms))
+        (has_pending_reservations || !pending.is_empty()).then(|| self.state_with(pending, now_ms))
     }
 
     fn state_with(&self, mut pending: Vec<PlacementRequest>, now_ms: u64) -> ClusterState {
-        let held = |stored: &Stored<GrantedReservation>| RunningTask {
+        let reservation_task = |stored: &Stored<GrantedReservation>| RunningTask {
             // For display only.
             job: stored.record.owner.chars().filter(|c| !c.is_control()).collect(),
             node: stored.record.node.clone(),
-            allocation: stored.record.holds.clone(),
+            allocation: stored.record.allocation.clone(),
             queue: stored.record.queue.clone(),
             since: stored.created.unsigned_abs(),
             machine: stored.record.machine.clone(),
             is_reservation: true,
             ..RunningTask::default()
         };
-        let asks =
+        let pending_reservations =
             self.reservation_requests.iter().filter(|(id, _)| !self.reservations.contains_key(*id));
-        let kept = self.kept_room(&pending);
-        pending.extend(asks.map(|(id, stored)| self.reservation_request(id, stored)));
+        let reserved_capacity = self.reserved_capacity(&pending);
+        pending
+            .extend(pending_reservations.map(|(id, stored)| self.reservation_request(id, stored)));
         let offers = self.offers.iter().map(|(node, stored)| {
             let mut offer = offer(node, &stored.record);
             offer.attributes.extend(self.drains.get(node).map(|_| drain::attribute()));
@@ -286,8 +291,8 @@ impl JobSnapshot {
             running: self
                 .running_tasks()
                 .into_iter()
-                .chain(self.reservations.values().map(held))
-                .chain(kept)
+                .chain(self.reservations.values().map(reservation_task))
+                .chain(reserved_capacity)
                 .collect(),
             pending,
             queues: self.queues.clone(),
@@ -332,7 +337,7 @@ impl JobSnapshot {
         self.request_with(job, tasks, since, self.disk_constraint().as_ref())
     }
 
-    /// Builds a request with the disk constraint, which takes a pass over all offers to find.
+    /// Builds a request with a precomputed disk constraint, since computing it scans all offers.
     fn request_with(
         &self,
         job: &Job,
@@ -357,7 +362,7 @@ impl JobSnapshot {
                 .map(|task| job.locality.preferred_nodes(*task))
                 .unwrap_or_default(),
             tasks,
-            needs: self.needs_of(job, first),
+            requirements: self.requirements_of(job, first),
             constraints,
             queue: job.queue.clone(),
             priority: job.priority,
@@ -373,21 +378,21 @@ impl JobSnapshot {
         id: &str,
         stored: &Stored<ReservationRequest>,
     ) -> PlacementRequest {
-        let ask = &stored.record;
+        let request = &stored.record;
         PlacementRequest {
             job: format!("{RESERVATION_PREFIX}{id}"),
             application: String::new(),
             tasks: vec![0],
-            needs: ask.needs.clone(),
-            constraints: ask
+            requirements: request.requirements.clone(),
+            constraints: request
                 .constraints
                 .iter()
                 .cloned()
                 .chain(self.drain_constraint())
                 .chain(self.disk_constraint())
                 .collect(),
-            queue: ask.queue.clone(),
-            priority: ask.priority,
+            queue: request.queue.clone(),
+            priority: request.priority,
             since: stored.created.unsigned_abs(),
             run_ms: None,
             preferences: Preferences::default(),

@@ -30,7 +30,7 @@ const COMMAND_BYTES_MAX: usize = 256 << 10;
 pub struct Job {
     /// The job's unique name.
     pub name: String,
-    /// The application that owns a job that is not isolated. See [`Job::application_name`].
+    /// The owning application, for a job that is not isolated. See [`Job::application_name`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub application: String,
     /// The program and its arguments, run without a shell.
@@ -120,7 +120,7 @@ pub struct Job {
     /// A service's autoscaling policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<ScalingPolicy>,
-    /// Gives each container its own namespaces and network. `None` means the machine's.
+    /// Gives each container its own namespaces and network. With `None`, it shares the host's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub isolation: Option<Isolation>,
     /// Environment variables read from cluster files: variable name to file path.
@@ -230,8 +230,9 @@ impl Default for Job {
 impl Port {
     /// Returns the name of the environment variable that holds the port number.
     pub fn variable(&self) -> String {
-        let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
-        format!("SYNOD_PORT_{}", self.name.chars().map(plain).collect::<String>())
+        let to_env_char =
+            |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+        format!("SYNOD_PORT_{}", self.name.chars().map(to_env_char).collect::<String>())
     }
 }
 
@@ -276,7 +277,7 @@ impl Job {
         let together = if self.gang { " that start together" } else { "" };
         if self.count == 0 || self.count > max_tasks {
             return Err(format!(
-                "count {}: a job has 1 to {max_tasks} tasks{together}",
+                "count {}: a job must have 1 to {max_tasks} tasks{together}",
                 self.count
             ));
         }
@@ -290,7 +291,7 @@ impl Job {
             return Err(format!("priority {}: must be 0 to 100", self.priority));
         }
         if self.run_s == Some(0) {
-            return Err("a task cannot run for 0 s".into());
+            return Err("the run time limit must be more than 0 s".into());
         }
         if self.is_service && (self.gang || self.run_s.is_some()) {
             return Err(format!(
@@ -299,8 +300,8 @@ impl Job {
             ));
         }
         if let Some(path) = &self.check_path {
-            let plain = path.starts_with('/') && path.chars().all(|c| c.is_ascii_graphic());
-            if !plain || path.len() > CHECK_PATH_MAX {
+            let is_valid_path = path.starts_with('/') && path.chars().all(|c| c.is_ascii_graphic());
+            if !is_valid_path || path.len() > CHECK_PATH_MAX {
                 return Err(format!(
                     "check path {path:?}: must start with / and have at most {CHECK_PATH_MAX} printable ASCII characters"
                 ));
@@ -317,8 +318,8 @@ impl Job {
         }
         for (index, port) in self.extras.ports.iter().enumerate() {
             validate_name("port", &port.name)?;
-            let same = |other: &Port| port.variable() == other.variable();
-            if self.extras.ports[..index].iter().any(same) {
+            let has_same_variable = |other: &Port| port.variable() == other.variable();
+            if self.extras.ports[..index].iter().any(has_same_variable) {
                 return Err(format!("port {:?}: duplicate name", port.name));
             }
         }
@@ -388,12 +389,12 @@ impl Job {
         }
         job.application =
             if job.isolation.is_some() { String::new() } else { job.stored_application() };
-        job.add_isolation_needs();
+        job.add_isolation_requirements();
         job
     }
 
     /// Adds the constraint of an isolated job, and the relay port of an isolated service.
-    fn add_isolation_needs(&mut self) {
+    fn add_isolation_requirements(&mut self) {
         let (name, value) = ISOLATION_ATTRIBUTE;
         let supports = JobConstraint { attribute: name.into(), equals: true, value: value.into() };
         self.constraints.retain(|existing| *existing != supports);
@@ -414,7 +415,11 @@ impl Job {
 
 impl From<JobConstraint> for Constraint {
     fn from(JobConstraint { attribute, equals, value }: JobConstraint) -> Constraint {
-        Constraint { attribute, test: if equals { Operator::Is } else { Operator::IsNot }, value }
+        Constraint {
+            attribute,
+            operator: if equals { Operator::Is } else { Operator::IsNot },
+            value,
+        }
     }
 }
 
@@ -424,18 +429,19 @@ mod tests {
 
     #[test]
     fn validation_names_the_invalid_field() {
-        let good = Job { name: "a".into(), command: vec!["true".into()], ..Job::default() };
-        assert_eq!(good.validate(), Ok(()));
+        let valid_job = Job { name: "a".into(), command: vec!["true".into()], ..Job::default() };
+        assert_eq!(valid_job.validate(), Ok(()));
         type Mutation = fn(&mut Job);
         let port = |name: &str, number| Port { name: name.into(), number };
         for (other, wanted) in [("db", "port 80 is requested twice"), ("WEB", "duplicate name")] {
             let ports = vec![port("web", Some(80)), port(other, Some(80))];
             let extras = ExtraResources { ports, ..ExtraResources::default() };
-            let error =
-                Job { extras, ..good.clone() }.validate().expect_err("duplicates are rejected");
+            let error = Job { extras, ..valid_job.clone() }
+                .validate()
+                .expect_err("duplicates are rejected");
             assert!(error.contains(wanted), "{error}");
         }
-        let bad: [(&str, Mutation); 14] = [
+        let invalid_cases: [(&str, Mutation); 14] = [
             ("name", |job| job.name = "a/b".into()),
             ("name", |job| job.name = "..".into()),
             ("queue", |job| job.queue = String::new()),
@@ -455,8 +461,8 @@ mod tests {
             ("licence \"a b\"", |job| job.extras.licences = [("a b".into(), 1)].into()),
             ("at least 1", |job| job.extras.licences = [("a".into(), 0)].into()),
         ];
-        for (wanted, mutate) in bad {
-            let mut job = good.clone();
+        for (wanted, mutate) in invalid_cases {
+            let mut job = valid_job.clone();
             mutate(&mut job);
             let error = job.validate().expect_err(wanted);
             assert!(error.contains(wanted), "{error}");

@@ -1,4 +1,5 @@
-//! The stable identity of instances with volumes: their ports, their peers and their room.
+//! The stable identity of instances with volumes: their ports, their peers and their reserved
+//! capacity.
 //!
 //! **Invariants**
 //! - An instance's dynamic ports are recorded with its volumes, and it gets them at every start.
@@ -8,7 +9,7 @@
 
 use crate::{Job, JobSnapshot, VolumeKey};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_base::planted;
+use synod_base::is_planted;
 use synod_jobs_placement::{Allocation, PlacementRequest, Requirements, RunningTask};
 
 /// An instance of a service with volumes, as its peers know it.
@@ -17,27 +18,28 @@ pub(crate) struct Peer {
     pub number: u32,
     /// The HTTP address of its node.
     pub address: String,
-    /// Its ports, in the order of the job's. A port is `None` until the instance has run with it.
+    /// Its ports, in the order of the job's ports. A port is `None` until the instance has run with
+    /// it.
     pub ports: Vec<Option<u16>>,
 }
 
 impl JobSnapshot {
-    /// Returns what a task needs, with the ports that it had before.
-    pub(crate) fn needs_of(&self, job: &Job, task: u32) -> Requirements {
-        let mut needs = job.resources();
-        for (port, number) in job.extras.ports.iter().zip(&mut needs.ports) {
+    /// Returns a task's resource requirements, including its previously recorded ports.
+    pub(crate) fn requirements_of(&self, job: &Job, task: u32) -> Requirements {
+        let mut requirements = job.resources();
+        for (port, number) in job.extras.ports.iter().zip(&mut requirements.ports) {
             let recorded =
                 self.volumes_of(job, task).find_map(|v| v.ports.get(&port.name).copied());
             *number = number.or(recorded);
         }
-        needs
+        requirements
     }
 
     /// Lists the instances of a service that have a node.
     pub(crate) fn peers(&self, job: &Job) -> Vec<Peer> {
         let peer = |number: u32| {
             let address = self.volumes_of(job, number).next()?.address.clone();
-            Some(Peer { number, address, ports: self.needs_of(job, number).ports })
+            Some(Peer { number, address, ports: self.requirements_of(job, number).ports })
         };
         (0..job.count).filter_map(peer).collect()
     }
@@ -54,7 +56,7 @@ impl JobSnapshot {
     /// Returns whether a request is for an instance whose volumes exist.
     pub(crate) fn returns_to_volumes(&self, request: &PlacementRequest) -> bool {
         let runnable = self.jobs.get(&request.job).and_then(|stored| stored.record.runnable());
-        !planted("volume: a restart loses its reservation")
+        !is_planted("volume: a restart loses its reservation")
             && runnable.is_some_and(|(_, job)| {
                 request.tasks.iter().any(|task| self.volumes_of(job, *task).next().is_some())
             })
@@ -62,7 +64,7 @@ impl JobSnapshot {
 
     /// Returns reservations for the instances that are neither placed nor `pending`. A volume that
     /// no service uses keeps only its ports.
-    pub(crate) fn kept_room(&self, pending: &[PlacementRequest]) -> Vec<RunningTask> {
+    pub(crate) fn reserved_capacity(&self, pending: &[PlacementRequest]) -> Vec<RunningTask> {
         if self.volumes.is_empty() {
             return Vec::new();
         }
@@ -71,21 +73,21 @@ impl JobSnapshot {
             let job = record.runnable().map_or(&record.job, |(_, job)| job);
             users.extend(job.volumes.iter().map(|v| (v.name.as_str(), (job, record.job.count))));
         }
-        let held = self.grants.iter().flat_map(|((_, _, task), grant)| {
+        let in_use = self.grants.iter().flat_map(|((_, _, task), grant)| {
             grant.record.extras.volumes.iter().map(move |name| (name.clone(), *task))
         });
-        let held: BTreeSet<VolumeKey> = held.collect();
+        let in_use: BTreeSet<VolumeKey> = in_use.collect();
         // Instances that need no reservation, or have one through another of their volumes.
         let mut covered: BTreeSet<(&str, u32)> = BTreeSet::new();
         covered.extend(self.grants.keys().map(|(_, job, task)| (job.as_str(), *task)));
         covered.extend(pending.iter().filter_map(|r| Some((r.job.as_str(), *r.tasks.first()?))));
-        let mut changes = Vec::new();
-        for (key, volume) in self.volumes.iter().filter(|(key, _)| !held.contains(*key)) {
+        let mut reservations = Vec::new();
+        for (key, volume) in self.volumes.iter().filter(|(key, _)| !in_use.contains(*key)) {
             let (name, task) = (key.0.as_str(), key.1);
             let (owner, queue, allocation) = match users.get(name).filter(|(_, n)| task < *n) {
                 Some((job, _)) if !covered.insert((job.name.as_str(), task)) => continue,
                 Some((job, _)) => {
-                    let Requirements { amounts, ports, .. } = self.needs_of(job, task);
+                    let Requirements { amounts, ports, .. } = self.requirements_of(job, task);
                     let ports = ports.into_iter().flatten().collect();
                     let allocation = Allocation { amounts, ports, ..Allocation::default() };
                     (format!("{}/{task}", job.name), job.queue.clone(), allocation)
@@ -96,7 +98,7 @@ impl JobSnapshot {
                     (format!("volume {name}/{task}"), Job::default().queue, allocation)
                 }
             };
-            changes.push(RunningTask {
+            reservations.push(RunningTask {
                 job: owner,
                 node: volume.record.node.clone(),
                 machine: volume.record.machine.clone(),
@@ -106,6 +108,6 @@ impl JobSnapshot {
                 ..RunningTask::default()
             });
         }
-        changes
+        reservations
     }
 }

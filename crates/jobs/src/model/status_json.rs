@@ -7,8 +7,8 @@ use synod_jobs_placement::{Explanation, Holder, RejectReason, Shortfall};
 /// Returns the reason why tasks wait, as `--output json` prints it.
 pub fn explanation_json(explanation: &Explanation) -> Value {
     let shortfall_json = |shortfall: &Shortfall| {
-        let (of, missing) = (shortfall.resource.name(), shortfall.missing());
-        json!({ "of": of, "needs": shortfall.needed, "has": shortfall.available, "missing": missing })
+        let (resource, missing) = (shortfall.resource.name(), shortfall.missing());
+        json!({ "of": resource, "needs": shortfall.needed, "has": shortfall.available, "missing": missing })
     };
     let holder = |holder: &Holder| json!({ "job": holder.job, "task": holder.task, "ends_ms": holder.ends_ms });
     let nearest = explanation.nearest.as_ref().map(|nearest| {
@@ -30,8 +30,8 @@ pub fn explanation_json(explanation: &Explanation) -> Value {
 
 impl JobSnapshot {
     /// Returns a job and its tasks, as `synod job status --output json` prints them.
-    pub fn status_json(&self, known: &Stored<JobRecord>, now_ms: u64) -> Value {
-        let job = &known.record;
+    pub fn status_json(&self, stored: &Stored<JobRecord>, now_ms: u64) -> Value {
+        let job = &stored.record;
         let counts = self.task_counts(job);
         let [waiting, running, done, failed] = counts;
         let task = |number: u32| {
@@ -39,18 +39,18 @@ impl JobSnapshot {
             json!({ "task": number, "record": record })
         };
         let run = |run: &Stored<JobRecord>| {
-            let state = JobSnapshot::status_word(&run.record, self.task_counts(&run.record));
+            let state = JobSnapshot::status_name(&run.record, self.task_counts(&run.record));
             json!({ "job": run.record.job.name, "state": state })
         };
         let runs: Vec<Value> = self.runs_of(&job.job.name).into_iter().map(run).collect();
         json!({
             "job": job.job, "application": job.job.application_name(),
-            "state": JobSnapshot::status_word(job, counts), "submitted_ms": job.submitted_ms,
+            "state": JobSnapshot::status_name(job, counts), "submitted_ms": job.submitted_ms,
             "waiting": waiting, "running": running, "done": done, "failed": failed,
             "tasks": (0..self.shown_tasks(job).min(job.job.count)).map(task).collect::<Vec<_>>(),
             "schedule": job.job.schedule.as_ref().map(|_| &job.schedule),
             "runs": job.job.schedule.as_ref().map(|_| runs),
-            "why": self.explain_pending_at(known, now_ms).as_ref().map(explanation_json),
+            "why": self.explain_pending_at(stored, now_ms).as_ref().map(explanation_json),
             "rollout": job.job.is_service.then_some(&job.rollout),
             "open_requests": job.job.scaling.as_ref().and_then(|_| self.in_flight(&job.job.name)),
             "latency": job.job.scaling.as_ref().and_then(|_| self.latency(&job.job.name)),

@@ -13,7 +13,7 @@ use crate::model::records::encode;
 use crate::{Job, JobSnapshot, RunEnd, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_base::planted;
+use synod_base::is_planted;
 use synod_client::{Change, Condition};
 use synod_jobs_placement::{Constraint, Operator};
 
@@ -22,7 +22,8 @@ pub(crate) const VOLUMES_ATTRIBUTE: (&str, &str) = ("synod.volumes", "1");
 /// The attribute that holds a node's name.
 const NODE_ATTRIBUTE: &str = "node";
 
-/// Why an instance does not start. A task's record keeps only the text of that error.
+/// The error for an instance whose volume data is missing. A task's record stores only the error's
+/// text.
 pub(crate) const DATA_MISSING: &str =
     "its data is missing, and the instance will not start with an empty volume";
 
@@ -37,14 +38,14 @@ pub struct VolumeRecord {
     /// That node's HTTP address when the instance was last placed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub address: String,
-    /// That node's machine at the same time.
+    /// That node's machine when the instance was last placed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub machine: String,
     /// The instance's dynamic ports, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, u16>,
-    /// The time of the first placement. It also tells this volume's directory from that of an
-    /// earlier volume of the same name.
+    /// The time of the first placement. It also distinguishes this volume's directory from the
+    /// directory of an earlier volume with the same name.
     pub created_ms: u64,
     /// Whether the directory was created. From then on, a missing directory is an error.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -87,7 +88,7 @@ impl Job {
 }
 
 pub(crate) fn node_constraint(test: Operator, node: &str) -> Constraint {
-    Constraint { attribute: NODE_ATTRIBUTE.into(), test, value: node.into() }
+    Constraint { attribute: NODE_ATTRIBUTE.into(), operator: test, value: node.into() }
 }
 
 impl JobSnapshot {
@@ -130,8 +131,8 @@ impl JobSnapshot {
         error.starts_with(&format!("volume {volume}/{number}: ")) && error.contains(DATA_MISSING)
     }
 
-    /// Removes the pending tasks that their volumes hold back. Only one task without volumes yet is
-    /// kept, because the next one has to avoid its machine.
+    /// Removes the pending tasks that are blocked by their volumes. Keeps only one task that has no
+    /// volumes yet, because the next one has to avoid that task's machine.
     pub(crate) fn retain_placeable(&self, job: &Job, tasks: &mut Vec<u32>) {
         if job.volumes.is_empty() {
             return;
@@ -157,7 +158,7 @@ impl JobSnapshot {
         }
         let mut volume_nodes: BTreeSet<&str> =
             self.volumes_of(job, task).map(|v| v.node.as_str()).collect();
-        if planted("volume: a lost node is not waited for") {
+        if is_planted("volume: a lost node is not waited for") {
             volume_nodes.retain(|node| self.offers.contains_key(*node));
         }
         if !volume_nodes.is_empty() {
@@ -166,9 +167,11 @@ impl JobSnapshot {
                 .map(|node| node_constraint(Operator::Is, node))
                 .collect();
         }
-        let others = self.volumes.iter().filter(|((name, n), _)| *n != task && job.mounts(name));
-        let (mut nodes, mut machines): (BTreeSet<&str>, BTreeSet<&str>) =
-            others.map(|(_, v)| (v.record.node.as_str(), v.record.machine.as_str())).unzip();
+        let sibling_volumes =
+            self.volumes.iter().filter(|((name, n), _)| *n != task && job.mounts(name));
+        let (mut nodes, mut machines): (BTreeSet<&str>, BTreeSet<&str>) = sibling_volumes
+            .map(|(_, v)| (v.record.node.as_str(), v.record.machine.as_str()))
+            .unzip();
         // A machine's ID changes when it boots.
         let offers = nodes.iter().filter_map(|node| self.offers.get(*node));
         machines.extend(offers.map(|offer| offer.record.machine.as_str()));
@@ -191,7 +194,7 @@ impl JobSnapshot {
         node_volumes.map(|((name, number), _)| format!("{name}/{number}")).collect()
     }
 
-    /// Returns the nodes of releases that have no volumes, users, or stop and check settings.
+    /// Returns the nodes whose release does not support volumes, users, or stop and check settings.
     pub fn nodes_without_volume_support(&self) -> Vec<&str> {
         let offers = self.offers.iter();
         let old =
@@ -231,7 +234,7 @@ impl JobSnapshot {
     pub fn check_volume_removal(&self, key: &VolumeKey, forget: bool) -> Result<(), String> {
         let label = format!("{}/{}", key.0, key.1);
         let Some(stored) = self.volumes.get(key) else {
-            return Err(format!("there is no volume {label:?}; `synod volume list` shows all"));
+            return Err(format!("volume {label:?} not found; see `synod volume list`"));
         };
         let node = &stored.record.node;
         let user = if forget { self.volume_holder(&key.0, key.1) } else { self.volume_user(key) };

@@ -23,8 +23,9 @@ pub struct VolumeMount {
 impl VolumeMount {
     /// Returns the name of the environment variable that holds the volume's directory.
     pub fn variable(&self) -> String {
-        let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
-        format!("SYNOD_VOLUME_{}", self.name.chars().map(plain).collect::<String>())
+        let to_env_char =
+            |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+        format!("SYNOD_VOLUME_{}", self.name.chars().map(to_env_char).collect::<String>())
     }
 
     fn validate(&self, in_image: bool) -> Result<(), String> {
@@ -33,22 +34,22 @@ impl VolumeMount {
         let is_file_name = |part: &str| !["", ".", ".."].contains(&part) && !part.contains('/');
         if path.len() > PATH_MAX || path.contains(|c: char| c.is_control() || c == ':') {
             return Err(format!(
-                "volume {name}: a path has at most {PATH_MAX} bytes, and no ':' or control \
-                 character; options such as :ro are not supported"
+                "volume {name}: the path must not exceed {PATH_MAX} bytes or contain \
+                 ':' or control characters; options such as :ro are not supported"
             ));
         }
         let is_absolute =
             |rest: &str| rest.strip_suffix('/').unwrap_or(rest).split('/').all(is_file_name);
         if in_image && !path.strip_prefix('/').is_some_and(is_absolute) {
             return Err(format!(
-                "volume {name}: an image needs an absolute path to mount it at, as in {name}:/data"
+                "volume {name}: a job with an image needs an absolute mount path, such as {name}:/data"
             ));
         }
         if !in_image && !path.is_empty() && !is_file_name(path) {
             return Err(format!(
-                "volume {name}: only an image can mount it at {path}. Use `--volume {name}` and \
-                 read the directory from ${}, or `--volume {name}:data` for a link named data in \
-                 the working directory",
+                "volume {name}: only a job with an image can mount a volume at \
+                 {path}. Use `--volume {name}` and read the directory from ${}, or \
+                 `--volume {name}:data` for a link named data in the working directory",
                 self.variable()
             ));
         }
@@ -65,7 +66,7 @@ impl Job {
             return Err("only a service with a fixed number of instances can have volumes".into());
         }
         if self.volumes.len() > VOLUMES_MAX {
-            return Err(format!("a service has at most {VOLUMES_MAX} volumes"));
+            return Err(format!("a service can have at most {VOLUMES_MAX} volumes"));
         }
         for (index, mount) in self.volumes.iter().enumerate() {
             mount.validate(self.image.is_some())?;

@@ -59,8 +59,8 @@ fn instances_stay_with_their_volumes_under_faults() {
             world.step();
             for (node, _, task) in world.keys.snapshot().grants.into_keys() {
                 assert!(task < 2, "seed {seed}: an update started an extra instance");
-                let home = homes.entry(task).or_insert_with(|| node.clone());
-                assert_eq!(*home, node, "seed {seed}: instance {task} left its volume");
+                let home_node = homes.entry(task).or_insert_with(|| node.clone());
+                assert_eq!(*home_node, node, "seed {seed}: instance {task} left its volume");
             }
             assert_eq!(homes.values().collect::<BTreeSet<_>>().len(), homes.len(), "seed {seed}");
         }
@@ -143,13 +143,13 @@ fn removal_is_refused_while_in_use_and_fences_placements() {
     let record = world.record();
     let grant = keys::grant(&nodes(&world)[&0], "web", 0);
     world.keys.write(&[], vec![Change::Delete(grant), Change::DeleteAll(keys::tasks("web"))]);
-    let late = decide(&world.keys.snapshot(), world.now).remove(0);
+    let stale_txn = decide(&world.keys.snapshot(), world.now).remove(0);
     let mut stopped = world.keys.clone();
     stopped.put(keys::job("web"), encode(&JobRecord { stopped: true, ..record }), 0);
     let removal = stopped.snapshot().volume_removal(&("data".into(), 0), false, world.now);
     let removal = removal.expect("the service is stopped");
     assert!(world.keys.write(&removal.conditions, removal.changes));
-    assert!(!world.keys.write(&late.conditions, late.changes));
+    assert!(!world.keys.write(&stale_txn.conditions, stale_txn.changes));
     run(&mut world, 10);
     assert!(nodes(&world).is_empty(), "nothing starts on a volume that is being deleted");
 }
@@ -180,15 +180,15 @@ fn older_releases_cannot_read_or_receive_a_job_with_volumes() {
     // Older releases require the field `job`.
     let is_readable = |record: &JobRecord| {
         assert_eq!(decode::<JobRecord>(&encode(record)).as_ref(), Some(record));
-        decode::<serde_json::Value>(&encode(record)).expect("JSON").get("job").is_some()
+        decode::<serde_json::Value>(&encode(record)).unwrap().get("job").is_some()
     };
-    assert!(is_readable(&JobRecord::submitted(&job("v1", 1), None, 0)));
+    assert!(is_readable(&JobRecord::from_submission(&job("v1", 1), None, 0)));
     let isolated = Job { isolation: Some(crate::Isolation::default()), ..job("v1", 1) };
-    assert!(!is_readable(&JobRecord::submitted(&isolated, None, 0)));
-    let mut record = JobRecord::submitted(&database("v1", 1), None, 0);
+    assert!(!is_readable(&JobRecord::from_submission(&isolated, None, 0)));
+    let mut record = JobRecord::from_submission(&database("v1", 1), None, 0);
     assert!(!is_readable(&record));
     record.rollout.in_progress = false;
-    assert!(!is_readable(&record.updated(&job("v2", 1), false, 0)), "it may be rolled back");
+    assert!(!is_readable(&record.with_update(&job("v2", 1), false, 0)), "it may be rolled back");
 
     let mut world = World::new();
     world.keys.put(keys::offer("old"), encode(&NodeOffer::default()), 9);

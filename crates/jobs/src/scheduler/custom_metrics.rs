@@ -59,7 +59,7 @@ pub(crate) async fn run(
                 }
             }
         }
-        if published.as_ref().is_none_or(|published| differs(published, &values)) {
+        if published.as_ref().is_none_or(|published| has_changed(published, &values)) {
             let change = if values.is_empty() {
                 Change::Delete(keys::QUERY_RESULTS.into())
             } else {
@@ -72,12 +72,12 @@ pub(crate) async fn run(
     }
 }
 
-fn differs(old: &BTreeMap<String, f64>, new: &BTreeMap<String, f64>) -> bool {
-    let moved = |(service, current): (&String, &f64)| {
+fn has_changed(old: &BTreeMap<String, f64>, new: &BTreeMap<String, f64>) -> bool {
+    let differs = |(service, current): (&String, &f64)| {
         old.get(service)
             .is_none_or(|previous| (current - previous).abs() > TOLERANCE * previous.abs())
     };
-    old.len() != new.len() || new.iter().any(moved)
+    old.len() != new.len() || new.iter().any(differs)
 }
 
 /// Tries each endpoint until one returns a number.
@@ -111,11 +111,16 @@ fn parse_value(body: &[u8]) -> Result<f64, String> {
         (Some("scalar"), _) => result,
         (_, Some(series)) if series.len() == 1 => &series[0]["value"],
         (_, series) => {
-            return Err(format!("it returned {} series, not one", series.map_or(0, Vec::len)));
+            return Err(format!(
+                "the query returned {} series; expected one",
+                series.map_or(0, Vec::len)
+            ));
         }
     };
     let number = sample[1].as_str().and_then(|text| text.parse().ok());
-    number.filter(|number: &f64| number.is_finite()).ok_or_else(|| "it returned no number".into())
+    number
+        .filter(|number: &f64| number.is_finite())
+        .ok_or_else(|| "the query returned no number".into())
 }
 
 #[cfg(test)]

@@ -94,7 +94,8 @@ async fn lead(client: &Client, leadership: &Lock, queries: &watch::Sender<Querie
     }
 }
 
-/// Applies an update of the mirror to the scheduler, and then the others that have arrived.
+/// Applies a mirror update to the scheduler, followed by any other updates that have already
+/// arrived.
 async fn sync(
     scheduler: &mut Scheduler,
     mirror: &mut Mirror,

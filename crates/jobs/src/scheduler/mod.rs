@@ -1,4 +1,4 @@
-//! The leader's shell: feeds snapshots to the model and commits its decisions.
+//! The scheduler's I/O layer: feeds snapshots to the model and commits its decisions.
 
 pub(crate) mod custom_metrics;
 pub(crate) mod leader;

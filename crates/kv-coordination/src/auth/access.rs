@@ -37,7 +37,8 @@ pub enum RequiredAccess {
     Root,
     /// This permission on a placeholder key that represents an API.
     Api(&'static str, KeyPermission),
-    /// A worker that has joined with a token, or WRITE on all jobs, which other workers have.
+    /// A worker that joined with a token, or WRITE permission on all jobs, which is what other
+    /// workers have.
     Worker,
 }
 
@@ -53,7 +54,8 @@ impl RequiredAccess {
         RequiredAccess::Api("synod/api/series", KeyPermission::Write);
     /// Permission to see jobs and their output.
     pub const READ_JOBS: RequiredAccess = RequiredAccess::Api(crate::JOBS, KeyPermission::Read);
-    /// Permission to report the series of a balancer, which is that to report its load.
+    /// Permission to report a balancer's time series. It is the same as the permission to report
+    /// its load.
     pub const REPORT_REQUESTS: RequiredAccess =
         RequiredAccess::Api("synod/job/load/", KeyPermission::Write);
     /// Permission to change and control all jobs.

@@ -15,7 +15,7 @@ pub enum AuthAction<'a> {
     Keys(&'a KeyRange, KeyPermission),
     /// Use at least one key of a range.
     AnyKey(&'a KeyRange, KeyPermission),
-    /// Use something that belongs to the user of this name.
+    /// Use a resource owned by the named user.
     OwnedBy(&'a str),
     /// Read the permissions of a role.
     ReadRole(&'a str),
@@ -65,20 +65,20 @@ pub enum DenialReason {
 impl fmt::Display for DenialReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            DenialReason::Anonymous => "the request names no user",
+            DenialReason::Anonymous => "the request does not specify a user",
             DenialReason::UnknownUser => "the user does not exist, or was deleted",
             DenialReason::Revoked => "the certificate is revoked",
-            DenialReason::NotRoot => "the user lacks the role root",
+            DenialReason::NotRoot => "the user does not have the root role",
             DenialReason::NoPermission => "none of the user's roles grants this permission",
-            DenialReason::NotOwner => "it belongs to another user",
-            DenialReason::Policy => "a policy or an ACL forbids it",
+            DenialReason::NotOwner => "the resource belongs to another user",
+            DenialReason::Policy => "a policy or an ACL forbids the request",
         })
     }
 }
 
 impl ResourcePolicy {
-    /// Combines this verdict with that of the caller's roles: a denial wins, and otherwise one
-    /// permission is enough.
+    /// Combines this verdict with the verdict of the caller's roles. A policy denial always wins;
+    /// otherwise the action is allowed if either allows it.
     pub fn combine(self, by_roles: Result<(), DenialReason>) -> Result<(), DenialReason> {
         match self {
             ResourcePolicy::Abstains => by_roles,
@@ -88,7 +88,8 @@ impl ResourcePolicy {
     }
 }
 
-/// Decides whether `principal` may perform an action. While users are off, only the policy can refuse.
+/// Decides whether `principal` may perform an action. While authentication is disabled, only the
+/// policy can deny it.
 pub fn check_access(
     users: &AuthStore,
     principal: &Principal,
@@ -98,8 +99,8 @@ pub fn check_access(
     policy.combine(if users.enabled { check_roles(users, principal, action) } else { Ok(()) })
 }
 
-/// Returns the verdict of the caller's roles, even while users are off. S3 needs it in this form: its
-/// requests are always signed, and it reads a bucket's ACLs only if the roles refuse.
+/// Returns the verdict of the caller's roles, even while authentication is disabled. S3 needs this:
+/// its requests are always signed, and it reads a bucket's ACLs only if the roles deny access.
 pub fn check_roles(
     users: &AuthStore,
     principal: &Principal,
@@ -132,11 +133,11 @@ pub fn check_roles(
         }
         AuthAction::AnyKey(range, permission) => {
             let mut grants = user.roles.iter().filter_map(|role| users.roles.get(role)).flatten();
-            let gives = |grant: &RangeGrant| {
+            let permits = |grant: &RangeGrant| {
                 if permission == KeyPermission::Read { grant.read } else { grant.write }
             };
             (
-                grants.any(|grant| gives(grant) && grant.range.overlaps(range)),
+                grants.any(|grant| permits(grant) && grant.range.overlaps(range)),
                 DenialReason::NoPermission,
             )
         }
@@ -168,7 +169,7 @@ mod tests {
     fn each_denial_has_the_right_reason() {
         let (users, key) = (users(), single_key("app/x"));
         let (wider, disjoint) = (prefix_range(b"a"), prefix_range(b"b"));
-        let ask =
+        let denial =
             |principal: Principal, action| check_access(&users, &principal, action, Abstains).err();
         for (action, for_ann) in [
             (AuthAction::Call(RequiredAccess::User), None),
@@ -184,14 +185,17 @@ mod tests {
             (AuthAction::ReadRole("reader"), None),
             (AuthAction::ReadRole("writer"), Some(DenialReason::NotRoot)),
         ] {
-            assert_eq!(ask(Principal::User("ann".into()), action), for_ann, "{action:?}");
-            assert_eq!(ask(Principal::User("bob".into()), action), Some(DenialReason::UnknownUser));
-            assert_eq!(ask(Principal::User("".into()), action), Some(DenialReason::UnknownUser));
-            assert_eq!(ask(Principal::Anonymous, action), Some(DenialReason::Anonymous));
-            assert_eq!(ask(Principal::User(ROOT.into()), action), None);
-            assert_eq!(ask(Principal::Member, action), None);
+            assert_eq!(denial(Principal::User("ann".into()), action), for_ann, "{action:?}");
+            assert_eq!(
+                denial(Principal::User("bob".into()), action),
+                Some(DenialReason::UnknownUser)
+            );
+            assert_eq!(denial(Principal::User("".into()), action), Some(DenialReason::UnknownUser));
+            assert_eq!(denial(Principal::Anonymous, action), Some(DenialReason::Anonymous));
+            assert_eq!(denial(Principal::User(ROOT.into()), action), None);
+            assert_eq!(denial(Principal::Member, action), None);
         }
-        assert_eq!(ask(Principal::Anonymous, AuthAction::Call(RequiredAccess::Public)), None);
+        assert_eq!(denial(Principal::Anonymous, AuthAction::Call(RequiredAccess::Public)), None);
     }
 
     #[test]

@@ -1,16 +1,18 @@
-//! Tells a user from earlier users of the same name, and a valid certificate from a revoked one.
+//! Distinguishes a user from earlier users of the same name, and a valid certificate from a revoked
+//! one.
 //!
-//! Deletions of users and revocations of certificates are recorded as roles without permissions,
-//! under reserved names. Unlike keys, roles change the revision of users, which ends open streams
-//! and writes in flight, and no deletion of a range can remove them. Members of every version can
-//! apply and store them.
+//! User deletions and certificate revocations are recorded as roles without permissions, under
+//! reserved names. Unlike keys, roles change the auth revision, which ends open streams and
+//! in-flight writes, and a range deletion cannot remove them. Members of every version can apply
+//! and store them.
 
 use crate::Principal;
 use std::ops::Bound;
 use std::sync::Arc;
 use synod_kv_state::AuthStore;
 
-/// Followed by the name's length, the name, the user's last number and the time, with colons.
+/// The prefix of a user deletion record. It is followed by the name's length, the name, the user's
+/// last number and the time, separated by colons.
 const DELETED_PREFIX: &str = "synod:deleted:";
 /// The prefix of the record of a revoked certificate. Its serial number follows, in lowercase
 /// hexadecimal without leading zeros.
@@ -26,7 +28,7 @@ pub fn is_record(role: &str) -> bool {
 /// The deletion of a user.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct UserDeletion {
-    /// The user's last number. Later users of the name have higher ones.
+    /// The user's last number. Later users with the same name have higher numbers.
     pub number: u64,
     /// Unix time, ms.
     pub at_ms: u64,
@@ -57,8 +59,8 @@ impl UserDeletion {
     }
 }
 
-/// A user's identity: the name, and the user's number when the caller authenticated. An ID made
-/// from a name alone means the first user who ever had that name.
+/// A user's identity: the name, and the user's number when the caller authenticated. An ID created
+/// from a name alone refers to the first user who ever had that name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UserId {
     name: Arc<str>,
@@ -80,7 +82,8 @@ impl From<String> for UserId {
 }
 
 impl UserId {
-    /// Returns the ID of the user who has this name now or, if there is none, gets it next.
+    /// Returns the ID of the current user with this name or, if there is none, of the next user
+    /// created with it.
     pub fn current(users: &AuthStore, name: Arc<str>) -> UserId {
         let number = users.users.get(&*name).map_or(users.revision + 1, |user| user.number);
         UserId { name, number, revocation: None }
@@ -118,11 +121,12 @@ pub struct ClientCertificate {
     name: Option<Arc<str>>,
     issued_ms: u64,
     revocation: Arc<str>,
-    deletions: String,
+    deletion_prefix: String,
 }
 
 impl ClientCertificate {
-    /// `serial` is written as after [`REVOKED_PREFIX`], and `issued_ms` is Unix time.
+    /// Creates a certificate. `serial` has the format described at [`REVOKED_PREFIX`], and
+    /// `issued_ms` is Unix time.
     pub fn new(name: Option<Arc<str>>, serial: &str, issued_ms: u64) -> ClientCertificate {
         let name = name.filter(|name| !name.is_empty());
         let deletions = deletion_prefix(name.as_deref().unwrap_or_default());
@@ -130,7 +134,7 @@ impl ClientCertificate {
             name,
             issued_ms,
             revocation: format!("{REVOKED_PREFIX}{serial}").into(),
-            deletions,
+            deletion_prefix: deletions,
         }
     }
 
@@ -139,9 +143,9 @@ impl ClientCertificate {
         self.name.as_deref()
     }
 
-    /// Returns whether the certificate's user was deleted after it was issued.
+    /// Returns whether the certificate's user was deleted after the certificate was issued.
     pub fn is_of_deleted_user(&self, users: &AuthStore) -> bool {
-        let deletion = UserDeletion::last_with_prefix(users, &self.deletions);
+        let deletion = UserDeletion::last_with_prefix(users, &self.deletion_prefix);
         deletion.is_some_and(|deletion| self.issued_ms <= deletion.at_ms)
     }
 
@@ -150,8 +154,8 @@ impl ClientCertificate {
         users.roles.contains_key(&*self.revocation)
     }
 
-    /// Returns whom the certificate identifies. One that was issued before the latest deletion of
-    /// its name identifies a deleted user.
+    /// Returns the certificate's principal. A certificate issued before the latest deletion of a
+    /// user with its name identifies a deleted user.
     pub fn principal(&self, users: &AuthStore) -> Principal {
         let Some(name) = &self.name else { return Principal::Anonymous };
         let mut id = UserId::current(users, name.clone());
@@ -176,14 +180,19 @@ mod tests {
     }
 
     fn delete(users: &mut AuthStore, name: &str, at_ms: u64) {
-        let number = users.users.remove(name).expect("a user").number;
+        let number = users.users.remove(name).unwrap().number;
         users.roles.insert(UserDeletion { number, at_ms }.record(name), Vec::new());
         users.revision += 2;
     }
 
-    fn denial(users: &AuthStore, who: &Principal) -> Option<DenialReason> {
-        check_access(users, who, AuthAction::Call(RequiredAccess::User), ResourcePolicy::Abstains)
-            .err()
+    fn denial(users: &AuthStore, principal: &Principal) -> Option<DenialReason> {
+        check_access(
+            users,
+            principal,
+            AuthAction::Call(RequiredAccess::User),
+            ResourcePolicy::Abstains,
+        )
+        .err()
     }
 
     #[test]
@@ -193,15 +202,15 @@ mod tests {
         // Enough rounds for numbers of one and of two digits.
         for round in 0..5 {
             set(&mut users, "ann");
-            let who = Principal::User(UserId::current(&users, "ann".into()));
+            let principal = Principal::User(UserId::current(&users, "ann".into()));
             set(&mut users, "ann");
-            assert_eq!(denial(&users, &who), None);
+            assert_eq!(denial(&users, &principal), None);
             assert!(
                 earlier.iter().all(|old| denial(&users, old) == Some(DenialReason::UnknownUser))
             );
             delete(&mut users, "ann", round);
-            assert_eq!(denial(&users, &who), Some(DenialReason::UnknownUser));
-            earlier.push(who);
+            assert_eq!(denial(&users, &principal), Some(DenialReason::UnknownUser));
+            earlier.push(principal);
         }
         assert_eq!(UserDeletion::last(&users, "an"), None);
         assert_eq!(UserDeletion::last(&users, "ann:3"), None);

@@ -23,14 +23,14 @@ pub fn key_of_file(path: &FilePath) -> KeyRange {
 
 /// Returns the keys that govern all files below a path.
 pub fn keys_below_file(path: &FilePath) -> KeyRange {
-    let below = if path.is_root() { "" } else { "/" };
-    prefix_range(format!("{FILES}{path}{below}").as_bytes())
+    let separator = if path.is_root() { "" } else { "/" };
+    prefix_range(format!("{FILES}{path}{separator}").as_bytes())
 }
 
 /// Returns the keys that govern a service, or all services if the name is empty.
 pub fn keys_of_service(service: &str) -> KeyRange {
-    let below = if service.is_empty() { "" } else { "/" };
-    prefix_range(format!("{SERVICES}{service}{below}").as_bytes())
+    let separator = if service.is_empty() { "" } else { "/" };
+    prefix_range(format!("{SERVICES}{service}{separator}").as_bytes())
 }
 
 /// Returns the keys that govern all sessions.
@@ -56,10 +56,10 @@ pub fn governing_range(range: &KeyRange) -> Cow<'_, KeyRange> {
         return Cow::Owned(KeyRange { key, end });
     }
     for prefix in [LEADER_LOCKS, SILENCES, REPORTS, HANDOVERS] {
-        let below = |key: &Bytes| {
+        let to_service_key = |key: &Bytes| {
             Some([SERVICES.as_bytes(), key.strip_prefix(prefix.as_bytes())?].concat())
         };
-        let Some(mut key) = below(&range.key) else { continue };
+        let Some(mut key) = to_service_key(&range.key) else { continue };
         if range.end.is_empty() {
             // A handover key is the bare service name, without a trailing slash.
             if prefix == HANDOVERS {
@@ -73,7 +73,7 @@ pub fn governing_range(range: &KeyRange) -> Cow<'_, KeyRange> {
                 end: prefix_range(SERVICES.as_bytes()).end,
             });
         }
-        if let Some(end) = below(&range.end) {
+        if let Some(end) = to_service_key(&range.end) {
             return Cow::Owned(KeyRange { key: key.into(), end: end.into() });
         }
     }
@@ -93,7 +93,7 @@ mod tests {
         let web = || range("synod/service/web/", "synod/service/web0");
         assert_eq!(keys_of_service("web"), web());
         assert_eq!(keys_of_lock(b"synod/office/web"), web());
-        for (key, end, by) in [
+        for (key, end, expected) in [
             ("synod/office/web/1f", "", range("synod/service/web/1f", "")),
             ("synod/handover/web", "", range("synod/service/web/", "")),
             ("synod/report/web/a", "", range("synod/service/web/a", "")),
@@ -104,25 +104,25 @@ mod tests {
             ("web/", "web0", range("web/", "web0")),
             ("app", "", range("app", "")),
         ] {
-            assert_eq!(*governing_range(&range(key, end)), by, "{key} {end}");
+            assert_eq!(*governing_range(&range(key, end)), expected, "{key} {end}");
         }
         assert_eq!(keys_of_lock(b"app/x"), range("app/x/", "app/x0"));
     }
 
     #[test]
     fn raw_file_records_need_permission_for_all_files() {
-        let path: FilePath = "node/02/app".parse().expect("a path");
+        let path: FilePath = "node/02/app".parse().unwrap();
         assert_eq!(key_of_file(&path), range("synod/file/node/02/app", ""));
         assert_eq!(keys_below_file(&FilePath::default()), range("synod/file/", "synod/file0"));
-        let all = range("synod/file/", "synod/file0");
-        for (key, end, by) in [
-            ("synod/file/node/02/app", "", all.clone()),
-            ("synod/file/node/02/app/", "synod/file/node/02/app0", all),
+        let all_files = range("synod/file/", "synod/file0");
+        for (key, end, expected) in [
+            ("synod/file/node/02/app", "", all_files.clone()),
+            ("synod/file/node/02/app/", "synod/file/node/02/app0", all_files),
             ("synod/f", "synod/g", range("synod/f", "synod/g")),
             ("synod/file/x", "\0", range("synod/file/", "\0")),
             ("a", "synod/file/x", range("a", "synod/file0")),
         ] {
-            assert_eq!(*governing_range(&range(key, end)), by, "{key} {end}");
+            assert_eq!(*governing_range(&range(key, end)), expected, "{key} {end}");
         }
     }
 }

@@ -71,7 +71,7 @@ pub const KEYRING: &str = "synod/keyring";
 
 /// The prefix of the keys of Consul's clients.
 pub const CONSUL_KEYS: &str = "synod/consul/kv/";
-/// The prefix of their sessions.
+/// The prefix of Consul sessions.
 pub const CONSUL_SESSIONS: &str = "synod/consul/session/";
 /// The prefix of the Consul API's bookkeeping, some of which outlasts all keys and sessions.
 pub const CONSUL_META: &str = "synod/consul/meta/";
@@ -80,10 +80,10 @@ pub const CONSUL_META: &str = "synod/consul/meta/";
 pub const S3_BUCKETS: &str = "synod/s3/bucket/";
 /// The cluster's S3 key pair. Clients may write it.
 pub const S3_ACCESS: &str = "synod/s3/access";
-/// The secret from which users' S3 key pairs and the nodes' proofs are derived.
+/// The secret from which users' S3 key pairs and the nodes' authentication proofs are derived.
 pub const S3_SECRET: &str = "synod/s3/secret";
-/// Below this, each user's name holds the revision of users just before that user was added, in
-/// decimal. Grants made up to that revision were for an earlier user of the name.
+/// The prefix of one key per user name. Its value is the auth revision just before that user was
+/// added, in decimal. Grants made up to that revision belong to an earlier user with the same name.
 pub const S3_USERS: &str = "synod/s3/_user/";
 
 /// Returns whether the key's value is one of Synod's own secrets.
@@ -96,7 +96,7 @@ pub fn covers_secret(range: &KeyRange) -> bool {
     [S3_ACCESS, S3_SECRET].into_iter().any(|key| range.overlaps(&crate::txn::single_key(key)))
 }
 
-/// The prefixes that a deletion must not begin in. Files have a check of their own.
+/// Returns the prefixes in which a deleted range must not start. Files are checked separately.
 fn protected_prefixes() -> impl Iterator<Item = (&'static str, KeyOwner)> {
     RESERVED.into_iter().filter(|(_, owner)| *owner != KeyOwner::Files)
 }
@@ -108,7 +108,7 @@ fn owner_of(key: &[u8]) -> Option<KeyOwner> {
 }
 
 /// Returns the prefixes that must be empty for a deletion that spans reserved keys.
-fn records() -> impl Iterator<Item = &'static str> {
+fn record_prefixes() -> impl Iterator<Item = &'static str> {
     let is_record_range = |(prefix, owner): &&(&str, KeyOwner)| match owner {
         KeyOwner::Files | KeyOwner::Sealing => false,
         // Other S3 keys depend on their bucket, and leftovers may be deleted.
@@ -127,7 +127,7 @@ pub fn is_reserved(name: &[u8]) -> bool {
     name == b"synod" || name.starts_with(ROOT) && !is_leader_lock
 }
 
-/// The overlap of a deletion with reserved keys, other than those of files.
+/// How a deletion overlaps reserved keys, excluding file keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReservedOverlap {
     /// Only client keys.
@@ -144,7 +144,8 @@ pub fn reserved_overlap(range: &KeyRange) -> ReservedOverlap {
         // A range that starts in a reserved prefix is rejected even if it extends beyond it.
         return ReservedOverlap::Inside;
     }
-    let overlaps = |(own, _): (&str, KeyOwner)| range.overlaps(&prefix_range(own.as_bytes()));
+    let overlaps =
+        |(reserved, _): (&str, KeyOwner)| range.overlaps(&prefix_range(reserved.as_bytes()));
     if !range.end.is_empty() && protected_prefixes().any(overlaps) {
         ReservedOverlap::Partial
     } else {
@@ -154,8 +155,9 @@ pub fn reserved_overlap(range: &KeyRange) -> ReservedOverlap {
 
 /// Returns whether the range contains only job keys.
 pub fn is_job_range(range: &KeyRange) -> bool {
-    let ends = || range.end != b"\0"[..] && range.end <= prefix_range(JOBS.as_bytes()).end;
-    range.key.starts_with(JOBS.as_bytes()) && (range.end.is_empty() || ends())
+    let ends_within_jobs =
+        || range.end != b"\0"[..] && range.end <= prefix_range(JOBS.as_bytes()).end;
+    range.key.starts_with(JOBS.as_bytes()) && (range.end.is_empty() || ends_within_jobs())
 }
 
 /// The kinds of reserved keys that a request's deletions could remove.
@@ -177,20 +179,20 @@ impl AffectedReserved {
 
     /// Returns the conditions that no such keys exist, which must guard the request.
     pub fn absence_guards(self) -> Vec<Compare> {
-        let nothing = |own| Compare {
-            range: prefix_range(str::as_bytes(own)),
+        let is_empty_guard = |reserved| Compare {
+            range: prefix_range(str::as_bytes(reserved)),
             target: CompareTarget::Create(1),
             result: CompareResult::Less,
         };
         let mut guards = Vec::new();
         if self.records {
-            guards.extend(records().map(nothing));
+            guards.extend(record_prefixes().map(is_empty_guard));
         }
         if self.files {
             guards.push(no_files());
         }
         if self.keyring {
-            guards.push(nothing(KEYRING));
+            guards.push(is_empty_guard(KEYRING));
         }
         guards
     }
@@ -211,15 +213,15 @@ pub fn split_around_keyring(range: &KeyRange) -> Option<Vec<KeyRange>> {
 }
 
 /// Returns the reserved keys that a client operation could delete, or the owner of a reserved key
-/// that it would write. `jobs` says whether the request carries the jobs header.
-pub fn affected_reserved(op: &Op, jobs: bool) -> Result<AffectedReserved, KeyOwner> {
+/// that it would write. `has_jobs_header` says whether the request carries the jobs header.
+pub fn affected_reserved(op: &Op, has_jobs_header: bool) -> Result<AffectedReserved, KeyOwner> {
     match op {
         Op::Range(_) => Ok(AffectedReserved::default()),
         Op::Put(put) if !put.key.starts_with(ROOT) => Ok(AffectedReserved::default()),
         Op::Put(put) => {
-            let mut all = RESERVED.iter();
-            match all.find(|(prefix, _)| put.key.starts_with(prefix.as_bytes())) {
-                Some((_, KeyOwner::Jobs)) if jobs => Ok(AffectedReserved::default()),
+            let mut reserved = RESERVED.iter();
+            match reserved.find(|(prefix, _)| put.key.starts_with(prefix.as_bytes())) {
+                Some((_, KeyOwner::Jobs)) if has_jobs_header => Ok(AffectedReserved::default()),
                 Some((_, owner)) => Err(*owner),
                 None => Ok(AffectedReserved::default()),
             }
@@ -227,7 +229,7 @@ pub fn affected_reserved(op: &Op, jobs: bool) -> Result<AffectedReserved, KeyOwn
         Op::Delete(delete) => {
             let range = &delete.range;
             let records = match reserved_overlap(range) {
-                _ if jobs && is_job_range(range) => false,
+                _ if has_jobs_header && is_job_range(range) => false,
                 ReservedOverlap::Disjoint => false,
                 ReservedOverlap::Partial => true,
                 ReservedOverlap::Inside => {
@@ -242,14 +244,14 @@ pub fn affected_reserved(op: &Op, jobs: bool) -> Result<AffectedReserved, KeyOwn
             Ok(AffectedReserved { records, files, keyring: split_around_keyring(range).is_some() })
         }
         Op::Txn(txn) => {
-            let mut all = AffectedReserved::default();
+            let mut total = AffectedReserved::default();
             for op in txn.success.iter().chain(&txn.failure) {
-                let affected = affected_reserved(op, jobs)?;
-                all.records |= affected.records;
-                all.files |= affected.files;
-                all.keyring |= affected.keyring;
+                let affected = affected_reserved(op, has_jobs_header)?;
+                total.records |= affected.records;
+                total.files |= affected.files;
+                total.keyring |= affected.keyring;
             }
-            Ok(all)
+            Ok(total)
         }
     }
 }
@@ -299,14 +301,14 @@ mod tests {
     #[test]
     fn no_reserved_key_can_be_deleted_unchecked() {
         for (prefix, owner) in RESERVED {
-            let whole = prefix_range(prefix.as_bytes());
+            let whole_range = prefix_range(prefix.as_bytes());
             let single = KeyRange { key: format!("{prefix}x").into(), end: Default::default() };
             let before = prefix[..prefix.len() - 1].to_owned();
-            let spanning = KeyRange { key: before.into(), end: whole.end.clone() };
+            let spanning = KeyRange { key: before.into(), end: whole_range.end.clone() };
             let classify = |range| {
                 affected_reserved(&Op::Delete(DeleteRequest { range, prev_kv: false }), false)
             };
-            for range in [whole, single] {
+            for range in [whole_range, single] {
                 match owner {
                     KeyOwner::Files => {
                         assert!(classify(range).is_ok_and(|affected| affected.files))
@@ -337,10 +339,13 @@ mod tests {
         ] {
             assert_eq!(affected_reserved(&delete(key, end), jobs), found, "{key:?} to {end:?}");
         }
-        let shown = |records, files| {
+        let guard_count = |records, files| {
             AffectedReserved { records, files, keyring: files }.absence_guards().len()
         };
-        assert_eq!([shown(false, false), shown(false, true), shown(true, true)], [0, 2, 16]);
+        assert_eq!(
+            [guard_count(false, false), guard_count(false, true), guard_count(true, true)],
+            [0, 2, 16]
+        );
     }
 
     #[test]

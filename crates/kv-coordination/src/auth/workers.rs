@@ -1,7 +1,7 @@
 //! The identity of a worker that has joined with a token, and the job keys that it may write.
 //!
-//! Such a worker is the user `worker:NAME` with the role [`WORKER_ROLE`]. The role only reads, because
-//! it is the same for all workers. What a worker may write follows from its name.
+//! A joined worker is the user `worker:NAME` with the role [`WORKER_ROLE`]. The role is read-only,
+//! because all workers share it. A worker's write permissions are derived from its name.
 
 use crate::discovery::instance::SERVICES;
 use crate::lock::txns::JOBS;
@@ -22,7 +22,7 @@ pub fn worker_user(worker: &str) -> String {
     format!("{USER_PREFIX}{worker}")
 }
 
-/// Returns the caller's name as a worker, if it has joined and is not revoked.
+/// Returns the caller's worker name, if the caller is a joined worker and is not revoked.
 pub fn worker_name<'a>(users: &AuthStore, principal: &'a Principal) -> Option<&'a str> {
     let Principal::User(id) = principal else { return None };
     let name = id.name().strip_prefix(USER_PREFIX)?;
@@ -34,8 +34,8 @@ pub fn worker_name<'a>(users: &AuthStore, principal: &'a Principal) -> Option<&'
 pub fn worker_role_grants() -> Vec<RangeGrant> {
     // The bare prefix stands for the job API and the output of all tasks, so it is left out.
     let jobs = between(format!("{JOBS}a"), prefix_range(JOBS.as_bytes()).end);
-    let others = [SERVICES, "synod/s3/node/", "synod/s3/synod-images/"];
-    let ranges = others.into_iter().map(|prefix| prefix_range(prefix.as_bytes())).chain([jobs]);
+    let prefixes = [SERVICES, "synod/s3/node/", "synod/s3/synod-images/"];
+    let ranges = prefixes.into_iter().map(|prefix| prefix_range(prefix.as_bytes())).chain([jobs]);
     ranges.map(|range| RangeGrant { range, read: true, write: false }).collect()
 }
 
@@ -63,7 +63,8 @@ fn requires_key(txn: &TxnRequest, key: &[u8]) -> bool {
 
 fn is_own_write(worker: &str, txn: &TxnRequest, op: &Op) -> Option<bool> {
     let key = written_key(op)?;
-    // The names of other workers may start with this one's and a slash, but job names have none.
+    // Another worker's name may start with this worker's name and a slash, but job names contain no
+    // slashes.
     let is_task = |task: &str| task.matches('/').count() == 1;
     Some(match split_job_key(key)? {
         ("offer" | "node", name) => name == worker,
@@ -102,8 +103,9 @@ mod tests {
     use crate::txn::{change_if, delete, mod_revision_eq, put, single_key};
 
     fn allows(conditions: &[(&str, i64)], op: Op) -> bool {
-        let compare =
-            conditions.iter().map(|(key, at)| mod_revision_eq(format!("{JOBS}{key}"), *at));
+        let compare = conditions
+            .iter()
+            .map(|(key, revision)| mod_revision_eq(format!("{JOBS}{key}"), *revision));
         is_worker_txn("w1", &change_if(compare.collect(), vec![op]))
     }
 
@@ -123,16 +125,16 @@ mod tests {
 
     #[test]
     fn worker_cannot_create_a_grant() {
-        let own = "grant/w1/web/0";
-        assert!(allows(&[(own, 5)], write(own)));
-        assert!(allows(&[], delete(single_key(format!("{JOBS}{own}")))));
-        assert!(!allows(&[], write(own)) && !allows(&[(own, 0)], write(own)));
-        assert!(!allows(&[(own, 5)], write("grant/w1/db/0")));
+        let own_grant = "grant/w1/web/0";
+        assert!(allows(&[(own_grant, 5)], write(own_grant)));
+        assert!(allows(&[], delete(single_key(format!("{JOBS}{own_grant}")))));
+        assert!(!allows(&[], write(own_grant)) && !allows(&[(own_grant, 0)], write(own_grant)));
+        assert!(!allows(&[(own_grant, 5)], write("grant/w1/db/0")));
         for other in ["grant/w2/web/0", "grant/w10/web/0", "grant/w1/b/web/0"] {
             assert!(!allows(&[(other, 5)], write(other)), "{other}");
         }
-        let mut txn = change_if(vec![mod_revision_eq(format!("{JOBS}{own}"), 5)], Vec::new());
-        txn.failure.push(write(own));
+        let mut txn = change_if(vec![mod_revision_eq(format!("{JOBS}{own_grant}"), 5)], Vec::new());
+        txn.failure.push(write(own_grant));
         assert!(!is_worker_txn("w1", &txn));
     }
 

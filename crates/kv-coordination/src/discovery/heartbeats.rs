@@ -79,9 +79,13 @@ impl HeartbeatMonitor {
 
     /// Checks all senders and returns the status changes since the last call.
     pub fn poll(&mut self, now_ms: u64) -> Vec<LivenessChange> {
-        let since = self.last_poll_ms.replace(now_ms).map_or(0, |at| now_ms.saturating_sub(at));
-        let stall_ms =
-            if since > 2 * self.poll_interval_ms { since - self.poll_interval_ms } else { 0 };
+        let elapsed_ms =
+            self.last_poll_ms.replace(now_ms).map_or(0, |time| now_ms.saturating_sub(time));
+        let stall_ms = if elapsed_ms > 2 * self.poll_interval_ms {
+            elapsed_ms - self.poll_interval_ms
+        } else {
+            0
+        };
         for (id, sender) in &mut self.senders {
             sender.detector.exclude_stall(stall_ms, now_ms);
             if !sender.suspected && sender.detector.is_suspect(now_ms) {
@@ -124,7 +128,7 @@ mod tests {
     /// A sender of periodic heartbeats, with jitter and occasional pauses.
     struct Simulated {
         rng: Rng,
-        every: u64,
+        interval_ms: u64,
         jitter: u64,
         /// (n, max): one heartbeat in n is delayed by up to max milliseconds.
         pauses: Option<(u64, u64)>,
@@ -132,11 +136,11 @@ mod tests {
     }
 
     impl Simulated {
-        fn beats(&mut self, now: u64) -> bool {
+        fn sends_heartbeat(&mut self, now: u64) -> bool {
             if now < self.due {
                 return false;
             }
-            self.due = now + self.every - self.jitter / 2 + self.rng.below(self.jitter + 1);
+            self.due = now + self.interval_ms - self.jitter / 2 + self.rng.below(self.jitter + 1);
             if let Some((one_in, up_to)) = self.pauses
                 && self.rng.below(one_in) == 0
             {
@@ -146,25 +150,25 @@ mod tests {
         }
     }
 
-    fn simulated(seed: u64, jitter: u64, pauses: Option<(u64, u64)>) -> Simulated {
-        Simulated { rng: Rng::new(seed), every: 250, jitter, pauses, due: 0 }
+    fn simulated_peer(seed: u64, jitter: u64, pauses: Option<(u64, u64)>) -> Simulated {
+        Simulated { rng: Rng::new(seed), interval_ms: 250, jitter, pauses, due: 0 }
     }
 
     /// Counts false suspicions of a live sender over the given time.
-    fn false_ones(mut sender: Simulated, options: PhiOptions, for_ms: u64) -> usize {
+    fn count_false_suspicions(mut sender: Simulated, options: PhiOptions, for_ms: u64) -> usize {
         let mut listener = HeartbeatMonitor::new(options, LOOK_MS);
         listener.track(1, 1_000, 0);
-        let mut wrong = 0;
+        let mut false_suspicions = 0;
         for now in (0..for_ms).step_by(5) {
-            if sender.beats(now) {
+            if sender.sends_heartbeat(now) {
                 listener.record_heartbeat(1, now);
             }
             if now % LOOK_MS == 0 {
                 let suspects = |v: &LivenessChange| matches!(v, LivenessChange::Suspected(..));
-                wrong += listener.poll(now).iter().filter(|v| suspects(v)).count();
+                false_suspicions += listener.poll(now).iter().filter(|v| suspects(v)).count();
             }
         }
-        wrong
+        false_suspicions
     }
 
     const HOUR_MS: u64 = 3_600_000;
@@ -180,7 +184,7 @@ mod tests {
             let renewals = early.iter().copied().chain((1..30).map(|n| last + n * 20_000));
             let renewals: Vec<u64> = renewals.collect();
             for now in (0..20 * 20_000).step_by(LOOK_MS as usize) {
-                for _ in renewals.iter().filter(|at| (now..now + LOOK_MS).contains(at)) {
+                for _ in renewals.iter().filter(|time| (now..now + LOOK_MS).contains(time)) {
                     listener.record_heartbeat(1, now);
                 }
                 assert_eq!(listener.poll(now), [], "{early:?}");
@@ -195,11 +199,11 @@ mod tests {
         let eager = PhiOptions { threshold: 1.0, acceptable_pause_ms: 0.0, ..default };
         let rates = |options: PhiOptions| {
             [
-                false_ones(simulated(1, 40, None), options, HOUR_MS),
-                false_ones(simulated(2, 240, None), options, HOUR_MS),
-                false_ones(simulated(3, 40, Some((100, 200))), options, HOUR_MS),
-                false_ones(simulated(4, 40, Some((100, 500))), options, HOUR_MS),
-                false_ones(simulated(5, 40, Some((100, 2_000))), options, HOUR_MS),
+                count_false_suspicions(simulated_peer(1, 40, None), options, HOUR_MS),
+                count_false_suspicions(simulated_peer(2, 240, None), options, HOUR_MS),
+                count_false_suspicions(simulated_peer(3, 40, Some((100, 200))), options, HOUR_MS),
+                count_false_suspicions(simulated_peer(4, 40, Some((100, 500))), options, HOUR_MS),
+                count_false_suspicions(simulated_peer(5, 40, Some((100, 2_000))), options, HOUR_MS),
             ]
         };
         let (ours, others) = (rates(default), rates(eager));
@@ -218,12 +222,12 @@ mod tests {
     #[test]
     fn dead_sender_is_suspected_in_about_a_second() {
         for (seed, jitter) in [(1, 0), (2, 40), (3, 240)] {
-            let mut sender = simulated(seed, jitter, None);
+            let mut sender = simulated_peer(seed, jitter, None);
             let mut listener = HeartbeatMonitor::new(PhiOptions::default(), LOOK_MS);
             listener.track(1, 1_000, 0);
             let (mut last, mut suspected) = (0, None);
             for now in 0..70_000 {
-                if now < 60_000 && sender.beats(now) {
+                if now < 60_000 && sender.sends_heartbeat(now) {
                     listener.record_heartbeat(1, now);
                     last = now;
                 }
@@ -231,8 +235,8 @@ mod tests {
                     suspected = suspected.or(Some(now));
                 }
             }
-            let within = suspected.expect("the peer was suspected") - last;
-            assert!((500..=1_200).contains(&within), "jitter {jitter}: {within} ms");
+            let detection_ms = suspected.expect("the peer was suspected") - last;
+            assert!((500..=1_200).contains(&detection_ms), "jitter {jitter}: {detection_ms} ms");
         }
     }
 

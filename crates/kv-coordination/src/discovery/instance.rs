@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use synod_base::planted;
+use synod_base::is_planted;
 
 /// The key prefix of instance records.
 pub const SERVICES: &str = "synod/service/";
@@ -43,8 +43,8 @@ pub fn report_key(service: &str, instance: &str) -> String {
     format!("{REPORTS}{service}/{instance}")
 }
 
-/// The key prefix of the leader's marks on instances whose agents miss heartbeats. Each mark is
-/// attached to its instance's session.
+/// The key prefix of silence marks, which the leader sets on instances whose agents miss
+/// heartbeats. Each mark is attached to its instance's session.
 pub const SILENCES: &str = "synod/silence/";
 
 /// Returns the key of an instance's silence mark, whose value gives the reason.
@@ -59,7 +59,8 @@ pub struct HealthReport {
     pub healthy: bool,
     /// A human-readable description of the problem.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub why: String,
+    #[serde(rename = "why")]
+    pub message: String,
 }
 
 impl HealthReport {
@@ -251,14 +252,14 @@ impl InstanceRole {
         self.idle_until_ms
     }
 
-    /// Returns the instance's current duty.
+    /// Returns the action that the instance should take now.
     pub fn action(&self, now_ms: u64) -> InstanceAction {
         match self.mode {
             _ if !self.healthy => InstanceAction::Idle,
             _ if now_ms < self.idle_until_ms => InstanceAction::Idle,
             ServiceMode::ActiveActive => InstanceAction::Serve,
             ServiceMode::ActivePassive if self.holds_lock => InstanceAction::Serve,
-            ServiceMode::ActivePassive if planted("service: active without the leader lock") => {
+            ServiceMode::ActivePassive if is_planted("service: active without the leader lock") => {
                 InstanceAction::Serve
             }
             ServiceMode::ActivePassive => InstanceAction::Contend,

@@ -50,7 +50,7 @@ pub struct PhiDetector {
     options: PhiOptions,
     intervals: VecDeque<u64>,
     sum: u64,
-    squares: u128,
+    sum_of_squares: u128,
     last_ms: Option<u64>,
     /// The number of consecutive suspicious gaps.
     suspicions: u32,
@@ -60,7 +60,7 @@ impl PhiDetector {
     /// Creates a detector that has seen no heartbeats.
     pub fn new(options: PhiOptions) -> PhiDetector {
         let intervals = VecDeque::new();
-        PhiDetector { options, intervals, sum: 0, squares: 0, last_ms: None, suspicions: 0 }
+        PhiDetector { options, intervals, sum: 0, sum_of_squares: 0, last_ms: None, suspicions: 0 }
     }
 
     /// Records a heartbeat. A gap that made the sender suspected is not added to the window.
@@ -68,27 +68,27 @@ impl PhiDetector {
         self.suspicions = if self.is_suspect(now_ms) { self.suspicions + 1 } else { 0 };
         if self.suspicions == RESET_AFTER_SUSPICIONS {
             self.intervals.clear();
-            (self.sum, self.squares, self.suspicions) = (0, 0, 0);
+            (self.sum, self.sum_of_squares, self.suspicions) = (0, 0, 0);
         }
-        let learns = self.suspicions == 0;
-        if let Some(last) = self.last_ms.replace(now_ms).filter(|_| learns) {
+        let is_valid_sample = self.suspicions == 0;
+        if let Some(last) = self.last_ms.replace(now_ms).filter(|_| is_valid_sample) {
             let interval = now_ms.saturating_sub(last);
             self.intervals.push_back(interval);
             self.sum += interval;
-            self.squares += u128::from(interval).pow(2);
+            self.sum_of_squares += u128::from(interval).pow(2);
         }
         while self.intervals.len() > self.options.window.max(1) {
             let Some(old) = self.intervals.pop_front() else { break };
             self.sum -= old;
-            self.squares -= u128::from(old).pow(2);
+            self.sum_of_squares -= u128::from(old).pow(2);
         }
     }
 
-    /// Excludes a stall of the listener, which lasted `for_ms` until now, from the sender's
+    /// Excludes a stall of the listener, which lasted `stall_ms` until now, from the sender's
     /// silence.
-    pub fn exclude_stall(&mut self, for_ms: u64, now_ms: u64) {
+    pub fn exclude_stall(&mut self, stall_ms: u64, now_ms: u64) {
         if let Some(last) = &mut self.last_ms {
-            *last = last.saturating_add(for_ms).min(now_ms.max(*last));
+            *last = last.saturating_add(stall_ms).min(now_ms.max(*last));
         }
     }
 
@@ -103,12 +103,12 @@ impl PhiDetector {
     fn distribution(&self) -> (f64, f64) {
         let min_deviation = self.options.min_deviation_ms.max(1e-3);
         let seen = self.intervals.len();
-        let expected = MIN_SAMPLES.min(self.options.window).saturating_sub(seen) as f64;
-        let (count, first) = (seen as f64 + expected, self.options.first_interval_ms);
-        let mean = (self.sum as f64 + expected * first) / count.max(1.0);
-        let squares = self.squares as f64 + expected * first * first;
+        let padding = MIN_SAMPLES.min(self.options.window).saturating_sub(seen) as f64;
+        let (count, first) = (seen as f64 + padding, self.options.first_interval_ms);
+        let mean = (self.sum as f64 + padding * first) / count.max(1.0);
+        let squares = self.sum_of_squares as f64 + padding * first * first;
         let deviation = (squares / count.max(1.0) - mean * mean).max(0.0).sqrt().max(min_deviation);
-        (mean, if expected > 0.0 { deviation.max(mean / 4.0) } else { deviation })
+        (mean, if padding > 0.0 { deviation.max(mean / 4.0) } else { deviation })
     }
 
     /// Returns the suspicion level, or 0 before the first heartbeat.
@@ -180,9 +180,9 @@ fn tail(y: f64) -> f64 {
 mod tests {
     use super::*;
 
-    fn regular(every: u64, count: u64, options: PhiOptions) -> PhiDetector {
+    fn regular(interval_ms: u64, count: u64, options: PhiOptions) -> PhiDetector {
         let mut phi = PhiDetector::new(options);
-        (0..count).for_each(|i| phi.record_heartbeat(i * every));
+        (0..count).for_each(|i| phi.record_heartbeat(i * interval_ms));
         phi
     }
 
@@ -213,11 +213,11 @@ mod tests {
                 assert!(now >= before, "{every} {silence}: {now} after {before}");
                 before = now;
             }
-            let at = phi.suspect_at_ms().expect("the detector has a deadline") - last;
+            let delay_ms = phi.suspect_at_ms().expect("the detector has a deadline") - last;
             // The interval, plus the acceptable pause, plus 5.6 standard deviations.
             let expected = every + 200 + 281;
-            assert!(at.abs_diff(expected) <= 2, "{every}: {at}, not {expected}");
-            assert!(!phi.is_suspect(last + at - 1) && phi.is_suspect(last + at));
+            assert!(delay_ms.abs_diff(expected) <= 2, "{every}: {delay_ms}, not {expected}");
+            assert!(!phi.is_suspect(last + delay_ms - 1) && phi.is_suspect(last + delay_ms));
         }
     }
 
@@ -230,11 +230,11 @@ mod tests {
             now += if i % 2 == 0 { 20 } else { 380 };
             phi.record_heartbeat(now);
         }
-        let at = phi.suspect_at_ms().expect("the detector has a deadline") - now;
+        let delay_ms = phi.suspect_at_ms().expect("the detector has a deadline") - now;
         let steady =
             regular(200, 100, options).suspect_at_ms().expect("the detector has a deadline")
                 - 99 * 200;
-        assert!(at > steady + 500, "{at} {steady}");
+        assert!(delay_ms > steady + 500, "{delay_ms} {steady}");
     }
 
     /// Models manual renewals about every twenty seconds.
@@ -273,7 +273,8 @@ mod tests {
         let mut phi = regular(1_000, 100, PhiOptions { window: 10, ..PhiOptions::default() });
         let started = 99_000;
         (1..=10).for_each(|i| phi.record_heartbeat(started + i * 100));
-        let at = phi.suspect_at_ms().expect("the detector has a deadline") - (started + 1_000);
-        assert!(at.abs_diff(100 + 200 + 281) <= 2, "{at}");
+        let delay_ms =
+            phi.suspect_at_ms().expect("the detector has a deadline") - (started + 1_000);
+        assert!(delay_ms.abs_diff(100 + 200 + 281) <= 2, "{delay_ms}");
     }
 }

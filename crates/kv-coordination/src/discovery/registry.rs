@@ -9,18 +9,18 @@ use crate::txn::{change_if, compare_eq, put, single_key};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::fmt;
-use synod_base::planted;
+use synod_base::is_planted;
 use synod_kv_state::{Compare, CompareResult, CompareTarget, KeyValue, TxnRequest};
 
 /// Maximum length of a service or instance name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
 /// Validates a service or instance name. The error is a message for the user.
-pub fn check_service_name(what: &str, name: &str) -> Result<(), String> {
-    let plain = |c: char| c.is_ascii_graphic() && c != '/';
-    if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(plain) {
+pub fn check_service_name(subject: &str, name: &str) -> Result<(), String> {
+    let is_allowed = |c: char| c.is_ascii_graphic() && c != '/';
+    if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(is_allowed) {
         return Err(format!(
-            "{what} {name:?}: 1 to {NAME_BYTES_MAX} printable ASCII characters, without / or spaces"
+            "{subject} {name:?}: expected 1 to {NAME_BYTES_MAX} printable ASCII characters, without / or spaces"
         ));
     }
     Ok(())
@@ -110,17 +110,17 @@ pub enum RegisterError {
 }
 
 /// Builds a transaction that registers a session as an instance or updates its record. `existing`
-/// holds the service's instance pairs at revision `seen`. The transaction fails only on a relevant
+/// holds the service's instance pairs at `read_revision`. The transaction fails only on a relevant
 /// change since then, so hundreds of instances can register concurrently.
 pub fn register(
     (service, instance): (&str, &str),
     session: i64,
     record: &InstanceRecord,
     existing: &[KeyValue],
-    seen: i64,
+    read_revision: i64,
 ) -> Result<TxnRequest, RegisterError> {
     let key = Bytes::from(instance_key(service, instance));
-    let of_service = instance_key(service, "");
+    let service_prefix = instance_key(service, "");
     let registered =
         existing.iter().find(|kv| kv.key == key).and_then(|kv| Some((kv, decode_record(kv)?)));
     let success = vec![put(key.clone(), record.encode(), session)];
@@ -134,31 +134,34 @@ pub fn register(
         }
         _ => {}
     }
-    let name = |kv: &KeyValue| String::from_utf8_lossy(&kv.key[of_service.len()..]).into_owned();
-    let others = || existing.iter().filter(|kv| kv.key != key);
-    if let Some(kv) = others().find(|kv| kv.lease == session && decode_record(kv).is_some()) {
+    let name =
+        |kv: &KeyValue| String::from_utf8_lossy(&kv.key[service_prefix.len()..]).into_owned();
+    let other_records = || existing.iter().filter(|kv| kv.key != key);
+    if let Some(kv) = other_records().find(|kv| kv.lease == session && decode_record(kv).is_some())
+    {
         return Err(RegisterError::SessionInUse(name(kv)));
     }
-    let other =
-        others().find_map(|kv| Some((kv, decode_record(kv)?)).filter(|o| o.1.mode != record.mode));
+    let other = other_records()
+        .find_map(|kv| Some((kv, decode_record(kv)?)).filter(|o| o.1.mode != record.mode));
     if let Some((kv, other)) = other {
         return Err(RegisterError::ModeMismatch(name(kv), other.mode));
     }
-    let service_range = prefix_range(of_service.as_bytes());
+    let service_range = prefix_range(service_prefix.as_bytes());
     let compare = |range, target, result| Compare { range, target, result };
-    let since = CompareTarget::Mod(seen + 1);
+    let next_revision = CompareTarget::Mod(read_revision + 1);
     // All instances share one mode, so one unchanged instance is proof of that mode.
-    let quiet = others().filter(|kv| decode_record(kv).is_some()).min_by_key(|kv| kv.mod_revision);
-    let compare = match quiet {
+    let oldest_record =
+        other_records().filter(|kv| decode_record(kv).is_some()).min_by_key(|kv| kv.mod_revision);
+    let compare = match oldest_record {
         Some(kv) if registered.is_none() => vec![
             compare_eq(key, CompareTarget::Create(0)),
             compare_eq(kv.key.clone(), CompareTarget::Create(kv.create_revision)),
-            compare(single_key(kv.key.clone()), since, CompareResult::Less),
+            compare(single_key(kv.key.clone()), next_revision, CompareResult::Less),
             compare(service_range, CompareTarget::Lease(session), CompareResult::NotEqual),
         ],
-        _ => vec![compare(service_range, since, CompareResult::Less)],
+        _ => vec![compare(service_range, next_revision, CompareResult::Less)],
     };
-    let skip_guard = planted("service: others may have registered since");
+    let skip_guard = is_planted("service: others may have registered since");
     Ok(change_if(if skip_guard { Vec::new() } else { compare }, success))
 }
 
@@ -169,7 +172,7 @@ impl fmt::Display for RegisterError {
                 write!(f, "session {session:x} has already registered this instance")
             }
             RegisterError::SessionInUse(instance) => {
-                write!(f, "its session has already registered instance {instance:?}")
+                write!(f, "this session has already registered instance {instance:?}")
             }
             RegisterError::ModeMismatch(instance, mode) => {
                 write!(f, "the service is {mode}, as registered by instance {instance:?}")
@@ -186,7 +189,7 @@ pub fn check_handover<'a>(
     to: &str,
 ) -> Result<&'a Instance, String> {
     if instances.is_empty() {
-        return Err(format!("there is no service {service}"));
+        return Err(format!("service {service} not found"));
     }
     if instances.iter().any(|i| i.record.mode == ServiceMode::ActiveActive) {
         return Err(format!(
@@ -194,43 +197,44 @@ pub fn check_handover<'a>(
         ));
     }
     let active = instances.iter().find(|i| i.is_active());
-    let before = active
+    let current = active
         .ok_or_else(|| format!("service {service} has no active instance that could step down"))?;
-    let mut eligible = instances.iter().filter(|i| i.instance != before.instance && i.is_healthy());
-    if to == before.instance {
+    let mut eligible =
+        instances.iter().filter(|i| i.instance != current.instance && i.is_healthy());
+    if to == current.instance {
         return Err(format!("{to} is already active"));
     }
     if to.is_empty() {
         return match eligible.next() {
-            Some(_) => Ok(before),
+            Some(_) => Ok(current),
             None => Err(format!("{service} has no other healthy instance")),
         };
     }
     if eligible.any(|i| i.instance == to) {
-        Ok(before)
+        Ok(current)
     } else {
         Err(format!("{service} has no healthy instance {to}"))
     }
 }
 
-/// Returns the successor of `before` once it is active: `to`, or any other instance if `to` is
+/// Returns the successor of `previous` once it is active: `to`, or any other instance if `to` is
 /// empty.
 pub fn find_successor<'a>(
     instances: &'a [Instance],
-    before: &Instance,
+    previous: &Instance,
     to: &str,
 ) -> Option<&'a Instance> {
     let is_target = |i: &Instance| match to {
-        "" => i.instance != before.instance,
+        "" => i.instance != previous.instance,
         to => i.instance == to,
     };
-    let later = |i: &Instance| i.in_office && i.record.token > before.record.token;
-    instances.iter().find(|i| is_target(i) && later(i) && i.is_active())
+    let is_successor = |i: &Instance| i.in_office && i.record.token > previous.record.token;
+    instances.iter().find(|i| is_target(i) && is_successor(i) && i.is_active())
 }
 
-/// Returns why a handover from `before` cannot complete, if `to` (or every other instance, if `to`
-/// is empty) cannot become active.
-pub fn handover_blocker(instances: &[Instance], before: &Instance, to: &str) -> Option<String> {
+/// Returns why a handover from `previous` cannot complete, if `to` (or every other instance, if
+/// `to` is empty) cannot become active.
+pub fn handover_blocker(instances: &[Instance], previous: &Instance, to: &str) -> Option<String> {
     let describe = |i: &Instance| {
         let reason = i.silent.as_ref().unwrap_or(&i.record.why);
         let reason: String = reason.chars().filter(|c| !c.is_control()).collect();
@@ -247,29 +251,30 @@ pub fn handover_blocker(instances: &[Instance], before: &Instance, to: &str) -> 
             None => Some(format!("{to} did not take over: it is no longer registered")),
         };
     }
-    let others: Vec<_> = instances.iter().filter(|i| i.instance != before.instance).collect();
-    if others.iter().any(|i| i.is_healthy()) {
+    let other_instances: Vec<_> =
+        instances.iter().filter(|i| i.instance != previous.instance).collect();
+    if other_instances.iter().any(|i| i.is_healthy()) {
         return None;
     }
     let descriptions: Vec<_> =
-        others.iter().map(|i| format!("{}: {}", i.instance, describe(i))).collect();
+        other_instances.iter().map(|i| format!("{}: {}", i.instance, describe(i))).collect();
     let reason = if descriptions.is_empty() {
-        "there is no other instance".to_owned()
+        "no other instance is registered".to_owned()
     } else {
         descriptions.join("; ")
     };
     Some(format!("no instance took over: {reason}"))
 }
 
-/// Returns whether `own` can stop yielding leadership, because `to` (any other instance, if empty)
-/// is active or cannot become active.
-pub fn can_stop_yielding(instances: &[Instance], own: &str, to: &str) -> bool {
+/// Returns whether the instance `own_name` can stop yielding leadership, because `to` (any other
+/// instance, if empty) is active or cannot become active.
+pub fn can_stop_yielding(instances: &[Instance], own_name: &str, to: &str) -> bool {
     let is_target = |i: &&Instance| match to {
-        "" => i.instance != own,
+        "" => i.instance != own_name,
         to => i.instance == to,
     };
-    let others = || instances.iter().filter(is_target);
-    others().any(Instance::is_active) || !others().any(Instance::is_healthy)
+    let targets = || instances.iter().filter(is_target);
+    targets().any(Instance::is_active) || !targets().any(Instance::is_healthy)
 }
 
 #[cfg(test)]
@@ -296,55 +301,57 @@ mod tests {
     fn instance_needs_own_session_and_matching_service_mode() {
         let passive = record(ActivePassive, false, 0);
         let existing = [pair("a", 1, &passive), pair("b", 2, &passive)];
-        let ask = |instance, session, mode, existing: &[KeyValue]| {
+        let try_register = |instance, session, mode, existing: &[KeyValue]| {
             register(("web", instance), session, &record(mode, false, 0), existing, 9)
         };
-        assert_eq!(ask("a", 3, ActivePassive, &existing), Err(RegisterError::Taken(1)));
+        assert_eq!(try_register("a", 3, ActivePassive, &existing), Err(RegisterError::Taken(1)));
         let other = RegisterError::ModeMismatch("a".into(), ActivePassive);
-        assert_eq!(ask("c", 3, ActiveActive, &existing), Err(other));
+        assert_eq!(try_register("c", 3, ActiveActive, &existing), Err(other));
         assert_eq!(
-            ask("c", 2, ActivePassive, &existing),
+            try_register("c", 2, ActivePassive, &existing),
             Err(RegisterError::SessionInUse("b".into()))
         );
         // Re-registering depends on no other instance. A new instance is checked against one
         // representative.
-        let again = ask("a", 1, ActivePassive, &existing).expect("the registration is accepted");
-        assert_eq!(again.compare[0].target, CompareTarget::Lease(1));
-        let new = ask("c", 3, ActivePassive, &existing).expect("the registration is accepted");
+        let repeat_txn =
+            try_register("a", 1, ActivePassive, &existing).expect("the registration is accepted");
+        assert_eq!(repeat_txn.compare[0].target, CompareTarget::Lease(1));
+        let new =
+            try_register("c", 3, ActivePassive, &existing).expect("the registration is accepted");
         assert_eq!(new.compare[1].range.key, existing[0].key);
-        let first = ask("c", 3, ActivePassive, &[]).expect("the registration is accepted");
+        let first = try_register("c", 3, ActivePassive, &[]).expect("the registration is accepted");
         assert_eq!(first.compare[0].target, CompareTarget::Mod(10));
         // A sole instance may change its mode.
-        assert!(ask("a", 1, ActiveActive, &existing[..1]).is_ok());
-        assert!(ask("a", 1, ActiveActive, &existing).is_err());
+        assert!(try_register("a", 1, ActiveActive, &existing[..1]).is_ok());
+        assert!(try_register("a", 1, ActiveActive, &existing).is_err());
         // A record without a session is not an instance.
         let stray = [kv(instance_key("web", "a"), passive.encode(), 0, 5)];
-        assert!(ask("a", 1, ActiveActive, &stray).is_ok());
+        assert!(try_register("a", 1, ActiveActive, &stray).is_ok());
     }
 
     /// Instances: (name, session, active by token).
-    fn read(all: &[(&str, i64, i64)], leader_lock: (i64, i64)) -> Vec<Instance> {
-        let one = |(name, session, token): &(&str, i64, i64)| {
+    fn read(specs: &[(&str, i64, i64)], leader_lock: (i64, i64)) -> Vec<Instance> {
+        let make_pair = |(name, session, token): &(&str, i64, i64)| {
             pair(name, *session, &record(ActivePassive, *token != 0, *token))
         };
         let lock_key =
             String::from_utf8(queue_key(leader_lock_of_web().as_bytes(), leader_lock.0).to_vec());
-        let places = [kv(lock_key.expect("text"), Bytes::new(), leader_lock.0, leader_lock.1)];
-        read_instances(&all.iter().map(one).collect::<Vec<_>>(), &[], &places)
+        let lock_entries = [kv(lock_key.unwrap(), Bytes::new(), leader_lock.0, leader_lock.1)];
+        read_instances(&specs.iter().map(make_pair).collect::<Vec<_>>(), &[], &lock_entries)
     }
 
     fn leader_lock_of_web() -> String {
         leader_lock_name("web")
     }
 
-    fn active(all: &[Instance]) -> Vec<&str> {
-        all.iter().filter(|i| i.is_active()).map(|i| &i.instance[..]).collect()
+    fn active(instances: &[Instance]) -> Vec<&str> {
+        instances.iter().filter(|i| i.is_active()).map(|i| &i.instance[..]).collect()
     }
 
     #[test]
     fn instance_that_lost_leadership_is_not_active() {
-        let all = read(&[("a", 1, 10), ("b", 2, 20)], (2, 20));
-        assert_eq!(active(&all), ["b"]);
+        let instances = read(&[("a", 1, 10), ("b", 2, 20)], (2, 20));
+        assert_eq!(active(&instances), ["b"]);
         assert!(active(&read(&[("a", 1, 10)], (1, 11))).is_empty(), "by another token");
     }
 
@@ -353,49 +360,58 @@ mod tests {
         let records = [pair("a", 1, &record(ActiveActive, true, 0))];
         let mark = kv(crate::silence_key("web", "a"), Bytes::from("late"), 1, 5);
         assert_eq!(active(&read_instances(&records, &[], &[])), ["a"]);
-        let silent = read_instances(&records, &[mark], &[]);
-        assert!(active(&silent).is_empty() && !silent[0].is_healthy());
-        assert_eq!(silent[0].silent.as_deref(), Some("late"));
+        let silent_instances = read_instances(&records, &[mark], &[]);
+        assert!(active(&silent_instances).is_empty() && !silent_instances[0].is_healthy());
+        assert_eq!(silent_instances[0].silent.as_deref(), Some("late"));
     }
 
     #[test]
     fn failover_stops_waiting_for_ineligible_successor() {
-        let mut all = read(&[("a", 1, 10), ("b", 2, 0), ("c", 3, 0)], (1, 10));
-        let before = all[0].clone();
-        assert_eq!(handover_blocker(&all, &before, "b"), None);
-        all[1].record.healthy = Some(false);
-        all[1].record.why = "no disk".into();
-        let why = handover_blocker(&all, &before, "b");
-        assert_eq!(why.as_deref(), Some("b did not take over: failing: no disk"));
-        assert_eq!(handover_blocker(&all, &before, ""), None, "c can");
-        all[2].silent = Some("late".into());
-        let why = handover_blocker(&all, &before, "");
+        let mut instances = read(&[("a", 1, 10), ("b", 2, 0), ("c", 3, 0)], (1, 10));
+        let before = instances[0].clone();
+        assert_eq!(handover_blocker(&instances, &before, "b"), None);
+        instances[1].record.healthy = Some(false);
+        instances[1].record.why = "no disk".into();
+        let reason = handover_blocker(&instances, &before, "b");
+        assert_eq!(reason.as_deref(), Some("b did not take over: failing: no disk"));
+        assert_eq!(handover_blocker(&instances, &before, ""), None, "c can");
+        instances[2].silent = Some("late".into());
+        let reason = handover_blocker(&instances, &before, "");
         assert_eq!(
-            why.as_deref(),
+            reason.as_deref(),
             Some("no instance took over: b: failing: no disk; c: silent: late")
         );
-        all.truncate(1);
-        assert!(handover_blocker(&all, &before, "b").is_some_and(|why| why.contains("no longer")));
-        assert!(handover_blocker(&all, &before, "").is_some_and(|why| why.contains("no other")));
+        instances.truncate(1);
+        assert!(
+            handover_blocker(&instances, &before, "b")
+                .is_some_and(|reason| reason.contains("no longer"))
+        );
+        assert!(
+            handover_blocker(&instances, &before, "")
+                .is_some_and(|reason| reason.contains("no other"))
+        );
     }
 
     #[test]
     fn failover_error_explains_why_no_successor_exists() {
-        let why = |all: &[Instance], to| {
+        let handover_error = |all: &[Instance], to| {
             check_handover("web", all, to).expect_err("check_handover fails")
         };
-        assert!(why(&[], "").contains("no service"));
-        let alone = read(&[("a", 1, 10)], (1, 10));
-        assert!(why(&alone, "").contains("no other"));
-        let mut both = read(&[("a", 1, 10), ("b", 2, 0)], (1, 10));
-        assert_eq!(check_handover("web", &both, "b").map(|i| &i.instance[..]), Ok("a"));
-        assert!(why(&both, "a").contains("already"));
-        assert!(why(&both, "x").contains("no healthy instance x"));
-        both[1].record.healthy = Some(false);
-        assert!(why(&both, "").contains("no other") && why(&both, "b").contains("no healthy"));
-        both[1].record.mode = ActiveActive;
-        assert!(why(&both, "b").contains("active/active"));
-        assert!(why(&read(&[("a", 1, 10)], (3, 10)), "").contains("no active"));
+        assert!(handover_error(&[], "").contains("service web not found"));
+        let single_instance = read(&[("a", 1, 10)], (1, 10));
+        assert!(handover_error(&single_instance, "").contains("no other"));
+        let mut instances = read(&[("a", 1, 10), ("b", 2, 0)], (1, 10));
+        assert_eq!(check_handover("web", &instances, "b").map(|i| &i.instance[..]), Ok("a"));
+        assert!(handover_error(&instances, "a").contains("already"));
+        assert!(handover_error(&instances, "x").contains("no healthy instance x"));
+        instances[1].record.healthy = Some(false);
+        assert!(
+            handover_error(&instances, "").contains("no other")
+                && handover_error(&instances, "b").contains("no healthy")
+        );
+        instances[1].record.mode = ActiveActive;
+        assert!(handover_error(&instances, "b").contains("active/active"));
+        assert!(handover_error(&read(&[("a", 1, 10)], (3, 10)), "").contains("no active"));
     }
 
     #[test]
@@ -413,13 +429,15 @@ mod tests {
 
     #[test]
     fn step_down_ends_when_successor_is_active_or_impossible() {
-        let mut all = read(&[("a", 1, 10), ("b", 2, 0), ("c", 3, 0)], (1, 10));
-        assert!(!can_stop_yielding(&all, "a", "") && !can_stop_yielding(&all, "a", "b"));
-        assert!(can_stop_yielding(&all, "a", "gone"));
-        all[1].record.healthy = Some(false);
-        assert!(can_stop_yielding(&all, "a", "b") && !can_stop_yielding(&all, "a", ""));
-        all[2].silent = Some("late".into());
-        assert!(can_stop_yielding(&all, "a", ""));
+        let mut instances = read(&[("a", 1, 10), ("b", 2, 0), ("c", 3, 0)], (1, 10));
+        assert!(
+            !can_stop_yielding(&instances, "a", "") && !can_stop_yielding(&instances, "a", "b")
+        );
+        assert!(can_stop_yielding(&instances, "a", "gone"));
+        instances[1].record.healthy = Some(false);
+        assert!(can_stop_yielding(&instances, "a", "b") && !can_stop_yielding(&instances, "a", ""));
+        instances[2].silent = Some("late".into());
+        assert!(can_stop_yielding(&instances, "a", ""));
         let b = read(&[("a", 1, 0), ("b", 2, 20)], (2, 20));
         assert!(can_stop_yielding(&b, "a", "b") && can_stop_yielding(&b, "a", ""));
     }

@@ -9,7 +9,7 @@
 
 use super::{CacheKey, Child, Node, Registration};
 use std::collections::BTreeMap;
-use synod_base::planted;
+use synod_base::is_planted;
 
 /// The cached value of an object.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -64,7 +64,7 @@ pub struct CacheStats {
 }
 
 struct Entry {
-    registered: i64,
+    registration_revision: i64,
     value: CachedValue,
     /// The logical time of the last read, for LRU eviction.
     last_used: u64,
@@ -98,7 +98,7 @@ impl FileCache {
 
     /// Looks up an object. `safe` says whether the session is currently safe.
     pub fn get(&mut self, object: &CacheKey, safe: bool) -> Option<&CachedValue> {
-        if !safe && !planted("file: a cache outlives its session") {
+        if !safe && !is_planted("file: a cache outlives its session") {
             self.flush();
         }
         self.clock += 1;
@@ -129,28 +129,31 @@ impl FileCache {
         response: Option<(i64, CachedValue)>,
         safe: bool,
     ) -> Vec<Registration> {
-        let counts = self.filling.remove(&fill).is_some();
+        let is_current = self.filling.remove(&fill).is_some();
         let Some((registered, value)) = response else { return Vec::new() };
         if !safe {
             self.flush();
         }
-        let overtaken = !counts && !planted("file: a stale response is cached");
-        if overtaken || !safe {
+        let is_invalidated = !is_current && !is_planted("file: a stale response is cached");
+        if is_invalidated || !safe {
             return vec![Registration { object, revision: registered }];
         }
-        if self.entries.get(&object).is_some_and(|e| e.registered > registered) {
+        if self.entries.get(&object).is_some_and(|e| e.registration_revision > registered) {
             return Vec::new();
         }
         self.drop_entry(&object);
         self.bytes += value.size();
-        self.entries.insert(object, Entry { registered, value, last_used: self.clock });
+        self.entries.insert(
+            object,
+            Entry { registration_revision: registered, value, last_used: self.clock },
+        );
         self.evict()
     }
 
     /// Invalidates an object for a waiting writer, and returns the registration to release.
     pub fn invalidate(&mut self, object: &CacheKey, registered: i64) -> Registration {
         self.stats.invalidations += 1;
-        if !planted("file: a cache keeps a released entry") {
+        if !is_planted("file: a cache keeps a released entry") {
             self.drop_entry(object);
         }
         self.filling.retain(|_, o| o != object);
@@ -160,7 +163,7 @@ impl FileCache {
     /// Drops an object that this client is about to change. Returns its registration, if any.
     pub fn forget(&mut self, object: &CacheKey) -> Option<Registration> {
         self.filling.retain(|_, o| o != object);
-        let revision = self.drop_entry(object)?.registered;
+        let revision = self.drop_entry(object)?.registration_revision;
         Some(Registration { object: object.clone(), revision })
     }
 
@@ -188,7 +191,7 @@ impl FileCache {
             let Some(object) = oldest else { break };
             if let Some(entry) = self.drop_entry(&object) {
                 self.stats.evictions += 1;
-                evicted.push(Registration { object, revision: entry.registered });
+                evicted.push(Registration { object, revision: entry.registration_revision });
             }
         }
         evicted

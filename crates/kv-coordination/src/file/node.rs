@@ -68,16 +68,17 @@ impl Node {
 
     /// Decodes a node and verifies its checksum.
     pub fn decode(kv: &KeyValue) -> Result<Node, Damaged> {
-        let bad = |reason| Damaged { key: kv.key.clone(), reason };
+        let damaged = |reason| Damaged { key: kv.key.clone(), reason };
         let mut reader = Reader::new(kv.value.clone());
-        if reader.u8("version").map_err(|_| bad("it is empty"))? != VERSION {
-            return Err(bad("unknown format version"));
+        if reader.u8("version").map_err(|_| damaged("the value is empty"))? != VERSION {
+            return Err(damaged("unknown format version"));
         }
-        let sum = reader.u32("checksum").map_err(|_| bad("it is too short"))?;
+        let sum = reader.u32("checksum").map_err(|_| damaged("the value is too short"))?;
         if crc32c(&kv.value[HEADER_BYTES..]) != sum {
-            return Err(bad("checksum mismatch"));
+            return Err(damaged("checksum mismatch"));
         }
-        let acl_generation = reader.varint("access list").map_err(|_| bad("it is too short"))?;
+        let acl_generation =
+            reader.varint("access list").map_err(|_| damaged("the value is too short"))?;
         let contents = reader.rest();
         Ok(Node {
             checksum: crc32c(&contents),

@@ -23,7 +23,7 @@ pub struct InvalidPath(&'static str);
 
 impl fmt::Display for InvalidPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "not a path (NAME/NAME/...): {}", self.0)
+        write!(f, "invalid path (expected NAME/NAME/...): {}", self.0)
     }
 }
 
@@ -43,19 +43,21 @@ impl FromStr for FilePath {
             return Ok(FilePath::default());
         }
         if text.len() > PATH_BYTES_MAX {
-            return Err(InvalidPath("it has more than 1024 bytes"));
+            return Err(InvalidPath("the path is longer than 1024 bytes"));
         }
         if text.split('/').count() > DEPTH_MAX {
-            return Err(InvalidPath("it has more than 64 names"));
+            return Err(InvalidPath("the path has more than 64 components"));
         }
         if text.split('/').any(str::is_empty) {
-            return Err(InvalidPath("it has an empty name (a leading, trailing or doubled /)"));
+            return Err(InvalidPath(
+                "the path has an empty component (a leading, trailing or doubled /)",
+            ));
         }
         if text.split('/').any(|name| name == "." || name == "..") {
             return Err(InvalidPath(". and .. are not allowed"));
         }
         if text.chars().any(char::is_control) {
-            return Err(InvalidPath("it has control characters"));
+            return Err(InvalidPath("the path contains control characters"));
         }
         if text.split('/').next() == Some("synod") {
             return Err(InvalidPath("the prefix synod/ is reserved"));
@@ -159,10 +161,10 @@ impl CacheKey {
         }
     }
 
-    /// Returns `of/KIND/PATH//`. Paths have no empty components, so no other object shares this
-    /// prefix.
-    fn prefix(&self, of: &str) -> String {
-        format!("{FILES}{of}/{}/{}//", self.kind.as_str(), self.path)
+    /// Returns `NAMESPACE/KIND/PATH//` under [`FILES`]. Paths have no empty components, so no other
+    /// object shares this prefix.
+    fn prefix(&self, namespace: &str) -> String {
+        format!("{FILES}{namespace}/{}/{}//", self.kind.as_str(), self.path)
     }
 
     /// Returns the key range of the object's registrations.
@@ -186,8 +188,8 @@ impl CacheKey {
     }
 
     /// Parses the object from the key of a registration or mark.
-    pub(super) fn from_key(key: &[u8], of: &str) -> Option<CacheKey> {
-        let rest = std::str::from_utf8(key).ok()?.strip_prefix(FILES)?.strip_prefix(of)?;
+    pub(super) fn from_key(key: &[u8], namespace: &str) -> Option<CacheKey> {
+        let rest = std::str::from_utf8(key).ok()?.strip_prefix(FILES)?.strip_prefix(namespace)?;
         let (kind, rest) = rest.strip_prefix('/')?.split_once('/')?;
         let path = rest.rsplit_once("//")?.0.parse().ok()?;
         let kinds = [CacheKeyKind::Contents, CacheKeyKind::Children];

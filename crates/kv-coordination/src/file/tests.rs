@@ -1,7 +1,7 @@
 //! Tests of files, their caches and their writers.
 
 use super::*;
-use crate::tests::{Cell, place, sequencer};
+use crate::tests::{Cell, queue_entry, sequencer};
 use crate::{Mode, Sequencer, leave};
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -11,19 +11,25 @@ fn path(text: &str) -> FilePath {
     text.parse().expect(text)
 }
 
-fn set(at: &str, contents: &str) -> FileWrite {
+fn set(file_path: &str, contents: &str) -> FileWrite {
     let change = FileChange::Set(contents.to_owned().into());
-    FileWrite { path: path(at), change, expect: Expect::Anything, session: 0, sequencer: None }
+    FileWrite {
+        path: path(file_path),
+        change,
+        expect: Expect::Anything,
+        session: 0,
+        sequencer: None,
+    }
 }
 
-fn delete(at: &str) -> FileWrite {
-    FileWrite { change: FileChange::Delete, ..set(at, "") }
+fn delete(file_path: &str) -> FileWrite {
+    FileWrite { change: FileChange::Delete, ..set(file_path, "") }
 }
 
 impl Cell {
     fn read(&self, range: KeyRange) -> Vec<KeyValue> {
-        let all = RangeRequest { range, ..RangeRequest::default() };
-        self.state.reader().published().range(&all).expect("memory").expect("read").kvs
+        let request = RangeRequest { range, ..RangeRequest::default() };
+        self.state.reader().published().range(&request).unwrap().unwrap().kvs
     }
 
     /// Drives a writer until it needs external input.
@@ -44,18 +50,18 @@ impl Cell {
         // The writer must recover from a wrong guess.
         match self.drive(&mut FileWriter::new(write, self.revision() % 2 == 0)) {
             WriteStep::Done { revision, .. } => Ok(revision),
-            WriteStep::Rejected(why) => Err(why),
+            WriteStep::Rejected(reason) => Err(reason),
             other => panic!("{other:?}"),
         }
     }
 
-    fn node(&self, at: &str) -> Option<Node> {
-        let kvs = self.read(CacheKey::contents(path(at)).range());
-        kvs.first().map(|kv| Node::decode(kv).expect("the input decodes"))
+    fn node(&self, file_path: &str) -> Option<Node> {
+        let kvs = self.read(CacheKey::contents(path(file_path)).range());
+        kvs.first().map(|kv| Node::decode(kv).unwrap())
     }
 
-    fn names(&self, at: &str) -> Vec<String> {
-        let kvs = self.read(path(at).children());
+    fn names(&self, file_path: &str) -> Vec<String> {
+        let kvs = self.read(path(file_path).children());
         kvs.iter().filter_map(Child::of).map(|c| c.name).collect()
     }
 
@@ -85,7 +91,7 @@ fn nodes_form_a_tree() {
     cell.write(delete("a/b/d")).expect("the write is accepted");
     cell.write(delete("a/b")).expect("the write is accepted");
     assert_eq!(cell.write(delete("a/b")), Err(WriteRejection::Missing));
-    let node = cell.node("a").expect("the entry exists");
+    let node = cell.node("a").unwrap();
     assert_eq!((&node.contents[..], node.instance, node.generation), (&b"1"[..], a, a));
     assert_eq!((node.writes, node.acl_generation, node.session), (1, 0, 0));
 }
@@ -101,45 +107,46 @@ fn generations_increase_and_support_conditional_writes() {
     assert_eq!(cell.write(if_it_is(first)), Err(WriteRejection::Generation(second)));
     let new = FileWrite { expect: Expect::Absent, ..set("a", "3") };
     assert_eq!(cell.write(new.clone()), Err(WriteRejection::Exists(second)));
-    let gone = FileWrite { expect: Expect::Generation(first), ..delete("a") };
-    assert_eq!(cell.write(gone), Err(WriteRejection::Generation(second)));
+    let stale_delete = FileWrite { expect: Expect::Generation(first), ..delete("a") };
+    assert_eq!(cell.write(stale_delete), Err(WriteRejection::Generation(second)));
     cell.write(delete("a")).expect("the write is accepted");
     assert_eq!(cell.write(if_it_is(second)), Err(WriteRejection::Missing));
     let third = cell.write(new).expect("the write is accepted");
-    assert!(third > second && cell.node("a").expect("the entry exists").instance == third);
+    assert!(third > second && cell.node("a").unwrap().instance == third);
 }
 
 #[test]
 fn ephemeral_node_ends_with_session_and_has_no_children() {
     let mut cell = Cell::new();
     (1..=2).for_each(|id| cell.lease(id, 10));
-    let of = |session, contents| FileWrite { session, ..set("a", contents) };
-    cell.write(of(1, "x")).expect("the write is accepted");
+    let session_write = |session, contents| FileWrite { session, ..set("a", contents) };
+    cell.write(session_write(1, "x")).expect("the write is accepted");
     assert_eq!(cell.write(set("a/b", "")), Err(WriteRejection::EphemeralParent));
-    assert_eq!(cell.write(of(2, "y")), Err(WriteRejection::OtherSession(1)));
-    cell.write(of(1, "y")).expect("the write is accepted");
+    assert_eq!(cell.write(session_write(2, "y")), Err(WriteRejection::OtherSession(1)));
+    cell.write(session_write(1, "y")).expect("the write is accepted");
     cell.write(set("a", "z")).expect("the write is accepted");
-    assert_eq!(cell.node("a").expect("the entry exists").session, 1, "whose it is stays");
+    assert_eq!(cell.node("a").unwrap().session, 1, "whose it is stays");
     cell.pass(11, &[1]);
     assert_eq!(cell.node("a"), None);
     cell.write(set("a", "stays")).expect("the write is accepted");
-    assert_eq!(cell.write(of(2, "y")), Err(WriteRejection::OtherSession(0)));
+    assert_eq!(cell.write(session_write(2, "y")), Err(WriteRejection::OtherSession(0)));
 }
 
 #[test]
 fn write_with_stale_sequencer_is_refused() {
     let mut cell = Cell::new();
     cell.lease(1, 10);
-    let place = place(1, Mode::Exclusive);
-    let (_, token) = cell.enter(&place);
-    let held: Sequencer = sequencer(&place, token);
-    let fenced = |at| FileWrite { sequencer: Some(held.clone()), ..set(at, "x") };
+    let entry = queue_entry(1, Mode::Exclusive);
+    let (_, token) = cell.enter(&entry);
+    let held_sequencer: Sequencer = sequencer(&entry, token);
+    let fenced =
+        |file_path| FileWrite { sequencer: Some(held_sequencer.clone()), ..set(file_path, "x") };
     cell.write(fenced("a")).expect("the write is accepted");
-    cell.txn(leave(&place, token));
+    cell.txn(leave(&entry, token));
     assert_eq!(cell.write(fenced("a")), Err(WriteRejection::Stale));
     assert_eq!(cell.write(fenced("b")), Err(WriteRejection::Stale));
-    let gone = FileWrite { sequencer: Some(held.clone()), ..delete("a") };
-    assert_eq!(cell.write(gone), Err(WriteRejection::Stale));
+    let fenced_delete = FileWrite { sequencer: Some(held_sequencer.clone()), ..delete("a") };
+    assert_eq!(cell.write(fenced_delete), Err(WriteRejection::Stale));
 }
 
 #[test]
@@ -168,7 +175,7 @@ fn writer_waits_for_caches_of_changed_objects() {
     assert!(matches!(cell.drive(&mut writer), WriteStep::AwaitRelease(_)), "both are there still");
     let give = |object: &CacheKey, revision: Option<i64>| Registration {
         object: object.clone(),
-        revision: revision.expect("registered"),
+        revision: revision.unwrap(),
     };
     cell.txn(release(1, &[give(&contents, absent)]));
     writer.on_released();
@@ -219,8 +226,8 @@ fn release_keeps_newer_registration() {
     let mut cell = Cell::new();
     cell.lease(1, 10);
     let object = CacheKey::contents(path("a"));
-    let first = cell.register(&object, 1).0.expect("registered");
-    let second = cell.register(&object, 1).0.expect("registered");
+    let first = cell.register(&object, 1).0.unwrap();
+    let second = cell.register(&object, 1).0.unwrap();
     let give = |revision| release(1, &[Registration { object: object.clone(), revision }]);
     cell.txn(give(first));
     assert_eq!(cell.read(object.registrations()).len(), 1);
@@ -251,23 +258,23 @@ fn cache_serves_only_valid_entries() {
     assert!(cache.finish_fill(fill, object.clone(), Some((7, node(3))), true).is_empty());
     assert_eq!(cache.get(&object, true), Some(&node(3)));
     // A writer invalidates the entry.
-    let gives = cache.invalidate(&object, 7);
-    assert_eq!(gives, Registration { object: object.clone(), revision: 7 });
+    let released = cache.invalidate(&object, 7);
+    assert_eq!(released, Registration { object: object.clone(), revision: 7 });
     assert_eq!(cache.get(&object, true), None);
     // An invalidation arrives while a response is in flight.
     let fill = cache.begin_fill(object.clone());
     cache.invalidate(&object, 8);
-    let gives = cache.finish_fill(fill, object.clone(), Some((9, node(3))), true);
-    assert_eq!(gives, [Registration { object: object.clone(), revision: 9 }]);
+    let released = cache.finish_fill(fill, object.clone(), Some((9, node(3))), true);
+    assert_eq!(released, [Registration { object: object.clone(), revision: 9 }]);
     assert_eq!(cache.get(&object, true), None);
     // The session is in jeopardy, then recovers.
     let fill = cache.begin_fill(object.clone());
     cache.finish_fill(fill, object.clone(), Some((9, CachedValue::Node(None))), true);
-    let late = cache.begin_fill(object.clone());
+    let late_fill = cache.begin_fill(object.clone());
     assert_eq!(cache.get(&object, true), Some(&CachedValue::Node(None)));
     assert_eq!(cache.get(&object, false), None);
     assert_eq!(cache.get(&object, true), None);
-    assert_eq!(cache.finish_fill(late, object.clone(), Some((10, node(3))), true).len(), 1);
+    assert_eq!(cache.finish_fill(late_fill, object.clone(), Some((10, node(3))), true).len(), 1);
     // The read was not registered.
     let fill = cache.begin_fill(object.clone());
     assert!(cache.finish_fill(fill, object.clone(), None, true).is_empty());
@@ -288,27 +295,27 @@ fn cache_size_is_bounded() {
     };
     assert!(put(&mut cache, 0).is_empty() && put(&mut cache, 1).is_empty());
     cache.get(&objects[0], true);
-    let gone = put(&mut cache, 2);
-    assert_eq!(gone, [Registration { object: objects[1].clone(), revision: 1 }]);
+    let evicted = put(&mut cache, 2);
+    assert_eq!(evicted, [Registration { object: objects[1].clone(), revision: 1 }]);
     assert_eq!(cache.forget(&objects[0]).map(|r| r.revision), Some(0));
     assert_eq!(cache.forget(&objects[0]), None);
 }
 
 #[test]
 fn invalid_path_is_rejected_with_reason() {
-    for (text, why) in [
-        ("/a", "empty name"),
-        ("a/", "empty name"),
-        ("a//b", "empty name"),
+    for (text, reason) in [
+        ("/a", "empty component"),
+        ("a/", "empty component"),
+        ("a//b", "empty component"),
         ("a/../b", ". and .."),
         ("a\n", "control characters"),
         ("synod/x", "reserved"),
     ] {
         let e = text.parse::<FilePath>().expect_err(text).to_string();
-        assert!(e.contains(why), "{text:?}: {e}");
+        assert!(e.contains(reason), "{text:?}: {e}");
     }
-    let long = "x".repeat(1_025);
-    assert!(long.parse::<FilePath>().is_err() && "a/".repeat(64).parse::<FilePath>().is_err());
+    let long_name = "x".repeat(1_025);
+    assert!(long_name.parse::<FilePath>().is_err() && "a/".repeat(64).parse::<FilePath>().is_err());
     assert_eq!(path("a/b").parent(), Some(path("a")));
     assert_eq!((path("a").parent(), path("").parent()), (Some(path("")), None));
 }
@@ -324,19 +331,19 @@ proptest! {
     fn contents_survive_their_key(contents in proptest::collection::vec(any::<u8>(), 0..300)) {
         let value = Node::encode(&contents);
         let kv = KeyValue { value, mod_revision: 5, ..KeyValue::default() };
-        let node = Node::decode(&kv).expect("the input decodes");
+        let node = Node::decode(&kv).unwrap();
         prop_assert_eq!((&node.contents[..], node.generation), (&contents[..], 5));
     }
 
     #[test]
     fn damage_is_seen(
         contents in proptest::collection::vec(any::<u8>(), 0..300),
-        at: prop::sample::Index,
+        index: prop::sample::Index,
         bit in 0..8u8,
     ) {
         let mut value = Node::encode(&contents).to_vec();
-        let at = at.index(value.len());
-        value[at] ^= 1u8 << bit;
+        let position = index.index(value.len());
+        value[position] ^= 1u8 << bit;
         let kv = KeyValue { value: value.into(), ..KeyValue::default() };
         prop_assert!(Node::decode(&kv).is_err());
     }
@@ -353,7 +360,7 @@ proptest! {
     #[test]
     fn keys_belong_to_one_object(a in paths(), b in paths(), x in 1i64..99, y in 1i64..99) {
         let (a, b) = (path(&a), path(&b));
-        let inside = |range: &KeyRange, key: &[u8]| if range.end.is_empty() {
+        let contains = |range: &KeyRange, key: &[u8]| if range.end.is_empty() {
 range.key == key
 } else {
 key >= &range.key[..] && key < &range.end[..]
@@ -361,16 +368,16 @@ key >= &range.key[..] && key < &range.end[..]
         for one in [CacheKey::contents(a.clone()), CacheKey::children(a.clone())] {
             prop_assert_eq!(parse_mark(&one.mark(x)), Some(one.clone()));
             for other in [CacheKey::contents(b.clone()), CacheKey::children(b.clone())] {
-                let same = one == other;
-                prop_assert_eq!(inside(&one.registrations(), &other.registration(y)), same);
-                prop_assert_eq!(inside(&one.marks(), &other.mark(y)), same);
+                let is_same = one == other;
+                prop_assert_eq!(contains(&one.registrations(), &other.registration(y)), is_same);
+                prop_assert_eq!(contains(&one.marks(), &other.mark(y)), is_same);
                 let (ours, theirs) = (one.registration(x), other.registration(y));
-                prop_assert_eq!(ours == theirs, same && x == y);
+                prop_assert_eq!(ours == theirs, is_same && x == y);
             }
         }
         if !b.is_root() {
             prop_assert_eq!(FilePath::from_key(&b.key()), Some(b.clone()));
-            prop_assert_eq!(inside(&a.children(), &b.key()), b.parent() == Some(a.clone()));
+            prop_assert_eq!(contains(&a.children(), &b.key()), b.parent() == Some(a.clone()));
         }
     }
 
@@ -394,8 +401,8 @@ key >= &range.key[..] && key < &range.end[..]
                 2 | 3 if !filling.is_empty() => {
                     let (fill, overtaken) = filling.remove(0);
                     let answer = Some((revision, node(revision)));
-                    let gone = cache.finish_fill(fill, object.clone(), answer, true);
-                    prop_assert_eq!(gone.is_empty(), !overtaken);
+                    let released = cache.finish_fill(fill, object.clone(), answer, true);
+                    prop_assert_eq!(released.is_empty(), !overtaken);
                     may_notify |= !overtaken;
                 }
                 4 => {
@@ -420,11 +427,11 @@ key >= &range.key[..] && key < &range.end[..]
 #[test]
 fn comparison_detects_whether_any_file_exists() {
     let mut cell = Cell::new();
-    let none = |cell: &mut Cell| {
+    let has_no_files = |cell: &mut Cell| {
         let txn = TxnRequest { compare: vec![no_files()], ..TxnRequest::default() };
         cell.txn(txn).succeeded
     };
-    assert!(none(&mut cell));
+    assert!(has_no_files(&mut cell));
     cell.write(set("a", "")).expect("the write is accepted");
-    assert!(!none(&mut cell));
+    assert!(!has_no_files(&mut cell));
 }

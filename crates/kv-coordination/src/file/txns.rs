@@ -7,7 +7,7 @@ use crate::lock::txns::fence;
 use crate::prefix_range;
 use crate::txn::{change_if, compare_eq, delete, key_exists, put, range_is_empty, single_key};
 use bytes::Bytes;
-use synod_base::planted;
+use synod_base::is_planted;
 use synod_kv_state::{
     Compare, CompareResult, CompareTarget, KeyRange, KeyValue, Op, OpResult, PutRequest,
     RangeRequest, RangeResult, TxnRequest, TxnResult,
@@ -84,7 +84,7 @@ pub(super) enum AttemptOutcome {
     /// These objects are cached.
     Cached(Vec<CacheKey>),
     /// The write was rejected.
-    WriteRejection(WriteRejection),
+    Rejected(WriteRejection),
 }
 
 /// Reads the first key of a range.
@@ -118,9 +118,11 @@ impl FileWrite {
         let mut compares = self.sequencer.as_ref().map(fence).unwrap_or_default();
         for object in self.changed_objects(exists) {
             let skip_cache_check = match object.kind {
-                super::CacheKeyKind::Contents => planted("file: a write does not wait for caches"),
+                super::CacheKeyKind::Contents => {
+                    is_planted("file: a write does not wait for caches")
+                }
                 super::CacheKeyKind::Children => {
-                    planted("file: a new name does not wait for caches")
+                    is_planted("file: a new name does not wait for caches")
                 }
             };
             if !skip_cache_check {
@@ -192,16 +194,16 @@ impl FileWrite {
         if result.succeeded {
             return Some(AttemptOutcome::Done);
         }
-        let found: Vec<Option<&KeyValue>> = result.responses.iter().map(first).collect();
+        let found: Vec<Option<&KeyValue>> = result.responses.iter().map(first_kv).collect();
         let [node, parent, child, holder, contents, names] = found[..] else { return None };
         if let Some(refused) = self.rejection(node, parent, child, holder) {
-            return Some(AttemptOutcome::WriteRejection(refused));
+            return Some(AttemptOutcome::Rejected(refused));
         }
         let is_present = node.is_some();
         let registered = [contents, names].map(|r| r.is_some());
         let mut cached = self.changed_objects(is_present);
-        let mut number = 0..;
-        cached.retain(|_| number.next().is_some_and(|n| registered[n]));
+        let mut indexes = 0..;
+        cached.retain(|_| indexes.next().is_some_and(|n| registered[n]));
         if is_present != exists || cached.is_empty() {
             return Some(AttemptOutcome::Retry(is_present));
         }
@@ -228,9 +230,9 @@ impl FileWrite {
             (None, _) if self.needs_node() => return Some(WriteRejection::Missing),
             _ => {}
         }
-        let sets = self.change != FileChange::Delete;
+        let is_set = self.change != FileChange::Delete;
         match node {
-            Some(_) if !sets => child.map(|_| WriteRejection::HasChildren),
+            Some(_) if !is_set => child.map(|_| WriteRejection::HasChildren),
             Some(kv) if self.session != 0 && kv.lease != self.session => {
                 Some(WriteRejection::OtherSession(kv.lease))
             }
@@ -244,7 +246,7 @@ impl FileWrite {
     }
 }
 
-fn first(result: &OpResult) -> Option<&KeyValue> {
+fn first_kv(result: &OpResult) -> Option<&KeyValue> {
     match result {
         OpResult::Range(found) => found.kvs.first(),
         _ => None,
@@ -274,13 +276,13 @@ pub fn parse_read(object: &CacheKey, found: &RangeResult) -> Result<CachedValue,
 /// registration if a writer is waiting or the object includes an ephemeral node.
 pub fn register(object: &CacheKey, session: i64) -> TxnRequest {
     let mut conditions = vec![range_is_empty(object.marks())];
-    if !planted("file: an ephemeral file is cached") {
+    if !is_planted("file: an ephemeral file is cached") {
         let (range, target) = (object.range(), CompareTarget::Lease(0));
         conditions.push(Compare { range, target, result: CompareResult::Equal });
     }
     let key = object.registration(session);
     let put = put(key, Bytes::new(), session);
-    let put = if planted("file: absence is cached without a registration") {
+    let put = if is_planted("file: absence is cached without a registration") {
         Op::Txn(TxnRequest {
             compare: vec![key_exists(object.path.key())],
             success: vec![put],
@@ -316,7 +318,7 @@ pub fn release(session: i64, registrations: &[Registration]) -> TxnRequest {
     let release_op = |r: &Registration| {
         let key = r.object.registration(session);
         let unchanged = compare_eq(key.clone(), CompareTarget::Mod(r.revision));
-        let skip_check = planted("file: a release removes a newer registration");
+        let skip_check = is_planted("file: a release removes a newer registration");
         Op::Txn(TxnRequest {
             compare: if skip_check { Vec::new() } else { vec![unchanged] },
             success: vec![delete(single_key(key))],

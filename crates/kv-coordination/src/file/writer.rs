@@ -99,7 +99,7 @@ impl FileWriter {
                     names_changed: deletes || !self.exists,
                 })
             }
-            AttemptOutcome::WriteRejection(reason) => State::Finished(WriteStep::Rejected(reason)),
+            AttemptOutcome::Rejected(reason) => State::Finished(WriteStep::Rejected(reason)),
             AttemptOutcome::Retry(exists) => {
                 self.exists = exists;
                 State::Attempt

@@ -90,11 +90,11 @@ impl Acquisition {
             uncontended,
             read_linearizably,
         };
-        new.begin(0);
+        new.restart(0);
         new
     }
 
-    fn begin(&mut self, revision: i64) {
+    fn restart(&mut self, revision: i64) {
         (self.token, self.mod_revision, self.purpose) = (0, 0, TxnPurpose::Enter);
         self.step = match self.kind {
             AcquireKind::Election => AcquireStep::Read(revision),
@@ -107,8 +107,8 @@ impl Acquisition {
         match self.purpose {
             TxnPurpose::Enter => return self.on_enqueued(result, revision),
             // The entry was withdrawn in the meantime, so enter the queue again.
-            TxnPurpose::Resume if !result.succeeded => return self.begin(revision),
-            TxnPurpose::Withdraw => return self.begin(revision),
+            TxnPurpose::Resume if !result.succeeded => return self.restart(revision),
+            TxnPurpose::Withdraw => return self.restart(revision),
             TxnPurpose::Resume => self.step = AcquireStep::Read(self.token),
             TxnPurpose::MarkHeld if result.succeeded => self.step = AcquireStep::Held,
             TxnPurpose::MarkHeld => return self.step = AcquireStep::Gone,
@@ -117,25 +117,26 @@ impl Acquisition {
     }
 
     fn on_enqueued(&mut self, result: TxnResult, revision: i64) {
-        let entered = match self.kind {
+        let enqueued = match self.kind {
             AcquireKind::Election => parse_leadership_result(result),
             AcquireKind::Lock | AcquireKind::Etcd => parse_enqueue_result(result),
         };
         // The candidates have changed.
-        let Some(entered) = entered else { return self.begin(revision) };
+        let Some(enqueued) = enqueued else { return self.restart(revision) };
         (self.token, self.mod_revision) = (revision, revision);
-        self.uncontended = entered == EnqueueResult::Acquired;
-        self.step = match entered {
+        self.uncontended = enqueued == EnqueueResult::Acquired;
+        self.step = match enqueued {
             EnqueueResult::Acquired => AcquireStep::Held,
             EnqueueResult::Queued => AcquireStep::Read(revision),
             EnqueueResult::AlreadyQueued(kv, existing_claim) => {
                 (self.token, self.mod_revision) = (kv.create_revision, 0);
                 self.existing = Some(kv);
                 let new_claim = &self.entry.claim;
-                let same = new_claim.attempt != 0 && new_claim.attempt == existing_claim.attempt;
+                let is_same_attempt =
+                    new_claim.attempt != 0 && new_claim.attempt == existing_claim.attempt;
                 match self.kind {
                     AcquireKind::Etcd => AcquireStep::Read(self.token),
-                    _ if same && new_claim.mode() == existing_claim.mode() => {
+                    _ if is_same_attempt && new_claim.mode() == existing_claim.mode() => {
                         self.purpose = TxnPurpose::Resume;
                         AcquireStep::Run(resume(&self.entry, self.token))
                     }
@@ -212,8 +213,8 @@ impl Acquisition {
 
     /// Returns a transaction that records the grant time for display, if it is still missing.
     pub fn grant_time_txn(&self, now_ms: u64) -> Option<TxnRequest> {
-        let lacks = !self.uncontended && self.entry.guard == 0 && self.entry.value.is_none();
-        lacks.then(|| mark_held(&self.entry, self.token, now_ms))
+        let needs_mark = !self.uncontended && self.entry.guard == 0 && self.entry.value.is_none();
+        needs_mark.then(|| mark_held(&self.entry, self.token, now_ms))
     }
 
     /// Returns a transaction that withdraws the queue entry, if this call owns it.

@@ -60,7 +60,7 @@ impl LockClaim {
     }
 
     /// Returns a copy marked as granted at `held_ms`.
-    pub fn held(&self, held_ms: u64) -> LockClaim {
+    pub fn with_held_ms(&self, held_ms: u64) -> LockClaim {
         LockClaim { held_ms, ..self.clone() }
     }
 
@@ -112,10 +112,11 @@ pub struct SessionRecord {
     pub guard: String,
     /// The parent session (hexadecimal) that waits for this one to end, if any.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub within: String,
+    #[serde(rename = "within")]
+    pub parent: String,
     /// The creation time in Unix milliseconds.
     pub opened_ms: u64,
-    /// The user who opened it; empty if there were no users then.
+    /// The user who opened the session; empty if the cluster had no users then.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
     /// That user's number at the time. Members of older versions do not write it.

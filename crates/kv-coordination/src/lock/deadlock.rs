@@ -23,8 +23,8 @@ pub fn find_cycle(waits: &BTreeMap<i64, Vec<WaitEdge>>) -> Vec<(i64, WaitEdge)> 
                 continue;
             };
             if let Some(from) = path.iter().position(|(on, _)| on == awaited) {
-                let taken = path[from..].iter();
-                return taken
+                let cycle = path[from..].iter();
+                return cycle
                     .map(|(waiter, next)| (*waiter, waits[waiter][next - 1].clone()))
                     .collect();
             }
@@ -43,15 +43,15 @@ mod tests {
     #[test]
     fn cycle_is_found_and_excludes_outside_waiters() {
         let lock = |name: &'static str| Some(Bytes::from_static(name.as_bytes()));
-        let mut waits = BTreeMap::from([
+        let mut wait_graph = BTreeMap::from([
             (1, vec![(2, lock("b"))]),
             (2, vec![(5, lock("x")), (3, None)]),
             (3, vec![(4, lock("c"))]),
         ]);
-        assert_eq!(find_cycle(&waits), []);
-        waits.insert(4, vec![(2, lock("a"))]);
+        assert_eq!(find_cycle(&wait_graph), []);
+        wait_graph.insert(4, vec![(2, lock("a"))]);
         let found = [(2, (3, None)), (3, (4, lock("c"))), (4, (2, lock("a")))];
-        assert_eq!(find_cycle(&waits), found);
+        assert_eq!(find_cycle(&wait_graph), found);
         // A session that waits for itself is deadlocked too.
         assert_eq!(find_cycle(&BTreeMap::from([(7, vec![(7, None)])])), [(7, (7, None))]);
     }

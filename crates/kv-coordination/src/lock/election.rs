@@ -13,7 +13,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::fmt::Write as _;
-use synod_base::planted;
+use synod_base::is_planted;
 use synod_kv_state::{
     Compare, CompareResult, CompareTarget, KeyValue, Op, OpResult, TxnRequest, TxnResult,
 };
@@ -89,10 +89,10 @@ pub fn read_candidates(name: &[u8], kvs: Vec<KeyValue>) -> Vec<Candidate> {
         Some(Candidate { session: kv.lease, since: kv.create_revision, record })
     };
     let mut candidates: Vec<Candidate> = kvs.into_iter().filter_map(candidate).collect();
-    let flat = planted("election: priorities do not count");
-    let ignore_health = planted("election: a candidate's health does not count");
+    let ignore_priority = is_planted("election: priorities do not count");
+    let ignore_health = is_planted("election: a candidate's health does not count");
     candidates.sort_by_key(|c| {
-        let priority = if flat { 0 } else { c.record.priority };
+        let priority = if ignore_priority { 0 } else { c.record.priority };
         (!c.record.healthy && !ignore_health, Reverse(priority), c.since, c.session)
     });
     candidates
@@ -100,7 +100,7 @@ pub fn read_candidates(name: &[u8], kvs: Vec<KeyValue>) -> Vec<Candidate> {
 
 /// Returns the best candidate, if it is healthy.
 pub fn best_candidate(candidates: &[Candidate]) -> Option<&Candidate> {
-    let ignore_health = planted("election: a candidate's health does not count");
+    let ignore_health = is_planted("election: a candidate's health does not count");
     candidates.first().filter(|c| c.record.healthy || ignore_health)
 }
 
@@ -143,22 +143,27 @@ pub fn campaign_action(
 pub fn preempting_candidate(candidates: &[Candidate], leader: i64) -> Option<&Candidate> {
     let leader_priority =
         candidates.iter().find(|c| c.session == leader).map(|c| c.record.priority);
-    let greater = |c: &&Candidate| leader_priority.is_none_or(|p| c.record.priority > p);
-    best_candidate(candidates).filter(|c| c.session != leader && c.record.preempts).filter(greater)
+    let has_higher_priority =
+        |c: &&Candidate| leader_priority.is_none_or(|p| c.record.priority > p);
+    best_candidate(candidates)
+        .filter(|c| c.session != leader && c.record.preempts)
+        .filter(has_higher_priority)
 }
 
 /// Builds a transaction that enters the leader lock's queue, provided no candidacy was written
-/// after revision `seen`, at which this one was the best. `since` is the candidacy's create
-/// revision.
-pub fn take_leadership(entry: &QueueEntry, since: i64, seen: i64) -> TxnRequest {
+/// after `read_revision`, at which this candidate was the best. `create_revision` is the
+/// candidacy's create revision.
+pub fn take_leadership(entry: &QueueEntry, create_revision: i64, read_revision: i64) -> TxnRequest {
     let unchanged = Compare {
         range: prefix_range(&candidates_prefix(&entry.name)),
-        target: CompareTarget::Mod(seen + 1),
+        target: CompareTarget::Mod(read_revision + 1),
         result: CompareResult::Less,
     };
-    let still_candidate =
-        compare_eq(candidate_key(&entry.name, entry.session), CompareTarget::Create(since));
-    let compare = if planted("election: the candidates may have changed since") {
+    let still_candidate = compare_eq(
+        candidate_key(&entry.name, entry.session),
+        CompareTarget::Create(create_revision),
+    );
+    let compare = if is_planted("election: the candidates may have changed since") {
         vec![still_candidate]
     } else {
         vec![unchanged, still_candidate]
@@ -168,8 +173,8 @@ pub fn take_leadership(entry: &QueueEntry, since: i64, seen: i64) -> TxnRequest 
 
 /// Parses the result of [`take_leadership`]. Returns `None` if the candidates have changed.
 pub fn parse_leadership_result(result: TxnResult) -> Option<EnqueueResult> {
-    let taken = result.responses.into_iter().next().filter(|_| result.succeeded)?;
-    match taken {
+    let response = result.responses.into_iter().next().filter(|_| result.succeeded)?;
+    match response {
         OpResult::Txn(inner) => parse_enqueue_result(inner),
         _ => None,
     }
@@ -185,71 +190,75 @@ mod tests {
     }
 
     /// (session, priority, healthy, since)
-    fn stand(all: &[(i64, i64, bool, i64)]) -> Vec<Candidate> {
-        let one = |&(session, priority, healthy, since): &(i64, i64, bool, i64)| {
+    fn candidates(specs: &[(i64, i64, bool, i64)]) -> Vec<Candidate> {
+        let make_kv = |&(session, priority, healthy, since): &(i64, i64, bool, i64)| {
             let record = CandidateRecord { priority, healthy, ..CandidateRecord::default() };
             kv(candidate_key(b"boss", session), record.encode(), session, since)
         };
-        read_candidates(b"boss", all.iter().map(one).collect())
+        read_candidates(b"boss", specs.iter().map(make_kv).collect())
     }
 
     #[test]
     fn candidates_rank_by_health_then_priority_then_age() {
-        let all = stand(&[(1, 1, true, 10), (2, 5, true, 12), (3, 5, true, 11), (4, 9, false, 9)]);
-        let order: Vec<i64> = all.iter().map(|c| c.session).collect();
+        let standing =
+            candidates(&[(1, 1, true, 10), (2, 5, true, 12), (3, 5, true, 11), (4, 9, false, 9)]);
+        let order: Vec<i64> = standing.iter().map(|c| c.session).collect();
         assert_eq!(order, [3, 2, 1, 4]);
-        assert_eq!(campaign_action(b"boss", &[], &all, 3), CampaignAction::TakeLeadership(11));
+        assert_eq!(campaign_action(b"boss", &[], &standing, 3), CampaignAction::TakeLeadership(11));
         for other in [1, 2, 4] {
-            assert_eq!(campaign_action(b"boss", &[], &all, other), CampaignAction::Wait);
+            assert_eq!(campaign_action(b"boss", &[], &standing, other), CampaignAction::Wait);
         }
-        assert_eq!(campaign_action(b"boss", &[], &all, 5), CampaignAction::NotCandidate);
-        assert_eq!(best_candidate(&stand(&[(4, 9, false, 9)])), None);
+        assert_eq!(campaign_action(b"boss", &[], &standing, 5), CampaignAction::NotCandidate);
+        assert_eq!(best_candidate(&candidates(&[(4, 9, false, 9)])), None);
     }
 
     #[test]
     fn any_queue_entry_except_idle_guard_blocks_candidates() {
-        let all = stand(&[(1, 0, true, 10)]);
-        let claim = LockClaim::new(Mode::Exclusive, "", 1).held(2);
+        let standing = candidates(&[(1, 0, true, 10)]);
+        let claim = LockClaim::new(Mode::Exclusive, "", 1).with_held_ms(2);
         let guard = claim.guarding(7);
         let holder = Contender { kv: kv("boss/9".into(), Bytes::new(), 9, 5), claim };
         assert_eq!(
-            campaign_action(b"boss", std::slice::from_ref(&holder), &all, 1),
+            campaign_action(b"boss", std::slice::from_ref(&holder), &standing, 1),
             CampaignAction::Wait
         );
         // The guard of a lost holder, then the guard of a session that only waited.
         let lost = Contender { kv: kv("boss/a".into(), Bytes::new(), 10, 6), claim: guard };
         assert_eq!(
-            campaign_action(b"boss", std::slice::from_ref(&lost), &all, 1),
+            campaign_action(b"boss", std::slice::from_ref(&lost), &standing, 1),
             CampaignAction::Wait
         );
-        let waited = Contender { claim: lost.claim.held(0), ..lost };
+        let waited = Contender { claim: lost.claim.with_held_ms(0), ..lost };
         assert_eq!(
-            campaign_action(b"boss", &[waited], &all, 1),
+            campaign_action(b"boss", &[waited], &standing, 1),
             CampaignAction::TakeLeadership(10)
         );
         // The candidate's own entry, for which it missed the response.
-        let own = Contender { kv: kv("boss/1".into(), Bytes::new(), 1, 8), ..holder };
-        assert_eq!(campaign_action(b"boss", &[own], &all, 1), CampaignAction::TakeLeadership(10));
+        let own_entry = Contender { kv: kv("boss/1".into(), Bytes::new(), 1, 8), ..holder };
+        assert_eq!(
+            campaign_action(b"boss", &[own_entry], &standing, 1),
+            CampaignAction::TakeLeadership(10)
+        );
     }
 
     #[test]
     fn leader_yields_to_preempting_higher_priority_candidate() {
-        let mut all = stand(&[(1, 1, true, 10), (2, 5, true, 11)]);
-        assert_eq!(preempting_candidate(&all, 1), None);
-        all[0].record.preempts = true;
-        assert_eq!(preempting_candidate(&all, 1).map(|c| c.session), Some(2));
-        assert_eq!(preempting_candidate(&all, 2), None);
-        all[0].record.priority = 1;
-        assert_eq!(preempting_candidate(&all, 1), None, "not to its equal");
+        let mut standing = candidates(&[(1, 1, true, 10), (2, 5, true, 11)]);
+        assert_eq!(preempting_candidate(&standing, 1), None);
+        standing[0].record.preempts = true;
+        assert_eq!(preempting_candidate(&standing, 1).map(|c| c.session), Some(2));
+        assert_eq!(preempting_candidate(&standing, 2), None);
+        standing[0].record.priority = 1;
+        assert_eq!(preempting_candidate(&standing, 1), None, "not to its equal");
     }
 
     #[test]
     fn record_not_bound_to_its_session_is_ignored() {
         let record = CandidateRecord { healthy: true, ..CandidateRecord::default() };
-        let foreign = kv(candidate_key(b"boss", 1), record.encode(), 0, 3);
+        let foreign_kv = kv(candidate_key(b"boss", 1), record.encode(), 0, 3);
         let other = kv(candidate_key(b"boss", 1), record.encode(), 2, 3);
-        assert!(read_candidates(b"boss", vec![foreign, other]).is_empty());
-        let own = candidate_key(b"a/b", 1);
-        assert!(!own.starts_with(&candidates_prefix(b"a")), "{own:?}");
+        assert!(read_candidates(b"boss", vec![foreign_kv, other]).is_empty());
+        let own_key = candidate_key(b"a/b", 1);
+        assert!(!own_key.starts_with(&candidates_prefix(b"a")), "{own_key:?}");
     }
 }

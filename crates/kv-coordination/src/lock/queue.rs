@@ -3,7 +3,7 @@
 use crate::lock::claim::LockClaim;
 use crate::lock::sequencer::{Mode, Sequencer};
 use bytes::Bytes;
-use synod_base::planted;
+use synod_base::is_planted;
 use synod_kv_state::KeyValue;
 
 /// Returns `name/`, the key prefix of a lock's queue.
@@ -45,9 +45,9 @@ pub fn is_contender(name: &[u8], key: &[u8]) -> bool {
 pub fn next_scan_key(name: &[u8], key: &[u8]) -> Bytes {
     let rest = key.get(name.len() + 1..).unwrap_or_default();
     match rest.iter().position(|b| *b == b'/') {
-        Some(at) => {
+        Some(pos) => {
             // `name/other0`: `0` is the byte after `/`.
-            let mut next = key[..name.len() + 1 + at].to_vec();
+            let mut next = key[..name.len() + 1 + pos].to_vec();
             next.push(b'/' + 1);
             next.into()
         }
@@ -66,7 +66,7 @@ pub fn read_queue(name: &[u8], kvs: Vec<KeyValue>) -> Vec<Contender> {
 
 /// Removes the guards of live sessions, because a live session that no longer holds a lock has
 /// released it. `is_alive` reports liveness at the queue's revision.
-pub fn without_idle_guards(queue: &mut Vec<Contender>, is_alive: impl Fn(i64) -> bool) {
+pub fn remove_idle_guards(queue: &mut Vec<Contender>, is_alive: impl Fn(i64) -> bool) {
     queue.retain(|c| !c.claim.guards().is_some_and(&is_alive));
 }
 
@@ -87,13 +87,13 @@ pub fn queue_status(queue: &[Contender], key: &[u8], token: i64) -> QueueStatus 
         return QueueStatus::Gone;
     };
     let mut older = queue.iter().rev().filter(|c| c.kv.create_revision < me.kv.create_revision);
-    let nearest = planted("lock: a shared waiter checks only its predecessor");
-    let found = if nearest {
+    let predecessor_only = is_planted("lock: a shared waiter checks only its predecessor");
+    let blocker = if predecessor_only {
         older.next().filter(|other| blocks(queue, other, me))
     } else {
         older.find(|other| blocks(queue, other, me))
     };
-    match found {
+    match blocker {
         Some(other) => QueueStatus::WaitsFor(other.kv.key.clone()),
         None => QueueStatus::Holds,
     }
@@ -107,8 +107,8 @@ pub fn is_ahead(found: Option<&KeyValue>, token: i64) -> bool {
 
 /// Returns the exclusive holder or all shared holders.
 pub fn holders(queue: &[Contender]) -> impl Iterator<Item = &Contender> {
-    let holds = |c: &&Contender| !queue.iter().any(|other| blocks(queue, other, c));
-    queue.iter().filter(|c| c.claim.guards().is_none()).filter(holds)
+    let is_unblocked = |c: &&Contender| !queue.iter().any(|other| blocks(queue, other, c));
+    queue.iter().filter(|c| c.claim.guards().is_none()).filter(is_unblocked)
 }
 
 /// Returns whether a new request in this mode would be granted immediately.
@@ -128,9 +128,9 @@ fn blocks(queue: &[Contender], other: &Contender, me: &Contender) -> bool {
     if other.kv.create_revision >= me.kv.create_revision {
         return false;
     }
-    let shares = |c: &Contender| c.claim.mode() == Mode::Shared;
-    let has_planted_bug = planted("lock: shared and exclusive holders coexist");
-    if shares(me) && shares(other) || has_planted_bug && (shares(me) || shares(other)) {
+    let is_shared = |c: &Contender| c.claim.mode() == Mode::Shared;
+    let has_planted_bug = is_planted("lock: shared and exclusive holders coexist");
+    if is_shared(me) && is_shared(other) || has_planted_bug && (is_shared(me) || is_shared(other)) {
         return false;
     }
     blocks_exclusive(queue, other)
@@ -140,12 +140,12 @@ fn blocks(queue: &[Contender], other: &Contender, me: &Contender) -> bool {
 fn blocks_exclusive(queue: &[Contender], other: &Contender) -> bool {
     match other.claim.guards() {
         None => true,
-        // A guard blocks only for a lost holder, not for one that is still queued or that only
-        // waited.
+        // A guard blocks only if its session was lost while holding the lock, not if the session is
+        // still queued or was only waiting.
         Some(session) => {
             other.claim.held_ms > 0
                 && !queue.iter().any(|c| is_guard_of(other, session, c))
-                && !planted("lock: the lock-delay is not enforced")
+                && !is_planted("lock: the lock-delay is not enforced")
         }
     }
 }

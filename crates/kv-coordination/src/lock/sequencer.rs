@@ -36,7 +36,7 @@ impl FromStr for Mode {
 
 /// Proof of one acquisition of a lock.
 ///
-/// The text form is `TOKEN::MODE_HEADER::SESSION_ENV::NAME`, with the session in hexadecimal. In the name, `%`,
+/// The text form is `TOKEN:MODE:SESSION:NAME`, with the session in hexadecimal. In the name, `%`,
 /// spaces and bytes outside printable ASCII are escaped as `%XX`, so the text is safe in headers,
 /// logs and environment variables.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,7 +57,7 @@ pub struct BadSequencer(pub &'static str);
 
 impl fmt::Display for BadSequencer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "not a sequencer (TOKEN:MODE:SESSION:NAME): {}", self.0)
+        write!(f, "invalid sequencer (expected TOKEN:MODE:SESSION:NAME): {}", self.0)
     }
 }
 
@@ -81,7 +81,8 @@ impl FromStr for Sequencer {
 
     fn from_str(text: &str) -> Result<Sequencer, BadSequencer> {
         let mut parts = text.splitn(4, ':');
-        let mut next = || parts.next().ok_or(BadSequencer("it has fewer than four parts"));
+        let mut next =
+            || parts.next().ok_or(BadSequencer("the sequencer has fewer than four parts"));
         let token = next()?.parse().ok().filter(|t| *t > 0);
         let token = token.ok_or(BadSequencer("the token is not a positive number"))?;
         let mode = next()?.parse()?;

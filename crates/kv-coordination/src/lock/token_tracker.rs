@@ -22,19 +22,19 @@ impl Newest {
     /// An exclusive holder is ordered against all other holders. Shared holders may arrive in any
     /// order among themselves.
     pub fn admit(&mut self, s: &Sequencer) -> bool {
-        let before = self.0.get(&s.name).copied().unwrap_or_default();
+        let highest = self.0.get(&s.name).copied().unwrap_or_default();
         let is_stale = match s.mode {
-            Mode::Exclusive => s.token < before.any,
-            Mode::Shared => s.token < before.exclusive,
+            Mode::Exclusive => s.token < highest.any,
+            Mode::Shared => s.token < highest.exclusive,
         };
         if is_stale {
             return false;
         }
         let exclusive = match s.mode {
             Mode::Exclusive => s.token,
-            Mode::Shared => before.exclusive,
+            Mode::Shared => highest.exclusive,
         };
-        self.0.insert(s.name.clone(), HighestTokens { any: before.any.max(s.token), exclusive });
+        self.0.insert(s.name.clone(), HighestTokens { any: highest.any.max(s.token), exclusive });
         true
     }
 }
@@ -46,7 +46,7 @@ mod tests {
     #[test]
     fn sequencer_older_than_newest_seen_is_rejected() {
         let mut newest = Newest::default();
-        let mut admit = |text: &str| newest.admit(&text.parse().expect("a sequencer"));
+        let mut admit = |text: &str| newest.admit(&text.parse().unwrap());
         assert!(admit("5:exclusive:1:a") && admit("5:exclusive:1:a"));
         // Tokens of different locks are independent.
         assert!(admit("3:exclusive:1:b"));

@@ -7,7 +7,7 @@ use crate::lock::sequencer::Sequencer;
 use crate::prefix_range;
 use crate::txn::{change_if, compare_eq, delete, put, single_key};
 use bytes::Bytes;
-use synod_base::planted;
+use synod_base::is_planted;
 use synod_kv_state::{
     Compare, CompareResult, CompareTarget, KeyValue, Op, OpResult, PutRequest, RangeRequest,
     TxnRequest, TxnResult,
@@ -23,7 +23,7 @@ pub(crate) const CLAIMS: &str = "synod/claim/";
 /// web pages cannot send.
 pub const JOBS: &str = "synod/job/";
 
-/// The prefix of the records that describe jobs; the name follows.
+/// The key prefix of job records, followed by the job name.
 pub const JOB_RECORDS: &str = "synod/job/job/";
 
 /// The header (gRPC metadata) of requests that write the keys of jobs.
@@ -115,7 +115,7 @@ pub fn enqueue(entry: &QueueEntry) -> TxnRequest {
     let queue_is_empty = Compare {
         range: prefix_range(&queue_prefix(&entry.name)),
         target: CompareTarget::Create(1),
-        result: if planted("lock: a queue that is not empty counts as empty") {
+        result: if is_planted("lock: a queue that is not empty counts as empty") {
             CompareResult::NotEqual
         } else {
             CompareResult::Less
@@ -123,7 +123,7 @@ pub fn enqueue(entry: &QueueEntry) -> TxnRequest {
     };
     let granted = TxnRequest {
         compare: vec![queue_is_empty],
-        success: entry.puts(&entry.claim.held(entry.claim.asked_ms)),
+        success: entry.puts(&entry.claim.with_held_ms(entry.claim.asked_ms)),
         failure: entry.puts(&entry.claim),
     };
     let get = |key| Op::Range(RangeRequest { range: single_key(key), ..RangeRequest::default() });
@@ -168,7 +168,7 @@ pub fn parse_enqueue_result(result: TxnResult) -> Option<EnqueueResult> {
 /// if the session has ended.
 pub fn mark_held(entry: &QueueEntry, token: i64, held_ms: u64) -> TxnRequest {
     let fence = fence_of(&entry.key(), token, entry.session);
-    change_if(fence, entry.puts(&entry.claim.held(held_ms)))
+    change_if(fence, entry.puts(&entry.claim.with_held_ms(held_ms)))
 }
 
 /// Builds a transaction that releases the lock or leaves the queue, if the entry still has this
@@ -207,7 +207,7 @@ pub fn resume(entry: &QueueEntry, token: i64) -> TxnRequest {
 
 /// Returns the conditions for a write that carries this sequencer.
 pub fn fence(sequencer: &Sequencer) -> Vec<Compare> {
-    if planted("lock: a write is not fenced") {
+    if is_planted("lock: a write is not fenced") {
         return Vec::new();
     }
     let key = queue_key(&sequencer.name, sequencer.session);

@@ -30,10 +30,10 @@ pub(crate) struct Member {
 
 impl Member {
     fn new(id: NodeId, membership: Membership) -> Member {
-        Member::with(id, membership, CellLimits::default())
+        Member::with_config(id, membership, CellLimits::default())
     }
 
-    pub(crate) fn with(id: NodeId, membership: Membership, limits: CellLimits) -> Member {
+    pub(crate) fn with_config(id: NodeId, membership: Membership, limits: CellLimits) -> Member {
         let state = StateMachine::open(MemStore::new(), StateLimits::default()).unwrap();
         let snapshot = SnapshotMeta { membership, ..SnapshotMeta::default() };
         let recovered = Recovered { snapshot, ..Recovered::default() };
@@ -86,7 +86,7 @@ impl Member {
                 CellOutput::Respond { ticket, .. } => self.done.push(ticket),
                 CellOutput::BackgroundApply => self.applies += 1,
                 CellOutput::Event(e) => self.events.push(e),
-                CellOutput::Fatal(why) => panic!("{why}"),
+                CellOutput::Fatal(reason) => panic!("{reason}"),
                 _ => {}
             }
         }
@@ -99,7 +99,7 @@ impl Member {
         }
     }
 
-    fn begin(&mut self) {
+    fn start_transfer(&mut self) {
         let mut out = Vec::new();
         self.cell.start_transfer(RECEIVER, &mut out);
         self.take(out);
@@ -123,7 +123,7 @@ impl Member {
         !self.cell.transfers.sending.is_empty()
     }
 
-    fn refused(&self) -> Vec<NodeId> {
+    fn refused_senders(&self) -> Vec<NodeId> {
         let from = |e: &CellEvent| match e {
             CellEvent::SnapshotRefused { from, .. } => Some(*from),
             _ => None,
@@ -131,7 +131,7 @@ impl Member {
         self.events.iter().filter_map(from).collect()
     }
 
-    fn installed(&self) -> Option<(NodeId, u64)> {
+    fn installed_snapshot(&self) -> Option<(NodeId, u64)> {
         self.events.iter().find_map(|e| match e {
             CellEvent::SnapshotInstalled { from, index, .. } => Some((*from, *index)),
             _ => None,
@@ -155,34 +155,34 @@ fn flow(a: &mut Member, b: &mut Member, messages: usize) {
 #[test]
 fn active_stream_is_kept_and_others_are_refused() {
     let (mut one, mut two, mut to) = (Member::source(1, 30), Member::source(2, 40), receiver());
-    one.begin();
+    one.start_transfer();
     flow(&mut one, &mut to, 9);
     assert_eq!(to.receives_from(), Some(NodeId(1)));
     for _ in 0..5 {
-        two.begin();
+        two.start_transfer();
         flow(&mut two, &mut to, 100);
         assert!(!two.is_sending(), "it was told");
         assert_eq!(to.receives_from(), Some(NodeId(1)));
         assert_eq!(two.jobs, 0, "nothing is read for a stream that nobody wants");
         flow(&mut one, &mut to, 2);
     }
-    assert_eq!(to.refused(), [NodeId(2); 5]);
+    assert_eq!(to.refused_senders(), [NodeId(2); 5]);
     flow(&mut one, &mut to, 1_000);
-    assert_eq!(to.installed(), Some((NodeId(1), one.cell.status().applied)));
+    assert_eq!(to.installed_snapshot(), Some((NodeId(1), one.cell.status().applied)));
     assert!(!one.is_sending() && to.receives_from().is_none());
 }
 
 #[test]
 fn idle_stream_yields_to_another_sender() {
     let (mut one, mut two, mut to) = (Member::source(1, 30), Member::source(2, 40), receiver());
-    one.begin();
+    one.start_transfer();
     flow(&mut one, &mut to, 9);
     to.wait(to.cell.stream_active_ms() - 10);
-    two.begin();
+    two.start_transfer();
     flow(&mut two, &mut to, 100);
     assert_eq!(to.receives_from(), Some(NodeId(1)), "not yet");
     to.wait(10);
-    two.begin();
+    two.start_transfer();
     flow(&mut two, &mut to, 9);
     assert_eq!(to.receives_from(), Some(NodeId(2)));
     // Late chunks of the first stream are ignored, and its sender stops.
@@ -190,13 +190,13 @@ fn idle_stream_yields_to_another_sender() {
     assert_eq!(to.receives_from(), Some(NodeId(2)));
     assert!(!one.is_sending());
     flow(&mut two, &mut to, 1_000);
-    assert_eq!(to.installed(), Some((NodeId(2), two.cell.status().applied)));
+    assert_eq!(to.installed_snapshot(), Some((NodeId(2), two.cell.status().applied)));
 }
 
 #[test]
 fn disconnected_stream_resumes_or_yields() {
     let (mut one, mut two, mut to) = (Member::source(1, 30), Member::source(2, 40), receiver());
-    one.begin();
+    one.start_transfer();
     flow(&mut one, &mut to, 9);
     to.step(CellInput::Disconnected(NodeId(2)));
     to.step(CellInput::Disconnected(NodeId(1)));
@@ -205,35 +205,35 @@ fn disconnected_stream_resumes_or_yields() {
     one.step(CellInput::Disconnected(RECEIVER));
     one.wait(10);
     flow(&mut one, &mut to, 3);
-    two.begin();
+    two.start_transfer();
     flow(&mut two, &mut to, 9);
     assert_eq!(to.receives_from(), Some(NodeId(1)));
     to.step(CellInput::Disconnected(NodeId(1)));
-    two.begin();
+    two.start_transfer();
     flow(&mut two, &mut to, 9);
     assert_eq!(to.receives_from(), Some(NodeId(2)));
     flow(&mut two, &mut to, 1_000);
-    assert_eq!(to.installed(), Some((NodeId(2), two.cell.status().applied)));
+    assert_eq!(to.installed_snapshot(), Some((NodeId(2), two.cell.status().applied)));
 }
 
 #[test]
 fn new_stream_from_same_sender_replaces_old_one() {
     let (mut one, mut to) = (Member::source(1, 30), receiver());
-    one.begin();
+    one.start_transfer();
     flow(&mut one, &mut to, 9);
     let old = to.cell.transfers.receiving.as_ref().map(|r| r.stream);
     one.cell.transfers.sending.clear();
     one.out.clear();
-    one.begin();
+    one.start_transfer();
     flow(&mut one, &mut to, 1_000);
-    assert!(old.is_some() && to.refused().is_empty());
-    assert_eq!(to.installed(), Some((NodeId(1), one.cell.status().applied)));
+    assert!(old.is_some() && to.refused_senders().is_empty());
+    assert_eq!(to.installed_snapshot(), Some((NodeId(1), one.cell.status().applied)));
 }
 
 #[test]
 fn late_acknowledgement_is_ignored_but_restarted_receiver_ends_the_transfer() {
     let (mut one, mut to) = (Member::source(1, 30), receiver());
-    one.begin();
+    one.start_transfer();
     flow(&mut one, &mut to, 9);
     let sending = &one.cell.transfers.sending[&RECEIVER];
     let (stream, first_unacked) = (sending.stream, sending.unacked[0].0);
@@ -252,7 +252,7 @@ fn late_acknowledgement_is_ignored_but_restarted_receiver_ends_the_transfer() {
 #[test]
 fn slow_sender_sends_keepalives() {
     let (mut one, mut two, mut to) = (Member::source(1, 30), Member::source(2, 40), receiver());
-    one.begin();
+    one.start_transfer();
     flow(&mut one, &mut to, 3);
     // The next read is slow, and everything sent so far is acknowledged.
     one.cell.transfers.sending.get_mut(&RECEIVER).unwrap().reading = true;
@@ -268,11 +268,11 @@ fn slow_sender_sends_keepalives() {
         }
     };
     advance_to(&mut one, &mut to, idle - half);
-    two.begin();
+    two.start_transfer();
     flow(&mut two, &mut to, 9);
     assert_eq!(to.receives_from(), Some(NodeId(1)));
     advance_to(&mut one, &mut to, 4 * half);
-    two.begin();
+    two.start_transfer();
     flow(&mut two, &mut to, 9);
     assert_eq!(to.receives_from(), Some(NodeId(2)));
 }
@@ -280,7 +280,7 @@ fn slow_sender_sends_keepalives() {
 #[test]
 fn a_sender_waits_longer_while_the_receiver_installs() {
     let (mut one, mut to) = (Member::source(1, 30), receiver());
-    one.begin();
+    one.start_transfer();
     while !one.cell.transfers.sending[&RECEIVER].complete {
         flow(&mut one, &mut to, 1);
     }

@@ -76,36 +76,36 @@ pub(crate) struct Quiescence {
     /// The time of the last activity.
     last_activity: u64,
     /// The term and last index at that time.
-    seen: (u64, u64),
-    since: Option<u64>,
+    last_position: (u64, u64),
+    quiesced_at: Option<u64>,
     /// The total duration of earlier quiescent periods.
     paused_total_ms: u64,
-    proposed: u64,
+    proposed_at: u64,
     acked: BTreeSet<NodeId>,
 }
 
 impl Quiescence {
     pub fn is_quiesced(&self) -> bool {
-        self.since.is_some()
+        self.quiesced_at.is_some()
     }
 
     /// Returns the total time for which the cell's clock has been paused.
     pub fn paused_ms(&self, now: u64) -> u64 {
-        self.paused_total_ms + self.since.map_or(0, |since| now.saturating_sub(since))
+        self.paused_total_ms + self.quiesced_at.map_or(0, |since| now.saturating_sub(since))
     }
 
     /// Records activity and returns whether it ended quiescence.
     pub fn wake(&mut self, now: u64) -> bool {
         self.last_activity = now;
         self.acked.clear();
-        let Some(since) = self.since.take() else { return false };
+        let Some(since) = self.quiesced_at.take() else { return false };
         self.paused_total_ms += now.saturating_sub(since);
         true
     }
 
     fn idle_ms(&mut self, now: u64, status: &QuiesceStatus) -> u64 {
-        if !status.is_idle || self.seen != (status.term, status.last) {
-            self.seen = (status.term, status.last);
+        if !status.is_idle || self.last_position != (status.term, status.last) {
+            self.last_position = (status.term, status.last);
             self.last_activity = now;
         }
         now.saturating_sub(self.last_activity)
@@ -114,17 +114,17 @@ impl Quiescence {
     /// Returns whether it is time to propose quiescence to the peers. Polled while active.
     pub fn should_propose(&mut self, now: u64, status: &QuiesceStatus) -> bool {
         let due = self.idle_ms(now, status) >= LEADER_IDLE_MS && status.is_leader;
-        let proposes = due && now.saturating_sub(self.proposed) >= PROPOSAL_INTERVAL_MS;
+        let proposes = due && now.saturating_sub(self.proposed_at) >= PROPOSAL_INTERVAL_MS;
         if proposes {
-            self.proposed = now;
+            self.proposed_at = now;
             self.acked.clear();
         }
         proposes
     }
 
     /// Quiesces immediately, for a cell without peers.
-    pub fn begin(&mut self, now: u64) {
-        self.since.get_or_insert(now);
+    pub fn quiesce(&mut self, now: u64) {
+        self.quiesced_at.get_or_insert(now);
     }
 
     /// Handles a peer's signal and returns the response, if any. `others` are all members except
@@ -136,19 +136,19 @@ impl Quiescence {
         status: &QuiesceStatus,
         others: &BTreeSet<NodeId>,
     ) -> Option<SignalKind> {
-        let same = (signal.term, signal.last) == (status.term, status.last) && status.is_idle;
+        let is_in_sync = (signal.term, signal.last) == (status.term, status.last) && status.is_idle;
         match signal.kind {
-            SignalKind::Propose if same && status.leader == Some(from) => {
+            SignalKind::Propose if is_in_sync && status.leader == Some(from) => {
                 if !self.is_quiesced() && self.idle_ms(now, status) < FOLLOWER_IDLE_MS {
                     return None;
                 }
-                self.since.get_or_insert(now);
+                self.quiesced_at.get_or_insert(now);
                 Some(SignalKind::Ack)
             }
-            SignalKind::Ack if same && status.is_leader && !self.is_quiesced() => {
+            SignalKind::Ack if is_in_sync && status.is_leader && !self.is_quiesced() => {
                 self.acked.insert(from);
                 if self.idle_ms(now, status) >= LEADER_IDLE_MS && others.is_subset(&self.acked) {
-                    self.since = Some(now);
+                    self.quiesced_at = Some(now);
                 }
                 None
             }
@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn leader_quiesces_last_and_wakes_on_any_activity() {
         let lead = QuiesceStatus { is_leader: true, ..STAND };
-        let others: BTreeSet<NodeId> = [NodeId(2), NodeId(3)].into();
+        let peers: BTreeSet<NodeId> = [NodeId(2), NodeId(3)].into();
         let (mut leader, mut follower) = (Quiescence::default(), Quiescence::default());
         assert!(!leader.should_propose(10, &lead) && !follower.should_propose(10, &STAND));
         assert!(
@@ -184,12 +184,12 @@ mod tests {
                 && leader.should_propose(1_010, &lead)
                 && !leader.should_propose(1_060, &lead)
         );
-        let ask = (NodeId(1), signal_of(SignalKind::Propose));
-        assert_eq!(follower.on_signal(1_011, ask, &STAND, &others), Some(SignalKind::Ack));
+        let proposal = (NodeId(1), signal_of(SignalKind::Propose));
+        assert_eq!(follower.on_signal(1_011, proposal, &STAND, &peers), Some(SignalKind::Ack));
         assert!(follower.is_quiesced());
-        leader.on_signal(1_012, (NodeId(2), signal_of(SignalKind::Ack)), &lead, &others);
+        leader.on_signal(1_012, (NodeId(2), signal_of(SignalKind::Ack)), &lead, &peers);
         assert!(!leader.is_quiesced(), "the other one is awake");
-        leader.on_signal(1_013, (NodeId(3), signal_of(SignalKind::Ack)), &lead, &others);
+        leader.on_signal(1_013, (NodeId(3), signal_of(SignalKind::Ack)), &lead, &peers);
         assert!(leader.is_quiesced());
         // The shard's clock resumes from where it paused.
         assert!(leader.wake(5_013) && !leader.wake(5_014));
@@ -199,13 +199,14 @@ mod tests {
 
     #[test]
     fn busy_or_mismatched_follower_refuses_to_quiesce() {
-        let others = BTreeSet::from([NodeId(1)]);
+        let peers = BTreeSet::from([NodeId(1)]);
         for (from, term, is_idle) in [(3, 2, true), (1, 3, true), (1, 2, false)] {
             let mut follower = Quiescence::default();
             let status = QuiesceStatus { is_idle, ..STAND };
             follower.should_propose(10, &status);
-            let ask = (NodeId(from), QuiesceSignal { kind: SignalKind::Propose, term, last: 9 });
-            assert_eq!(follower.on_signal(2_000, ask, &status, &others), None);
+            let proposal =
+                (NodeId(from), QuiesceSignal { kind: SignalKind::Propose, term, last: 9 });
+            assert_eq!(follower.on_signal(2_000, proposal, &status, &peers), None);
             assert!(!follower.is_quiesced());
         }
     }

@@ -7,7 +7,7 @@
 //! **Invariants**
 //! - A message is relayed at most once, so there are no loops.
 //! - As on direct connections, a peer accepts a relayed message only from a process whose promises
-//!   it has verified (`pledge_check.rs`).
+//!   it has verified (`state_check.rs`).
 //! - Relaying is rate-limited until the peer responds, because it is probably down.
 
 use bytes::{Buf, Bytes};
@@ -61,15 +61,15 @@ impl RelayedMessage {
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct RouteState {
     /// The send time of the outstanding probe.
-    probed: Option<u64>,
+    probe_sent_at: Option<u64>,
     /// The send time of the last echoed probe.
-    echoed: u64,
+    echoed_probe_sent_at: u64,
     /// The time at which the direct link failed.
     failed_at: Option<u64>,
-    /// The relay and arrival time of the peer's last relayed message. `since` is when relaying
-    /// began.
+    /// The relay and arrival time of the peer's last relayed message. `relaying_since` is when
+    /// relaying began.
     last_relay: Option<(NodeId, u64)>,
-    since: u64,
+    relaying_since: u64,
     last_attempt: Option<u64>,
 }
 
@@ -86,22 +86,22 @@ pub(crate) enum Route {
 impl RouteState {
     /// Records that a probe was sent.
     pub fn on_probe(&mut self, now: u64) {
-        self.probed = Some(now);
+        self.probe_sent_at = Some(now);
     }
 
     /// Records the probe's echo.
     pub fn on_echo(&mut self) {
-        self.echoed = self.probed.take().unwrap_or(self.echoed);
+        self.echoed_probe_sent_at = self.probe_sent_at.take().unwrap_or(self.echoed_probe_sent_at);
     }
 
     /// Clears the outstanding probe on a new connection.
     pub fn on_connect(&mut self) {
-        self.probed = None;
+        self.probe_sent_at = None;
     }
 
     /// Returns the age of the outstanding probe.
     pub fn probe_age_ms(&self, now: u64) -> u64 {
-        self.probed.map_or(0, |at| now.saturating_sub(at))
+        self.probe_sent_at.map_or(0, |time| now.saturating_sub(time))
     }
 
     /// Returns whether the direct link to the peer has failed.
@@ -111,22 +111,25 @@ impl RouteState {
 
     /// Returns the member that recently relayed a message from the peer, if any.
     pub fn recent_relay(&self, now: u64) -> Option<NodeId> {
-        self.last_relay.filter(|(_, at)| now.saturating_sub(*at) < RELAY_TTL_MS).map(|(by, _)| by)
+        self.last_relay
+            .filter(|(_, time)| now.saturating_sub(*time) < RELAY_TTL_MS)
+            .map(|(relay, _)| relay)
     }
 
-    /// Records a message relayed by `by`, and returns whether relaying has just begun.
-    pub fn on_relayed(&mut self, by: NodeId, now: u64) -> bool {
-        let new = self.recent_relay(now).is_none();
-        if new {
-            self.since = now;
+    /// Records a message relayed by `relay`, and returns whether relaying has just begun.
+    pub fn on_relayed(&mut self, relay: NodeId, now: u64) -> bool {
+        let is_new = self.recent_relay(now).is_none();
+        if is_new {
+            self.relaying_since = now;
         }
-        self.last_relay = Some((by, now));
-        new
+        self.last_relay = Some((relay, now));
+        is_new
     }
 
     /// Returns the relay in use, unless the direct link has since proved to work.
     fn active_relay(&self, now: u64, connected: bool) -> Option<NodeId> {
-        let is_direct = self.echoed > self.since && !self.is_link_down(now, connected);
+        let is_direct =
+            self.echoed_probe_sent_at > self.relaying_since && !self.is_link_down(now, connected);
         self.recent_relay(now).filter(|_| !is_direct)
     }
 
@@ -143,21 +146,22 @@ impl RouteState {
 
     /// Chooses the route for a message of `bytes` bytes.
     pub fn choose(&mut self, now: u64, connected: bool, bytes: usize) -> Route {
-        if let Some(by) = self.active_relay(now, connected) {
-            return Route::Via(by);
+        if let Some(relay) = self.active_relay(now, connected) {
+            return Route::Via(relay);
         }
         if !self.is_link_down(now, connected) {
             self.failed_at = None;
             return Route::Direct;
         }
         let failed_at = *self.failed_at.get_or_insert(now);
-        let pause = if now.saturating_sub(failed_at) < SLOW_ATTEMPTS_AFTER_MS {
+        let interval_ms = if now.saturating_sub(failed_at) < SLOW_ATTEMPTS_AFTER_MS {
             ATTEMPT_INTERVAL_MS
         } else {
             SLOW_ATTEMPT_INTERVAL_MS
         };
-        let early = self.last_attempt.is_some_and(|at| now.saturating_sub(at) < pause);
-        if bytes > ATTEMPT_BYTES_MAX || early {
+        let is_too_soon =
+            self.last_attempt.is_some_and(|time| now.saturating_sub(time) < interval_ms);
+        if bytes > ATTEMPT_BYTES_MAX || is_too_soon {
             return Route::Direct;
         }
         self.last_attempt = Some(now);

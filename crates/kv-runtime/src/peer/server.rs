@@ -4,8 +4,9 @@ use crate::bootstrap::{MemberConfig, StartError};
 use crate::cells::{CellRegistry, FEATURE_LEVEL};
 use crate::core_loop::CoreMessage;
 use crate::handle::MemberHandle;
-use crate::peer::pledge_check::observed_pledge;
-use crate::peer::transport::{configure_socket, read_stream};
+use crate::peer::receive::read_stream;
+use crate::peer::state_check::observed_state;
+use crate::peer::transport::configure_socket;
 use crate::wire::{Handshake, HandshakeResponse, MAGIC, PeerInfo, read_json, write_json};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -49,7 +50,7 @@ pub(crate) async fn listen(
 #[derive(Default)]
 struct PendingHandshakes(RefCell<BTreeMap<IpAddr, usize>>);
 
-/// A guard for one such connection.
+/// Counts one connection as a pending handshake until dropped.
 struct HandshakeGuard(Rc<PendingHandshakes>, IpAddr);
 
 impl PendingHandshakes {
@@ -114,7 +115,7 @@ async fn serve(
     let (stream, certificate) = tls.accept(stream).await?;
     tokio::select! {
         done = handle_handshake(stream, guard, registry) => done,
-        () = tls.revoked(&certificate) => Err(io::Error::other("its certificate was revoked")),
+        () = tls.wait_revoked(&certificate) => Err(io::Error::other("the peer's certificate was revoked")),
     }
 }
 
@@ -148,35 +149,36 @@ async fn handle_handshake(
     match handshake {
         Handshake::Info { .. } => write_json(&mut stream, &info(&handle)).await,
         Handshake::Recall { member, .. } => {
-            let known = observed_pledge(&handle, NodeId(member)).into();
-            write_json(&mut stream, &HandshakeResponse::Recalled { known }).await
+            let observed = observed_state(&handle, NodeId(member)).into();
+            write_json(&mut stream, &HandshakeResponse::Recalled { observed }).await
         }
         Handshake::Rejoin { cluster, member } => {
             let response = if cluster == handle.cluster_id() {
                 rejoin(&handle, member).await
             } else {
-                HandshakeResponse::Refused { why: "cluster id mismatch".into() }
+                HandshakeResponse::Refused { reason: "cluster id mismatch".into() }
             };
             write_json(&mut stream, &response).await
         }
-        Handshake::Stream { cluster, from, to, urls, life: incarnation, held } => {
+        Handshake::Stream { cluster, from, to, urls, incarnation, startup_state: held } => {
             if cluster != handle.cluster_id() || to != handle.id().0 {
-                let why = format!(
-                    "this is member {} of cluster {:x}, not {to:x} of {cluster:x}",
+                let reason = format!(
+                    "this is member {} of cluster {:x}, not member {to:x} of cluster {cluster:x}",
                     handle.id(),
                     handle.cluster_id()
                 );
-                return write_json(&mut stream, &HandshakeResponse::Refused { why }).await;
+                return write_json(&mut stream, &HandshakeResponse::Refused { reason }).await;
             }
             let from = NodeId(from);
             if is_removed(&handle, from) {
                 return write_json(&mut stream, &HandshakeResponse::Removed).await;
             }
-            if let Some(what) = handle.0.incarnations.verify(&handle, from, incarnation, held) {
-                tracing::warn!(peer = %from, error = what, "a member has lost acknowledged consensus state");
-                return write_json(&mut stream, &HandshakeResponse::Forgotten { what }).await;
+            if let Some(problem) = handle.0.incarnations.verify(&handle, from, incarnation, held) {
+                tracing::warn!(peer = %from, error = problem, "a member has lost acknowledged consensus state");
+                return write_json(&mut stream, &HandshakeResponse::Forgotten { reason: problem })
+                    .await;
             }
-            write_json(&mut stream, &HandshakeResponse::Welcome { passes: true }).await?;
+            write_json(&mut stream, &HandshakeResponse::Welcome { supports_relay: true }).await?;
             let (mailbox, metrics) = (handle.0.mailbox.clone(), handle.0.metrics.clone());
             mailbox.push(CoreMessage::Connected { from, urls });
             tokio::select! {
@@ -234,7 +236,7 @@ fn info(handle: &MemberHandle) -> HandshakeResponse {
     }
     let protocol = handle.protocol().to_string();
     let (cluster, id) = (handle.cluster_id(), handle.id().0);
-    HandshakeResponse::Info { cluster, id, protocol, members, knows: FEATURE_LEVEL }
+    HandshakeResponse::Info { cluster, id, protocol, members, feature_level: FEATURE_LEVEL }
 }
 
 /// Readmits a member that lost its disk, as a learner under its new ID. The leader replaces the old
@@ -249,7 +251,7 @@ async fn rejoin(handle: &MemberHandle, member: PeerInfo) -> HandshakeResponse {
         .map(|m| m.id)
         .collect();
     if previous_ids.is_empty() {
-        return HandshakeResponse::Refused { why: "no member has these peer URLs".into() };
+        return HandshakeResponse::Refused { reason: "no member has these peer URLs".into() };
     }
     handle.record_rejoining(&previous_ids);
     // Learners with these URLs are left over from earlier rejoin attempts.
@@ -270,8 +272,8 @@ async fn rejoin(handle: &MemberHandle, member: PeerInfo) -> HandshakeResponse {
         ..Change::default()
     };
     match handle.propose(WriteRequest::Change(change, commands)).await {
-        Ok(_) => HandshakeResponse::Welcome { passes: true },
-        Err(e) => HandshakeResponse::Refused { why: format!("{e:?}") },
+        Ok(_) => HandshakeResponse::Welcome { supports_relay: true },
+        Err(e) => HandshakeResponse::Refused { reason: format!("{e:?}") },
     }
 }
 
@@ -282,14 +284,14 @@ mod tests {
     #[test]
     fn unidentified_connections_are_limited_per_address() {
         let pending = Rc::new(PendingHandshakes::default());
-        let at = |n: u8| IpAddr::from([10, 0, 0, n]);
-        let mut all: Vec<_> =
-            (0..HANDSHAKES_PER_ADDRESS_MAX).map(|_| pending.enter(at(1))).collect();
-        assert!(all.iter().all(Option::is_some) && pending.enter(at(1)).is_none());
-        assert!(pending.enter(at(2)).is_some());
-        all.pop();
-        assert!(pending.enter(at(1)).is_some());
-        drop(all);
+        let address = |n: u8| IpAddr::from([10, 0, 0, n]);
+        let mut permits: Vec<_> =
+            (0..HANDSHAKES_PER_ADDRESS_MAX).map(|_| pending.enter(address(1))).collect();
+        assert!(permits.iter().all(Option::is_some) && pending.enter(address(1)).is_none());
+        assert!(pending.enter(address(2)).is_some());
+        permits.pop();
+        assert!(pending.enter(address(1)).is_some());
+        drop(permits);
         assert!(pending.0.borrow().is_empty());
     }
 }

@@ -47,9 +47,9 @@ fn request(local: SocketAddr, peer: SocketAddr) -> Vec<u8> {
     // Each address takes 16 bytes, regardless of its family.
     let bytes = |ip: IpAddr| match ip {
         IpAddr::V4(ip) => {
-            let mut all = [0; 16];
-            all[..4].copy_from_slice(&ip.octets());
-            all
+            let mut padded = [0; 16];
+            padded[..4].copy_from_slice(&ip.octets());
+            padded
         }
         IpAddr::V6(ip) => ip.octets(),
     };
@@ -73,25 +73,28 @@ fn request(local: SocketAddr, peer: SocketAddr) -> Vec<u8> {
 }
 
 fn parse_response(response: &[u8]) -> Option<TcpStats> {
-    let half = |at: usize| Some(u16::from_ne_bytes(response.get(at..at + 2)?.try_into().ok()?));
+    let read_u16 =
+        |pos: usize| Some(u16::from_ne_bytes(response.get(pos..pos + 2)?.try_into().ok()?));
     // Anything else is an error.
-    if half(4)? != SOCK_DIAG_BY_FAMILY {
+    if read_u16(4)? != SOCK_DIAG_BY_FAMILY {
         return None;
     }
-    let mut at = HEADER_BYTES + MESSAGE_BYTES;
+    let mut offset = HEADER_BYTES + MESSAGE_BYTES;
     loop {
-        let (length, kind) = (usize::from(half(at)?), half(at + 2)?);
+        let (length, kind) = (usize::from(read_u16(offset)?), read_u16(offset + 2)?);
         if kind == INET_DIAG_INFO {
-            let info = response.get(at + 4..at + length)?;
-            let word = |at: usize| Some(u32::from_ne_bytes(info.get(at..at + 4)?.try_into().ok()?));
+            let info = response.get(offset + 4..offset + length)?;
+            let read_u32 = |offset: usize| {
+                Some(u32::from_ne_bytes(info.get(offset..offset + 4)?.try_into().ok()?))
+            };
             return Some(TcpStats {
-                sent: word(SEGS_OUT_OFFSET)?,
-                retransmitted: word(RETRANS_OFFSET)?,
-                rtt_us: word(RTT_OFFSET)?,
+                sent: read_u32(SEGS_OUT_OFFSET)?,
+                retransmitted: read_u32(RETRANS_OFFSET)?,
+                rtt_us: read_u32(RTT_OFFSET)?,
             });
         }
         // Attributes are 4-byte aligned and at least as long as their header.
-        at += length.max(4).next_multiple_of(4);
+        offset += length.max(4).next_multiple_of(4);
     }
 }
 
@@ -106,22 +109,22 @@ mod tests {
         for address in ["127.0.0.1:0", "[::1]:0"] {
             // IPv6 may be unavailable.
             let Ok(listener) = TcpListener::bind(address) else { continue };
-            let there = listener.local_addr().expect("its address");
-            let mut client = TcpStream::connect(there).expect("a connection");
-            let (mut server, _) = listener.accept().expect("the other end");
-            let local = client.local_addr().expect("its address");
+            let there = listener.local_addr().unwrap();
+            let mut client = TcpStream::connect(there).unwrap();
+            let (mut server, _) = listener.accept().unwrap();
+            let local = client.local_addr().unwrap();
             let count = || tcp_stats(local, there).expect("the kernel knows the connection");
             let before = count();
             for _ in 0..5 {
-                client.write_all(b"x").expect("sent");
-                server.read_exact(&mut [0]).expect("received");
+                client.write_all(b"x").unwrap();
+                server.read_exact(&mut [0]).unwrap();
             }
             let after = count();
             assert!(after.sent >= before.sent + 5, "{before:?} {after:?}");
             assert_eq!(after.retransmitted, before.retransmitted, "nothing is lost on loopback");
             assert!((1..1_000_000).contains(&after.rtt_us), "{after:?}");
         }
-        let nobody = "127.0.0.1:1".parse().expect("an address");
+        let nobody = "127.0.0.1:1".parse().unwrap();
         assert_eq!(tcp_stats(nobody, nobody), None);
     }
 }

@@ -5,13 +5,10 @@
 use crate::core_loop::CoreMessage;
 use crate::mailbox::Mailbox;
 use crate::metrics::{MemberMetrics, PeerMetrics};
-use crate::peer::pledge_check::WirePledge;
 use crate::peer::quiescence::{QUIESCE_CELL, QuiesceSignal};
 use crate::peer::relay::{RELAY_CELL, RelayedMessage, Route, RouteState};
-use crate::wire::{
-    Handshake, HandshakeResponse, MAGIC, address, put_frame, read_json, take_frame, write_json,
-};
-use bytes::BytesMut;
+use crate::peer::state_check::WireDurableState;
+use crate::wire::{Handshake, HandshakeResponse, MAGIC, address, put_frame, read_json, write_json};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,13 +23,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// Maximum bytes queued for one peer. Further messages are dropped.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
-/// Maximum bytes from one peer waiting for the core thread. Reading then pauses.
-const UNDRAINED_BYTES_MAX: usize = 64 << 20;
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1_000);
 const DIAL_BACKOFF_MIN: Duration = Duration::from_millis(20);
 const DIAL_BACKOFF_MAX: Duration = Duration::from_millis(500);
@@ -50,7 +44,7 @@ const QUIESCED_ECHO_TIMEOUT_MS: u64 = 1_000;
 /// The assumed echo interval before the first echo, since the peer may still be starting.
 const FIRST_ECHO_MS: u64 = 1_000;
 /// The reserved cell number of probe frames, which are answered with one byte.
-const PROBE_CELL: u32 = u32::MAX;
+pub(super) const PROBE_CELL: u32 = u32::MAX;
 
 struct Link {
     queue: Rc<SendQueue>,
@@ -58,7 +52,7 @@ struct Link {
     task: JoinHandle<()>,
 }
 
-/// The behaviour of a reachable machine on which the peer does not respond.
+/// The reason why dialling a peer failed although its machine is reachable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DialFailure {
     /// The connection is refused.
@@ -77,7 +71,7 @@ struct SendQueue {
     /// The result of the last dial, if the peer did not respond.
     dial_failure: Cell<Option<DialFailure>>,
     /// The first and last time of the peer's consecutive reports that this member was removed.
-    removed: Cell<Option<(Instant, Instant)>>,
+    removal_reported: Cell<Option<(Instant, Instant)>>,
     /// Whether the peer supports relayed messages.
     supports_relay: Cell<bool>,
     route: Cell<RouteState>,
@@ -120,8 +114,8 @@ pub(crate) struct PeerLinks {
     metrics: Arc<MemberMetrics>,
     echoes: Rc<EchoMonitor>,
     tls: Option<Arc<Tls>>,
-    /// This process's incarnation and its pledge at startup.
-    startup: (u64, WirePledge),
+    /// This process's incarnation and its durable state at startup.
+    startup: (u64, WireDurableState),
     mailbox: Arc<Mailbox<CoreMessage>>,
 }
 
@@ -133,7 +127,7 @@ impl PeerLinks {
         metrics: Arc<MemberMetrics>,
         poll_interval: Duration,
         tls: Option<Arc<Tls>>,
-        startup: (u64, WirePledge),
+        startup: (u64, WireDurableState),
         mailbox: Arc<Mailbox<CoreMessage>>,
     ) -> PeerLinks {
         let heartbeats =
@@ -177,22 +171,23 @@ impl PeerLinks {
     /// Updates the links to match the address book. A working connection is kept, and new addresses
     /// apply to the next one. Closing it would lose in-flight messages, including the response to
     /// the address change.
-    pub fn update(&mut self, book: &BTreeMap<NodeId, Vec<String>>) {
-        if let Some(urls) = book.get(&self.id) {
+    pub fn update(&mut self, address_book: &BTreeMap<NodeId, Vec<String>>) {
+        if let Some(urls) = address_book.get(&self.id) {
             self.own_urls.borrow_mut().clone_from(urls);
         }
         let now = self.echoes.now_ms();
         self.links.retain(|id, Link { queue, task, .. }| {
-            let works = !queue.route.get().is_link_down(now, queue.connected.get());
-            let fits = |urls: &&Vec<String>| works || **urls == *queue.urls.borrow();
-            let kept = book.get(id).filter(|urls| !urls.is_empty()).filter(fits);
-            match kept {
+            let is_link_up = !queue.route.get().is_link_down(now, queue.connected.get());
+            let is_current = |urls: &&Vec<String>| is_link_up || **urls == *queue.urls.borrow();
+            let current_urls =
+                address_book.get(id).filter(|urls| !urls.is_empty()).filter(is_current);
+            match current_urls {
                 Some(urls) => queue.urls.borrow_mut().clone_from(urls),
                 None => task.abort(),
             }
-            kept.is_some()
+            current_urls.is_some()
         });
-        for (&id, urls) in book {
+        for (&id, urls) in address_book {
             if id == self.id || urls.is_empty() || self.links.contains_key(&id) {
                 continue;
             }
@@ -201,7 +196,7 @@ impl PeerLinks {
                 bytes: RefCell::new(Vec::new()),
                 connected: Cell::new(false),
                 dial_failure: Cell::new(None),
-                removed: Cell::new(None),
+                removal_reported: Cell::new(None),
                 supports_relay: Cell::new(false),
                 route: Cell::default(),
                 lost_promises: RefCell::default(),
@@ -213,7 +208,14 @@ impl PeerLinks {
             let (incarnation, held) = self.startup;
             let handshake = move || {
                 let urls = own_urls.borrow().clone();
-                Handshake::Stream { cluster, from, to: id.0, urls, life: incarnation, held }
+                Handshake::Stream {
+                    cluster,
+                    from,
+                    to: id.0,
+                    urls,
+                    incarnation,
+                    startup_state: held,
+                }
             };
             self.echoes.heartbeats.borrow_mut().track(id.0, FIRST_ECHO_MS, now);
             let context = DialContext {
@@ -239,7 +241,7 @@ impl PeerLinks {
     }
 
     /// Returns the peers with an open outbound connection.
-    pub fn connected(&self) -> BTreeSet<NodeId> {
+    pub fn connected_peers(&self) -> BTreeSet<NodeId> {
         self.links.iter().filter(|(_, l)| l.queue.connected.get()).map(|(id, _)| *id).collect()
     }
 
@@ -254,7 +256,7 @@ impl PeerLinks {
     pub fn is_removed(&self) -> bool {
         let reports_removal = |link: &&Link| {
             link.queue
-                .removed
+                .removal_reported
                 .get()
                 .is_some_and(|(first, last)| last - first > REMOVAL_CONFIRM_TIME)
         };
@@ -292,11 +294,11 @@ impl PeerLinks {
 
     /// Records a relayed message from `peer`. Returns whether relaying has just begun, or `None`
     /// for an unknown peer.
-    pub fn record_relayed(&self, peer: NodeId, by: NodeId) -> Option<bool> {
+    pub fn record_relayed(&self, peer: NodeId, relay: NodeId) -> Option<bool> {
         let now = self.echoes.now_ms();
         self.links
             .get(&peer)
-            .map(|link| link.queue.update_route(|route_state| route_state.on_relayed(by, now)))
+            .map(|link| link.queue.update_route(|route_state| route_state.on_relayed(relay, now)))
     }
 
     /// Returns whether all `peers` appear alive, using the timeout for quiesced cells.
@@ -322,8 +324,8 @@ impl PeerLinks {
         let (now, queue) = (self.echoes.now_ms(), &link.queue);
         let mut route_state = queue.route.get();
         // The peer is not listening, so relaying cannot help.
-        let down = queue.dial_failure.get() == Some(DialFailure::Refused);
-        if down || !route_state.may_need_relay(now, queue.connected.get()) {
+        let is_refused = queue.dial_failure.get() == Some(DialFailure::Refused);
+        if is_refused || !route_state.may_need_relay(now, queue.connected.get()) {
             return false;
         }
         let (incarnation, _) = self.startup;
@@ -332,13 +334,13 @@ impl PeerLinks {
         message.encode(&mut payload);
         let route = route_state.choose(now, queue.connected.get(), payload.len());
         queue.route.set(route_state);
-        let carries = |id: &NodeId| match route {
+        let is_on_route = |id: &NodeId| match route {
             Route::Direct => false,
-            Route::Via(by) => by == *id,
+            Route::Via(relay) => relay == *id,
             Route::ViaAll => *id != to,
         };
         let mut sent = false;
-        for (_, other) in self.links.iter().filter(|(id, _)| carries(id)) {
+        for (_, other) in self.links.iter().filter(|(id, _)| is_on_route(id)) {
             if other.queue.can_relay(now) {
                 other.queue.put(RELAY_CELL, |out| out.extend_from_slice(&payload));
                 sent = true;
@@ -365,9 +367,9 @@ impl PeerLinks {
 
 impl SendQueue {
     /// Returns the peer's URLs in round-robin order.
-    fn url(&self, turn: usize) -> Option<String> {
+    fn url(&self, attempt: usize) -> Option<String> {
         let urls = self.urls.borrow();
-        urls.get(turn.checked_rem(urls.len())?).cloned()
+        urls.get(attempt.checked_rem(urls.len())?).cloned()
     }
 
     /// Queues a frame. Returns `false` if it was dropped.
@@ -391,9 +393,9 @@ impl SendQueue {
 
     fn update_route<T>(&self, change: impl FnOnce(&mut RouteState) -> T) -> T {
         let mut route_state = self.route.get();
-        let changed = change(&mut route_state);
+        let result = change(&mut route_state);
         self.route.set(route_state);
-        changed
+        result
     }
 }
 
@@ -424,29 +426,31 @@ async fn dial_loop(handshake: impl Fn() -> Handshake, context: DialContext) {
                 backoff = DIAL_BACKOFF_MIN;
                 queue.supports_relay.set(passes);
                 queue.update_route(RouteState::on_connect);
-                queue.removed.set(None);
+                queue.removal_reported.set(None);
                 queue.bytes.borrow_mut().clear();
                 queue.connected.set(true);
                 context.mailbox.push(CoreMessage::LinkOpened(NodeId(context.peer)));
-                let note = |ends| {
+                let set_endpoints = |ends| {
                     *context.metrics.endpoints.lock().unwrap_or_else(PoisonError::into_inner) =
                         ends;
                 };
-                note(stream.ends());
-                let end = pump(stream, &context).await;
-                note(None);
+                set_endpoints(stream.socket_addrs());
+                let error = pump(stream, &context).await;
+                set_endpoints(None);
                 queue.connected.set(false);
-                tracing::debug!(url = %url, error = %end, "the connection to a peer ended");
+                tracing::debug!(url = %url, error = %error, "the connection to a peer ended");
             }
             Ok(DialOutcome::Removed) => {
                 let now = Instant::now();
-                let before = queue.removed.get();
+                let before = queue.removal_reported.get();
                 if before.is_none() {
-                    tracing::warn!(url = %url, "the peer says that this member was removed");
+                    tracing::warn!(url = %url, "a peer reports that this member was removed");
                 }
-                queue.removed.set(Some((before.map_or(now, |(first, _)| first), now)));
+                queue.removal_reported.set(Some((before.map_or(now, |(first, _)| first), now)));
             }
-            Ok(DialOutcome::LostPromises(what)) => *queue.lost_promises.borrow_mut() = Some(what),
+            Ok(DialOutcome::LostPromises(problem)) => {
+                *queue.lost_promises.borrow_mut() = Some(problem)
+            }
             Ok(DialOutcome::WrongMember(reason)) => {
                 tracing::debug!(url = %url, error = reason, "a peer refuses")
             }
@@ -472,18 +476,21 @@ enum DialOutcome {
 
 /// Connects to a peer URL and performs the handshake.
 async fn dial(url: &str, handshake: &Handshake, tls: Option<&Tls>) -> io::Result<DialOutcome> {
-    let late = |_| io::Error::from(io::ErrorKind::TimedOut);
-    let stream = timeout(DIAL_TIMEOUT, TcpStream::connect(address(url))).await.map_err(late)??;
+    let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
+    let stream =
+        timeout(DIAL_TIMEOUT, TcpStream::connect(address(url))).await.map_err(timed_out)??;
     let Ok(result) = timeout(DIAL_TIMEOUT, send_handshake(stream, url, handshake, tls)).await
     else {
         return Ok(DialOutcome::Silent);
     };
     let (stream, response) = result?;
     match response {
-        HandshakeResponse::Welcome { passes } => Ok(DialOutcome::Open(stream, passes)),
+        HandshakeResponse::Welcome { supports_relay: passes } => {
+            Ok(DialOutcome::Open(stream, passes))
+        }
         HandshakeResponse::Removed => Ok(DialOutcome::Removed),
-        HandshakeResponse::Forgotten { what } => Ok(DialOutcome::LostPromises(what)),
-        HandshakeResponse::Refused { why } => Ok(DialOutcome::WrongMember(why)),
+        HandshakeResponse::Forgotten { reason: problem } => Ok(DialOutcome::LostPromises(problem)),
+        HandshakeResponse::Refused { reason } => Ok(DialOutcome::WrongMember(reason)),
         other => Err(io::Error::other(format!("not ready: {other:?}"))),
     }
 }
@@ -517,13 +524,13 @@ async fn send_handshake(
 pub(crate) async fn query_peer(
     url: &str,
     handshake: &Handshake,
-    within: Duration,
+    time_limit: Duration,
     tls: Option<&Tls>,
 ) -> io::Result<HandshakeResponse> {
     let result = async {
         send_handshake(TcpStream::connect(address(url)).await?, url, handshake, tls).await
     };
-    let result = timeout(within, result).await;
+    let result = timeout(time_limit, result).await;
     Ok(result.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??.1)
 }
 
@@ -540,27 +547,27 @@ async fn pump(mut stream: Stream, context: &DialContext) -> io::Error {
     let mut byte = [0u8; 1];
     let mut probes = tokio::time::interval(PROBE_INTERVAL);
     probes.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut probed: Option<Instant> = None;
-    let mut rare = false;
+    let mut probe_sent_at: Option<Instant> = None;
+    let mut uses_quiesced_interval = false;
     loop {
-        if rare && !context.echoes.is_quiesced.get() {
+        if uses_quiesced_interval && !context.echoes.is_quiesced.get() {
             // Probe immediately after quiescence ends, to detect unreachable peers quickly.
-            rare = false;
+            uses_quiesced_interval = false;
             probes.reset_immediately();
         }
         let mut probe = false;
         tokio::select! {
             () = queue.notify.notified() => {}
-            _ = probes.tick(), if probed.is_none() => {
+            _ = probes.tick(), if probe_sent_at.is_none() => {
                 probe = true;
-                rare = context.echoes.is_quiesced.get();
-                if rare {
+                uses_quiesced_interval = context.echoes.is_quiesced.get();
+                if uses_quiesced_interval {
                     probes.reset_after(QUIESCED_PROBE_INTERVAL);
                 }
             }
-            read = stream.read(&mut byte) => match (read, probed.take()) {
-                (Ok(1), Some(at)) => {
-                    metrics.round_trip.observe_us(at.elapsed().as_micros() as u64);
+            read = stream.read(&mut byte) => match (read, probe_sent_at.take()) {
+                (Ok(1), Some(sent_at)) => {
+                    metrics.round_trip.observe_us(sent_at.elapsed().as_micros() as u64);
                     context.echoes.record_echo(context.peer);
                     queue.update_route(RouteState::on_echo);
                     continue;
@@ -573,7 +580,7 @@ async fn pump(mut stream: Stream, context: &DialContext) -> io::Error {
         std::mem::swap(&mut *queue.bytes.borrow_mut(), &mut sending);
         if probe {
             put_frame(&mut sending, PROBE_CELL, |_| ());
-            probed = Some(Instant::now());
+            probe_sent_at = Some(Instant::now());
             queue.update_route(|route_state| route_state.on_probe(context.echoes.now_ms()));
         }
         let sent = match stream.write_all(&sending).await {
@@ -591,116 +598,5 @@ async fn pump(mut stream: Stream, context: &DialContext) -> io::Error {
         if !queue.bytes.borrow().is_empty() {
             queue.notify.notify_one();
         }
-    }
-}
-
-/// Reads a peer's frames until its connection ends.
-pub(crate) async fn read_stream(
-    mut stream: Stream,
-    from: NodeId,
-    mailbox: Arc<Mailbox<CoreMessage>>,
-    metrics: Arc<MemberMetrics>,
-) {
-    let end = match read_frames(&mut stream, from, &mailbox, &metrics).await {
-        Ok(()) => "it was closed".to_owned(),
-        Err(e) => e.to_string(),
-    };
-    tracing::debug!(peer = %from, error = end, "the connection from a peer ended");
-    mailbox.push(CoreMessage::Disconnected(from));
-}
-
-async fn read_frames(
-    stream: &mut Stream,
-    from: NodeId,
-    mailbox: &Mailbox<CoreMessage>,
-    metrics: &MemberMetrics,
-) -> io::Result<()> {
-    let mut buffer = BytesMut::with_capacity(64 << 10);
-    let mut batch = Vec::new();
-    // Bytes received since the core thread last drained the mailbox.
-    let (mut waiting, mut drains) = (0, mailbox.drains());
-    // The peer's metrics exist only once this member also dials it.
-    let mut peer = None;
-    loop {
-        // Apply backpressure so that a stalled core does not accumulate unbounded input.
-        while waiting > UNDRAINED_BYTES_MAX && mailbox.drains() == drains {
-            sleep(DRAIN_POLL_INTERVAL).await;
-        }
-        if mailbox.drains() != drains {
-            (waiting, drains) = (0, mailbox.drains());
-        }
-        buffer.reserve(16 << 10);
-        let n = stream.read_buf(&mut buffer).await?;
-        if n == 0 {
-            return Ok(());
-        }
-        waiting += n;
-        if peer.is_none() {
-            peer = metrics.peers().get(&from).cloned();
-        }
-        if let Some(peer) = &peer {
-            peer.received_bytes.add(n as u64);
-        }
-        while let Some((cell, payload)) = take_frame(&mut buffer)? {
-            if cell == PROBE_CELL {
-                // Never blocks, because a peer has at most one probe in flight.
-                stream.write_all(&[0]).await?;
-                stream.flush().await?;
-                continue;
-            }
-            if cell == QUIESCE_CELL {
-                batch.push(CoreMessage::Quiesce { from, signal: QuiesceSignal::decode(payload)? });
-                continue;
-            }
-            if cell == RELAY_CELL {
-                batch.push(CoreMessage::Relayed {
-                    by: from,
-                    relayed: RelayedMessage::decode(payload)?,
-                });
-                continue;
-            }
-            let message = PeerMessage::decode(payload).map_err(io::Error::other)?;
-            batch.push(CoreMessage::Peer { from, cell, message });
-        }
-        if !batch.is_empty() {
-            mailbox.push_all(&mut batch);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::wire::put_frame;
-    use synod_kv_replica::WriteRequest;
-    use tokio::net::{TcpListener, TcpStream};
-
-    /// While the core thread is stalled, the data accepted from a peer is bounded.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn full_mailbox_applies_backpressure_to_peers() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let to = listener.local_addr().expect("its address");
-        let (sender, accepted) = tokio::join!(TcpStream::connect(to), listener.accept());
-        let (mut sender, accepted) = (sender.expect("connected"), accepted.expect("accepted").0);
-        let mailbox = Arc::new(Mailbox::new());
-        let reading = mailbox.clone();
-        tokio::spawn(async move {
-            let (mut stream, metrics) = (Stream::Plain(accepted), MemberMetrics::default());
-            read_frames(&mut stream, NodeId(2), &reading, &metrics).await
-        });
-        let items = vec![(1, WriteRequest::Command(vec![b'v'; 1 << 20].into()))];
-        let message = PeerMessage::Forward { term: 1, id: Default::default(), items };
-        let mut frame = Vec::new();
-        put_frame(&mut frame, 1, |out| message.encode(out));
-        let mut sent = 0;
-        let rest = |sent: usize| &frame[sent % frame.len()..];
-        while let Ok(written) = timeout(Duration::from_secs(1), sender.write(rest(sent))).await {
-            sent += written.expect("sent");
-            assert!(sent < 3 * UNDRAINED_BYTES_MAX, "it is read without an end");
-        }
-        assert!(sent >= UNDRAINED_BYTES_MAX, "{sent} bytes only");
-        mailbox.drain_into(&mut Vec::new());
-        let more = timeout(Duration::from_secs(10), sender.write_all(rest(sent))).await;
-        more.expect("the peer resumes reading").expect("sent");
     }
 }

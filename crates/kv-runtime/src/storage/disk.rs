@@ -14,7 +14,7 @@ const ZERO_FILL_BYTES: usize = 16 << 10;
 /// A journal directory.
 pub struct FileDisk {
     dir: PathBuf,
-    open: BTreeMap<String, File>,
+    open_files: BTreeMap<String, File>,
 }
 
 impl FileDisk {
@@ -24,19 +24,19 @@ impl FileDisk {
         if let Some(parent) = dir.parent() {
             sync_dir(parent)?;
         }
-        Ok(FileDisk { dir: dir.to_owned(), open: BTreeMap::new() })
+        Ok(FileDisk { dir: dir.to_owned(), open_files: BTreeMap::new() })
     }
 
     fn file(&mut self, name: &str) -> io::Result<&File> {
-        if !self.open.contains_key(name) {
+        if !self.open_files.contains_key(name) {
             let file = OpenOptions::new().read(true).write(true).open(self.dir.join(name))?;
-            self.open.insert(name.to_owned(), file);
+            self.open_files.insert(name.to_owned(), file);
         }
-        Ok(&self.open[name])
+        Ok(&self.open_files[name])
     }
 }
 
-/// Makes the names in a directory durable.
+/// Makes a directory's entries durable.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
@@ -95,14 +95,14 @@ impl Disk for FileDisk {
     }
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
-        self.open.remove(from);
-        self.open.remove(to);
+        self.open_files.remove(from);
+        self.open_files.remove(to);
         std::fs::rename(self.dir.join(from), self.dir.join(to))?;
         sync_dir(&self.dir)
     }
 
     fn remove(&mut self, name: &str) -> io::Result<()> {
-        self.open.remove(name);
+        self.open_files.remove(name);
         std::fs::remove_file(self.dir.join(name))?;
         sync_dir(&self.dir)
     }

@@ -1,6 +1,6 @@
 //! A member's identity, stored in `member.json` in its data directory.
 
-use crate::bootstrap::{StartError, fail};
+use crate::bootstrap::{StartError, with_context};
 use crate::storage::disk::{sync_dir, write_atomically};
 use crate::wire::PeerInfo;
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,7 @@ pub(crate) fn read_identity(dir: &Path) -> Result<Option<MemberIdentity>, StartE
         Err(e) => return Err(StartError(format!("cannot read {}: {e}", path.display()))),
     };
     let identity: MemberIdentity = serde_json::from_slice(&bytes)
-        .map_err(fail(format!("{} is damaged; start with --rebuild", path.display())))?;
+        .map_err(with_context(format!("{} is damaged; start with --rebuild", path.display())))?;
     if identity.format != LAYOUT_VERSION {
         return Err(StartError(format!(
             "{} has layout {}, but this version supports {LAYOUT_VERSION}: use the version that wrote it",
@@ -91,10 +91,10 @@ impl MemberIdentity {
 
     /// Writes `member.json` durably.
     pub(crate) fn write(&self, dir: &Path) -> Result<(), StartError> {
-        let json = serde_json::to_vec_pretty(self).map_err(fail("member.json"))?;
+        let json = serde_json::to_vec_pretty(self).map_err(with_context("member.json"))?;
         write_atomically(&dir.join("member.json"), &json)
-            .map_err(fail("cannot write member.json"))?;
-        sync_dir(dir).map_err(fail("cannot sync the data directory"))
+            .map_err(with_context("cannot write member.json"))?;
+        sync_dir(dir).map_err(with_context("cannot sync the data directory"))
     }
 
     /// Creates the identity of an initial member of a new cluster.

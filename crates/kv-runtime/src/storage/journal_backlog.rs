@@ -16,8 +16,8 @@ const RETAINED_BYTES_MAX: u64 = 4 << 30;
 /// Maximum segments deleted between two appends, because deletion blocks appends.
 const TRIM_SEGMENTS_MAX: u64 = 4;
 
-/// Returns how many bytes may be retained, given that `retained` already are: half of the space that
-/// bulk writers would have without the backlog.
+/// Returns the backlog's budget in bytes: half of the space that bulk writers would have without
+/// it. `retained` is the backlog's current size.
 fn budget(retained: u64, space: DiskSpace) -> u64 {
     let without_backlog = DiskSpace { free: space.free.saturating_add(retained), ..space };
     (without_backlog.available(WriteClass::Bulk) / 2).min(RETAINED_BYTES_MAX)
@@ -74,7 +74,7 @@ fn read_entries(plan: &ReadPlan, dir: &Path, node: NodeId) -> io::Result<Entries
     let entries = committed_entries(records, plan.from, plan.upto)
         .map_err(|e| io::Error::other(e.to_string()))?;
     if entries.is_empty() {
-        return Err(io::Error::other("the backlog outgrew its share of the disk"));
+        return Err(io::Error::other("the backlog exceeded its share of the disk"));
     }
     Ok(entries)
 }
@@ -91,7 +91,7 @@ fn read_response(to: NodeId, from: u64, read: io::Result<Entries>) -> CoreMessag
             peer = %to,
             index = from,
             error = %error,
-            "cannot read a member's backlog, so it needs another snapshot"
+            "cannot read a member's backlog from the journal; the member needs another snapshot"
         ),
     }
     CoreMessage::JournalRead { to, from, entries: read.unwrap_or_default() }

@@ -73,8 +73,8 @@ fn run(
         // Under CPU contention, let the core thread add records to this batch. Otherwise this
         // returns immediately.
         std::thread::yield_now();
-        let mut done: Option<WriteSeq> = None;
-        let mut forget = None;
+        let mut last_seq: Option<WriteSeq> = None;
+        let mut truncate_upto = None;
         let mut last = 0;
         while let Some(next) = job {
             match next {
@@ -83,10 +83,10 @@ fn run(
                     record.encode(&mut buffer);
                     records.push((cell.0, from..buffer.len()));
                     spans.push(record.span());
-                    done = Some(seq);
+                    last_seq = Some(seq);
                     last = last.max(l);
                 }
-                JournalJob::Truncate { upto } => forget = Some(upto),
+                JournalJob::Truncate { upto } => truncate_upto = Some(upto),
                 JournalJob::Keep { from } => backlog.index.keep_from(from),
                 JournalJob::Read { to, from, upto } => backlog.read(to, from, upto, mailbox),
             }
@@ -94,9 +94,9 @@ fn run(
             let bytes = buffer.len() + 64 * records.len();
             job = if bytes < BATCH_BYTES_MAX { jobs.try_recv().ok() } else { None };
         }
-        if let Some(seq) = done {
+        if let Some(seq) = last_seq {
             let started = Instant::now();
-            metrics.journal_writing.begin();
+            metrics.journal_writing.start();
             let encoded = records.iter().map(|(cell, part)| (*cell, &buffer[part.clone()]));
             let segment = journal.append(encoded)?;
             metrics.journal_writing.end();
@@ -112,7 +112,7 @@ fn run(
             mailbox.push(CoreMessage::Persisted(seq));
             spares.ensure_spare(&mut journal);
         }
-        if let Some(upto) = forget {
+        if let Some(upto) = truncate_upto {
             backlog.index.release_before(retention.release(upto, journal.segment()));
         }
         backlog.trim(&mut journal)?;
@@ -133,8 +133,8 @@ impl SegmentPreallocator {
     }
 
     fn ensure_spare(&mut self, journal: &mut Journal<FileDisk>) {
-        if let Some(made) = &self.in_progress {
-            match made.try_recv() {
+        if let Some(receiver) = &self.in_progress {
+            match receiver.try_recv() {
                 Ok(Some(name)) => journal.add_spare(name),
                 // For example, the disk is full. The journal will hit and report the error itself.
                 Ok(None) | Err(TryRecvError::Disconnected) => {}
@@ -147,12 +147,12 @@ impl SegmentPreallocator {
         let (dir, bytes) = (self.dir.clone(), self.segment_bytes);
         let thread = std::thread::Builder::new().name("spare".into());
         let started = thread.spawn(move || {
-            let made = FileDisk::open(&dir).and_then(|mut disk| {
-                let making = format!("{name}.making");
-                disk.create(&making, bytes)?;
-                disk.rename(&making, &name)
+            let result = FileDisk::open(&dir).and_then(|mut disk| {
+                let temp_name = format!("{name}.making");
+                disk.create(&temp_name, bytes)?;
+                disk.rename(&temp_name, &name)
             });
-            let _ = tx.send(made.ok().map(|()| name));
+            let _ = tx.send(result.ok().map(|()| name));
         });
         self.in_progress = started.ok().map(|_| rx);
     }

@@ -7,7 +7,7 @@
 //!   durable before anything is moved, and remains until the member has rejoined. So it never
 //!   bootstraps a new cluster, which would lose acknowledged writes.
 
-use crate::bootstrap::{MemberConfig, StartError, fail};
+use crate::bootstrap::{MemberConfig, StartError, with_context};
 use crate::storage::disk::{FileDisk, sync_dir, write_atomically};
 use crate::storage::identity::{LAYOUT_VERSION, MemberIdentity, has_journal};
 use std::io::ErrorKind;
@@ -21,7 +21,7 @@ pub(crate) const REBUILD_MARKER: &str = "REBUILDING";
 
 /// Returns the reason if this member must rebuild from its peers. Sets the data aside if the marker
 /// exists, or if a rebuild was requested and the data is corrupt.
-pub(crate) fn begin(config: &MemberConfig) -> Result<Option<String>, StartError> {
+pub(crate) fn prepare(config: &MemberConfig) -> Result<Option<String>, StartError> {
     let dir = &config.data_dir;
     let marker = dir.join(REBUILD_MARKER);
     if marker.exists() {
@@ -33,29 +33,29 @@ pub(crate) fn begin(config: &MemberConfig) -> Result<Option<String>, StartError>
     if !config.rebuild {
         return Ok(None);
     }
-    let Some(what) = find_corruption(config)? else {
+    let Some(problem) = find_corruption(config)? else {
         tracing::info!("nothing to rebuild: the data is intact");
         return Ok(None);
     };
-    let others = config.initial_cluster.iter().filter(|(name, _)| *name != config.name);
-    if others.count() == 0 {
+    let peers = config.initial_cluster.iter().filter(|(name, _)| *name != config.name);
+    if peers.count() == 0 {
         return Err(StartError(format!(
-            "the data cannot be rebuilt ({what}): the initial cluster names no other member to fetch it from. List the current members in it, or restore a snapshot (`synod snapshot \
-             restore`)"
+            "the data cannot be rebuilt ({problem}): the initial cluster has no other member to fetch it from. \
+             List the current members in the initial cluster, or restore a snapshot (`synod snapshot restore`)"
         )));
     }
-    tracing::warn!(error = what, "the data is damaged");
-    write_atomically(&marker, b"").map_err(fail("cannot write the rebuild marker"))?;
-    sync_dir(dir).map_err(fail("cannot sync the data directory"))?;
+    tracing::warn!(error = problem, "the data is damaged");
+    write_atomically(&marker, b"").map_err(with_context("cannot write the rebuild marker"))?;
+    sync_dir(dir).map_err(with_context("cannot sync the data directory"))?;
     set_aside(dir)?;
     Ok(Some(String::new()))
 }
 
 /// Removes the marker once the member's new ID is durable.
-pub(crate) fn end(dir: &Path) -> Result<(), StartError> {
+pub(crate) fn remove_marker(dir: &Path) -> Result<(), StartError> {
     std::fs::remove_file(dir.join(REBUILD_MARKER))
-        .map_err(fail("cannot remove the rebuild marker"))?;
-    sync_dir(dir).map_err(fail("cannot sync the data directory"))
+        .map_err(with_context("cannot remove the rebuild marker"))?;
+    sync_dir(dir).map_err(with_context("cannot sync the data directory"))
 }
 
 /// Reads all of a member's data and describes any corruption. Other read failures, such as I/O
@@ -66,10 +66,10 @@ fn find_corruption(config: &MemberConfig) -> Result<Option<String>, StartError> 
         Ok(bytes) => bytes,
         Err(e) if e.kind() == ErrorKind::NotFound => {
             // A member without any data is new or has lost its disk. Its peers know which.
-            let lost = has_journal(dir);
-            return Ok(lost.then(|| "member.json is missing".into()));
+            let has_orphaned_journal = has_journal(dir);
+            return Ok(has_orphaned_journal.then(|| "member.json is missing".into()));
         }
-        Err(e) => return Err(fail("cannot read member.json")(e)),
+        Err(e) => return Err(with_context("cannot read member.json")(e)),
     };
     let identity: MemberIdentity = match serde_json::from_slice(&identity) {
         Ok(identity) => identity,
@@ -79,10 +79,11 @@ fn find_corruption(config: &MemberConfig) -> Result<Option<String>, StartError> 
         // Another version's layout is not corruption. Startup reports it.
         return Ok(None);
     }
-    if let Some(what) = identity.missing_data(dir) {
-        return Ok(Some(what));
+    if let Some(problem) = identity.missing_data(dir) {
+        return Ok(Some(problem));
     }
-    let disk = FileDisk::open(&dir.join("journal")).map_err(fail("cannot open the journal"))?;
+    let disk =
+        FileDisk::open(&dir.join("journal")).map_err(with_context("cannot open the journal"))?;
     let options =
         JournalOptions { segment_bytes: config.segment_bytes, ..JournalOptions::default() };
     match Journal::open_each(disk, identity.id, options, |_, _| {}) {
@@ -119,13 +120,13 @@ fn set_aside(dir: &Path) -> Result<(), StartError> {
     }
     let aside = (1..).map(|n| dir.join(format!("damaged-{n}"))).find(|p| !p.exists());
     let aside = aside.unwrap_or_else(|| dir.join("damaged"));
-    std::fs::create_dir(&aside).map_err(fail("cannot set the damaged data aside"))?;
+    std::fs::create_dir(&aside).map_err(with_context("cannot set the damaged data aside"))?;
     for name in existing() {
         let from = dir.join(name);
         std::fs::rename(&from, aside.join(name))
-            .map_err(fail(format!("cannot set {} aside", from.display())))?;
+            .map_err(with_context(format!("cannot set {} aside", from.display())))?;
     }
     let aside = aside.display();
     tracing::warn!(%aside, "the old data was kept: delete it once this member is a voter again");
-    sync_dir(dir).map_err(fail("cannot sync the data directory"))
+    sync_dir(dir).map_err(with_context("cannot sync the data directory"))
 }

@@ -17,7 +17,8 @@ use synod_kv_store::{DiskOptions, DiskStore, DiskView};
 /// The directory with the other cells' data, and its name while a restore fills it.
 const CELLS_DIR: &str = "cells";
 const CELLS_STAGING_DIR: &str = "cells.restoring";
-/// A file that proves that the state in its directory was written by a restore that has not finished.
+/// The marker file of an unfinished restore. It proves that the restore wrote the state in its
+/// directory.
 const RESTORE_MARKER: &str = "restoring";
 
 /// Returns whether the directory holds an unfinished restore. Writing `member.json` is the last
@@ -38,9 +39,9 @@ pub struct RestoreTarget {
     protocol: Protocol,
 }
 
-fn fail<E: std::fmt::Display>(what: &str) -> impl FnOnce(E) -> StartError {
-    let what = what.to_owned();
-    move |e| StartError(format!("{what}: {e}"))
+fn with_context<E: std::fmt::Display>(context: &str) -> impl FnOnce(E) -> StartError {
+    let context = context.to_owned();
+    move |e| StartError(format!("{context}: {e}"))
 }
 
 impl RestoreTarget {
@@ -53,9 +54,9 @@ impl RestoreTarget {
         protocol: Protocol,
     ) -> Result<RestoreTarget, StartError> {
         if dir.join("member.json").exists() || has_journal(dir) {
-            let what =
+            let message =
                 format!("{} already holds a node's data: choose another directory", dir.display());
-            return Err(StartError(what));
+            return Err(StartError(message));
         }
         if std::fs::read_dir(dir.join(CELLS_DIR)).is_ok_and(|mut cells| cells.next().is_some()) {
             let cells = dir.join(CELLS_DIR);
@@ -66,7 +67,7 @@ impl RestoreTarget {
         }
         if dir.join(CELLS_STAGING_DIR).exists() {
             std::fs::remove_dir_all(dir.join(CELLS_STAGING_DIR))
-                .map_err(fail("cannot remove the leftovers of an earlier restore"))?;
+                .map_err(with_context("cannot remove the leftovers of an earlier restore"))?;
         }
         if is_half_restored(dir) {
             if !dir.join(RESTORE_MARKER).exists() {
@@ -77,7 +78,7 @@ impl RestoreTarget {
                 )));
             }
             std::fs::remove_dir_all(dir.join("state"))
-                .map_err(fail("cannot remove the leftovers of an earlier restore"))?;
+                .map_err(with_context("cannot remove the leftovers of an earlier restore"))?;
         }
         MemberIdentity::for_initial_member(
             name,
@@ -85,12 +86,12 @@ impl RestoreTarget {
             token,
             protocol,
         )?;
-        std::fs::create_dir_all(dir).map_err(fail("cannot create the data directory"))?;
+        std::fs::create_dir_all(dir).map_err(with_context("cannot create the data directory"))?;
         write_atomically(&dir.join(RESTORE_MARKER), b"")
-            .map_err(fail("cannot begin the restore"))?;
+            .map_err(with_context("cannot begin the restore"))?;
         let mut store = DiskStore::open(dir.join("state"), DiskOptions::default())
-            .map_err(fail("cannot create the state store"))?;
-        store.stage_begin().map_err(fail("cannot import the snapshot"))?;
+            .map_err(with_context("cannot create the state store"))?;
+        store.stage_begin().map_err(with_context("cannot import the snapshot"))?;
         let (dir, name, token) = (dir.to_owned(), name.to_owned(), token.to_owned());
         let initial_cluster = initial_cluster.to_vec();
         Ok(RestoreTarget { dir, store, is_staging: true, name, initial_cluster, token, protocol })
@@ -104,7 +105,7 @@ impl RestoreTarget {
     /// Adds a batch of the snapshot's key-value pairs.
     pub fn put(&mut self, pairs: Vec<(Space, Bytes, Bytes)>) -> Result<(), StartError> {
         if self.is_staging {
-            return self.store.stage_put(pairs).map_err(fail("cannot import the snapshot"));
+            return self.store.stage_put(pairs).map_err(with_context("cannot import the snapshot"));
         }
         let ops = pairs.into_iter().map(|(space, key, value)| (space, key, Some(value))).collect();
         self.change(|_| Ok(StoreBatch { ops }))
@@ -116,19 +117,19 @@ impl RestoreTarget {
         change: impl FnOnce(&DiskView) -> Result<StoreBatch, StoreError>,
     ) -> Result<(), StartError> {
         self.end_staging()?;
-        let batch = change(&self.store.view()).map_err(fail("cannot read the state"))?;
-        self.store.commit(batch).map_err(fail("cannot import the snapshot"))
+        let batch = change(&self.store.view()).map_err(with_context("cannot read the state"))?;
+        self.store.commit(batch).map_err(with_context("cannot import the snapshot"))
     }
 
     fn end_staging(&mut self) -> Result<(), StartError> {
         if std::mem::take(&mut self.is_staging) {
-            self.store.stage_swap().map_err(fail("cannot complete the state"))
+            self.store.stage_swap().map_err(with_context("cannot finalize the restored state"))
         } else {
             Ok(())
         }
     }
 
-    /// Adds `salt` to the cluster token, so that only members with the same mark form a cluster.
+    /// Adds `salt` to the cluster token, so that only members with the same salt form a cluster.
     pub fn salt_token(&mut self, salt: u64) {
         self.token = format!("{}-{salt:016x}", self.token);
     }
@@ -160,26 +161,28 @@ impl RestoreTarget {
         edit: impl FnOnce(&mut StateEditor<'_>) -> Result<(), StartError>,
     ) -> Result<(i64, Vec<(String, Bytes)>), StartError> {
         self.end_staging()?;
-        let first = initial_members(&self.initial_cluster, &self.token);
+        let initial = initial_members(&self.initial_cluster, &self.token);
         let identity =
-            MemberIdentity::for_initial_member(&self.name, &first, &self.token, self.protocol)?;
-        let founders = first.iter().map(|(id, (name, peer_urls))| InitialMember {
+            MemberIdentity::for_initial_member(&self.name, &initial, &self.token, self.protocol)?;
+        let founders = initial.iter().map(|(id, (name, peer_urls))| InitialMember {
             id: NodeId(*id),
             name: name.clone(),
             peer_urls: peer_urls.clone(),
         });
         let founders: Vec<InitialMember> = founders.collect();
-        let members = first.into_iter().map(|(id, (name, peer_urls))| MemberInfo {
+        let members = initial.into_iter().map(|(id, (name, peer_urls))| MemberInfo {
             id: NodeId(id),
             name,
             peer_urls,
             client_urls: Vec::new(),
         });
         let mut state = StateMachine::open(self.store, StateLimits::default())
-            .map_err(fail("cannot read the state"))?;
+            .map_err(with_context("cannot read the state"))?;
         let cells = state.reader().published().cells().clone();
         if let Some(name) = saved.iter().find(|name| cells.iter().all(|cell| cell.name != **name)) {
-            return Err(StartError(format!("the snapshot lists no cell {name:?} besides main")));
+            return Err(StartError(format!(
+                "cell {name:?} is not among the snapshot's additional cells (those other than main)"
+            )));
         }
         state.rebase(bump, 1, 1, members);
         release_read_locks(&mut state)?;
@@ -198,22 +201,22 @@ impl RestoreTarget {
             target.finish(bump)?;
         }
         register_cells(&mut state, cells.iter(), &founders)?;
-        state.commit().map_err(fail("cannot write the state"))?;
+        state.commit().map_err(with_context("cannot write the state"))?;
         edit(&mut StateEditor(&mut state))?;
-        state.store_mut().sync().map_err(fail("cannot sync the state"))?;
+        state.store_mut().sync().map_err(with_context("cannot sync the state"))?;
         if !cells.is_empty() {
             sync_dir(&unfinished)
                 .and_then(|()| std::fs::rename(&unfinished, self.dir.join(CELLS_DIR)))
                 .and_then(|()| sync_dir(&self.dir))
-                .map_err(fail("cannot complete the cells"))?;
+                .map_err(with_context("cannot finalize the restored cells"))?;
         }
         // Write this last, because it marks the directory as a node's.
-        let json = serde_json::to_vec_pretty(&identity).map_err(fail("member.json"))?;
+        let json = serde_json::to_vec_pretty(&identity).map_err(with_context("member.json"))?;
         write_atomically(&self.dir.join("member.json"), &json)
-            .map_err(fail("cannot write member.json"))?;
+            .map_err(with_context("cannot write member.json"))?;
         std::fs::remove_file(self.dir.join(RESTORE_MARKER))
-            .map_err(fail("cannot finish the restore"))?;
-        sync_dir(&self.dir).map_err(fail("cannot sync the data directory"))?;
+            .map_err(with_context("cannot finish the restore"))?;
+        sync_dir(&self.dir).map_err(with_context("cannot sync the data directory"))?;
         Ok((state.revision(), empty))
     }
 }
@@ -226,8 +229,8 @@ fn release_read_locks(state: &mut StateMachine<DiskStore>) -> Result<(), StartEr
     let ids: Vec<TxnId> =
         parts.filter(|part| part.txn.is_read_only()).map(|part| part.id).collect();
     for id in ids {
-        let abort = Command::TwoPhase(TwoPhaseStep::Finish { id, done: None });
-        let applied = state.apply(1, 1, &abort).map_err(fail("cannot release a lock"))?;
+        let abort = Command::TwoPhase(TwoPhaseStep::Finish { id, committed_branch: None });
+        let applied = state.apply(1, 1, &abort).map_err(with_context("cannot release a lock"))?;
         applied.map_err(|e| StartError(format!("cannot release a lock: {e:?}")))?;
     }
     Ok(())
@@ -242,13 +245,14 @@ fn register_cells<'a>(
 ) -> Result<(), StartError> {
     let mut apply = |change| {
         let applied = state.apply(1, 1, &Command::Cells(change));
-        let applied = applied.map_err(fail("cannot list the cells"))?;
+        let applied = applied.map_err(with_context("cannot list the cells"))?;
         applied.map(drop).map_err(|e| StartError(format!("cannot list the cells: {e:?}")))
     };
     let mut last = FIRST_CELL;
     for cell in cells {
         let add = CellsChange::Add(CellInfo { members: founders.to_vec(), ..cell.clone() });
-        // The directory numbers cells in sequence, so the numbers of removed cells are used up first.
+        // The directory numbers cells sequentially, so add and remove a placeholder to skip each
+        // removed cell's number.
         for _ in last + 1..cell.number {
             apply(add.clone())?;
             apply(CellsChange::Remove(cell.name.clone()))?;
@@ -265,18 +269,18 @@ mod tests {
 
     #[test]
     fn interrupted_restore_is_detected_and_can_be_repeated() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().unwrap();
         let cluster = [("a".to_owned(), "http://127.0.0.1:1".to_owned())];
         let create = || RestoreTarget::create(dir.path(), "a", &cluster, "t", Protocol::Raft);
-        let left = create().expect("an empty directory").scratch_dir().join("download");
-        std::fs::write(&left, "keys").expect("space");
+        let left = create().unwrap().scratch_dir().join("download");
+        std::fs::write(&left, "keys").unwrap();
         assert!(is_half_restored(dir.path()));
-        create().expect("again").finish(0).expect("the restore finishes");
+        create().unwrap().finish(0).unwrap();
         assert!(!is_half_restored(dir.path()) && !left.exists());
         let refused = create().err().expect("a directory with data is refused").to_string();
         assert!(refused.contains("already holds"), "{refused}");
         // A leftover state directory may be the last copy of a cluster's data.
-        std::fs::remove_file(dir.path().join("member.json")).expect("the file exists");
+        std::fs::remove_file(dir.path().join("member.json")).unwrap();
         let refused = create().err().expect("a directory with a state is refused").to_string();
         assert!(
             refused.contains("move it elsewhere") && dir.path().join("state").exists(),

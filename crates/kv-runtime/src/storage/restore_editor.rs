@@ -18,7 +18,8 @@ fn edit_error(reason: impl std::fmt::Display) -> StartError {
 
 impl StateEditor<'_> {
     fn apply(&mut self, ops: Vec<Op>) -> Result<(), StartError> {
-        // An alarm that names no member survives the change of members, and would reject the write.
+        // An alarm that is not tied to a member survives the membership change, and would reject
+        // the write.
         for (member, kind) in self.0.alarms().clone() {
             let cleared = self.0.apply(1, 1, &Command::Alarm { raise: false, member, kind });
             cleared.map_err(edit_error)?.map_err(|e| edit_error(format!("{e:?}")))?;

@@ -54,17 +54,17 @@ struct NodeSnapshot {
 }
 
 impl NodeSnapshot {
-    /// Returns the events that lead from this state to `now`.
-    fn diff(&self, now: &NodeSnapshot, name: &[u8]) -> Vec<Event> {
+    /// Returns the events that lead from this state to `current`.
+    fn diff(&self, current: &NodeSnapshot, name: &[u8]) -> Vec<Event> {
         let mut events = Vec::new();
-        match (self.node, now.node) {
+        match (self.node, current.node) {
             (Some(_), None) => events.push(Event::Deleted),
             (None, Some((_, generation))) => events.push(Event::Created(generation)),
             (Some(old), Some(new)) if old.0 != new.0 => events.push(Event::Created(new.1)),
             (Some(old), Some(new)) if old != new => events.push(Event::Changed(new.1)),
             _ => {}
         }
-        for (name, (instance, generation)) in &now.children {
+        for (name, (instance, generation)) in &current.children {
             let (name, generation) = (name.clone(), *generation);
             match self.children.get(&name) {
                 Some(old) if old.0 != *instance => {
@@ -78,20 +78,20 @@ impl NodeSnapshot {
                 None => events.push(Event::ChildAdded(name, generation)),
             }
         }
-        for name in self.children.keys().filter(|n| !now.children.contains_key(*n)) {
+        for name in self.children.keys().filter(|n| !current.children.contains_key(*n)) {
             events.push(Event::ChildRemoved(name.clone()));
         }
-        for holder in now.holders.iter().filter(|(t, _)| !self.holders.contains_key(t)) {
+        for holder in current.holders.iter().filter(|(t, _)| !self.holders.contains_key(t)) {
             events.push(Event::LockAcquired(holder.1.sequencer(name), owner(holder.1)));
         }
-        for waiter in now.waiters.iter().filter(|(t, _)| !self.waiters.contains_key(t)) {
+        for waiter in current.waiters.iter().filter(|(t, _)| !self.waiters.contains_key(t)) {
             events.push(Event::LockConflict(owner(waiter.1)));
         }
         events
     }
 }
 
-/// Reads a node's state from this member, at the stamp's revision or later.
+/// Reads a node's state from this member, at the returned header's revision or later.
 async fn read_snapshot(cell: &Keyspace, path: &FilePath) -> Result<(NodeSnapshot, ResponseMeta)> {
     let meta = cell.current_meta();
     let key = KeyRange { key: path.key(), end: Bytes::new() };
@@ -111,22 +111,23 @@ async fn read_snapshot(cell: &Keyspace, path: &FilePath) -> Result<(NodeSnapshot
     let children = found.kvs.iter().filter_map(child).collect();
     let (queue, _) = queue_reads::read(cell, path.as_str().as_bytes()).await?;
     let by_token = |c: &Contender| (c.kv.create_revision, c.clone());
-    let held: BTreeMap<i64, Contender> = holders(&queue).map(by_token).collect();
-    let waits =
-        |c: &&Contender| c.claim.guards().is_none() && !held.contains_key(&c.kv.create_revision);
-    let waiters = queue.iter().filter(waits).map(by_token).collect();
-    Ok((NodeSnapshot { node, children, holders: held, waiters }, meta))
+    let holders_by_token: BTreeMap<i64, Contender> = holders(&queue).map(by_token).collect();
+    let is_waiting = |c: &&Contender| {
+        c.claim.guards().is_none() && !holders_by_token.contains_key(&c.kv.create_revision)
+    };
+    let waiters = queue.iter().filter(is_waiting).map(by_token).collect();
+    Ok((NodeSnapshot { node, children, holders: holders_by_token, waiters }, meta))
 }
 
 /// Streams the events of a node, its children and its lock.
 pub fn events(cell: &Keyspace, path: &str) -> Result<ResponseReceiver<(Event, ResponseMeta)>> {
     let path = node_path(path)?;
-    let needs = vec![
+    let permissions = vec![
         (key_of_file(&path), KeyPermission::Read),
         (keys_below_file(&path), KeyPermission::Read),
     ];
     let stream = |cell, tx| async move { stream_events(&cell, &path, &tx).await };
-    Ok(cell.delegate_stream(needs, 0, stream))
+    Ok(cell.delegate_stream(permissions, 0, stream))
 }
 
 async fn stream_events(
@@ -157,16 +158,16 @@ async fn stream_events(
             changed = leader.changed() => changed.map_err(|_| STOPPED)?,
             () = tx.closed() => return Ok(()),
         }
-        let leads = *leader.borrow_and_update();
+        let current_leader = *leader.borrow_and_update();
         // Report a failover only once the new leader is known.
-        if leads.1 != 0 && leads.1 != last_leader.1 {
-            let over = last_leader.1 != 0;
-            last_leader = leads;
-            pending.extend(over.then_some(Event::FailedOver));
+        if current_leader.1 != 0 && current_leader.1 != last_leader.1 {
+            let failed_over = last_leader.1 != 0;
+            last_leader = current_leader;
+            pending.extend(failed_over.then_some(Event::FailedOver));
         }
-        let now;
-        (now, meta) = read_snapshot(cell, path).await?;
-        pending.extend(seen.diff(&now, name));
-        seen = now;
+        let current;
+        (current, meta) = read_snapshot(cell, path).await?;
+        pending.extend(seen.diff(&current, name));
+        seen = current;
     }
 }

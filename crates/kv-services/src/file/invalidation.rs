@@ -12,8 +12,8 @@ use tokio::sync::mpsc::Sender;
 /// Maximum registrations released per call.
 const RELEASES_MAX: usize = 128;
 
-/// Streams the registrations of the caller's session that writers are waiting for, until the
-/// session ends.
+/// Streams the session's cache registrations that block a writer, until the session ends. The
+/// caller must own the session.
 pub fn invalidations(
     cell: &Keyspace,
     session: i64,
@@ -71,7 +71,9 @@ pub async fn release(
 ) -> Result<ResponseMeta> {
     let release = async {
         if registrations.len() > RELEASES_MAX {
-            return Err(Error::Invalid(format!("at most {RELEASES_MAX} registrations at a time")));
+            return Err(Error::Invalid(format!(
+                "at most {RELEASES_MAX} registrations can be released at a time"
+            )));
         }
         let released = cell.commit_txn(releasing(session, registrations)).await;
         Ok(released.map_err(|e| e.or_no_session(session))?.1)

@@ -43,7 +43,7 @@ pub fn path(text: &str) -> Result<FilePath> {
 pub fn node_path(text: &str) -> Result<FilePath> {
     let path = path(text)?;
     if path.is_root() {
-        return Err(Error::Invalid("the root has no contents: a path is needed".into()));
+        return Err(Error::Invalid("the root has no contents: specify a path".into()));
     }
     Ok(path)
 }
@@ -53,18 +53,18 @@ struct ObjectRead {
     value: CachedValue,
     /// The revision of the new cache registration, or 0.
     registered: i64,
-    at: ResponseMeta,
+    meta: ResponseMeta,
 }
 
 /// Reads an object, and registers `session` for it unless that is 0.
 async fn read_object(cell: &Keyspace, object: &CacheKey, session: i64) -> Result<ObjectRead> {
     if session == 0 {
         cell.barrier().await?;
-        let (found, at) = cell.read(read_request(object)).await?;
-        return Ok(ObjectRead { value: decode_complete(object, &found)?, registered: 0, at });
+        let (found, meta) = cell.read(read_request(object)).await?;
+        return Ok(ObjectRead { value: decode_complete(object, &found)?, registered: 0, meta });
     }
     let registering = cell.commit_txn(register(object, session)).await;
-    let (result, at) = registering.map_err(|e| e.or_no_session(session))?;
+    let (result, meta) = registering.map_err(|e| e.or_no_session(session))?;
     let (registered, found) = parse_registration(result)
         .ok_or_else(|| Error::Internal("unexpected response to a cache registration".into()))?;
     let value = decode_complete(object, &found)?;
@@ -74,7 +74,7 @@ async fn read_object(cell: &Keyspace, object: &CacheKey, session: i64) -> Result
     } else {
         metrics.uncached.inc()
     }
-    Ok(ObjectRead { value, registered: if registered { at.revision } else { 0 }, at })
+    Ok(ObjectRead { value, registered: if registered { meta.revision } else { 0 }, meta })
 }
 
 /// Reads at most `limit` children after the name `after`, and returns whether more remain.
@@ -89,9 +89,9 @@ async fn read_children_page(
     if !after.is_empty() {
         page.range.key = [&page.range.key[..], after.as_bytes(), &[0]].concat().into();
     }
-    let (found, at) = cell.read(page).await?;
+    let (found, meta) = cell.read(page).await?;
     let value = parse_read(children, &found).map_err(|e| Error::Corrupt(e.to_string()))?;
-    Ok((ObjectRead { value, registered: 0, at }, found.more))
+    Ok((ObjectRead { value, registered: 0, meta }, found.more))
 }
 
 fn decode_complete(object: &CacheKey, found: &RangeResult) -> Result<CachedValue> {
@@ -112,7 +112,7 @@ pub struct GetResponse {
     /// The revision of the new cache registration, or 0.
     pub registered: i64,
     /// The response header.
-    pub at: ResponseMeta,
+    pub meta: ResponseMeta,
 }
 
 /// Reads a node. `cache_for` is the session that caches it, or 0.
@@ -123,12 +123,13 @@ pub async fn get(
     with_lock: bool,
 ) -> Result<GetResponse> {
     let path = node_path(path)?;
-    let needs = cell.beyond_worker_scope(vec![(key_of_file(&path), KeyPermission::Read)]).await?;
+    let permissions =
+        cell.beyond_worker_scope(vec![(key_of_file(&path), KeyPermission::Read)]).await?;
     let get = async {
         let object = CacheKey::contents(path.clone());
-        let ObjectRead { value, registered, at } = read_object(cell, &object, cache_for).await?;
+        let ObjectRead { value, registered, meta } = read_object(cell, &object, cache_for).await?;
         let CachedValue::Node(mut node) = value else {
-            return Err(Error::Internal("no node was read".into()));
+            return Err(Error::Internal("unexpected result of a read: expected a node".into()));
         };
         if let Some(node) = node.as_mut().filter(|node| is_sealed(&node.contents)) {
             node.contents = cell.sealer().open(&path.key(), &node.contents)?;
@@ -139,9 +140,9 @@ pub async fn get(
             let (queue, _) = queue_reads::read(cell, path.as_str().as_bytes()).await?;
             lock_generation = holders(&queue).next().map_or(0, |c| c.kv.create_revision);
         }
-        Ok(GetResponse { node, lock_generation, registered, at })
+        Ok(GetResponse { node, lock_generation, registered, meta })
     };
-    cell.delegate(needs, cache_for, get).await
+    cell.delegate(permissions, cache_for, get).await
 }
 
 /// A request to list a node's children.
@@ -165,15 +166,15 @@ pub struct ListResponse {
     /// The revision of the new cache registration, or 0.
     pub registered: i64,
     /// Whether more children follow.
-    pub more: bool,
+    pub has_more: bool,
     /// The response header.
-    pub at: ResponseMeta,
+    pub meta: ResponseMeta,
 }
 
 /// Lists the children of a node.
 pub async fn list(cell: &Keyspace, r: ListRequest) -> Result<ListResponse> {
     let path = path(&r.path)?;
-    let needs = vec![(keys_below_file(&path), KeyPermission::Read)];
+    let permissions = vec![(keys_below_file(&path), KeyPermission::Read)];
     let list = async {
         let is_page = r.limit != 0 || !r.after.is_empty();
         if r.limit < 0 || is_page && r.cache_for != 0 {
@@ -181,15 +182,17 @@ pub async fn list(cell: &Keyspace, r: ListRequest) -> Result<ListResponse> {
             return Err(Error::Invalid(reason.into()));
         }
         let object = CacheKey::children(path);
-        let (ObjectRead { value, registered, at }, more) = if is_page {
+        let (ObjectRead { value, registered, meta }, more) = if is_page {
             read_children_page(cell, &object, r.limit, &r.after).await?
         } else {
             (read_object(cell, &object, r.cache_for).await?, false)
         };
         let CachedValue::Children(children) = value else {
-            return Err(Error::Internal("no names were read".into()));
+            return Err(Error::Internal(
+                "unexpected result of a read: expected a list of children".into(),
+            ));
         };
-        Ok(ListResponse { children, registered, more, at })
+        Ok(ListResponse { children, registered, has_more: more, meta })
     };
-    cell.delegate(needs, r.cache_for, list).await
+    cell.delegate(permissions, r.cache_for, list).await
 }

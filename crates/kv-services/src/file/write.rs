@@ -53,7 +53,7 @@ pub struct WriteResponse {
     /// Whether the node was created or deleted.
     pub names_changed: bool,
     /// The response header.
-    pub at: ResponseMeta,
+    pub meta: ResponseMeta,
 }
 
 fn invalidation_timeout(ms: u64) -> Result<Duration> {
@@ -68,9 +68,9 @@ fn invalidation_timeout(ms: u64) -> Result<Duration> {
 
 /// Returns the permissions for writing a file, including read access to the sequencer's lock.
 fn write_permissions(path: &FilePath, sequencer: Option<&Sequencer>) -> RequiredPermissions {
-    let mut needs = vec![(key_of_file(path), KeyPermission::Write)];
-    needs.extend(sequencer.into_iter().flat_map(|s| read_permissions(&s.name)));
-    needs
+    let mut permissions = vec![(key_of_file(path), KeyPermission::Write)];
+    permissions.extend(sequencer.into_iter().flat_map(|s| read_permissions(&s.name)));
+    permissions
 }
 
 async fn check_mode(cell: &Keyspace, sequencer: Option<&Sequencer>) -> Result<()> {
@@ -87,7 +87,7 @@ pub struct SetRequest {
     pub path: String,
     /// The contents.
     pub contents: Bytes,
-    /// Seal the contents. A file that is secret stays so until it is deleted.
+    /// Whether to seal the contents. A secret file stays secret until it is deleted.
     pub secret: bool,
     /// The precondition.
     pub expect: Expect,
@@ -104,9 +104,9 @@ pub struct SetRequest {
 /// Writes a node's contents.
 pub async fn set(cell: &Keyspace, r: SetRequest) -> Result<WriteResponse> {
     let path = node_path(&r.path)?;
-    let needs = write_permissions(&path, r.sequencer.as_ref());
+    let permissions = write_permissions(&path, r.sequencer.as_ref());
     let session = r.session;
-    cell.delegate(needs, session, set_inner(cell, path, r)).await
+    cell.delegate(permissions, session, set_inner(cell, path, r)).await
 }
 
 async fn set_inner(cell: &Keyspace, path: FilePath, r: SetRequest) -> Result<WriteResponse> {
@@ -132,7 +132,7 @@ async fn set_inner(cell: &Keyspace, path: FilePath, r: SetRequest) -> Result<Wri
 
 /// Returns the contents as they are stored: sealed, if the file is or becomes secret.
 async fn stored_contents(cell: &Keyspace, path: &FilePath, r: &SetRequest) -> Result<Bytes> {
-    // Contents that look sealed are sealed, or a read would try to open them.
+    // Also seal contents that merely look sealed, because a read would try to decrypt them.
     let mut secret = r.secret || is_sealed(&r.contents);
     if secret || cell.sealer().state() != SealState::NoKey {
         // Another member may have made the file secret or sealed the cluster.
@@ -144,8 +144,7 @@ async fn stored_contents(cell: &Keyspace, path: &FilePath, r: &SetRequest) -> Re
         return Ok(r.contents.clone());
     }
     if matches!(cell.sealer().state(), SealState::NoKey | SealState::Unsealed) {
-        let reason =
-            "a secret file needs a sealed cluster: see `synod secrets`; nothing was written";
+        let reason = "the cluster is not sealed, and a secret file needs a sealed cluster: see `synod secrets`; nothing was written";
         return Err(Error::Precondition(reason.into()));
     }
     cell.sealer().seal(&path.key(), &r.contents)
@@ -167,7 +166,7 @@ pub struct DeleteFileRequest {
 /// Deletes a node without children.
 pub async fn delete(cell: &Keyspace, r: DeleteFileRequest) -> Result<WriteResponse> {
     let path = node_path(&r.path)?;
-    let needs = write_permissions(&path, r.sequencer.as_ref());
+    let permissions = write_permissions(&path, r.sequencer.as_ref());
     let delete = async {
         let deadline = Instant::now() + invalidation_timeout(r.wait_ms)?;
         check_mode(cell, r.sequencer.as_ref()).await?;
@@ -175,7 +174,7 @@ pub async fn delete(cell: &Keyspace, r: DeleteFileRequest) -> Result<WriteRespon
         let write = FileWrite { path, change: FileChange::Delete, expect, session: 0, sequencer };
         write_file(cell, write, deadline).await
     };
-    cell.delegate(needs, 0, delete).await
+    cell.delegate(permissions, 0, delete).await
 }
 
 /// Creates the missing ancestors of a path, top down. Each creation is fenced by `sequencer`, if
@@ -217,44 +216,45 @@ async fn write_file(cell: &Keyspace, write: FileWrite, deadline: Instant) -> Res
     let exists = has_key(cell, path.key()).await?;
     let mut writer = FileWriter::new(write, exists);
     let mut mark_lease = MarkLease { cell: cell.clone(), lease: 0 };
-    let mut at = cell.current_meta();
+    let mut meta = cell.current_meta();
     loop {
         match writer.next_step() {
             WriteStep::Run(txn) => {
                 let result;
-                (result, at) = cell.commit_txn(txn).await.map_err(|e| e.or_no_session(session))?;
+                (result, meta) =
+                    cell.commit_txn(txn).await.map_err(|e| e.or_no_session(session))?;
                 writer
-                    .on_txn_result(&result, at.revision)
+                    .on_txn_result(&result, meta.revision)
                     .ok_or_else(|| Error::Internal("unexpected response to a write".into()))?;
             }
             WriteStep::GrantLease => {
                 cell.file_metrics().waits.inc();
-                let left = deadline.saturating_duration_since(Instant::now());
-                let ttl = left.as_secs() as i64 + MARK_TTL_MARGIN_S;
+                let remaining = deadline.saturating_duration_since(Instant::now());
+                let ttl = remaining.as_secs() as i64 + MARK_TTL_MARGIN_S;
                 mark_lease.lease = lease::grant(cell, 0, ttl).await?.id;
                 writer.on_lease_granted(mark_lease.lease);
             }
             WriteStep::AwaitRelease(objects) => {
-                let quiet =
+                let released =
                     tokio::time::timeout_at(deadline, wait_for_release(cell, &objects)).await;
-                let Ok(quiet) = quiet else {
+                let Ok(released) = released else {
                     cell.file_metrics().wait_timeouts.inc();
                     return Err(invalidation_timeout_error(
                         &path,
                         count_registrations(cell, &objects).await?,
                     ));
                 };
-                quiet?;
+                released?;
                 writer.on_released();
             }
             WriteStep::Done { revision, names_changed } => {
-                return Ok(WriteResponse { generation: revision, names_changed, at });
+                return Ok(WriteResponse { generation: revision, names_changed, meta });
             }
             WriteStep::Rejected(WriteRejection::Stale) => {
                 let stale = sequencer.map(Error::StaleSequencer);
-                return Err(
-                    stale.unwrap_or_else(|| Error::Internal("no sequencer is stale".into()))
-                );
+                return Err(stale.unwrap_or_else(|| {
+                    Error::Internal("a write without a sequencer was rejected as stale".into())
+                }));
             }
             WriteStep::Rejected(reason) => return Err(rejection_error(&path, &reason)),
         }
@@ -319,7 +319,7 @@ fn rejection_error(path: &FilePath, reason: &WriteRejection) -> Error {
             format!("there is no node above {path:?}: create it first, or ask for parents")
         }
         WriteRejection::EphemeralParent => {
-            format!("the node above {path:?} is ephemeral and cannot have children")
+            format!("the parent of {path:?} is ephemeral and cannot have children")
         }
         WriteRejection::HasChildren => format!("node {path:?} has children"),
         WriteRejection::OtherSession(0) => format!("node {path:?} is not ephemeral"),

@@ -44,10 +44,10 @@ struct Claims {
 
 impl Claims {
     fn is_valid(&self, now_s: f64) -> bool {
-        let in_time =
+        let is_in_validity_period =
             self.exp.is_none_or(|end| end > now_s) && self.nbf.is_none_or(|from| from <= now_s);
         // An empty user name is never valid.
-        in_time && !self.username.is_empty()
+        is_in_validity_period && !self.username.is_empty()
     }
 }
 
@@ -104,10 +104,7 @@ mod tests {
 
     fn jwt(method: &str, ttl: u64) -> Jwt {
         let key = Path::new(env!("CARGO_MANIFEST_DIR")).join("../monitor/tests/it/tls/server.key");
-        Jwt::new(
-            JwtSigner::open(method, None, Some(&key)).expect("a key"),
-            Duration::from_secs(ttl),
-        )
+        Jwt::new(JwtSigner::open(method, None, Some(&key)).unwrap(), Duration::from_secs(ttl))
     }
 
     #[test]
@@ -143,9 +140,9 @@ mod tests {
             jwt.verify(users, token).map_err(|e| e.to_string())
         };
         assert_eq!(read(&jwt_es, &users, &token), Ok("ann".into()));
-        let later = AuthStore { revision: users.revision + 1, ..users.clone() };
+        let newer_users = AuthStore { revision: users.revision + 1, ..users.clone() };
         let old = "etcdserver: revision of auth store is old";
-        assert_eq!(read(&jwt_es, &later, &token), Err(old.into()));
+        assert_eq!(read(&jwt_es, &newer_users, &token), Err(old.into()));
         let ended = jwt("ES256", 0).issue(&users, "ann").expect("a token is issued");
         let by_secret = jwt("HS256", 60).issue(&users, "ann").expect("a token is issued");
         let flipped = token.replacen('.', ".e", 1);

@@ -6,7 +6,7 @@ mod tokens;
 
 pub use jwt::Jwt;
 
-use crate::access::{Principal, UserId, from};
+use crate::access::{Principal, UserId, current_address};
 use crate::error::STOPPED;
 use crate::sealing::Sealer;
 use crate::{Error, ErrorCode, Result, audit, read};
@@ -80,7 +80,7 @@ struct Inner {
     /// The first cell's member, which has the users.
     first: MemberHandle,
     bcrypt_cost: u32,
-    hashes: Arc<Semaphore>,
+    hash_permits: Arc<Semaphore>,
     password_cache: PasswordCache,
     throttle: LoginThrottle,
     tokens: Tokens,
@@ -93,7 +93,7 @@ impl Login {
         Login(Arc::new(Inner {
             first,
             bcrypt_cost: config.bcrypt_cost,
-            hashes: Arc::new(Semaphore::new(CONCURRENT_HASHES_MAX)),
+            hash_permits: Arc::new(Semaphore::new(CONCURRENT_HASHES_MAX)),
             password_cache: PasswordCache::default(),
             throttle: LoginThrottle::new(config.attempts, config.backoff_max_s),
             tokens: Tokens::new(config.token_ttl_s, config.jwt.clone()),
@@ -112,7 +112,8 @@ impl Login {
 
     /// Verifies a token and returns its principal.
     pub fn verify_token(&self, users: &AuthStore, token: &str) -> Result<Principal> {
-        // An empty secret verifies no token. The client logs in again, and learns the reason then.
+        // No token is valid under an empty secret. The client then logs in again and gets the real
+        // error.
         let secret = self.0.sealer.signing_secret(users).unwrap_or_default();
         Ok(match self.0.tokens.verify(users, &secret, token)? {
             // A token is valid only for the name's current user.
@@ -129,7 +130,7 @@ impl Login {
         }
         let cost = self.0.bcrypt_cost;
         let hash = move || bcrypt::non_truncating_hash(password, cost);
-        read::run_blocking_limited(&self.0.hashes, hash)
+        read::run_blocking_limited(&self.0.hash_permits, hash)
             .await?
             .map_err(|e| Error::Invalid(format!("the password: {e}")))
     }
@@ -139,7 +140,7 @@ impl Login {
         if !self.users().enabled {
             return Err(NOT_ENABLED);
         }
-        let address = from().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        let address = current_address().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         if !self.verify_password(name, password, address).await? {
             return Err(WRONG_PASSWORD);
         }
@@ -156,23 +157,23 @@ impl Login {
         password: String,
         from: IpAddr,
     ) -> Result<bool> {
-        let Inner { throttle, password_cache, hashes, .. } = &*self.0;
+        let Inner { throttle, password_cache, hash_permits: hashes, .. } = &*self.0;
         let users = self.users();
         let Some(user) = users.users.get(name).cloned().filter(|user| !user.hash.is_empty()) else {
             throttle.count_rejection(LoginRejection::WrongPassword);
             return Ok(false);
         };
         // Backoff also applies to the correct password, or a fast response would reveal it.
-        let paused = || {
-            let left = throttle.remaining_backoff(name, from, Instant::now())?;
+        let backoff_error = || {
+            let remaining = throttle.remaining_backoff(name, from, Instant::now())?;
             throttle.count_rejection(LoginRejection::InBackoff);
-            let left = left.as_secs_f64().ceil();
+            let remaining = remaining.as_secs_f64().ceil();
             Some(Error::Exhausted(format!(
-                "too many failed logins for this user from this address: wait {left} s"
+                "too many failed logins for this user from this address: wait {remaining} s"
             )))
         };
-        if let Some(paused) = paused() {
-            return Err(paused);
+        if let Some(backoff_error) = backoff_error() {
+            return Err(backoff_error);
         }
         if password_cache.contains(&users, &user, &password) {
             return Ok(true);
@@ -183,8 +184,8 @@ impl Login {
         };
         let permit = queue.acquire_owned().await.map_err(|_| STOPPED)?;
         // Check again, because earlier requests from this address have finished in the meantime.
-        if let Some(paused) = paused() {
-            return Err(paused);
+        if let Some(backoff_error) = backoff_error() {
+            return Err(backoff_error);
         }
         if password_cache.contains(&users, &user, &password) {
             return Ok(true);

@@ -47,17 +47,17 @@ pub(super) struct LoginThrottle {
     hash_queues: Mutex<HashMap<IpAddr, Arc<Semaphore>>>,
 }
 
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(|e| e.into_inner())
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(|e| e.into_inner())
 }
 
 impl LoginThrottle {
-    /// Creates a tracker whose backoff starts after `free_attempts` failures and grows to `pause_max_s`
-    /// seconds.
-    pub fn new(free_attempts: u32, pause_max_s: u64) -> LoginThrottle {
+    /// Creates a tracker whose backoff starts after `free_attempts` failures and grows to
+    /// `backoff_max_s` seconds.
+    pub fn new(free_attempts: u32, backoff_max_s: u64) -> LoginThrottle {
         LoginThrottle {
             free_attempts,
-            backoff_max: Duration::from_secs(pause_max_s),
+            backoff_max: Duration::from_secs(backoff_max_s),
             rejections: Default::default(),
             failures: Mutex::default(),
             hash_queues: Mutex::default(),
@@ -79,8 +79,8 @@ impl LoginThrottle {
     pub fn remaining_backoff(&self, user: &str, from: IpAddr, now: Instant) -> Option<Duration> {
         let failures = lock(&self.failures);
         let history = failures.get(&(user.to_owned(), from))?;
-        let over = history.count.checked_sub(self.free_attempts + 1)?;
-        let backoff = (INITIAL_BACKOFF * 2u32.saturating_pow(over.min(30))).min(self.backoff_max);
+        let excess = history.count.checked_sub(self.free_attempts + 1)?;
+        let backoff = (INITIAL_BACKOFF * 2u32.saturating_pow(excess.min(30))).min(self.backoff_max);
         (history.last + backoff).checked_duration_since(now).filter(|left| !left.is_zero())
     }
 
@@ -102,8 +102,8 @@ impl LoginThrottle {
             oldest.map(|key| failures.remove(&key));
         }
         let history = failures.entry(key).or_insert(Failures { count: 0, last: now });
-        let old = now.duration_since(history.last) > FAILURE_TTL;
-        *history = Failures { count: if old { 1 } else { history.count + 1 }, last: now };
+        let is_expired = now.duration_since(history.last) > FAILURE_TTL;
+        *history = Failures { count: if is_expired { 1 } else { history.count + 1 }, last: now };
     }
 
     /// Returns the semaphore that serializes an address's hashing, or `None` if too many requests
@@ -143,19 +143,19 @@ mod tests {
         }
         assert_eq!(lock(&all.failures).len(), TRACKED_MAX);
         // A maximum delay of zero disables the backoff.
-        let none = LoginThrottle::new(0, 0);
-        none.record_attempt("ann", a, false, started);
-        assert_eq!(none.remaining_backoff("ann", a, started), None);
+        let disabled = LoginThrottle::new(0, 0);
+        disabled.record_attempt("ann", a, false, started);
+        assert_eq!(disabled.remaining_backoff("ann", a, started), None);
     }
 
     #[test]
     fn login_queue_is_limited_per_address() {
-        let all = LoginThrottle::new(3, 30);
+        let shared_throttle = LoginThrottle::new(3, 30);
         let a = [10, 0, 0, 1].into();
-        let waiting: Vec<_> = (0..40).filter_map(|_| all.hash_queue(a)).collect();
+        let waiting: Vec<_> = (0..40).filter_map(|_| shared_throttle.hash_queue(a)).collect();
         assert_eq!(waiting.len(), WAITING_MAX);
-        assert!(all.hash_queue([10, 0, 0, 2].into()).is_some());
+        assert!(shared_throttle.hash_queue([10, 0, 0, 2].into()).is_some());
         drop(waiting);
-        assert!(all.hash_queue(a).is_some());
+        assert!(shared_throttle.hash_queue(a).is_some());
     }
 }

@@ -46,11 +46,11 @@ fn verify_signed(users: &AuthStore, secret: &[u8], token: &str) -> Option<(Princ
     let mut claims = claims.split('.');
     let name = String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(claims.next()?).ok()?).ok()?;
     let mut number = || u64::from_str_radix(claims.next()?, 16).ok();
-    let (of, expiry) = (number()?, number()?);
-    if name.is_empty() && of == 0 {
+    let (user_number, expiry) = (number()?, number()?);
+    if name.is_empty() && user_number == 0 {
         return Some((Principal::Member, expiry));
     }
-    (users.users.get(&name)?.number == of).then(|| (Principal::User(name.into()), expiry))
+    (users.users.get(&name)?.number == user_number).then(|| (Principal::User(name.into()), expiry))
 }
 
 /// The issuer and verifier of tokens.
@@ -86,7 +86,9 @@ impl Tokens {
         match (verify_signed(users, secret, token), &self.jwt) {
             (Some((Principal::Member, expiry)), _) if expiry > now_s() => Ok(Principal::Member),
             (_, Some(jwt)) => jwt.verify(users, token).map(|name| Principal::User(name.into())),
-            (Some((who, expiry)), None) if self.check_and_extend(token, expiry, now_s()) => Ok(who),
+            (Some((principal, expiry)), None) if self.check_and_extend(token, expiry, now_s()) => {
+                Ok(principal)
+            }
             _ => Err(INVALID_TOKEN),
         }
     }
@@ -97,15 +99,15 @@ impl Tokens {
         if expiry > now + self.ttl_s / 2 {
             return true;
         }
-        let mut used = self.extended.lock().unwrap_or_else(|e| e.into_inner());
-        if used.get(token).copied().unwrap_or(expiry).max(expiry) <= now {
+        let mut extended = self.extended.lock().unwrap_or_else(|e| e.into_inner());
+        if extended.get(token).copied().unwrap_or(expiry).max(expiry) <= now {
             return false;
         }
-        if used.len() >= CACHE_ENTRIES_MAX {
-            used.retain(|_, expiry| *expiry > now);
+        if extended.len() >= CACHE_ENTRIES_MAX {
+            extended.retain(|_, expiry| *expiry > now);
         }
-        if used.len() < CACHE_ENTRIES_MAX || used.contains_key(token) {
-            used.insert(token.to_owned(), now + self.ttl_s);
+        if extended.len() < CACHE_ENTRIES_MAX || extended.contains_key(token) {
+            extended.insert(token.to_owned(), now + self.ttl_s);
         }
         true
     }
@@ -152,7 +154,7 @@ mod tests {
         users.users.insert("ann".into(), ann.clone());
         let tokens = Tokens::new(300, None);
         let read = |users: &AuthStore, token: &str| tokens.verify(users, &users.secret, token).ok();
-        let token = tokens.issue(&users, Ok(users.secret.clone()), "ann", &ann).expect("a token");
+        let token = tokens.issue(&users, Ok(users.secret.clone()), "ann", &ann).unwrap();
         assert_eq!(read(&users, &token), Some(Principal::User("ann".into())));
         assert_eq!(read(&users, &sign_member_token(&users.secret)), Some(Principal::Member));
         let flipped = token.replacen('7', "8", 1);

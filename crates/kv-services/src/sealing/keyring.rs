@@ -73,9 +73,9 @@ fn unwrap_any(master: &Key, wraps: &[String]) -> Option<Key> {
 
 fn wrong_key() -> Error {
     Error::Precondition(
-        "this node lacks the key to unseal the secrets: start it with the cluster-file or \
-         sealing-key-file that they were sealed with. If that file is lost, see `synod secrets \
-         rotate --help`"
+        "this node does not have the key to unseal the secrets: start it \
+         with the cluster-file or sealing-key-file that they were sealed \
+         with. If that file is lost, see `synod secrets rotate --help`"
             .into(),
     )
 }
@@ -96,7 +96,7 @@ impl fmt::Debug for MasterKeys {
 }
 
 impl MasterKeys {
-    /// Derives one more key from material that cannot be guessed.
+    /// Derives a master key from high-entropy material and adds it.
     pub fn add(&mut self, material: &[u8]) {
         self.0.push(derive(material, "synod master key"));
     }
@@ -166,7 +166,8 @@ impl Keyring {
         Ok(next)
     }
 
-    /// Adds the wraps that `masters` lack. Returns `None` if they lack none.
+    /// Wraps the data keys for each of `masters` that has no wrap yet. Returns `None` if no wrap
+    /// was added.
     pub fn shared_with(&self, masters: &MasterKeys) -> Result<Option<Keyring>> {
         let mut next = self.clone();
         for (key, wraps) in self.keys.iter().zip(&mut next.record.keys) {
@@ -187,7 +188,7 @@ impl Keyring {
         Ok([MAGIC, index.as_slice(), encrypted.as_slice()].concat().into())
     }
 
-    /// Opens the value that is stored under `name`. One that is not sealed is returned as it is.
+    /// Decrypts the value stored under `name`. An unsealed value is returned unchanged.
     pub fn open(&self, name: &[u8], value: &Bytes) -> Result<Bytes> {
         let Some(rest) = value.strip_prefix(MAGIC) else { return Ok(value.clone()) };
         let damaged =
@@ -203,19 +204,19 @@ mod tests {
     use super::*;
 
     fn masters(names: &[&str]) -> MasterKeys {
-        let mut all = MasterKeys::default();
-        names.iter().for_each(|name| all.add(name.as_bytes()));
-        all
+        let mut keys = MasterKeys::default();
+        names.iter().for_each(|name| keys.add(name.as_bytes()));
+        keys
     }
 
     /// Decodes the keyring as a node with these master keys would.
     fn read(keyring: &Keyring, names: &[&str]) -> Keyring {
-        Keyring::decode(&keyring.encode().expect("JSON"), &masters(names)).expect("a keyring")
+        Keyring::decode(&keyring.encode().unwrap(), &masters(names)).unwrap()
     }
 
     fn sealed_with_old() -> (Keyring, Bytes) {
-        let keyring = Keyring::default().rotated(&masters(&["old"])).expect("a keyring");
-        let sealed = keyring.seal(b"name", b"value").expect("a sealed value");
+        let keyring = Keyring::default().rotated(&masters(&["old"])).unwrap();
+        let sealed = keyring.seal(b"name", b"value").unwrap();
         (keyring, sealed)
     }
 
@@ -226,22 +227,21 @@ mod tests {
         assert_eq!(read(&keyring, &["other"]).open(b"name", &sealed), Err(wrong_key()));
         assert_eq!(read(&keyring, &[]).signing_secret(), Err(wrong_key()));
         assert!(keyring.open(b"other name", &sealed).is_err());
-        for at in MAGIC.len()..sealed.len() {
+        for pos in MAGIC.len()..sealed.len() {
             let mut changed = sealed.to_vec();
-            changed[at] ^= 1;
-            assert!(keyring.open(b"name", &Bytes::from(changed)).is_err(), "{at}");
-            assert!(keyring.open(b"name", &sealed.slice(..at)).is_err(), "{at}");
+            changed[pos] ^= 1;
+            assert!(keyring.open(b"name", &Bytes::from(changed)).is_err(), "{pos}");
+            assert!(keyring.open(b"name", &sealed.slice(..pos)).is_err(), "{pos}");
         }
     }
 
     #[test]
     fn new_master_key_replaces_old_one() {
         let (keyring, sealed) = sealed_with_old();
-        let both = masters(&["old", "new"]);
-        let shared =
-            keyring.shared_with(&both).expect("shared_with succeeds").expect("the call succeeds");
-        assert!(shared.shared_with(&both).expect("shared_with succeeds").is_none());
-        let rotated = read(&shared, &["new"]).rotated(&masters(&["new"])).expect("a keyring");
+        let both_masters = masters(&["old", "new"]);
+        let shared = keyring.shared_with(&both_masters).unwrap().unwrap();
+        assert!(shared.shared_with(&both_masters).unwrap().is_none());
+        let rotated = read(&shared, &["new"]).rotated(&masters(&["new"])).unwrap();
         assert!(read(&rotated, &["new"]).open(b"name", &sealed).is_ok());
         assert_eq!(read(&rotated, &["old"]).open(b"name", &sealed), Err(wrong_key()));
         assert_ne!(rotated.signing_secret(), keyring.signing_secret());
@@ -250,7 +250,7 @@ mod tests {
     #[test]
     fn recovered_master_key_decrypts_its_values() {
         let (keyring, sealed) = sealed_with_old();
-        let rotated = read(&keyring, &["new"]).rotated(&masters(&["new"])).expect("a keyring");
+        let rotated = read(&keyring, &["new"]).rotated(&masters(&["new"])).unwrap();
         assert_eq!(rotated.check(), Ok(()));
         assert_eq!(rotated.open(b"name", &sealed), Err(wrong_key()));
         assert!(read(&rotated, &["new", "old"]).open(b"name", &sealed).is_ok());

@@ -3,8 +3,8 @@
 //! **Invariants**
 //! - A cluster is sealed if and only if [`KEYRING`] exists. It is created only when no member is
 //!   known to be too old for it.
-//! - A node that cannot open the keyring fails what needs it. It never falls back to clear text, and
-//!   makes a new key only when root says that the old one is lost.
+//! - On a node that cannot open the keyring, operations that need it fail. The node never falls
+//!   back to clear text, and creates a new key only when root declares the old one lost.
 
 mod keyring;
 
@@ -63,7 +63,7 @@ fn replace(revision: i64, keyring: &Keyring) -> Result<TxnRequest> {
 
 /// Returns whether sealing would invalidate nothing: there are no keys, and no token has been
 /// issued.
-fn is_new(published: &PublishedState<HostView>) -> bool {
+fn is_new_cluster(published: &PublishedState<HostView>) -> bool {
     published.revision() <= 1 && published.users().users.values().all(|user| user.hash.is_empty())
 }
 
@@ -121,17 +121,18 @@ impl Sealer {
         if is_sealed(value) { self.keyring()?.open(name, value) } else { Ok(value.clone()) }
     }
 
-    /// Seals a new cluster. Call it before the node serves clients, so that no secret precedes it.
+    /// Seals a new cluster. Call it before the node serves clients, so that no secret is written
+    /// unsealed.
     pub async fn seal_new_cluster(&self) -> Result<()> {
         let Inner { first, masters, .. } = &*self.0;
-        if masters.count() == 0 || !is_new(&first.published()) {
+        if masters.count() == 0 || !is_new_cluster(&first.published()) {
             return Ok(());
         }
         if first.outdated_for_sealing().await.iter().any(|member| member.is_old) {
             return Ok(());
         }
         propose_until_done(first, |published| {
-            if !is_new(published) {
+            if !is_new_cluster(published) {
                 return Ok(None);
             }
             let create = replace(0, &Keyring::default().rotated(masters)?)?;
@@ -140,8 +141,8 @@ impl Sealer {
         .await
     }
 
-    /// Waits until this node has caught up, and then lets each of its master keys open the keyring.
-    /// That is how a new cluster file takes over from the old one.
+    /// Waits until this node has caught up, then wraps the data keys for each of its master keys.
+    /// This lets a new cluster file replace the old one.
     pub async fn share_keyring(&self) -> Result<()> {
         let Inner { first, masters, .. } = &*self.0;
         while first.barrier().await.is_err() {
@@ -195,9 +196,9 @@ pub async fn rotate(
     secrets: &[(&'static str, Vec<u8>)],
     key_is_lost: bool,
 ) -> Result<()> {
-    let done = try_rotate(cell, secrets, key_is_lost).await;
-    audit::log_change("SecretsRotate", if key_is_lost { "lost-key" } else { "" }, &done);
-    done
+    let result = try_rotate(cell, secrets, key_is_lost).await;
+    audit::log_change("SecretsRotate", if key_is_lost { "lost-key" } else { "" }, &result);
+    result
 }
 
 async fn try_rotate(
@@ -207,8 +208,8 @@ async fn try_rotate(
 ) -> Result<()> {
     let sealer = cell.sealer();
     if sealer.0.masters.count() == 0 {
-        let reason = "nothing was changed: this node has neither a cluster-file nor a sealing-key-file. \
-                   Without one, only `synod object key --rotate` works";
+        let reason = "nothing was changed: this node has neither a cluster-file nor a \
+                   sealing-key-file. Without either file, only `synod object key --rotate` works";
         return Err(Error::Precondition(reason.into()));
     }
     cell.barrier().await?;
@@ -223,9 +224,10 @@ async fn try_rotate(
     let keyring = keyring.rotated(&sealer.0.masters)?;
     let mut txn = replace(revision, &keyring)?;
     for &(key, ref value) in secrets {
-        let written = read_key(&cell.handle().published(), key)?.map_or(0, |kv| kv.mod_revision);
-        txn.compare.push(mod_revision_eq(key, written));
-        if written != 0 {
+        let mod_revision =
+            read_key(&cell.handle().published(), key)?.map_or(0, |kv| kv.mod_revision);
+        txn.compare.push(mod_revision_eq(key, mod_revision));
+        if mod_revision != 0 {
             txn.success.push(put(key, keyring.seal(key.as_bytes(), value)?, 0));
         }
     }

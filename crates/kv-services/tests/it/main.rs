@@ -30,16 +30,16 @@ struct Member {
 
 /// Starts a single-member cluster and waits until the member is leader.
 async fn start() -> Member {
-    let dir = tempfile::tempdir().expect("a directory");
-    let handle = synod_kv_runtime::start(config(dir.path())).await.expect("the member starts");
+    let dir = tempfile::tempdir().unwrap();
+    let handle = synod_kv_runtime::start(config(dir.path())).await.unwrap();
     let cell = Keyspace::new(handle, 1 << 20);
     until(|| cell.handle().is_leader()).await;
     Member { cell, _dir: dir }
 }
 
 fn config(dir: &Path) -> MemberConfig {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let peer: SocketAddr = listener.local_addr().expect("its address");
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let peer: SocketAddr = listener.local_addr().unwrap();
     drop(listener);
     let url = format!("http://{peer}");
     MemberConfig {
@@ -64,8 +64,8 @@ fn config(dir: &Path) -> MemberConfig {
 }
 
 fn resident() -> u64 {
-    let statm = std::fs::read_to_string("/proc/self/statm").expect("statm");
-    statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).expect("pages") * 4096
+    let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
+    statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap() * 4096
 }
 
 async fn until(is_so: impl Fn() -> bool) {
@@ -78,7 +78,7 @@ async fn until(is_so: impl Fn() -> bool) {
 
 async fn open(cell: &Keyspace) -> i64 {
     let open = session::OpenRequest { ttl_s: 60, ..Default::default() };
-    session::open(cell, open).await.expect("a session").session
+    session::open(cell, open).await.unwrap().session
 }
 
 fn put(key: &'static str) -> Op {
@@ -96,29 +96,30 @@ async fn lock_errors_identify_their_cause() {
     assert_eq!(unknown, Error::NoSession(7));
     assert_eq!(unknown.to_string(), "synod: there is no session 7: it has ended or never existed");
     let (one, other) = (open(&cell).await, open(&cell).await);
-    let held = lock::acquire(&cell, acquire(one)).await.expect("the lock is acquired");
-    assert_eq!((held.sequencer.session, held.sequencer.mode), (one, Mode::Exclusive));
+    let acquired = lock::acquire(&cell, acquire(one)).await.expect("the lock is acquired");
+    assert_eq!((acquired.sequencer.session, acquired.sequencer.mode), (one, Mode::Exclusive));
     let only_try = AcquireRequest { try_only: true, ..acquire(other) };
-    let taken = lock::acquire(&cell, only_try).await.expect_err("acquire fails");
-    assert!(matches!(&taken, Error::LockHeld(why) if why.contains("is held by")), "{taken}");
+    let error = lock::acquire(&cell, only_try).await.expect_err("acquire fails");
+    assert!(matches!(&error, Error::LockHeld(why) if why.contains("is held by")), "{error}");
     // A fenced write succeeds while the sequencer is valid.
-    let shown = || WriteCredentials { fence: Some(held.sequencer.clone()), writes_job_keys: false };
-    cell.write(put("a"), shown()).await.expect("the write is accepted");
-    lock::release(&cell, &held.sequencer).await.expect("the lock is released");
-    let stale = cell.write(put("a"), shown()).await.expect_err("released");
-    assert_eq!(stale, Error::StaleSequencer(held.sequencer.clone()));
+    let credentials =
+        || WriteCredentials { fence: Some(acquired.sequencer.clone()), writes_job_keys: false };
+    cell.write(put("a"), credentials()).await.expect("the write is accepted");
+    lock::release(&cell, &acquired.sequencer).await.expect("the lock is released");
+    let stale = cell.write(put("a"), credentials()).await.expect_err("released");
+    assert_eq!(stale, Error::StaleSequencer(acquired.sequencer.clone()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_cannot_write_reserved_keys() {
     let Member { cell, _dir } = start().await;
     let write = |op| cell.write(op, WriteCredentials::default());
-    let all = || {
+    let delete_all = || {
         let range = KeyRange { key: Bytes::from_static(b"\0"), end: Bytes::from_static(b"\0") };
         Op::Delete(DeleteRequest { range, prev_kv: false })
     };
-    write(put("a")).await.expect("a plain key");
-    write(all()).await.expect("the write is accepted");
+    write(put("a")).await.unwrap();
+    write(delete_all()).await.expect("the write is accepted");
     for (key, why) in [("synod/session/1", "job APIs"), ("synod/file/x", "File API")] {
         let refused = write(put(key)).await.expect_err("reserved");
         assert!(
@@ -127,14 +128,14 @@ async fn clients_cannot_write_reserved_keys() {
         );
     }
     open(&cell).await;
-    let refused = write(all()).await.expect_err("a session is there");
+    let refused = write(delete_all()).await.expect_err("a session is there");
     assert!(
         refused.to_string().starts_with("synod: the range includes reserved keys"),
         "{refused}"
     );
     let set = file::SetRequest { path: "f".into(), ..Default::default() };
-    file::set(&cell, set).await.expect("a file");
-    let refused = write(all()).await.expect_err("a file is there");
+    file::set(&cell, set).await.unwrap();
+    let refused = write(delete_all()).await.expect_err("a file is there");
     assert!(refused.to_string().starts_with("synod: the range includes files"), "{refused}");
     assert_eq!(refused.kind(), ErrorCode::FailedPrecondition);
 }
@@ -153,13 +154,13 @@ async fn node_reads_service_registry_locally() {
         };
         let (service, instance) = (service.to_owned(), instance.to_owned());
         let register = RegisterRequest { service, instance, session: open(&cell).await, record };
-        registry::register(&cell, register).await.expect("registered");
+        registry::register(&cell, register).await.unwrap();
     }
-    let known = registry::list_local(cell.handle(), "web").expect("readable");
+    let known = registry::list_local(cell.handle(), "web").unwrap();
     let names: Vec<_> = known.iter().map(|i| (&i.instance[..], i.is_active())).collect();
     assert_eq!(names, [("a", true), ("b", true)]);
-    assert_eq!(registry::list_local(cell.handle(), "").expect("readable").len(), 3);
-    let health = registry::health(&cell, "web").await.expect("the call succeeds");
+    assert_eq!(registry::list_local(cell.handle(), "").unwrap().len(), 3);
+    let health = registry::health(&cell, "web").await.unwrap();
     assert_eq!((health.active, health.healthy, health.instances), (2, 2, 2));
 }
 
@@ -178,8 +179,8 @@ impl LeaderJob for Short {
 async fn leader_runs_and_counts_background_jobs() {
     let Member { cell, _dir } = start().await;
     cell.jobs().add(Short);
-    cell.jobs().add(AutoCompaction::new(1, 0).expect("a period"));
-    let counts = cell.jobs().counts();
+    cell.jobs().add(AutoCompaction::new(1, 0).unwrap());
+    let counts = cell.jobs().metrics();
     assert_eq!(
         Vec::from_iter(counts.keys().copied()),
         ["compaction", "containers", "settling", "short", "silences"]
@@ -187,7 +188,7 @@ async fn leader_runs_and_counts_background_jobs() {
     until(|| counts["short"].starts.get() > 1).await;
     until(|| counts["silences"].running.get() == 1 && counts["silences"].starts.get() == 1).await;
     for _ in 0..3 {
-        cell.write(put("a"), WriteCredentials::default()).await.expect("a plain key");
+        cell.write(put("a"), WriteCredentials::default()).await.unwrap();
     }
     let newest = cell.handle().published().revision();
     until(|| cell.handle().published().compacted() >= newest).await;
@@ -200,17 +201,17 @@ async fn many_lock_waiters_use_bounded_memory() {
     let Member { cell, _dir } = start().await;
     let key_count = 2 * CellLimits::default().inline_keys_max;
     let before = resident();
-    let mut all = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for _ in 0..key_count {
         let cell = cell.clone();
-        all.spawn(async move {
+        tasks.spawn(async move {
             let lease = lease::grant(&cell, 0, 60).await?.id;
             etcd_concurrency::lock(&cell, b"door", lease).await
         });
     }
     let started = Instant::now();
     loop {
-        let queue = lock::describe(&cell, b"door").await.expect("a queue");
+        let queue = lock::describe(&cell, b"door").await.unwrap();
         assert!(queue.holders.len() <= 1);
         if queue.holders.len() + queue.waiters.len() == key_count {
             break;
@@ -219,15 +220,10 @@ async fn many_lock_waiters_use_bounded_memory() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // A few KiB per waiter, plus the node's own overhead.
-    let grown = resident().saturating_sub(before) >> 20;
-    assert!(grown < 200, "{key_count} clients that wait take {grown} MiB");
+    let growth_mib = resident().saturating_sub(before) >> 20;
+    assert!(growth_mib < 200, "{key_count} clients that wait take {growth_mib} MiB");
     for _ in 0..5 {
-        let key = all
-            .join_next()
-            .await
-            .expect("a task remains")
-            .expect("the task finishes")
-            .expect("the lock is held");
+        let key = tasks.join_next().await.unwrap().unwrap().expect("the lock is held");
         etcd_concurrency::unlock(&cell, &key).await.expect("the lock is released");
     }
 }
@@ -235,16 +231,16 @@ async fn many_lock_waiters_use_bounded_memory() {
 /// A partly restored snapshot must not start as a new cluster.
 #[tokio::test]
 async fn partly_restored_directory_refuses_to_start() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let target = || {
         let cluster = &config.initial_cluster;
         RestoreTarget::create(dir.path(), "n1", cluster, "test", Protocol::Raft).map(drop)
     };
-    target().expect("the call succeeds");
-    let refused = synod_kv_runtime::start(config.clone()).await.err().expect("the call fails");
+    target().unwrap();
+    let refused = synod_kv_runtime::start(config.clone()).await.err().unwrap();
     assert!(refused.to_string().contains("was not finished"), "{refused}");
-    target().expect("the call succeeds");
+    target().unwrap();
 }
 
 /// Few threads serve connections, so a large read must not run on one of them.
@@ -255,16 +251,16 @@ async fn large_ranges_are_read_on_another_thread() {
         let put = |i: i32| PutRequest { key: format!("k/{i:04}").into(), ..PutRequest::default() };
         let success = (from..from + 100).map(put).map(Op::Put).collect();
         let txn = TxnRequest { success, ..TxnRequest::default() };
-        cell.write(Op::Txn(txn), WriteCredentials::default()).await.expect("written");
+        cell.write(Op::Txn(txn), WriteCredentials::default()).await.unwrap();
     }
     let thread = async |limit| {
         let range = KeyRange { key: "k/".into(), end: "k0".into() };
         let request = RangeRequest { range, limit, ..RangeRequest::default() };
         let found =
             cell.read_as(cell.handle().published(), request, |_, _| std::thread::current().id());
-        found.await.expect("read")
+        found.await.unwrap()
     };
-    let own = std::thread::current().id();
-    assert_eq!(thread(10).await, own);
-    assert_ne!(thread(0).await, own);
+    let test_thread = std::thread::current().id();
+    assert_eq!(thread(10).await, test_thread);
+    assert_ne!(thread(0).await, test_thread);
 }

@@ -17,7 +17,7 @@ use crate::storage::records::{self, HistoryRecord};
 use crate::types::{Error, MemberInfo, Outcome};
 use bytes::Bytes;
 use std::sync::Arc;
-use synod_base::planted;
+use synod_base::is_planted;
 
 /// The default revision increase on restore. It exceeds what a cell writes between a backup and its
 /// loss.
@@ -132,7 +132,7 @@ impl<S: Store> StateMachine<S> {
             self.writes.remove(Space::History, records::history_key(position));
             self.writes.remove(Space::Versions, records::version_key(&event.kv.key, position));
         }
-        if planted("state: a compaction deletes a live pair")
+        if is_planted("state: a compaction deletes a live pair")
             && !event.deleted
             && event.sub == 0
             && event.kv.mod_revision % 7 == 0

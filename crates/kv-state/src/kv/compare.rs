@@ -101,23 +101,23 @@ impl TxnRequest {
 }
 
 impl<V: StoreView> PublishedState<V> {
-    /// Executes a [read-only](TxnRequest::only_reads) transaction.
+    /// Executes a [read-only](TxnRequest::is_read_only) transaction.
     pub fn read_txn(&self, txn: &TxnRequest) -> Result<Result<TxnResult, Error>, StoreError> {
         // The caller may have a stale cell directory.
         if self.cells().txn_touches_delegated(txn) {
             return Ok(Err(Error::WrongCell));
         }
-        let at = self.read_context();
-        let choice = at.evaluate(txn)?;
+        let context = self.read_context();
+        let choice = context.evaluate(txn)?;
         let mut ops = Vec::new();
         collect_chosen_ops(txn, &choice, &mut ops);
-        if let Err(e) = at.check_ranges(&ops) {
+        if let Err(e) = context.check_ranges(&ops) {
             return Ok(Err(e));
         }
         let mut responses = Vec::with_capacity(ops.len());
         for op in ops {
             if let Op::Range(req) = op {
-                responses.push(OpResult::Range(at.range(req)?.unwrap_or_default()));
+                responses.push(OpResult::Range(context.range(req)?.unwrap_or_default()));
             }
         }
         Ok(Ok(TxnResult { succeeded: choice.succeeded, responses }))

@@ -14,28 +14,28 @@ use crate::types::{Command, Compare, KeyRange, Op, SortTarget, TxnRequest};
 struct CostBudget<'s, S: Store> {
     state: &'s StateMachine<S>,
     keys: usize,
-    steps: &'s TombstoneBudget,
+    tombstones: &'s TombstoneBudget,
 }
 
 impl<S: Store> StateMachine<S> {
     /// Returns the number of keys that a command writes or examines, or `None` if it exceeds
     /// `max_keys`. The estimate itself examines no more than `max_keys` keys.
     pub fn cost(&self, command: &Command, max_keys: usize) -> Result<Option<usize>, StoreError> {
-        let steps = TombstoneBudget::new(SKIPPED_TOMBSTONES_MAX);
-        let mut budget = CostBudget { state: self, keys: max_keys, steps: &steps };
-        let covers = budget.covers(command)? && steps.has_remaining();
-        Ok(covers.then(|| max_keys - budget.keys))
+        let tombstones = TombstoneBudget::new(SKIPPED_TOMBSTONES_MAX);
+        let mut budget = CostBudget { state: self, keys: max_keys, tombstones: &tombstones };
+        let is_within_budget = budget.charge_command(command)? && tombstones.has_remaining();
+        Ok(is_within_budget.then(|| max_keys - budget.keys))
     }
 }
 
 impl<S: Store> CostBudget<'_, S> {
-    fn covers(&mut self, command: &Command) -> Result<bool, StoreError> {
+    fn charge_command(&mut self, command: &Command) -> Result<bool, StoreError> {
         match command {
             Command::Delete(req) => self.charge_range(&req.range),
             Command::Txn(txn) => self.charge_txn(txn),
             Command::LeaseRevoke { id } => self.charge_lease(*id),
             Command::LeaseExpire { ids, .. } => {
-                self.covers_all(ids, |budget, id| budget.charge_lease(*id))
+                self.charge_all(ids, |budget, id| budget.charge_lease(*id))
             }
             Command::TwoPhase(TwoPhaseStep::Prepare(part) | TwoPhaseStep::Decide { part, .. }) => {
                 self.charge_txn(&part.txn)
@@ -50,18 +50,18 @@ impl<S: Store> CostBudget<'_, S> {
             Command::Znodes(writes) => {
                 self.spend(5 * writes.requests.iter().map(Vec::len).sum::<usize>())
             }
-            Command::Checked { command, .. } => self.covers(command),
+            Command::Checked { command, .. } => self.charge_command(command),
             _ => self.spend(1),
         }
     }
 
-    fn covers_all<'a, T: 'a>(
+    fn charge_all<'a, T: 'a>(
         &mut self,
         items: impl IntoIterator<Item = &'a T>,
-        covers: impl Fn(&mut Self, &'a T) -> Result<bool, StoreError>,
+        charge: impl Fn(&mut Self, &'a T) -> Result<bool, StoreError>,
     ) -> Result<bool, StoreError> {
         for item in items {
-            if !covers(self, item)? {
+            if !charge(self, item)? {
                 return Ok(false);
             }
         }
@@ -70,8 +70,8 @@ impl<S: Store> CostBudget<'_, S> {
 
     fn charge_txn(&mut self, txn: &TxnRequest) -> Result<bool, StoreError> {
         let ops = txn.success.iter().chain(&txn.failure);
-        Ok(self.covers_all(&txn.compare, Self::charge_compare)?
-            && self.covers_all(ops, |budget, op| match op {
+        Ok(self.charge_all(&txn.compare, Self::charge_compare)?
+            && self.charge_all(ops, |budget, op| match op {
                 // Keys beyond the limit are not scanned, even for the count.
                 Op::Range(req)
                     if req.limit > 0
@@ -94,7 +94,7 @@ impl<S: Store> CostBudget<'_, S> {
     fn charge_compare(&mut self, compare: &Compare) -> Result<bool, StoreError> {
         let Some((from, to)) = records::bounds(&compare.range) else { return self.spend(1) };
         let view = self.state.overlay();
-        for item in view.pairs(Space::Latest, from, to, false, Some(self.steps)) {
+        for item in view.pairs(Space::Latest, from, to, false, Some(self.tombstones)) {
             let (key, record) = item?;
             if !self.spend(1)? {
                 return Ok(false);
@@ -125,7 +125,7 @@ impl<S: Store> CostBudget<'_, S> {
         to: Option<&[u8]>,
     ) -> Result<bool, StoreError> {
         let view = self.state.overlay();
-        for item in view.pairs(space, from, to, false, Some(self.steps)) {
+        for item in view.pairs(space, from, to, false, Some(self.tombstones)) {
             item?;
             if !self.spend(1)? {
                 return Ok(false);

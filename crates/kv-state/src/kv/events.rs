@@ -35,7 +35,7 @@ impl EventList {
     }
 
     /// Returns the event at `index`, which must be below [`EventList::len`].
-    pub fn at(&self, index: usize) -> Cow<'_, Event> {
+    pub fn event_at(&self, index: usize) -> Cow<'_, Event> {
         let mut listed = index;
         for run in self.packed.iter().take_while(|run| run.subs().start <= index) {
             if run.subs().contains(&index) {
@@ -48,7 +48,7 @@ impl EventList {
 
     /// Iterates over the events in order.
     pub fn iter(&self) -> impl Iterator<Item = Cow<'_, Event>> {
-        (0..self.len()).map(move |index| self.at(index))
+        (0..self.len()).map(move |index| self.event_at(index))
     }
 
     /// Returns whether an event omits its previous pair, which must then be read from history.

@@ -9,7 +9,7 @@ use crate::storage::records::{self, HistoryPosition, HistoryRecord};
 use crate::types::*;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_base::{crc32c_concat, planted};
+use synod_base::{crc32c_concat, is_planted};
 
 /// Maximum events scanned per call. Bounds the time for a watcher that matches few of many keys.
 const SCAN_EVENTS_MAX: usize = 20_000;
@@ -49,19 +49,19 @@ impl<V: StoreView> PublishedState<V> {
         if from < self.compacted {
             return Ok(Err(Error::Compacted));
         }
-        let at = self.read_context();
+        let context = self.read_context();
         let to = to.min(self.revision);
         let mut found = Vec::new();
         let (mut bytes, mut seen) = (0, 0);
         let mut gathered: Vec<HistoryRecord> = Vec::new();
-        let late = i64::from(planted("watch: history begins one revision late"));
-        let start = records::history_key((from + late, 0));
+        let skew = i64::from(is_planted("watch: history begins one revision late"));
+        let start = records::history_key((from + skew, 0));
         let end = records::history_key((to.saturating_add(1), 0));
         for item in self.view.scan(Space::History, &start, Some(&end), false) {
             let (key, record) = item?;
             let position = records::parse_history_key(&key)?;
             if gathered.last().is_some_and(|last| last.kv.mod_revision != position.0) {
-                let built = self.build_revision(&at, &mut gathered, prev)?;
+                let built = self.build_revision(&context, &mut gathered, prev)?;
                 let events = built.iter().flat_map(|revision| &revision.events);
                 bytes +=
                     events.filter_map(|e| e.prev.as_ref()).map(|kv| kv.value.len()).sum::<usize>();
@@ -77,14 +77,14 @@ impl<V: StoreView> PublishedState<V> {
                 gathered.push(record_event);
             }
         }
-        found.extend(self.build_revision(&at, &mut gathered, prev)?);
+        found.extend(self.build_revision(&context, &mut gathered, prev)?);
         Ok(Ok(HistoryPage { revisions: found, next_revision: to.saturating_add(1).max(from) }))
     }
 
     /// Builds a revision from the gathered events.
     fn build_revision(
         &self,
-        at: &ReadContext<'_, V>,
+        context: &ReadContext<'_, V>,
         gathered: &mut Vec<HistoryRecord>,
         prev: bool,
     ) -> Result<Option<ListedRevision>, StoreError> {
@@ -101,7 +101,7 @@ impl<V: StoreView> PublishedState<V> {
             let prev = match record_event.prev {
                 // The previous pair was last readable at `revision - 1`.
                 Some(position) if prev && revision > self.compacted => {
-                    Some(at.load_event(position)?.kv)
+                    Some(context.load_event(position)?.kv)
                 }
                 _ => None,
             };
@@ -115,14 +115,14 @@ impl<V: StoreView> PublishedState<V> {
     /// latest). The hash is equal on all members that have applied `revision` and have the same
     /// compacted revision.
     pub fn hash_kv(&self, revision: i64) -> Result<Result<HashKv, Error>, StoreError> {
-        let at = self.read_context();
-        if let Err(e) = at.check_revision(revision) {
+        let context = self.read_context();
+        if let Err(e) = context.check_revision(revision) {
             return Ok(Err(e));
         }
         let hash_revision = if revision <= 0 { self.revision } else { revision };
         let mut hash = ChainedHash::default();
         let base = self.compacted.min(hash_revision);
-        for kv in at.pairs(&[], None, base) {
+        for kv in context.pairs(&[], None, base) {
             hash.pair(&kv?);
         }
         let start = records::history_key((base.saturating_add(1), 0));

@@ -47,8 +47,8 @@ impl HotKeyCache {
     fn slot(&self, key: &[u8]) -> usize {
         // Similar keys have similar checksums, so use multiplicative hashing (Knuth, The Art of
         // Computer Programming, volume 3, section 6.4).
-        let mixed = crc32c(key).wrapping_mul(0x9e37_79b1) >> 16;
-        mixed as usize & self.slots.len().wrapping_sub(1)
+        let hash = crc32c(key).wrapping_mul(0x9e37_79b1) >> 16;
+        hash as usize & self.slots.len().wrapping_sub(1)
     }
 
     /// Returns `None` on a cache miss, and `Some(None)` if the key is known not to exist.
@@ -117,25 +117,25 @@ mod tests {
     #[test]
     fn cache_never_returns_stale_or_colliding_pair() {
         let mut hot = HotKeyCache::default();
-        let one = Bytes::from_static(b"0");
-        hot.invalidate(&one);
-        assert_eq!(hot.get(&one), None);
-        hot.set(live(&one, vec![1]));
+        let first_key = Bytes::from_static(b"0");
+        hot.invalidate(&first_key);
+        assert_eq!(hot.get(&first_key), None);
+        hot.set(live(&first_key, vec![1]));
         let same_slot = (1u32..).map(|n| Bytes::from(n.to_string()));
-        let other = same_slot.into_iter().find(|k| hot.slot(k) == hot.slot(&one)).unwrap();
-        assert_eq!(hot.get(&one), Some(Some(live(&one, vec![1]))));
+        let other = same_slot.into_iter().find(|k| hot.slot(k) == hot.slot(&first_key)).unwrap();
+        assert_eq!(hot.get(&first_key), Some(Some(live(&first_key, vec![1]))));
         assert_eq!(hot.get(&other), None);
         hot.set(live(&other, vec![2]));
-        assert_eq!(hot.get(&one), None);
+        assert_eq!(hot.get(&first_key), None);
         assert_eq!(hot.get(&other), Some(Some(live(&other, vec![2]))));
         // An oversized pair is not cached, and evicts the old value.
         hot.set(live(&other, vec![3; PAIR_BYTES_MAX]));
         assert_eq!(hot.get(&other), None);
-        hot.set_missing(one.clone());
-        assert_eq!((hot.get(&one), hot.get(&other)), (Some(None), None));
-        hot.set(live(&one, vec![4]));
-        hot.invalidate(&one);
-        assert_eq!(hot.get(&one), None);
+        hot.set_missing(first_key.clone());
+        assert_eq!((hot.get(&first_key), hot.get(&other)), (Some(None), None));
+        hot.set(live(&first_key, vec![4]));
+        hot.invalidate(&first_key);
+        assert_eq!(hot.get(&first_key), None);
     }
 
     #[test]
@@ -145,8 +145,9 @@ mod tests {
         for n in 0..1_000 {
             hot.set(live(&key(n), vec![1]));
         }
-        let held = |hot: &HotKeyCache| (0..1_000).filter(|n| hot.get(&key(*n)).is_some()).count();
-        assert!(held(&hot) > 500 && hot.slots.len() <= 2_048);
+        let cached_count =
+            |hot: &HotKeyCache| (0..1_000).filter(|n| hot.get(&key(*n)).is_some()).count();
+        assert!(cached_count(&hot) > 500 && hot.slots.len() <= 2_048);
         assert_eq!(hot.occupied, hot.slots.iter().flatten().count());
         for n in 0..200_000 {
             hot.set(live(&key(n), vec![1]));

@@ -63,24 +63,24 @@ fn entry_of(node: Node) -> Entry {
 }
 
 /// Increments or decrements the count of a key's bucket, and returns the new count.
-fn count(node: &mut Node, key: &[u8], created: bool) -> u64 {
-    let at = entry_index(node, key);
-    let entry = &mut node[at];
+fn update_count(node: &mut Node, key: &[u8], created: bool) -> u64 {
+    let index = entry_index(node, key);
+    let entry = &mut node[index];
     entry.keys = if created { entry.keys + 1 } else { entry.keys.saturating_sub(1) };
     let keys = match &mut entry.child {
-        Some(below) => count(Arc::make_mut(below), key, created),
+        Some(below) => update_count(Arc::make_mut(below), key, created),
         None => entry.keys,
     };
     if entry.keys == 0 {
-        node.remove(at);
+        node.remove(index);
     }
     keys
 }
 
 /// Splits a bucket at `first`, leaving `lower` keys in the lower half.
 fn split_bucket(node: &mut Node, first: &Bytes, lower: u64) -> Option<Entry> {
-    let at = entry_index(node, first);
-    let entry = &mut node[at];
+    let index = entry_index(node, first);
+    let entry = &mut node[index];
     let upper = match &mut entry.child {
         Some(below) => {
             let upper = split_bucket(Arc::make_mut(below), first, lower)?;
@@ -93,7 +93,7 @@ fn split_bucket(node: &mut Node, first: &Bytes, lower: u64) -> Option<Entry> {
             Entry { first: first.clone(), keys, child: None }
         }
     };
-    node.insert(at + 1, upper);
+    node.insert(index + 1, upper);
     split(node)
 }
 
@@ -104,14 +104,14 @@ impl KeyCountIndex {
     }
 
     /// Records a key's creation or deletion, and returns whether its bucket must be split.
-    fn count(&mut self, key: &[u8], created: bool) -> bool {
+    fn update_count(&mut self, key: &[u8], created: bool) -> bool {
         let root = Arc::make_mut(&mut self.root);
         if root.is_empty() {
             let first = Bytes::copy_from_slice(key);
             root.extend(created.then_some(Entry { first, keys: 1, child: None }));
             return false;
         }
-        let keys = count(root, key, created);
+        let keys = update_count(root, key, created);
         while let [Entry { child: Some(below), .. }] = &self.root[..] {
             self.root = Arc::clone(below);
         }
@@ -122,13 +122,14 @@ impl KeyCountIndex {
         let mut found = Bucket { from: Bytes::new(), to: None, keys: 0, before: 0 };
         let mut next = Some(&self.root);
         while let Some(node) = next {
-            let at = entry_index(node, key);
-            found.before += node[..at.min(node.len())].iter().map(|entry| entry.keys).sum::<u64>();
-            if let Some(entry) = node.get(at + 1) {
+            let index = entry_index(node, key);
+            found.before +=
+                node[..index.min(node.len())].iter().map(|entry| entry.keys).sum::<u64>();
+            if let Some(entry) = node.get(index + 1) {
                 found.to = Some(entry.first.clone());
             }
-            let Some(entry) = node.get(at) else { break };
-            if at > 0 {
+            let Some(entry) = node.get(index) else { break };
+            if index > 0 {
                 found.from = entry.first.clone();
             }
             found.keys = entry.keys;
@@ -159,11 +160,11 @@ impl KeyCountIndex {
         from: &[u8],
         to: Option<&[u8]>,
     ) -> Result<u64, StoreError> {
-        let below = match to {
+        let end_rank = match to {
             Some(to) => self.rank(view, to)?,
             None => self.len(),
         };
-        Ok(below - self.rank(view, from)?)
+        Ok(end_rank - self.rank(view, from)?)
     }
 }
 
@@ -197,7 +198,7 @@ impl KeyCountStatus {
                 missed.push((Bytes::copy_from_slice(key), created))
             }
             KeyCountStatus::Ready(index, full) => {
-                if index.count(key, created) {
+                if index.update_count(key, created) {
                     full.push(Bytes::copy_from_slice(key));
                 }
             }
@@ -211,7 +212,7 @@ pub(crate) fn split_full_buckets(
     view: &impl StoreRead,
 ) -> Result<(), StoreError> {
     let KeyCountStatus::Ready(index, full) = status else { return Ok(()) };
-    let steps = TombstoneBudget::new(SKIPPED_TOMBSTONES_MAX);
+    let tombstones = TombstoneBudget::new(SKIPPED_TOMBSTONES_MAX);
     for key in std::mem::take(full) {
         let bucket = index.bucket(&key);
         if bucket.keys <= BUCKET_KEYS_MAX {
@@ -219,12 +220,12 @@ pub(crate) fn split_full_buckets(
         }
         let lower = bucket.keys / 2;
         let to = bucket.to.as_deref();
-        let mut keys = view.pairs(Space::Latest, &bucket.from, to, false, Some(&steps));
+        let mut keys = view.pairs(Space::Latest, &bucket.from, to, false, Some(&tombstones));
         if let Some(middle) = keys.nth(lower as usize) {
             index.split_bucket(&Bytes::copy_from_slice(&middle?.0), lower);
         }
     }
-    if !steps.has_remaining() {
+    if !tombstones.has_remaining() {
         // There are too many tombstones to scan here. A background rebuild blocks no one.
         *status = KeyCountStatus::NotStarted;
     }
@@ -298,18 +299,16 @@ mod tests {
     }
 
     /// Applies the changes and checks the counts against the actual keys.
-    fn follows(begun: &[u16], changes: &[u16]) {
+    fn check_counts(initial: &[u16], changes: &[u16]) {
         let (mut keys, mut store) = (BTreeSet::new(), MemStore::new());
         let mut batch = StoreBatch::default();
-        for n in begun.iter().copied().collect::<BTreeSet<_>>() {
+        for n in initial.iter().copied().collect::<BTreeSet<_>>() {
             keys.insert(key(n));
             batch.put(Space::Latest, key(n), Bytes::new());
         }
-        store.commit(batch).expect("a commit");
-        let mut status = KeyCountStatus::Ready(
-            KeyCountTask::new(store.view(), 1).run().index.expect("counted"),
-            vec![],
-        );
+        store.commit(batch).unwrap();
+        let mut status =
+            KeyCountStatus::Ready(KeyCountTask::new(store.view(), 1).run().index.unwrap(), vec![]);
         for (i, n) in changes.iter().enumerate() {
             let (key, mut batch) = (key(*n), StoreBatch::default());
             let created = keys.insert(key.clone());
@@ -319,18 +318,18 @@ mod tests {
                 keys.remove(&key);
                 batch.remove(Space::Latest, key.clone());
             }
-            store.commit(batch).expect("a commit");
+            store.commit(batch).unwrap();
             status.record(&key, created);
-            split_full_buckets(&mut status, &store.view()).expect("a cut");
+            split_full_buckets(&mut status, &store.view()).unwrap();
             let Some(index) = status.index() else { panic!("it is known") };
             assert_eq!(index.len(), keys.len() as u64);
             let (from, to) = (super::tests::key(changes[i / 2]), &key);
             if from < *to {
-                let found = index.count_range(&store.view(), &from, Some(to)).expect("counted");
+                let found = index.count_range(&store.view(), &from, Some(to)).unwrap();
                 assert_eq!(found, keys.range(from.clone()..to.clone()).count() as u64);
             }
-            let behind = index.count_range(&store.view(), &key, None).expect("counted");
-            assert_eq!(behind, keys.range(key..).count() as u64);
+            let tail_count = index.count_range(&store.view(), &key, None).unwrap();
+            assert_eq!(tail_count, keys.range(key..).count() as u64);
         }
     }
 
@@ -341,25 +340,25 @@ mod tests {
             begun in prop::collection::vec(0u16..2_000, 0..1_500),
             changes in prop::collection::vec(0u16..2_000, 1..1_200),
         ) {
-            follows(&begun, &changes);
+            check_counts(&begun, &changes);
         }
     }
 
     #[test]
     fn deleting_all_sequential_keys_leaves_no_buckets() {
-        let all: Vec<u16> = (0..20_000).chain(0..20_000).collect();
+        let numbers: Vec<u16> = (0..20_000).chain(0..20_000).collect();
         let mut status = KeyCountStatus::Ready(KeyCountIndex::default(), Vec::new());
         let mut store = MemStore::new();
-        for (i, n) in all.iter().enumerate() {
+        for (i, n) in numbers.iter().enumerate() {
             let mut batch = StoreBatch::default();
             if i < 20_000 {
                 batch.put(Space::Latest, key(*n), Bytes::new())
             } else {
                 batch.remove(Space::Latest, key(*n))
             }
-            store.commit(batch).expect("a commit");
+            store.commit(batch).unwrap();
             status.record(&key(*n), i < 20_000);
-            split_full_buckets(&mut status, &store.view()).expect("a cut");
+            split_full_buckets(&mut status, &store.view()).unwrap();
         }
         let Some(index) = status.index() else { panic!("it is known") };
         assert!(index.root.is_empty());

@@ -230,11 +230,13 @@ impl<'v, V: StoreRead> ReadContext<'v, V> {
                 return Ok(None);
             }
             let (position, record) = item?;
-            let past = HistoryRecord::decode(records::parse_history_key(&position)?, record)?;
-            let key = &past.kv.key;
+            let history_record =
+                HistoryRecord::decode(records::parse_history_key(&position)?, record)?;
+            let key = &history_record.kv.key;
             if key[..] >= *from && to.is_none_or(|to| key[..] < *to) {
-                let before = past.prev.is_some();
-                changed.entry(past.kv.key).or_insert((before, false)).1 = !past.deleted;
+                let before = history_record.prev.is_some();
+                changed.entry(history_record.kv.key).or_insert((before, false)).1 =
+                    !history_record.deleted;
             }
         }
         let deltas = changed.values().map(|(existed, now)| i64::from(*now) - i64::from(*existed));
@@ -259,7 +261,8 @@ impl<'v, V: StoreRead> ReadContext<'v, V> {
         self.range_while(req, &mut |_| true)
     }
 
-    /// Like [`ReadContext::range`], but stops with an incomplete result if `fits` rejects the bytes held.
+    /// Like [`ReadContext::range`], but stops with an incomplete result if `fits` rejects the bytes
+    /// accumulated so far.
     pub(crate) fn range_while(
         &self,
         req: &RangeRequest,
@@ -299,12 +302,12 @@ impl<'v, V: StoreRead> ReadContext<'v, V> {
         if bounds(&req.range).is_none() {
             return self.range(req).map(Some);
         }
-        let steps = TombstoneBudget::new(SKIPPED_TOMBSTONES_MAX);
-        let view = &BudgetedView { view: self.view, budget: &steps };
+        let tombstones = TombstoneBudget::new(SKIPPED_TOMBSTONES_MAX);
+        let view = &BudgetedView { view: self.view, budget: &tombstones };
         let (revision, compacted) = (self.revision, self.compacted);
         let inline_result = ReadContext { view, revision, compacted, key_counts: self.key_counts }
             .bounded_range(req, max_pairs, max_bytes)?;
-        Ok(inline_result.filter(|_| steps.has_remaining()))
+        Ok(inline_result.filter(|_| tombstones.has_remaining()))
     }
 
     fn bounded_range(
@@ -314,8 +317,8 @@ impl<'v, V: StoreRead> ReadContext<'v, V> {
         max_bytes: usize,
     ) -> Result<Option<Result<RangeResult, Error>>, StoreError> {
         let Some((from, to)) = bounds(&req.range) else { return Ok(None) };
-        let present = req.revision <= 0 || req.revision == self.revision;
-        if !present || req.target != SortTarget::Key || to.is_some_and(|to| to <= from) {
+        let is_latest = req.revision <= 0 || req.revision == self.revision;
+        if !is_latest || req.target != SortTarget::Key || to.is_some_and(|to| to <= from) {
             return Ok(None);
         }
         if self.key_counts.is_some() && req.count_only {
@@ -338,8 +341,8 @@ impl<'v, V: StoreRead> ReadContext<'v, V> {
                 continue;
             }
             let mut kv = self.load(found)?;
-            let full = result.kvs.len() >= limit;
-            if full {
+            let is_full = result.kvs.len() >= limit;
+            if is_full {
                 result.more = !has_revision_filters(req) || passes_filters(req, &kv);
             } else if passes_filters(req, &kv) {
                 if req.keys_only {
@@ -385,14 +388,14 @@ impl<'v, V: StoreRead> ReadContext<'v, V> {
             let found = found?;
             let key = found.key().clone();
             result.count += 1;
-            let full = result.kvs.len() >= limit;
-            if full && !has_revision_filters(req) {
+            let is_full = result.kvs.len() >= limit;
+            if is_full && !has_revision_filters(req) {
                 result.more = true;
             } else {
                 let kv = self.load_for(req, found)?;
                 if passes_filters(req, &kv) {
-                    result.more = full;
-                    if !full {
+                    result.more = is_full;
+                    if !is_full {
                         held += cost(&kv.key, &kv.value);
                         if !fits(held) {
                             break;
@@ -428,7 +431,7 @@ impl<'v, V: StoreRead> ReadContext<'v, V> {
         let buffer_max = limit.saturating_mul(2).saturating_add(1024);
         // As in etcd, without a sort order the first `limit + 1` pairs in key order are taken, and
         // only then sorted by the target.
-        let early = req.order == SortOrder::None && !has_revision_filters(req);
+        let can_stop_early = req.order == SortOrder::None && !has_revision_filters(req);
         let (mut result, mut held) = (RangeResult::default(), 0);
         for found in self.visible_versions(from, to, revision, false) {
             result.count += 1;
@@ -441,7 +444,7 @@ impl<'v, V: StoreRead> ReadContext<'v, V> {
                 }
                 result.kvs.push(kv);
             }
-            if early && result.kvs.len() > limit {
+            if can_stop_early && result.kvs.len() > limit {
                 result.count += self.count(&records::successor_key(&key), to, revision)?;
                 break;
             }

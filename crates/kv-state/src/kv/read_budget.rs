@@ -16,7 +16,7 @@ use std::ops::Bound;
 pub const TXN_READ_BYTES_MAX: usize = 64 << 20;
 /// Charged for each pair besides its key and value, which bounds the work on small pairs.
 const PAIR_OVERHEAD_BYTES: usize = 128;
-/// Reads of single keys that need no estimate.
+/// Maximum single-key reads that a transaction may do without a cost estimate.
 const FREE_KEY_READS: usize = 32;
 
 /// Returns the bytes that a pair is charged.
@@ -31,7 +31,7 @@ pub(crate) struct ReadBudget {
 }
 
 impl ReadBudget {
-    /// Charges one pair, and returns whether the budget still holds.
+    /// Charges one pair, and returns whether the total is still within the limit.
     pub(crate) fn charge(&mut self, key: &[u8], value: &[u8]) -> bool {
         self.spent += cost(key, value);
         self.is_within_limit()
@@ -75,18 +75,20 @@ impl TxnRequest {
 
     /// Returns the maximum numbers of single-key reads and range scans in one execution.
     fn count_reads(&self) -> (usize, usize) {
-        let of_op = |op: &Op| match op {
+        let op_reads = |op: &Op| match op {
             Op::Range(req) if req.range.end.is_empty() => (1, 0),
             Op::Range(_) => (0, 1),
             Op::Txn(nested) => nested.count_reads(),
             Op::Put(_) | Op::Delete(_) => (0, 0),
         };
-        let of_branch = |ops: &[Op]| {
-            ops.iter().map(of_op).fold((0, 0), |sum: (usize, usize), n| (sum.0 + n.0, sum.1 + n.1))
+        let branch_reads = |ops: &[Op]| {
+            ops.iter()
+                .map(op_reads)
+                .fold((0, 0), |sum: (usize, usize), n| (sum.0 + n.0, sum.1 + n.1))
         };
-        let (success, failure) = (of_branch(&self.success), of_branch(&self.failure));
-        let compared = self.compare.iter().filter(|c| !c.range.end.is_empty()).count();
-        (success.0.max(failure.0), success.1.max(failure.1) + compared)
+        let (success, failure) = (branch_reads(&self.success), branch_reads(&self.failure));
+        let range_compares = self.compare.iter().filter(|c| !c.range.end.is_empty()).count();
+        (success.0.max(failure.0), success.1.max(failure.1) + range_compares)
     }
 }
 
@@ -109,8 +111,8 @@ impl<V: StoreView> PublishedState<V> {
         Ok(budget.spent)
     }
 
-    /// Executes a range request, and passes the bytes that it holds to `fits` as they grow. Returns
-    /// `None` as soon as they do not fit.
+    /// Executes a range request, passing the running size of the result in bytes to `fits`. Returns
+    /// `None` as soon as `fits` returns `false`.
     pub fn range_within(
         &self,
         req: &RangeRequest,
@@ -126,7 +128,7 @@ impl<V: StoreView> PublishedState<V> {
 }
 
 fn charge_txn<'a, V: StoreView>(
-    at: &ReadContext<'_, V>,
+    context: &ReadContext<'_, V>,
     txn: &'a TxnRequest,
     puts: &mut Puts<'a>,
     budget: &mut ReadBudget,
@@ -136,7 +138,7 @@ fn charge_txn<'a, V: StoreView>(
         if !budget.is_within_limit() || to.is_some_and(|to| to <= from) {
             continue;
         }
-        for pair in at.pairs(from, to, at.revision) {
+        for pair in context.pairs(from, to, context.revision) {
             let pair = pair?;
             if !budget.charge(&pair.key, &pair.value) || !satisfies(compare, &pair) {
                 break;
@@ -147,7 +149,7 @@ fn charge_txn<'a, V: StoreView>(
         match op {
             _ if !budget.is_within_limit() => break,
             Op::Range(req) => {
-                at.charge_range(req, budget)?;
+                context.charge_range(req, budget)?;
                 charge_puts(&req.range, puts, budget);
             }
             Op::Put(put) => {
@@ -157,7 +159,7 @@ fn charge_txn<'a, V: StoreView>(
                     *longest = &put.value[..];
                 }
             }
-            Op::Txn(nested) => charge_txn(at, nested, puts, budget)?,
+            Op::Txn(nested) => charge_txn(context, nested, puts, budget)?,
             Op::Delete(_) => {}
         }
     }

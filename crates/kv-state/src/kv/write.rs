@@ -21,7 +21,7 @@ use crate::znode::layout::{znode_counts_key, znode_of_key};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use synod_base::planted;
+use synod_base::is_planted;
 
 /// Maximum packed runs in a revision, because every later read of the command searches each run.
 const PACKED_RUNS_MAX: usize = 128;
@@ -92,7 +92,7 @@ impl<S: Store> StateMachine<S> {
         req: &TxnRequest,
     ) -> Result<Result<Outcome, Error>, StoreError> {
         let (revision, compacted) = (self.meta.revision, self.meta.compacted);
-        let choice = if planted("state: a lock is granted twice") {
+        let choice = if is_planted("state: a lock is granted twice") {
             // Injected bug: the command misses earlier writes of its batch.
             ReadContext { view: &self.view, revision, compacted, key_counts: None }.evaluate(req)?
         } else {
@@ -111,11 +111,11 @@ impl<S: Store> StateMachine<S> {
         Ok(Ok(Outcome::Txn(result)))
     }
 
-    /// Updates the counters. As in etcd, only a transaction with more than one operation counts as
-    /// one.
-    fn count_ops(&mut self, done: &TxnResult) {
-        fn add(counts: &mut OpCounts, done: &TxnResult) {
-            for result in &done.responses {
+    /// Updates the counters. As in etcd, `txns` counts only transactions with more than one
+    /// operation.
+    fn count_ops(&mut self, txn_result: &TxnResult) {
+        fn add(counts: &mut OpCounts, txn_result: &TxnResult) {
+            for result in &txn_result.responses {
                 match result {
                     OpResult::Range(_) => counts.ranges += 1,
                     OpResult::Put(_) => counts.puts += 1,
@@ -125,7 +125,7 @@ impl<S: Store> StateMachine<S> {
             }
         }
         let mut txn_counts = OpCounts::default();
-        add(&mut txn_counts, done);
+        add(&mut txn_counts, txn_result);
         let totals = &mut self.counts;
         totals.txns += u64::from(txn_counts.ranges + txn_counts.puts + txn_counts.deletes > 1);
         totals.ranges += txn_counts.ranges;
@@ -217,9 +217,9 @@ impl<S: Store> StateMachine<S> {
         let can_use_counts = wrote == 0 || req.revision <= 0;
         let (compacted, key_counts) =
             (self.meta.compacted, self.key_counts.index().filter(|_| can_use_counts));
-        let at = ReadContext { view: &view, revision, compacted, key_counts };
+        let context = ReadContext { view: &view, revision, compacted, key_counts };
         // The revision was checked before the first write.
-        Ok(at.range(req)?.unwrap_or_default())
+        Ok(context.range(req)?.unwrap_or_default())
     }
 
     pub(crate) fn put(
@@ -259,9 +259,9 @@ impl<S: Store> StateMachine<S> {
             self.writes.put(Space::Latest, Bytes::copy_from_slice(&req.key), live.encode());
         }
         let (position, prev) = self.supersede(old, write_set);
-        let answer = if req.prev_kv { prev.clone() } else { None };
+        let returned_prev = if req.prev_kv { prev.clone() } else { None };
         write_set.events.push((Event { deleted: false, kv: live.kv, prev }, sub, position));
-        Ok(answer)
+        Ok(returned_prev)
     }
 
     /// Moves a key from one lease to another (0: none).
@@ -306,8 +306,8 @@ impl<S: Store> StateMachine<S> {
         let selection = {
             let (revision, compacted) = (self.meta.revision, self.meta.compacted);
             let view = self.overlay();
-            let at = ReadContext { view: &view, revision, compacted, key_counts: None };
-            let pairs = at.scan_live(&req.range).inspect(|live| {
+            let context = ReadContext { view: &view, revision, compacted, key_counts: None };
+            let pairs = context.scan_live(&req.range).inspect(|live| {
                 if req.prev_kv
                     && let Ok(live) = live
                 {
@@ -333,8 +333,8 @@ impl<S: Store> StateMachine<S> {
         may_pack: impl FnOnce() -> bool,
     ) -> Result<Selection, StoreError> {
         let mut pairs = pairs.fuse().peekable();
-        let room = self.pack_threshold.saturating_sub(write_set.next_sub()).max(1);
-        let mut listed = pairs.by_ref().take(room).collect::<Result<Vec<_>, _>>()?;
+        let remaining = self.pack_threshold.saturating_sub(write_set.next_sub()).max(1);
+        let mut listed = pairs.by_ref().take(remaining).collect::<Result<Vec<_>, _>>()?;
         if pairs.peek().is_some() && write_set.packed.len() < PACKED_RUNS_MAX && may_pack() {
             let first_sub = write_set.next_sub() + listed.len();
             let run = PackedDeletes::new(self.meta.revision + 1, first_sub, pairs)?;
@@ -430,14 +430,14 @@ impl<S: Store> StateMachine<S> {
         }
         let mut events = Vec::with_capacity(write_set.events.len());
         for (mut event, sub, prev) in write_set.events {
-            let past = HistoryRecord {
+            let history_record = HistoryRecord {
                 deleted: event.deleted,
                 kv: event.kv,
                 sub,
                 prev,
                 garbage: self.meta.garbage,
             };
-            let stored = past.into_encoded();
+            let stored = history_record.into_encoded();
             event.kv = stored.kv;
             // Copy the key, because a memtable entry keeps its first key even after the value is
             // replaced.
@@ -462,7 +462,7 @@ impl<S: Store> StateMachine<S> {
         if !events.is_sorted_by(|a, b| a.kv.key < b.kv.key) {
             fix_prev_pairs(&mut events);
         }
-        if planted("watch: an event is dropped")
+        if is_planted("watch: an event is dropped")
             && revision % 97 == 0
             && write_set.packed.is_empty()
         {

@@ -184,7 +184,7 @@ impl Store for MemStore {
 }
 
 fn no_staging() -> StoreError {
-    StoreError::io("a snapshot is being installed, but no staging area was begun")
+    StoreError::io("a snapshot is being installed, but no staging area was created")
 }
 
 #[cfg(test)]

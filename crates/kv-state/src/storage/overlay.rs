@@ -133,9 +133,9 @@ impl<V: StoreRead> StoreRead for Overlay<'_, V> {
         from: &[u8],
         to: Option<&[u8]>,
         reverse: bool,
-        steps: Option<&'a TombstoneBudget>,
+        budget: Option<&'a TombstoneBudget>,
     ) -> PairIter<'a> {
-        let base = self.base.pairs(space, from, to, reverse, steps);
+        let base = self.base.pairs(space, from, to, reverse, budget);
         if to.is_some_and(|to| to <= from) {
             return Box::new(std::iter::empty()); // BTreeMap::range would panic.
         }

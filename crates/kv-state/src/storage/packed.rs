@@ -112,9 +112,9 @@ impl PackedDeletes {
 
     /// Returns a deleted key.
     pub(crate) fn key(&self, index: usize) -> Bytes {
-        let (chunk, at) = (&self.chunks[index / CHUNK_DELETES], index % CHUNK_DELETES);
-        let start = at.checked_sub(1).map_or(0, |before| chunk.pairs[before].key_end);
-        chunk.keys.slice(start as usize..chunk.pairs[at].key_end as usize)
+        let (chunk, slot) = (&self.chunks[index / CHUNK_DELETES], index % CHUNK_DELETES);
+        let start = slot.checked_sub(1).map_or(0, |before| chunk.pairs[before].key_end);
+        chunk.keys.slice(start as usize..chunk.pairs[slot].key_end as usize)
     }
 
     /// Returns the event of a deletion, without the previous pair.

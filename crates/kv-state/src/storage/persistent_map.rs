@@ -6,8 +6,8 @@
 //! - Keys of a leaf ascend; every key of child `i` is at or above the
 //!   separator `i` and below the separator `i + 1` (the first separator is
 //!   never looked at).
-//! - No node but the root is empty; all leaves are at one depth. Nodes may be
-//!   sparse after removals: rebalancing is not worth its code here.
+//! - No node but the root is empty; all leaves are at the same depth. Nodes may be sparse after
+//!   removals: rebalancing is not worth the extra code here.
 
 use bytes::Bytes;
 use std::sync::Arc;
@@ -68,13 +68,13 @@ impl Node {
     fn insert(&mut self, pair: Pair) -> Option<(Pair, Arc<Node>)> {
         match self {
             Node::Leaf(pairs) => match pairs.binary_search_by(|p| p.0.cmp(&pair.0)) {
-                Ok(at) => pairs[at] = pair,
-                Err(at) => pairs.insert(at, pair),
+                Ok(pos) => pairs[pos] = pair,
+                Err(pos) => pairs.insert(pos, pair),
             },
             Node::Inner(children) => {
-                let at = child_index(children, &pair.0);
-                if let Some(upper) = Arc::make_mut(&mut children[at].1).insert(pair) {
-                    children.insert(at + 1, upper);
+                let index = child_index(children, &pair.0);
+                if let Some(upper) = Arc::make_mut(&mut children[index].1).insert(pair) {
+                    children.insert(index + 1, upper);
                 }
             }
         }
@@ -84,16 +84,16 @@ impl Node {
     fn remove(&mut self, key: &[u8]) {
         match self {
             Node::Leaf(pairs) => {
-                if let Ok(at) = pairs.binary_search_by(|p| p.0[..].cmp(key)) {
-                    pairs.remove(at);
+                if let Ok(pos) = pairs.binary_search_by(|p| p.0[..].cmp(key)) {
+                    pairs.remove(pos);
                 }
             }
             Node::Inner(children) => {
-                let at = child_index(children, key);
-                let child = Arc::make_mut(&mut children[at].1);
+                let index = child_index(children, key);
+                let child = Arc::make_mut(&mut children[index].1);
                 child.remove(key);
                 if child.len() == 0 {
-                    children.remove(at);
+                    children.remove(index);
                 }
             }
         }
@@ -106,8 +106,8 @@ impl PersistentMap {
         loop {
             match node {
                 Node::Leaf(pairs) => {
-                    let at = pairs.binary_search_by(|p| p.0[..].cmp(key)).ok()?;
-                    return Some(&pairs[at].1);
+                    let index = pairs.binary_search_by(|p| p.0[..].cmp(key)).ok()?;
+                    return Some(&pairs[index].1);
                 }
                 Node::Inner(children) => node = &children[child_index(children, key)].1,
             }
@@ -157,19 +157,20 @@ pub(crate) struct Range<'a> {
 }
 
 impl<'a> Range<'a> {
-    /// Positions the cursor before the first key at or above `at`, or at the end for `None`.
-    fn seek(&mut self, root: &'a Node, at: Option<&[u8]>) {
+    /// Positions the cursor before the first key at or above `bound`, or at the end for `None`.
+    fn seek(&mut self, root: &'a Node, bound: Option<&[u8]>) {
         let mut node = root;
         loop {
             match node {
                 Node::Leaf(pairs) => {
-                    let before =
-                        at.map_or(pairs.len(), |at| pairs.partition_point(|p| &p.0[..] < at));
+                    let before = bound
+                        .map_or(pairs.len(), |bound| pairs.partition_point(|p| &p.0[..] < bound));
                     self.stack.push((node, before));
                     return;
                 }
                 Node::Inner(children) => {
-                    let child = at.map_or(children.len() - 1, |at| child_index(children, at));
+                    let child =
+                        bound.map_or(children.len() - 1, |bound| child_index(children, bound));
                     // Record the position past this child in the direction of iteration.
                     self.stack.push((node, if self.reverse { child } else { child + 1 }));
                     node = &children[child].1;
@@ -182,20 +183,20 @@ impl<'a> Range<'a> {
         loop {
             let (node, before) = self.stack.last_mut()?;
             let node: &'a Node = node;
-            let at = if self.reverse {
+            let index = if self.reverse {
                 before.checked_sub(1)
             } else {
-                Some(*before).filter(|at| *at < node.len())
+                Some(*before).filter(|pos| *pos < node.len())
             };
-            let Some(at) = at else {
+            let Some(index) = index else {
                 self.stack.pop();
                 continue;
             };
-            *before = if self.reverse { at } else { at + 1 };
+            *before = if self.reverse { index } else { index + 1 };
             match node {
-                Node::Leaf(pairs) => return Some(&pairs[at]),
+                Node::Leaf(pairs) => return Some(&pairs[index]),
                 Node::Inner(children) => {
-                    let child: &'a Node = &children[at].1;
+                    let child: &'a Node = &children[index].1;
                     self.stack.push((child, if self.reverse { child.len() } else { 0 }));
                 }
             }
@@ -208,12 +209,12 @@ impl<'a> Iterator for Range<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let pair = self.step()?;
-        let inside = match &self.bound {
+        let in_range = match &self.bound {
             None => true,
             Some(bound) if self.reverse => pair.0 >= *bound,
             Some(bound) => pair.0 < *bound,
         };
-        if !inside {
+        if !in_range {
             self.stack.clear();
             return None;
         }
@@ -230,7 +231,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn like_a_btreemap(
+        fn behaves_like_btreemap(
             ops in prop::collection::vec((0u16..300, prop::option::weighted(0.6, 0u8..9)), 0..600),
             from in 0u16..300,
             to in prop::option::of(0u16..300),
@@ -267,9 +268,9 @@ mod tests {
                 let to = to.as_ref().map(|t| &t[..]);
                 let got: Vec<_> = map.range(&from, to, false).cloned().collect();
                 prop_assert_eq!(&got, &want);
-                let mut back: Vec<_> = map.range(&from, to, true).cloned().collect();
-                back.reverse();
-                prop_assert_eq!(&back, &want);
+                let mut reversed: Vec<_> = map.range(&from, to, true).cloned().collect();
+                reversed.reverse();
+                prop_assert_eq!(&reversed, &want);
                 for (k, v) in &model {
                     prop_assert_eq!(map.get(k), Some(v));
                 }

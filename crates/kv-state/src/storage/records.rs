@@ -1,4 +1,4 @@
-//! The records in the store: keys that sort as they must, and values.
+//! The store's record formats: order-preserving keys, and values.
 //!
 //! **Formats** (varints are LEB128, `be` big-endian)
 //! - `Latest`: user key → create, mod, sub, version, lease (varints), value
@@ -96,7 +96,7 @@ fn put_live(out: &mut Vec<u8>, kv: &KeyValue, sub: u32) {
 
 fn read_sub_revision(r: &mut Reader) -> Result<u32, StoreError> {
     let sub = r.varint("sub-revision")?;
-    u32::try_from(sub).map_err(|_| StoreError::corrupt("a sub-revision is beyond 32 bits"))
+    u32::try_from(sub).map_err(|_| StoreError::corrupt("a sub-revision exceeds 32 bits"))
 }
 
 const DELETED: u8 = 1;
@@ -155,7 +155,7 @@ impl HistoryRecord {
         }
         let end = out.len();
         put_position(&mut out, (kv.mod_revision, self.sub));
-        let behind = out.len();
+        let version_start = out.len();
         let version = self.prev.map(|prev| {
             put_version_key(&mut out, &kv.key, prev);
             let record = out.len();
@@ -164,9 +164,9 @@ impl HistoryRecord {
         });
         let mut encoded = Bytes::from(out);
         let version =
-            version.map(|record| (encoded.slice(behind..record), encoded.slice(record..)));
+            version.map(|record| (encoded.slice(version_start..record), encoded.slice(record..)));
         let (history_key, live) =
-            (encoded.slice(end..behind), (!self.deleted).then(|| encoded.slice(head..end)));
+            (encoded.slice(end..version_start), (!self.deleted).then(|| encoded.slice(head..end)));
         kv.key = encoded.slice(key);
         kv.value = encoded.slice(end - kv.value.len()..end);
         encoded.truncate(end);
@@ -220,7 +220,7 @@ pub(crate) fn parse_history_key(key: &[u8]) -> Result<HistoryPosition, StoreErro
         (Some(revision), Some(sub)) => {
             Ok((u64::from_be_bytes(*revision) as i64, u32::from_be_bytes(sub)))
         }
-        _ => Err(StoreError::corrupt("a key of the history is not 12 bytes long")),
+        _ => Err(StoreError::corrupt("a history key is not 12 bytes long")),
     }
 }
 
@@ -257,11 +257,11 @@ fn put_version_key(out: &mut Vec<u8>, key: &[u8], (revision, sub): HistoryPositi
 
 /// The reverse of [`version_key`].
 pub(crate) fn parse_version_key(stored: &Bytes) -> Result<(Bytes, HistoryPosition), StoreError> {
-    let bad = || StoreError::corrupt("a key of the versions is malformed");
-    let cut = stored.len().checked_sub(14).ok_or_else(bad)?;
-    let (escaped, tail) = stored.split_at(cut);
+    let malformed = || StoreError::corrupt("a version key is malformed");
+    let tail_start = stored.len().checked_sub(14).ok_or_else(malformed)?;
+    let (escaped, tail) = stored.split_at(tail_start);
     if tail[..2] != [0, 0] {
-        return Err(bad());
+        return Err(malformed());
     }
     let (revision, sub) = parse_history_key(&tail[2..])?;
     let key = if escaped.contains(&0) {
@@ -270,12 +270,12 @@ pub(crate) fn parse_version_key(stored: &Bytes) -> Result<(Bytes, HistoryPositio
         while let Some(&b) = bytes.next() {
             key.push(b);
             if b == 0 && bytes.next() != Some(&0xff) {
-                return Err(bad());
+                return Err(malformed());
             }
         }
         key.into()
     } else {
-        stored.slice(..cut)
+        stored.slice(..tail_start)
     };
     Ok((key, (!revision, !sub)))
 }

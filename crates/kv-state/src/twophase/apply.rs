@@ -13,7 +13,7 @@ use crate::twophase::prepared::{
 };
 use crate::types::*;
 use std::sync::Arc;
-use synod_base::planted;
+use synod_base::is_planted;
 
 /// Wraps operations in an unconditional transaction.
 fn unconditional_txn(ops: Vec<Op>) -> TxnRequest {
@@ -35,21 +35,23 @@ fn without_reads(ops: &[Op]) -> Vec<Op> {
 }
 
 impl<S: Store> StateMachine<S> {
-    pub(crate) fn apply_part(
+    pub(crate) fn apply_two_phase_step(
         &mut self,
         step: &TwoPhaseStep,
     ) -> Result<Result<Outcome, Error>, StoreError> {
-        let done = match step {
+        let outcome = match step {
             TwoPhaseStep::Prepare(part) => self.prepare(part)?,
-            TwoPhaseStep::Decide { part, votes, others, clock } => {
+            TwoPhaseStep::Decide { part, others_hold: votes, other_cells: others, clock } => {
                 self.advance_lease_clock(*clock);
                 self.decide_as_coordinator(part, *votes, others)?
             }
-            TwoPhaseStep::Resolve { id, until, clock } => {
+            TwoPhaseStep::Resolve { id, deadline_ms: until, clock } => {
                 self.advance_lease_clock(*clock);
                 Ok(self.resolve_or_abort(*id, *until))
             }
-            TwoPhaseStep::Finish { id, done } => Ok(self.finish_part(*id, *done)?),
+            TwoPhaseStep::Finish { id, committed_branch: done } => {
+                Ok(self.finish_part(*id, *done)?)
+            }
             TwoPhaseStep::Forget { ids, clock } => {
                 self.advance_lease_clock(*clock);
                 for id in ids {
@@ -57,7 +59,7 @@ impl<S: Store> StateMachine<S> {
                         .decisions
                         .get(id)
                         .is_some_and(|d| d.keep_until_ms < self.meta.lease_clock)
-                        || planted("txn: a commit is forgotten early")
+                        || is_planted("txn: a commit is forgotten early")
                     {
                         self.decisions.remove(id);
                         self.writes.remove(Space::Meta, record_key(DECISION_PREFIX, *id));
@@ -66,7 +68,7 @@ impl<S: Store> StateMachine<S> {
                 return Ok(Ok(Outcome::Done));
             }
         };
-        Ok(done.map(Outcome::TwoPhase))
+        Ok(outcome.map(Outcome::TwoPhase))
     }
 
     fn prepare(&mut self, part: &TxnPart) -> Result<Result<TwoPhaseOutcome, Error>, StoreError> {
@@ -81,37 +83,39 @@ impl<S: Store> StateMachine<S> {
         }
         let view = self.overlay();
         let (revision, compacted) = (self.meta.revision, self.meta.compacted);
-        let at =
+        let context =
             ReadContext { view: &view, revision, compacted, key_counts: self.key_counts.index() };
         let mut results = [Vec::new(), Vec::new()];
         for (results, succeeded) in results.iter_mut().zip([true, false]) {
             let ops = unconditional_txn(branch(&part.txn, succeeded).to_vec());
-            let decided = at.evaluate(&ops)?;
-            let mut all = Vec::new();
-            collect_chosen_ops(&ops, &decided, &mut all);
-            if let Err(error) = self.check_ops(&all)? {
+            let choice = context.evaluate(&ops)?;
+            let mut chosen_ops = Vec::new();
+            collect_chosen_ops(&ops, &choice, &mut chosen_ops);
+            if let Err(error) = self.check_ops(&chosen_ops)? {
                 return Ok(Err(error));
             }
-            *results = predict_results(&at, &ops.success)?;
+            *results = predict_results(&context, &ops.success)?;
         }
-        let holds = at.evaluate(&part.txn)?.succeeded;
+        let compares_hold = context.evaluate(&part.txn)?.succeeded;
         let mut record = Vec::new();
         part.put(&mut record);
         self.writes.put(Space::Meta, record_key(PREPARED_PREFIX, part.id), record.into());
         Arc::make_mut(&mut self.prepared_txns).add(part.clone());
-        Ok(Ok(TwoPhaseOutcome::Prepared { holds, answers: results }))
+        Ok(Ok(TwoPhaseOutcome::Prepared { compares_hold, results }))
     }
 
     fn decide_as_coordinator(
         &mut self,
         part: &TxnPart,
-        votes: bool,
+        others_hold: bool,
         others: &[u32],
     ) -> Result<Result<TwoPhaseOutcome, Error>, StoreError> {
         if let Some(decision) = self.decisions.get(&part.id) {
             return Ok(Ok(TwoPhaseOutcome::DecisionLog(decision.committed_branch, Vec::new())));
         }
-        if self.meta.lease_clock > part.deadline_ms && !planted("txn: decided after its deadline") {
+        if self.meta.lease_clock > part.deadline_ms
+            && !is_planted("txn: decided after its deadline")
+        {
             // Participants may have learned of an abort whose record is already gone.
             return Ok(Ok(TwoPhaseOutcome::DecisionLog(None, Vec::new())));
         }
@@ -119,8 +123,8 @@ impl<S: Store> StateMachine<S> {
             return Ok(Err(Error::Locked));
         }
         let (revision, compacted) = (self.meta.revision, self.meta.compacted);
-        let at = ReadContext { view: &self.overlay(), revision, compacted, key_counts: None };
-        let succeeded = votes && at.evaluate(&part.txn)?.succeeded;
+        let context = ReadContext { view: &self.overlay(), revision, compacted, key_counts: None };
+        let succeeded = others_hold && context.evaluate(&part.txn)?.succeeded;
         let results =
             match self.apply_txn(&unconditional_txn(branch(&part.txn, succeeded).to_vec()))? {
                 Ok(Outcome::Txn(result)) => result.responses,
@@ -146,7 +150,7 @@ impl<S: Store> StateMachine<S> {
         if self.meta.lease_clock > keep_until_ms {
             return TwoPhaseOutcome::Forgotten;
         }
-        if planted("txn: an abort is not kept") {
+        if is_planted("txn: an abort is not kept") {
             return TwoPhaseOutcome::DecisionLog(None, Vec::new());
         }
         self.record_decision(
@@ -164,13 +168,13 @@ impl<S: Store> StateMachine<S> {
     fn finish_part(
         &mut self,
         id: TxnId,
-        done: Option<bool>,
+        committed_branch: Option<bool>,
     ) -> Result<TwoPhaseOutcome, StoreError> {
         let Some(part) = Arc::make_mut(&mut self.prepared_txns).remove(id) else {
             return Ok(TwoPhaseOutcome::Forgotten);
         };
         self.writes.remove(Space::Meta, record_key(PREPARED_PREFIX, id));
-        if let Some(succeeded) = done {
+        if let Some(succeeded) = committed_branch {
             let ops = unconditional_txn(without_reads(branch(&part.txn, succeeded)));
             if let Err(error) = self.apply_txn(&ops)? {
                 return Err(StoreError::corrupt(format!(
@@ -178,31 +182,33 @@ impl<S: Store> StateMachine<S> {
                 )));
             }
         }
-        Ok(TwoPhaseOutcome::DecisionLog(done, Vec::new()))
+        Ok(TwoPhaseOutcome::DecisionLog(committed_branch, Vec::new()))
     }
 }
 
 /// Predicts the results of `ops`, assuming no other writer and no read of an earlier operation's
 /// write.
 fn predict_results<V: StoreRead>(
-    at: &ReadContext<'_, V>,
+    context: &ReadContext<'_, V>,
     ops: &[Op],
 ) -> Result<Vec<OpResult>, StoreError> {
     let mut results = Vec::with_capacity(ops.len());
     for op in ops {
         results.push(match op {
-            Op::Range(req) => OpResult::Range(at.range(req)?.unwrap_or_default()),
-            Op::Put(req) if req.prev_kv => OpResult::Put(at.live(&req.key)?.map(|live| live.kv)),
+            Op::Range(req) => OpResult::Range(context.range(req)?.unwrap_or_default()),
+            Op::Put(req) if req.prev_kv => {
+                OpResult::Put(context.live(&req.key)?.map(|live| live.kv))
+            }
             Op::Put(_) => OpResult::Put(None),
             Op::Delete(req) => {
-                let lives = at.live_pairs(&req.range)?;
-                let count = lives.len() as i64;
-                let prevs = lives.into_iter().filter(|_| req.prev_kv).map(|live| live.kv);
+                let live_records = context.live_pairs(&req.range)?;
+                let count = live_records.len() as i64;
+                let prevs = live_records.into_iter().filter(|_| req.prev_kv).map(|live| live.kv);
                 OpResult::Delete(count, prevs.collect())
             }
             Op::Txn(nested) => {
-                let succeeded = at.evaluate(nested)?.succeeded;
-                let responses = predict_results(at, branch(nested, succeeded))?;
+                let succeeded = context.evaluate(nested)?.succeeded;
+                let responses = predict_results(context, branch(nested, succeeded))?;
                 OpResult::Txn(TxnResult { succeeded, responses })
             }
         });

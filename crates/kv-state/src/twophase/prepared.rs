@@ -18,7 +18,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use synod_base::codec::{DecodeError, Reader, put_varint};
-use synod_base::planted;
+use synod_base::is_planted;
 
 /// Maximum number of prepared parts per cell.
 pub const PREPARED_MAX: usize = 1_000;
@@ -75,9 +75,9 @@ pub enum TwoPhaseStep {
         /// The coordinator's part.
         part: TxnPart,
         /// Whether the comparisons of all other participants held.
-        votes: bool,
+        others_hold: bool,
         /// The other participant cells.
-        others: Vec<u32>,
+        other_cells: Vec<u32>,
         /// The leader's lease clock, ms; stamped by the leader.
         clock: u64,
     },
@@ -86,7 +86,7 @@ pub enum TwoPhaseStep {
         /// The transaction.
         id: TxnId,
         /// The commit deadline.
-        until: u64,
+        deadline_ms: u64,
         /// The leader's lease clock, ms; stamped by the leader.
         clock: u64,
     },
@@ -95,7 +95,7 @@ pub enum TwoPhaseStep {
         /// The transaction.
         id: TxnId,
         /// See [`TxnDecision::committed_branch`].
-        done: Option<bool>,
+        committed_branch: Option<bool>,
     },
     /// Discards expired decisions that all participants have finished.
     Forget {
@@ -113,9 +113,9 @@ pub enum TwoPhaseOutcome {
     /// The part is prepared.
     Prepared {
         /// Whether this cell's comparisons hold.
-        holds: bool,
+        compares_hold: bool,
         /// The result of each operation, for the success branch and for the failure branch.
-        answers: [Vec<OpResult>; 2],
+        results: [Vec<OpResult>; 2],
     },
     /// The decision and, for [`TwoPhaseStep::Decide`], the results of the coordinator's part.
     DecisionLog(Option<bool>, Vec<OpResult>),
@@ -169,16 +169,19 @@ impl LockTable {
                 .get(&range.key)
                 .is_some_and(|held| held.iter().any(|(_, l)| conflicts_with(l))),
             Some((from, to)) => {
-                let behind = self.keys.range::<[u8], _>((
+                let tail = self.keys.range::<[u8], _>((
                     std::ops::Bound::Included(from),
                     std::ops::Bound::Unbounded,
                 ));
-                let within = behind.take_while(|(key, _)| to.is_none_or(|to| &key[..] < to));
-                within.flat_map(|(_, held)| held).any(|(_, lock)| conflicts_with(lock))
+                let in_range = tail.take_while(|(key, _)| to.is_none_or(|to| &key[..] < to));
+                in_range.flat_map(|(_, held)| held).any(|(_, lock)| conflicts_with(lock))
             }
         };
         key_conflict
-            || self.ranges.iter().any(|(own, _, lock)| conflicts_with(lock) && own.overlaps(range))
+            || self
+                .ranges
+                .iter()
+                .any(|(locked, _, lock)| conflicts_with(lock) && locked.overlaps(range))
     }
 }
 
@@ -236,7 +239,7 @@ impl PreparedTxns {
 
     /// Returns whether a read of the latest state must wait for a lock.
     pub fn blocks_read(&self, range: &KeyRange) -> bool {
-        !planted("txn: a read does not wait")
+        !is_planted("txn: a read does not wait")
             && !self.prepared.is_empty()
             && self.locks.conflicts(range, false)
     }
@@ -282,10 +285,10 @@ impl PreparedTxns {
 
     pub(crate) fn add(&mut self, part: TxnPart) {
         for (range, writes) in touched_ranges(&part.txn) {
-            if !writes && planted("txn: read keys are not locked") {
+            if !writes && is_planted("txn: read keys are not locked") {
                 continue;
             }
-            let range = if planted("txn: only one key of a range is locked") {
+            let range = if is_planted("txn: only one key of a range is locked") {
                 KeyRange { end: Bytes::new(), ..range }
             } else {
                 range
@@ -307,13 +310,13 @@ impl PreparedTxns {
     }
 }
 
-pub(crate) fn record_key(kind: &[u8], id: TxnId) -> Bytes {
-    [kind, &id.0.to_be_bytes()].concat().into()
+pub(crate) fn record_key(prefix: &[u8], id: TxnId) -> Bytes {
+    [prefix, &id.0.to_be_bytes()].concat().into()
 }
 
-fn parse_txn_id(kind: &[u8], key: &[u8]) -> Result<TxnId, DecodeError> {
-    let id = key.strip_prefix(kind).and_then(|id| id.try_into().ok()).map(u128::from_be_bytes);
-    id.map(TxnId).ok_or(DecodeError { what: "transaction's number", at: 0 })
+fn parse_txn_id(prefix: &[u8], key: &[u8]) -> Result<TxnId, DecodeError> {
+    let id = key.strip_prefix(prefix).and_then(|id| id.try_into().ok()).map(u128::from_be_bytes);
+    id.map(TxnId).ok_or(DecodeError { item: "transaction's number", offset: 0 })
 }
 
 impl TxnPart {
@@ -342,24 +345,24 @@ impl TxnPart {
     }
 }
 
-fn put_done(out: &mut Vec<u8>, done: Option<bool>) {
-    out.push(done.map_or(0, |succeeded| 1 + u8::from(succeeded)));
+fn put_committed_branch(out: &mut Vec<u8>, committed_branch: Option<bool>) {
+    out.push(committed_branch.map_or(0, |succeeded| 1 + u8::from(succeeded)));
 }
 
-fn done(r: &mut Reader) -> Result<Option<bool>, DecodeError> {
+fn read_committed_branch(r: &mut Reader) -> Result<Option<bool>, DecodeError> {
     match r.u8("decision")? {
         0 => Ok(None),
         n @ (1 | 2) => Ok(Some(n == 2)),
-        _ => Err(DecodeError { what: "decision", at: 0 }),
+        _ => Err(DecodeError { item: "decision", offset: 0 }),
     }
 }
 
-fn put_others(out: &mut Vec<u8>, others: &[u32]) {
-    put_varint(out, others.len() as u64);
-    others.iter().for_each(|cell| put_varint(out, u64::from(*cell)));
+fn put_cells(out: &mut Vec<u8>, cells: &[u32]) {
+    put_varint(out, cells.len() as u64);
+    cells.iter().for_each(|cell| put_varint(out, u64::from(*cell)));
 }
 
-fn others(r: &mut Reader) -> Result<Vec<u32>, DecodeError> {
+fn read_cells(r: &mut Reader) -> Result<Vec<u32>, DecodeError> {
     let count = r.count("number of cells")?;
     (0..count).map(|_| Ok(r.varint("cell")? as u32)).collect()
 }
@@ -367,18 +370,18 @@ fn others(r: &mut Reader) -> Result<Vec<u32>, DecodeError> {
 impl TxnDecision {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = Vec::new();
-        put_done(&mut out, self.committed_branch);
+        put_committed_branch(&mut out, self.committed_branch);
         put_varint(&mut out, self.keep_until_ms);
-        put_others(&mut out, &self.participants);
+        put_cells(&mut out, &self.participants);
         out.into()
     }
 
     fn decode(record: Bytes) -> Result<TxnDecision, DecodeError> {
         let mut r = Reader::new(record);
         let decision = TxnDecision {
-            committed_branch: done(&mut r)?,
+            committed_branch: read_committed_branch(&mut r)?,
             keep_until_ms: r.varint("time of a decision")?,
-            participants: others(&mut r)?,
+            participants: read_cells(&mut r)?,
         };
         r.end("end of a decision")?;
         Ok(decision)
@@ -392,7 +395,7 @@ pub(crate) type DecisionLog = BTreeMap<TxnId, TxnDecision>;
 pub(crate) fn load(view: &impl StoreRead) -> Result<(PreparedTxns, DecisionLog), StoreError> {
     let mut parts = PreparedTxns::default();
     let prepared = view.scan(Space::Meta, PREPARED_PREFIX, Some(b"txn/p0"), false);
-    for item in prepared.filter(|_| !planted("txn: a snapshot has no locks")) {
+    for item in prepared.filter(|_| !is_planted("txn: a snapshot has no locks")) {
         parts.add(TxnPart::decode(item?.1)?);
     }
     Ok((parts, read_decisions(view)?))
@@ -410,7 +413,7 @@ fn read_decisions(view: &impl StoreRead) -> Result<DecisionLog, StoreError> {
 
 impl<V: StoreView> PublishedState<V> {
     /// Returns this cell's retained decisions on cross-cell transactions.
-    pub fn decided(&self) -> Result<BTreeMap<TxnId, TxnDecision>, StoreError> {
+    pub fn decisions(&self) -> Result<BTreeMap<TxnId, TxnDecision>, StoreError> {
         read_decisions(&self.view)
     }
 }
@@ -419,19 +422,19 @@ impl<V: StoreView> PublishedState<V> {
 pub(crate) fn put_step(out: &mut Vec<u8>, step: &TwoPhaseStep) {
     match step {
         TwoPhaseStep::Prepare(part) => part.put(out),
-        TwoPhaseStep::Decide { part, votes, others, clock } => {
+        TwoPhaseStep::Decide { part, others_hold: votes, other_cells: others, clock } => {
             put_varint(out, *clock);
             out.push(u8::from(*votes));
-            put_others(out, others);
+            put_cells(out, others);
             part.put(out);
         }
-        TwoPhaseStep::Resolve { id, until, clock } => {
+        TwoPhaseStep::Resolve { id, deadline_ms: until, clock } => {
             put_varint(out, *clock);
             put_varint(out, *until);
             id.put(out);
         }
-        TwoPhaseStep::Finish { id, done } => {
-            put_done(out, *done);
+        TwoPhaseStep::Finish { id, committed_branch: done } => {
+            put_committed_branch(out, *done);
             id.put(out);
         }
         TwoPhaseStep::Forget { ids, clock } => {
@@ -464,16 +467,19 @@ impl TwoPhaseStep {
             0 => TwoPhaseStep::Prepare(TxnPart::read_from(r, total)?),
             1 => TwoPhaseStep::Decide {
                 clock: r.varint("lease clock")?,
-                votes: r.u8("votes")? != 0,
-                others: others(r)?,
+                others_hold: r.u8("votes")? != 0,
+                other_cells: read_cells(r)?,
                 part: TxnPart::read_from(r, total)?,
             },
             2 => TwoPhaseStep::Resolve {
                 clock: r.varint("lease clock")?,
-                until: r.varint("time of a transaction")?,
+                deadline_ms: r.varint("time of a transaction")?,
                 id: TxnId::read_from(r)?,
             },
-            3 => TwoPhaseStep::Finish { done: done(r)?, id: TxnId::read_from(r)? },
+            3 => TwoPhaseStep::Finish {
+                committed_branch: read_committed_branch(r)?,
+                id: TxnId::read_from(r)?,
+            },
             _ => {
                 let clock = r.varint("lease clock")?;
                 let count = r.count("number of transactions")?;

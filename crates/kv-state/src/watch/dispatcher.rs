@@ -14,7 +14,7 @@ use crate::types::{Event, KeyRange, Revision};
 use crate::watch::index::WatchIndex;
 use crate::watch::recent::RevisionBatch;
 use std::collections::BTreeMap;
-use synod_base::planted;
+use synod_base::is_planted;
 
 /// A watch ID, unique across all clients of a node.
 pub type WatchKey = u64;
@@ -40,32 +40,32 @@ impl<Q> SyncedWatcher<Q> {
         revision >= self.next && !(if event.deleted { self.no_delete } else { self.no_put })
     }
 
-    /// Delivers the events at the indexes in `wanted`. Returns `false`, and delivers nothing, if
+    /// Delivers the events at the indexes in `matching`. Returns `false`, and delivers nothing, if
     /// the watch must read them from history.
     fn deliver(
         &self,
         watch: WatchKey,
         revision: &Revision,
-        wanted: &[usize],
+        matching: &[usize],
         sink: &mut impl WatchSink<Q>,
     ) -> bool {
-        if self.prev_kv && wanted.iter().any(|i| revision.events.lacks_prev(*i)) {
+        if self.prev_kv && matching.iter().any(|i| revision.events.lacks_prev(*i)) {
             return false;
         }
-        wanted.is_empty() || sink.on_events(watch, self, revision, wanted)
+        matching.is_empty() || sink.on_events(watch, self, revision, matching)
     }
 }
 
 /// A receiver of watch notifications.
 pub trait WatchSink<Q> {
-    /// Delivers the events of `revision` at the indexes in `wanted`, which is never empty. Returns
-    /// `false`, and delivers nothing, if the queue is full.
+    /// Delivers the events of `revision` at the indexes in `matching`, which is never empty.
+    /// Returns `false`, and delivers nothing, if the queue is full.
     fn on_events(
         &mut self,
         watch: WatchKey,
         to: &SyncedWatcher<Q>,
         revision: &Revision,
-        wanted: &[usize],
+        matching: &[usize],
     ) -> bool;
 
     /// Reports that the watch fell behind and was removed. It has received everything before
@@ -103,7 +103,7 @@ impl<Q> WatchDispatcher<Q> {
         self.watchers.is_empty()
     }
 
-    /// Returns how many times a watch could not take a revision.
+    /// Returns how many times a watch fell behind because a revision could not be delivered to it.
     pub fn fell_behind(&self) -> u64 {
         self.fell_behind
     }
@@ -151,22 +151,22 @@ impl<Q> WatchDispatcher<Q> {
         }
         for (watch, mut wanted) in hits {
             let Some(watcher) = self.watchers.get(&watch) else { continue };
-            wanted.retain(|i| watcher.wants(revision.revision, &revision.events.at(*i)));
+            wanted.retain(|i| watcher.wants(revision.revision, &revision.events.event_at(*i)));
             if watcher.deliver(watch, revision, &wanted, sink) {
                 continue;
             }
             self.fell_behind += 1;
             self.index.remove(watch);
             if let Some(watcher) = self.watchers.remove(&watch) {
-                let late = i64::from(planted("watch: a lagging watcher loses an event"));
-                sink.on_lagged(watch, &watcher, revision.revision.max(watcher.next) + late);
+                let skew = i64::from(is_planted("watch: a lagging watcher loses an event"));
+                sink.on_lagged(watch, &watcher, revision.revision.max(watcher.next) + skew);
             }
         }
     }
 
-    /// Adds a watch that has received everything before `follower.next`. `since` supplies the
-    /// recent revisions after a given one. If the watch is too far behind, returns it with its
-    /// updated position.
+    /// Adds a watch that has received everything before `watcher.next`. `since` supplies the recent
+    /// revisions after a given one. If the watch is too far behind, returns it with its updated
+    /// position.
     pub fn join(
         &mut self,
         watch: WatchKey,
@@ -174,12 +174,13 @@ impl<Q> WatchDispatcher<Q> {
         since: impl FnOnce(i64) -> Option<RevisionBatch>,
         sink: &mut impl WatchSink<Q>,
     ) -> Result<(), SyncedWatcher<Q>> {
-        if watcher.next <= self.position && !planted("watch: a new watcher misses recent events") {
+        if watcher.next <= self.position && !is_planted("watch: a new watcher misses recent events")
+        {
             let Some((missed, _)) = since(watcher.next - 1) else { return Err(watcher) };
             for revision in missed.iter().filter(|r| r.revision <= self.position) {
                 let event_indexes: Vec<usize> = (0..revision.events.len())
                     .filter(|i| {
-                        let event = revision.events.at(*i);
+                        let event = revision.events.event_at(*i);
                         watcher.wants(revision.revision, &event)
                             && contains(&watcher.range, &event.kv.key)
                     })
@@ -206,7 +207,7 @@ impl<Q> WatchDispatcher<Q> {
         let is_synced =
             |w: &WatchKey| self.watchers.get(w).is_some_and(|f| f.next <= self.position + 1);
         let all_synced = watches.iter().all(is_synced)
-            || planted("watch: progress notifications overtake events");
+            || is_planted("watch: progress notifications overtake events");
         all_synced.then_some(self.position)
     }
 }

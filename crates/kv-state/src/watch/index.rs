@@ -110,24 +110,24 @@ impl<Id: Copy + Ord> WatchIndex<Id> {
         }
     }
 
-    /// Adds a cut at `at`. The new segment inherits the watches of the segment it splits.
-    fn add_boundary(&mut self, at: Bytes) {
-        if let Some(boundary) = self.boundaries.get_mut(&at) {
+    /// Adds a cut at `key`. The new segment inherits the watches of the segment it splits.
+    fn add_boundary(&mut self, key: Bytes) {
+        if let Some(boundary) = self.boundaries.get_mut(&key) {
             boundary.edges += 1;
             return;
         }
-        let before = self.boundaries.range(..at.clone()).next_back();
+        let before = self.boundaries.range(..key.clone()).next_back();
         let covered_by =
             before.map(|(_, boundary)| boundary.covered_by.clone()).unwrap_or_default();
-        self.boundaries.insert(at, Boundary { edges: 1, covered_by });
+        self.boundaries.insert(key, Boundary { edges: 1, covered_by });
     }
 
-    /// Merges the segment at `at` into its predecessor once no range starts or ends there.
-    fn remove_boundary(&mut self, at: &Bytes) {
-        if let Some(boundary) = self.boundaries.get_mut(at) {
+    /// Merges the segment at `key` into its predecessor once no range starts or ends there.
+    fn remove_boundary(&mut self, key: &Bytes) {
+        if let Some(boundary) = self.boundaries.get_mut(key) {
             boundary.edges -= 1;
             if boundary.edges == 0 {
-                self.boundaries.remove(at);
+                self.boundaries.remove(key);
             }
         }
     }
@@ -150,7 +150,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn like_looking_at_every_watch(
+        fn index_matches_linear_scan(
             steps in prop::collection::vec((0u32..20, prop::option::of((key(), key()))), 1..80),
             probes in prop::collection::vec(key(), 8),
         ) {

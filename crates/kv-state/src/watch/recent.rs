@@ -31,7 +31,7 @@ fn estimate_size(r: &Revision, bytes_max: usize) -> usize {
     let pair = |kv: &KeyValue| kv.key.len() + kv.value.len();
     let event = |e: &Event| 400 + pair(&e.kv) + e.prev.as_ref().map_or(0, pair);
     let step = r.events.len().div_ceil(SAMPLED_EVENTS_MAX).max(1);
-    let sampled = (0..r.events.len()).step_by(step).map(|index| event(&r.events.at(index)));
+    let sampled = (0..r.events.len()).step_by(step).map(|index| event(&r.events.event_at(index)));
     let size = sampled.sum::<usize>() * step;
     if r.events.has_packed() { size.min(bytes_max / 2 + 1) } else { size }
 }

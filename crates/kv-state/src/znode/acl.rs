@@ -130,7 +130,7 @@ fn put_id(out: &mut Vec<u8>, id: &AuthId) {
     put_bytes(out, &id.id);
 }
 
-fn id(r: &mut Reader) -> Result<AuthId, DecodeError> {
+fn read_id(r: &mut Reader) -> Result<AuthId, DecodeError> {
     Ok(AuthId { scheme: r.bytes("scheme")?, id: r.bytes("id")? })
 }
 
@@ -150,7 +150,7 @@ pub fn encode_ids(ids: &[AuthId]) -> Bytes {
 }
 
 pub(crate) fn decode_ids(value: Bytes) -> Result<Vec<AuthId>, DecodeError> {
-    read_list(&mut Reader::new(value), id)
+    read_list(&mut Reader::new(value), read_id)
 }
 
 pub(crate) fn put_acl(out: &mut Vec<u8>, acl: &Acl) {
@@ -161,9 +161,9 @@ pub(crate) fn put_acl(out: &mut Vec<u8>, acl: &Acl) {
     }
 }
 
-pub(crate) fn acl(r: &mut Reader) -> Result<Acl, DecodeError> {
+pub(crate) fn read_acl(r: &mut Reader) -> Result<Acl, DecodeError> {
     let entry = |r: &mut Reader| {
-        Ok(AclEntry { perms: r.varint("permissions")? as u32 as i32, grantee: id(r)? })
+        Ok(AclEntry { perms: r.varint("permissions")? as u32 as i32, grantee: read_id(r)? })
     };
     read_list(r, entry).map(Acl)
 }
@@ -188,7 +188,7 @@ impl StoredAcl {
     /// Decodes the stored value.
     pub fn decode(value: Bytes) -> Result<StoredAcl, DecodeError> {
         let mut r = Reader::new(value);
-        Ok(StoredAcl { version: r.varint("version")? as u32 as i32, acl: acl(&mut r)? })
+        Ok(StoredAcl { version: r.varint("version")? as u32 as i32, acl: read_acl(&mut r)? })
     }
 }
 
@@ -225,8 +225,8 @@ mod tests {
             assert_eq!(acl.allows(ids, perms), may, "{ids:?} {perms}");
         }
         assert!(Acl::default().allows(&[], perms::ALL));
-        let kept = StoredAcl { version: 3, acl };
-        assert_eq!(StoredAcl::decode(kept.encode()), Ok(kept));
+        let stored = StoredAcl { version: 3, acl };
+        assert_eq!(StoredAcl::decode(stored.encode()), Ok(stored));
         assert_eq!(decode_ids(encode_ids(&ann)), Ok(ann.to_vec()));
     }
 

@@ -311,10 +311,10 @@ impl<S: Store> StateMachine<S> {
         let (pairs, missed, pending) = Default::default();
         let mut dry_run =
             DryRun { state: &*self, pairs, missed, pending, session, ids: None, at_ms };
-        let mut done = Vec::with_capacity(ops.len());
+        let mut results = Vec::with_capacity(ops.len());
         for (i, op) in ops.iter().enumerate() {
             match dry_run.apply_op(op) {
-                Ok(result) => done.push(result),
+                Ok(result) => results.push(result),
                 Err(OpFailure::Rejected(error)) => return Ok(Err((i, error))),
                 Err(OpFailure::Store(e)) => return Err(e),
             }
@@ -326,7 +326,7 @@ impl<S: Store> StateMachine<S> {
         let write_set =
             if ops.len() == 1 { WriteSet::default() } else { WriteSet::with_read_your_writes() };
         self.write_pending(pending, write_set)?;
-        Ok(Ok(done))
+        Ok(Ok(results))
     }
 
     fn write_pending(
@@ -358,10 +358,10 @@ impl<S: Store> StateMachine<S> {
         let nodes = BUILTIN_PATHS.iter().map(|path| put(znode_key(path.as_bytes()), value.clone()));
         let mut steps: Vec<PendingWrite> = nodes.collect();
         for path in BUILTIN_PATHS {
-            let below = |other: &&&str| {
+            let is_child = |other: &&&str| {
                 split_path(other.as_bytes()).is_some_and(|(parent, _)| parent == path.as_bytes())
             };
-            let present = BUILTIN_PATHS.iter().filter(below).count() as u64;
+            let present = BUILTIN_PATHS.iter().filter(is_child).count() as u64;
             if present > 0 {
                 // Sequence numbers start at 0 under built-in znodes too.
                 let counts = ChildCounts { created: 0, present };

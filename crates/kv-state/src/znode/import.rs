@@ -61,7 +61,7 @@ mod tests {
         let acl = Acl(vec![AclEntry { perms: 1, grantee: AuthId::ANYONE }]);
         let pairs: Vec<_> = znode_pairs(b"/a", Some("data".into()), &stat, acl.clone()).collect();
         let [node, counts, stored] = &pairs[..] else { panic!("{pairs:?}") };
-        let stored = StoredAcl::decode(stored.value.clone()).expect("an ACL");
+        let stored = StoredAcl::decode(stored.value.clone()).unwrap();
         assert_eq!((znode_stat(node, Some(counts), Some(&stored)), stored.acl), (stat, acl));
         let (new, open) =
             (ZnodeStat { czxid: 5, mzxid: 5, ..ZnodeStat::default() }, Acl::default());

@@ -123,7 +123,7 @@ pub enum ZnodeOp {
         /// The expected ACL version.
         version: i32,
     },
-    /// Deletes a container whose last child is gone, or a znode whose time to live is over.
+    /// Deletes a container whose last child is gone, or a znode whose TTL has expired.
     DeleteContainer {
         /// The container's path.
         path: Bytes,
@@ -163,7 +163,7 @@ pub enum ZnodeError {
     NodeExists,
     /// The znode has children.
     NotEmpty,
-    /// The znode is no emptied container, and its time to live is not over.
+    /// The znode is neither an emptied container nor an expired TTL znode.
     NotEmptiedContainer,
     /// The root cannot be deleted.
     Root,
@@ -327,7 +327,9 @@ impl Znode {
 
     /// Decodes a value without copying the data.
     pub fn decode(value: &Bytes) -> Option<Znode> {
-        let number = |at: usize| Some(u64::from_be_bytes(value.get(at..at + 8)?.try_into().ok()?));
+        let number = |offset: usize| {
+            Some(u64::from_be_bytes(value.get(offset..offset + 8)?.try_into().ok()?))
+        };
         let (ctime, mtime) = (number(1)?, number(9)?);
         let has_flag = |mark: u8| value[0] & mark != 0;
         let data = has_flag(HAS_DATA).then(|| value.slice(HEADER_BYTES..));
@@ -335,8 +337,8 @@ impl Znode {
     }
 }
 
-fn flag_if(is_set: bool, mark: u8) -> u8 {
-    if is_set { mark } else { 0 }
+fn flag_if(is_set: bool, flag: u8) -> u8 {
+    if is_set { flag } else { 0 }
 }
 
 /// A znode's child counters.
@@ -354,9 +356,9 @@ impl ChildCounts {
     }
 
     pub(crate) fn decode(value: &[u8]) -> Option<ChildCounts> {
-        let (made, present) = value.split_first_chunk::<8>()?;
+        let (created, present) = value.split_first_chunk::<8>()?;
         let present = u64::from_be_bytes(present.try_into().ok()?);
-        Some(ChildCounts { created: u64::from_be_bytes(*made), present })
+        Some(ChildCounts { created: u64::from_be_bytes(*created), present })
     }
 }
 
@@ -404,7 +406,7 @@ pub fn is_expired(
     stat.children == 0 && now_ms.saturating_sub(stat.mtime as u64) > ttl_ms
 }
 
-/// ZooKeeper's versions begin at 0.
+/// Returns a znode's data version. ZooKeeper's versions start at 0.
 pub(crate) fn version_of(node: &KeyValue) -> i32 {
     node.version.wrapping_sub(1) as i32
 }
@@ -473,34 +475,34 @@ pub(crate) fn read_writes(r: &mut Reader, total: usize) -> Result<ZnodeWrites, D
     Ok(ZnodeWrites { session, session_revision, at_ms, requests })
 }
 
-fn data(r: &mut Reader) -> Result<Option<Bytes>, DecodeError> {
+fn read_data(r: &mut Reader) -> Result<Option<Bytes>, DecodeError> {
     let is_some = r.u8("whether there are data")? != 0;
     Ok(Some(r.bytes("data")?).filter(|_| is_some))
 }
 
 fn read_op(r: &mut Reader, total: usize) -> Result<ZnodeOp, DecodeError> {
-    let at = total - r.remaining();
+    let offset = total - r.remaining();
     let kind = r.u8("kind of operation")?;
     let path = r.bytes("path")?;
     let version = r.varint("version")? as u32 as i32;
     Ok(match kind {
         1 => {
             let has_flag = |flag: u8| version & i32::from(flag) != 0;
-            let (data, sequential) = (data(r)?, has_flag(SEQUENTIAL));
+            let (data, sequential) = (read_data(r)?, has_flag(SEQUENTIAL));
             let mode = match (has_flag(EPHEMERAL), has_flag(AS_CONTAINER)) {
                 (true, _) => ZnodeMode::Ephemeral,
                 (_, true) => ZnodeMode::Container,
                 _ if has_flag(HAS_TTL) => ZnodeMode::Ttl(r.varint("time to live")?),
                 _ => ZnodeMode::Persistent,
             };
-            let acl = if has_flag(HAS_ACL) { acl::acl(r)? } else { Acl::default() };
+            let acl = if has_flag(HAS_ACL) { acl::read_acl(r)? } else { Acl::default() };
             ZnodeOp::Create(NewZnode { path, data, mode, sequential, acl })
         }
         2 => ZnodeOp::Delete { path, version },
-        3 => ZnodeOp::Set { path, data: data(r)?, version },
+        3 => ZnodeOp::Set { path, data: read_data(r)?, version },
         4 => ZnodeOp::Check { path, version },
         5 => ZnodeOp::DeleteContainer { path },
-        6 => ZnodeOp::SetAcl { path, acl: acl::acl(r)?, version },
-        _ => return Err(DecodeError { what: "kind of operation", at }),
+        6 => ZnodeOp::SetAcl { path, acl: acl::read_acl(r)?, version },
+        _ => return Err(DecodeError { item: "kind of operation", offset }),
     })
 }

@@ -17,60 +17,60 @@ fn txn(success: Vec<Op>) -> TxnRequest {
     TxnRequest { success, ..TxnRequest::default() }
 }
 
-fn repeated(request: RangeRequest, count: usize) -> TxnRequest {
+fn repeated_range(request: RangeRequest, count: usize) -> TxnRequest {
     txn(vec![Op::Range(request); count])
 }
 
 #[test]
 fn common_transactions_need_no_estimate() {
-    let list = repeated(range("a", "z"), 1);
+    let list = repeated_range(range("a", "z"), 1);
     assert!(!TxnRequest { failure: list.success.clone(), ..list }.needs_read_budget());
-    assert!(!repeated(range("a", ""), 32).needs_read_budget());
-    assert!(repeated(range("a", ""), 33).needs_read_budget());
-    assert!(txn(vec![Op::Txn(repeated(range("a", "z"), 1)); 2]).needs_read_budget());
+    assert!(!repeated_range(range("a", ""), 32).needs_read_budget());
+    assert!(repeated_range(range("a", ""), 33).needs_read_budget());
+    assert!(txn(vec![Op::Txn(repeated_range(range("a", "z"), 1)); 2]).needs_read_budget());
 }
 
 #[test]
 fn repeated_reads_are_charged_each_time() {
     let mut state = state();
     for key in ["a", "b", "c"] {
-        run(&mut state, &Command::Put(put(key))).expect("a put");
+        run(&mut state, &Command::Put(put(key))).unwrap();
     }
-    state.commit().expect("committed");
+    state.commit().unwrap();
     let published = state.reader().published();
-    let fits = |txn: TxnRequest| published.reads_within(&txn, 10 * VALUE_BYTES).expect("read");
-    assert!(fits(repeated(range("a", ""), 9)));
-    assert!(!fits(repeated(range("a", ""), 10)));
-    assert!(fits(repeated(range("a", "z"), 3)));
-    assert!(!fits(repeated(range("a", "z"), 4)));
-    assert!(fits(repeated(range("z", "a"), 100)));
+    let fits_budget = |txn: TxnRequest| published.reads_within(&txn, 10 * VALUE_BYTES).unwrap();
+    assert!(fits_budget(repeated_range(range("a", ""), 9)));
+    assert!(!fits_budget(repeated_range(range("a", ""), 10)));
+    assert!(fits_budget(repeated_range(range("a", "z"), 3)));
+    assert!(!fits_budget(repeated_range(range("a", "z"), 4)));
+    assert!(fits_budget(repeated_range(range("z", "a"), 100)));
 
     let first = RangeRequest { limit: 1, ..range("a", "z") };
-    assert!(fits(repeated(first.clone(), 4)));
+    assert!(fits_budget(repeated_range(first.clone(), 4)));
     let sorted = RangeRequest { target: SortTarget::Value, ..first };
-    assert!(!fits(repeated(sorted, 4)), "sorting examines every pair");
+    assert!(!fits_budget(repeated_range(sorted, 4)), "sorting examines every pair");
 
-    let read_back = Op::Txn(repeated(range("new", ""), 10));
-    assert!(fits(txn(vec![read_back.clone()])));
-    assert!(!fits(txn(vec![Op::Put(put("new")), read_back])));
+    let read_back = Op::Txn(repeated_range(range("new", ""), 10));
+    assert!(fits_budget(txn(vec![read_back.clone()])));
+    assert!(!fits_budget(txn(vec![Op::Put(put("new")), read_back])));
 }
 
 #[test]
 fn previous_values_count_toward_history_page_size() {
     let mut state = state();
     for key in ["a", "b", "c"] {
-        run(&mut state, &Command::Put(put(key))).expect("a put");
+        run(&mut state, &Command::Put(put(key))).unwrap();
     }
     for key in ["a", "b", "c"] {
         let delete = DeleteRequest { range: range(key, "").range, prev_kv: false };
-        run(&mut state, &Command::Delete(delete)).expect("a delete");
+        run(&mut state, &Command::Delete(delete)).unwrap();
     }
-    state.commit().expect("committed");
+    state.commit().unwrap();
     let published = state.reader().published();
     let (last, keys) = (published.revision(), range("a", "z").range);
     let revisions = |prev: bool| {
         let history = published.history(last - 2, last, &keys, VALUE_BYTES, prev);
-        history.expect("read").expect("not compacted").revisions.len()
+        history.unwrap().expect("not compacted").revisions.len()
     };
     assert_eq!([revisions(false), revisions(true)], [3, 1]);
 }
@@ -79,24 +79,24 @@ fn previous_values_count_toward_history_page_size() {
 fn a_range_stops_when_its_pairs_do_not_fit() {
     let mut state = state();
     for key in ["a", "b", "c"] {
-        run(&mut state, &Command::Put(put(key))).expect("a put");
+        run(&mut state, &Command::Put(put(key))).unwrap();
     }
-    state.commit().expect("committed");
+    state.commit().unwrap();
     let published = state.reader().published();
     let read = |request: &RangeRequest, max: usize| {
-        let found = published.range_within(request, &mut |bytes| bytes <= max).expect("read");
-        found.map(|found| found.expect("a result").kvs.len())
+        let found = published.range_within(request, &mut |bytes| bytes <= max).unwrap();
+        found.map(|found| found.unwrap().kvs.len())
     };
     for target in [SortTarget::Key, SortTarget::Mod] {
-        let all = RangeRequest { target, ..range("a", "z") };
-        assert_eq!(read(&all, 4 * VALUE_BYTES), Some(3));
-        assert_eq!(read(&all, 3 * VALUE_BYTES), None);
-        assert_eq!(read(&RangeRequest { keys_only: true, ..all }, VALUE_BYTES), Some(3));
+        let range_request = RangeRequest { target, ..range("a", "z") };
+        assert_eq!(read(&range_request, 4 * VALUE_BYTES), Some(3));
+        assert_eq!(read(&range_request, 3 * VALUE_BYTES), None);
+        assert_eq!(read(&RangeRequest { keys_only: true, ..range_request }, VALUE_BYTES), Some(3));
     }
     assert_eq!(read(&RangeRequest { limit: 2, ..range("a", "z") }, 3 * VALUE_BYTES), Some(2));
 
     let delete = |prev_kv| Op::Delete(DeleteRequest { range: range("a", "z").range, prev_kv });
     let first = Op::Range(RangeRequest { limit: 1, ..range("a", "z") });
     let spans = txn(vec![delete(false), first, Op::Txn(txn(vec![delete(true)]))]).returned_spans();
-    assert_eq!(published.bytes_of(&spans, usize::MAX).expect("read") / VALUE_BYTES, 3);
+    assert_eq!(published.bytes_of(&spans, usize::MAX).unwrap() / VALUE_BYTES, 3);
 }

@@ -19,7 +19,7 @@ struct Member {
 struct Delivered {
     revisions: BTreeMap<WatchKey, Vec<i64>>,
     /// The revision from which each lagging watch must read history.
-    behind: BTreeMap<WatchKey, i64>,
+    lagging: BTreeMap<WatchKey, i64>,
     /// The capacity of each watch's queue, in revisions.
     room: usize,
 }
@@ -33,13 +33,13 @@ impl WatchSink<()> for Delivered {
         _: &[usize],
     ) -> bool {
         let queue = self.revisions.entry(watch).or_default();
-        let fits = queue.len() < self.room;
-        queue.extend(fits.then_some(r.revision));
-        fits
+        let has_room = queue.len() < self.room;
+        queue.extend(has_room.then_some(r.revision));
+        has_room
     }
 
     fn on_lagged(&mut self, watch: WatchKey, _: &SyncedWatcher<()>, next: i64) {
-        self.behind.insert(watch, next);
+        self.lagging.insert(watch, next);
     }
 }
 
@@ -58,7 +58,7 @@ fn delete(key: &'static str) -> Command {
 
 impl Member {
     fn new(room: usize) -> Member {
-        let delivered = Delivered { revisions: BTreeMap::new(), behind: BTreeMap::new(), room };
+        let delivered = Delivered { revisions: BTreeMap::new(), lagging: BTreeMap::new(), room };
         Member {
             state: state(),
             recent: RecentRevisions::new(1, 1 << 20),
@@ -69,8 +69,8 @@ impl Member {
 
     /// Applies a command without notifying the watches.
     fn run(&mut self, command: &Command) {
-        run(&mut self.state, command).expect("allowed");
-        self.recent.push(self.state.commit().expect("the store works"));
+        run(&mut self.state, command).unwrap();
+        self.recent.push(self.state.commit().unwrap());
     }
 
     fn puts(&mut self, count: usize) {
@@ -94,7 +94,7 @@ impl Member {
 
     /// Replaces this member's state with a snapshot of another's.
     fn replace_by(&mut self, other: &Member) {
-        self.state = installed(&other.state.reader().published());
+        self.state = restore_from_snapshot(&other.state.reader().published());
         self.recent.reset(self.state.revision());
         self.tell();
     }
@@ -103,7 +103,7 @@ impl Member {
     fn history(&self, from: i64) -> Result<Vec<(i64, bool)>, Error> {
         let published = self.state.reader().published();
         let read = published.history(from, i64::MAX, &everything(), usize::MAX, false);
-        let revisions = read.expect("the store works")?.revisions;
+        let revisions = read.unwrap()?.revisions;
         Ok(revisions.iter().map(|r| (r.revision, r.events[0].deleted)).collect())
     }
 }
@@ -133,7 +133,7 @@ fn snapshot_install_does_not_rewind_watches() {
     cut_off.tell();
     leader.puts(6);
     cut_off.replace_by(&leader);
-    assert_eq!(cut_off.delivered.behind[&1], 5);
+    assert_eq!(cut_off.delivered.lagging[&1], 5);
     assert_eq!(cut_off.history(5), Ok(vec![(5, false), (6, false), (7, false)]));
     cut_off.watch(1, 8);
     cut_off.puts(1);
@@ -150,10 +150,11 @@ fn starved_watch_misses_no_events() {
         member.puts(1);
         member.tell();
     }
-    let later = member.history(member.delivered.behind[&1]).expect("not compacted");
-    let later = later.into_iter().map(|(revision, _)| revision);
-    let all: Vec<i64> = member.delivered.revisions[&1].iter().copied().chain(later).collect();
-    assert_eq!(all, (2..=11).collect::<Vec<i64>>());
+    let missed = member.history(member.delivered.lagging[&1]).expect("not compacted");
+    let missed = missed.into_iter().map(|(revision, _)| revision);
+    let revisions: Vec<i64> =
+        member.delivered.revisions[&1].iter().copied().chain(missed).collect();
+    assert_eq!(revisions, (2..=11).collect::<Vec<i64>>());
 }
 
 /// etcd #17780: a crash during compaction lowered the revision, because it was derived from the
@@ -167,19 +168,19 @@ fn crash_during_compaction_preserves_revision() {
         member.run(&Command::Compact { revision: 4 });
         let mut state = member.state;
         for _ in 0..steps {
-            state.compact_step(1).expect("the store works");
+            state.compact_step(1).unwrap();
         }
-        state.commit().expect("the store works");
-        state.store_mut().sync().expect("the store works");
-        state.compact_step(9).expect("the store works");
-        state.commit().expect("the store works");
+        state.commit().unwrap();
+        state.store_mut().sync().unwrap();
+        state.compact_step(9).unwrap();
+        state.commit().unwrap();
         let mut store = state.into_store();
         store.lose_unsynced();
         let mut state =
             StateMachine::open(store, StateLimits::default()).expect("the state machine opens");
         assert_eq!((state.revision(), state.compacted()), (4, 4), "after {steps} steps");
-        while state.compact_step(1).expect("the store works") {}
-        run(&mut state, &Command::Put(put("b"))).expect("allowed");
+        while state.compact_step(1).unwrap() {}
+        run(&mut state, &Command::Put(put("b"))).unwrap();
         assert_eq!(state.revision(), 5);
     }
 }
@@ -195,8 +196,8 @@ fn deletion_at_compacted_revision_is_delivered() {
     member.run(&Command::Compact { revision: 3 });
     let delivered = Ok(vec![(3, true), (4, false)]);
     assert_eq!(member.history(3), delivered);
-    while member.state.compact_step(1).expect("the store works") {}
-    member.state.commit().expect("the store works");
+    while member.state.compact_step(1).unwrap() {}
+    member.state.commit().unwrap();
     assert_eq!(member.history(3), delivered, "with all removed that may go");
     assert_eq!(member.history(2), Err(Error::Compacted));
 }
@@ -212,7 +213,7 @@ fn future_watch_receives_no_earlier_events() {
     assert_eq!(member.watches.progress(&[1]), None);
     other.puts(3);
     member.replace_by(&other);
-    assert_eq!(member.delivered.behind[&1], 6, "not from where the member was");
+    assert_eq!(member.delivered.lagging[&1], 6, "not from where the member was");
     assert_eq!(member.history(6), Ok(Vec::new()));
     member.watch(1, 6);
     member.puts(3);
@@ -225,12 +226,12 @@ fn future_watch_receives_no_earlier_events() {
 #[test]
 fn deposed_leader_cannot_expire_renewed_lease() {
     let mut state = state();
-    run(&mut state, &Command::LeaseGrant { id: 7, ttl: 5, clock: 1_000 }).expect("allowed");
-    run(&mut state, &Command::LeaseRenew { ids: vec![7], clock: 5_500 }).expect("allowed");
+    run(&mut state, &Command::LeaseGrant { id: 7, ttl: 5, clock: 1_000 }).unwrap();
+    run(&mut state, &Command::LeaseRenew { ids: vec![7], clock: 5_500 }).unwrap();
     let expire = |clock| Command::LeaseExpire { ids: vec![7], clock };
-    run(&mut state, &expire(6_000)).expect("allowed");
+    run(&mut state, &expire(6_000)).unwrap();
     assert_eq!(state.next_lease_expiry(), Some(10_500));
-    run(&mut state, &expire(10_500)).expect("allowed");
+    run(&mut state, &expire(10_500)).unwrap();
     assert_eq!(state.next_lease_expiry(), None);
 }
 
@@ -243,8 +244,8 @@ fn log() -> Vec<Command> {
         target: CompareTarget::Version(1),
         result: CompareResult::Equal,
     };
-    let past = RangeRequest { range: everything(), revision: 2, ..RangeRequest::default() };
-    let (success, failure) = (vec![Op::Put(put("a"))], vec![Op::Range(past)]);
+    let old_read = RangeRequest { range: everything(), revision: 2, ..RangeRequest::default() };
+    let (success, failure) = (vec![Op::Put(put("a"))], vec![Op::Range(old_read)]);
     let txn = Command::Txn(TxnRequest { compare: vec![first], success, failure });
     vec![
         Command::LeaseGrant { id: 7, ttl: 5, clock: 1_000 },
@@ -267,8 +268,8 @@ fn log() -> Vec<Command> {
 }
 
 fn hash(state: &mut StateMachine<MemStore>) -> u32 {
-    state.commit().expect("the store works");
-    state.reader().published().hash().expect("the store works")
+    state.commit().unwrap();
+    state.reader().published().hash().unwrap()
 }
 
 /// etcd #14571: a member restored from a snapshot lacked some state, refused commands that the
@@ -279,8 +280,8 @@ fn member_restored_from_snapshot_does_not_diverge() {
     for begun in 0..log.len() {
         let mut old = state();
         log[..begun].iter().for_each(|command| drop(run(&mut old, command)));
-        old.commit().expect("the store works");
-        let mut new = installed(&old.reader().published());
+        old.commit().unwrap();
+        let mut new = restore_from_snapshot(&old.reader().published());
         for command in &log[begun..] {
             assert_eq!(run(&mut new, command), run(&mut old, command), "{command:?} from {begun}");
         }
@@ -293,17 +294,17 @@ fn member_restored_from_snapshot_does_not_diverge() {
 #[test]
 fn crash_keeps_data_consistent_with_applied_index() {
     let log = log();
-    let mut whole = state();
-    log.iter().for_each(|command| drop(run(&mut whole, command)));
-    let whole = hash(&mut whole);
+    let mut reference = state();
+    log.iter().for_each(|command| drop(run(&mut reference, command)));
+    let expected_hash = hash(&mut reference);
     for durable in 0..log.len() {
         let mut state = state();
         for (done, command) in log.iter().enumerate() {
             if done == durable {
-                state.store_mut().sync().expect("the store works");
+                state.store_mut().sync().unwrap();
             }
             let _ = run(&mut state, command);
-            state.commit().expect("the store works");
+            state.commit().unwrap();
         }
         let mut store = state.into_store();
         store.lose_unsynced();
@@ -311,6 +312,6 @@ fn crash_keeps_data_consistent_with_applied_index() {
             StateMachine::open(store, StateLimits::default()).expect("the state machine opens");
         assert_eq!(state.applied() as usize, durable);
         log[durable..].iter().for_each(|command| drop(run(&mut state, command)));
-        assert_eq!(hash(&mut state), whole, "with {durable} durable");
+        assert_eq!(hash(&mut state), expected_hash, "with {durable} durable");
     }
 }

@@ -6,16 +6,16 @@ use std::collections::BTreeMap;
 use synod_base::Rng;
 use synod_kv_state::*;
 
-fn numbered(n: u64) -> Bytes {
+fn numbered_key(n: u64) -> Bytes {
     Bytes::from(format!("k{n:05}"))
 }
 
 fn span(from: u64, to: u64) -> KeyRange {
-    KeyRange { key: numbered(from), end: numbered(to) }
+    KeyRange { key: numbered_key(from), end: numbered_key(to) }
 }
 
 fn put(n: u64, lease: i64) -> PutRequest {
-    PutRequest { key: numbered(n), value: numbered(n), lease, ..PutRequest::default() }
+    PutRequest { key: numbered_key(n), value: numbered_key(n), lease, ..PutRequest::default() }
 }
 
 fn delete(range: KeyRange) -> DeleteRequest {
@@ -43,7 +43,7 @@ impl Replicas {
         plain.set_pack_threshold(usize::MAX);
         for state in [&mut packing, &mut plain] {
             let counted = state.count_keys().expect("nothing is counted yet").run();
-            state.install_key_counts(counted).expect("the store works");
+            state.install_key_counts(counted).unwrap();
         }
         Replicas { packing, plain, packed_events: 0 }
     }
@@ -54,21 +54,21 @@ impl Replicas {
 
     /// Commits, and compares the events, the stored records and the key counts.
     fn commit(&mut self) {
-        let packed = self.packing.commit().expect("the store works");
-        let plain = self.plain.commit().expect("the store works");
-        assert_eq!(packed.len(), plain.len());
-        for (packed, plain) in packed.iter().zip(&plain) {
+        let packed = self.packing.commit().unwrap();
+        let plain_revisions = self.plain.commit().unwrap();
+        assert_eq!(packed.len(), plain_revisions.len());
+        for (packed, plain_revisions) in packed.iter().zip(&plain_revisions) {
             assert_eq!(
                 (packed.revision, packed.events.len()),
-                (plain.revision, plain.events.len())
+                (plain_revisions.revision, plain_revisions.events.len())
             );
-            for (index, event) in plain.events.iter().enumerate() {
+            for (index, event) in plain_revisions.events.iter().enumerate() {
                 let mut event = event.into_owned();
                 if packed.events.lacks_prev(index) {
                     self.packed_events += 1;
                     event.prev = None;
                 }
-                assert_eq!(*packed.events.at(index), event);
+                assert_eq!(*packed.events.event_at(index), event);
             }
         }
         assert!(records(&self.packing) == records(&self.plain), "the stored records differ");
@@ -100,35 +100,35 @@ fn packing_changes_no_result_and_no_record() {
     let mut packed_events = 0;
     for seed in 0..30 {
         let mut rng = Rng::new(seed);
-        let mut both = Replicas::new(1 + seed as usize % 3);
+        let mut replicas = Replicas::new(1 + seed as usize % 3);
         for _ in 0..150 {
-            let (id, revision) = (LEASES[rng.below(3) as usize], both.plain.revision());
+            let (id, revision) = (LEASES[rng.below(3) as usize], replicas.plain.revision());
             match rng.below(12) {
-                0 => both.run(Command::LeaseRevoke { id }),
-                1 => both.run(Command::LeaseExpire { ids: LEASES.to_vec(), clock: u64::MAX }),
-                2 => both.run(Command::Delete(delete(span(rng.below(30), rng.below(60))))),
+                0 => replicas.run(Command::LeaseRevoke { id }),
+                1 => replicas.run(Command::LeaseExpire { ids: LEASES.to_vec(), clock: u64::MAX }),
+                2 => replicas.run(Command::Delete(delete(span(rng.below(30), rng.below(60))))),
                 3 | 4 => {
                     let success = (0..5).map(|_| random_op(&mut rng, revision)).collect();
-                    both.run(Command::Txn(TxnRequest { success, ..TxnRequest::default() }));
+                    replicas.run(Command::Txn(TxnRequest { success, ..TxnRequest::default() }));
                 }
                 5 => {
-                    both.run(Command::Compact { revision: revision - rng.below(3) as i64 });
-                    for state in [&mut both.packing, &mut both.plain] {
-                        state.compact_step(40).expect("the store works");
+                    replicas.run(Command::Compact { revision: revision - rng.below(3) as i64 });
+                    for state in [&mut replicas.packing, &mut replicas.plain] {
+                        state.compact_step(40).unwrap();
                     }
                 }
-                6 | 7 => both.commit(),
+                6 | 7 => replicas.commit(),
                 _ => {
-                    both.run(Command::LeaseGrant { id, ttl: 10, clock: 0 });
+                    replicas.run(Command::LeaseGrant { id, ttl: 10, clock: 0 });
                     for _ in 0..10 {
                         let lease = if rng.one_in(3) { 0 } else { id };
-                        both.run(Command::Put(put(rng.below(60), lease)));
+                        replicas.run(Command::Put(put(rng.below(60), lease)));
                     }
                 }
             }
         }
-        both.commit();
-        packed_events += both.packed_events;
+        replicas.commit();
+        packed_events += replicas.packed_events;
     }
     assert!(packed_events > 5_000, "only {packed_events} events were packed");
 }
@@ -136,37 +136,38 @@ fn packing_changes_no_result_and_no_record() {
 #[test]
 fn packed_deletions_span_chunks() {
     const KEYS: u64 = 9_000;
-    let all = delete(span(0, KEYS));
-    let txn = TxnRequest { success: vec![Op::Delete(all.clone())], ..TxnRequest::default() };
-    for command in [Command::Delete(all), Command::Txn(txn), Command::LeaseRevoke { id: 1 }] {
-        let mut both = Replicas::new(10);
-        both.run(Command::LeaseGrant { id: 1, ttl: 10, clock: 0 });
-        (0..KEYS).for_each(|n| both.run(Command::Put(put(n, 1))));
-        both.commit();
-        both.run(command);
-        both.commit();
-        assert_eq!(both.packed_events, KEYS as usize - 10);
+    let delete_all = delete(span(0, KEYS));
+    let txn = TxnRequest { success: vec![Op::Delete(delete_all.clone())], ..TxnRequest::default() };
+    for command in [Command::Delete(delete_all), Command::Txn(txn), Command::LeaseRevoke { id: 1 }]
+    {
+        let mut replicas = Replicas::new(10);
+        replicas.run(Command::LeaseGrant { id: 1, ttl: 10, clock: 0 });
+        (0..KEYS).for_each(|n| replicas.run(Command::Put(put(n, 1))));
+        replicas.commit();
+        replicas.run(command);
+        replicas.commit();
+        assert_eq!(replicas.packed_events, KEYS as usize - 10);
     }
 }
 
 #[test]
 fn end_of_session_with_packed_znodes_updates_their_parent() {
-    let mut both = Replicas::new(1);
-    both.run(Command::LeaseGrant { id: 1, ttl: 10, clock: 0 });
+    let mut replicas = Replicas::new(1);
+    replicas.run(Command::LeaseGrant { id: 1, ttl: 10, clock: 0 });
     let key = znode_counts_key(b"/app");
     // The children ever created, and those present.
     let counts = |present: u64| Bytes::from([7u64, present].map(u64::to_be_bytes).concat());
     let value = counts(7);
-    both.run(Command::Put(PutRequest { key: key.clone(), value, ..PutRequest::default() }));
+    replicas.run(Command::Put(PutRequest { key: key.clone(), value, ..PutRequest::default() }));
     for n in 0..5 {
         let key = znode_key(format!("/app/{n}").as_bytes());
-        both.run(Command::Put(PutRequest { key, lease: 1, ..PutRequest::default() }));
+        replicas.run(Command::Put(PutRequest { key, lease: 1, ..PutRequest::default() }));
     }
-    both.run(Command::LeaseRevoke { id: 1 });
-    both.commit();
-    assert_eq!(both.packed_events, 4);
+    replicas.run(Command::LeaseRevoke { id: 1 });
+    replicas.commit();
+    assert_eq!(replicas.packed_events, 4);
     let range = KeyRange { key, end: Bytes::new() };
-    let found = both
+    let found = replicas
         .packing
         .reader()
         .published()
@@ -179,7 +180,7 @@ fn end_of_session_with_packed_znodes_updates_their_parent() {
 #[derive(Default)]
 struct Received {
     events: BTreeMap<WatchKey, usize>,
-    behind: BTreeMap<WatchKey, i64>,
+    lagging: BTreeMap<WatchKey, i64>,
 }
 
 impl WatchSink<()> for Received {
@@ -188,14 +189,14 @@ impl WatchSink<()> for Received {
         watch: WatchKey,
         _: &SyncedWatcher<()>,
         _: &Revision,
-        wanted: &[usize],
+        matching: &[usize],
     ) -> bool {
-        *self.events.entry(watch).or_default() += wanted.len();
+        *self.events.entry(watch).or_default() += matching.len();
         true
     }
 
     fn on_lagged(&mut self, watch: WatchKey, _: &SyncedWatcher<()>, next: i64) {
-        self.behind.insert(watch, next);
+        self.lagging.insert(watch, next);
     }
 }
 
@@ -204,9 +205,9 @@ fn only_watchers_of_previous_pairs_read_packed_deletions_from_history() {
     let mut state = state();
     state.set_pack_threshold(10);
     for n in 0..100 {
-        run(&mut state, &Command::Put(put(n, 0))).expect("a put");
+        run(&mut state, &Command::Put(put(n, 0))).unwrap();
     }
-    state.commit().expect("the store works");
+    state.commit().unwrap();
     let next = state.revision() + 1;
     let watcher = |range, prev_kv| SyncedWatcher {
         queue: (),
@@ -223,16 +224,16 @@ fn only_watchers_of_previous_pairs_read_packed_deletions_from_history() {
         let joined = watches.join(key, watcher(span(0, to), prev_kv), |_| None, &mut got);
         assert!(joined.is_ok());
     }
-    run(&mut state, &Command::Delete(delete(span(0, 100)))).expect("a deletion");
-    run(&mut state, &Command::Put(put(200, 0))).expect("a put");
-    recent.push(state.commit().expect("the store works"));
+    run(&mut state, &Command::Delete(delete(span(0, 100)))).unwrap();
+    run(&mut state, &Command::Put(put(200, 0))).unwrap();
+    recent.push(state.commit().unwrap());
     watches.dispatch(recent.since(next - 1), recent.newest(), &mut got);
     assert_eq!(got.events, BTreeMap::from([(1, 100), (3, 10)]));
-    assert_eq!(got.behind, BTreeMap::from([(2, next)]));
+    assert_eq!(got.lagging, BTreeMap::from([(2, next)]));
     let rejoined = watches.join(2, watcher(span(0, 100), true), |r| recent.since(r), &mut got);
     assert_eq!(rejoined.map_err(|watcher| watcher.next), Err(next));
     let history = state.reader().published().history(next, next, &span(0, 100), 1, true);
-    let history = history.expect("the store works").expect("not compacted");
+    let history = history.unwrap().expect("not compacted");
     let prevs = history.revisions[0].events.iter().map(|e| e.prev.clone().map(|kv| kv.value));
-    assert!(prevs.eq((0..100).map(|n| Some(numbered(n)))));
+    assert!(prevs.eq((0..100).map(|n| Some(numbered_key(n)))));
 }

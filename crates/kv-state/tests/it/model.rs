@@ -19,7 +19,7 @@ enum Step {
 #[derive(Default)]
 struct Model {
     /// One map per revision; index 0 is revision 1.
-    at: Vec<BTreeMap<Bytes, KeyValue>>,
+    snapshots: Vec<BTreeMap<Bytes, KeyValue>>,
     events: Vec<Vec<Event>>,
     leases: BTreeMap<i64, (i64, u64)>,
     clock: u64,
@@ -28,15 +28,15 @@ struct Model {
 
 impl Model {
     fn new() -> Model {
-        Model { at: vec![BTreeMap::new()], events: vec![Vec::new()], ..Model::default() }
+        Model { snapshots: vec![BTreeMap::new()], events: vec![Vec::new()], ..Model::default() }
     }
 
     fn revision(&self) -> i64 {
-        self.at.len() as i64
+        self.snapshots.len() as i64
     }
 
     fn now(&self) -> &BTreeMap<Bytes, KeyValue> {
-        self.at.last().expect("revision 1 always exists")
+        self.snapshots.last().expect("revision 1 always exists")
     }
 
     fn finish(&mut self, map: BTreeMap<Bytes, KeyValue>, mut events: Vec<Event>) {
@@ -46,7 +46,7 @@ impl Model {
                 let old = event.deleted || event.kv.create_revision <= self.revision();
                 event.prev = self.now().get(&event.kv.key).cloned().filter(|_| old);
             }
-            self.at.push(map);
+            self.snapshots.push(map);
             self.events.push(events);
         }
     }
@@ -73,14 +73,14 @@ impl Model {
         events: &mut Vec<Event>,
         doomed: impl Fn(&KeyValue) -> bool,
     ) -> Vec<KeyValue> {
-        let gone: Vec<KeyValue> = map.values().filter(|kv| doomed(kv)).cloned().collect();
-        for kv in &gone {
+        let removed: Vec<KeyValue> = map.values().filter(|kv| doomed(kv)).cloned().collect();
+        for kv in &removed {
             map.remove(&kv.key);
             let mod_revision = self.revision() + 1;
             let last = KeyValue { key: kv.key.clone(), mod_revision, ..KeyValue::default() };
             events.push(Event { deleted: true, kv: last, prev: None });
         }
-        gone
+        removed
     }
 
     fn check_put(&self, p: &PutRequest) -> Result<(), Error> {
@@ -99,9 +99,9 @@ impl Model {
 
     /// Reads at the request's revision, or from the given map for the current one.
     fn read(&self, map: &BTreeMap<Bytes, KeyValue>, r: &RangeRequest) -> RangeResult {
-        let map = if r.revision > 0 { &self.at[r.revision as usize - 1] } else { map };
+        let map = if r.revision > 0 { &self.snapshots[r.revision as usize - 1] } else { map };
         let mut kvs: Vec<_> =
-            map.values().filter(|kv| inside(&r.range, &kv.key)).cloned().collect();
+            map.values().filter(|kv| range_contains(&r.range, &kv.key)).cloned().collect();
         let count = kvs.len() as i64;
         kvs.retain(|kv| {
             (r.min_mod_revision == 0 || kv.mod_revision >= r.min_mod_revision)
@@ -141,18 +141,18 @@ impl Model {
     }
 
     fn txn(&mut self, txn: &TxnRequest) -> Result<Outcome, Error> {
-        let holds = |c: &Compare| {
-            let all = self.now().values().filter(|kv| inside(&c.range, &kv.key));
+        let is_satisfied = |c: &Compare| {
+            let kvs = self.now().values().filter(|kv| range_contains(&c.range, &kv.key));
             let zero = KeyValue::default();
-            let all: Vec<_> = all.collect();
-            let all = if all.is_empty() { vec![&zero] } else { all };
-            all.iter().all(|kv| match (&c.target, c.result) {
+            let kvs: Vec<_> = kvs.collect();
+            let kvs = if kvs.is_empty() { vec![&zero] } else { kvs };
+            kvs.iter().all(|kv| match (&c.target, c.result) {
                 (CompareTarget::Version(v), CompareResult::Equal) => kv.version == *v,
                 (CompareTarget::Mod(v), CompareResult::Less) => kv.mod_revision < *v,
                 _ => panic!("not generated"),
             })
         };
-        let succeeded = txn.compare.iter().all(holds);
+        let succeeded = txn.compare.iter().all(is_satisfied);
         let ops = if succeeded { &txn.success } else { &txn.failure };
         for op in ops {
             if let Op::Put(p) = op {
@@ -180,9 +180,10 @@ impl Model {
                     OpResult::Put(prev)
                 }
                 Op::Delete(d) => {
-                    let gone = self.delete(&mut map, &mut events, |kv| inside(&d.range, &kv.key));
-                    let n = gone.len() as i64;
-                    OpResult::Delete(n, if d.prev_kv { gone } else { Vec::new() })
+                    let deleted =
+                        self.delete(&mut map, &mut events, |kv| range_contains(&d.range, &kv.key));
+                    let n = deleted.len() as i64;
+                    OpResult::Delete(n, if d.prev_kv { deleted } else { Vec::new() })
                 }
                 Op::Txn(_) => panic!("not generated"),
             });
@@ -192,11 +193,11 @@ impl Model {
     }
 
     fn run(&mut self, command: &Command) -> Result<Outcome, Error> {
-        let one = |op: Op| TxnRequest { success: vec![op], ..TxnRequest::default() };
+        let single_op = |op: Op| TxnRequest { success: vec![op], ..TxnRequest::default() };
         match command {
             Command::Put(p) => {
                 self.check_lease(p)?;
-                match self.txn(&one(Op::Put(p.clone())))? {
+                match self.txn(&single_op(Op::Put(p.clone())))? {
                     Outcome::Txn(mut r) => match r.responses.pop() {
                         Some(OpResult::Put(prev)) => Ok(Outcome::Put(prev)),
                         _ => panic!("a put answers as a put"),
@@ -204,7 +205,7 @@ impl Model {
                     _ => panic!("a transaction answers as one"),
                 }
             }
-            Command::Delete(d) => match self.txn(&one(Op::Delete(d.clone())))? {
+            Command::Delete(d) => match self.txn(&single_op(Op::Delete(d.clone())))? {
                 Outcome::Txn(mut r) => match r.responses.pop() {
                     Some(OpResult::Delete(n, kvs)) => Ok(Outcome::Delete(n, kvs)),
                     _ => panic!("a delete answers as a delete"),
@@ -250,11 +251,11 @@ impl Model {
 
 fn check_reads(p: &PublishedState<MemView>, model: &Model, from: &Bytes, to: &Bytes) {
     let range = KeyRange { key: from.clone(), end: to.clone() };
-    let all = RangeRequest { range: range.clone(), ..RangeRequest::default() };
-    let all = model.read(model.now(), &all).kvs;
-    for most in 1..=all.len() + 1 {
-        let page = p.page(&range, most, usize::MAX).expect("the store works");
-        assert_eq!(page, all[..most.min(all.len())], "{range:?}, {most}");
+    let request = RangeRequest { range: range.clone(), ..RangeRequest::default() };
+    let all_kvs = model.read(model.now(), &request).kvs;
+    for most in 1..=all_kvs.len() + 1 {
+        let page = p.page(&range, most, usize::MAX).unwrap();
+        assert_eq!(page, all_kvs[..most.min(all_kvs.len())], "{range:?}, {most}");
     }
     for revision in 0..=model.revision() + 1 {
         for shape in 0..7 {
@@ -269,21 +270,24 @@ fn check_reads(p: &PublishedState<MemView>, model: &Model, from: &Bytes, to: &By
                 _ => {}
             }
             let want = model.check_revision(revision).map(|()| model.read(model.now(), &r));
-            assert_eq!(p.range(&r).expect("the store works"), want, "{r:?}");
+            assert_eq!(p.range(&r).unwrap(), want, "{r:?}");
             let total = want.as_ref().map_or(0, |found| found.count as usize);
             for most in [total.saturating_sub(1), total] {
-                let few = p.range_if_cheap(&r, most, usize::MAX).expect("the store works");
-                assert!(few.is_none_or(|few| few == want), "{r:?}, {most}");
+                let cheap_result = p.range_if_cheap(&r, most, usize::MAX).unwrap();
+                assert!(
+                    cheap_result.is_none_or(|cheap_result| cheap_result == want),
+                    "{r:?}, {most}"
+                );
             }
             let one_kind = revision == 0 && r.target == SortTarget::Key && to > from;
             if one_kind {
-                let few = p.range_if_cheap(&r, total, usize::MAX).expect("the store works");
-                assert_eq!(few, Some(want), "{r:?}");
+                let cheap_result = p.range_if_cheap(&r, total, usize::MAX).unwrap();
+                assert_eq!(cheap_result, Some(want), "{r:?}");
                 // A request that returns only some pairs need not scan them all.
                 let all_is_told = r.limit == 0 && !r.count_only && !r.range.end.is_empty();
                 if all_is_told && total > 0 {
-                    let few = p.range_if_cheap(&r, total - 1, usize::MAX).expect("the store works");
-                    assert_eq!(few, None);
+                    let cheap_result = p.range_if_cheap(&r, total - 1, usize::MAX).unwrap();
+                    assert_eq!(cheap_result, None);
                 }
             }
         }
@@ -306,7 +310,7 @@ fn check_events(made: &[Revision], model: &Model) {
 
 fn check_history(p: &PublishedState<MemView>, model: &Model, range: &KeyRange) {
     for from in 1..=model.revision() {
-        let got = p.history(from, i64::MAX, range, usize::MAX, true).expect("the store works");
+        let got = p.history(from, i64::MAX, range, usize::MAX, true).unwrap();
         if from < model.compacted {
             assert_eq!(got, Err(Error::Compacted));
             continue;
@@ -316,11 +320,11 @@ fn check_history(p: &PublishedState<MemView>, model: &Model, range: &KeyRange) {
             let mut events = model.events[revision as usize - 1].clone();
             if revision == model.compacted {
                 // Only versions readable at this revision remain, plus its deletions.
-                let now = &model.at[revision as usize - 1];
+                let now = &model.snapshots[revision as usize - 1];
                 events.retain(|e| e.deleted || now.get(&e.kv.key) == Some(&e.kv));
                 events.iter_mut().for_each(|e| e.prev = None);
             }
-            events.retain(|e| inside(range, &e.kv.key));
+            events.retain(|e| range_contains(range, &e.kv.key));
             if !events.is_empty() {
                 want.push(Revision { revision, events });
             }
@@ -329,7 +333,7 @@ fn check_history(p: &PublishedState<MemView>, model: &Model, range: &KeyRange) {
         // Paginated reads give the same result.
         let (mut next, mut pieces) = (from, Vec::new());
         while next <= model.revision() {
-            let piece = p.history(next, i64::MAX, range, 1, true).expect("the store works");
+            let piece = p.history(next, i64::MAX, range, 1, true).unwrap();
             let piece = piece.expect("not compacted");
             assert!(piece.next_revision > next, "it gets on");
             next = piece.next_revision;
@@ -424,36 +428,36 @@ proptest! {
                 }
                 Step::Run(command) => {
                     let bytes = command.encode();
-                    prop_assert_eq!(&Command::decode(bytes).expect("the command decodes"), &command);
+                    prop_assert_eq!(&Command::decode(bytes).unwrap(), &command);
                     prop_assert_eq!(run(&mut state, &command), model.run(&command));
                     let _ = run(&mut other, &command);
                     prop_assert_eq!(state.revision(), model.revision());
                 }
                 Step::Sweep(budget) => {
-                    state.compact_step(budget).expect("the store works");
+                    state.compact_step(budget).unwrap();
                 }
                 Step::Commit => {
-                    made.extend(state.commit().expect("the store works"));
+                    made.extend(state.commit().unwrap());
                     // Keys are counted concurrently with inserts and deletes.
                     if let Some(count) = counting.take() {
-                        state.install_key_counts(count).expect("the store works");
+                        state.install_key_counts(count).unwrap();
                     }
                     counting = state.count_keys().map(KeyCountTask::run);
                 }
                 Step::Reopen => {
-                    made.extend(state.commit().expect("the store works"));
-                    state = StateMachine::open(state.into_store(), StateLimits::default()).expect("opens");
+                    made.extend(state.commit().unwrap());
+                    state = StateMachine::open(state.into_store(), StateLimits::default()).unwrap();
                     state.set_pack_threshold(pack_threshold);
                 }
             }
         }
-        made.extend(state.commit().expect("the store works"));
+        made.extend(state.commit().unwrap());
         check_events(&made, &model);
         let p = state.reader().published();
         check_reads(&p, &model, &from, &to);
         check_history(&p, &model, &KeyRange { key: from, end: to });
         let leases: Vec<i64> = model.leases.keys().copied().collect();
-        prop_assert_eq!(p.leases().expect("the store works"), leases);
+        prop_assert_eq!(p.leases().unwrap(), leases);
         for (id, (ttl, expiry)) in &model.leases {
             let keys = model.now().values().filter(|kv| kv.lease == *id);
             let want = LeaseInfo {
@@ -462,15 +466,15 @@ proptest! {
                 expiry_clock: *expiry,
                 keys: keys.map(|kv| kv.key.clone()).collect(),
             };
-            prop_assert_eq!(p.lease(*id).expect("the store works"), Some(want));
+            prop_assert_eq!(p.lease(*id).unwrap(), Some(want));
         }
-        other.commit().expect("the store works");
+        other.commit().unwrap();
         let q = other.reader().published();
         for revision in 0..=model.revision() {
             let (a, b) = (p.hash_kv(revision), q.hash_kv(revision));
-            prop_assert_eq!(a.expect("the store works"), b.expect("the store works"));
+            prop_assert_eq!(a.unwrap(), b.unwrap());
         }
-        prop_assert_eq!(p.hash().expect("the store works"), q.hash().expect("the store works"));
+        prop_assert_eq!(p.hash().unwrap(), q.hash().unwrap());
         prop_assert_eq!(snapshot_copy(&p).hash(), p.hash());
     }
 
@@ -480,8 +484,8 @@ proptest! {
         let mut framed = vec![1, kind];
         framed.extend(bytes);
         if let Ok(command) = Command::decode(framed.into()) {
-            let again = Command::decode(command.encode()).expect("what encodes decodes");
-            prop_assert_eq!(again, command);
+            let decoded = Command::decode(command.encode()).expect("what encodes decodes");
+            prop_assert_eq!(decoded, command);
         }
     }
 }

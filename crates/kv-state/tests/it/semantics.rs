@@ -9,7 +9,7 @@ fn b(s: &'static str) -> Bytes {
     Bytes::from_static(s.as_bytes())
 }
 
-fn one(key: &'static str) -> KeyRange {
+fn single_key(key: &'static str) -> KeyRange {
     KeyRange { key: b(key), end: Bytes::new() }
 }
 
@@ -30,30 +30,30 @@ fn then(success: Vec<Op>) -> TxnRequest {
 }
 
 fn get(state: &StateMachine<MemStore>, key: &'static str) -> Option<KeyValue> {
-    let req = RangeRequest { range: one(key), ..RangeRequest::default() };
-    state.range(&req).expect("the store works").expect("allowed").kvs.pop()
+    let req = RangeRequest { range: single_key(key), ..RangeRequest::default() };
+    state.range(&req).unwrap().unwrap().kvs.pop()
 }
 
 fn ok(state: &mut StateMachine<MemStore>, command: Command) -> Outcome {
-    run(state, &command).expect("allowed")
+    run(state, &command).unwrap()
 }
 
 #[test]
 fn revisions_and_versions_advance_with_writes() {
     let mut s = state();
     assert_eq!(s.revision(), 1, "empty");
-    assert_eq!(ok(&mut s, Command::Delete(delete(one("a")))), Outcome::Delete(0, vec![]));
+    assert_eq!(ok(&mut s, Command::Delete(delete(single_key("a")))), Outcome::Delete(0, vec![]));
     ok(&mut s, Command::Txn(TxnRequest::default()));
     assert_eq!(s.revision(), 1, "nothing was written");
     ok(&mut s, Command::Put(put("a", "1")));
     ok(&mut s, Command::Txn(then(vec![Op::Put(put("b", "1")), Op::Put(put("c", "1"))])));
     assert_eq!(s.revision(), 3, "one for a transaction");
     ok(&mut s, Command::Put(put("a", "2")));
-    let a = get(&s, "a").expect("the key exists");
+    let a = get(&s, "a").unwrap();
     assert_eq!((a.create_revision, a.mod_revision, a.version), (2, 4, 2));
-    ok(&mut s, Command::Delete(delete(one("a"))));
+    ok(&mut s, Command::Delete(delete(single_key("a"))));
     ok(&mut s, Command::Put(put("a", "3")));
-    let a = get(&s, "a").expect("the key exists");
+    let a = get(&s, "a").unwrap();
     assert_eq!((a.create_revision, a.mod_revision, a.version), (6, 6, 1));
     assert_eq!(s.applied(), 7, "every command moves the applied index");
 }
@@ -74,8 +74,8 @@ fn refused_transaction_changes_nothing() {
         let txn = then(vec![Op::Put(put("b", "1")), nested]);
         assert_eq!(run(&mut s, &Command::Txn(txn)), Err(error));
         assert_eq!((s.revision(), get(&s, "b")), (3, None));
-        let made = s.commit().expect("the store works");
-        assert_eq!(made.len(), 2);
+        let revisions = s.commit().unwrap();
+        assert_eq!(revisions.len(), 2);
     }
 }
 
@@ -86,8 +86,13 @@ fn reads_in_a_transaction_see_its_writes() {
     let read = |revision| {
         Op::Range(RangeRequest { range: span("a", "z"), revision, ..RangeRequest::default() })
     };
-    let txn =
-        then(vec![Op::Put(put("b", "1")), read(0), read(2), Op::Delete(delete(one("a"))), read(0)]);
+    let txn = then(vec![
+        Op::Put(put("b", "1")),
+        read(0),
+        read(2),
+        Op::Delete(delete(single_key("a"))),
+        read(0),
+    ]);
     let Outcome::Txn(result) = ok(&mut s, Command::Txn(txn)) else { panic!("a transaction") };
     let counts: Vec<i64> = result
         .responses
@@ -104,7 +109,7 @@ fn reads_in_a_transaction_see_its_writes() {
 fn nested_comparisons_are_evaluated_before_any_write() {
     let mut s = state();
     let missing = Compare {
-        range: one("a"),
+        range: single_key("a"),
         target: CompareTarget::Version(0),
         result: CompareResult::Equal,
     };
@@ -122,14 +127,14 @@ fn comparisons_match_etcd() {
     ok(&mut s, Command::Put(put("a", "m")));
     ok(&mut s, Command::Put(put("b", "n")));
     for (range, target, result, holds) in [
-        (one("x"), Version(0), Equal, true),
-        (one("x"), Create(0), Equal, true),
-        (one("x"), Lease(0), Equal, true),
-        (one("x"), Value(b("")), Equal, false),
-        (one("x"), Value(b("q")), NotEqual, false),
-        (one("a"), Value(b("m")), Equal, true),
-        (one("a"), Value(b("l")), Greater, true),
-        (one("a"), Mod(3), Less, true),
+        (single_key("x"), Version(0), Equal, true),
+        (single_key("x"), Create(0), Equal, true),
+        (single_key("x"), Lease(0), Equal, true),
+        (single_key("x"), Value(b("")), Equal, false),
+        (single_key("x"), Value(b("q")), NotEqual, false),
+        (single_key("a"), Value(b("m")), Equal, true),
+        (single_key("a"), Value(b("l")), Greater, true),
+        (single_key("a"), Mod(3), Less, true),
         (span("a", "c"), Version(1), Equal, true),
         (span("a", "c"), Mod(2), Equal, false),
         (span("a", "\0"), Mod(1), Greater, true),
@@ -165,9 +170,8 @@ fn leases_are_granted_renewed_expired_and_revoked() {
     assert_eq!((get(&s, "a"), get(&s, "b").is_some(), get(&s, "c").is_some()), (None, true, true));
     let renewed = ok(&mut s, Command::LeaseRenew { ids: vec![7, 8], clock: 5000 });
     assert_eq!(renewed, Outcome::LeaseRenewed(vec![(7, 0), (8, 10)]));
-    s.commit().expect("the store works");
-    let lease =
-        s.reader().published().lease(8).expect("the store works").expect("the lease exists");
+    s.commit().unwrap();
+    let lease = s.reader().published().lease(8).unwrap().unwrap();
     assert_eq!((lease.granted_ttl, lease.expiry_clock, lease.keys), (10, 15_000, vec![b("b")]));
     assert_eq!(ok(&mut s, Command::LeaseRevoke { id: 8 }), Outcome::Done);
     assert_eq!(run(&mut s, &Command::LeaseRevoke { id: 8 }), Err(Error::LeaseNotFound));
@@ -189,10 +193,10 @@ fn alarms_block_writes_until_cleared() {
     for refused in [&put_b, &nested, &grant] {
         assert_eq!(run(&mut s, refused), Err(Error::NoSpace));
     }
-    ok(&mut s, Command::Delete(delete(one("a"))));
+    ok(&mut s, Command::Delete(delete(single_key("a"))));
     ok(&mut s, Command::Compact { revision: 3 });
     ok(&mut s, alarm(true, AlarmKind::Corrupt));
-    assert_eq!(run(&mut s, &Command::Delete(delete(one("a")))), Err(Error::Corrupt));
+    assert_eq!(run(&mut s, &Command::Delete(delete(single_key("a")))), Err(Error::Corrupt));
     ok(&mut s, alarm(false, AlarmKind::Corrupt));
     ok(&mut s, alarm(false, AlarmKind::NoSpace));
     ok(&mut s, put_b);
@@ -212,7 +216,7 @@ fn logical_size_counts_only_readable_versions() {
     assert_eq!(s.logical_size(), 2 * one_pair, "at once, before anything is removed");
     ok(&mut s, Command::Compact { revision: 11 });
     assert_eq!(s.logical_size(), one_pair);
-    ok(&mut s, Command::Delete(delete(one("a"))));
+    ok(&mut s, Command::Delete(delete(single_key("a"))));
     ok(&mut s, Command::Compact { revision: 12 });
     assert!(s.logical_size() > 0, "a deletion at the compacted revision is readable");
     ok(&mut s, Command::Put(put("b", "1")));
@@ -226,24 +230,24 @@ fn transaction_validation_matches_etcd() {
     let p = |key| Op::Put(put(key, ""));
     let d = |range| Op::Delete(delete(range));
     let t = |success, failure| Op::Txn(TxnRequest { compare: vec![], success, failure });
-    let long = |bytes| PutRequest { key: vec![b'k'; bytes].into(), ..put("", "v") };
-    let both = PutRequest { ignore_value: true, ..put("a", "x") };
+    let put_with_key_len = |bytes| PutRequest { key: vec![b'k'; bytes].into(), ..put("", "v") };
+    let conflicting_put = PutRequest { ignore_value: true, ..put("a", "x") };
     let leased = PutRequest { ignore_lease: true, lease: 1, ..put("a", "") };
     for (ops, want) in [
         (vec![p("a"), p("b")], Ok(())),
         (vec![p("a"), p("a")], Err(DuplicateKey)),
         (vec![p("b"), d(span("a", "c"))], Err(DuplicateKey)),
         (vec![p("c"), d(span("a", "c"))], Ok(())),
-        (vec![d(one("a")), d(one("a"))], Ok(())),
+        (vec![d(single_key("a")), d(single_key("a"))], Ok(())),
         (vec![t(vec![p("a")], vec![p("a")])], Ok(())),
         (vec![t(vec![p("a")], vec![]), p("a")], Err(DuplicateKey)),
         (vec![t(vec![p("a")], vec![]), t(vec![], vec![p("a")])], Err(DuplicateKey)),
-        (vec![t(vec![d(one("a"))], vec![]), p("a")], Err(DuplicateKey)),
+        (vec![t(vec![d(single_key("a"))], vec![]), p("a")], Err(DuplicateKey)),
         (vec![p("")], Err(EmptyKey)),
-        (vec![Op::Put(long(KEY_BYTES_MAX))], Ok(())),
-        (vec![Op::Put(long(KEY_BYTES_MAX + 1))], Err(KeyTooLong)),
+        (vec![Op::Put(put_with_key_len(KEY_BYTES_MAX))], Ok(())),
+        (vec![Op::Put(put_with_key_len(KEY_BYTES_MAX + 1))], Err(KeyTooLong)),
         (vec![Op::Range(RangeRequest::default())], Err(EmptyKey)),
-        (vec![Op::Put(both)], Err(ValueProvided)),
+        (vec![Op::Put(conflicting_put)], Err(ValueProvided)),
         (vec![Op::Put(leased)], Err(LeaseProvided)),
         (vec![p("a"), p("b"), p("c"), p("d"), p("e")], Err(TooManyOps)),
         (vec![p("a"), p("b"), t(vec![p("c"), p("d")], vec![])], Err(TooManyOps)),
@@ -258,11 +262,14 @@ fn transaction_validation_matches_etcd() {
 #[test]
 fn too_long_keys_are_refused_and_read_as_absent() {
     let mut s = state();
-    let long = |bytes| PutRequest { key: vec![b'k'; bytes].into(), ..put("", "v") };
-    assert_eq!(run(&mut s, &Command::Put(long(KEY_BYTES_MAX + 1))), Err(Error::KeyTooLong));
-    let puts = then(vec![Op::Put(put("a", "v")), Op::Put(long(KEY_BYTES_MAX + 1))]);
+    let put_with_key_len = |bytes| PutRequest { key: vec![b'k'; bytes].into(), ..put("", "v") };
+    assert_eq!(
+        run(&mut s, &Command::Put(put_with_key_len(KEY_BYTES_MAX + 1))),
+        Err(Error::KeyTooLong)
+    );
+    let puts = then(vec![Op::Put(put("a", "v")), Op::Put(put_with_key_len(KEY_BYTES_MAX + 1))]);
     assert_eq!(run(&mut s, &Command::Txn(puts)), Err(Error::KeyTooLong));
-    let huge = KeyRange { key: vec![b'k'; 100_000].into(), ..one("") };
+    let huge = KeyRange { key: vec![b'k'; 100_000].into(), ..single_key("") };
     let Outcome::Delete(deleted, _) = ok(&mut s, Command::Delete(delete(huge))) else {
         panic!("a delete")
     };
@@ -284,7 +291,7 @@ fn command_cost_counts_keys_scanned() {
         let success = vec![Op::Put(put("queue/a", "v"))];
         Command::Txn(TxnRequest { compare: vec![compare(result)], success, failure: vec![] })
     };
-    let cost = |command, most| s.cost(&command, most).expect("the store works");
+    let cost = |command, most| s.cost(&command, most).unwrap();
     assert_eq!(cost(Command::Delete(delete(queue())), 50), Some(50));
     assert_eq!(cost(Command::Delete(delete(queue())), 49), None);
     // The first key shows that the queue is not empty.
@@ -301,19 +308,19 @@ fn page_read_does_not_scan_whole_range() {
         ok(&mut s, Command::Put(PutRequest { key, ..put("", "v") }));
     }
     let count = s.count_keys().expect("nobody has counted yet");
-    s.install_key_counts(count.run()).expect("the store works");
-    s.commit().expect("the store works");
+    s.install_key_counts(count.run()).unwrap();
+    s.commit().unwrap();
     let page = RangeRequest { range: span("k/", "k0"), limit: 2, ..RangeRequest::default() };
-    let all = RangeRequest { limit: 0, count_only: true, ..page.clone() };
+    let count_request = RangeRequest { limit: 0, count_only: true, ..page.clone() };
     let p = s.reader().published();
-    for (request, pairs, more) in [(&page, 2, true), (&all, 0, false)] {
-        let few = p.range_if_cheap(request, 5, usize::MAX).expect("the store works");
-        let found = few.expect("the read stays within its limit").expect("a range");
+    for (request, pairs, more) in [(&page, 2, true), (&count_request, 0, false)] {
+        let cheap_result = p.range_if_cheap(request, 5, usize::MAX).unwrap();
+        let found = cheap_result.expect("the read stays within its limit").unwrap();
         assert_eq!((found.kvs.len(), found.count, found.more), (pairs, 1_000, more));
     }
     // Also in a transaction, which is applied on the thread that sends heartbeats.
     let txn = TxnRequest { success: vec![Op::Range(page)], ..TxnRequest::default() };
-    assert!(s.cost(&Command::Txn(txn), 5).expect("the store works").is_some());
+    assert!(s.cost(&Command::Txn(txn), 5).unwrap().is_some());
 }
 
 /// A member's own update may commit after its removal.
@@ -344,20 +351,20 @@ fn restored_state_continues_at_bumped_revision() {
     ok(&mut s, Command::LeaseGrant { id: 5, ttl: 60, clock: 0 });
     ok(&mut s, Command::Put(PutRequest { lease: 5, ..put("a", "1") }));
     ok(&mut s, Command::Put(put("b", "1")));
-    ok(&mut s, Command::Delete(delete(one("b"))));
+    ok(&mut s, Command::Delete(delete(single_key("b"))));
     let member = MemberInfo { id: NodeId(3), name: "n3".into(), ..MemberInfo::default() };
     s.rebase(REVISION_BUMP, 0, 0, [member]);
-    s.commit().expect("the store works");
+    s.commit().unwrap();
     assert_eq!((s.applied(), s.revision(), s.compacted()), (0, 1_000_000_004, 1_000_000_004));
     assert_eq!(s.members().len(), 1);
     let p = s.reader().published();
     let read = |revision| {
-        let req = RangeRequest { range: one("a"), revision, ..RangeRequest::default() };
-        p.range(&req).expect("the store works").map(|r| r.count)
+        let req = RangeRequest { range: single_key("a"), revision, ..RangeRequest::default() };
+        p.range(&req).unwrap().map(|r| r.count)
     };
     assert_eq!((read(0), read(1_000_000_004), read(4)), (Ok(1), Ok(1), Err(Error::Compacted)));
-    while s.compact_step(2).expect("the store works") {}
-    s.commit().expect("the store works");
+    while s.compact_step(2).unwrap() {}
+    s.commit().unwrap();
     assert_eq!(s.reader().published().hash().ok(), p.hash().ok());
     ok(&mut s, Command::Put(put("c", "1")));
     assert_eq!(get(&s, "c").map(|kv| kv.mod_revision), Some(1_000_000_005));
@@ -376,7 +383,7 @@ fn compaction_pauses_while_store_is_behind() {
     assert!(!s.is_compaction_due());
     s.store_mut().set_behind(false);
     assert!(s.is_compaction_due());
-    while s.compact_step(1).expect("the store works") {}
+    while s.compact_step(1).unwrap() {}
     assert!(!s.is_compaction_due());
 }
 
@@ -386,7 +393,7 @@ fn damaged_snapshots_are_refused() {
     for key in ["a", "b", "c"] {
         ok(&mut s, Command::Put(put(key, "value")));
     }
-    s.commit().expect("the store works");
+    s.commit().unwrap();
     let p = s.reader().published();
     let bytes = snapshot(&p, 64).concat();
     let read = |bytes: &[u8]| {
@@ -404,8 +411,8 @@ fn damaged_snapshots_are_refused() {
         assert!(read(&damaged).is_err(), "byte {at} damaged");
         assert!(read(&bytes[..at]).is_err(), "cut at {at}");
     }
-    let more = [&bytes[..], b"x"].concat();
-    assert!(read(&more).is_err(), "something behind it");
+    let extended = [&bytes[..], b"x"].concat();
+    assert!(read(&extended).is_err(), "something behind it");
     let chunks = snapshot(&p, 64);
     let swapped: Vec<Bytes> = [0, 2, 1].iter().map(|i| chunks[*i].clone()).collect();
     assert!(read(&[&swapped.concat()[..], &chunks[3..].concat()].concat()).is_err());
@@ -418,18 +425,18 @@ fn error_precedence_matches_etcd() {
     ok(&mut s, Command::Put(put("a", "1")));
     ok(&mut s, Command::Put(put("a", "2")));
     ok(&mut s, Command::Compact { revision: 3 });
-    let both = PutRequest { lease: 9, ignore_value: true, ..put("z", "") };
-    assert_eq!(run(&mut s, &Command::Put(both.clone())), Err(Error::LeaseNotFound));
+    let conflicting_put = PutRequest { lease: 9, ignore_value: true, ..put("z", "") };
+    assert_eq!(run(&mut s, &Command::Put(conflicting_put.clone())), Err(Error::LeaseNotFound));
     let old = |revision| Op::Range(RangeRequest { revision, ..RangeRequest::default() });
     for (ops, error) in [
-        (vec![Op::Put(both.clone())], Error::KeyNotFound),
-        (vec![old(2), Op::Put(both)], Error::KeyNotFound),
+        (vec![Op::Put(conflicting_put.clone())], Error::KeyNotFound),
+        (vec![old(2), Op::Put(conflicting_put)], Error::KeyNotFound),
         (vec![old(-1)], Error::Compacted),
     ] {
         assert_eq!(run(&mut s, &Command::Txn(then(ops))), Err(error));
     }
-    let alone = RangeRequest { range: one("a"), revision: -1, ..RangeRequest::default() };
-    assert_eq!(s.range(&alone).expect("the store works").expect("the present").count, 1);
+    let request = RangeRequest { range: single_key("a"), revision: -1, ..RangeRequest::default() };
+    assert_eq!(s.range(&request).unwrap().unwrap().count, 1);
 }
 
 #[test]
@@ -447,7 +454,7 @@ fn sort_target_without_order_sorts_after_limit() {
     };
     // Without an order: the older of the first two keys. With an order: the oldest of all.
     for (order, key) in [(SortOrder::None, "b"), (SortOrder::Ascend, "c")] {
-        let found = s.range(&range(order)).expect("the store works").expect("allowed");
+        let found = s.range(&range(order)).unwrap().unwrap();
         assert_eq!((&found.kvs[0].key[..], found.more, found.count), (key.as_bytes(), true, 3));
     }
 }
@@ -456,24 +463,30 @@ fn sort_target_without_order_sorts_after_limit() {
 fn event_prev_kv_predates_its_revision() {
     let mut s = state();
     ok(&mut s, Command::Put(put("a", "1")));
-    ok(&mut s, Command::Txn(then(vec![Op::Put(put("a", "2")), Op::Delete(delete(one("a")))])));
+    ok(
+        &mut s,
+        Command::Txn(then(vec![Op::Put(put("a", "2")), Op::Delete(delete(single_key("a")))])),
+    );
     ok(&mut s, Command::Put(put("a", "3")));
-    ok(&mut s, Command::Txn(then(vec![Op::Delete(delete(one("a"))), Op::Put(put("a", "4"))])));
-    let made = s.commit().expect("the store works");
+    ok(
+        &mut s,
+        Command::Txn(then(vec![Op::Delete(delete(single_key("a"))), Op::Put(put("a", "4"))])),
+    );
+    let committed = s.commit().unwrap();
     let list = |r: &Revision| r.events.iter().map(|e| e.into_owned()).collect::<Vec<_>>();
-    let made: Vec<ListedRevision> =
-        made.iter().map(|r| Revision { revision: r.revision, events: list(r) }).collect();
+    let committed: Vec<ListedRevision> =
+        committed.iter().map(|r| Revision { revision: r.revision, events: list(r) }).collect();
     let prevs = |revisions: &[ListedRevision]| -> Vec<Option<Bytes>> {
         let events = revisions.iter().flat_map(|r| &r.events);
         events.map(|e| e.prev.as_ref().map(|kv| kv.value.clone())).collect()
     };
     let expected = [None, Some("1"), Some("1"), None, Some("3"), None];
     let expected: Vec<_> = expected.map(|v| v.map(b)).to_vec();
-    assert_eq!(prevs(&made), expected, "as it happens");
-    let all = KeyRange { key: b("\0"), end: b("\0") };
+    assert_eq!(prevs(&committed), expected, "as it happens");
+    let all_keys = KeyRange { key: b("\0"), end: b("\0") };
     let published = s.reader().published();
-    let read = published.history(2, 5, &all, 1 << 20, true);
-    let read = read.expect("the store works").expect("not compacted");
+    let read = published.history(2, 5, &all_keys, 1 << 20, true);
+    let read = read.unwrap().expect("not compacted");
     assert_eq!(prevs(&read.revisions), expected, "as it is read later");
 }
 
@@ -483,21 +496,21 @@ fn historical_count_excludes_transactions_own_writes() {
         let mut state = state();
         let put = |key: &'static str| PutRequest { key: key.into(), ..PutRequest::default() };
         let run = |state: &mut StateMachine<MemStore>, index, command| {
-            let outcome = state.apply(index, 1, &command).expect("memory").expect("done");
-            state.commit().expect("memory");
+            let outcome = state.apply(index, 1, &command).unwrap().unwrap();
+            state.commit().unwrap();
             outcome
         };
         run(&mut state, 1, Command::Put(put("a")));
         run(&mut state, 2, Command::Put(put("b")));
         if let Some(count) = state.count_keys().filter(|_| counted) {
-            state.install_key_counts(count.run()).expect("memory");
+            state.install_key_counts(count.run()).unwrap();
         }
         let range = KeyRange { key: "a".into(), end: "z".into() };
-        let at = |revision| {
+        let read_at = |revision| {
             let range = range.clone();
             Op::Range(RangeRequest { range, revision, count_only: true, ..RangeRequest::default() })
         };
-        let success = vec![Op::Put(put("c")), at(2), at(3), at(0)];
+        let success = vec![Op::Put(put("c")), read_at(2), read_at(3), read_at(0)];
         let txn = TxnRequest { success, ..TxnRequest::default() };
         let Outcome::Txn(done) = run(&mut state, 3, Command::Txn(txn)) else { panic!("a txn") };
         let counts: Vec<i64> = done

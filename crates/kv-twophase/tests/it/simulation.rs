@@ -1,7 +1,7 @@
 //! A simulation of three shards with perfect consensus, an unreliable network, and clients.
 
 use std::collections::{BTreeMap, BTreeSet};
-use synod_base::{Rng, planted};
+use synod_base::{Rng, is_planted};
 use synod_kv_state::*;
 use synod_kv_twophase::*;
 
@@ -74,7 +74,7 @@ fn get(key: &str) -> RangeRequest {
 }
 
 fn amount(kv: &KeyValue) -> i64 {
-    std::str::from_utf8(&kv.value).expect("text").parse().expect("a number")
+    std::str::from_utf8(&kv.value).unwrap().parse().unwrap()
 }
 
 impl World {
@@ -103,13 +103,13 @@ impl World {
         for prefix in ["b/", "c/"] {
             let name = prefix[..1].to_owned();
             let new = CellInfo { name, prefix: prefix.into(), ..CellInfo::default() };
-            world.apply(1, Command::Cells(CellsChange::Add(new))).expect("a new cell");
+            world.apply(1, Command::Cells(CellsChange::Add(new))).unwrap();
         }
         for key in ACCOUNTS {
             let cell = world.cell_of(key);
             let value = EACH.to_string().into();
             let put = PutRequest { key: key.into(), value, ..PutRequest::default() };
-            world.apply(cell, Command::Put(put)).expect("a new account");
+            world.apply(cell, Command::Put(put)).unwrap();
         }
         for client in 0..CLIENTS {
             world.after(0, 50, Event::Go(client));
@@ -120,8 +120,8 @@ impl World {
 
     fn after(&mut self, least: Ms, most: Ms, event: Event) {
         self.count += 1;
-        let at = self.now + self.rng.between(least, most);
-        self.events.insert((at, self.count), event);
+        let due = self.now + self.rng.between(least, most);
+        self.events.insert((due, self.count), event);
     }
 
     fn directory(&self) -> std::sync::Arc<CellDirectory> {
@@ -141,12 +141,12 @@ impl World {
 
     fn apply(&mut self, cell: u32, mut command: Command) -> Result<Outcome, Error> {
         command.stamp_clock(self.clock(cell));
-        let (state, index) = self.cells.get_mut(&cell).expect("a cell");
+        let (state, index) = self.cells.get_mut(&cell).unwrap();
         let command = Command::decode(command.encode()).expect("read as written");
         *index += 1;
         match state.apply(*index, 1, &command) {
             Ok(answer) => {
-                state.commit().expect("the store holds");
+                state.commit().unwrap();
                 answer
             }
             Err(e) => {
@@ -173,7 +173,7 @@ impl World {
             return Err(format!("there are {total} in the end"));
         }
         let second = self.cells[&2].0.reader().published();
-        let receipt = second.range(&get(RECEIPT)).expect("the range is readable").expect("a range");
+        let receipt = second.range(&get(RECEIPT)).expect("the range is readable").unwrap();
         if !receipt.kvs.is_empty() {
             return Err("a key has outlived its lease".into());
         }
@@ -181,7 +181,7 @@ impl World {
             let published = state.reader().published();
             let (parts, decided) = (
                 published.prepared_txns(),
-                published.decided().expect("the decisions are readable"),
+                published.decisions().expect("the decisions are readable"),
             );
             if !parts.is_empty() || !decided.is_empty() {
                 return Err(format!("cell {cell} is left with {parts:?} and {decided:?}"));
@@ -192,12 +192,8 @@ impl World {
 
     fn read(&self, key: &str) -> KeyValue {
         let state = &self.cells[&self.cell_of(key)].0;
-        let found = state
-            .reader()
-            .published()
-            .range(&get(key))
-            .expect("the range is readable")
-            .expect("the entry exists");
+        let found =
+            state.reader().published().range(&get(key)).expect("the range is readable").unwrap();
         found.kvs[0].clone()
     }
 
@@ -286,8 +282,8 @@ impl World {
     /// Generates a transfer that fails if either account changed, or a sum of all accounts.
     fn random_txn(&mut self) -> Option<(TxnRequest, Vec<&'static str>)> {
         if self.rng.one_in(4) {
-            let all = ACCOUNTS.map(|key| Op::Range(get(key)));
-            return Some((TxnRequest { success: all.into(), ..Default::default() }, Vec::new()));
+            let reads = ACCOUNTS.map(|key| Op::Range(get(key)));
+            return Some((TxnRequest { success: reads.into(), ..Default::default() }, Vec::new()));
         }
         let mut keys = BTreeSet::new();
         while keys.len() < 2 {
@@ -332,7 +328,7 @@ impl World {
             }
             DriverStep::Wait => self.after(1, 20, Event::Go(client)),
             DriverStep::Respond(answer) => {
-                self.answered(client, answer);
+                self.on_response(client, answer);
                 self.drive(client, Vec::new());
             }
             DriverStep::End => {
@@ -342,15 +338,15 @@ impl World {
         }
     }
 
-    fn answered(&mut self, client: usize, answer: Result<CommittedTxn, TxnFailure>) {
+    fn on_response(&mut self, client: usize, answer: Result<CommittedTxn, TxnFailure>) {
         let writes = std::mem::take(&mut self.clients[client].writes);
         match answer {
             Ok(done) if writes.is_empty() => {
-                let all = done.responses.iter().map(|response| match response {
+                let balances = done.responses.iter().map(|response| match response {
                     OpResult::Range(found) => amount(&found.kvs[0]),
                     other => panic!("{other:?} for a read"),
                 });
-                let total: i64 = all.sum();
+                let total: i64 = balances.sum();
                 if total != EACH * ACCOUNTS.len() as i64 {
                     self.broken = Some(format!("somebody counted {total}"));
                 }
@@ -358,7 +354,7 @@ impl World {
             Ok(done) if done.succeeded => {
                 self.committed += 1;
                 for key in writes {
-                    *self.versions.get_mut(key).expect("an account") += 1;
+                    *self.versions.get_mut(key).unwrap() += 1;
                 }
             }
             Ok(_) => {}
@@ -380,7 +376,7 @@ impl World {
             }
             false if self.now < BUSY => {
                 let grant = Command::LeaseGrant { id: LEASE, ttl: LEASE_TTL, clock };
-                self.apply(2, grant).expect("a new lease");
+                self.apply(2, grant).unwrap();
             }
             false => {}
         }
@@ -391,11 +387,8 @@ impl World {
         self.look_at_lease();
         for cell in [1, 2, 3] {
             let published = self.cells[&cell].0.reader().published();
-            let left = self
-                .orphans
-                .get_mut(&cell)
-                .expect("a cell")
-                .poll(published.prepared_txns(), self.now);
+            let left =
+                self.orphans.get_mut(&cell).unwrap().poll(published.prepared_txns(), self.now);
             for part in left {
                 self.propose(
                     part.coordinator,
@@ -410,12 +403,12 @@ impl World {
                 self.orphans.insert(cell, OrphanTracker::default());
             }
             let clock = self.clock(cell);
-            let early = planted("txn: a commit is forgotten early");
+            let forgets_early = is_planted("txn: a commit is forgotten early");
             let forget = forget_command(
-                &published.decided().expect("the decisions are readable"),
-                clock + if early { UNTIL } else { 0 },
+                &published.decisions().expect("the decisions are readable"),
+                clock + if forgets_early { UNTIL } else { 0 },
                 |other, id| {
-                    early
+                    forgets_early
                         || !self.cells[&other]
                             .0
                             .reader()

@@ -34,8 +34,8 @@ pub fn program(script: &str) -> Vec<String> {
 
 impl Fixture {
     pub fn new() -> Fixture {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::create_dir(dir.path().join("in")).expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("in")).unwrap();
         Fixture(dir)
     }
 
@@ -49,7 +49,7 @@ impl Fixture {
     }
 
     pub fn file(&self, name: &str, bytes: &[u8]) {
-        std::fs::write(self.dir().join(name), bytes).expect("write succeeds");
+        std::fs::write(self.dir().join(name), bytes).unwrap();
     }
 
     pub fn input(&self, name: &str, bytes: &[u8]) {
@@ -57,7 +57,7 @@ impl Fixture {
     }
 
     pub fn prepare(&self, input: &[&str], job: &Job) -> Result<PreparedJob, JobError> {
-        let wanted = JobRequest {
+        let request = JobRequest {
             job: job.clone(),
             input: input.iter().map(|path| (*path).to_owned()).collect(),
             recursive: false,
@@ -66,11 +66,11 @@ impl Fixture {
             base: self.dir().to_owned(),
             remote: false,
         };
-        prepare(&wanted, "test")
+        prepare(&request, "test")
     }
 
-    fn begin(&self, job: &Job) -> (PreparedJob, Result<TaskTracker, TaskFailure>) {
-        let prepared = self.prepare(&["in"], job).expect("prepare succeeds");
+    fn start_job(&self, job: &Job) -> (PreparedJob, Result<TaskTracker, TaskFailure>) {
+        let prepared = self.prepare(&["in"], job).unwrap();
         let stop = CancelHandle::default();
         let done = LocalRunner { slots: 2, cancel: &stop, observer: &NoProgress, s3: None }
             .run(&prepared.plan);
@@ -82,7 +82,7 @@ impl Fixture {
         if self.dir().join("out/_SUCCESS").exists() {
             std::fs::remove_dir_all(self.dir().join("out")).expect("the directory is removed");
         }
-        let (prepared, done) = self.begin(job);
+        let (prepared, done) = self.start_job(job);
         let tasks = done?;
         let output = PathBuf::from(finish(prepared, tasks.reports()));
         assert!(!output.join("_temporary").exists());
@@ -96,7 +96,7 @@ impl Fixture {
     /// Runs a shell script, and returns its stdout.
     pub fn shell(&self, script: &str) -> Vec<u8> {
         let mut shell = Command::new("sh");
-        shell.args(["-c", script]).current_dir(self.dir()).output().expect("a shell").stdout
+        shell.args(["-c", script]).current_dir(self.dir()).output().unwrap().stdout
     }
 
     /// Returns the output of the same programs in a shell pipeline.
@@ -105,21 +105,21 @@ impl Fixture {
             LC_ALL=C sort -s -t \"$(printf '\\t')\" -k1,1 | sh -c \"$1\"";
         let mut shell = Command::new("sh");
         let shell = shell.args(["-c", script, mapper, reducer]).current_dir(self.dir());
-        shell.output().expect("a shell").stdout
+        shell.output().unwrap().stdout
     }
 }
 
 /// Commits the output, and returns its path.
 pub fn finish(job: PreparedJob, reports: &BTreeMap<TaskId, TaskReport>) -> String {
     let summary = JobSummary::from_reports(&job.plan, reports, 1_000);
-    job.commit(reports, &summary).expect("commit succeeds")
+    job.commit(reports, &summary).unwrap()
 }
 
 /// Reads the part files of an output, in order.
 fn parts(output: &Path) -> Vec<Vec<u8>> {
-    let files = std::fs::read_dir(output).expect("a directory").flatten();
+    let files = std::fs::read_dir(output).unwrap().flatten();
     let mut parts: Vec<PathBuf> = files.map(|file| file.path()).collect();
     parts.retain(|path| path.to_string_lossy().contains("/part-"));
     parts.sort();
-    parts.iter().map(|part| std::fs::read(part).expect("a part")).collect()
+    parts.iter().map(|part| std::fs::read(part).unwrap()).collect()
 }

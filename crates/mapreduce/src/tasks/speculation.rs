@@ -5,7 +5,7 @@ use crate::Phase;
 
 /// At most 1/`ATTEMPTS_PER_BACKUP` of the running attempts are backups, but one is always allowed.
 const ATTEMPTS_PER_BACKUP: usize = 10;
-/// A task expected to finish within this time gets no backup, since starting one takes as long, ms.
+/// The minimum remaining time that justifies a backup, ms. Starting a backup takes about this long.
 const MIN_REMAINING_MS: u64 = 1_000;
 
 impl TaskTracker {
@@ -61,7 +61,7 @@ impl TaskTracker {
     /// Returns the median duration of completed tasks of this kind.
     fn median_ms(&self, kind: Phase) -> Option<u64> {
         let done = self.done.iter().filter(|(task, _)| task.kind == kind);
-        let mut times: Vec<u64> = done.map(|(_, report)| report.times.all_ms).collect();
+        let mut times: Vec<u64> = done.map(|(_, report)| report.times.total_ms).collect();
         times.sort_unstable();
         times.get(times.len() / 2).copied()
     }
@@ -74,15 +74,15 @@ impl TaskTracker {
         now_ms: u64,
         median: u64,
     ) -> Option<u64> {
-        let ran = now_ms.saturating_sub(progress.since_ms?);
+        let elapsed_ms = now_ms.saturating_sub(progress.since_ms?);
         let size = self.sizes.get(task.number as usize).filter(|_| task.kind == Phase::Map);
         // Extrapolate the read rate. This ignores any work the program does after its input ends.
         let by_speed = size.filter(|_| progress.read > 0).map_or(0, |size| {
-            let left = u128::from(size.saturating_sub(progress.read)) * u128::from(ran);
+            let left = u128::from(size.saturating_sub(progress.read)) * u128::from(elapsed_ms);
             u64::try_from(left / u128::from(progress.read)).unwrap_or(u64::MAX)
         });
         // The more overdue an attempt is, the longer it is expected to continue.
-        Some(by_speed.max(ran.saturating_sub(median)))
+        Some(by_speed.max(elapsed_ms.saturating_sub(median)))
     }
 }
 
@@ -93,7 +93,7 @@ mod tests {
 
     fn took(all_ms: u64) -> TaskReport {
         TaskReport {
-            times: TaskTimings { all_ms, ..TaskTimings::default() },
+            times: TaskTimings { total_ms: all_ms, ..TaskTimings::default() },
             ..TaskReport::default()
         }
     }
@@ -110,7 +110,7 @@ mod tests {
         tasks.record_progress(&attempts[2], 3_000, 90);
         tasks.record_progress(&attempts[3], 3_000, 20);
         // The last task has 80 bytes left, which will take 8 s.
-        let copy = tasks.start_backup(3_000).expect("a copy");
+        let copy = tasks.start_backup(3_000).unwrap();
         assert_eq!((copy.task.number, copy.number, tasks.backup_count()), (3, 1, 1));
         assert_eq!(tasks.start_backup(99_000), None, "one is enough");
         assert_eq!(tasks.bytes_in_progress(), [110, 0]);
@@ -131,7 +131,7 @@ mod tests {
         attempts.iter().for_each(|attempt| tasks.record_progress(attempt, 0, 0));
         tasks.record_outcome(&attempts[0], Ok(took(10)));
         assert_eq!(tasks.start_backup(900), None, "it may end before a copy has begun");
-        let copy = tasks.start_backup(1_100).expect("a copy");
+        let copy = tasks.start_backup(1_100).unwrap();
         let cause = crate::FailureCause::Other { error: "lost".into() };
         let failure = crate::TaskFailure { task: copy.task, attempt: copy.number, cause };
         tasks.record_outcome(&attempts[1], Err(failure));

@@ -14,7 +14,7 @@ fn rule(lines: &str) -> String {
 #[test]
 fn all_rule_file_fields_are_parsed() {
     let text = "groups:\n  - name: g\n    interval: 1m30s\n    limit: 3\n    query_offset: 10s\n    labels: {team: a, severity: low}\n    rules:\n      - alert: A\n        expr: |\n          up == 0\n        for: 5m\n        keep_firing_for: 1m\n        labels: {severity: page, code: 7}\n        annotations: {summary: '{{ $value }}'}\n      - record: a:b\n        expr: 1\n";
-    let file = RuleFile::parse(text).expect("a file");
+    let file = RuleFile::parse(text).unwrap();
     let g = &file.groups[0];
     assert_eq!((g.interval, g.query_offset, g.limit), (Some(90_000), Some(10_000), 3));
     let labels: Vec<_> = g.rules[0].labels.iter().map(|(n, t)| (&**n, t.text())).collect();
@@ -91,7 +91,7 @@ fn duplicate_rules_and_utf8_names_are_detected() {
     let text = rule(
         "      - {record: a, expr: up}\n      - {record: a, expr: down}\n      - {record: a, expr: up, labels: {x: y}}\n      - {alert: A, expr: up}",
     );
-    let file = RuleFile::parse(&text).expect("a file");
+    let file = RuleFile::parse(&text).unwrap();
     assert_eq!(duplicates([&file]), [("a".to_owned(), Labels::default())]);
     assert_eq!(duplicates([&file, &file]).len(), 3);
     let text = rule("      - {record: 'a b', expr: up, labels: {c-d: x}}");

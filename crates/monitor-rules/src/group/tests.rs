@@ -10,22 +10,21 @@ const MINUTE: i64 = 60_000;
 fn group(rules: &str) -> RuleGroup {
     let text = format!("groups:\n  - name: g\n    rules:\n{rules}");
     let file = RuleFile::parse(&text).unwrap_or_else(|e| panic!("{e:?}\n{text}"));
-    let spec = file.groups.into_iter().next().expect("a group");
+    let spec = file.groups.into_iter().next().unwrap();
     RuleGroup::new(spec, "f.yml", MINUTE, 0, Arc::default())
 }
 
-fn put(store: &MemoryStore, at: i64, series: &[(&str, f64)]) {
+fn put(store: &MemoryStore, time: i64, series: &[(&str, f64)]) {
     let samples: Vec<_> = series
         .iter()
         .map(|(job, v)| (Labels::new([("__name__", "x"), ("job", job)]), *v))
         .collect();
-    store.append(at, &samples);
+    store.append(time, &samples);
 }
 
-fn values(store: &MemoryStore, query: &str, at: i64) -> Vec<(String, f64)> {
-    let node = synod_promql::parse(query).expect("a query");
-    let found =
-        query_floats(&node, QueryRange::instant(at), store, Limits::default()).expect("a value");
+fn values(store: &MemoryStore, query: &str, time: i64) -> Vec<(String, f64)> {
+    let node = synod_promql::parse(query).unwrap();
+    let found = query_floats(&node, QueryRange::instant(time), store, Limits::default()).unwrap();
     found.into_iter().map(|(l, v)| (l.to_string(), v)).collect()
 }
 
@@ -70,7 +69,7 @@ const HELD: &str = "    - {alert: A, expr: x, for: 30m}\n";
 
 /// Evaluates until the given minute, restarts after an outage and restores the alert. Returns the
 /// time from which the alert counts as active, in minutes.
-fn restarted(until: i64, outage: i64) -> f64 {
+fn active_since_after_restart(until: i64, outage: i64) -> f64 {
     let store = MemoryStore::default();
     let mut before = group(HELD);
     for minute in 0..=until {
@@ -79,26 +78,26 @@ fn restarted(until: i64, outage: i64) -> f64 {
     }
     let mut after = group(HELD);
     after.await_restore();
-    let at = (until + outage) * MINUTE;
-    put(&store, at, &[("a", 1.0)]);
-    after.eval(at, &store);
-    let written = values(&store, "count_over_time(ALERTS_FOR_STATE[1m])", at);
+    let restart_ms = (until + outage) * MINUTE;
+    put(&store, restart_ms, &[("a", 1.0)]);
+    after.eval(restart_ms, &store);
+    let written = values(&store, "count_over_time(ALERTS_FOR_STATE[1m])", restart_ms);
     assert_eq!(written.len(), usize::from(outage < 1), "not before it was restored: {written:?}");
-    after.restore(at, &store, &RestoreOptions::default()).expect("restored");
-    let active = after.rules[0].active().next().expect("an alert").active_at;
+    after.restore(restart_ms, &store, &RestoreOptions::default()).unwrap();
+    let active = after.rules[0].active().next().unwrap().active_at;
     active as f64 / MINUTE as f64
 }
 
 #[test]
 fn alert_for_state_is_restored_after_restart() {
     // 20 minutes remained. The 5-minute outage does not count.
-    assert_eq!(restarted(10, 5), 5.0);
+    assert_eq!(active_since_after_restart(10, 5), 5.0);
     // The alert was firing, so it fires again at once.
-    assert_eq!(restarted(40, 5), 0.0);
+    assert_eq!(active_since_after_restart(40, 5), 0.0);
     // 5 minutes remained, so the alert gets the 10-minute grace period.
-    assert_eq!(restarted(25, 5), 30.0 + 10.0 - 30.0);
+    assert_eq!(active_since_after_restart(25, 5), 30.0 + 10.0 - 30.0);
     // The outage exceeds the tolerance, so the alert starts over.
-    assert_eq!(restarted(10, 70), 80.0);
+    assert_eq!(active_since_after_restart(10, 70), 80.0);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The built-in functions of Go templates.
 
-use super::format::{printf, quoted};
+use super::format::{printf, quote};
 use super::functions::string;
 use super::{Value, exec::OUTPUT_MAX};
 use std::cmp::Ordering;
@@ -50,7 +50,9 @@ pub(crate) fn call(name: &str, args: &[Value]) -> Result<Value, String> {
             Value::List(l) => l.len(),
             other => return Err(format!("len of type {}", other.type_name())),
         } as i64),
-        "index" => args[1..].iter().try_fold(args[0].clone(), |of, key| index(&of, key))?,
+        "index" => {
+            args[1..].iter().try_fold(args[0].clone(), |container, key| index(&container, key))?
+        }
         "slice" => slice(args)?,
         "print" => Value::Text(print(args, false)?),
         "println" => Value::Text(print(args, true)? + "\n"),
@@ -73,19 +75,19 @@ fn check_output_size(text: String) -> Result<String, String> {
 }
 
 /// Joins arguments, with a space between two non-strings. `println` always adds the space.
-fn print(args: &[Value], always: bool) -> Result<String, String> {
+fn print(args: &[Value], always_space: bool) -> Result<String, String> {
     let mut out = String::new();
-    let mut text_before = true;
+    let mut prev_is_text = true;
     for (i, arg) in args.iter().enumerate() {
-        let text = matches!(arg, Value::Text(_));
-        if i > 0 && (always || !(text || text_before)) {
+        let is_text = matches!(arg, Value::Text(_));
+        if i > 0 && (always_space || !(is_text || prev_is_text)) {
             out.push(' ');
         }
         match arg {
             Value::Nil => out.push_str("<nil>"),
             other => out.push_str(&other.render()),
         }
-        text_before = text;
+        prev_is_text = is_text;
         if out.len() > OUTPUT_MAX {
             return check_output_size(out);
         }
@@ -125,22 +127,24 @@ fn compare(a: &Value, b: &Value) -> Result<Option<Ordering>, String> {
     }
 }
 
-fn index(of: &Value, key: &Value) -> Result<Value, String> {
-    match (of, key) {
+fn index(collection: &Value, key: &Value) -> Result<Value, String> {
+    match (collection, key) {
         (Value::Labels(labels), Value::Text(key)) => Ok(Value::Text(labels.get(key).to_owned())),
         (Value::Map(map), Value::Text(key)) => Ok(map.get(key).cloned().unwrap_or(Value::Nil)),
-        (Value::List(all), Value::Int(at)) => {
-            let found = usize::try_from(*at).ok().and_then(|at| all.get(at)).cloned();
-            found.ok_or_else(|| format!("index out of range: {at}"))
+        (Value::List(all), Value::Int(pos)) => {
+            let found = usize::try_from(*pos).ok().and_then(|pos| all.get(pos)).cloned();
+            found.ok_or_else(|| format!("index out of range: {pos}"))
         }
-        (Value::Text(text), Value::Int(at)) => {
-            let found = usize::try_from(*at).ok().and_then(|at| text.as_bytes().get(at));
-            found.map(|b| Value::Int(i64::from(*b))).ok_or(format!("index out of range: {at}"))
+        (Value::Text(text), Value::Int(pos)) => {
+            let found = usize::try_from(*pos).ok().and_then(|pos| text.as_bytes().get(pos));
+            found.map(|b| Value::Int(i64::from(*b))).ok_or(format!("index out of range: {pos}"))
         }
         (Value::Nil, _) => Err("index of untyped nil".into()),
-        (of, key) => {
-            Err(format!("can't index item of type {} with {}", of.type_name(), key.type_name()))
-        }
+        (collection, key) => Err(format!(
+            "can't index item of type {} with {}",
+            collection.type_name(),
+            key.type_name()
+        )),
     }
 }
 
@@ -150,7 +154,7 @@ fn slice(args: &[Value]) -> Result<Value, String> {
         Value::List(l) => l.len(),
         other => return Err(format!("can't slice item of type {}", other.type_name())),
     };
-    let bound = |at: usize, default: usize| match args.get(at) {
+    let bound = |pos: usize, default: usize| match args.get(pos) {
         None => Ok(default),
         Some(Value::Int(n)) => usize::try_from(*n)
             .ok()
@@ -172,12 +176,12 @@ fn slice(args: &[Value]) -> Result<Value, String> {
     }
 }
 
-/// Replaces each character for which `of` returns an escape.
-fn escape(text: &str, of: fn(char) -> Option<String>) -> Result<String, String> {
+/// Replaces each character for which `escape_char` returns an escape.
+fn escape(text: &str, escape_char: fn(char) -> Option<String>) -> Result<String, String> {
     let mut out = String::new();
     for c in text.chars() {
-        match of(c) {
-            Some(by) => out.push_str(&by),
+        match escape_char(c) {
+            Some(replacement) => out.push_str(&replacement),
             None => out.push(c),
         }
     }
@@ -185,7 +189,7 @@ fn escape(text: &str, of: fn(char) -> Option<String>) -> Result<String, String> 
 }
 
 fn html(c: char) -> Option<String> {
-    let by = match c {
+    let entity = match c {
         '&' => "&amp;",
         '<' => "&lt;",
         '>' => "&gt;",
@@ -194,13 +198,13 @@ fn html(c: char) -> Option<String> {
         '\0' => "\u{fffd}",
         _ => return None,
     };
-    Some(by.into())
+    Some(entity.into())
 }
 
 fn js(c: char) -> Option<String> {
     match c {
         '\\' | '\'' => Some(format!("\\{c}")),
-        '"' => Some(quoted("\"")[1..3].to_owned()),
+        '"' => Some(quote("\"")[1..3].to_owned()),
         '<' | '>' | '&' | '=' => Some(format!("\\u{:04X}", c as u32)),
         c if c.is_control() => Some(format!("\\u{:04X}", c as u32)),
         _ => None,

@@ -113,28 +113,28 @@ impl Executor<'_> {
     /// Runs [`Executor::list`] in a new variable scope.
     fn run_in_scope(&mut self, nodes: &[Node], dot: &Value) -> Result<(), Stop> {
         let (scope, depth) = (self.variables.len(), self.depth);
-        let done = self.list(nodes, dot);
+        let result = self.list(nodes, dot);
         self.variables.truncate(scope);
         self.depth = depth;
-        done
+        result
     }
 
-    fn branch(&mut self, branch: &Branch, dot: &Value, with: bool) -> Result<(), Stop> {
+    fn branch(&mut self, branch: &Branch, dot: &Value, is_with: bool) -> Result<(), Stop> {
         let scope = self.variables.len();
         let value = self.pipeline(&branch.pipeline, dot)?;
-        let done = if value.is_truthy() {
-            self.run_in_scope(&branch.then, if with { &value } else { dot })
+        let result = if value.is_truthy() {
+            self.run_in_scope(&branch.then, if is_with { &value } else { dot })
         } else {
             self.run_in_scope(&branch.otherwise, dot)
         };
         self.variables.truncate(scope);
-        done
+        result
     }
 
     fn range(&mut self, branch: &Branch, dot: &Value) -> Result<(), Stop> {
         let scope = self.variables.len();
-        let over = self.commands(&branch.pipeline, dot)?;
-        let items: Vec<(Value, Value)> = match &over {
+        let collection = self.commands(&branch.pipeline, dot)?;
+        let items: Vec<(Value, Value)> = match &collection {
             Value::Nil => Vec::new(),
             Value::List(elements) => {
                 let elements = elements.iter().cloned().enumerate();
@@ -170,9 +170,9 @@ impl Executor<'_> {
             for (name, value) in branch.pipeline.variables.iter().zip(values) {
                 self.set(name, value, branch.pipeline.assigns)?;
             }
-            let done = self.run_in_scope(&branch.then, &value);
+            let result = self.run_in_scope(&branch.then, &value);
             self.variables.truncate(scope);
-            match done {
+            match result {
                 Err(Stop::Break) => break,
                 Err(Stop::Continue) | Ok(()) => {}
                 failed => return failed,
@@ -188,7 +188,7 @@ impl Executor<'_> {
         dot: &Value,
     ) -> Result<(), Stop> {
         let tree = self.tree;
-        let Some(body) = tree.named.get(name) else {
+        let Some(body) = tree.definitions.get(name) else {
             return Err(self.fail(format!("template {name:?} not defined")).into());
         };
         let dot = match pipeline {
@@ -198,10 +198,10 @@ impl Executor<'_> {
         let outer = std::mem::take(&mut self.variables);
         self.variables.push((String::new(), dot.clone()));
         let depth = self.depth;
-        let done = self.list(body, &dot);
+        let result = self.list(body, &dot);
         self.variables = outer;
         self.depth = depth;
-        done
+        result
     }
 
     fn set(&mut self, name: &str, value: Value, assigns: bool) -> Result<(), TemplateError> {
@@ -242,15 +242,15 @@ impl Executor<'_> {
     fn command(
         &mut self,
         operands: &[Operand],
-        last: Option<Value>,
+        piped: Option<Value>,
         dot: &Value,
     ) -> Result<Value, TemplateError> {
         self.step()?;
         let (first, rest) = operands.split_first().ok_or_else(|| self.fail("empty command"))?;
         if let Operand::Function(name) = first {
-            return self.function(name, rest, last, dot);
+            return self.function(name, rest, piped, dot);
         }
-        if !rest.is_empty() || last.is_some() {
+        if !rest.is_empty() || piped.is_some() {
             return Err(self.fail("can't give argument to non-function"));
         }
         match first {
@@ -263,10 +263,10 @@ impl Executor<'_> {
         &mut self,
         name: &str,
         operands: &[Operand],
-        last: Option<Value>,
+        piped: Option<Value>,
         dot: &Value,
     ) -> Result<Value, TemplateError> {
-        let count = operands.len() + usize::from(last.is_some());
+        let count = operands.len() + usize::from(piped.is_some());
         if name == "and" || name == "or" {
             if count == 0 {
                 return Err(self.fail(format!("wrong number of args for {name}: want at least 1")));
@@ -279,13 +279,13 @@ impl Executor<'_> {
                     return Ok(value);
                 }
             }
-            return Ok(last.unwrap_or(value));
+            return Ok(piped.unwrap_or(value));
         }
         let mut args = Vec::with_capacity(count);
         for operand in operands {
             args.push(self.operand(operand, dot)?);
         }
-        args.extend(last);
+        args.extend(piped);
         functions::call(name, args, self.context)
             .map_err(|reason| self.fail(format!("error calling {name}: {reason}")))
     }
@@ -306,17 +306,17 @@ impl Executor<'_> {
             }
             Operand::Function(name) => self.function(name, &[], None, dot)?,
             Operand::Inner(pipeline) => self.pipeline(pipeline, dot)?,
-            Operand::Field(of, name) => {
-                let of = self.operand(of, dot)?;
-                field(&of, name).map_err(|reason| self.fail(reason))?
+            Operand::Field(base, name) => {
+                let receiver = self.operand(base, dot)?;
+                field(&receiver, name).map_err(|reason| self.fail(reason))?
             }
         })
     }
 }
 
 /// Evaluates a field, a map key, or a method without arguments.
-fn field(of: &Value, name: &str) -> Result<Value, String> {
-    let found = match of {
+fn field(receiver: &Value, name: &str) -> Result<Value, String> {
+    let found = match receiver {
         Value::Labels(labels) => Some(Value::Text(labels.get(name).to_owned())),
         Value::Map(map) => Some(map.get(name).cloned().unwrap_or(Value::Nil)),
         Value::Sample(labels, value) => match name {
@@ -335,5 +335,5 @@ fn field(of: &Value, name: &str) -> Result<Value, String> {
         Value::Nil => return Err(format!("nil data; no entry for key {name:?}")),
         _ => None,
     };
-    found.ok_or_else(|| format!("can't evaluate field {name} in type {}", of.type_name()))
+    found.ok_or_else(|| format!("can't evaluate field {name} in type {}", receiver.type_name()))
 }

@@ -7,7 +7,7 @@ use std::fmt::Write;
 const WIDTH_MAX: usize = 1_000;
 /// `%g` uses exponent notation below this exponent, or at or above the precision.
 const EXPONENT_MIN: i32 = -4;
-/// The precision that the shortest form uses for that decision.
+/// The precision that `%g` compares the exponent with when no precision is given.
 const SHORTEST_PRECISION: i32 = 6;
 
 /// Returns a number's digits and decimal exponent: `1.25e3` gives `("125", 3)`.
@@ -20,7 +20,7 @@ fn digits(v: f64, precision: Option<usize>) -> (String, i32) {
     (mantissa.replace('.', ""), exponent.parse().unwrap_or(0))
 }
 
-fn special(v: f64) -> Option<&'static str> {
+fn non_finite_text(v: f64) -> Option<&'static str> {
     if v.is_nan() {
         return Some("NaN");
     }
@@ -33,7 +33,7 @@ fn sign(v: f64) -> &'static str {
 
 /// Formats a number in the shortest exponent notation that round-trips, such as `1.5e+00`.
 pub fn exponential(v: f64) -> String {
-    special(v).map_or_else(
+    non_finite_text(v).map_or_else(
         || {
             let (digits, exponent) = digits(v, None);
             with_exponent(v, &digits, exponent)
@@ -52,7 +52,7 @@ fn with_exponent(v: f64, digits: &str, exponent: i32) -> String {
 
 /// Formats like `%g`. Without a precision, uses the fewest digits that round-trip, like `%v`.
 pub(crate) fn format_general(v: f64, precision: Option<usize>) -> String {
-    if let Some(text) = special(v) {
+    if let Some(text) = non_finite_text(v) {
         return text.into();
     }
     let precision = precision.map(|p| p.max(1));
@@ -78,11 +78,11 @@ pub(crate) fn format_general(v: f64, precision: Option<usize>) -> String {
         return out;
     }
     let integer_digits = exponent as usize + 1;
-    for at in 0..integer_digits.max(digits.len()) {
-        if at == integer_digits {
+    for pos in 0..integer_digits.max(digits.len()) {
+        if pos == integer_digits {
             out.push('.');
         }
-        out.push(digits.as_bytes().get(at).map_or('0', |d| char::from(*d)));
+        out.push(digits.as_bytes().get(pos).map_or('0', |d| char::from(*d)));
     }
     out
 }
@@ -100,7 +100,7 @@ struct Verb {
 }
 
 impl Verb {
-    fn pad(&self, text: &str, number: bool) -> String {
+    fn pad(&self, text: &str, is_number: bool) -> String {
         let length = text.chars().count();
         let missing = self.width.unwrap_or(0).saturating_sub(length);
         if missing == 0 {
@@ -112,7 +112,7 @@ impl Verb {
         if !self.zero {
             return format!("{}{text}", " ".repeat(missing));
         }
-        let signed = number && text.starts_with(['+', '-']);
+        let signed = is_number && text.starts_with(['+', '-']);
         let (sign, rest) = text.split_at(usize::from(signed));
         format!("{sign}{}{rest}", "0".repeat(missing))
     }
@@ -128,7 +128,7 @@ impl Verb {
     fn float(&self, verb: char, v: f64) -> Option<String> {
         if !v.is_finite() {
             // No zero padding, and +Inf gets its sign only on request.
-            let text = if v > 0.0 && !self.plus { "Inf" } else { special(v)? };
+            let text = if v > 0.0 && !self.plus { "Inf" } else { non_finite_text(v)? };
             let text = if verb == 'v' && v > 0.0 { "+Inf" } else { text };
             return Some(Verb { zero: false, ..*self }.pad(text, true));
         }
@@ -148,19 +148,19 @@ impl Verb {
 
     fn int(&self, verb: char, v: i64) -> Option<String> {
         let sign = if v < 0 { "-" } else { "" };
-        let size = v.unsigned_abs();
+        let magnitude = v.unsigned_abs();
         let text = match verb {
-            'v' | 'd' => format!("{sign}{size}"),
-            'b' => format!("{sign}{size:b}"),
-            'o' => format!("{sign}{}{size:o}", if self.alternate { "0" } else { "" }),
-            'x' => format!("{sign}{}{size:x}", if self.alternate { "0x" } else { "" }),
-            'X' => format!("{sign}{}{size:X}", if self.alternate { "0X" } else { "" }),
+            'v' | 'd' => format!("{sign}{magnitude}"),
+            'b' => format!("{sign}{magnitude:b}"),
+            'o' => format!("{sign}{}{magnitude:o}", if self.alternate { "0" } else { "" }),
+            'x' => format!("{sign}{}{magnitude:x}", if self.alternate { "0x" } else { "" }),
+            'X' => format!("{sign}{}{magnitude:X}", if self.alternate { "0X" } else { "" }),
             'c' => u32::try_from(v).ok().and_then(char::from_u32).unwrap_or('\u{fffd}').into(),
             'q' => {
                 let c = u32::try_from(v).ok().and_then(char::from_u32).unwrap_or('\u{fffd}');
                 format!("'{c}'")
             }
-            'U' => format!("U+{size:04X}"),
+            'U' => format!("U+{magnitude:04X}"),
             _ => return None,
         };
         let text = if verb == 'c' || verb == 'q' { text } else { self.add_sign(text) };
@@ -168,13 +168,13 @@ impl Verb {
     }
 
     fn text(&self, verb: char, v: &str) -> Option<String> {
-        let cut = |v: &str| match self.precision {
+        let truncate = |v: &str| match self.precision {
             Some(p) => v.chars().take(p).collect(),
             None => v.to_owned(),
         };
         let text = match verb {
-            'v' | 's' => cut(v),
-            'q' => quoted(&cut(v)),
+            'v' | 's' => truncate(v),
+            'q' => quote(&truncate(v)),
             'x' => v.bytes().fold(String::new(), |mut out, b| {
                 let _ = write!(out, "{b:02x}");
                 out
@@ -204,7 +204,7 @@ impl Verb {
 }
 
 /// Quotes a string as Go does.
-pub(crate) fn quoted(text: &str) -> String {
+pub(crate) fn quote(text: &str) -> String {
     let mut out = String::from("\"");
     for c in text.chars() {
         match c {
@@ -225,15 +225,21 @@ pub(crate) fn quoted(text: &str) -> String {
 /// Implements Go's `printf`. Formatting errors appear in the output.
 pub(crate) fn printf(format: &str, values: &[Value]) -> String {
     let (mut out, mut rest, mut next) = (String::new(), format, 0);
-    while let Some(at) = rest.find('%') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
+    while let Some(pos) = rest.find('%') {
+        out.push_str(&rest[..pos]);
+        rest = &rest[pos + 1..];
         let mut verb = Verb::default();
-        rest = flags(rest, &mut verb);
-        rest = number(rest, values, &mut next, &mut verb.width, &mut verb.minus);
+        rest = parse_flags(rest, &mut verb);
+        rest = parse_width_or_precision(rest, values, &mut next, &mut verb.width, &mut verb.minus);
         if let Some(after) = rest.strip_prefix('.') {
             let mut negative = false;
-            rest = number(after, values, &mut next, &mut verb.precision, &mut negative);
+            rest = parse_width_or_precision(
+                after,
+                values,
+                &mut next,
+                &mut verb.precision,
+                &mut negative,
+            );
             verb.precision = verb.precision.or(Some(0)).filter(|_| !negative);
         }
         let Some(letter) = rest.chars().next() else {
@@ -271,7 +277,7 @@ pub(crate) fn printf(format: &str, values: &[Value]) -> String {
     out
 }
 
-fn flags<'a>(mut rest: &'a str, verb: &mut Verb) -> &'a str {
+fn parse_flags<'a>(mut rest: &'a str, verb: &mut Verb) -> &'a str {
     loop {
         match rest.as_bytes().first() {
             Some(b'+') => verb.plus = true,
@@ -286,19 +292,19 @@ fn flags<'a>(mut rest: &'a str, verb: &mut Verb) -> &'a str {
 }
 
 /// Parses a width or precision: digits, or a `*` that consumes an argument.
-fn number<'a>(
+fn parse_width_or_precision<'a>(
     rest: &'a str,
     values: &[Value],
-    next: &mut usize,
+    next_arg: &mut usize,
     into: &mut Option<usize>,
     negative: &mut bool,
 ) -> &'a str {
     if let Some(after) = rest.strip_prefix('*') {
-        if let Some(Value::Int(n)) = values.get(*next) {
+        if let Some(Value::Int(n)) = values.get(*next_arg) {
             *negative |= *n < 0;
             *into = Some(n.unsigned_abs().min(WIDTH_MAX as u64 + 1) as usize);
         }
-        *next += 1;
+        *next_arg += 1;
         return after;
     }
     let end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
@@ -315,10 +321,10 @@ mod tests {
     #[test]
     fn number_formatting_matches_go() {
         let values = [0.0, -0.5, 1e6, 123_456_789.0, 1e21, 1.5e-7, 0.0001, f64::INFINITY, f64::NAN];
-        let shown: Vec<String> = values.iter().map(|v| format_general(*v, None)).collect();
-        let wanted =
+        let formatted: Vec<String> = values.iter().map(|v| format_general(*v, None)).collect();
+        let expected =
             ["0", "-0.5", "1e+06", "1.23456789e+08", "1e+21", "1.5e-07", "0.0001", "+Inf", "NaN"];
-        assert_eq!(shown, wanted);
+        assert_eq!(formatted, expected);
         let four =
             [1234.5, 12345.0, 99.996, 0.000_012_345, 100.0].map(|v| format_general(v, Some(4)));
         assert_eq!(four, ["1234", "1.234e+04", "100", "1.234e-05", "100"]);

@@ -74,8 +74,8 @@ pub(crate) fn call(
     args: Vec<Value>,
     context: &TemplateContext<'_>,
 ) -> Result<Value, String> {
-    let of = FUNCTIONS.iter().chain(&builtin::FUNCTIONS).find(|(known, ..)| *known == name);
-    let (_, min, max) = of.ok_or("not defined")?;
+    let function = FUNCTIONS.iter().chain(&builtin::FUNCTIONS).find(|(known, ..)| *known == name);
+    let (_, min, max) = function.ok_or("not defined")?;
     if args.len() < *min || args.len() > *max {
         let want = if min == max { min.to_string() } else { format!("at least {min}") };
         return Err(format!("wrong number of args: want {want} got {}", args.len()));
@@ -84,14 +84,14 @@ pub(crate) fn call(
         return builtin::call(name, &args);
     }
     let url = context.external_url;
-    let text = |at: usize| string(&args[at]);
+    let text = |pos: usize| string(&args[pos]);
     Ok(match name {
         "args" => {
-            let named = args.iter().enumerate().map(|(i, v)| (format!("arg{i}"), v.clone()));
-            Value::Map(Rc::new(named.collect::<BTreeMap<_, _>>()))
+            let entries = args.iter().enumerate().map(|(i, v)| (format!("arg{i}"), v.clone()));
+            Value::Map(Rc::new(entries.collect::<BTreeMap<_, _>>()))
         }
         "query" => {
-            let found = query(text(0)?, context.at, context.source, context.limits)?;
+            let found = query(text(0)?, context.timestamp_ms, context.source, context.limits)?;
             let samples = found.into_iter().map(|(labels, v)| Value::Sample(labels, v));
             Value::List(Rc::new(samples.collect()))
         }
@@ -123,10 +123,11 @@ pub(crate) fn call(
         },
         "toTime" => Value::Time(seconds_to_ms(number(&args[0])?)?),
         "toDuration" => Value::Text(format_go_duration(number(&args[0])?)),
-        "now" => Value::Float(context.at as f64 / 1_000.0),
+        "now" => Value::Float(context.timestamp_ms as f64 / 1_000.0),
         "parseDuration" => {
-            let bad = || format!("not a valid duration string: {:?}", args[0].render());
-            let ms = crate::file::duration(text(0)?).ok_or_else(bad)?;
+            let invalid_duration =
+                || format!("not a valid duration string: {:?}", args[0].render());
+            let ms = crate::file::duration(text(0)?).ok_or_else(invalid_duration)?;
             Value::Float(ms as f64 / 1_000.0)
         }
         "match" => Value::Bool(pattern(text(0)?)?.is_match(text(1)?)),
@@ -146,15 +147,15 @@ pub(crate) fn call(
         "externalURL" => Value::Text(url.to_owned()),
         "pathPrefix" => {
             let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-            let path = rest.find('/').map_or("", |at| &rest[at..]);
+            let path = rest.find('/').map_or("", |pos| &rest[pos..]);
             Value::Text(path.split(['?', '#']).next().unwrap_or_default().to_owned())
         }
         _ => return Err("not defined".into()),
     })
 }
 
-fn type_error(value: &Value, wanted: &str) -> String {
-    format!("wrong type for value; expected {wanted}; got {}", value.type_name())
+fn type_error(value: &Value, expected: &str) -> String {
+    format!("wrong type for value; expected {expected}; got {}", value.type_name())
 }
 
 pub(crate) fn string(value: &Value) -> Result<&str, String> {
@@ -292,11 +293,11 @@ fn date(days: i64) -> (i64, i64, i64) {
     let shifted = days + 719_468;
     let (era, day) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
     let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let of_year = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * of_year + 2) / 153;
-    let of_month = of_year - (153 * month + 2) / 5 + 1;
+    let day_of_year = day - (365 * year + year / 4 - year / 100);
+    let month = (5 * day_of_year + 2) / 153;
+    let day_of_month = day_of_year - (153 * month + 2) / 5 + 1;
     let month = if month < 10 { month + 3 } else { month - 9 };
-    (era * 400 + year + i64::from(month <= 2), month, of_month)
+    (era * 400 + year + i64::from(month <= 2), month, day_of_month)
 }
 
 /// Formats a time as Go does, in UTC.
@@ -338,12 +339,12 @@ fn pattern(text: &str) -> Result<Regex, String> {
 
 /// Replaces all matches. Checks the size as it goes, since a pattern that matches everywhere
 /// multiplies the text.
-fn replace_all(by: &str, with: &str, text: &str) -> Result<String, String> {
+fn replace_all(regex: &str, replacement: &str, text: &str) -> Result<String, String> {
     let (mut out, mut from) = (String::new(), 0);
-    for found in pattern(by)?.captures_iter(text) {
+    for found in pattern(regex)?.captures_iter(text) {
         let Some(full_match) = found.get(0) else { continue };
         out.push_str(&text[from..full_match.start()]);
-        found.expand(with, &mut out);
+        found.expand(replacement, &mut out);
         from = full_match.end();
         if out.len() > OUTPUT_MAX {
             return Err(format!("produces more than {OUTPUT_MAX} bytes"));
@@ -352,7 +353,7 @@ fn replace_all(by: &str, with: &str, text: &str) -> Result<String, String> {
     Ok(out + &text[from..])
 }
 
-/// Converts to upper case one character to one, as Go does.
+/// Converts a character to upper case with a one-to-one mapping, as Go does.
 fn upper(c: char) -> char {
     let mut upper = c.to_uppercase();
     upper.next().filter(|_| upper.next().is_none()).unwrap_or(c)
@@ -383,7 +384,7 @@ fn title(text: &str) -> String {
     out
 }
 
-/// Splits `host::port` or `[host]:port`.
+/// Splits `host:port` or `[host]:port`.
 fn host_and_port(text: &str) -> Option<(&str, &str)> {
     let (host, port) = text.rsplit_once(':')?;
     match host.strip_prefix('[') {

@@ -45,27 +45,27 @@ fn is_space(c: char) -> bool {
     matches!(c, ' ' | '\t' | '\r' | '\n')
 }
 
-/// Splits a template into pieces.
+/// Splits a template into text and action segments.
 pub(crate) fn tokenize(text: &str) -> Result<Vec<Segment>, TemplateError> {
     let (mut out, mut rest, mut trim) = (Vec::new(), text, false);
     loop {
         let line = 1 + text[..text.len() - rest.len()].matches('\n').count();
-        let Some(at) = rest.find("{{") else {
+        let Some(pos) = rest.find("{{") else {
             push_text(&mut out, if trim { rest.trim_start_matches(is_space) } else { rest });
             return Ok(out);
         };
-        let mut plain = &rest[..at];
+        let mut literal = &rest[..pos];
         if trim {
-            plain = plain.trim_start_matches(is_space);
+            literal = literal.trim_start_matches(is_space);
         }
-        let line = line + rest[..at].matches('\n').count();
-        rest = &rest[at + 2..];
+        let line = line + rest[..pos].matches('\n').count();
+        rest = &rest[pos + 2..];
         let after = rest.strip_prefix('-').filter(|r| r.starts_with(is_space));
         if let Some(after) = after {
-            plain = plain.trim_end_matches(is_space);
+            literal = literal.trim_end_matches(is_space);
             rest = after;
         }
-        push_text(&mut out, plain);
+        push_text(&mut out, literal);
         let body = rest.trim_start_matches(is_space);
         if let Some(comment) = body.strip_prefix("/*") {
             let end = comment.find("*/").ok_or_else(|| fail(line, "unclosed comment"))?;
@@ -167,19 +167,19 @@ fn lex_token(rest: &str, c: char) -> Result<(Token, usize), String> {
 }
 
 fn lex_quoted(rest: &str) -> Result<(Token, usize), String> {
-    let (mut out, mut at) = (String::new(), 1);
+    let (mut out, mut pos) = (String::new(), 1);
     loop {
-        let c = rest[at..].chars().next().filter(|c| *c != '\n');
+        let c = rest[pos..].chars().next().filter(|c| *c != '\n');
         match c.ok_or("unterminated quoted string")? {
-            '"' => return Ok((Token::Text(out), at + 1)),
+            '"' => return Ok((Token::Text(out), pos + 1)),
             '\\' => {
-                let (c, length) = escape(&rest[at + 1..])?;
+                let (c, length) = escape(&rest[pos + 1..])?;
                 out.push(c);
-                at += 1 + length;
+                pos += 1 + length;
             }
             c => {
                 out.push(c);
-                at += c.len_utf8();
+                pos += c.len_utf8();
             }
         }
     }
@@ -188,12 +188,13 @@ fn lex_quoted(rest: &str) -> Result<(Token, usize), String> {
 /// Parses the escape after a backslash and returns its character and length. Raw bytes that are not
 /// characters are unsupported.
 fn escape(rest: &str) -> Result<(char, usize), String> {
-    let bad = || "invalid escape in a string".to_owned();
+    let invalid_escape = || "invalid escape in a string".to_owned();
     let c = rest.chars().next().ok_or("unterminated quoted string")?;
     let simple = |c| Ok((c, 1));
     let code = |digits: Option<&str>, radix, length| {
-        let code = u32::from_str_radix(digits.ok_or_else(bad)?, radix).map_err(|_| bad())?;
-        Ok((char::from_u32(code).ok_or_else(bad)?, length))
+        let code = u32::from_str_radix(digits.ok_or_else(invalid_escape)?, radix)
+            .map_err(|_| invalid_escape())?;
+        Ok((char::from_u32(code).ok_or_else(invalid_escape)?, length))
     };
     match c {
         'n' => simple('\n'),
@@ -208,59 +209,62 @@ fn escape(rest: &str) -> Result<(char, usize), String> {
         'u' => code(rest.get(1..5), 16, 5),
         'U' => code(rest.get(1..9), 16, 9),
         '0'..='7' => code(rest.get(..3), 8, 3),
-        _ => Err(bad()),
+        _ => Err(invalid_escape()),
     }
 }
 
 fn character(rest: &str) -> Result<(Token, usize), String> {
-    let bad = || "malformed character constant".to_owned();
-    let c = rest[1..].chars().next().ok_or_else(bad)?;
+    let malformed = || "malformed character constant".to_owned();
+    let c = rest[1..].chars().next().ok_or_else(malformed)?;
     let (c, length) = match c {
         '\\' => escape(&rest[2..]).map(|(c, length)| (c, length + 1))?,
-        '\'' | '\n' => return Err(bad()),
+        '\'' | '\n' => return Err(malformed()),
         c => (c, c.len_utf8()),
     };
     if !rest[1 + length..].starts_with('\'') {
-        return Err(bad());
+        return Err(malformed());
     }
     Ok((Token::Int(i64::from(c as u32)), length + 2))
 }
 
 fn number(rest: &str) -> Result<(Token, usize), String> {
-    let signed = usize::from(rest.starts_with(['+', '-']));
-    let hex = rest[signed..].starts_with("0x") || rest[signed..].starts_with("0X");
-    let mut end = signed;
-    for c in rest[signed..].chars() {
+    let sign_len = usize::from(rest.starts_with(['+', '-']));
+    let hex = rest[sign_len..].starts_with("0x") || rest[sign_len..].starts_with("0X");
+    let mut end = sign_len;
+    for c in rest[sign_len..].chars() {
         let before = rest.as_bytes()[end.saturating_sub(1)];
-        let after_exponent = !hex && end > signed && matches!(before, b'e' | b'E');
+        let after_exponent = !hex && end > sign_len && matches!(before, b'e' | b'E');
         if !(is_letter(c) || c == '.' || (matches!(c, '+' | '-') && after_exponent)) {
             break;
         }
         end += c.len_utf8();
     }
     let text = &rest[..end];
-    let bad = || format!("bad number syntax: {text:?}");
-    let plain = text.replace('_', "");
-    let (sign, digits) = match plain.strip_prefix('-') {
+    let invalid_number = || format!("bad number syntax: {text:?}");
+    let stripped = text.replace('_', "");
+    let (sign, digits) = match stripped.strip_prefix('-') {
         Some(digits) => ("-", digits),
-        None => ("", plain.strip_prefix('+').unwrap_or(&plain)),
+        None => ("", stripped.strip_prefix('+').unwrap_or(&stripped)),
     };
     let lower = digits.to_ascii_lowercase();
-    let based = [("0x", 16), ("0b", 2), ("0o", 8)];
-    let of_base = based.iter().find_map(|(p, radix)| Some((lower.strip_prefix(p)?, *radix)));
+    let radix_prefixes = [("0x", 16), ("0b", 2), ("0o", 8)];
+    let prefixed =
+        radix_prefixes.iter().find_map(|(p, radix)| Some((lower.strip_prefix(p)?, *radix)));
     let parse_integer =
         |digits: &str, radix| i64::from_str_radix(&format!("{sign}{digits}"), radix).ok();
-    let token = match of_base {
-        Some((digits, radix)) => Token::Int(parse_integer(digits, radix).ok_or_else(bad)?),
+    let token = match prefixed {
+        Some((digits, radix)) => {
+            Token::Int(parse_integer(digits, radix).ok_or_else(invalid_number)?)
+        }
         None if digits.bytes().all(|b| b.is_ascii_digit()) && !digits.is_empty() => {
-            let old_octal = digits.len() > 1 && digits.starts_with('0');
-            let radix = if old_octal { 8 } else { 10 };
-            Token::Int(parse_integer(digits, radix).ok_or_else(bad)?)
+            let is_legacy_octal = digits.len() > 1 && digits.starts_with('0');
+            let radix = if is_legacy_octal { 8 } else { 10 };
+            Token::Int(parse_integer(digits, radix).ok_or_else(invalid_number)?)
         }
         None if digits.starts_with(|c: char| c.is_ascii_digit() || c == '.') => {
-            Token::Float(plain.trim_start_matches('+').parse().map_err(|_| bad())?)
+            Token::Float(stripped.trim_start_matches('+').parse().map_err(|_| invalid_number())?)
         }
-        None => return Err(bad()),
+        None => return Err(invalid_number()),
     };
     Ok((token, end))
 }
@@ -270,7 +274,7 @@ mod tests {
     use super::*;
 
     fn words(text: &str) -> Vec<Token> {
-        let found = tokenize(&format!("{{{{{text}}}}}")).expect("a template");
+        let found = tokenize(&format!("{{{{{text}}}}}")).unwrap();
         match &found[..] {
             [Segment::Action { words: tokens, .. }] => {
                 tokens.iter().map(|w| w.token.clone()).collect()
@@ -295,7 +299,7 @@ mod tests {
     #[test]
     fn trim_markers_remove_whitespace() {
         let texts = |t: &str| {
-            let found = tokenize(t).expect("a template").into_iter();
+            let found = tokenize(t).unwrap().into_iter();
             found.filter_map(|p| if let Segment::Text(t) = p { Some(t) } else { None }).collect()
         };
         let pieces: Vec<String> = texts("a {{- 1 -}} b {{ 2 }} c {{/* no */ -}}  d{{-3}}");

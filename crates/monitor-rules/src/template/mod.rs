@@ -54,7 +54,7 @@ pub struct TemplateContext<'a> {
     /// `$externalURL`: the base URL of this server's UI.
     pub external_url: &'a str,
     /// The time of the evaluation, Unix ms.
-    pub at: i64,
+    pub timestamp_ms: i64,
     /// The data source for `query`.
     pub source: &'a dyn SeriesSource,
     /// The limits for `query`.
@@ -182,12 +182,12 @@ impl Value {
 /// Runs an instant query and returns its samples.
 pub(crate) fn query(
     text: &str,
-    at: i64,
+    timestamp_ms: i64,
     source: &dyn SeriesSource,
     limits: synod_promql::Limits,
 ) -> Result<Vec<(Labels, f64)>, String> {
     let node = synod_promql::parse(text).map_err(|e| e.to_string())?;
-    crate::query_floats(&node, QueryRange::instant(at), source, limits)
+    crate::query_floats(&node, QueryRange::instant(timestamp_ms), source, limits)
 }
 
 #[cfg(test)]

@@ -59,12 +59,12 @@ pub(crate) enum Operand {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tree {
     pub body: Vec<Node>,
-    pub named: BTreeMap<String, Vec<Node>>,
+    pub definitions: BTreeMap<String, Vec<Node>>,
 }
 
 struct Parser {
     segments: std::vec::IntoIter<Segment>,
-    named: BTreeMap<String, Vec<Node>>,
+    definitions: BTreeMap<String, Vec<Node>>,
     /// Variables in scope.
     variables: Vec<String>,
     /// Number of enclosing loops.
@@ -75,9 +75,9 @@ struct Parser {
 
 /// The terminator of a node list.
 enum Terminator {
-    Closed,
+    End,
     Else(Vec<Word>),
-    Text,
+    Eof,
 }
 
 /// Parses a template with `variables` predefined.
@@ -85,11 +85,11 @@ pub(crate) fn parse(text: &str, variables: &[&str]) -> Result<Tree, TemplateErro
     let segments = tokenize(text)?.into_iter();
     let variables = variables.iter().map(|v| (*v).to_owned()).collect();
     let mut parser =
-        Parser { segments, named: BTreeMap::new(), variables, loops: 0, depth: 0, line: 1 };
+        Parser { segments, definitions: BTreeMap::new(), variables, loops: 0, depth: 0, line: 1 };
     let (body, end) = parser.list()?;
     match end {
-        Terminator::Text => Ok(Tree { body, named: parser.named }),
-        Terminator::Closed => Err(parser.fail("unexpected {{end}}")),
+        Terminator::Eof => Ok(Tree { body, definitions: parser.definitions }),
+        Terminator::End => Err(parser.fail("unexpected {{end}}")),
         Terminator::Else(_) => Err(parser.fail("unexpected {{else}}")),
     }
 }
@@ -126,7 +126,7 @@ impl Parser {
             match first.as_str() {
                 "end" => {
                     self.expect_no_args(rest, "end")?;
-                    return Ok((nodes, Terminator::Closed));
+                    return Ok((nodes, Terminator::End));
                 }
                 "else" => return Ok((nodes, Terminator::Else(rest.to_vec()))),
                 "if" => nodes.push(Node::If(self.branch(rest, "if")?)),
@@ -145,7 +145,7 @@ impl Parser {
                 _ => nodes.push(Node::Action(self.full_pipeline(&tokens, "command")?)),
             }
         }
-        Ok((nodes, Terminator::Text))
+        Ok((nodes, Terminator::Eof))
     }
 
     fn expect_no_args(&self, rest: &[Word], keyword: &str) -> Result<(), TemplateError> {
@@ -165,15 +165,15 @@ impl Parser {
         let (body, end) = self.list()?;
         self.loops -= usize::from(kind == "range");
         let otherwise = match end {
-            Terminator::Text => return Err(self.fail("unexpected EOF")),
-            Terminator::Closed => Vec::new(),
+            Terminator::Eof => return Err(self.fail("unexpected EOF")),
+            Terminator::End => Vec::new(),
             Terminator::Else(rest) => match rest.first().map(|w| &w.token) {
                 None => match self.list()? {
-                    (nodes, Terminator::Closed) => nodes,
+                    (nodes, Terminator::End) => nodes,
                     (_, Terminator::Else(_)) => {
                         return Err(self.fail("expected end; found {{else}}"));
                     }
-                    (_, Terminator::Text) => return Err(self.fail("unexpected EOF")),
+                    (_, Terminator::Eof) => return Err(self.fail("unexpected EOF")),
                 },
                 // `else if` shares the outer `end`.
                 Some(Token::Ident(word)) if word == kind && kind != "range" => {
@@ -204,22 +204,18 @@ impl Parser {
         self.variables = outer;
         self.loops = loops;
         self.depth -= 1;
-        if matches!(end, Terminator::Closed) {
-            Ok(nodes)
-        } else {
-            Err(self.fail("expected {{end}}"))
-        }
+        if matches!(end, Terminator::End) { Ok(nodes) } else { Err(self.fail("expected {{end}}")) }
     }
 
     fn define(&mut self, tokens: &[Word]) -> Result<(), TemplateError> {
         let name = self.name(tokens, "define clause")?;
         self.expect_no_args(&tokens[1..], "define clause")?;
         let body = self.body()?;
-        self.add(name, body)
+        self.add_definition(name, body)
     }
 
-    fn add(&mut self, name: String, body: Vec<Node>) -> Result<(), TemplateError> {
-        if self.named.insert(name.clone(), body).is_some() {
+    fn add_definition(&mut self, name: String, body: Vec<Node>) -> Result<(), TemplateError> {
+        if self.definitions.insert(name.clone(), body).is_some() {
             return Err(self.fail(format!("template: multiple definition of template {name:?}")));
         }
         Ok(())
@@ -229,7 +225,7 @@ impl Parser {
         let name = self.name(tokens, "block clause")?;
         let pipeline = self.full_pipeline(&tokens[1..], "block clause")?;
         let body = self.body()?;
-        self.add(name.clone(), body)?;
+        self.add_definition(name.clone(), body)?;
         Ok(Node::Template(name, Some(pipeline)))
     }
 
@@ -254,7 +250,7 @@ impl Parser {
 
     fn declarations(&self, tokens: &mut TokenStream<'_>, context: &str) -> (Vec<String>, bool) {
         let token =
-            |tokens: &TokenStream<'_>, at: usize| tokens.clone().nth(at).map(|w| w.token.clone());
+            |tokens: &TokenStream<'_>, pos: usize| tokens.clone().nth(pos).map(|w| w.token.clone());
         let Some(Token::Variable(first)) = token(tokens, 0) else { return (Vec::new(), false) };
         let (names, length, operator) = match (token(tokens, 1), token(tokens, 2), token(tokens, 3))
         {
@@ -336,9 +332,9 @@ impl Parser {
         Ok(operands)
     }
 
-    fn field(&mut self, of: Operand, name: String) -> Result<Operand, TemplateError> {
+    fn field(&mut self, receiver: Operand, name: String) -> Result<Operand, TemplateError> {
         let mut depth = 0;
-        let mut inner = &of;
+        let mut inner = &receiver;
         while let Operand::Field(next, _) = inner {
             (inner, depth) = (next, depth + 1);
         }
@@ -350,7 +346,7 @@ impl Parser {
                 Err(self.fail(format!("unexpected . after term {name:?}")))
             }
             Operand::Text(_) => Err(self.fail("unexpected . after a string")),
-            _ => Ok(Operand::Field(Box::new(of), name)),
+            _ => Ok(Operand::Field(Box::new(receiver), name)),
         }
     }
 

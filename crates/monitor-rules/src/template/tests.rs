@@ -11,7 +11,7 @@ impl SeriesSource for Fixed {
     fn select(&self, matchers: &[Matcher], _: i64, to: i64) -> Result<Vec<Series>, String> {
         let samples = [("a", 2.0), ("c", 1.0), ("b", 3.0)].map(|(job, value)| {
             let labels = Labels::new([("__name__", "up"), ("job", job)]);
-            Series::new(labels, vec![Sample { at: to, value }])
+            Series::new(labels, vec![Sample { timestamp_ms: to, value }])
         });
         Ok(samples.into_iter().filter(|s| synod_promql::all_match(matchers, &s.labels)).collect())
     }
@@ -26,7 +26,7 @@ fn expand(text: &str) -> Result<String, TemplateError> {
         value: 1234.5,
         external_labels: &external_labels,
         external_url: "http://127.0.0.1:7070/mon",
-        at: 1_600_000_000_500,
+        timestamp_ms: 1_600_000_000_500,
         source: &Fixed,
         limits: synod_promql::Limits::default(),
     };
@@ -34,8 +34,8 @@ fn expand(text: &str) -> Result<String, TemplateError> {
 }
 
 #[track_caller]
-fn assert_expands(text: &str, wanted: &str) {
-    assert_eq!(expand(text).as_deref(), Ok(wanted), "{text}");
+fn assert_expands(text: &str, expected: &str) {
+    assert_eq!(expand(text).as_deref(), Ok(expected), "{text}");
 }
 
 #[track_caller]
@@ -188,7 +188,7 @@ fn go_builtin_functions_are_supported() {
 
 #[test]
 fn invalid_templates_are_rejected() {
-    let bad = [
+    let invalid_templates = [
         "{{",
         "{{ if }}x{{ end }}",
         "{{ if true }}",
@@ -210,13 +210,13 @@ fn invalid_templates_are_rejected() {
         "{{ if true }}{{ else }}{{ else }}{{ end }}",
         "{{ }}",
     ];
-    for text in bad {
+    for text in invalid_templates {
         assert!(Template::new(text).is_err(), "{text}");
     }
-    let deep = format!("{}{}", "{{ if true }}".repeat(1_000), "{{ end }}".repeat(1_000));
-    assert!(Template::new(&deep).is_err());
-    let deep = format!("{{{{ {}1{} }}}}", "(".repeat(1_000), ")".repeat(1_000));
-    assert!(Template::new(&deep).is_err());
+    let deeply_nested = format!("{}{}", "{{ if true }}".repeat(1_000), "{{ end }}".repeat(1_000));
+    assert!(Template::new(&deeply_nested).is_err());
+    let deeply_nested = format!("{{{{ {}1{} }}}}", "(".repeat(1_000), ")".repeat(1_000));
+    assert!(Template::new(&deeply_nested).is_err());
 }
 
 #[test]

@@ -55,7 +55,7 @@ pub struct RuleTest {
 /// The alerts with a given name that should be firing at a given time.
 #[derive(Clone, Debug)]
 pub(crate) struct AlertTest {
-    pub at: i64,
+    pub eval_time_ms: i64,
     pub name: String,
     pub expected: Vec<(Labels, Labels)>,
 }
@@ -63,7 +63,7 @@ pub(crate) struct AlertTest {
 /// The expected result of a query at a given time.
 #[derive(Clone, Debug)]
 pub(crate) struct QueryTest {
-    pub at: i64,
+    pub eval_time_ms: i64,
     pub text: String,
     pub node: Node,
     pub expected: Vec<(Labels, SampleValue)>,
@@ -160,8 +160,8 @@ fn fail(position: FilePosition, message: String) -> FileError {
     FileError { position: Some(position), rule: None, message }
 }
 
-fn place<T>(of: &Spanned<T>) -> FilePosition {
-    FilePosition { line: of.referenced.line(), column: of.referenced.column() }
+fn position_of<T>(spanned: &Spanned<T>) -> FilePosition {
+    FilePosition { line: spanned.referenced.line(), column: spanned.referenced.column() }
 }
 
 fn labels_of(texts: RawLabels) -> Labels {
@@ -185,13 +185,15 @@ impl TestFile {
         let Some(raw) = raw else {
             return Err(fail(FilePosition { line: 1, column: 1 }, "the file is empty".into()));
         };
-        let top = |message| FileError { position: None, rule: None, message };
-        let interval = duration_or(raw.evaluation_interval.as_deref(), 0).map_err(top)?;
+        let file_error = |message| FileError { position: None, rule: None, message };
+        let interval = duration_or(raw.evaluation_interval.as_deref(), 0).map_err(file_error)?;
         let interval = if interval == 0 { DEFAULT_INTERVAL_MS } else { interval };
         let order = raw.group_eval_order.unwrap_or_default();
         let mut seen = BTreeSet::new();
         if let Some(duplicated) = order.iter().find(|name| !seen.insert(*name)) {
-            return Err(top(format!("group name repeated in evaluation order: {duplicated}")));
+            return Err(file_error(format!(
+                "group name repeated in evaluation order: {duplicated}"
+            )));
         }
         let tests = raw.tests.unwrap_or_default().into_iter().map(|t| build_test(t, interval));
         Ok(TestFile {
@@ -204,33 +206,40 @@ impl TestFile {
     }
 }
 
-fn build_test(raw: Spanned<RawTest>, evaluation: i64) -> Result<RuleTest, FileError> {
-    let at = place(&raw);
+fn build_test(raw: Spanned<RawTest>, eval_interval: i64) -> Result<RuleTest, FileError> {
+    let position = position_of(&raw);
     let raw = raw.value;
-    let interval = duration_or(raw.interval.as_deref(), 0).map_err(|reason| fail(at, reason))?;
-    let interval = if interval == 0 { evaluation } else { interval };
+    let interval =
+        duration_or(raw.interval.as_deref(), 0).map_err(|reason| fail(position, reason))?;
+    let interval = if interval == 0 { eval_interval } else { interval };
     let mut series = Vec::new();
     for input in raw.input_series.unwrap_or_default() {
-        let at = place(&input);
-        let labels = notation::labels(&input.value.series).map_err(|reason| fail(at, reason))?;
+        let position = position_of(&input);
+        let labels =
+            notation::labels(&input.value.series).map_err(|reason| fail(position, reason))?;
         let values = notation::values(input.value.values.as_deref().unwrap_or_default());
-        series.push((labels, values.map_err(|reason| fail(at, reason))?));
+        series.push((labels, values.map_err(|reason| fail(position, reason))?));
     }
     let alerts = raw.alert_rule_test.unwrap_or_default().into_iter().map(alert_test);
     let alerts: Vec<AlertTest> = alerts.collect::<Result<_, _>>()?;
     let queries = raw.promql_expr_test.unwrap_or_default().into_iter().map(query_test);
     let queries: Vec<QueryTest> = queries.collect::<Result<_, _>>()?;
-    let last = alerts.iter().map(|t| t.at).chain(queries.iter().map(|t| t.at)).max().unwrap_or(0);
-    if last / evaluation > STEPS_MAX {
-        return Err(fail(at, format!("more than {STEPS_MAX} evaluations")));
+    let last_eval_ms = alerts
+        .iter()
+        .map(|t| t.eval_time_ms)
+        .chain(queries.iter().map(|t| t.eval_time_ms))
+        .max()
+        .unwrap_or(0);
+    if last_eval_ms / eval_interval > STEPS_MAX {
+        return Err(fail(position, format!("more than {STEPS_MAX} evaluations")));
     }
     let start = raw.start_timestamp.unwrap_or(0.0) * 1_000.0;
     if !start.is_finite() || start.abs() > 1e15 {
-        return Err(fail(at, "start_timestamp is out of bounds".into()));
+        return Err(fail(position, "start_timestamp is out of bounds".into()));
     }
     Ok(RuleTest {
         name: raw.name.unwrap_or_default(),
-        position: at,
+        position,
         interval,
         start: start as i64,
         series,
@@ -242,35 +251,37 @@ fn build_test(raw: Spanned<RawTest>, evaluation: i64) -> Result<RuleTest, FileEr
 }
 
 fn alert_test(raw: Spanned<RawAlertTest>) -> Result<AlertTest, FileError> {
-    let at = place(&raw);
-    let time = duration_or(raw.value.eval_time.as_deref(), 0).map_err(|reason| fail(at, reason))?;
+    let position = position_of(&raw);
+    let time =
+        duration_or(raw.value.eval_time.as_deref(), 0).map_err(|reason| fail(position, reason))?;
     let name = raw.value.alertname.filter(|n| !n.is_empty());
-    let name = name.ok_or_else(|| fail(at, "alertname is missing".into()))?;
+    let name = name.ok_or_else(|| fail(position, "alertname is missing".into()))?;
     let expected = raw.value.exp_alerts.unwrap_or_default().into_iter();
     let expected = expected
         .map(|e| (labels_of(e.exp_labels).with("alertname", &name), labels_of(e.exp_annotations)));
-    Ok(AlertTest { at: time, expected: expected.collect(), name })
+    Ok(AlertTest { eval_time_ms: time, expected: expected.collect(), name })
 }
 
 fn query_test(raw: Spanned<RawQueryTest>) -> Result<QueryTest, FileError> {
-    let at = place(&raw);
+    let position = position_of(&raw);
     let raw = raw.value;
-    let time = duration_or(raw.eval_time.as_deref(), 0).map_err(|reason| fail(at, reason))?;
+    let time = duration_or(raw.eval_time.as_deref(), 0).map_err(|reason| fail(position, reason))?;
     let node = parse(&raw.expr)
-        .map_err(|e| fail(at, format!("{:?}: {}", raw.expr, e.render(&raw.expr))))?;
+        .map_err(|e| fail(position, format!("{:?}: {}", raw.expr, e.render(&raw.expr))))?;
     let mut expected = Vec::new();
     for sample in raw.exp_samples.unwrap_or_default() {
-        let observed = match &sample.histogram {
+        let value = match &sample.histogram {
             None => SampleValue::Number(sample.value.unwrap_or(0.0)),
             Some(text) => {
-                let histogram = notation::histogram(text).map_err(|reason| fail(at, reason))?;
+                let histogram =
+                    notation::histogram(text).map_err(|reason| fail(position, reason))?;
                 SampleValue::Histogram(histogram.into())
             }
         };
         let labels = notation::labels(sample.labels.as_deref().unwrap_or_default());
-        expected.push((labels.map_err(|reason| fail(at, reason))?, observed));
+        expected.push((labels.map_err(|reason| fail(position, reason))?, value));
     }
-    Ok(QueryTest { at: time, text: raw.expr, node, expected })
+    Ok(QueryTest { eval_time_ms: time, text: raw.expr, node, expected })
 }
 
 #[cfg(test)]

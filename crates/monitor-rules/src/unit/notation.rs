@@ -42,18 +42,18 @@ pub(crate) fn histogram(text: &str) -> Result<Histogram, String> {
 
 /// Returns the end of the first item: the first whitespace outside a histogram.
 fn item_end(text: &str) -> usize {
-    let (mut at, mut inside) = (0, false);
-    while let Some(c) = text[at..].chars().next() {
+    let (mut pos, mut inside) = (0, false);
+    while let Some(c) = text[pos..].chars().next() {
         let mark = if inside { "}}" } else { "{{" };
-        if text[at..].starts_with(mark) {
+        if text[pos..].starts_with(mark) {
             inside = !inside;
-            at += 1;
+            pos += 1;
         } else if c.is_whitespace() && !inside {
             break;
         }
-        at += c.len_utf8();
+        pos += c.len_utf8();
     }
-    at
+    pos
 }
 
 fn expand_item(item: &str, out: &mut Vec<Option<SampleValue>>) -> Result<(), String> {
@@ -99,8 +99,8 @@ fn add_histograms(item: &str, out: &mut Vec<Option<SampleValue>>) -> Result<(), 
     for _ in 0..count {
         out.push(Some(SampleValue::Histogram(Arc::new(next.clone()))));
         if let Some(step) = &step {
-            let joined = next.combined(step, subtract);
-            next = joined.ok_or("only one of the two histograms has custom buckets")?;
+            let combined = next.combine(step, subtract);
+            next = combined.ok_or("only one of the two histograms has custom buckets")?;
         }
     }
     Ok(())
@@ -126,28 +126,28 @@ fn repeat_count(text: &str) -> Result<usize, String> {
 
 /// Parses a leading number and returns it with the remaining text.
 fn number(text: &str) -> Result<(f64, &str), String> {
-    let signed = usize::from(text.starts_with(['+', '-']));
-    let body = &text[signed..];
+    let sign_len = usize::from(text.starts_with(['+', '-']));
+    let body = &text[sign_len..];
     for word in ["Inf", "inf", "NaN", "nan"] {
         if let Some(rest) = body.strip_prefix(word) {
-            let size = if word.eq_ignore_ascii_case("nan") { f64::NAN } else { f64::INFINITY };
-            return Ok((if text.starts_with('-') { -size } else { size }, rest));
+            let magnitude = if word.eq_ignore_ascii_case("nan") { f64::NAN } else { f64::INFINITY };
+            return Ok((if text.starts_with('-') { -magnitude } else { magnitude }, rest));
         }
     }
     // No hexadecimal: `0x4` is five zeros.
     let mut end = 0;
-    for (at, c) in body.char_indices() {
-        let after_exponent = at > 0 && matches!(body.as_bytes()[at - 1], b'e' | b'E');
-        let belongs = c.is_ascii_digit()
+    for (pos, c) in body.char_indices() {
+        let after_exponent = pos > 0 && matches!(body.as_bytes()[pos - 1], b'e' | b'E');
+        let is_number_char = c.is_ascii_digit()
             || c == '.'
             || matches!(c, 'e' | 'E')
             || (matches!(c, '+' | '-') && after_exponent);
-        if !belongs {
+        if !is_number_char {
             break;
         }
-        end = at + 1;
+        end = pos + 1;
     }
-    let digits = &text[..signed + end];
+    let digits = &text[..sign_len + end];
     let value = digits.trim_start_matches('+').parse();
     Ok((value.map_err(|_| format!("{text:?} is not a number"))?, &body[end..]))
 }
@@ -158,23 +158,23 @@ mod tests {
 
     #[test]
     fn series_shorthand_is_expanded() {
-        let plain = |t: &str| -> Vec<f64> {
+        let parse_numbers = |t: &str| -> Vec<f64> {
             let number = |v| match v {
                 Some(SampleValue::Number(value)) => value,
                 _ => -99.0,
             };
             values(t).expect(t).into_iter().map(number).collect()
         };
-        assert_eq!(plain("1 2.5 -3"), [1.0, 2.5, -3.0]);
-        assert_eq!(plain("1+2x3"), [1.0, 3.0, 5.0, 7.0]);
+        assert_eq!(parse_numbers("1 2.5 -3"), [1.0, 2.5, -3.0]);
+        assert_eq!(parse_numbers("1+2x3"), [1.0, 3.0, 5.0, 7.0]);
         assert_eq!(
-            plain("4-1x2 _ 1x1 _x2 1e2"),
+            parse_numbers("4-1x2 _ 1x1 _x2 1e2"),
             [4.0, 3.0, 2.0, -99.0, 1.0, 1.0, -99.0, -99.0, 100.0]
         );
-        assert_eq!(plain("-1-1x1 0x2"), [-1.0, -2.0, 0.0, 0.0, 0.0]);
-        assert_eq!(plain("Inf -Inf"), [f64::INFINITY, f64::NEG_INFINITY]);
-        assert!(plain("NaN")[0].is_nan());
-        assert!(synod_promql::is_stale(plain("stale")[0]));
+        assert_eq!(parse_numbers("-1-1x1 0x2"), [-1.0, -2.0, 0.0, 0.0, 0.0]);
+        assert_eq!(parse_numbers("Inf -Inf"), [f64::INFINITY, f64::NEG_INFINITY]);
+        assert!(parse_numbers("NaN")[0].is_nan());
+        assert!(synod_promql::is_stale(parse_numbers("stale")[0]));
         for bad in [
             "x",
             "1x",
@@ -194,21 +194,33 @@ mod tests {
     #[test]
     fn series_notation_supports_histograms() {
         let parsed = values("1 {{sum:1 count:2 buckets:[1 1]}}+{{count:1 buckets:[1]}}x2 _ {{}}x1");
-        let shown = |v: Option<SampleValue>| match v {
+        let render = |v: Option<SampleValue>| match v {
             None => "_".to_owned(),
             Some(SampleValue::Number(value)) => value.to_string(),
             Some(SampleValue::Histogram(h)) => h.to_string(),
         };
-        let parsed: Vec<String> = parsed.expect("values").into_iter().map(shown).collect();
-        let of = |count, first| format!("{{count:{count}, sum:1, (0.5,1]:{first}, (1,2]:1}}");
+        let parsed: Vec<String> = parsed.unwrap().into_iter().map(render).collect();
+        let histogram_text =
+            |count, first| format!("{{count:{count}, sum:1, (0.5,1]:{first}, (1,2]:1}}");
         let empty = "{count:0, sum:0}";
-        assert_eq!(parsed, ["1", &of(2, 1), &of(3, 2), &of(4, 3), "_", empty, empty]);
+        assert_eq!(
+            parsed,
+            [
+                "1",
+                &histogram_text(2, 1),
+                &histogram_text(3, 2),
+                &histogram_text(4, 3),
+                "_",
+                empty,
+                empty
+            ]
+        );
         assert!(histogram("{{sum:1}} 2").is_err());
     }
 
     #[test]
     fn series_labels_allow_only_equality_matchers() {
-        let parsed = labels("up{job=\"a\", x='y'}").expect("a series");
+        let parsed = labels("up{job=\"a\", x='y'}").unwrap();
         assert_eq!(parsed, Labels::new([("__name__", "up"), ("job", "a"), ("x", "y")]));
         assert_eq!(labels("{}"), Ok(Labels::default()));
         assert!(labels("up{job=~\"a\"}").is_err());

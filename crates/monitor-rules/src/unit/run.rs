@@ -44,27 +44,27 @@ pub fn run(file: &TestFile, test: &RuleTest, rules: &[(String, RuleFile)]) -> Te
     groups.sort_by_key(|g| file.order.iter().position(|name| *name == g.name).unwrap_or(0));
     let mut checks: BTreeMap<i64, Vec<&AlertTest>> = BTreeMap::new();
     for alert in &test.alerts {
-        checks.entry(alert.at).or_default().push(alert);
+        checks.entry(alert.eval_time_ms).or_default().push(alert);
     }
     let last_check = checks.keys().max().copied();
-    let last = last_check.max(test.queries.iter().map(|q| q.at).max()).unwrap_or(0);
+    let last = last_check.max(test.queries.iter().map(|q| q.eval_time_ms).max()).unwrap_or(0);
     let mut reported = BTreeSet::new();
-    let mut at = 0;
-    while at <= last {
+    let mut now_ms = 0;
+    while now_ms <= last {
         for group in &mut groups {
-            group.eval(test.start + at, &store);
+            group.eval(test.start + now_ms, &store);
             for rule in group.rules.iter().filter(|r| r.health == RuleHealth::Failed) {
-                let (name, time) = (rule.spec.name(), format_duration(at));
+                let (name, time) = (rule.spec.name(), format_duration(now_ms));
                 // Report it once, since it probably fails at every evaluation.
                 if reported.insert((group.name.clone(), name.to_owned())) {
                     failures.push(format!("rule {name}, at {time}: {}", rule.error));
                 }
             }
         }
-        for test in checks.range(at..at + file.interval).flat_map(|(_, tests)| tests) {
+        for test in checks.range(now_ms..now_ms + file.interval).flat_map(|(_, tests)| tests) {
             failures.extend(alert_failure(test, &groups));
         }
-        at += file.interval;
+        now_ms += file.interval;
     }
     for query in &test.queries {
         failures.extend(query_failure(query, test.start, &store, file.fuzzy));
@@ -91,11 +91,15 @@ fn alert_failure(test: &AlertTest, groups: &[RuleGroup]) -> Option<String> {
     };
     let (actual, expected) =
         (actual.iter().map(show).collect(), expected.iter().map(show).collect());
-    Some(format_diff(&format!("alert {} at {}", test.name, time(test.at)), expected, actual))
+    Some(format_diff(
+        &format!("alert {} at {}", test.name, format_time(test.eval_time_ms)),
+        expected,
+        actual,
+    ))
 }
 
 /// Formats a duration, including 0, for which `format_duration` returns an empty string.
-fn time(ms: i64) -> String {
+fn format_time(ms: i64) -> String {
     if ms == 0 { "0s".into() } else { format_duration(ms) }
 }
 
@@ -104,8 +108,8 @@ fn format_diff(title: &str, expected: Vec<String>, mut actual: Vec<String>) -> S
     let mut out = format!("{title}: {} expected, {} given", expected.len(), actual.len());
     for line in expected {
         match actual.iter().position(|g| *g == line) {
-            Some(at) => {
-                actual.remove(at);
+            Some(index) => {
+                actual.remove(index);
                 out += &format!("\n      {line}");
             }
             None => out += &format!("\n    - {line}"),
@@ -118,8 +122,8 @@ fn format_diff(title: &str, expected: Vec<String>, mut actual: Vec<String>) -> S
 }
 
 fn query_failure(test: &QueryTest, start: i64, store: &MemoryStore, fuzzy: bool) -> Option<String> {
-    let title = format!("query {:?} at {}", test.text, time(test.at));
-    let query = QueryRange::instant(start + test.at);
+    let title = format!("query {:?} at {}", test.text, format_time(test.eval_time_ms));
+    let query = QueryRange::instant(start + test.eval_time_ms);
     let mut actual = match crate::query_values(&test.node, query, store, Limits::default()) {
         Ok(actual) => actual,
         Err(reason) => return Some(format!("{title}: {reason}")),
@@ -127,19 +131,19 @@ fn query_failure(test: &QueryTest, start: i64, store: &MemoryStore, fuzzy: bool)
     let mut expected = test.expected.clone();
     actual.sort_by(|a, b| a.0.cmp(&b.0));
     expected.sort_by(|a, b| a.0.cmp(&b.0));
-    let same = |a: f64, b: f64| {
+    let floats_equal = |a: f64, b: f64| {
         a.to_bits() == b.to_bits()
             || a == b
             || (a.is_nan() && b.is_nan())
             || (fuzzy && (a - b).abs() <= TOLERANCE * a.abs().max(b.abs()))
     };
-    let same = |a: &SampleValue, b: &SampleValue| match (a, b) {
-        (SampleValue::Number(a), SampleValue::Number(b)) => same(*a, *b),
+    let values_equal = |a: &SampleValue, b: &SampleValue| match (a, b) {
+        (SampleValue::Number(a), SampleValue::Number(b)) => floats_equal(*a, *b),
         (SampleValue::Histogram(a), SampleValue::Histogram(b)) => a.same_data(b),
         _ => false,
     };
     let equal = actual.len() == expected.len()
-        && actual.iter().zip(&expected).all(|(a, b)| a.0 == b.0 && same(&a.1, &b.1));
+        && actual.iter().zip(&expected).all(|(a, b)| a.0 == b.0 && values_equal(&a.1, &b.1));
     if equal {
         return None;
     }

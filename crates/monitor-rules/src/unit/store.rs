@@ -16,8 +16,8 @@ pub(crate) struct MemoryStore(RefCell<BTreeMap<String, BTreeMap<Labels, Series>>
 impl SeriesSource for MemoryStore {
     fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
         let stored = self.0.borrow();
-        let named = matchers.iter().find(|m| m.name == NAME).and_then(Matcher::equal_to);
-        let groups: Vec<_> = match named {
+        let metric_name = matchers.iter().find(|m| m.name == NAME).and_then(Matcher::equal_to);
+        let groups: Vec<_> = match metric_name {
             Some(name) => stored.get(name).into_iter().collect(),
             None => stored.values().collect(),
         };
@@ -27,10 +27,11 @@ impl SeriesSource for MemoryStore {
                 continue;
             }
             let Series { samples, histograms, .. } = series;
-            let first = samples.partition_point(|s| s.at < from);
-            let samples = &samples[first..samples.partition_point(|s| s.at <= to)];
-            let first = histograms.partition_point(|h| h.at < from);
-            let histograms = &histograms[first..histograms.partition_point(|h| h.at <= to)];
+            let first = samples.partition_point(|s| s.timestamp_ms < from);
+            let samples = &samples[first..samples.partition_point(|s| s.timestamp_ms <= to)];
+            let first = histograms.partition_point(|h| h.timestamp_ms < from);
+            let histograms =
+                &histograms[first..histograms.partition_point(|h| h.timestamp_ms <= to)];
             if !samples.is_empty() || !histograms.is_empty() {
                 out.push(Series {
                     labels: labels.clone(),
@@ -45,18 +46,23 @@ impl SeriesSource for MemoryStore {
 
 impl MemoryStore {
     /// Appends a sample if it is newer than the series' last one. Returns whether it was appended.
-    pub fn put(&self, at: i64, labels: &Labels, observed: SampleValue) -> bool {
+    pub fn put(&self, timestamp_ms: i64, labels: &Labels, observed: SampleValue) -> bool {
         let mut stored = self.0.borrow_mut();
-        let named = stored.entry(labels.get(NAME).to_owned()).or_default();
+        let by_labels = stored.entry(labels.get(NAME).to_owned()).or_default();
         let new = || Series::new(labels.clone(), Vec::new());
-        let series = named.entry(labels.clone()).or_insert_with(new);
-        let last = series.samples.last().map(|s| s.at);
-        if last.max(series.histograms.last().map(|h| h.at)).is_some_and(|last| last >= at) {
+        let series = by_labels.entry(labels.clone()).or_insert_with(new);
+        let last = series.samples.last().map(|s| s.timestamp_ms);
+        if last
+            .max(series.histograms.last().map(|h| h.timestamp_ms))
+            .is_some_and(|last| last >= timestamp_ms)
+        {
             return false;
         }
         match observed {
-            SampleValue::Number(value) => series.samples.push(Sample { at, value }),
-            SampleValue::Histogram(value) => series.histograms.push(HistogramSample { at, value }),
+            SampleValue::Number(value) => series.samples.push(Sample { timestamp_ms, value }),
+            SampleValue::Histogram(value) => {
+                series.histograms.push(HistogramSample { timestamp_ms, value })
+            }
         }
         true
     }

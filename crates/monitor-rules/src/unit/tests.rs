@@ -57,8 +57,8 @@ tests:
 "#;
 
 fn failures(tests: &str) -> Vec<String> {
-    let rules = RuleFile::parse(RULES).expect("rules");
-    let file = TestFile::parse(tests).expect("tests");
+    let rules = RuleFile::parse(RULES).unwrap();
+    let file = TestFile::parse(tests).unwrap();
     let rules = [("rules.yml".to_owned(), rules)];
     file.tests.iter().flat_map(|t| run(&file, t, &rules).failures).collect()
 }
@@ -102,10 +102,10 @@ fn invalid_test_file_is_rejected_with_position() {
 #[test]
 fn groups_follow_group_eval_order() {
     let rules = "groups:\n  - name: late\n    rules: [{record: b, expr: a * 2}]\n  - name: early\n    rules: [{record: a, expr: x + 1}]\n";
-    let rules = [("r".to_owned(), RuleFile::parse(rules).expect("rules"))];
+    let rules = [("r".to_owned(), RuleFile::parse(rules).unwrap())];
     let tests = "group_eval_order: [early, late]\ntests:\n  - input_series: [{series: x, values: '1 1'}]\n    promql_expr_test: [{expr: b, eval_time: 0m, exp_samples: [{labels: b, value: 4}]}]\n";
     let result = |tests: &str| {
-        let file = TestFile::parse(tests).expect("tests");
+        let file = TestFile::parse(tests).unwrap();
         run(&file, &file.tests[0], &rules).failures
     };
     assert_eq!(result(tests), Vec::<String>::new());
@@ -118,7 +118,7 @@ fn recording_rules_yield_histograms() {
         "groups: [{name: one, rules: [{record: all, expr: sum(took)}, {record: n, expr: \
          histogram_count(all)}]}]\n",
     );
-    let rules = [("rules.yml".to_owned(), rules.expect("rules"))];
+    let rules = [("rules.yml".to_owned(), rules.unwrap())];
     let test = |wanted: &str| {
         let text = format!(
             r#"
@@ -140,7 +140,7 @@ tests:
         exp_samples: [{{labels: 'n', value: 6}}]
 "#
         );
-        let file = TestFile::parse(&text).expect("tests");
+        let file = TestFile::parse(&text).unwrap();
         run(&file, &file.tests[0], &rules).failures
     };
     assert_eq!(test("{{sum:5 count:7 buckets:[5 2]}}"), Vec::<String>::new());

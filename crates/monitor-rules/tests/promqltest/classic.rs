@@ -22,9 +22,9 @@ impl Parts {
         if self.buckets.last().is_none_or(|(bound, _)| *bound != f64::INFINITY) {
             self.buckets.push((f64::INFINITY, count));
         }
-        let mut below = 0.0;
+        let mut previous_count = 0.0;
         let counts = self.buckets.iter().enumerate().map(|(i, (_, count))| {
-            let bucket_count = count - std::mem::replace(&mut below, *count);
+            let bucket_count = count - std::mem::replace(&mut previous_count, *count);
             (i as i32, bucket_count)
         });
         let positive = counts.filter(|(_, count)| *count != 0.0).collect();
@@ -57,7 +57,7 @@ pub fn native(series: &[Series]) -> Result<Vec<Series>, String> {
         }
         let times = by_labels.entry(one.labels.with("le", "").with(NAME, base)).or_default();
         for sample in &one.samples {
-            let parts = times.entry(sample.at).or_default();
+            let parts = times.entry(sample.timestamp_ms).or_default();
             match (kind, &bound) {
                 ("_bucket", Ok(bound)) => parts.buckets.push((*bound, sample.value)),
                 ("_count", _) => parts.count = Some(sample.value),
@@ -66,11 +66,11 @@ pub fn native(series: &[Series]) -> Result<Vec<Series>, String> {
         }
     }
     let sample = |(at, parts): (i64, Parts)| {
-        Ok::<_, String>(HistogramSample { at, value: parts.histogram()?.into() })
+        Ok::<_, String>(HistogramSample { timestamp_ms: at, value: parts.histogram()?.into() })
     };
-    let one = |(labels, times): (Labels, BTreeMap<i64, Parts>)| {
+    let make_series = |(labels, times): (Labels, BTreeMap<i64, Parts>)| {
         let histograms = times.into_iter().map(sample).collect::<Result<_, _>>()?;
         Ok(Series { labels, samples: Vec::new(), histograms })
     };
-    by_labels.into_iter().map(one).collect()
+    by_labels.into_iter().map(make_series).collect()
 }

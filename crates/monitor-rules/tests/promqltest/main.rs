@@ -24,8 +24,8 @@ impl SeriesSource for Memory {
         let mut found: Vec<Series> =
             self.0.iter().filter(|s| all_match(matchers, &s.labels)).cloned().collect();
         for series in &mut found {
-            series.samples.retain(|s| (from..=to).contains(&s.at));
-            series.histograms.retain(|h| (from..=to).contains(&h.at));
+            series.samples.retain(|s| (from..=to).contains(&s.timestamp_ms));
+            series.histograms.retain(|h| (from..=to).contains(&h.timestamp_ms));
         }
         found.retain(|s| !s.is_empty());
         Ok(found)
@@ -39,9 +39,9 @@ impl Memory {
                 None => self.0.push(new.clone()),
                 Some(old) => {
                     old.samples.extend(&new.samples);
-                    old.samples.sort_by_key(|s| s.at);
+                    old.samples.sort_by_key(|s| s.timestamp_ms);
                     old.histograms.extend(new.histograms.iter().cloned());
-                    old.histograms.sort_by_key(|h| h.at);
+                    old.histograms.sort_by_key(|h| h.timestamp_ms);
                 }
             }
         }
@@ -62,7 +62,7 @@ fn hint(samples: &mut [HistogramSample]) {
 }
 
 /// Compares with a relative tolerance of 1e-6, as `promqltest` does.
-fn near(a: f64, b: f64) -> bool {
+fn floats_close(a: f64, b: f64) -> bool {
     let distance = (a - b).abs();
     a == b
         || a.is_nan() && b.is_nan()
@@ -73,18 +73,20 @@ fn near(a: f64, b: f64) -> bool {
 fn approx_eq(a: &Histogram, b: &Histogram) -> bool {
     let bounds = |h: &Histogram| h.buckets().map(|b| (b.upper, b.count)).collect::<Vec<_>>();
     let (x, y) = (bounds(a), bounds(b));
-    near(a.count, b.count)
-        && near(a.sum, b.sum)
+    floats_close(a.count, b.count)
+        && floats_close(a.sum, b.sum)
         && a.bounds == b.bounds
-        && near(a.zero_threshold, b.zero_threshold)
+        && floats_close(a.zero_threshold, b.zero_threshold)
         && x.len() == y.len()
-        && x.iter().zip(&y).all(|(x, y)| near(x.0, y.0) && near(x.1, y.1))
+        && x.iter().zip(&y).all(|(x, y)| floats_close(x.0, y.0) && floats_close(x.1, y.1))
 }
 
-fn same(expected: &Series, actual: &Series) -> bool {
-    let number = |(a, b): (&Sample, &Sample)| a.at == b.at && near(a.value, b.value);
+fn series_equal(expected: &Series, actual: &Series) -> bool {
+    let number = |(a, b): (&Sample, &Sample)| {
+        a.timestamp_ms == b.timestamp_ms && floats_close(a.value, b.value)
+    };
     let histogram = |(a, b): (&HistogramSample, &HistogramSample)| {
-        a.at == b.at && approx_eq(&a.value, &b.value)
+        a.timestamp_ms == b.timestamp_ms && approx_eq(&a.value, &b.value)
     };
     expected.labels == actual.labels
         && expected.samples.len() == actual.samples.len()
@@ -95,8 +97,9 @@ fn same(expected: &Series, actual: &Series) -> bool {
 
 fn show(series: &[Series]) -> String {
     let format_series = |s: &Series| {
-        let numbers = s.samples.iter().map(|s| (s.at, s.value.to_string()));
-        let points = numbers.chain(s.histograms.iter().map(|h| (h.at, h.value.to_string())));
+        let numbers = s.samples.iter().map(|s| (s.timestamp_ms, s.value.to_string()));
+        let points =
+            numbers.chain(s.histograms.iter().map(|h| (h.timestamp_ms, h.value.to_string())));
         let points: Vec<String> =
             points.map(|(at, v)| format!("{v}@{}", at as f64 / 1e3)).collect();
         format!("      {} {}", s.labels, points.join(" "))
@@ -111,11 +114,13 @@ fn compare(query: QueryRange, expected: &Expected, answer: QueryValue) -> Option
             return (actual != *text).then(|| format!("got {actual:?}"));
         }
         (QueryValue::Scalar(actual), Value::Number(number)) => {
-            return (!near(actual[0], *number)).then(|| format!("got {}", actual[0]));
+            return (!floats_close(actual[0], *number)).then(|| format!("got {}", actual[0]));
         }
         (QueryValue::Scalar(actual), Value::Series(_)) => {
-            let samples =
-                actual.iter().enumerate().map(|(i, v)| Sample { at: query.at(i), value: *v });
+            let samples = actual
+                .iter()
+                .enumerate()
+                .map(|(i, v)| Sample { timestamp_ms: query.step_time(i), value: *v });
             vec![Series::new(synod_promql::Labels::default(), samples.collect())]
         }
         (QueryValue::Vector(actual) | QueryValue::Matrix(actual), Value::Series(_)) => actual,
@@ -127,7 +132,8 @@ fn compare(query: QueryRange, expected: &Expected, answer: QueryValue) -> Option
         wanted.sort_by(|a, b| a.labels.cmp(&b.labels));
         actual.sort_by(|a, b| a.labels.cmp(&b.labels));
     }
-    let equal = wanted.len() == actual.len() && wanted.iter().zip(&actual).all(|(a, b)| same(a, b));
+    let equal =
+        wanted.len() == actual.len() && wanted.iter().zip(&actual).all(|(a, b)| series_equal(a, b));
     (!equal).then(|| format!("expected\n{}\n    got\n{}", show(&wanted), show(&actual)))
 }
 
@@ -143,7 +149,7 @@ fn notes(expected: &Expected, notes: &[Annotation]) -> Option<String> {
         let Some(wanted) = wanted else { continue };
         let message = notes.iter().filter(|note| note.is_warning == warns);
         let text = |note: &Annotation| {
-            format!("PromQL {kind}: {} ({})", note.text, line_column(&expected.text, note.at))
+            format!("PromQL {kind}: {} ({})", note.text, line_column(&expected.text, note.offset))
         };
         let message: Vec<String> = message.map(text).collect();
         let unexpected = message.iter().find(|message| !wanted.iter().any(|w| accepts(w, message)));
@@ -174,7 +180,7 @@ fn run(expected: &Expected, source: &Memory) -> Option<String> {
 
 /// Runs a script and returns the mismatches.
 fn run_file(path: &Path) -> Outcome {
-    let text = std::fs::read_to_string(path).expect("a script");
+    let text = std::fs::read_to_string(path).unwrap();
     let mut outcome = Outcome::default();
     let mut memory = Memory::default();
     for (line, step) in Script::new(&text) {
@@ -184,8 +190,8 @@ fn run_file(path: &Path) -> Outcome {
             Ok(Step::Eval(expected)) => {
                 outcome.count += 1;
                 if let Some(error) = run(&expected, &memory) {
-                    let place = format!("{}:{line}", path.display());
-                    outcome.wrong.push(format!("{place}: {}\n    {error}", expected.text));
+                    let location = format!("{}:{line}", path.display());
+                    outcome.wrong.push(format!("{location}: {}\n    {error}", expected.text));
                 }
             }
             Err(error) => outcome.unread.push(format!("{}:{line}: {error}", path.display())),
@@ -196,7 +202,7 @@ fn run_file(path: &Path) -> Outcome {
 
 fn scripts(path: &Path) -> Vec<PathBuf> {
     let Ok(dir) = std::fs::read_dir(path) else { return vec![path.to_owned()] };
-    let files = dir.map(|entry| entry.expect("a file").path());
+    let files = dir.map(|entry| entry.unwrap().path());
     let mut files: Vec<_> = files.filter(|f| f.extension().is_some_and(|e| e == "test")).collect();
     files.sort();
     files

@@ -60,7 +60,7 @@ impl ExpectedText {
     fn read(text: &str) -> Result<ExpectedText, String> {
         let text = text.trim();
         // Scripts write invalid UTF-8 bytes as escapes. Our messages show U+FFFD instead.
-        let byte = Regex::new(r"(\\x[89a-f][0-9a-f])+").expect("a pattern");
+        let byte = Regex::new(r"(\\x[89a-f][0-9a-f])+").unwrap();
         if let Some(wanted) = text.strip_prefix("msg:") {
             return Ok(ExpectedText::Exactly(
                 byte.replace_all(wanted.trim(), "\u{fffd}").into_owned(),
@@ -79,13 +79,13 @@ impl ExpectedText {
 /// Iterates over a script's commands and their line numbers.
 pub struct Script<'a> {
     lines: Vec<&'a str>,
-    at: usize,
+    position: usize,
 }
 
 impl<'a> Script<'a> {
     pub fn new(text: &'a str) -> Script<'a> {
         let line = |line: &'a str| if line.trim().starts_with('#') { "" } else { line.trim() };
-        Script { lines: text.lines().map(line).collect(), at: 0 }
+        Script { lines: text.lines().map(line).collect(), position: 0 }
     }
 }
 
@@ -93,18 +93,20 @@ impl Iterator for Script<'_> {
     type Item = (usize, Result<Step, String>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        while self.lines.get(self.at)?.is_empty() {
-            self.at += 1;
+        while self.lines.get(self.position)?.is_empty() {
+            self.position += 1;
         }
-        let begin = self.at;
-        let command = self.lines[begin];
-        self.at += 1;
-        let mut below = Vec::new();
-        while command != "clear" && self.lines.get(self.at).is_some_and(|line| !line.is_empty()) {
-            below.push(self.lines[self.at]);
-            self.at += 1;
+        let start = self.position;
+        let command = self.lines[start];
+        self.position += 1;
+        let mut body = Vec::new();
+        while command != "clear"
+            && self.lines.get(self.position).is_some_and(|line| !line.is_empty())
+        {
+            body.push(self.lines[self.position]);
+            self.position += 1;
         }
-        Some((begin + 1, step(command, &below)))
+        Some((start + 1, step(command, &body)))
     }
 }
 
@@ -154,12 +156,12 @@ fn series(line: &str, from: i64, interval: i64) -> Result<Series, String> {
     }
     let mut series = Series::new(read_labels(&line[..end])?, Vec::new());
     for (i, value) in read_values(&line[end..])?.into_iter().enumerate() {
-        let at = from + i as i64 * interval;
+        let timestamp_ms = from + i as i64 * interval;
         match value {
             None => {}
-            Some(SampleValue::Number(value)) => series.samples.push(Sample { at, value }),
+            Some(SampleValue::Number(value)) => series.samples.push(Sample { timestamp_ms, value }),
             Some(SampleValue::Histogram(value)) => {
-                series.histograms.push(HistogramSample { at, value });
+                series.histograms.push(HistogramSample { timestamp_ms, value });
             }
         }
     }
@@ -168,16 +170,16 @@ fn series(line: &str, from: i64, interval: i64) -> Result<Series, String> {
 
 /// Parses `instant at 5m rate(x[1m])` or `range from 0 to 5m step 1m x`.
 fn query(text: &str) -> Result<(QueryRange, &str), String> {
-    let wrong = || format!("{text:?} says no time");
+    let missing_time = || format!("{text:?} says no time");
     let mut words = text.splitn(4, char::is_whitespace);
     if words.next() == Some("instant") {
-        let at = words.nth(1).ok_or_else(wrong)?;
-        return Ok((QueryRange::instant(time(at)?), words.next().ok_or_else(wrong)?));
+        let time_text = words.nth(1).ok_or_else(missing_time)?;
+        return Ok((QueryRange::instant(time(time_text)?), words.next().ok_or_else(missing_time)?));
     }
     let mut words = text.splitn(8, char::is_whitespace).skip(2).step_by(2);
-    let mut next = || words.next().ok_or_else(wrong);
+    let mut next = || words.next().ok_or_else(missing_time);
     let (start, end, step) = (time(next()?)?, time(next()?)?, time(next()?)?);
-    let rest = text.splitn(8, char::is_whitespace).nth(7).ok_or_else(wrong)?;
+    let rest = text.splitn(8, char::is_whitespace).nth(7).ok_or_else(missing_time)?;
     Ok((QueryRange { start, end, step }, rest))
 }
 

@@ -20,7 +20,7 @@ pub fn series() -> Vec<Labels> {
     let modes = ["idle", "user", "system", "iowait", "irq", "nice", "softirq", "steal"];
     let cpu = [node.clone(), host.clone(), ("cpu", numbered("", 8)), ("mode", texts(&modes))];
     add(&mut series, &["node_cpu_seconds_total"], &cpu);
-    let plain = [
+    let simple_metrics = [
         "node_load1",
         "node_load5",
         "node_load15",
@@ -29,7 +29,7 @@ pub fn series() -> Vec<Labels> {
         "node_memory_Cached_bytes",
         "node_memory_Buffers_bytes",
     ];
-    add(&mut series, &plain, &[node.clone(), host.clone()]);
+    add(&mut series, &simple_metrics, &[node.clone(), host.clone()]);
     let mounts = [
         [("device", "/dev/sda1"), ("fstype", "ext4"), ("mountpoint", "/")],
         [("device", "/dev/sdb1"), ("fstype", "xfs"), ("mountpoint", "/data")],
@@ -107,9 +107,9 @@ fn containers(series: &mut Vec<Labels>, namespace: &str, pods: usize) {
 fn add(series: &mut Vec<Labels>, names: &[&str], dimensions: Dimensions<'_>) {
     let mut label_sets = vec![Labels::default()];
     for (name, values) in dimensions {
-        let with =
+        let expand =
             |labels: &Labels| values.iter().map(|v| labels.with(name, v)).collect::<Vec<_>>();
-        label_sets = label_sets.iter().flat_map(with).collect();
+        label_sets = label_sets.iter().flat_map(expand).collect();
     }
     for name in names {
         series.extend(label_sets.iter().map(|labels| labels.with(NAME, name)));

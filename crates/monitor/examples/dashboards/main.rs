@@ -20,7 +20,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_monitor::{ClusterContext, Monitor, Settings, encode_write_request};
 use synod_promql::Labels;
 
-type Outcome<T> = Result<T, String>;
+type CliResult<T> = Result<T, String>;
 
 const STEP: i64 = 30_000;
 const STEPS: i64 = 120;
@@ -33,7 +33,7 @@ const READY_WITHIN: Duration = Duration::from_secs(30);
 /// A Prometheus process, which is killed on drop.
 struct Prometheus {
     process: Child,
-    at: SocketAddr,
+    address: SocketAddr,
 }
 
 impl Drop for Prometheus {
@@ -56,7 +56,7 @@ impl Timing {
     }
 }
 
-fn main() -> Outcome<()> {
+fn main() -> CliResult<()> {
     let program = std::env::args().nth(1).ok_or("usage: dashboards PROMETHEUS [PART]")?;
     let part = std::env::args().nth(2).unwrap_or_default();
     let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
@@ -66,10 +66,10 @@ fn main() -> Outcome<()> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_err(|e| e.to_string())?;
     let end = now.as_millis() as i64 / STEP * STEP;
     let series = fleet::series();
-    for at in [synod_address, prometheus.at] {
+    for at in [synod_address, prometheus.address] {
         fill(at, &series, end)?;
     }
-    let measured = measure(synod_address, prometheus.at, end, &part)?;
+    let measured = measure(synod_address, prometheus.address, end, &part)?;
     runtime
         .block_on(async { tokio::task::spawn_blocking(move || monitor.close()).await })
         .map_err(|e| e.to_string())?;
@@ -78,12 +78,12 @@ fn main() -> Outcome<()> {
 }
 
 /// Starts a monitor without scrape targets, and serves it on a socket.
-async fn synod(dir: &Path) -> Outcome<(Monitor, SocketAddr)> {
+async fn synod(dir: &Path) -> CliResult<(Monitor, SocketAddr)> {
     let settings = Settings::in_dir(&dir.join("series"));
     let monitor =
         Monitor::start(settings, ClusterContext::standalone()).map_err(|e| e.to_string())?;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.map_err(|e| e.to_string())?;
-    let at = listener.local_addr().map_err(|e| e.to_string())?;
+    let address = listener.local_addr().map_err(|e| e.to_string())?;
     let answering = monitor.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -101,33 +101,33 @@ async fn synod(dir: &Path) -> Outcome<(Monitor, SocketAddr)> {
             tokio::spawn(serving.serve_connection(TokioIo::new(stream), service));
         }
     });
-    wait(at)?;
-    Ok((monitor, at))
+    wait(address)?;
+    Ok((monitor, address))
 }
 
-fn prometheus(program: &str, dir: &Path) -> Outcome<Prometheus> {
+fn prometheus(program: &str, dir: &Path) -> CliResult<Prometheus> {
     let listener = TcpListener::bind("127.0.0.1:0").map_err(|e| e.to_string())?;
-    let at = listener.local_addr().map_err(|e| e.to_string())?;
+    let address = listener.local_addr().map_err(|e| e.to_string())?;
     drop(listener);
     let config = dir.join("prometheus.yml");
     std::fs::write(&config, "global: {}\n").map_err(|e| e.to_string())?;
     let process = Command::new(program)
         .arg(format!("--config.file={}", config.display()))
         .arg(format!("--storage.tsdb.path={}", dir.join("prometheus").display()))
-        .arg(format!("--web.listen-address={at}"))
+        .arg(format!("--web.listen-address={address}"))
         .arg("--web.enable-remote-write-receiver")
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
         .map_err(|e| format!("{program}: {e}"))?;
-    let prometheus = Prometheus { process, at };
-    wait(at)?;
+    let prometheus = Prometheus { process, address };
+    wait(address)?;
     Ok(prometheus)
 }
 
-fn wait(at: SocketAddr) -> Outcome<()> {
+fn wait(at: SocketAddr) -> CliResult<()> {
     let started = Instant::now();
-    while !ask(at, "GET", "/-/ready", &[]).is_ok_and(|(status, _)| status == 200) {
+    while !send_request(at, "GET", "/-/ready", &[]).is_ok_and(|(status, _)| status == 200) {
         if started.elapsed() > READY_WITHIN {
             return Err(format!("{at} is not ready within {READY_WITHIN:?}"));
         }
@@ -137,7 +137,7 @@ fn wait(at: SocketAddr) -> Outcome<()> {
 }
 
 /// Sends an hour of samples. Each series increases at a different rate, so no two are equal.
-fn fill(at: SocketAddr, series: &[Labels], end: i64) -> Outcome<()> {
+fn fill(at: SocketAddr, series: &[Labels], end: i64) -> CliResult<()> {
     for first in (0..STEPS).step_by(SENT as usize) {
         let samples = |n: usize| {
             let sample_at =
@@ -145,7 +145,8 @@ fn fill(at: SocketAddr, series: &[Labels], end: i64) -> Outcome<()> {
             (first..first + SENT).map(sample_at).collect::<Vec<_>>()
         };
         let generated = series.iter().enumerate().map(|(n, labels)| (labels.clone(), samples(n)));
-        let (status, message) = ask(at, "POST", "/api/v1/write", &encode_write_request(generated))?;
+        let (status, message) =
+            send_request(at, "POST", "/api/v1/write", &encode_write_request(generated))?;
         if status != 204 {
             return Err(format!("writing to {at}: {status}: {message}"));
         }
@@ -158,7 +159,7 @@ fn measure(
     prometheus_address: SocketAddr,
     end: i64,
     part: &str,
-) -> Outcome<Vec<Timing>> {
+) -> CliResult<Vec<Timing>> {
     let mut timings = Vec::new();
     for query in expressions::all().into_iter().filter(|query| query.contains(part)) {
         let escaped: String = query.bytes().map(|b| format!("%{b:02X}")).collect();
@@ -176,11 +177,12 @@ fn measure(
             let order = if round % 2 == 0 { [0, 1] } else { [1, 0] };
             for side in order {
                 let started = Instant::now();
-                let at = [synod_address, prometheus_address][side];
-                let (status, body) = ask(at, "POST", "/api/v1/query_range", form.as_bytes())?;
+                let address = [synod_address, prometheus_address][side];
+                let (status, body) =
+                    send_request(address, "POST", "/api/v1/query_range", form.as_bytes())?;
                 best[side] = best[side].min(started.elapsed().as_secs_f64());
                 if status != 200 {
-                    return Err(format!("{at}: {query}: {status}: {body}"));
+                    return Err(format!("{address}: {query}: {status}: {body}"));
                 }
                 found[side] = body.matches("\"metric\":").count();
             }
@@ -222,7 +224,7 @@ fn report(series: usize, mut timings: Vec<Timing>) {
 }
 
 /// Returns a response's status and body. With HTTP/1.0, the body ends when the connection closes.
-fn ask(at: SocketAddr, method: &str, path: &str, body: &[u8]) -> Outcome<(u16, String)> {
+fn send_request(at: SocketAddr, method: &str, path: &str, body: &[u8]) -> CliResult<(u16, String)> {
     let message = |e: std::io::Error| format!("{at}{path}: {e}");
     let mut stream = TcpStream::connect(at).map_err(message)?;
     stream.set_nodelay(true).map_err(message)?;

@@ -18,9 +18,9 @@ impl Monitor {
         }
         let text = form.get("query").unwrap_or_default();
         let query = parse(text).map_err(|e| ApiError::from_query(&e, text))?;
-        let mut sets = Vec::new();
-        query.for_each_selector(&mut |selector| sets.push(selector.matchers.clone()));
-        let local = lock_ignoring_poison(&self.0.storage.exemplars).select(&sets, from, to);
+        let mut matcher_sets = Vec::new();
+        query.for_each_selector(&mut |selector| matcher_sets.push(selector.matchers.clone()));
+        let local = lock_ignoring_poison(&self.0.storage.exemplars).select(&matcher_sets, from, to);
         let mut found: BTreeMap<Labels, Vec<Exemplar>> = local.into_iter().collect();
         let (others, warnings) = self.query_peers(path, form, usize::MAX)?;
         for (series, remote) in others.iter().filter_map(parse_series) {
@@ -31,7 +31,7 @@ impl Monitor {
                     merged.push(exemplar);
                 }
             }
-            merged.sort_by_key(|exemplar| exemplar.at);
+            merged.sort_by_key(|exemplar| exemplar.timestamp_ms);
         }
         let mut data = String::new();
         write_list(&mut data, found.iter(), |out, (series, exemplars)| {
@@ -44,7 +44,7 @@ impl Monitor {
                 out.push_str(",\"value\":");
                 write_value(out, exemplar.value);
                 out.push_str(",\"timestamp\":");
-                write_time(out, exemplar.at);
+                write_time(out, exemplar.timestamp_ms);
                 out.push('}');
             });
             out.push('}');
@@ -61,8 +61,8 @@ fn parse_series(series: &Value) -> Option<(Labels, Vec<Exemplar>)> {
     };
     let exemplar = |e: &Value| {
         let value = e["value"].as_str()?.parse().ok()?;
-        let at = (e["timestamp"].as_f64()? * 1e3).round() as i64;
-        Some(Exemplar { labels: labels(&e["labels"])?, value, at })
+        let timestamp_ms = (e["timestamp"].as_f64()? * 1e3).round() as i64;
+        Some(Exemplar { labels: labels(&e["labels"])?, value, timestamp_ms })
     };
     let exemplars = series["exemplars"].as_array()?.iter().filter_map(exemplar).collect();
     Some((labels(&series["seriesLabels"])?, exemplars))

@@ -33,7 +33,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Maximum compressed and decompressed size of a response.
 const COMPRESSED_BYTES_MAX: usize = 64 << 20;
 const DECODED_BYTES_MAX: usize = 512 << 20;
-/// A response is in memory as bytes, as a decoded message and as series.
+/// The number of in-memory copies of a response: as bytes, as a decoded message and as series.
 const UNPACKED_COPIES: usize = 3;
 /// A gap is filled from other nodes if it exceeds both this multiple of the median interval and
 /// `GAP_MIN_MS` milliseconds.
@@ -85,7 +85,8 @@ struct PeerError {
     unreachable: bool,
 }
 
-/// Another node's series with their memory, or the bytes that could not be reserved for them.
+/// Another node's series with their memory reservation, or the number of bytes that could not be
+/// reserved for them.
 type PeerSeries = Result<(Vec<Series>, Reservation), usize>;
 
 /// A source that merges this node's series with those of its peers, for one query.
@@ -118,7 +119,7 @@ impl<'a> Fanout<'a> {
     }
 
     /// Returns the error if the request has exceeded the node's memory budget.
-    pub fn exhausted(&self) -> Option<Exhausted> {
+    pub fn memory_refusal(&self) -> Option<Exhausted> {
         lock_ignoring_poison(&self.memory).refusal()
     }
 
@@ -129,7 +130,7 @@ impl<'a> Fanout<'a> {
     }
 
     fn warn(&self, peer: &Peer, reason: &str) {
-        self.add_warning(format!("node {} ({}) did not answer: {reason}", peer.name, peer.url));
+        self.add_warning(format!("node {} ({}) did not respond: {reason}", peer.name, peer.url));
     }
 
     fn add_warning(&self, warning: String) {
@@ -141,7 +142,7 @@ impl<'a> Fanout<'a> {
     pub fn broadcast<T: Send + 'static>(
         &self,
         request: impl Fn(&Peer) -> Result<Request<Bytes>, http::Error>,
-        read: fn(&[u8]) -> Result<T, String>,
+        parse_body: fn(&[u8]) -> Result<T, String>,
     ) -> Vec<T> {
         let mut requests: JoinSet<(usize, Result<T, PeerError>)> = JoinSet::new();
         let runtime = tokio::runtime::Handle::current();
@@ -158,15 +159,15 @@ impl<'a> Fanout<'a> {
                 let sent =
                     tokio::time::timeout(timeout, client.send(request, COMPRESSED_BYTES_MAX)).await;
                 // A query with a short timeout must not trigger backoff for other queries.
-                let late = |_| PeerError {
-                    reason: format!("no answer within {timeout:?}"),
+                let timed_out = |_| PeerError {
+                    reason: format!("no response within {timeout:?}"),
                     unreachable: timeout == PEER_TIMEOUT,
                 };
-                let response = sent.map_err(late)?;
+                let response = sent.map_err(timed_out)?;
                 let response =
                     response.map_err(|reason| PeerError { reason, unreachable: true })?;
                 match response.status() {
-                    status if status.is_success() => read(response.body()).map_err(failed),
+                    status if status.is_success() => parse_body(response.body()).map_err(failed),
                     status => Err(failed(format!("HTTP status {status}"))),
                 }
             };
@@ -278,11 +279,11 @@ fn encode_matcher(matcher: &Matcher) -> LabelMatcher {
 fn decode_series(result: QueryResult) -> impl Iterator<Item = Series> {
     result.timeseries.into_iter().map(|series| {
         let labels = Labels::new(series.labels.iter().map(|l| (&*l.name, &*l.value)));
-        let sample = |s: &WireSample| Sample { at: s.timestamp, value: s.value };
+        let sample = |s: &WireSample| Sample { timestamp_ms: s.timestamp, value: s.value };
         // The other node validated the histogram on ingestion.
         let histogram = |w| {
             let value = Arc::new(decode_histogram(w).ok()?);
-            Some(HistogramSample { at: w.timestamp, value })
+            Some(HistogramSample { timestamp_ms: w.timestamp, value })
         };
         Series {
             labels,
@@ -304,10 +305,11 @@ fn merge_series(results: Vec<Vec<Series>>) -> Vec<Series> {
         }
     }
     let merge_one = |(labels, (samples, histograms)): (Labels, Views)| {
-        let several = histograms.len() > 1;
+        let has_multiple_views = histograms.len() > 1;
         let mut histograms = merge_views(histograms);
-        for sample in
-            histograms.iter_mut().filter(|h| several && h.value.hint == ResetHint::NoReset)
+        for sample in histograms
+            .iter_mut()
+            .filter(|h| has_multiple_views && h.value.hint == ResetHint::NoReset)
         {
             // The previous sample may now come from another node, so the hint no longer holds.
             let value = Histogram::clone(&sample.value);
@@ -325,13 +327,13 @@ trait Timestamped: Clone {
 
 impl Timestamped for Sample {
     fn timestamp_ms(&self) -> i64 {
-        self.at
+        self.timestamp_ms
     }
 }
 
 impl Timestamped for HistogramSample {
     fn timestamp_ms(&self) -> i64 {
-        self.at
+        self.timestamp_ms
     }
 }
 
@@ -359,17 +361,17 @@ fn fill_gaps<T: Timestamped>(samples: Vec<T>, other: &[T]) -> Vec<T> {
     // Fill before the first sample, between distant samples, and after the last.
     let mut last = i64::MIN;
     for next in samples.iter().map(Some).chain([None]) {
-        let at = next.map_or(i64::MAX, |s| s.timestamp_ms());
-        if at.saturating_sub(last) > min_gap {
+        let next_ms = next.map_or(i64::MAX, |s| s.timestamp_ms());
+        if next_ms.saturating_sub(last) > min_gap {
             let from = rest.partition_point(|s| s.timestamp_ms() <= last.saturating_add(median));
-            let to = rest.partition_point(|s| s.timestamp_ms() < at.saturating_sub(median));
+            let to = rest.partition_point(|s| s.timestamp_ms() < next_ms.saturating_sub(median));
             if from < to {
                 out.extend_from_slice(&rest[from..to]);
                 rest = &rest[to..];
             }
         }
         out.extend(next.cloned());
-        last = at;
+        last = next_ms;
     }
     out
 }
@@ -391,7 +393,7 @@ mod tests {
 
     fn view(ranges: &[(i64, i64, i64)], value: f64) -> Vec<Sample> {
         let samples_in = |&(from, to, step): &(i64, i64, i64)| {
-            (from..to).step_by(step as usize).map(move |at| Sample { at, value })
+            (from..to).step_by(step as usize).map(move |time| Sample { timestamp_ms: time, value })
         };
         ranges.iter().flat_map(samples_in).collect()
     }
@@ -401,12 +403,13 @@ mod tests {
         let dense = view(&[(0, 60_000, 1_000), (120_000, 180_000, 1_000)], 1.0);
         let sparse = view(&[(300, 240_000, 5_000)], 2.0);
         let merged = merge_views(vec![sparse, dense.clone()]);
-        assert!(merged.is_sorted_by_key(|s| s.at));
-        let from_other: Vec<i64> = merged.iter().filter(|s| s.value == 2.0).map(|s| s.at).collect();
+        assert!(merged.is_sorted_by_key(|s| s.timestamp_ms));
+        let from_other: Vec<i64> =
+            merged.iter().filter(|s| s.value == 2.0).map(|s| s.timestamp_ms).collect();
         // The sparse replica fills the gap and the tail, at least one interval away from existing
         // samples.
         assert_eq!(from_other.first(), Some(&60_300));
-        assert!(from_other.iter().all(|at| (60_000..119_000).contains(at) || *at > 180_000));
+        assert!(from_other.iter().all(|time| (60_000..119_000).contains(time) || *time > 180_000));
         assert_eq!(from_other.last(), Some(&235_300));
         assert_eq!(merged.iter().filter(|s| s.value == 1.0).count(), dense.len());
     }
@@ -429,10 +432,11 @@ mod tests {
     #[test]
     fn histograms_round_trip_and_merge_without_duplicates() {
         let text = "{{schema:1 count:3 sum:2 buckets:[1 2] counter_reset_hint:not_reset}}";
-        let value = Arc::new(synod_promql::read_histogram(text).expect("a histogram").0);
+        let value = Arc::new(synod_promql::read_histogram(text).unwrap().0);
         let series_from = |first: i64| {
             let mut series = Series::new(Labels::new([("__name__", "h")]), Vec::new());
-            let sample_at = |i| HistogramSample { at: (first + i) * 1_000, value: value.clone() };
+            let sample_at =
+                |i| HistogramSample { timestamp_ms: (first + i) * 1_000, value: value.clone() };
             series.histograms = (0..5).map(sample_at).collect();
             series
         };
@@ -444,7 +448,7 @@ mod tests {
         // Another node's samples are appended, so the counter reset hints may no longer hold.
         let merged = merge_series(vec![received, vec![series_from(30)]]);
         assert_eq!((merged.len(), merged[0].histograms.len()), (1, 10));
-        assert!(merged[0].histograms.is_sorted_by_key(|h| h.at));
+        assert!(merged[0].histograms.is_sorted_by_key(|h| h.timestamp_ms));
         assert!(merged[0].histograms.iter().all(|h| h.value.hint == ResetHint::Unknown));
     }
 }

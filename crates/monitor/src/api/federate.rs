@@ -54,11 +54,14 @@ fn wants_protobuf(headers: &HeaderMap) -> bool {
         let mut parts = kind.split(';').map(str::trim);
         let name = parts.next().unwrap_or_default();
         let parts: Vec<_> = parts.filter_map(|p| p.split_once('=')).collect();
-        let of = |name: &str| parts.iter().find(|p| p.0 == name).map(|p| p.1.trim_matches('"'));
-        let weight = of("q").map_or(1.0, |q| q.parse().unwrap_or(0.0));
-        let delimited = of("encoding") == Some("delimited");
+        let parameter =
+            |name: &str| parts.iter().find(|p| p.0 == name).map(|p| p.1.trim_matches('"'));
+        let weight = parameter("q").map_or(1.0, |q| q.parse().unwrap_or(0.0));
+        let delimited = parameter("encoding") == Some("delimited");
         match name {
-            MEDIA_TYPE if delimited && of("proto") == Some("io.prometheus.client.MetricFamily") => {
+            MEDIA_TYPE
+                if delimited && parameter("proto") == Some("io.prometheus.client.MetricFamily") =>
+            {
                 protobuf = protobuf.max(weight);
             }
             "text/plain" | "text/*" => text = text.max(weight),
@@ -71,7 +74,7 @@ fn wants_protobuf(headers: &HeaderMap) -> bool {
 /// A series' latest sample.
 struct LatestSample {
     labels: Labels,
-    at: i64,
+    timestamp_ms: i64,
     value: Value,
 }
 
@@ -88,7 +91,7 @@ fn latest_samples(monitor: &Monitor, form: &Params) -> Result<Vec<LatestSample>,
     let source = source.map_err(|e| (e.status, e.reason))?;
     let mut samples: Vec<LatestSample> = Vec::new();
     let mut seen = BTreeSet::new();
-    for text in form.all("match[]") {
+    for text in form.get_all("match[]") {
         let matchers =
             parse_selector(text).map_err(|e| (StatusCode::BAD_REQUEST, format!("{text}: {e}")))?;
         let found = source.select(&matchers, from + 1, now);
@@ -109,12 +112,18 @@ fn latest_sample(series: Series) -> Option<LatestSample> {
     let (number, native) = (series.samples.last(), series.histograms.last());
     let labels = series.labels;
     match (number, native) {
-        (number, Some(native)) if number.is_none_or(|n| n.at < native.at) => {
-            Some(LatestSample { labels, at: native.at, value: Value::Native(native.clone()) })
+        (number, Some(native)) if number.is_none_or(|n| n.timestamp_ms < native.timestamp_ms) => {
+            Some(LatestSample {
+                labels,
+                timestamp_ms: native.timestamp_ms,
+                value: Value::Native(native.clone()),
+            })
         }
-        (Some(number), _) if number.value.to_bits() != STALE.to_bits() => {
-            Some(LatestSample { labels, at: number.at, value: Value::Number(number.value) })
-        }
+        (Some(number), _) if number.value.to_bits() != STALE.to_bits() => Some(LatestSample {
+            labels,
+            timestamp_ms: number.timestamp_ms,
+            value: Value::Number(number.value),
+        }),
         _ => None,
     }
 }
@@ -133,7 +142,7 @@ fn exposed_labels(monitor: &Monitor, labels: &Labels) -> Labels {
 fn encode_text(monitor: &Monitor, latest: &[LatestSample]) -> String {
     let all_metadata = monitor.metadata();
     let (mut out, mut family) = (String::new(), String::new());
-    for LatestSample { labels, at, value } in latest {
+    for LatestSample { labels, timestamp_ms, value } in latest {
         // The text format has no native histograms.
         let Value::Number(value) = value else { continue };
         let name = labels.get(NAME);
@@ -152,7 +161,12 @@ fn encode_text(monitor: &Monitor, latest: &[LatestSample]) -> String {
             exposed.iter().map(|(n, v)| format!("{}={}", legacy_name(n), quoted(v))).collect();
         let pairs = format!("{}{instance}", pairs.join(","));
         let pairs = pairs.trim_start_matches(',');
-        let _ = writeln!(out, "{}{{{pairs}}} {} {at}", legacy_name(name), format_float(*value));
+        let _ = writeln!(
+            out,
+            "{}{{{pairs}}} {} {timestamp_ms}",
+            legacy_name(name),
+            format_float(*value)
+        );
     }
     out
 }
@@ -161,12 +175,12 @@ fn encode_text(monitor: &Monitor, latest: &[LatestSample]) -> String {
 /// custom buckets are omitted because the format cannot represent them.
 fn encode_protobuf(monitor: &Monitor, latest: &[LatestSample]) -> Vec<u8> {
     let mut families: Vec<MetricFamily> = Vec::new();
-    for LatestSample { labels, at, value } in latest {
+    for LatestSample { labels, timestamp_ms, value } in latest {
         let (kind, untyped, histogram) = match value {
             Value::Number(value) => (UNTYPED, Some(SingleValue { value: *value }), None),
             Value::Native(sample) if sample.value.is_custom() => continue,
             Value::Native(sample) => {
-                (histogram_type(&sample.value), None, Some(write_native_histogram(sample)))
+                (histogram_type(&sample.value), None, Some(to_exposition_histogram(sample)))
             }
         };
         let pair = |(name, value): (&str, &str)| LabelPair {
@@ -177,7 +191,7 @@ fn encode_protobuf(monitor: &Monitor, latest: &[LatestSample]) -> Vec<u8> {
         if label.iter().all(|l| l.name != "instance") {
             label.push(pair(("instance", "")));
         }
-        let timestamp_ms = Some(*at);
+        let timestamp_ms = Some(*timestamp_ms);
         let metric = Metric { label, untyped, histogram, timestamp_ms, ..Metric::default() };
         let name = legacy_name(labels.get(NAME));
         match families.last_mut().filter(|f| f.name == name && f.kind == kind) {
@@ -198,7 +212,7 @@ fn histogram_type(histogram: &Histogram) -> i32 {
 }
 
 /// Converts a native histogram to the protobuf exposition format.
-fn write_native_histogram(sample: &HistogramSample) -> Shown {
+fn to_exposition_histogram(sample: &HistogramSample) -> Shown {
     let w = encode_histogram(sample);
     let empty = !is_native(&w);
     let mut exposed = Shown {
@@ -226,12 +240,12 @@ fn write_native_histogram(sample: &HistogramSample) -> Shown {
 
 /// Replaces characters outside the legacy character set with underscores.
 fn legacy_name(name: &str) -> String {
-    let fits = |(i, c): (usize, char)| {
+    let sanitize = |(i, c): (usize, char)| {
         let is_allowed =
             c == '_' || c == ':' || c.is_ascii_alphabetic() || i > 0 && c.is_ascii_digit();
         if is_allowed { c } else { '_' }
     };
-    name.chars().enumerate().map(fits).collect()
+    name.chars().enumerate().map(sanitize).collect()
 }
 
 #[cfg(test)]
@@ -245,7 +259,7 @@ mod tests {
     fn protobuf_is_served_only_when_preferred() {
         let negotiate = |accept: &str| {
             let mut headers = HeaderMap::new();
-            headers.insert(header::ACCEPT, accept.parse().expect("a header"));
+            headers.insert(header::ACCEPT, accept.parse().unwrap());
             wants_protobuf(&headers)
         };
         let family = "application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily";
@@ -272,9 +286,9 @@ mod tests {
             "{{schema:1 count:0 sum:0}}",
         ] {
             let value = Arc::new(read_histogram(text).expect(text).0);
-            let sample = HistogramSample { at: 7, value: value.clone() };
+            let sample = HistogramSample { timestamp_ms: 7, value: value.clone() };
             let metric =
-                Metric { histogram: Some(write_native_histogram(&sample)), ..Metric::default() };
+                Metric { histogram: Some(to_exposition_histogram(&sample)), ..Metric::default() };
             let (name, kind) = ("h".to_owned(), histogram_type(&value));
             let family = MetricFamily { name, kind, help: String::new(), metric: vec![metric] };
             let (_, found) = read(&family.encode_length_delimited_to_vec(), false).expect(text);

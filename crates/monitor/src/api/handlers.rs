@@ -58,9 +58,9 @@ impl Monitor {
         };
         request.extensions_mut().insert(QueueTime(started.elapsed()));
         let handling = tokio::task::spawn_blocking(move || {
-            let answer = monitor.handle_blocking(&request).map(count_until_sent);
+            let response = monitor.handle_blocking(&request).map(count_until_sent);
             drop(permit);
-            answer
+            response
         });
         let handled = handling.await;
         let ok = handled
@@ -232,35 +232,35 @@ impl Monitor {
         Ok(Fanout::new(self, local, form.cancel_flag(), Instant::now() + timeout))
     }
 
-    fn query(&self, form: &Params, range: bool) -> Result<ApiResponse, ApiError> {
+    fn query(&self, form: &Params, is_range: bool) -> Result<ApiResponse, ApiError> {
         let started = Instant::now();
-        let max = form.limit().map_err(ApiError::bad_data)?;
+        let series_limit = form.limit().map_err(ApiError::bad_data)?;
         let text = form.get("query").unwrap_or_default();
-        let need = |time: Option<i64>, name: &str| {
+        let require = |time: Option<i64>, name: &str| {
             time.ok_or_else(|| {
                 ApiError::bad_data(format!("invalid parameter {name:?}: a value is required"))
             })
         };
-        let query = if range {
-            let start = need(form.time("start").map_err(ApiError::bad_data)?, "start")?;
-            let end = need(form.time("end").map_err(ApiError::bad_data)?, "end")?;
-            let step = need(form.duration("step").map_err(ApiError::bad_data)?, "step")?;
+        let query = if is_range {
+            let start = require(form.time("start").map_err(ApiError::bad_data)?, "start")?;
+            let end = require(form.time("end").map_err(ApiError::bad_data)?, "end")?;
+            let step = require(form.duration("step").map_err(ApiError::bad_data)?, "step")?;
             check_range(start, end, step)?;
             QueryRange { start, end, step }
         } else {
-            let at = form.time("time").map_err(ApiError::bad_data)?;
-            QueryRange::instant(at.unwrap_or_else(now_ms))
+            let time_ms = form.time("time").map_err(ApiError::bad_data)?;
+            QueryRange::instant(time_ms.unwrap_or_else(now_ms))
         };
-        let longest = self.0.settings.query_timeout;
+        let max_timeout = self.0.settings.query_timeout;
         let requested = form.duration("timeout").map_err(ApiError::bad_data)?;
-        let timeout =
-            requested.map_or(longest, |ms| longest.min(Duration::from_millis(ms.max(0) as u64)));
+        let timeout = requested
+            .map_or(max_timeout, |ms| max_timeout.min(Duration::from_millis(ms.max(0) as u64)));
         let lookback = form.duration("lookback_delta").map_err(ApiError::bad_data)?;
         let mut limits: Limits = self.0.settings.query;
         limits.lookback = lookback.filter(|l| *l > 0).unwrap_or(limits.lookback);
         let failed = |e: synod_promql::Error| ApiError::from_query(&e, text);
         let node = parse(text).map_err(failed)?;
-        if range && !matches!(node.kind(), ValueType::Scalar | ValueType::Vector) {
+        if is_range && !matches!(node.kind(), ValueType::Scalar | ValueType::Vector) {
             return Err(ApiError::bad_data(format!(
                 "invalid parameter \"query\": invalid expression type \"{}\" for range query, must \
                  be Scalar or instant Vector",
@@ -269,28 +269,29 @@ impl Monitor {
         }
         let source = self.fanout(form, timeout)?;
         let mut stats = QueryStats { prepared: started.elapsed(), ..QueryStats::default() };
-        let counted = evaluate_with_stats(&node, query, &source, limits);
-        let (mut result, notes, counts) = counted.map_err(|e| of_memory(&source, failed(e)))?;
+        let evaluated = evaluate_with_stats(&node, query, &source, limits);
+        let (mut result, notes, counts) =
+            evaluated.map_err(|e| memory_error_or(&source, failed(e)))?;
         (stats.evaluated, stats.counts) = (started.elapsed() - stats.prepared, counts);
-        if range && let QueryValue::Vector(series) = &mut result {
+        if is_range && let QueryValue::Vector(series) = &mut result {
             series.sort_by(|a, b| a.labels.cmp(&b.labels));
         }
         stats.sorted = started.elapsed() - stats.prepared - stats.evaluated;
-        let truncated = truncate(&mut result, max);
+        let truncated = truncate(&mut result, series_limit);
         let reserved = source.reserve_bytes(answer_bytes(&result));
-        reserved.map_err(|reason| of_memory(&source, ApiError::internal(reason)))?;
-        let mut data = json::query_data(&result, query, range);
+        reserved.map_err(|reason| memory_error_or(&source, ApiError::internal(reason)))?;
+        let mut data = json::query_data(&result, query, is_range);
         if form.get("stats").is_some_and(|stats| !stats.is_empty()) {
             stats.queued = form.queue_time();
             data.truncate(data.len() - 1);
             stats.write_to(&mut data);
             data.push('}');
         }
-        let mut success = ApiResponse { data, warnings: source.warnings(), infos: Vec::new() };
-        success.warnings.extend(truncated.then(|| TRUNCATED.to_owned()));
-        success.warnings.extend(format_annotations(&notes, true, text));
-        success.infos.extend(format_annotations(&notes, false, text));
-        Ok(success)
+        let mut response = ApiResponse { data, warnings: source.warnings(), infos: Vec::new() };
+        response.warnings.extend(truncated.then(|| TRUNCATED.to_owned()));
+        response.warnings.extend(format_annotations(&notes, true, text));
+        response.infos.extend(format_annotations(&notes, false, text));
+        Ok(response)
     }
 
     /// Finds the label sets of the series that match `match[]` in the requested time range.
@@ -299,14 +300,14 @@ impl Monitor {
         form: &Params,
         found: &mut impl Extend<Labels>,
     ) -> Result<(), ApiError> {
-        let mut sets = Vec::new();
-        for selector in form.all("match[]") {
+        let mut matcher_sets = Vec::new();
+        for selector in form.get_all("match[]") {
             let matchers = parse_selector(selector)
                 .map_err(|e| ApiError::bad_data(format!("invalid parameter \"match[]\": {e}")))?;
-            sets.push(matchers);
+            matcher_sets.push(matchers);
         }
         let (from, to) = form.time_range().map_err(ApiError::bad_data)?;
-        self.labels_of(&sets, from, to, found).map_err(ApiError::internal)
+        self.labels_of(&matcher_sets, from, to, found).map_err(ApiError::internal)
     }
 
     fn series_api(&self, form: &Params) -> Result<ApiResponse, ApiError> {
@@ -333,7 +334,7 @@ impl Monitor {
         path: &str,
         form: &Params,
         name: Option<&str>,
-        of: impl Fn(&Labels) -> Vec<String>,
+        extract: impl Fn(&Labels) -> Vec<String>,
     ) -> Result<ApiResponse, ApiError> {
         let limit = form.limit().map_err(ApiError::bad_data)?;
         let (from, to) = form.time_range().map_err(ApiError::bad_data)?;
@@ -341,7 +342,7 @@ impl Monitor {
         match form.get("match[]") {
             None => self.label_strings(name, from, to, &mut listing).map_err(ApiError::internal)?,
             Some(_) => {
-                self.matching_series(form, &mut ForEach(|l: Labels| listing.extend(of(&l))))?
+                self.matching_series(form, &mut ForEach(|l: Labels| listing.extend(extract(&l))))?
             }
         }
         let (others, mut warnings) = self.query_peers(path, form, limit)?;
@@ -362,10 +363,10 @@ impl Monitor {
         form: &Params,
         limit: usize,
     ) -> Result<(Vec<serde_json::Value>, Vec<String>), ApiError> {
-        let fan = self.fanout(form, self.0.settings.query_timeout)?;
+        let fanout = self.fanout(form, self.0.settings.query_timeout)?;
         let limit = if limit == usize::MAX { 0 } else { limit + 1 };
         let query = form.encoded_with(&[("nodes", "local"), ("limit", &limit.to_string())]);
-        let responses = fan.broadcast(
+        let responses = fanout.broadcast(
             |peer| http::Request::get(format!("{}{path}?{query}", peer.url)).body(Bytes::new()),
             |body| {
                 let mut response: serde_json::Value =
@@ -376,7 +377,7 @@ impl Monitor {
                 }
             },
         );
-        Ok((responses.into_iter().flatten().collect(), fan.warnings()))
+        Ok((responses.into_iter().flatten().collect(), fanout.warnings()))
     }
 
     fn metadata_api(&self, form: &Params) -> Result<ApiResponse, ApiError> {
@@ -413,9 +414,9 @@ impl Monitor {
     }
 }
 
-/// Returns the failure for an exhausted memory budget if that ended the query, or else `other`.
-fn of_memory(source: &Fanout<'_>, other: ApiError) -> ApiError {
-    source.exhausted().map_or(other, over_budget)
+/// Returns the memory budget error if the query exhausted the budget, or else `fallback`.
+fn memory_error_or(source: &Fanout<'_>, fallback: ApiError) -> ApiError {
+    source.memory_refusal().map_or(fallback, over_budget)
 }
 
 fn over_budget(reason: Exhausted) -> ApiError {
@@ -510,9 +511,9 @@ fn parse_metadata(body: &[u8]) -> Result<Vec<(String, MetricMetadata)>, String> 
 fn unescape_name(name: &str) -> String {
     let Some(rest) = name.strip_prefix("U__") else { return name.to_owned() };
     let (mut out, mut rest) = (String::new(), rest);
-    while let Some(at) = rest.find('_') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
+    while let Some(pos) = rest.find('_') {
+        out.push_str(&rest[..pos]);
+        rest = &rest[pos + 1..];
         if let Some(after) = rest.strip_prefix('_') {
             out.push('_');
             rest = after;
@@ -533,11 +534,12 @@ fn unescape_name(name: &str) -> String {
 }
 
 /// Formats the warnings or the infos as Prometheus does: the first few, then a count of the rest.
-fn format_annotations(notes: &[Annotation], warns: bool, query: &str) -> Vec<String> {
-    let kind = if warns { "warning" } else { "info" };
-    let matching: Vec<&Annotation> = notes.iter().filter(|note| note.is_warning == warns).collect();
+fn format_annotations(annotations: &[Annotation], is_warning: bool, query: &str) -> Vec<String> {
+    let kind = if is_warning { "warning" } else { "info" };
+    let matching: Vec<&Annotation> =
+        annotations.iter().filter(|note| note.is_warning == is_warning).collect();
     let format_note = |note: &&Annotation| {
-        format!("PromQL {kind}: {} ({})", note.text, synod_promql::line_column(query, note.at))
+        format!("PromQL {kind}: {} ({})", note.text, synod_promql::line_column(query, note.offset))
     };
     let mut lines: Vec<String> = matching.iter().take(ANNOTATIONS_MAX).map(format_note).collect();
     if matching.len() > ANNOTATIONS_MAX {

@@ -98,7 +98,7 @@ pub(crate) fn write_time(out: &mut String, ms: i64) {
 
 fn write_sample(out: &mut String, s: Sample) {
     out.push('[');
-    write_time(out, s.at);
+    write_time(out, s.timestamp_ms);
     out.push(',');
     write_value(out, s.value);
     out.push(']');
@@ -106,7 +106,7 @@ fn write_sample(out: &mut String, s: Sample) {
 
 fn write_histogram(out: &mut String, h: &HistogramSample) {
     out.push('[');
-    write_time(out, h.at);
+    write_time(out, h.timestamp_ms);
     out.push_str(",{\"count\":");
     write_value(out, h.value.count);
     out.push_str(",\"sum\":");
@@ -160,26 +160,28 @@ pub(crate) fn write_list<T>(
 }
 
 /// Serialises the `data` field of a query response.
-pub(crate) fn query_data(answer: &QueryValue, query: QueryRange, range: bool) -> String {
+pub(crate) fn query_data(result: &QueryValue, query: QueryRange, is_range: bool) -> String {
     let mut out = String::new();
-    let kind = match answer {
-        QueryValue::Scalar(_) | QueryValue::Vector(_) if range => "matrix",
+    let kind = match result {
+        QueryValue::Scalar(_) | QueryValue::Vector(_) if is_range => "matrix",
         QueryValue::Scalar(_) => "scalar",
         QueryValue::Text(_) => "string",
         QueryValue::Vector(_) => "vector",
         QueryValue::Matrix(_) => "matrix",
     };
     let _ = write!(out, "{{\"resultType\":\"{kind}\",\"result\":");
-    match answer {
-        QueryValue::Scalar(values) if range => {
+    match result {
+        QueryValue::Scalar(values) if is_range => {
             let samples = values.iter().enumerate();
-            let samples = samples.map(|(i, v)| Sample { at: query.at(i), value: *v }).collect();
+            let samples = samples
+                .map(|(i, v)| Sample { timestamp_ms: query.step_time(i), value: *v })
+                .collect();
             let series = [Series::new(Labels::default(), samples)];
             write_list(&mut out, &series, |out, s| write_series(out, s, true));
         }
         QueryValue::Scalar(values) => {
             let value = values.first().copied().unwrap_or(f64::NAN);
-            write_sample(&mut out, Sample { at: query.start, value });
+            write_sample(&mut out, Sample { timestamp_ms: query.start, value });
         }
         QueryValue::Text(t) => {
             out.push('[');
@@ -187,7 +189,7 @@ pub(crate) fn query_data(answer: &QueryValue, query: QueryRange, range: bool) ->
             let _ = write!(out, ",{}]", text(t));
         }
         QueryValue::Vector(results) => {
-            write_list(&mut out, results, |out, s| write_series(out, s, range))
+            write_list(&mut out, results, |out, s| write_series(out, s, is_range))
         }
         QueryValue::Matrix(results) => {
             write_list(&mut out, results, |out, s| write_series(out, s, true))
@@ -266,7 +268,7 @@ impl From<String> for ApiResponse {
 pub(crate) fn respond(result: Result<ApiResponse, ApiError>) -> Response<Bytes> {
     let (status, body) = match result {
         Ok(ApiResponse { data: mut body, warnings, infos }) => {
-            // In place, because the data can take much of the node's memory.
+            // Wrap the data in place, because it can take up much of the node's memory.
             body.insert_str(0, "{\"status\":\"success\",\"data\":");
             for (name, notes) in [("warnings", &warnings), ("infos", &infos)] {
                 if !notes.is_empty() {
@@ -288,12 +290,12 @@ pub(crate) fn respond(result: Result<ApiResponse, ApiError>) -> Response<Bytes> 
 
 pub(crate) fn text_response(
     status: StatusCode,
-    kind: &'static str,
+    content_type: &'static str,
     body: String,
 ) -> Response<Bytes> {
     let mut response = Response::new(Bytes::from(body));
     *response.status_mut() = status;
-    response.headers_mut().insert("content-type", http::HeaderValue::from_static(kind));
+    response.headers_mut().insert("content-type", http::HeaderValue::from_static(content_type));
     response
 }
 

@@ -59,37 +59,37 @@ impl Params {
         let owned = |(n, v): (std::borrow::Cow<'_, str>, std::borrow::Cow<'_, str>)| {
             (n.into_owned(), v.into_owned())
         };
-        let address = form_urlencoded::parse(query.as_bytes()).map(owned);
-        let pairs = form_urlencoded::parse(body).map(owned).chain(address).collect();
+        let query_pairs = form_urlencoded::parse(query.as_bytes()).map(owned);
+        let pairs = form_urlencoded::parse(body).map(owned).chain(query_pairs).collect();
         Params(pairs, CancelFlag::default(), QueueTime::default())
     }
 
     /// Returns the first value of the parameter.
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.all(name).next()
+        self.get_all(name).next()
     }
 
-    pub fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+    pub fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.0.iter().filter(move |(n, _)| n == name).map(|(_, v)| &**v)
     }
 
-    /// Encodes all parameters as a query string, overriding those in `set`.
-    pub fn encoded_with(&self, set: &[(&str, &str)]) -> String {
-        let rest = self.0.iter().filter(|(n, _)| set.iter().all(|(name, _)| n != name));
+    /// Encodes all parameters as a query string, with `overrides` replacing those of the same name.
+    pub fn encoded_with(&self, overrides: &[(&str, &str)]) -> String {
+        let rest = self.0.iter().filter(|(n, _)| overrides.iter().all(|(name, _)| n != name));
         let rest = rest.map(|(n, v)| (&**n, &**v));
         let mut query = form_urlencoded::Serializer::new(String::new());
-        query.extend_pairs(rest.chain(set.iter().copied())).finish()
+        query.extend_pairs(rest.chain(overrides.iter().copied())).finish()
     }
 
     /// Parses a timestamp, in Unix seconds or RFC 3339, into milliseconds.
     pub fn time(&self, name: &str) -> Result<Option<i64>, String> {
         let Some(text) = self.get(name).filter(|t| !t.is_empty()) else { return Ok(None) };
-        let bad =
+        let invalid_time =
             || format!("invalid parameter {name:?}: cannot parse {text:?} to a valid timestamp");
         let ms = match text.parse::<f64>() {
             Ok(seconds) => seconds * 1_000.0,
             Err(_) => {
-                let time = parse_rfc3339(text).ok_or_else(bad)?;
+                let time = parse_rfc3339(text).ok_or_else(invalid_time)?;
                 match time.duration_since(SystemTime::UNIX_EPOCH) {
                     Ok(since) => since.as_millis() as f64,
                     Err(before) => -(before.duration().as_millis() as f64),
@@ -99,7 +99,7 @@ impl Params {
         if ms.is_finite() && ms.abs() < i64::MAX as f64 / 4.0 {
             Ok(Some(ms.round() as i64))
         } else {
-            Err(bad())
+            Err(invalid_time())
         }
     }
 
@@ -119,9 +119,9 @@ impl Params {
             Ok(_) => None,
             Err(_) => synod_promql::parse_duration(text),
         };
-        let bad =
+        let invalid_duration =
             || format!("invalid parameter {name:?}: cannot parse {text:?} to a valid duration");
-        ms.map(Some).ok_or_else(bad)
+        ms.map(Some).ok_or_else(invalid_duration)
     }
 
     /// Parses `limit`, where 0 means unlimited.
@@ -136,13 +136,18 @@ impl Params {
 
 /// Parses an RFC 3339 timestamp, including the UTC offsets that `humantime` rejects.
 fn parse_rfc3339(text: &str) -> Option<SystemTime> {
-    let at = text.len().checked_sub(6)?;
-    let offset = text.get(at..).filter(|o| o.starts_with(['+', '-']) && o.as_bytes()[3] == b':');
+    let offset_start = text.len().checked_sub(6)?;
+    let offset =
+        text.get(offset_start..).filter(|o| o.starts_with(['+', '-']) && o.as_bytes()[3] == b':');
     let Some(offset) = offset else { return humantime::parse_rfc3339(text).ok() };
-    let time = humantime::parse_rfc3339(&format!("{}Z", &text[..at])).ok()?;
+    let time = humantime::parse_rfc3339(&format!("{}Z", &text[..offset_start])).ok()?;
     let (hours, minutes): (u64, u64) = (offset[1..3].parse().ok()?, offset[4..].parse().ok()?);
-    let ahead = std::time::Duration::from_secs(hours * 3_600 + minutes * 60);
-    if offset.starts_with('+') { time.checked_sub(ahead) } else { time.checked_add(ahead) }
+    let utc_offset = std::time::Duration::from_secs(hours * 3_600 + minutes * 60);
+    if offset.starts_with('+') {
+        time.checked_sub(utc_offset)
+    } else {
+        time.checked_add(utc_offset)
+    }
 }
 
 #[cfg(test)]

@@ -56,13 +56,14 @@ pub(crate) fn to_json(node: &Node, query: &str) -> Value {
             "without": grouping.without,
         }),
         Expr::Binary { op, left, right, returns_bool, matching } => {
-            let of_vectors = left.kind() == ValueType::Vector && right.kind() == ValueType::Vector;
+            let both_vectors =
+                left.kind() == ValueType::Vector && right.kind() == ValueType::Vector;
             json!({
                 "type": "binaryExpr",
                 "op": op.symbol(),
                 "lhs": child(left),
                 "rhs": child(right),
-                "matching": of_vectors.then(|| matching_json(matching, op.is_set_op())),
+                "matching": both_vectors.then(|| matching_json(matching, op.is_set_op())),
                 "bool": returns_bool,
             })
         }
@@ -98,9 +99,9 @@ fn node_with_time(kind: &str, time: &TimeModifiers) -> Value {
     json!({ "type": kind, "offset": time.offset, "timestamp": timestamp, "startOrEnd": edge })
 }
 
-fn matching_json(matching: &VectorMatching, of_sets: bool) -> Value {
+fn matching_json(matching: &VectorMatching, is_set_op: bool) -> Value {
     let card = match matching.cardinality {
-        _ if of_sets => "many-to-many",
+        _ if is_set_op => "many-to-many",
         Cardinality::OneToOne => "one-to-one",
         Cardinality::ManyToOne => "many-to-one",
         Cardinality::OneToMany => "one-to-many",
@@ -132,7 +133,7 @@ mod tests {
         to_json(&parse(query).expect(query), query)
     }
 
-    fn up() -> Value {
+    fn up_selector() -> Value {
         json!({
             "type": "vectorSelector", "name": "up", "offset": 0, "timestamp": null,
             "anchored": false, "smoothed": false,
@@ -152,9 +153,9 @@ mod tests {
             assert_eq!(tree(query), json!({ "type": "numberLiteral", "val": val }), "{query}");
         }
         assert_eq!(tree("\"a\\\"\""), json!({ "type": "stringLiteral", "val": "a\"" }));
-        assert_eq!(tree("(up)"), json!({ "type": "parenExpr", "expr": up() }));
-        assert_eq!(tree("-up"), json!({ "type": "unaryExpr", "op": "-", "expr": up() }));
-        assert_eq!(tree("+ up"), json!({ "type": "unaryExpr", "op": "+", "expr": up() }));
+        assert_eq!(tree("(up)"), json!({ "type": "parenExpr", "expr": up_selector() }));
+        assert_eq!(tree("-up"), json!({ "type": "unaryExpr", "op": "-", "expr": up_selector() }));
+        assert_eq!(tree("+ up"), json!({ "type": "unaryExpr", "op": "+", "expr": up_selector() }));
     }
 
     #[test]
@@ -182,7 +183,7 @@ mod tests {
         assert_eq!(
             tree("up[1h:] @ start() offset 1m"),
             json!({
-                "type": "subquery", "expr": up(), "range": 3_600_000, "step": 0, "offset": 60_000,
+                "type": "subquery", "expr": up_selector(), "range": 3_600_000, "step": 0, "offset": 60_000,
                 "timestamp": null, "startOrEnd": "start",
             })
         );
@@ -194,7 +195,7 @@ mod tests {
         let func = |name: &str, arg_types: &[&str], variadic: i64, gives: &str| json!({ "name": name, "argTypes": arg_types, "variadic": variadic, "returnType": gives });
         assert_eq!(
             tree("round(up)"),
-            json!({ "type": "call", "func": func("round", &["vector", "scalar"], 1, "vector"), "args": [up()] })
+            json!({ "type": "call", "func": func("round", &["vector", "scalar"], 1, "vector"), "args": [up_selector()] })
         );
         assert_eq!(
             tree("time()"),
@@ -208,7 +209,7 @@ mod tests {
         assert_eq!(
             tree("topk without (a, b) (3, up)"),
             json!({
-                "type": "aggregation", "op": "topk", "expr": up(), "grouping": ["a", "b"],
+                "type": "aggregation", "op": "topk", "expr": up_selector(), "grouping": ["a", "b"],
                 "without": true, "param": { "type": "numberLiteral", "val": "3" },
             })
         );
@@ -222,7 +223,7 @@ mod tests {
         assert_eq!(
             tree("up == bool on (a) group_left (b) fill_left (3) up"),
             json!({
-                "type": "binaryExpr", "op": "==", "lhs": up(), "rhs": up(), "bool": true,
+                "type": "binaryExpr", "op": "==", "lhs": up_selector(), "rhs": up_selector(), "bool": true,
                 "matching": {
                     "card": "many-to-one", "labels": ["a"], "on": true, "include": ["b"],
                     "fillValues": { "lhs": 3.0, "rhs": null },

@@ -58,7 +58,7 @@ fn read(monitor: &Monitor, request: &Request<Bytes>) -> Result<Bytes, HttpError>
         Some("local") => &[][..],
         _ => &config.external_labels,
     };
-    let failed = |reason: String| match source.exhausted() {
+    let failed = |reason: String| match source.memory_refusal() {
         Some(exhausted) => (memory::status(exhausted, StatusCode::BAD_REQUEST), reason),
         None => (StatusCode::INTERNAL_SERVER_ERROR, reason),
     };
@@ -118,7 +118,8 @@ fn decode_matcher(wire: &LabelMatcher) -> Result<Matcher, String> {
 pub(crate) fn encode_series(series: Series) -> TimeSeries {
     let label = |(n, v): (&str, &str)| Label { name: n.to_owned(), value: v.to_owned() };
     let samples = series.samples.iter();
-    let samples = samples.map(|s| WireSample { value: s.value, timestamp: s.at }).collect();
+    let samples =
+        samples.map(|s| WireSample { value: s.value, timestamp: s.timestamp_ms }).collect();
     TimeSeries {
         labels: series.labels.iter().map(label).collect(),
         samples,

@@ -88,8 +88,8 @@ pub(crate) fn delimited_fields(mut message: &[u8]) -> impl Iterator<Item = (u64,
     })
 }
 
-/// Counts length-delimited fields, as far as the decoder would allocate. Without a schema, a string
-/// is searched like a message, which can only raise the count.
+/// Counts the length-delimited fields that the decoder would allocate for. Without a schema, a
+/// string is scanned as if it were a message, which can only raise the count.
 fn count_fields(message: &[u8], depth: usize, count: &mut usize) {
     for (_, inner) in delimited_fields(message) {
         if *count > ITEMS_MAX || depth > DEPTH_MAX {

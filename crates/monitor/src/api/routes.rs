@@ -10,26 +10,26 @@ const FORM: &str = "application/x-www-form-urlencoded";
 
 /// Returns the allowed methods, or `None` for an unknown path.
 pub(crate) fn allowed_methods(path: &str) -> Option<&'static [Method]> {
-    const READ: &[Method] = &[Method::GET];
-    const FORMS: &[Method] = &[Method::GET, Method::POST];
+    const GET_ONLY: &[Method] = &[Method::GET];
+    const GET_OR_POST: &[Method] = &[Method::GET, Method::POST];
     let methods: &[Method] = match path {
         "/-/healthy" | "/-/ready" => &[Method::GET, Method::HEAD],
         "/-/reload" => &[Method::POST, Method::PUT],
-        "/federate" | "/graph" | "/api/v1/traces" => READ,
+        "/federate" | "/graph" | "/api/v1/traces" => GET_ONLY,
         "/v1/traces" | "/api/v1/otlp/v1/traces" => &[Method::POST],
         _ if path.starts_with("/metrics/job") => &[Method::PUT, Method::POST, Method::DELETE],
         _ => match path.strip_prefix("/api/v1/")? {
             "write" | "read" | "otlp/v1/metrics" => &[Method::POST],
             "query" | "query_range" | "query_exemplars" | "format_query" | "parse_query"
-            | "labels" | "series" => FORMS,
+            | "labels" | "series" => GET_OR_POST,
             "metadata" | "targets" | "targets/metadata" | "scrape_pools" | "rules" | "alerts"
-            | "alertmanagers" | "metrics" | "status" => READ,
+            | "alertmanagers" | "metrics" | "status" => GET_ONLY,
             "admin/wipe" => &[Method::PUT],
             "status/config" | "status/buildinfo" | "status/runtimeinfo" | "status/flags"
-            | "status/tsdb" => READ,
+            | "status/tsdb" => GET_ONLY,
             rest => {
                 let name = rest.strip_prefix("label/")?.strip_suffix("/values")?;
-                return (!name.contains('/')).then_some(READ);
+                return (!name.contains('/')).then_some(GET_ONLY);
             }
         },
     };
@@ -50,9 +50,13 @@ pub(crate) fn not_allowed(allowed: &[Method]) -> Response<Bytes> {
 
 /// Returns the decompressed body of a form request.
 pub(crate) fn form_body(request: &Request<Bytes>) -> Result<Bytes, ApiError> {
-    let kind = request.headers().get(header::CONTENT_TYPE);
-    let kind = kind.and_then(|kind| kind.to_str().ok()).unwrap_or(FORM);
-    let is_form = kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case(FORM));
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    let content_type =
+        content_type.and_then(|content_type| content_type.to_str().ok()).unwrap_or(FORM);
+    let is_form = content_type
+        .split(';')
+        .next()
+        .is_some_and(|content_type| content_type.trim().eq_ignore_ascii_case(FORM));
     if is_form || request.body().is_empty() {
         let body = decode_body(request.headers(), request.body(), BODY_BYTES_MAX);
         let body = body.and_then(|body| check_parameters(&body).map(|()| body));
@@ -61,6 +65,6 @@ pub(crate) fn form_body(request: &Request<Bytes>) -> Result<Bytes, ApiError> {
     Err(ApiError {
         status: StatusCode::UNSUPPORTED_MEDIA_TYPE,
         kind: "bad_data",
-        reason: format!("unsupported content type {kind:?}: use {FORM}"),
+        reason: format!("unsupported content type {content_type:?}: use {FORM}"),
     })
 }

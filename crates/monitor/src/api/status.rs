@@ -33,14 +33,15 @@ impl Monitor {
     pub fn top_cardinality(&self) -> [(String, u64); 2] {
         let series = self.head().labels_of(&[], i64::MIN, i64::MAX);
         let metric = most_frequent(series.iter().map(|labels| labels.get(NAME)));
-        let its = series.iter().filter(|labels| labels.get(NAME) == metric.0);
-        let pairs: BTreeSet<(&str, &str)> = its.flat_map(|labels| labels.iter()).collect();
+        let metric_series = series.iter().filter(|labels| labels.get(NAME) == metric.0);
+        let pairs: BTreeSet<(&str, &str)> =
+            metric_series.flat_map(|labels| labels.iter()).collect();
         let label = most_frequent(pairs.into_iter().map(|(name, _)| name));
         [metric, label]
     }
 
     pub(crate) fn runtime_info(&self) -> String {
-        let (loaded, at) = *lock_ignoring_poison(&self.0.loaded);
+        let (loaded, reloaded_at) = *lock_ignoring_poison(&self.0.reload_status);
         let cwd = std::env::current_dir().unwrap_or_default().display().to_string();
         format!(
             "{{\"startTime\":\"{}\",\"CWD\":{},\"serverTime\":\"{}\",\"reloadConfigSuccess\":{loaded},\
@@ -49,7 +50,7 @@ impl Monitor {
             humantime::format_rfc3339_seconds(self.0.started),
             text(&cwd),
             humantime::format_rfc3339_millis(SystemTime::now()),
-            humantime::format_rfc3339_seconds(at),
+            humantime::format_rfc3339_seconds(reloaded_at),
             self.head().stats().series,
             text(&self.retention()),
         )
@@ -158,7 +159,7 @@ mod tests {
 
     #[test]
     fn sizes_use_the_largest_exact_unit() {
-        let of = [0, 1_000, 1 << 10, 1 << 30, 3 << 29, 5 << 40].map(format_size);
-        assert_eq!(of, ["0B", "1000B", "1KiB", "1GiB", "1536MiB", "5TiB"]);
+        let formatted = [0, 1_000, 1 << 10, 1 << 30, 3 << 29, 5 << 40].map(format_size);
+        assert_eq!(formatted, ["0B", "1000B", "1KiB", "1GiB", "1536MiB", "5TiB"]);
     }
 }

@@ -31,12 +31,12 @@ impl Monitor {
             .filter(|s| active && job.is_none_or(|job| job == s.target.job.name));
         write_list(&mut out, selected_targets, write_target);
         out.push_str(",\"droppedTargets\":");
-        let shown =
+        let dropped_targets =
             targets.dropped.iter().filter(|(j, _)| dropped && job.is_none_or(|job| job == **j));
-        let shown = shown.flat_map(|(job, (_, job_targets))| {
+        let dropped_targets = dropped_targets.flat_map(|(job, (_, job_targets))| {
             job_targets.iter().map(move |labels| (job, labels))
         });
-        write_list(&mut out, shown, |out, (job, discovered)| {
+        write_list(&mut out, dropped_targets, |out, (job, discovered)| {
             out.push_str("{\"discoveredLabels\":");
             write_labels(out, discovered);
             let _ = write!(out, ",\"scrapePool\":{}}}", text(job));
@@ -73,7 +73,7 @@ impl Monitor {
         let active: Vec<Labels> = active;
         let (mut found, metadata) = (Vec::new(), self.metadata());
         for target in active.iter().filter(|labels| all_match(&matchers, labels)) {
-            for name in self.families_of(target) {
+            for name in self.recent_metric_names(target) {
                 let Some((name, meta)) = find_metadata(&metadata, &name) else { continue };
                 if metric.is_none_or(|metric| metric == name) {
                     found.push((target, name, meta));
@@ -100,7 +100,7 @@ impl Monitor {
     }
 
     /// Returns the metric names that a target has exposed recently.
-    fn families_of(&self, target: &Labels) -> BTreeSet<String> {
+    fn recent_metric_names(&self, target: &Labels) -> BTreeSet<String> {
         let matcher = |(name, value): (&str, &str)| Matcher::new(name, "=", value).ok();
         let matchers: Vec<Matcher> = target.iter().filter_map(matcher).collect();
         let now = now_ms();
@@ -119,7 +119,7 @@ fn write_target(out: &mut String, status: &TargetStatus) {
     write_labels(out, &status.target.discovered);
     out.push_str(",\"labels\":");
     write_labels(out, &status.target.labels);
-    let last = status.last.unwrap_or(SystemTime::UNIX_EPOCH);
+    let last_scrape = status.last.unwrap_or(SystemTime::UNIX_EPOCH);
     let _ = write!(
         out,
         ",\"scrapePool\":{},\"scrapeUrl\":{url},\"globalUrl\":{url},\"lastError\":{},\
@@ -127,7 +127,7 @@ fn write_target(out: &mut String, status: &TargetStatus) {
          \"scrapeInterval\":\"{}\",\"scrapeTimeout\":\"{}\"}}",
         text(&status.target.job.name),
         text(&status.error),
-        humantime::format_rfc3339_millis(last),
+        humantime::format_rfc3339_millis(last_scrape),
         status.duration.as_secs_f64(),
         format_duration(status.target.interval.as_millis() as i64),
         format_duration(status.target.timeout.as_millis() as i64),

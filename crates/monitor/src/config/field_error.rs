@@ -6,7 +6,8 @@ pub(super) struct FieldError {
     /// The field's path within its section, such as `relabel_configs[1].regex`. Empty if no single
     /// field is at fault.
     pub field: String,
-    /// The offending value, if there is one. It is searched for below `field`.
+    /// The offending value, if there is one. To locate the error, the YAML under `field` is
+    /// searched for this value.
     pub value: Option<Box<str>>,
     pub message: String,
 }
@@ -22,7 +23,7 @@ impl FieldError {
         FieldError::new(field, &format!("{value:?} {reason}")).with_value(value)
     }
 
-    /// Creates an error whose message is complete as it is.
+    /// Creates an error that uses `message` unchanged.
     pub fn verbatim(field: &str, message: &str) -> FieldError {
         FieldError { field: field.into(), value: None, message: message.into() }
     }

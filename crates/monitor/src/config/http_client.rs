@@ -35,7 +35,7 @@ pub(super) fn http(
         if a.r#type.eq_ignore_ascii_case("basic") {
             return Err(FieldError::new(
                 "authorization.type",
-                "use basic_auth for basic authentication",
+                "the basic type is not allowed here: use basic_auth instead",
             ));
         }
         inline_or_file(&a.credentials, &mut a.credentials_file, "authorization.credentials", base)?;
@@ -63,11 +63,12 @@ pub(super) fn with_unsupported_auth(
     mut http: Http,
     methods: &[(&'static str, UnsupportedAuth)],
 ) -> Validated<Http> {
-    let others = http.basic_auth.is_some() || http.authorization.is_some() || http.oauth2.is_some();
+    let has_other_auth =
+        http.basic_auth.is_some() || http.authorization.is_some() || http.oauth2.is_some();
     let mut required_methods =
         methods.iter().filter(|(_, demanded)| demanded.0).map(|(name, _)| *name);
     if let Some(method) = required_methods.next() {
-        if others || required_methods.next().is_some() {
+        if has_other_auth || required_methods.next().is_some() {
             let message =
                 format!("only one of {method} and the other authentication methods can be used");
             return Err(FieldError::verbatim(method, &message));

@@ -28,7 +28,7 @@ pub struct LintReport {
     pub rule_files: Vec<(String, usize)>,
 }
 
-/// The section of the file being validated.
+/// A linter for one section of the file.
 struct SectionLinter<'a> {
     report: &'a mut LintReport,
     path: &'a Path,
@@ -69,28 +69,28 @@ impl Config {
         };
         report.jobs = config.jobs.len();
         report.ignored.clone_from(&config.ignored);
-        let mut part = |section: String, name, check: &dyn Fn(&mut SectionLinter<'_>)| {
+        let mut lint_section = |section: String, name, check: &dyn Fn(&mut SectionLinter<'_>)| {
             check(&mut SectionLinter { report: &mut report, path, section, name });
         };
-        part(String::new(), "", &|part| {
-            config.rule_files.iter().for_each(|pattern| check_rule_files(pattern, part));
+        lint_section(String::new(), "", &|lint_section| {
+            config.rule_files.iter().for_each(|pattern| check_rule_files(pattern, lint_section));
         });
         for (i, job) in config.jobs.iter().enumerate() {
-            part(format!("scrape_configs[{i}]"), &job.name, &|part| {
-                check_discovery(&job.discovery, part);
-                check_targets(job, part);
-                http_errors(&job.http).into_iter().for_each(|error| part.error(error));
+            lint_section(format!("scrape_configs[{i}]"), &job.name, &|lint_section| {
+                check_discovery(&job.discovery, lint_section);
+                check_targets(job, lint_section);
+                http_errors(&job.http).into_iter().for_each(|error| lint_section.error(error));
             });
         }
         for (i, entry) in config.alertmanagers.iter().enumerate() {
-            part(format!("alerting.alertmanagers[{i}]"), "", &|part| {
-                check_discovery(&entry.discovery, part);
-                http_errors(&entry.http).into_iter().for_each(|error| part.error(error));
+            lint_section(format!("alerting.alertmanagers[{i}]"), "", &|lint_section| {
+                check_discovery(&entry.discovery, lint_section);
+                http_errors(&entry.http).into_iter().for_each(|error| lint_section.error(error));
             });
         }
         for (i, entry) in config.remote_write.iter().enumerate() {
-            part(format!("remote_write[{i}]"), &entry.name, &|part| {
-                http_errors(&entry.http).into_iter().for_each(|error| part.error(error));
+            lint_section(format!("remote_write[{i}]"), &entry.name, &|lint_section| {
+                http_errors(&entry.http).into_iter().for_each(|error| lint_section.error(error));
             });
         }
         report

@@ -181,7 +181,7 @@ pub enum DnsRecordType {
 /// A group of targets that share labels.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TargetGroup {
-    /// Addresses as `HOST::PORT`.
+    /// Addresses as `HOST:PORT`.
     pub targets: Vec<String>,
     /// Labels applied to every target.
     pub labels: Vec<(String, String)>,
@@ -359,8 +359,9 @@ impl Config {
             let scheme = url.scheme_str().unwrap_or("http");
             let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
             let host = url.host().unwrap_or_default();
-            let shown = format!("{scheme}://{host}{port}{}", url.path());
-            let _ = writeln!(out, "- name: {}\n  url: {}", quoted(&remote.name), quoted(&shown));
+            let redacted_url = format!("{scheme}://{host}{port}{}", url.path());
+            let _ =
+                writeln!(out, "- name: {}\n  url: {}", quoted(&remote.name), quoted(&redacted_url));
         }
         out
     }

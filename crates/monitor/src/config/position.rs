@@ -25,8 +25,8 @@ impl fmt::Display for Position {
     }
 }
 
-fn position_of<T>(of: &Spanned<T>) -> Position {
-    Position(of.referenced.line(), of.referenced.column())
+fn position_of<T>(spanned: &Spanned<T>) -> Position {
+    Position(spanned.referenced.line(), spanned.referenced.column())
 }
 
 /// Returns the position of the field, or if possible the value, that `error` refers to.
@@ -41,20 +41,20 @@ pub(super) fn locate(
     let root: Spanned<YamlNode> =
         serde_saphyr::from_str_with_options(synod_monitor_rules::first_document(text), options)
             .ok()?;
-    let (mut at, mut node) = (None, &root);
+    let (mut position, mut node) = (None, &root);
     for word in identifiers(section) {
-        (at, node) = node.value.child(word).map(|(at, node)| (Some(at), node))?;
+        (position, node) = node.value.child(word).map(|(position, node)| (Some(position), node))?;
     }
     for word in identifiers(&error.field) {
         if let Some((field, inner)) = node.value.child(word) {
-            (at, node) = (Some(field), inner);
+            (position, node) = (Some(field), inner);
         }
     }
-    let Some(wanted) = error.value.as_deref() else { return at };
+    let Some(wanted) = error.value.as_deref() else { return position };
     // File names in errors are already resolved against `base`.
     let is_wanted =
         |value: &str| !value.is_empty() && (value == wanted || resolve_path(base, value) == wanted);
-    node.find_value(&is_wanted).or(at)
+    node.find_value(&is_wanted).or(position)
 }
 
 /// Splits `text` into identifiers and list indices.
@@ -99,8 +99,8 @@ impl FindValue for Spanned<YamlNode> {
 }
 
 impl<'de> Deserialize<'de> for YamlNode {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<YamlNode, D::Error> {
-        from.deserialize_any(NodeVisitor)
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<YamlNode, D::Error> {
+        deserializer.deserialize_any(NodeVisitor)
     }
 }
 
@@ -141,17 +141,17 @@ impl<'de> Visitor<'de> for NodeVisitor {
         Ok(YamlNode::Value(String::new()))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut from: A) -> Result<YamlNode, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<YamlNode, A::Error> {
         let mut items = Vec::new();
-        while let Some(item) = from.next_element()? {
+        while let Some(item) = seq.next_element()? {
             items.push(item);
         }
         Ok(YamlNode::List(items))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut from: A) -> Result<YamlNode, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<YamlNode, A::Error> {
         let mut fields = Vec::new();
-        while let Some(field) = from.next_entry()? {
+        while let Some(field) = map.next_entry()? {
             fields.push(field);
         }
         Ok(YamlNode::Fields(fields))

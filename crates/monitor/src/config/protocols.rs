@@ -67,8 +67,9 @@ fn accept_header<'a>(names: impl Iterator<Item = &'a str>, escaping: &str) -> St
     let (mut out, mut weight) = (String::new(), PROTOCOLS.len() + 1);
     for (_, media_type, any_name) in names.filter_map(|name| PROTOCOLS.iter().find(|f| f.0 == name))
     {
-        let names = if *any_name { format!(";escaping={escaping}") } else { String::new() };
-        out += &format!("{media_type}{names};q=0.{weight},");
+        let escaping_param =
+            if *any_name { format!(";escaping={escaping}") } else { String::new() };
+        out += &format!("{media_type}{escaping_param};q=0.{weight},");
         weight -= 1;
     }
     out + &format!("*/*;q=0.{weight}")
@@ -77,17 +78,17 @@ fn accept_header<'a>(names: impl Iterator<Item = &'a str>, escaping: &str) -> St
 /// Returns the escaping scheme to request from targets. The `legacy` validation scheme defaults to
 /// underscores.
 fn escaping<'a>(scrape: &'a Scrape, global: &'a Global) -> Validated<&'a str> {
-    let classic = |scheme: &str, field: &str| match scheme {
+    let parse_is_legacy = |scheme: &str, field: &str| match scheme {
         "" | "utf8" => Ok(false),
         "legacy" => Ok(true),
         other => Err(FieldError::invalid(field, other, "is neither utf8 nor legacy")),
     };
     let (job_scheme, global_scheme) =
         (&*scrape.metric_name_validation_scheme, &*global.metric_name_validation_scheme);
-    let all_classic = classic(global_scheme, "global.metric_name_validation_scheme")?;
-    let own_classic = classic(job_scheme, "metric_name_validation_scheme")?;
-    let is_classic = if job_scheme.is_empty() { all_classic } else { own_classic };
-    let default = if is_classic { UNDERSCORES } else { ALLOW_UTF8 };
+    let global_is_legacy = parse_is_legacy(global_scheme, "global.metric_name_validation_scheme")?;
+    let job_is_legacy = parse_is_legacy(job_scheme, "metric_name_validation_scheme")?;
+    let is_legacy = if job_scheme.is_empty() { global_is_legacy } else { job_is_legacy };
+    let default = if is_legacy { UNDERSCORES } else { ALLOW_UTF8 };
     let inherited = if job_scheme.is_empty() { &*global.metric_name_escaping_scheme } else { "" };
     let choice = [&*scrape.metric_name_escaping_scheme, inherited, default];
     let escaping = choice.into_iter().find(|choice| !choice.is_empty()).unwrap_or(default);
@@ -99,7 +100,7 @@ fn escaping<'a>(scrape: &'a Scrape, global: &'a Global) -> Validated<&'a str> {
             &format!("is not one of {choices}"),
         ));
     }
-    if escaping == ALLOW_UTF8 && is_classic {
+    if escaping == ALLOW_UTF8 && is_legacy {
         let reason =
             "allow-utf-8 cannot be combined with a metric_name_validation_scheme of legacy";
         return Err(FieldError::new("metric_name_escaping_scheme", reason));
@@ -114,26 +115,32 @@ mod tests {
     #[test]
     fn scrape_accept_header_matches_prometheus() {
         const OPEN: &str = "application/openmetrics-text;version=1.0.0;escaping=";
-        let of = |per_job: &str, global_yaml: &str| {
-            let read = |text: &str| serde_saphyr::from_str(text).expect("fields");
+        let resolve_protocols = |per_job: &str, global_yaml: &str| {
+            let read = |text: &str| serde_saphyr::from_str(text).unwrap();
             let (scrape, global): (Scrape, Global) =
-                (serde_saphyr::from_str(per_job).expect("fields"), read(global_yaml));
+                (serde_saphyr::from_str(per_job).unwrap(), read(global_yaml));
             job_accept(&scrape, &global)
         };
-        let plain = "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.6,\
+        let expected_accept = "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.6,\
                      application/openmetrics-text;version=0.0.1;q=0.5,\
                      text/plain;version=1.0.0;escaping=allow-utf-8;q=0.4,\
                      text/plain;version=0.0.4;q=0.3,*/*;q=0.2";
-        assert_eq!(of("{}", "{}"), Ok((plain.into(), false)));
-        assert_eq!(default_accept(), plain);
+        assert_eq!(resolve_protocols("{}", "{}"), Ok((expected_accept.into(), false)));
+        assert_eq!(default_accept(), expected_accept);
         let (accept, protobuf) =
-            of("{scrape_native_histograms: true}", "{}").expect("the call succeeds");
+            resolve_protocols("{scrape_native_histograms: true}", "{}").unwrap();
         assert!(protobuf && accept.starts_with(PROTOCOLS[0].1) && accept.ends_with("*/*;q=0.1"));
-        let one = "{scrape_protocols: [PrometheusText0.0.4]}";
-        assert_eq!(of("{}", one), Ok(("text/plain;version=0.0.4;q=0.6,*/*;q=0.5".into(), false)));
+        let single_protocol = "{scrape_protocols: [PrometheusText0.0.4]}";
+        assert_eq!(
+            resolve_protocols("{}", single_protocol),
+            Ok(("text/plain;version=0.0.4;q=0.6,*/*;q=0.5".into(), false))
+        );
         let only = "{scrape_protocols: [PrometheusProto]}";
-        assert!(of(only, one).expect("the call succeeds").1);
-        assert_eq!(of(only, "{scrape_native_histograms: false}"), Ok((plain.into(), false)));
+        assert!(resolve_protocols(only, single_protocol).unwrap().1);
+        assert_eq!(
+            resolve_protocols(only, "{scrape_native_histograms: false}"),
+            Ok((expected_accept.into(), false))
+        );
         for (per_job, global_yaml, escaping) in [
             ("{metric_name_validation_scheme: legacy}", "{}", "underscores"),
             ("{}", "{metric_name_validation_scheme: legacy}", "underscores"),
@@ -145,7 +152,7 @@ mod tests {
                 ALLOW_UTF8,
             ),
         ] {
-            let (accept, _) = of(per_job, global_yaml).expect("the call succeeds");
+            let (accept, _) = resolve_protocols(per_job, global_yaml).unwrap();
             assert!(
                 accept.starts_with(&format!("{OPEN}{escaping};")),
                 "{per_job} {global_yaml}: {accept}"
@@ -162,7 +169,7 @@ mod tests {
                 "cannot be combined with",
             ),
         ] {
-            let message = of(per_job, "{}").expect_err(per_job).message;
+            let message = resolve_protocols(per_job, "{}").expect_err(per_job).message;
             assert!(message.contains(reason), "{message}");
         }
     }

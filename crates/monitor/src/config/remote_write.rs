@@ -16,7 +16,7 @@ const SHARDS_MAX: usize = 50;
 pub(super) fn build_remote_write(
     raw: &yaml::RemoteWrite,
     base: &Path,
-    number: usize,
+    index: usize,
     ignored: &mut IgnoredFields<'_>,
 ) -> Validated<RemoteWrite> {
     ignored.add(raw.ignored());
@@ -35,7 +35,7 @@ pub(super) fn build_remote_write(
     if raw.queue_config.capacity.is_some() {
         ignored.add(vec!["queue_config.capacity"]);
     }
-    let name = if raw.name.is_empty() { format!("{number}") } else { raw.name.clone() };
+    let name = if raw.name.is_empty() { format!("{index}") } else { raw.name.clone() };
     Ok(RemoteWrite {
         name,
         url: raw.url.clone(),
@@ -67,9 +67,9 @@ fn build_queue(raw: &yaml::Queue) -> Validated<QueueConfig> {
         return Err(FieldError::verbatim("queue_config.min_shards", &message));
     }
     let ms = Duration::from_millis;
-    let first = duration_or(&raw.min_backoff, "queue_config.min_backoff", ms(30))?;
-    let longest = duration_or(&raw.max_backoff, "queue_config.max_backoff", ms(5_000))?;
-    if longest < first {
+    let min_backoff = duration_or(&raw.min_backoff, "queue_config.min_backoff", ms(30))?;
+    let max_backoff = duration_or(&raw.max_backoff, "queue_config.max_backoff", ms(5_000))?;
+    if max_backoff < min_backoff {
         return Err(FieldError::verbatim(
             "queue_config.max_backoff",
             "queue_config.max_backoff is shorter than min_backoff",
@@ -83,7 +83,7 @@ fn build_queue(raw: &yaml::Queue) -> Validated<QueueConfig> {
             "queue_config.batch_send_deadline",
             ms(5_000),
         )?,
-        backoff: (first, longest),
+        backoff: (min_backoff, max_backoff),
         retry_429: raw.retry_on_http_429,
         age_max: duration_or(
             &raw.sample_age_limit,
@@ -95,7 +95,7 @@ fn build_queue(raw: &yaml::Queue) -> Validated<QueueConfig> {
 
 /// Rejects headers that are fixed or that other settings control.
 fn check_headers(headers: &yaml::Map<String>) -> Validated<()> {
-    const FIXED: [&str; 12] = [
+    const RESERVED: [&str; 12] = [
         "host",
         "content-encoding",
         "content-length",
@@ -114,10 +114,10 @@ fn check_headers(headers: &yaml::Map<String>) -> Validated<()> {
         if lower == "authorization" {
             return Err(FieldError::new(
                 "headers",
-                "use basic_auth, authorization or oauth2 for authentication",
+                "the Authorization header cannot be set here: use basic_auth, authorization or oauth2",
             ));
         }
-        if FIXED.contains(&&*lower) {
+        if RESERVED.contains(&&*lower) {
             return Err(FieldError::invalid("headers", name, "is reserved and cannot be set"));
         }
     }

@@ -54,16 +54,13 @@ storage:
 
 #[test]
 fn full_config_is_parsed() {
-    let config = parse(WHOLE).expect("a configuration");
+    let config = parse(WHOLE).unwrap();
     let job = &config.jobs[0];
     let s = Duration::from_secs;
     assert_eq!((job.interval, job.timeout), (s(90), s(20)));
     assert_eq!((job.limits.body, job.limits.samples), (10 << 20, 1_000));
     assert_eq!(job.http.tls_config.ca_file, "/conf/ca.pem");
-    assert_eq!(
-        job.http.basic_auth.as_ref().expect("the entry exists").password_file,
-        "/conf/secret"
-    );
+    assert_eq!(job.http.basic_auth.as_ref().unwrap().password_file, "/conf/secret");
     assert_eq!(job.discovery.len(), 5);
     let Discovery::Static(groups) = &job.discovery[0] else { panic!("{:?}", job.discovery) };
     assert_eq!(groups[0].targets, ["a:1", "b:2"]);
@@ -78,17 +75,17 @@ fn full_config_is_parsed() {
     assert_eq!(remote.queue.shards, (1, 3));
     assert_eq!(config.ignored, ["scrape_configs[0] (node).kubernetes_sd_configs"]);
     // The rendered configuration contains no secrets.
-    let shown = config.to_yaml();
-    assert!(shown.contains("job_name: \"node\"") && !shown.contains("secret"), "{shown}");
-    assert!(parse(&shown).is_ok(), "{shown}");
+    let yaml = config.to_yaml();
+    assert!(yaml.contains("job_name: \"node\"") && !yaml.contains("secret"), "{yaml}");
+    assert!(parse(&yaml).is_ok(), "{yaml}");
 }
 
 #[test]
 fn rendered_config_can_be_parsed_again() {
     assert!(parse(&Config::default().to_yaml()).is_ok(), "{}", Config::default().to_yaml());
     let text = "remote_write: [{url: 'http://u:hush@h.example:9090/x'}]\n";
-    let shown = parse(text).expect(text).to_yaml();
-    assert!(shown.contains("http://h.example:9090/x") && !shown.contains("hush"), "{shown}");
+    let yaml = parse(text).expect(text).to_yaml();
+    assert!(yaml.contains("http://h.example:9090/x") && !yaml.contains("hush"), "{yaml}");
 }
 
 #[test]
@@ -106,7 +103,7 @@ fn null_fields_are_treated_as_absent() {
          rule_files:\n# - x\nscrape_configs:\n- job_name: a\n  relabel_configs:\n  params:\n  tls_config:\n  \
          basic_auth:\n  static_configs: [{targets: ['a:1'], labels: }]\n",
     )
-    .expect("a configuration");
+    .unwrap();
     assert_eq!(config.jobs.len(), 1);
 }
 
@@ -121,7 +118,7 @@ fn errors_do_not_leak_secrets() {
         let message = parse(text).err().unwrap_or_else(|| panic!("{text} is taken"));
         assert!(!message.contains("hush"), "{message}");
     }
-    let message = parse("scrape_configs:\n- job_name: a\n  nonsense: 1\n").err().expect("refused");
+    let message = parse("scrape_configs:\n- job_name: a\n  nonsense: 1\n").err().unwrap();
     assert!(
         message.contains("nonsense") && message.contains('3') && message.len() < 120,
         "{message}"
@@ -137,9 +134,10 @@ fn external_labels_expand_environment_variables() {
     let path = std::env::var("PATH").expect("the variable is set");
     let config =
         parse("global: {external_labels: {a: '${PATH}!', b: '$PATH', c: '$$x', d: '$NO_SUCH_1'}}");
-    let config = config.expect("a configuration");
-    let wanted = [("a", format!("{path}!")), ("b", path), ("c", "$x".into()), ("d", String::new())];
-    assert_eq!(config.external_labels, wanted.map(|(n, v)| (n.to_owned(), v)));
+    let config = config.unwrap();
+    let expected =
+        [("a", format!("{path}!")), ("b", path), ("c", "$x".into()), ("d", String::new())];
+    assert_eq!(config.external_labels, expected.map(|(n, v)| (n.to_owned(), v)));
 }
 
 #[test]
@@ -159,7 +157,7 @@ fn config_errors_name_the_invalid_field() {
         (job("static_configs: [{targets: a}]"), "line 3"),
         (job("file_sd_configs: [{files: [a.txt]}]"), "must end with"),
         (job("http_sd_configs: [{url: 'ftp://x/y'}]"), "is not an http:// or https:// URL"),
-        (job("dns_sd_configs: [{names: [x], type: A}]"), "need port"),
+        (job("dns_sd_configs: [{names: [x], type: A}]"), "port is required"),
         (job("relabel_configs: [{action: x}]"), "relabel_configs[0]: unknown action \"x\""),
         (job("relabel_configs: [{regex: '(', target_label: x}]"), "pattern \"(\""),
         (job("relabel_configs: [{source_labels: [x]}]"), "needs target_label"),
@@ -200,16 +198,16 @@ fn config_errors_include_line_and_column() {
         let error = parse(&text).err().unwrap_or_else(|| panic!("{text} is taken"));
         assert!(error.starts_with(message), "{method}{other}:\n{error}");
     }
-    let error = parse("global:\n  scrape_timeout: 2m\n").err().expect("refused");
+    let error = parse("global:\n  scrape_timeout: 2m\n").err().unwrap();
     assert!(error.starts_with("line 2 column 3: global.scrape_timeout is longer"), "{error}");
-    let twice = "scrape_configs:\n- job_name: a\n- scheme: http\n  job_name: a\n";
-    let error = parse(twice).err().expect("refused");
+    let duplicate_jobs = "scrape_configs:\n- job_name: a\n- scheme: http\n  job_name: a\n";
+    let error = parse(duplicate_jobs).err().unwrap();
     assert!(error.starts_with("line 4 column 3: scrape_configs[1] (a): job_name: used"), "{error}");
 }
 
 #[test]
 fn unusable_queue_config_is_rejected() {
-    let of = |queue: &str| {
+    let parse_queue = |queue: &str| {
         let config = parse(&format!("remote_write: [{{url: 'http://a/', queue_config: {queue}}}]"));
         config.map(|config| (config.remote_write[0].queue.clone(), config.ignored))
     };
@@ -221,28 +219,27 @@ fn unusable_queue_config_is_rejected() {
         ("{min_shards: 7, max_shards: 3}", "min_shards is 7, but max_shards is only 3"),
         ("{min_backoff: 10s}", "max_backoff is shorter than min_backoff"),
     ] {
-        let message = of(queue).expect_err(queue);
+        let message = parse_queue(queue).expect_err(queue);
         assert!(message.contains(reason), "{message}");
     }
-    let (queue, ignored) =
-        of("{capacity: 9, min_backoff: 1s, max_backoff: 1s}").expect("the call succeeds");
+    let (queue, ignored) = parse_queue("{capacity: 9, min_backoff: 1s, max_backoff: 1s}").unwrap();
     assert_eq!((queue.shards, queue.samples_max), ((1, 50), 2_000));
     assert_eq!(ignored, ["remote_write[0].queue_config.capacity"]);
 }
 
 #[test]
 fn zero_limit_means_global_limit_or_unlimited() {
-    let of = |per_job: &str, global: &str| {
+    let parse_limits = |per_job: &str, global: &str| {
         let text = format!("global: {{{global}}}\nscrape_configs: [{{job_name: a, {per_job}}}]");
         let limits = parse(&text).expect("the input is valid").jobs[0].limits;
         (limits.body, limits.samples)
     };
-    assert_eq!(of("", ""), (64 << 20, 0));
-    assert_eq!(of("body_size_limit: 0", ""), (0, 0));
-    assert_eq!(of("", "body_size_limit: 0"), (0, 0));
+    assert_eq!(parse_limits("", ""), (64 << 20, 0));
+    assert_eq!(parse_limits("body_size_limit: 0", ""), (0, 0));
+    assert_eq!(parse_limits("", "body_size_limit: 0"), (0, 0));
     let global = "body_size_limit: 1MB, sample_limit: 5";
-    assert_eq!(of("body_size_limit: 0, sample_limit: 0", global), (1 << 20, 5));
-    assert_eq!(of("body_size_limit: 2MB, sample_limit: 6", global), (2 << 20, 6));
+    assert_eq!(parse_limits("body_size_limit: 0, sample_limit: 0", global), (1 << 20, 5));
+    assert_eq!(parse_limits("body_size_limit: 2MB, sample_limit: 6", global), (2 << 20, 6));
 }
 
 #[test]
@@ -280,7 +277,7 @@ fn min_bucket_factor_maps_to_schema() {
             "scrape_configs:\n- job_name: a\n  native_histogram_bucket_limit: 160\n  \
              native_histogram_min_bucket_factor: {factor}\n"
         );
-        let config = parse(&text).expect("a configuration");
+        let config = parse(&text).unwrap();
         assert_eq!(config.jobs[0].limits.buckets, 160);
         assert!(config.ignored.is_empty(), "{:?}", config.ignored);
         config.jobs[0].limits.max_schema
@@ -324,16 +321,16 @@ fn sizes_have_units() {
 fn target_groups_parse_from_yaml_or_json() {
     let json = r#"[{"targets": ["a:1"], "labels": {"x": "y"}}]"#;
     let yaml = "- targets: [\"a:1\"]\n  labels:\n    x: y\n";
-    let wanted =
+    let expected =
         TargetGroup { targets: vec!["a:1".into()], labels: vec![("x".into(), "y".into())] };
     for text in [json, yaml] {
-        assert_eq!(parse_target_groups(text).expect("groups"), std::slice::from_ref(&wanted));
+        assert_eq!(parse_target_groups(text).unwrap(), std::slice::from_ref(&expected));
     }
     assert!(parse_target_groups("[{\"target\": []}]").is_err());
-    let without = parse_target_groups("- targets: [a]\n  labels: {env: }\n- labels:\n  targets:\n")
-        .expect("groups");
-    assert_eq!(without[0].labels, [("env".to_owned(), String::new())]);
-    assert_eq!(without[1], TargetGroup::default());
+    let sparse_groups =
+        parse_target_groups("- targets: [a]\n  labels: {env: }\n- labels:\n  targets:\n").unwrap();
+    assert_eq!(sparse_groups[0].labels, [("env".to_owned(), String::new())]);
+    assert_eq!(sparse_groups[1], TargetGroup::default());
 }
 
 proptest::proptest! {
@@ -344,10 +341,10 @@ proptest::proptest! {
     }
 
     #[test]
-    fn no_line_of_a_real_file_changed_makes_it_panic(at in 0usize..1_700, with in "[ -~\n]{0,3}") {
+    fn no_line_of_a_real_file_changed_makes_it_panic(offset in 0usize..1_700, with in "[ -~\n]{0,3}") {
         let mut text = WHOLE.to_owned();
-        let at = at.min(text.len() - 1);
-        text.replace_range(at..=at, &with);
+        let position = offset.min(text.len() - 1);
+        text.replace_range(position..=position, &with);
         let _ = parse(&text);
     }
 }

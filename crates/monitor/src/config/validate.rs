@@ -64,10 +64,10 @@ impl ConfigError<'_> {
 /// Reads `prometheus.yml`.
 pub(super) fn parse_config(text: &str, base: &Path) -> Result<Config, String> {
     let file = yaml::parse_config(text)?;
-    let others =
+    let included_configs =
         included_files(&file, base).map_err(|error| ConfigError::from(error).render(text, base))?;
     let mut included = Vec::new();
-    for other in &others {
+    for other in &included_configs {
         let file =
             yaml::parse_scrape_file(&other.1).map_err(|reason| format!("{}: {reason}", other.0))?;
         let scrapes = file.scrape_configs.into_iter().enumerate();
@@ -81,7 +81,7 @@ pub(super) fn parse_config(text: &str, base: &Path) -> Result<Config, String> {
 
 /// Returns the path and contents of each file in `scrape_config_files`.
 fn included_files(file: &File, base: &Path) -> Validated<Vec<(String, String)>> {
-    let mut jobs = Vec::new();
+    let mut files = Vec::new();
     for pattern in &file.scrape_config_files {
         let error = |reason: String| {
             FieldError::new("scrape_config_files", &format!("{pattern:?}: {reason}"))
@@ -92,10 +92,10 @@ fn included_files(file: &File, base: &Path) -> Validated<Vec<(String, String)>> 
             let name = path.display().to_string();
             let text = crate::files::read(&path);
             let text = text.map_err(|e| error(format!("{name}: {e}")))?;
-            jobs.push((name, text));
+            files.push((name, text));
         }
     }
-    Ok(jobs)
+    Ok(files)
 }
 
 /// A scrape config with its source file (`None` for the main file) and its index in that file.
@@ -307,7 +307,7 @@ fn build_job(
     };
     let (accept, protobuf) = protocols::job_accept(scrape, global)?;
     let classic = scrape.always_scrape_classic_histograms;
-    let found = SdConfigs {
+    let sd_configs = SdConfigs {
         statics: &scrape.static_configs,
         file: &scrape.file_sd_configs,
         http: &scrape.http_sd_configs,
@@ -332,7 +332,7 @@ fn build_job(
         relabel: relabel_rules(&scrape.relabel_configs, "relabel_configs")?,
         metric_relabel: relabel_rules(&scrape.metric_relabel_configs, "metric_relabel_configs")?,
         limits,
-        discovery: build_discovery(&found, !scrape.relabel_configs.is_empty(), base, ignored)?,
+        discovery: build_discovery(&sd_configs, !scrape.relabel_configs.is_empty(), base, ignored)?,
         http: http(scrape.http(), base, ignored)?,
     })
 }
@@ -377,15 +377,16 @@ struct SdConfigs<'a> {
 /// Validates the discovery settings. If `relabelled`, addresses are not checked because relabelling
 /// may rewrite them.
 fn build_discovery(
-    found: &SdConfigs<'_>,
+    sd_configs: &SdConfigs<'_>,
     relabelled: bool,
     base: &Path,
     ignored: &mut IgnoredFields<'_>,
 ) -> Validated<Vec<Discovery>> {
     let mut discoveries = Vec::new();
-    if !found.statics.is_empty() {
-        let groups: Vec<TargetGroup> = found.statics.iter().cloned().map(target_group).collect();
-        for source in found.statics {
+    if !sd_configs.statics.is_empty() {
+        let groups: Vec<TargetGroup> =
+            sd_configs.statics.iter().cloned().map(target_group).collect();
+        for source in sd_configs.statics {
             check_label_names(source.labels.keys(), "static_configs.labels")?;
         }
         for target in groups.iter().flat_map(|g| &g.targets) {
@@ -397,7 +398,7 @@ fn build_discovery(
         }
         discoveries.push(Discovery::Static(groups));
     }
-    for file in found.file {
+    for file in sd_configs.file {
         if file.files.is_empty() {
             return Err(FieldError::verbatim("files", "files is empty").within("file_sd_configs"));
         }
@@ -409,8 +410,8 @@ fn build_discovery(
                     "has a * in a directory name",
                 ));
             }
-            let ends = [".yml", ".yaml", ".json", ".YML", ".YAML", ".JSON"];
-            let has_known_extension = ends.iter().any(|e| pattern.ends_with(e));
+            let extensions = [".yml", ".yaml", ".json", ".YML", ".YAML", ".JSON"];
+            let has_known_extension = extensions.iter().any(|e| pattern.ends_with(e));
             if !has_known_extension {
                 return Err(FieldError::invalid(
                     "file_sd_configs",
@@ -427,7 +428,7 @@ fn build_discovery(
         let patterns = file.files.iter().map(|p| resolve_path(base, p)).collect();
         discoveries.push(Discovery::File { patterns, interval: interval.min(FILE_SD_INTERVAL) });
     }
-    for source in found.http {
+    for source in sd_configs.http {
         ignored.add(source.ignored());
         check_url(&source.url).map_err(|error| error.within("http_sd_configs"))?;
         let interval =
@@ -435,10 +436,10 @@ fn build_discovery(
         let http = Box::new(http(source.http(), base, ignored)?);
         discoveries.push(Discovery::Http { url: source.url.clone(), interval, http });
     }
-    for source in found.dns {
+    for source in sd_configs.dns {
         discoveries.push(build_dns(source)?);
     }
-    for source in found.synod {
+    for source in sd_configs.synod {
         let name = "synod_sd_configs.refresh_interval";
         let interval = duration_or(&source.refresh_interval, name, REGISTRY_SD_INTERVAL)?;
         discoveries.push(Discovery::Registry { services: source.services.clone(), interval });
@@ -466,7 +467,12 @@ fn build_dns(raw: &yaml::DnsSd) -> Validated<Discovery> {
     let port = match (kind, raw.port) {
         (DnsRecordType::Srv, _) => 0,
         (_, Some(port)) if port > 0 => port,
-        _ => return Err(FieldError::new("dns_sd_configs", "records other than SRV need port")),
+        _ => {
+            return Err(FieldError::new(
+                "dns_sd_configs",
+                "port is required for record types other than SRV",
+            ));
+        }
     };
     let interval = duration_or(
         &raw.refresh_interval,
@@ -485,7 +491,7 @@ fn build_alertmanagers(
     if !matches!(raw.api_version.as_deref(), None | Some("v2")) {
         return Err(FieldError::new("api_version", "only v2 is supported"));
     }
-    let found = SdConfigs {
+    let sd_configs = SdConfigs {
         statics: &raw.static_configs,
         file: &raw.file_sd_configs,
         http: &raw.http_sd_configs,
@@ -493,7 +499,7 @@ fn build_alertmanagers(
         synod: &raw.synod_sd_configs,
     };
     Ok(AlertmanagerConfig {
-        discovery: build_discovery(&found, !raw.relabel_configs.is_empty(), base, ignored)?,
+        discovery: build_discovery(&sd_configs, !raw.relabel_configs.is_empty(), base, ignored)?,
         scheme: parse_scheme(&raw.scheme)?,
         path_prefix: raw.path_prefix.clone(),
         timeout: duration_or(&raw.timeout, "timeout", Duration::from_secs(10))?,
@@ -503,10 +509,10 @@ fn build_alertmanagers(
 }
 
 pub(super) fn relabel_rules(rules: &[yaml::Relabel], location: &str) -> Validated<Vec<Rule>> {
-    let named = |(i, rule): (usize, &yaml::Relabel)| {
+    let convert_rule = |(i, rule): (usize, &yaml::Relabel)| {
         relabel_rule(rule).map_err(|error| error.within(&format!("{location}[{i}]")))
     };
-    rules.iter().enumerate().map(named).collect()
+    rules.iter().enumerate().map(convert_rule).collect()
 }
 
 fn relabel_rule(raw: &yaml::Relabel) -> Validated<Rule> {
@@ -560,9 +566,9 @@ fn optional_size(text: &Option<String>, name: &str) -> Validated<Option<u64>> {
         .ok_or_else(|| FieldError::invalid(name, text, "is not a valid size (such as 10MB)"))
 }
 
-/// Returns the default `default` if `length` is zero.
-fn nonzero_or(length: Duration, default: Duration) -> Duration {
-    if length.is_zero() { default } else { length }
+/// Returns `default` if `duration` is zero.
+fn nonzero_or(duration: Duration, default: Duration) -> Duration {
+    if duration.is_zero() { default } else { duration }
 }
 
 /// Rejects empty label names.
@@ -587,12 +593,13 @@ pub fn parse_size(text: &str) -> Option<u64> {
     while !rest.is_empty() {
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let number: f64 = rest[..end].parse().ok()?;
-        let unit = rest[end..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |at| end + at);
-        let letters = rest[end..unit].strip_suffix('B')?;
+        let unit_end =
+            rest[end..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |pos| end + pos);
+        let letters = rest[end..unit_end].strip_suffix('B')?;
         let letters = letters.strip_suffix('i').filter(|l| !l.is_empty()).unwrap_or(letters);
         let power = ["", "K", "M", "G", "T", "P", "E"].iter().position(|l| *l == letters)?;
         sum += number * 1024f64.powi(power as i32);
-        rest = &rest[unit..];
+        rest = &rest[unit_end..];
     }
     (!text.is_empty()).then_some(sum as u64)
 }
@@ -621,15 +628,15 @@ pub(super) fn check_url(text: &str) -> Validated<()> {
 /// Redacts the username and password in a URL, even if a slash in the password makes the URL
 /// invalid.
 pub(crate) fn redact_url(url: &str) -> String {
-    let after = url.find("://").map_or(0, |at| at + 3);
-    let end = url[after..].find('/').map_or(url.len(), |at| after + at);
-    let authority = &url[after..end];
+    let authority_start = url.find("://").map_or(0, |pos| pos + 3);
+    let end = url[authority_start..].find('/').map_or(url.len(), |pos| authority_start + pos);
+    let authority = &url[authority_start..end];
     let host = authority.rsplit('@').next().unwrap_or(authority);
     let port = host.rsplit_once(':').map_or("", |(_, port)| port);
     // A non-numeric port may really be the start of a password.
     let is_valid = host.ends_with(']') || port.bytes().all(|b| b.is_ascii_digit());
-    match if is_valid { authority.rfind('@') } else { url[after..].rfind('@') } {
-        Some(at) => format!("{}…{}", &url[..after], &url[after + at..]),
+    match if is_valid { authority.rfind('@') } else { url[authority_start..].rfind('@') } {
+        Some(pos) => format!("{}…{}", &url[..authority_start], &url[authority_start + pos..]),
         None => url.to_owned(),
     }
 }
@@ -637,9 +644,9 @@ pub(crate) fn redact_url(url: &str) -> String {
 /// Expands the environment variables `$NAME` and `${NAME}`. `$$` is a literal dollar sign.
 fn expand_env(text: &str) -> String {
     let (mut out, mut rest) = (String::new(), text);
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
+    while let Some(pos) = rest.find('$') {
+        out.push_str(&rest[..pos]);
+        rest = &rest[pos + 1..];
         let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
         let (name, after) = if let Some(inner) = rest.strip_prefix('{') {
             match inner.split_once('}') {

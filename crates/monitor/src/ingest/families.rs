@@ -22,13 +22,13 @@ pub(crate) struct Family {
 pub(crate) fn family_of<'a>(name: &str, kind: impl Fn(&str) -> Option<&'a str>) -> String {
     for suffix in ["_bucket", "_sum", "_count", "_total", "_created", "_info"] {
         if let Some(base) = name.strip_suffix(suffix) {
-            let of = kind(base).unwrap_or_default();
+            let base_kind = kind(base).unwrap_or_default();
             let belongs = match suffix {
-                "_bucket" => of.ends_with("histogram"),
-                "_sum" | "_count" => of.ends_with("histogram") || of == "summary",
-                "_created" => !matches!(of, "" | "gauge"),
-                "_total" => of == "counter",
-                _ => of == "info",
+                "_bucket" => base_kind.ends_with("histogram"),
+                "_sum" | "_count" => base_kind.ends_with("histogram") || base_kind == "summary",
+                "_created" => !matches!(base_kind, "" | "gauge"),
+                "_total" => base_kind == "counter",
+                _ => base_kind == "info",
             };
             if belongs {
                 return base.to_owned();
@@ -136,7 +136,7 @@ impl Histogram {
     /// Returns the native histogram in this message, if any.
     pub fn native(&self, gauge: bool) -> Option<WireHistogram> {
         let float = self.count_float > 0.0 || self.zero_count_float > 0.0;
-        let written = WireHistogram {
+        let wire = WireHistogram {
             count_int: (!float).then_some(self.count),
             count_float: float.then_some(self.count_float),
             sum: self.sum,
@@ -153,7 +153,7 @@ impl Histogram {
             reset_hint: if gauge { 3 } else { 0 },
             ..WireHistogram::default()
         };
-        is_native(&written).then_some(written)
+        is_native(&wire).then_some(wire)
     }
 }
 
@@ -172,21 +172,24 @@ pub(crate) fn decode(
 ) -> Result<(BTreeMap<String, Family>, bool), String> {
     let (mut families, mut has_timestamp) = (BTreeMap::<String, Family>::new(), false);
     while !body.is_empty() {
-        let read = MetricFamily::decode_length_delimited(&mut body).map_err(|e| e.to_string())?;
-        if read.name.is_empty() {
+        let message =
+            MetricFamily::decode_length_delimited(&mut body).map_err(|e| e.to_string())?;
+        if message.name.is_empty() {
             return Err("a metric family has no name".into());
         }
         let kinds = ["counter", "gauge", "summary", "untyped", "histogram"];
-        let kind = usize::try_from(read.kind).ok().and_then(|k| kinds.get(k));
-        let kind =
-            kind.ok_or_else(|| format!("{}: unsupported metric type {}", read.name, read.kind))?;
-        let family = families.entry(read.name.clone()).or_default();
+        let kind = usize::try_from(message.kind).ok().and_then(|k| kinds.get(k));
+        let kind = kind
+            .ok_or_else(|| format!("{}: unsupported metric type {}", message.name, message.kind))?;
+        let family = families.entry(message.name.clone()).or_default();
         family.kind = (*kind).to_owned();
-        family.help = read.help;
-        for metric in read.metric {
+        family.help = message.help;
+        for metric in message.metric {
             has_timestamp |= metric.timestamp_ms.is_some_and(|t| t != 0);
-            memory.grow(expanded_bytes(&read.name, &metric)).map_err(|error| error.to_string())?;
-            flatten_metric(&read.name, metric, &mut family.samples);
+            memory
+                .grow(expanded_bytes(&message.name, &metric))
+                .map_err(|error| error.to_string())?;
+            flatten_metric(&message.name, metric, &mut family.samples);
         }
     }
     Ok((families, has_timestamp))

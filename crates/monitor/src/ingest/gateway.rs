@@ -32,7 +32,8 @@ const GROUPS_MAX: usize = 10_000;
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of samples across all groups.
 const SAMPLES_MAX: usize = 200_000;
-/// Pushed labels are in memory in their group, and twice more while all groups are saved.
+/// Copies of each pushed label in memory: one in its group, and two more while the groups are being
+/// saved.
 const LABEL_COPIES: usize = 3;
 /// Interval at which pushed samples are appended again.
 const APPEND_INTERVAL: Duration = Duration::from_secs(15);
@@ -48,12 +49,12 @@ type GroupingKey = BTreeMap<String, String>;
 pub(crate) struct Gateway {
     groups: Mutex<Groups>,
     /// The generation of `groups` that is on disk.
-    saved: Mutex<u64>,
+    saved_generation: Mutex<u64>,
 }
 
 #[derive(Default)]
 struct Groups {
-    all: BTreeMap<GroupingKey, Group>,
+    by_key: BTreeMap<GroupingKey, Group>,
     generation: u64,
 }
 
@@ -62,8 +63,8 @@ struct Groups {
 struct Group {
     families: BTreeMap<String, Family>,
     /// Times of the last successful and last failed push, in Unix seconds.
-    pushed: f64,
-    failed: f64,
+    pushed_at: f64,
+    failed_at: f64,
 }
 
 /// The on-disk form of a group.
@@ -117,8 +118,8 @@ pub(crate) fn handle(monitor: &Monitor, request: &Request<Bytes>) -> Response<By
 }
 
 fn apply_request(monitor: &Monitor, request: &Request<Bytes>) -> Result<StatusCode, HttpError> {
-    let bad = |reason: String| (StatusCode::BAD_REQUEST, reason);
-    let key = parse_grouping_key(request.uri().path()).map_err(bad)?;
+    let bad_request = |reason: String| (StatusCode::BAD_REQUEST, reason);
+    let key = parse_grouping_key(request.uri().path()).map_err(bad_request)?;
     let form = Params::new(request.uri().query().unwrap_or_default(), &[]);
     let (gateway, now) = (monitor.gateway(), now_ms());
     let mut reservation = Reservation::default();
@@ -173,12 +174,12 @@ fn apply_push(
     reservation: &mut Reservation,
 ) -> Result<Vec<String>, Rejection> {
     let new = parse_push(request, key, reservation)?;
-    let stored = monitor.gateway().kept_bytes(key, &new, replace_all);
-    reservation.grow(stored * LABEL_COPIES).map_err(Rejection::exhausted)?;
+    let kept_bytes = monitor.gateway().kept_bytes(key, &new, replace_all);
+    reservation.grow(kept_bytes * LABEL_COPIES).map_err(Rejection::exhausted)?;
     let (names, mut acquired) = (new.keys().cloned().collect(), Vec::new());
     // Create the series first, so that the client is informed if a limit is hit.
     let mut samples = new.values().flat_map(|family| &family.samples);
-    let room = samples.try_for_each(|(labels, _)| match monitor.series(labels) {
+    let acquire_result = samples.try_for_each(|(labels, _)| match monitor.series(labels) {
         Ok(id) => {
             acquired.push(id);
             Ok(())
@@ -188,7 +189,7 @@ fn apply_push(
             Err(Rejection { status, ..Rejection::invalid(format!("{labels}: {reason}")) })
         }
     });
-    let pushed = room.and_then(|()| {
+    let pushed = acquire_result.and_then(|()| {
         let ended =
             monitor.gateway().push(key, new, replace_all, now).map_err(Rejection::invalid)?;
         append(monitor, key, &ended, now);
@@ -208,9 +209,9 @@ fn notify_peers(monitor: &Monitor, path: &str, families: Option<&[String]>) {
         query.append_pair("families", &names.join(","));
     }
     let query = query.finish();
-    let forget =
+    let delete_request =
         |peer: &Peer| Request::delete(format!("{}{path}?{query}", peer.url)).body(Bytes::new());
-    fanout.broadcast(forget, |_| Ok(()));
+    fanout.broadcast(delete_request, |_| Ok(()));
     for warning in fanout.warnings() {
         tracing::warn!(
             path,
@@ -253,9 +254,9 @@ fn parse_grouping_key(path: &str) -> Result<GroupingKey, String> {
             Some(name) => (name.to_owned(), base64(value)?),
             None => (name, decoded(value)?),
         };
-        let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+        let is_valid_name = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
             && name.starts_with(|c: char| !c.is_ascii_digit());
-        if !plain || name == NAME || name.starts_with("__") {
+        if !is_valid_name || name == NAME || name.starts_with("__") {
             return Err(format!("invalid label name {name:?} in the URL"));
         }
         if labels.is_empty() && (name != "job" || value.is_empty()) {
@@ -281,24 +282,26 @@ fn parse_push(
     key: &GroupingKey,
     reservation: &mut Reservation,
 ) -> Result<BTreeMap<String, Family>, Rejection> {
-    let kind = request.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
-    let kind = kind.unwrap_or_default();
-    let refuse = |(status, reason): (StatusCode, String)| Rejection {
+    let content_type_header =
+        request.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
+    let content_type = content_type_header.unwrap_or_default();
+    let to_rejection = |(status, reason): (StatusCode, String)| Rejection {
         status,
         ..Rejection::malformed(reason)
     };
-    let body = decode_body(request.headers(), request.body(), BODY_BYTES_MAX).map_err(refuse)?;
-    let read = if kind.starts_with("application/vnd.google.protobuf") {
-        check_delimited(&body).map_err(refuse)?;
+    let body =
+        decode_body(request.headers(), request.body(), BODY_BYTES_MAX).map_err(to_rejection)?;
+    let parsed = if content_type.starts_with("application/vnd.google.protobuf") {
+        check_delimited(&body).map_err(to_rejection)?;
         families::decode(&body, reservation)
     } else {
-        check_text(&body, b"\n").map_err(refuse)?;
+        check_text(&body, b"\n").map_err(to_rejection)?;
         // Pushed files may be in any encoding that editors and shells produce.
         let text =
             synod_base::decode_text(&body).map_err(|e| Rejection::malformed(e.to_string()))?;
-        parse_text(&text, kind.starts_with("application/openmetrics-text"))
+        parse_text(&text, content_type.starts_with("application/openmetrics-text"))
     };
-    let (mut families, has_timestamp) = read.map_err(|reason| {
+    let (mut families, has_timestamp) = parsed.map_err(|reason| {
         reservation.refusal().map_or_else(|| Rejection::malformed(reason), Rejection::exhausted)
     })?;
     if has_timestamp {
@@ -327,7 +330,7 @@ fn parse_text(text: &str, openmetrics: bool) -> Result<(BTreeMap<String, Family>
     let (mut lines, mut families) = (Vec::new(), BTreeMap::<String, Family>::new());
     let mut has_timestamp = false;
     let sample = |line: exposition::SampleLine<'_>| {
-        has_timestamp |= line.at.is_some();
+        has_timestamp |= line.timestamp_ms.is_some();
         lines.push((parse_labels(line.series)?, line.value));
         Ok(())
     };
@@ -350,7 +353,7 @@ fn parse_text(text: &str, openmetrics: bool) -> Result<(BTreeMap<String, Family>
 }
 
 impl Gateway {
-    /// Returns the memory of the stored labels that a push does not replace.
+    /// Returns the size in bytes of the stored labels that a push does not replace.
     fn kept_bytes(
         &self,
         key: &GroupingKey,
@@ -359,7 +362,7 @@ impl Gateway {
     ) -> usize {
         let groups = lock_ignoring_poison(&self.groups);
         let mut bytes = 0;
-        for (other, group) in &groups.all {
+        for (other, group) in &groups.by_key {
             for (name, family) in &group.families {
                 let replaced = other == key && (replace_all || new.contains_key(name));
                 if !replaced {
@@ -380,7 +383,7 @@ impl Gateway {
     ) -> Result<Vec<Labels>, String> {
         let mut groups = lock_ignoring_poison(&self.groups);
         for (name, family) in &new {
-            let other = groups.all.iter().filter(|(k, _)| *k != key);
+            let other = groups.by_key.iter().filter(|(k, _)| *k != key);
             let other = other.filter_map(|(_, g)| g.families.get(name));
             let kind = |f: &Family| match &*f.kind {
                 "untyped" | "unknown" => String::new(),
@@ -393,25 +396,29 @@ impl Gateway {
                 ));
             }
         }
-        let before = groups.all.get(key).cloned().unwrap_or_default();
+        let before = groups.by_key.get(key).cloned().unwrap_or_default();
         let mut after = if replace_all { BTreeMap::new() } else { before.families.clone() };
         after.extend(new);
         let count =
             |f: &BTreeMap<String, Family>| f.values().map(|f| f.samples.len()).sum::<usize>();
-        let others: usize =
-            groups.all.iter().filter(|(k, _)| *k != key).map(|(_, g)| count(&g.families)).sum();
-        if others + count(&after) > SAMPLES_MAX {
-            return Err(format!("there would be more than {SAMPLES_MAX} pushed samples"));
+        let other_samples: usize =
+            groups.by_key.iter().filter(|(k, _)| *k != key).map(|(_, g)| count(&g.families)).sum();
+        if other_samples + count(&after) > SAMPLES_MAX {
+            return Err(format!(
+                "this push would exceed the limit of {SAMPLES_MAX} pushed samples"
+            ));
         }
-        let left = |families: &BTreeMap<String, Family>| -> BTreeSet<Labels> {
+        let series_labels = |families: &BTreeMap<String, Family>| -> BTreeSet<Labels> {
             families.values().flat_map(|f| f.samples.iter().map(|(l, _)| l.clone())).collect()
         };
-        let ended = left(&before.families).difference(&left(&after)).cloned().collect();
-        if groups.all.len() >= GROUPS_MAX && !groups.all.contains_key(key) {
+        let ended =
+            series_labels(&before.families).difference(&series_labels(&after)).cloned().collect();
+        if groups.by_key.len() >= GROUPS_MAX && !groups.by_key.contains_key(key) {
             return Err(format!("the limit of {GROUPS_MAX} pushed groups is reached"));
         }
-        let group = Group { families: after, pushed: now as f64 / 1e3, failed: before.failed };
-        groups.all.insert(key.clone(), group);
+        let group =
+            Group { families: after, pushed_at: now as f64 / 1e3, failed_at: before.failed_at };
+        groups.by_key.insert(key.clone(), group);
         groups.generation += 1;
         Ok(ended)
     }
@@ -419,8 +426,8 @@ impl Gateway {
     /// Records a failed push, creating the group if necessary.
     fn record_failure(&self, key: &GroupingKey, now: i64) {
         let mut groups = lock_ignoring_poison(&self.groups);
-        if groups.all.len() < GROUPS_MAX || groups.all.contains_key(key) {
-            groups.all.entry(key.clone()).or_default().failed = now as f64 / 1e3;
+        if groups.by_key.len() < GROUPS_MAX || groups.by_key.contains_key(key) {
+            groups.by_key.entry(key.clone()).or_default().failed_at = now as f64 / 1e3;
             groups.generation += 1;
         }
     }
@@ -428,17 +435,17 @@ impl Gateway {
     /// Removes the named families and the push times from a group. Returns the series that ended.
     fn remove_families(&self, key: &GroupingKey, names: &[&str]) -> Vec<Labels> {
         let mut groups = lock_ignoring_poison(&self.groups);
-        let Some(group) = groups.all.get_mut(key) else { return Vec::new() };
+        let Some(group) = groups.by_key.get_mut(key) else { return Vec::new() };
         let before: Vec<Labels> = group.samples(key).into_iter().map(|(l, _)| l).collect();
         group.families.retain(|name, _| !names.contains(&&**name));
-        (group.pushed, group.failed) = (0.0, 0.0);
+        (group.pushed_at, group.failed_at) = (0.0, 0.0);
         let after: BTreeSet<Labels> = if group.families.is_empty() {
             BTreeSet::new()
         } else {
             group.samples(key).into_iter().map(|(l, _)| l).collect()
         };
         if group.families.is_empty() {
-            groups.all.remove(key);
+            groups.by_key.remove(key);
         }
         groups.generation += 1;
         before.into_iter().filter(|labels| !after.contains(labels)).collect()
@@ -446,7 +453,7 @@ impl Gateway {
 
     fn delete(&self, key: &GroupingKey) -> Vec<Labels> {
         let mut groups = lock_ignoring_poison(&self.groups);
-        let Some(removed) = groups.all.remove(key) else { return Vec::new() };
+        let Some(removed) = groups.by_key.remove(key) else { return Vec::new() };
         groups.generation += 1;
         removed.samples(key).into_iter().map(|(labels, _)| labels).collect()
     }
@@ -454,7 +461,7 @@ impl Gateway {
     /// Persists the groups if they have changed. Concurrent callers share one write.
     fn save(&self, file: PathBuf) -> Result<(), String> {
         let min_generation = lock_ignoring_poison(&self.groups).generation;
-        let mut saved = lock_ignoring_poison(&self.saved);
+        let mut saved = lock_ignoring_poison(&self.saved_generation);
         if *saved >= min_generation {
             return Ok(());
         }
@@ -479,16 +486,16 @@ impl Gateway {
         match Groups::parse_text(&text) {
             Ok(groups) => *lock_ignoring_poison(&self.groups) = groups,
             Err(reason) => {
-                let aside = file.with_extension(format!("damaged-{}", now_ms() / 1_000));
-                let moved = std::fs::rename(file, &aside);
+                let quarantine_path = file.with_extension(format!("damaged-{}", now_ms() / 1_000));
+                let moved = std::fs::rename(file, &quarantine_path);
                 tracing::error!(
                     file = %file.display(),
                     error = reason,
                     aside = %match moved {
-                        Ok(()) => aside.display().to_string(),
-                        Err(e) => format!("it cannot be moved: {e}"),
+                        Ok(()) => quarantine_path.display().to_string(),
+                        Err(e) => format!("cannot move the file: {e}"),
                     },
-                    "the pushed metrics file is corrupt; starting without them"
+                    "the pushed metrics file is corrupt; starting with no pushed metrics"
                 );
             }
         }
@@ -497,11 +504,11 @@ impl Gateway {
 
 fn write_atomically(file: &Path, text: &str) -> std::io::Result<()> {
     use std::io::Write;
-    let new = file.with_extension("new");
-    let mut open = std::fs::File::create(&new)?;
-    open.write_all(text.as_bytes())?;
-    open.sync_all()?;
-    std::fs::rename(&new, file)?;
+    let temp_path = file.with_extension("new");
+    let mut temp_file = std::fs::File::create(&temp_path)?;
+    temp_file.write_all(text.as_bytes())?;
+    temp_file.sync_all()?;
+    std::fs::rename(&temp_path, file)?;
     let dir = file.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     std::fs::File::open(dir)?.sync_all()
 }
@@ -519,11 +526,11 @@ impl Groups {
     fn to_text(&self) -> String {
         let stored = |(labels, group): (&GroupingKey, &Group)| StoredGroup {
             labels: labels.clone(),
-            pushed: group.pushed,
-            failed: group.failed,
+            pushed: group.pushed_at,
+            failed: group.failed_at,
             families: group.families.iter().map(|(n, f)| (n.clone(), stored_family(f))).collect(),
         };
-        let stored_groups: Vec<StoredGroup> = self.all.iter().map(stored).collect();
+        let stored_groups: Vec<StoredGroup> = self.by_key.iter().map(stored).collect();
         let json = serde_json::to_string(&stored_groups).unwrap_or_default();
         format!("{MAGIC} {:08x}\n{json}\n", synod_base::crc32c(json.as_bytes()))
     }
@@ -531,17 +538,17 @@ impl Groups {
     fn parse_text(text: &str) -> Result<Groups, String> {
         let (head, json) = text.split_once('\n').ok_or("the file is truncated")?;
         let json = json.trim_end_matches('\n');
-        let sum = head.strip_prefix(MAGIC).ok_or("unsupported format version")?.trim();
-        if u32::from_str_radix(sum, 16) != Ok(synod_base::crc32c(json.as_bytes())) {
+        let checksum = head.strip_prefix(MAGIC).ok_or("unsupported format version")?.trim();
+        if u32::from_str_radix(checksum, 16) != Ok(synod_base::crc32c(json.as_bytes())) {
             return Err("checksum mismatch".into());
         }
         let stored_groups: Vec<StoredGroup> =
             serde_json::from_str(json).map_err(|e| e.to_string())?;
         let group = |s: StoredGroup| {
             let families = s.families.into_iter().map(|(n, f)| (n, load_family(f))).collect();
-            (s.labels, Group { families, pushed: s.pushed, failed: s.failed })
+            (s.labels, Group { families, pushed_at: s.pushed, failed_at: s.failed })
         };
-        Ok(Groups { all: stored_groups.into_iter().map(group).collect(), generation: 0 })
+        Ok(Groups { by_key: stored_groups.into_iter().map(group).collect(), generation: 0 })
     }
 }
 
@@ -572,19 +579,20 @@ impl Group {
     /// another node has accepted a later push, because that node reports them.
     fn time_metrics(&self, key: &GroupingKey) -> Vec<(Labels, f64)> {
         let labels = from_pairs(key.clone());
-        let of = |name: &str, value: f64| (labels.with(NAME, name), value);
-        let pushed = (self.pushed > 0.0).then(|| of("push_time_seconds", self.pushed));
-        let was_pushed = self.pushed > 0.0 || self.failed > 0.0;
-        let failed = was_pushed.then(|| of("push_failure_time_seconds", self.failed));
+        let make_sample = |name: &str, value: f64| (labels.with(NAME, name), value);
+        let pushed =
+            (self.pushed_at > 0.0).then(|| make_sample("push_time_seconds", self.pushed_at));
+        let was_pushed = self.pushed_at > 0.0 || self.failed_at > 0.0;
+        let failed = was_pushed.then(|| make_sample("push_failure_time_seconds", self.failed_at));
         pushed.into_iter().chain(failed).collect()
     }
 }
 
 /// Appends a group's samples, and staleness markers for the series in `ended`.
 fn append(monitor: &Monitor, key: &GroupingKey, ended: &[Labels], now: i64) {
-    let group = lock_ignoring_poison(&monitor.gateway().groups).all.get(key).cloned();
+    let group = lock_ignoring_poison(&monitor.gateway().groups).by_key.get(key).cloned();
     let mut samples = group.map(|g| g.samples(key)).unwrap_or_default();
-    if let Some(group) = lock_ignoring_poison(&monitor.gateway().groups).all.get(key) {
+    if let Some(group) = lock_ignoring_poison(&monitor.gateway().groups).by_key.get(key) {
         for (name, family) in &group.families {
             monitor.set_metadata("TYPE", name, &family.kind);
             monitor.set_metadata("HELP", name, &family.help);
@@ -614,7 +622,7 @@ pub(crate) async fn append_loop(monitor: Monitor) {
             continue;
         }
         let keys: Vec<GroupingKey> =
-            lock_ignoring_poison(&monitor.gateway().groups).all.keys().cloned().collect();
+            lock_ignoring_poison(&monitor.gateway().groups).by_key.keys().cloned().collect();
         // Use one timestamp for all groups, so the first group wins if several have the same
         // series.
         let now = now_ms();
@@ -630,31 +638,34 @@ mod tests {
 
     #[test]
     fn url_path_is_parsed_into_grouping_key() {
-        let of = |path: &str| {
+        let parse_key = |path: &str| {
             let pairs = parse_grouping_key(path)?
                 .into_iter()
                 .map(|(name, value)| format!("{name}={value}"));
             Ok::<_, String>(pairs.collect::<Vec<_>>().join(" "))
         };
-        assert_eq!(of("/metrics/job/a").as_deref(), Ok("job=a"));
+        assert_eq!(parse_key("/metrics/job/a").as_deref(), Ok("job=a"));
         assert_eq!(
-            of("/metrics/job/some%20job/instance/x").as_deref(),
+            parse_key("/metrics/job/some%20job/instance/x").as_deref(),
             Ok("instance=x job=some job")
         );
         assert_eq!(
-            of("/metrics/job/d/path@base64/L3Zhci90bXA").as_deref(),
+            parse_key("/metrics/job/d/path@base64/L3Zhci90bXA").as_deref(),
             Ok("job=d path=/var/tmp")
         );
         // A label with an empty value is part of the grouping key too.
-        assert_eq!(of("/metrics/job@base64/YQ==/none@base64/=").as_deref(), Ok("job=a none="));
+        assert_eq!(
+            parse_key("/metrics/job@base64/YQ==/none@base64/=").as_deref(),
+            Ok("job=a none=")
+        );
         for bad in ["/metrics/job/", "/metrics/jobs/a", "/metrics/job/a/x", "/metrics/job/a/1/2"] {
-            assert!(of(bad).is_err(), "{bad}");
+            assert!(parse_key(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn pushed_groups_are_restored_from_file() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pushed");
         let key = GroupingKey::from([
             ("job".to_owned(), "a".to_owned()),
@@ -662,22 +673,23 @@ mod tests {
         ]);
         let text = "# TYPE t counter\nt{l=\"1\"} NaN\nu 0.1\n";
         let gateway = Gateway::default();
-        let (families, _) = parse_text(text, false).expect("a page");
-        gateway.push(&key, families, true, 1_500).expect("push succeeds");
-        gateway.save(file.clone()).expect("written");
-        let back = Gateway::default();
-        back.load(&file);
-        let dump =
-            |g: &Gateway| format!("{:?}", lock_ignoring_poison(&g.groups).all[&key].samples(&key));
-        assert_eq!(dump(&back), dump(&gateway));
+        let (families, _) = parse_text(text, false).unwrap();
+        gateway.push(&key, families, true, 1_500).unwrap();
+        gateway.save(file.clone()).unwrap();
+        let reloaded = Gateway::default();
+        reloaded.load(&file);
+        let dump = |g: &Gateway| {
+            format!("{:?}", lock_ignoring_poison(&g.groups).by_key[&key].samples(&key))
+        };
+        assert_eq!(dump(&reloaded), dump(&gateway));
         // A flipped bit is detected, and the corrupt file is kept for inspection.
-        let mut bytes = std::fs::read(&file).expect("a file");
+        let mut bytes = std::fs::read(&file).unwrap();
         let last = bytes.len() - 10;
         bytes[last] ^= 1;
-        std::fs::write(&file, bytes).expect("written");
-        let back = Gateway::default();
-        back.load(&file);
-        assert!(lock_ignoring_poison(&back.groups).all.is_empty());
-        assert!(!file.exists() && std::fs::read_dir(dir.path()).expect("a directory").count() == 1);
+        std::fs::write(&file, bytes).unwrap();
+        let reloaded = Gateway::default();
+        reloaded.load(&file);
+        assert!(lock_ignoring_poison(&reloaded.groups).by_key.is_empty());
+        assert!(!file.exists() && std::fs::read_dir(dir.path()).unwrap().count() == 1);
     }
 }

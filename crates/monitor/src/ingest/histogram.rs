@@ -79,11 +79,11 @@ fn expand_spans(
     let indices = Histogram::indices(spans)?;
     let counts: Vec<f64> = if counts.is_empty() {
         let mut sum = 0i64;
-        let added = deltas.iter().map(|delta| {
+        let running_sums = deltas.iter().map(|delta| {
             sum = sum.wrapping_add(*delta);
             sum as f64
         });
-        added.collect()
+        running_sums.collect()
     } else {
         counts.to_vec()
     };
@@ -146,15 +146,16 @@ pub(crate) fn encode_histogram(sample: &HistogramSample) -> WireHistogram {
             ResetHint::NoReset => 2,
             ResetHint::Gauge => 3,
         },
-        timestamp: sample.at,
+        timestamp: sample.timestamp_ms,
         custom_values: h.bounds.clone(),
         ..WireHistogram::default()
     };
     if is_whole {
         let deltas = |buckets: &[(i32, f64)]| {
-            let mut before = 0;
-            let of = |b: &(i32, f64)| b.1 as i64 - std::mem::replace(&mut before, b.1 as i64);
-            buckets.iter().map(of).collect()
+            let mut previous = 0;
+            let to_delta =
+                |b: &(i32, f64)| b.1 as i64 - std::mem::replace(&mut previous, b.1 as i64);
+            buckets.iter().map(to_delta).collect()
         };
         (wire.count_int, wire.zero_count_int) = (Some(h.count as u64), Some(h.zero_count as u64));
         (wire.positive_deltas, wire.negative_deltas) = (deltas(&h.positive), deltas(&h.negative));
@@ -180,25 +181,28 @@ mod tests {
             "{{schema:2 count:-3 sum:2 buckets:[-1 -2] counter_reset_hint:gauge}}",
         ] {
             let value = Arc::new(read_histogram(text).expect(text).0);
-            let sample = HistogramSample { at: 7, value };
+            let sample = HistogramSample { timestamp_ms: 7, value };
             let bytes = encode_histogram(&sample).encode_to_vec();
-            let retry = WireHistogram::decode(&*bytes).expect("a message");
+            let retry = WireHistogram::decode(&*bytes).unwrap();
             assert_eq!(
                 (retry.timestamp, decode_histogram(&retry)),
                 (7, Ok(sample.value.as_ref().clone()))
             );
         }
-        let bad = WireHistogram {
+        let invalid = WireHistogram {
             positive_spans: vec![WireSpan { offset: 0, length: 3 }],
             positive_deltas: vec![1],
             count_int: Some(1),
             ..WireHistogram::default()
         };
         assert!(
-            decode_histogram(&bad).expect_err("too few").0.contains("3 buckets, but 1 were sent")
+            decode_histogram(&invalid)
+                .expect_err("too few")
+                .0
+                .contains("3 buckets, but 1 were sent")
         );
         let huge_span = WireSpan { offset: 0, length: u32::MAX };
-        let bad = WireHistogram { positive_spans: vec![huge_span], ..bad };
-        assert!(decode_histogram(&bad).expect_err("too many").0.contains("10000"));
+        let invalid = WireHistogram { positive_spans: vec![huge_span], ..invalid };
+        assert!(decode_histogram(&invalid).expect_err("too many").0.contains("10000"));
     }
 }

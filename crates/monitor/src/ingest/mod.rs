@@ -40,9 +40,10 @@ pub(crate) const VERSION2: &str = "io.prometheus.write.v2.Request";
 const EXPANDED_BYTES_MAX: usize = 64 << 20;
 /// Each string is held in memory three times: in the body, in the decoded message and in a label.
 const TEXT_COPIES: usize = 3;
-/// The memory of a decoded string or message, besides its text.
+/// Memory overhead of a decoded string or message, excluding its text.
 const ITEM_BYTES: usize = 128;
-/// A packed number of one byte is decoded to eight, in a growing vector, and then converted.
+/// Memory per byte of packed numbers: a one-byte number is decoded to eight bytes in a growing
+/// vector, and then converted.
 const PACKED_FACTOR: usize = 24;
 
 type HttpError = (StatusCode, String);
@@ -109,12 +110,12 @@ fn ingest_request(
 ) -> Result<(WriteOutcome, bool), HttpError> {
     let header =
         |name| request.headers().get(name).and_then(|v: &http::HeaderValue| v.to_str().ok());
-    let kind = header(header::CONTENT_TYPE).unwrap_or("application/x-protobuf");
+    let content_type = header(header::CONTENT_TYPE).unwrap_or("application/x-protobuf");
     let unsupported = |reason: String| (StatusCode::UNSUPPORTED_MEDIA_TYPE, reason);
-    let mut parts = kind.split(';').map(str::trim);
+    let mut parts = content_type.split(';').map(str::trim);
     if parts.next() != Some("application/x-protobuf") {
         return Err(unsupported(format!(
-            "unsupported content type {kind:?}: use application/x-protobuf"
+            "unsupported content type {content_type:?}: use application/x-protobuf"
         )));
     }
     let proto = parts.find_map(|p| p.strip_prefix("proto=")).unwrap_or(VERSION1);
@@ -141,13 +142,13 @@ fn ingest_request(
     reserve(request.body().len() + length.min(BODY_BYTES_MAX as usize))?;
     let body = decode_snappy(request.body())?;
     reserve(request.body().len() + decoded_bytes(&body, version2))?;
-    let bad = |e: prost::DecodeError| (StatusCode::BAD_REQUEST, e.to_string());
+    let bad_request = |e: prost::DecodeError| (StatusCode::BAD_REQUEST, e.to_string());
     let mut outcome = WriteOutcome::default();
     let batch = if version2 {
-        decode_v2(monitor, WriteRequestV2::decode(&*body).map_err(bad)?, &mut outcome)
+        decode_v2(monitor, WriteRequestV2::decode(&*body).map_err(bad_request)?, &mut outcome)
             .map_err(|reason| (StatusCode::BAD_REQUEST, reason))?
     } else {
-        decode_v1(monitor, WriteRequest::decode(&*body).map_err(bad)?, &mut outcome)
+        decode_v1(monitor, WriteRequest::decode(&*body).map_err(bad_request)?, &mut outcome)
     };
     append(monitor, batch, &mut outcome);
     Ok((outcome, version2))
@@ -155,7 +156,8 @@ fn ingest_request(
 
 /// Estimates the memory that decoding and storing a request needs.
 fn decoded_bytes(body: &[u8], version2: bool) -> usize {
-    // The tag of the series, and those of their fields that hold packed numbers.
+    // The protobuf tag of the series field, and the tags of the series' fields that hold packed
+    // numbers.
     let (series_tag, packed_tags): (u64, &[u64]) =
         if version2 { (5, &[1, 3, 4]) } else { (1, &[4]) };
     let series = delimited_fields(body).filter(|(tag, _)| *tag == series_tag);
@@ -183,14 +185,14 @@ fn valid_histograms(
     histograms: &[WireHistogram],
     outcome: &mut WriteOutcome,
 ) -> Vec<(i64, Histogram)> {
-    let mut found = Vec::with_capacity(histograms.len());
+    let mut valid = Vec::with_capacity(histograms.len());
     for message in histograms {
         match histogram::decode_histogram(message) {
-            Ok(histogram) => found.push((message.timestamp, histogram)),
+            Ok(histogram) => valid.push((message.timestamp, histogram)),
             Err(reason) => outcome.reject(format!("series {labels}: invalid histogram: {reason}")),
         }
     }
-    found
+    valid
 }
 
 /// Builds the labels of a series. Rejects duplicate label names, which make the series ambiguous.
@@ -208,9 +210,9 @@ fn unique_labels<'a>(pairs: &[(&'a str, &'a str)], outcome: &mut WriteOutcome) -
 /// Records metric metadata from either protocol version.
 fn record_metadata(monitor: &Monitor, name: &str, kind: i32, help: &str, unit: &str) {
     let kind = usize::try_from(kind).ok().and_then(|kind| wire::METRIC_TYPES.get(kind)).copied();
-    let text = [("TYPE", kind.unwrap_or_default()), ("HELP", help), ("UNIT", unit)];
-    for (keyword, text) in text.into_iter().filter(|(_, text)| !text.is_empty()) {
-        monitor.set_metadata(keyword, name, text);
+    let entries = [("TYPE", kind.unwrap_or_default()), ("HELP", help), ("UNIT", unit)];
+    for (keyword, entries) in entries.into_iter().filter(|(_, entries)| !entries.is_empty()) {
+        monitor.set_metadata(keyword, name, entries);
     }
 }
 
@@ -231,7 +233,7 @@ fn decode_v1(
         let exemplar = |e: &wire::WireExemplar| Exemplar {
             labels: Labels::new(e.labels.iter().map(|l| (&*l.name, &*l.value))),
             value: e.value,
-            at: e.timestamp,
+            timestamp_ms: e.timestamp,
         };
         let exemplars = series.exemplars.iter().map(exemplar).collect();
         decoded.push(DecodedSeries { labels, samples, histograms, exemplars });
@@ -250,10 +252,10 @@ fn decode_v2(
         return Err("symbols[0] is not empty".into());
     }
     let expanded = Cell::new(0);
-    let symbol = |at: u32| {
+    let symbol = |index: u32| {
         let found = symbols
-            .get(at as usize)
-            .ok_or_else(|| format!("symbol reference {at} is out of range"))?;
+            .get(index as usize)
+            .ok_or_else(|| format!("symbol reference {index} is out of range"))?;
         expanded.set(expanded.get() + found.len() + size_of::<&str>());
         if expanded.get() > EXPANDED_BYTES_MAX {
             return Err(format!("the symbols expand to more than {EXPANDED_BYTES_MAX} bytes"));
@@ -281,7 +283,7 @@ fn decode_v2(
         let mut exemplars = Vec::with_capacity(series.exemplars.len());
         for e in &series.exemplars {
             let labels = Labels::new(labels_of(&e.labels_refs)?);
-            exemplars.push(Exemplar { labels, value: e.value, at: e.timestamp });
+            exemplars.push(Exemplar { labels, value: e.value, timestamp_ms: e.timestamp });
         }
         decoded.push(DecodedSeries { labels, samples, histograms, exemplars });
     }
@@ -308,25 +310,25 @@ fn append(monitor: &Monitor, batch: Vec<DecodedSeries>, outcome: &mut WriteOutco
             Ok(id) => {
                 acquired.push(id);
                 exemplars.extend(series_exemplars.into_iter().map(|e| (labels.clone(), e)));
-                for (at, value) in samples {
-                    by_time.entry(at).or_default().push((id, value));
+                for (timestamp, value) in samples {
+                    by_time.entry(timestamp).or_default().push((id, value));
                 }
-                for (at, histogram) in histograms {
-                    natives.entry(at).or_default().push((id, Arc::new(histogram)));
+                for (timestamp, histogram) in histograms {
+                    natives.entry(timestamp).or_default().push((id, Arc::new(histogram)));
                 }
             }
         }
     }
     // Append floats and histograms together in timestamp order.
     let times: BTreeSet<i64> = by_time.keys().chain(natives.keys()).copied().collect();
-    for at in times {
+    for timestamp in times {
         let mut rejected = Vec::new();
-        if let Some(samples) = by_time.get(&at) {
-            rejected = monitor.append(at, samples);
+        if let Some(samples) = by_time.get(&timestamp) {
+            rejected = monitor.append(timestamp, samples);
             outcome.samples += samples.len() - rejected.len();
         }
-        if let Some(histograms) = natives.get(&at) {
-            let mut rejected_histograms = monitor.append_histograms(at, histograms);
+        if let Some(histograms) = natives.get(&timestamp) {
+            let mut rejected_histograms = monitor.append_histograms(timestamp, histograms);
             outcome.histograms += histograms.len() - rejected_histograms.len();
             rejected.append(&mut rejected_histograms);
         }

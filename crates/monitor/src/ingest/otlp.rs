@@ -52,20 +52,21 @@ pub(crate) fn handle(monitor: &Monitor, request: &Request<Bytes>) -> Response<By
     serve(monitor, request, "rejectedDataPoints", |body, json| export(monitor, body, json))
 }
 
-/// Passes the decoded body of an OTLP request to `ingest`, with whether it is JSON. Responses,
-/// including errors, use the request's encoding. `rejected` is the JSON name of a partial success's
-/// count.
+/// Calls `ingest` with the decoded body of an OTLP request and whether it is JSON. Responses,
+/// including errors, use the request's encoding. `rejected_field` is the JSON field that holds the
+/// rejected count of a partial success.
 pub(crate) fn serve(
     monitor: &Monitor,
     request: &Request<Bytes>,
-    rejected: &str,
+    rejected_field: &str,
     ingest: impl FnOnce(&[u8], bool) -> Result<Option<PartialSuccess>, BodyError>,
 ) -> Response<Bytes> {
-    let kind = request.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
-    let json = kind.is_some_and(|k| k.starts_with("application/json"));
-    let ingested = checked_body(monitor, request, kind, json).and_then(|body| ingest(&body, json));
+    let content_type = request.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
+    let json = content_type.is_some_and(|k| k.starts_with("application/json"));
+    let ingested =
+        checked_body(monitor, request, content_type, json).and_then(|body| ingest(&body, json));
     let (status, body) = match ingested {
-        Ok(partial) if json => (StatusCode::OK, Bytes::from(partial_json(partial, rejected))),
+        Ok(partial) if json => (StatusCode::OK, Bytes::from(partial_json(partial, rejected_field))),
         Ok(partial_success) => {
             (StatusCode::OK, ExportResponse { partial_success }.encode_to_vec().into())
         }
@@ -82,8 +83,8 @@ pub(crate) fn serve(
             (status, body)
         }
     };
-    let kind = if json { "application/json" } else { "application/x-protobuf" };
-    let response = Response::builder().status(status).header(header::CONTENT_TYPE, kind);
+    let response_type = if json { "application/json" } else { "application/x-protobuf" };
+    let response = Response::builder().status(status).header(header::CONTENT_TYPE, response_type);
     response.body(body).unwrap_or_default()
 }
 
@@ -91,12 +92,12 @@ pub(crate) fn serve(
 fn checked_body(
     monitor: &Monitor,
     request: &Request<Bytes>,
-    kind: Option<&str>,
+    content_type: Option<&str>,
     json: bool,
 ) -> Result<Bytes, BodyError> {
-    if !json && kind.is_some_and(|k| !k.starts_with("application/x-protobuf")) {
+    if !json && content_type.is_some_and(|k| !k.starts_with("application/x-protobuf")) {
         let reason = format!(
-            "unsupported content type {kind:?}: use application/x-protobuf or application/json"
+            "unsupported content type {content_type:?}: use application/x-protobuf or application/json"
         );
         return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, reason));
     }
@@ -113,7 +114,7 @@ fn checked_body(
 /// Ingests a request. Returns a partial success if any points were rejected.
 fn export(monitor: &Monitor, body: &[u8], json: bool) -> Result<Option<PartialSuccess>, BodyError> {
     let exported = if json {
-        otlp_json::read(body)
+        otlp_json::parse_request(body)
     } else {
         ExportRequest::decode(body).map_err(|e| e.to_string())
     };
@@ -133,10 +134,10 @@ fn export(monitor: &Monitor, body: &[u8], json: bool) -> Result<Option<PartialSu
     }
 }
 
-fn partial_json(partial: Option<PartialSuccess>, rejected: &str) -> String {
+fn partial_json(partial: Option<PartialSuccess>, rejected_field: &str) -> String {
     let Some(partial) = partial else { return "{}".into() };
     serde_json::json!({"partialSuccess": {
-        rejected: partial.rejected_data_points.to_string(),
+        rejected_field: partial.rejected_data_points.to_string(),
         "errorMessage": partial.error_message,
     }})
     .to_string()
@@ -187,9 +188,9 @@ impl BaseLabels {
             }
             value.push_str(&attribute.value.as_ref().map(attribute_text).unwrap_or_default());
         }
-        let acquired = joined.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let acquired = acquired.filter(|(_, value)| !value.is_empty());
-        Labels::new(self.promoted.iter().chain(acquired).chain(self.overrides.iter()))
+        let pairs = joined.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let non_empty = pairs.filter(|(_, value)| !value.is_empty());
+        Labels::new(self.promoted.iter().chain(non_empty).chain(self.overrides.iter()))
     }
 }
 
@@ -232,7 +233,7 @@ impl OtlpBatch {
 }
 
 /// Converts an exemplar. Its labels are the trace ID, the span ID and as many attributes as fit.
-fn convert_exemplar(raw: &PointExemplar, at: i64) -> Exemplar {
+fn convert_exemplar(raw: &PointExemplar, default_timestamp_ms: i64) -> Exemplar {
     let hex = |id: &[u8]| id.iter().map(|b| format!("{b:02x}")).collect::<String>();
     let (trace, span) = (hex(&raw.trace_id), hex(&raw.span_id));
     let mut labels = Labels::new([("trace_id", &*trace), ("span_id", &*span)]);
@@ -246,8 +247,12 @@ fn convert_exemplar(raw: &PointExemplar, at: i64) -> Exemplar {
         labels = labels.with(name, value);
     }
     let value = raw.as_double.or(raw.as_int.map(|i| i as f64)).unwrap_or(0.0);
-    let at = if raw.time_unix_nano == 0 { at } else { nanos_to_ms(raw.time_unix_nano) };
-    Exemplar { labels, value, at }
+    let timestamp_ms = if raw.time_unix_nano == 0 {
+        default_timestamp_ms
+    } else {
+        nanos_to_ms(raw.time_unix_nano)
+    };
+    Exemplar { labels, value, timestamp_ms }
 }
 
 /// Ingests the acceptable points and returns the rejections.
@@ -274,10 +279,10 @@ fn ingest_export(monitor: &Monitor, exported: ExportRequest) -> OtlpBatch {
     let (by_time, histograms) =
         (std::mem::take(&mut batch.by_time), std::mem::take(&mut batch.histograms));
     let times: BTreeSet<i64> = by_time.keys().chain(histograms.keys()).copied().collect();
-    for at in times {
-        let numbers = by_time.get(&at).map_or(&[][..], |rows| rows);
-        let histograms = histograms.get(&at).map_or(&[][..], |rows| rows);
-        append(monitor, &mut batch, at, numbers, histograms);
+    for timestamp in times {
+        let numbers = by_time.get(&timestamp).map_or(&[][..], |rows| rows);
+        let histograms = histograms.get(&timestamp).map_or(&[][..], |rows| rows);
+        append(monitor, &mut batch, timestamp, numbers, histograms);
     }
     for (series, exemplar, point) in std::mem::take(&mut batch.exemplars) {
         if point.is_some_and(|point| batch.rejected.contains(&point)) {
@@ -347,38 +352,38 @@ fn resource_labels(attributes: &[KeyValue], otlp: &OtlpConfig) -> (BaseLabels, O
     let (space, name) = (get("service.namespace"), get("service.name"));
     let job = if space.is_empty() { name } else { format!("{space}/{name}") };
     let overrides = Labels::new([("job", job), ("instance", get("service.instance.id"))]);
-    let chosen = |is: &dyn Fn(&str) -> bool| -> Vec<KeyValue> {
+    let filter_attributes = |is: &dyn Fn(&str) -> bool| -> Vec<KeyValue> {
         attributes.iter().filter(|a| is(&a.key)).cloned().collect()
     };
-    let rest = chosen(&|key| !IDENTITY.contains(&key));
-    let shown = if otlp.keep_identifying { attributes } else { &rest };
-    let plain = BaseLabels { naming: otlp.naming, ..BaseLabels::default() };
+    let rest = filter_attributes(&|key| !IDENTITY.contains(&key));
+    let info_attributes = if otlp.keep_identifying { attributes } else { &rest };
+    let empty_base = BaseLabels { naming: otlp.naming, ..BaseLabels::default() };
     let base = BaseLabels {
-        promoted: plain.labels_for(&chosen(&|key| otlp.promoted.contains(key))),
+        promoted: empty_base.labels_for(&filter_attributes(&|key| otlp.promoted.contains(key))),
         overrides,
-        ..plain
+        ..empty_base
     };
     let info = BaseLabels { promoted: Labels::default(), ..base.clone() };
     let info = (!rest.is_empty() && !base.overrides.is_empty())
-        .then(|| info.labels_for(shown).with(NAME, "target_info"));
+        .then(|| info.labels_for(info_attributes).with(NAME, "target_info"));
     (base, info)
 }
 
 /// Adds the `otel_scope_` labels to `base`.
 fn scope_labels(base: &BaseLabels, scope: &Scope, schema_url: &str) -> BaseLabels {
-    let plain = BaseLabels { naming: base.naming, ..BaseLabels::default() };
-    let named = |attribute: &KeyValue| KeyValue {
+    let empty_base = BaseLabels { naming: base.naming, ..BaseLabels::default() };
+    let add_prefix = |attribute: &KeyValue| KeyValue {
         key: format!("otel_scope_{}", attribute.key),
         ..attribute.clone()
     };
-    let attributes: Vec<KeyValue> = scope.attributes.iter().map(named).collect();
-    let text = [
+    let attributes: Vec<KeyValue> = scope.attributes.iter().map(add_prefix).collect();
+    let scope_fields = [
         ("otel_scope_name", &*scope.name),
         ("otel_scope_version", &*scope.version),
         ("otel_scope_schema_url", schema_url),
     ];
-    let attributes = plain.labels_for(&attributes);
-    let pairs = attributes.iter().chain(text).filter(|(_, value)| !value.is_empty());
+    let attributes = empty_base.labels_for(&attributes);
+    let pairs = attributes.iter().chain(scope_fields).filter(|(_, value)| !value.is_empty());
     BaseLabels { overrides: Labels::new(base.overrides.iter().chain(pairs)), ..base.clone() }
 }
 
@@ -445,14 +450,14 @@ fn add_metric(monitor: &Monitor, batch: &mut OtlpBatch, base: &BaseLabels, metri
         }
         Data::Exponential(_) => "histogram",
     };
-    let full = metric_name(&name, &unit, kind, base.naming);
-    monitor.set_metadata("TYPE", &full, kind);
+    let full_name = metric_name(&name, &unit, kind, base.naming);
+    monitor.set_metadata("TYPE", &full_name, kind);
     for (keyword, text) in [("HELP", &description), ("UNIT", &unit)] {
         if !text.is_empty() {
-            monitor.set_metadata(keyword, &full, text);
+            monitor.set_metadata(keyword, &full_name, text);
         }
     }
-    let base = base.with(NAME, &full);
+    let base = base.with(NAME, &full_name);
     let sums = monitor.delta_sums();
     let base = match &data {
         Data::Sum(NumberData { temporality: DELTA, .. })
@@ -468,11 +473,11 @@ fn add_metric(monitor: &Monitor, batch: &mut OtlpBatch, base: &BaseLabels, metri
         Data::Histogram(h) => {
             let sums = (h.temporality == DELTA).then_some(sums);
             let points = h.data_points.iter();
-            points.map(|p| add_histogram(batch, &base, &full, p, sums)).max().unwrap_or(0)
+            points.map(|p| add_histogram(batch, &base, &full_name, p, sums)).max().unwrap_or(0)
         }
         Data::Summary(s) => {
             let points = s.data_points.iter();
-            points.map(|p| add_summary(batch, &base, &full, p)).max().unwrap_or(0)
+            points.map(|p| add_summary(batch, &base, &full_name, p)).max().unwrap_or(0)
         }
         Data::Exponential(e) => {
             let points = e.data_points.iter();
@@ -490,12 +495,12 @@ fn add_numbers(
     let mut latest = 0;
     for point in &numbers.data_points {
         batch.next_point();
-        let at = nanos_to_ms(point.time_unix_nano);
-        latest = latest.max(at);
+        let timestamp_ms = nanos_to_ms(point.time_unix_nano);
+        latest = latest.max(timestamp_ms);
         let labels = base.labels_for(&point.attributes);
         let value = point.as_double.or(point.as_int.map(|i| i as f64)).unwrap_or(0.0);
-        batch.add_exemplars(at, &point.exemplars, |_| labels.clone());
-        add_sample(batch, at, labels, value, point.flags, sums);
+        batch.add_exemplars(timestamp_ms, &point.exemplars, |_| labels.clone());
+        add_sample(batch, timestamp_ms, labels, value, point.flags, sums);
     }
     latest
 }
@@ -528,13 +533,13 @@ fn add_histogram(
     sums: Option<&DeltaSums>,
 ) -> i64 {
     batch.next_point();
-    let at = nanos_to_ms(point.time_unix_nano);
+    let timestamp_ms = nanos_to_ms(point.time_unix_nano);
     let labels = base.labels_for(&point.attributes);
     if !point.bucket_counts.is_empty()
         && point.bucket_counts.len() != point.explicit_bounds.len() + 1
     {
         batch.reject_current(|| format!("{name}: the numbers of buckets and bounds do not match"));
-        return at;
+        return timestamp_ms;
     }
     let suffixed = |suffix: &str| labels.with(NAME, &format!("{name}{suffix}"));
     let buckets = suffixed("_bucket");
@@ -542,79 +547,90 @@ fn add_histogram(
         let bound = point.explicit_bounds.iter().find(|bound| value <= **bound);
         bound.map_or("+Inf".to_owned(), |bound| format_float(*bound))
     };
-    batch.add_exemplars(at, &point.exemplars, |value| buckets.with("le", &le(value)));
+    batch.add_exemplars(timestamp_ms, &point.exemplars, |value| buckets.with("le", &le(value)));
     let mut cumulative = 0u64;
     for (count, le) in point.bucket_counts.iter().zip(&point.explicit_bounds) {
         cumulative = cumulative.saturating_add(*count);
         let le = buckets.with("le", &format_float(*le));
-        add_sample(batch, at, le, cumulative as f64, point.flags, sums);
+        add_sample(batch, timestamp_ms, le, cumulative as f64, point.flags, sums);
     }
-    add_sample(batch, at, buckets.with("le", "+Inf"), point.count as f64, point.flags, sums);
-    add_sample(batch, at, suffixed("_count"), point.count as f64, point.flags, sums);
+    add_sample(
+        batch,
+        timestamp_ms,
+        buckets.with("le", "+Inf"),
+        point.count as f64,
+        point.flags,
+        sums,
+    );
+    add_sample(batch, timestamp_ms, suffixed("_count"), point.count as f64, point.flags, sums);
     if let Some(sum) = point.sum {
-        add_sample(batch, at, suffixed("_sum"), sum, point.flags, sums);
+        add_sample(batch, timestamp_ms, suffixed("_sum"), sum, point.flags, sums);
     }
-    at
+    timestamp_ms
 }
 
 fn add_exponential(batch: &mut OtlpBatch, base: &BaseLabels, point: &ExponentialPoint) -> i64 {
     batch.next_point();
-    let at = nanos_to_ms(point.time_unix_nano);
+    let timestamp_ms = nanos_to_ms(point.time_unix_nano);
     let labels = base.labels_for(&point.attributes);
     if point.flags & NO_VALUE != 0 {
-        batch.add(at, labels, STALE);
-        return at;
+        batch.add(timestamp_ms, labels, STALE);
+        return timestamp_ms;
     }
     match to_native(point) {
         Ok(histogram) => {
-            batch.add_exemplars(at, &point.exemplars, |_| labels.clone());
-            let of = Some(batch.points);
-            batch.histograms.entry(at).or_default().push((labels, histogram, of));
+            batch.add_exemplars(timestamp_ms, &point.exemplars, |_| labels.clone());
+            let point_number = Some(batch.points);
+            batch.histograms.entry(timestamp_ms).or_default().push((
+                labels,
+                histogram,
+                point_number,
+            ));
         }
         Err(reason) => {
             batch.reject_current(|| format!("series {labels}: exponential histogram: {reason}"))
         }
     }
-    at
+    timestamp_ms
 }
 
 fn add_summary(batch: &mut OtlpBatch, base: &BaseLabels, name: &str, point: &SummaryPoint) -> i64 {
     batch.next_point();
-    let at = nanos_to_ms(point.time_unix_nano);
+    let timestamp_ms = nanos_to_ms(point.time_unix_nano);
     let labels = base.labels_for(&point.attributes);
     let suffixed = |suffix: &str| labels.with(NAME, &format!("{name}{suffix}"));
     for q in &point.quantile_values {
         add_sample(
             batch,
-            at,
+            timestamp_ms,
             labels.with("quantile", &format_float(q.quantile)),
             q.value,
             point.flags,
             None,
         );
     }
-    add_sample(batch, at, suffixed("_sum"), point.sum, point.flags, None);
-    add_sample(batch, at, suffixed("_count"), point.count as f64, point.flags, None);
-    at
+    add_sample(batch, timestamp_ms, suffixed("_sum"), point.sum, point.flags, None);
+    add_sample(batch, timestamp_ms, suffixed("_count"), point.count as f64, point.flags, None);
+    timestamp_ms
 }
 
 impl DeltaSums {
     /// Adds a delta and returns the running sum. Rejects duplicate and out-of-order points.
-    fn add(&self, labels: &Labels, at: i64, value: f64) -> Result<f64, String> {
+    fn add(&self, labels: &Labels, timestamp_ms: i64, value: f64) -> Result<f64, String> {
         let mut sums = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if sums.len() >= DELTA_SERIES_MAX && !sums.contains_key(labels) {
             // Evict series idle for an hour. If one returns, it looks like a counter reset.
             let oldest = now_ms() - 3_600_000;
-            sums.retain(|_, (at, _)| *at > oldest);
+            sums.retain(|_, (timestamp_ms, _)| *timestamp_ms > oldest);
             if sums.len() >= DELTA_SERIES_MAX {
                 return Err(format!("the limit of {DELTA_SERIES_MAX} delta series is reached"));
             }
         }
         let (last, sum) = sums.entry(labels.clone()).or_insert((i64::MIN, 0.0));
-        if at <= *last {
-            return Err("a delta point is not later than the one before".into());
+        if timestamp_ms <= *last {
+            return Err("a delta point is not later than the previous one".into());
         }
-        (*last, *sum) = (at, *sum + value);
+        (*last, *sum) = (timestamp_ms, *sum + value);
         Ok(*sum)
     }
 }

@@ -59,18 +59,19 @@ pub(crate) fn to_native(point: &ExponentialPoint) -> Result<Histogram, InvalidHi
     if point.scale < *SCHEMAS.start() || point.scale > 52 {
         return Err(InvalidHistogram(format!("unsupported scale {}", point.scale)));
     }
-    let buckets = |of: &Option<ExponentialBuckets>| {
-        let Some(of) = of else { return Ok(Vec::new()) };
-        if of.bucket_counts.len() > BUCKETS_MAX {
-            let count = of.bucket_counts.len();
+    let buckets = |side: &Option<ExponentialBuckets>| {
+        let Some(side) = side else { return Ok(Vec::new()) };
+        if side.bucket_counts.len() > BUCKETS_MAX {
+            let count = side.bucket_counts.len();
             return Err(InvalidHistogram(format!("{count} buckets; the limit is {BUCKETS_MAX}")));
         }
-        let first = of.offset.checked_add(1);
-        let fits = |first: &i32| first.checked_add(of.bucket_counts.len() as i32).is_some();
-        let Some(first) = first.filter(fits) else {
+        let first = side.offset.checked_add(1);
+        let is_in_range =
+            |first: &i32| first.checked_add(side.bucket_counts.len() as i32).is_some();
+        let Some(first) = first.filter(is_in_range) else {
             return Err(InvalidHistogram("bucket index overflow".into()));
         };
-        let populated = (first..).zip(&of.bucket_counts).filter(|(_, count)| **count > 0);
+        let populated = (first..).zip(&side.bucket_counts).filter(|(_, count)| **count > 0);
         Ok(populated.map(|(index, count)| (index, *count as f64)).collect())
     };
     let histogram = Histogram {
@@ -87,7 +88,7 @@ pub(crate) fn to_native(point: &ExponentialPoint) -> Result<Histogram, InvalidHi
         negative: buckets(&point.negative)?,
         bounds: Vec::new(),
     };
-    let histogram = histogram.reduced(*SCHEMAS.end());
+    let histogram = histogram.reduce_resolution(*SCHEMAS.end());
     histogram.check()?;
     Ok(histogram)
 }
@@ -107,11 +108,11 @@ mod tests {
             negative: Some(ExponentialBuckets { offset: 4, bucket_counts: vec![4] }),
             ..ExponentialPoint::default()
         };
-        let h = to_native(&point).expect("to_native succeeds");
+        let h = to_native(&point).unwrap();
         assert_eq!((h.schema, h.zero_threshold, h.count), (1, 1e-128, 10.0));
         assert_eq!((h.positive, h.negative), (vec![(0, 2.0), (2, 3.0)], vec![(5, 4.0)]));
         point.scale = 10;
-        let h = to_native(&point).expect("to_native succeeds");
+        let h = to_native(&point).unwrap();
         // Downscaling merges four source buckets into one.
         assert_eq!((h.schema, h.positive), (8, vec![(0, 2.0), (1, 3.0)]));
         point.scale = -5;

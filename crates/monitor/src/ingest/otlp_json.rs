@@ -11,38 +11,38 @@ use serde_json::Value as Json;
 
 pub(crate) type Parsed<T> = Result<T, String>;
 
-pub(super) fn read(body: &[u8]) -> Parsed<ExportRequest> {
+pub(super) fn parse_request(body: &[u8]) -> Parsed<ExportRequest> {
     let json: Json = serde_json::from_slice(body).map_err(|e| format!("JSON: {e}"))?;
     Ok(ExportRequest { resource_metrics: list(&json, "resourceMetrics", resource_metrics)? })
 }
 
 pub(crate) fn list<T>(
-    of: &Json,
+    object: &Json,
     name: &str,
     parse_item: impl Fn(&Json) -> Parsed<T>,
 ) -> Parsed<Vec<T>> {
-    match of.get(name) {
+    match object.get(name) {
         None | Some(Json::Null) => Ok(Vec::new()),
         Some(Json::Array(items)) => items.iter().map(parse_item).collect(),
         Some(_) => Err(format!("{name} is not a list")),
     }
 }
 
-pub(crate) fn string(of: &Json, name: &str) -> Parsed<String> {
-    match of.get(name) {
+pub(crate) fn string(object: &Json, name: &str) -> Parsed<String> {
+    match object.get(name) {
         None | Some(Json::Null) => Ok(String::new()),
         Some(Json::String(text)) => Ok(text.clone()),
         Some(_) => Err(format!("{name} is not a string")),
     }
 }
 
-pub(crate) fn integer<T: std::str::FromStr>(of: &Json, name: &str) -> Parsed<Option<T>> {
-    let bad = || format!("{name} is not an integer in the valid range");
-    match of.get(name) {
+pub(crate) fn integer<T: std::str::FromStr>(object: &Json, name: &str) -> Parsed<Option<T>> {
+    let invalid_integer = || format!("{name} is not an integer in the valid range");
+    match object.get(name) {
         None | Some(Json::Null) => Ok(None),
-        Some(Json::String(text)) => text.parse().map(Some).map_err(|_| bad()),
-        Some(Json::Number(n)) => n.to_string().parse().map(Some).map_err(|_| bad()),
-        Some(_) => Err(bad()),
+        Some(Json::String(text)) => text.parse().map(Some).map_err(|_| invalid_integer()),
+        Some(Json::Number(n)) => n.to_string().parse().map(Some).map_err(|_| invalid_integer()),
+        Some(_) => Err(invalid_integer()),
     }
 }
 
@@ -58,21 +58,21 @@ fn double_of(json: &Json, name: &str) -> Parsed<f64> {
     }
 }
 
-fn double(of: &Json, name: &str) -> Parsed<Option<f64>> {
-    match of.get(name) {
+fn double(object: &Json, name: &str) -> Parsed<Option<f64>> {
+    match object.get(name) {
         None | Some(Json::Null) => Ok(None),
         Some(json) => double_of(json, name).map(Some),
     }
 }
 
-fn temporality(of: &Json) -> Parsed<i32> {
-    match of.get("aggregationTemporality") {
+fn temporality(object: &Json) -> Parsed<i32> {
+    match object.get("aggregationTemporality") {
         Some(Json::String(name)) => Ok(match &**name {
             "AGGREGATION_TEMPORALITY_DELTA" => 1,
             "AGGREGATION_TEMPORALITY_CUMULATIVE" => 2,
             _ => 0,
         }),
-        _ => Ok(integer(of, "aggregationTemporality")?.unwrap_or(0)),
+        _ => Ok(integer(object, "aggregationTemporality")?.unwrap_or(0)),
     }
 }
 
@@ -125,25 +125,28 @@ fn any_value(json: &Json) -> Parsed<AnyValue> {
 }
 
 fn metric(json: &Json) -> Parsed<Metric> {
-    let numbers = |of: &Json| -> Parsed<NumberData> {
+    let numbers = |object: &Json| -> Parsed<NumberData> {
         Ok(NumberData {
-            data_points: list(of, "dataPoints", number)?,
-            temporality: temporality(of)?,
-            monotonic: of.get("isMonotonic").and_then(Json::as_bool).unwrap_or(false),
+            data_points: list(object, "dataPoints", number)?,
+            temporality: temporality(object)?,
+            monotonic: object.get("isMonotonic").and_then(Json::as_bool).unwrap_or(false),
         })
     };
     let data = if let Some(gauge) = json.get("gauge") {
         Some(Data::Gauge(numbers(gauge)?))
     } else if let Some(sum) = json.get("sum") {
         Some(Data::Sum(numbers(sum)?))
-    } else if let Some(of) = json.get("histogram") {
-        let data_points = list(of, "dataPoints", histogram)?;
-        Some(Data::Histogram(HistogramData { data_points, temporality: temporality(of)? }))
-    } else if let Some(of) = json.get("summary") {
-        Some(Data::Summary(SummaryData { data_points: list(of, "dataPoints", summary)? }))
-    } else if let Some(of) = json.get("exponentialHistogram") {
-        let data_points = list(of, "dataPoints", exponential)?;
-        Some(Data::Exponential(ExponentialHistogram { data_points, temporality: temporality(of)? }))
+    } else if let Some(object) = json.get("histogram") {
+        let data_points = list(object, "dataPoints", histogram)?;
+        Some(Data::Histogram(HistogramData { data_points, temporality: temporality(object)? }))
+    } else if let Some(object) = json.get("summary") {
+        Some(Data::Summary(SummaryData { data_points: list(object, "dataPoints", summary)? }))
+    } else if let Some(object) = json.get("exponentialHistogram") {
+        let data_points = list(object, "dataPoints", exponential)?;
+        Some(Data::Exponential(ExponentialHistogram {
+            data_points,
+            temporality: temporality(object)?,
+        }))
     } else {
         None
     };
@@ -203,10 +206,10 @@ fn bucket_count(json: &Json) -> Parsed<u64> {
 
 fn exponential(json: &Json) -> Parsed<ExponentialPoint> {
     let buckets = |name: &str| -> Parsed<Option<ExponentialBuckets>> {
-        let Some(of) = json.get(name) else { return Ok(None) };
+        let Some(object) = json.get(name) else { return Ok(None) };
         Ok(Some(ExponentialBuckets {
-            offset: integer(of, "offset")?.unwrap_or(0),
-            bucket_counts: list(of, "bucketCounts", bucket_count)?,
+            offset: integer(object, "offset")?.unwrap_or(0),
+            bucket_counts: list(object, "bucketCounts", bucket_count)?,
         }))
     };
     Ok(ExponentialPoint {

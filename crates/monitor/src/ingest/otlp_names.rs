@@ -30,8 +30,8 @@ pub(super) fn metric_name(name: &str, unit: &str, kind: &str, naming: OtlpNaming
     match (naming.escaped, naming.suffixes) {
         (true, true) => escaped_with_suffixes(name, unit, kind),
         (true, false) => {
-            let other = |c: char| !c.is_ascii_alphanumeric() && c != '_' && c != ':';
-            let words: Vec<&str> = name.split(other).filter(|w| !w.is_empty()).collect();
+            let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '_' && c != ':';
+            let words: Vec<&str> = name.split(is_separator).filter(|w| !w.is_empty()).collect();
             prefix_leading_digit(words.join("_"))
         }
         (false, true) => with_suffixes(name, unit, kind),
@@ -50,21 +50,21 @@ fn prefix_leading_digit(mut name: String) -> String {
 fn with_suffixes(name: &str, unit: &str, kind: &str) -> String {
     let (main, per) = split_unit(unit);
     let per = per.map(|per| format!("per_{per}"));
-    let last = match kind {
+    let type_suffix = match kind {
         "counter" => Some("total"),
         "gauge" if unit == "1" => Some("ratio"),
         _ => None,
     };
     let mut name = name.to_owned();
-    for suffix in [last, per.as_deref()].into_iter().flatten() {
+    for suffix in [type_suffix, per.as_deref()].into_iter().flatten() {
         // Also strip the separator before the suffix.
-        let shorter = name.strip_suffix(suffix).and_then(|rest| {
-            rest.char_indices().next_back().map(|(at, _)| at).filter(|at| *at > 0)
+        let stripped_len = name.strip_suffix(suffix).and_then(|rest| {
+            rest.char_indices().next_back().map(|(pos, _)| pos).filter(|pos| *pos > 0)
         });
-        shorter.into_iter().for_each(|at| name.truncate(at));
+        stripped_len.into_iter().for_each(|pos| name.truncate(pos));
     }
     let main = main.filter(|main| !name.ends_with(&**main));
-    for suffix in [main.as_deref(), per.as_deref(), last].into_iter().flatten() {
+    for suffix in [main.as_deref(), per.as_deref(), type_suffix].into_iter().flatten() {
         name += "_";
         name += suffix;
     }
@@ -83,15 +83,15 @@ fn escaped_with_suffixes(name: &str, unit: &str, kind: &str) -> String {
             words.push(suffix);
         }
     }
-    let last = |words: &mut Vec<String>, suffix: &str| {
+    let move_to_end = |words: &mut Vec<String>, suffix: &str| {
         words.retain(|w| w != suffix);
         words.push(suffix.to_owned());
     };
     if kind == "counter" {
-        last(&mut words, "total");
+        move_to_end(&mut words, "total");
     }
     if kind == "gauge" && unit == "1" {
-        last(&mut words, "ratio");
+        move_to_end(&mut words, "ratio");
     }
     prefix_leading_digit(words.join("_"))
 }
@@ -192,8 +192,11 @@ mod tests {
 
     #[test]
     fn name_translation_follows_the_configured_strategy() {
-        let plain = OtlpNaming { suffixes: false, ..OtlpNaming::default() };
-        assert_eq!(metric_name("http.server__time", "s", "counter", plain), "http_server__time");
+        let no_suffixes = OtlpNaming { suffixes: false, ..OtlpNaming::default() };
+        assert_eq!(
+            metric_name("http.server__time", "s", "counter", no_suffixes),
+            "http_server__time"
+        );
         let unescaped = OtlpNaming { escaped: false, ..OtlpNaming::default() };
         for (name, unit, kind, full) in [
             ("http.server.time", "s", "histogram", "http.server.time_seconds"),

@@ -1,8 +1,9 @@
-//! Reports from balancers and job agents: the series about applications that need no configuration.
+//! Reports from balancers and job agents, which provide application metrics without any
+//! configuration.
 //!
 //! A sender posts all its current values to one node, which stores them and relays them to the
-//! others. Every node thus has the same label sets, which a query merges instead of adding. A series
-//! goes stale when a report lacks it, or when its sender falls silent.
+//! others. Every node thus has the same label sets, which a query merges instead of summing. A
+//! series goes stale when a report omits it, or when its sender stops reporting.
 
 use crate::api::json::text_response;
 use crate::monitor::{Monitor, lock_ignoring_poison, now_ms};
@@ -28,7 +29,7 @@ const SERIES_WINDOW: Duration = Duration::from_secs(3 * 3_600);
 /// Maximum senders of each kind, and maximum bytes in a sender's name.
 const SENDERS_MAX: usize = 10_000;
 const SENDER_NAME_MAX: usize = 512;
-/// Silence after which a sender's series go stale, and how often that is checked.
+/// Time without a report after which a sender's series go stale, and how often that is checked.
 const SENDER_TIMEOUT: Duration = Duration::from_secs(15);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout and maximum response size for relaying a report to another node.
@@ -53,7 +54,7 @@ impl ReportKind {
     pub const ALL: [ReportKind; 4] =
         [ReportKind::Requests, ReportKind::Tasks, ReportKind::Logs, ReportKind::Traces];
 
-    /// Returns the HTTP path that accepts such reports.
+    /// Returns the HTTP path that accepts reports of this kind.
     pub fn path(self) -> &'static str {
         match self {
             ReportKind::Requests => "/synod/series/requests",
@@ -72,8 +73,8 @@ impl ReportKind {
         }
     }
 
-    /// Returns whether a metric belongs to this kind. Senders need no permission to push series, so
-    /// they must not be able to write any others.
+    /// Returns whether a metric belongs to this kind. Senders report without the permission to push
+    /// series, so they must not be able to write any other metric.
     fn includes(self, metric: &str) -> bool {
         let prefixes: &[&str] = match self {
             ReportKind::Requests | ReportKind::Traces => &["synod_service_request"],
@@ -88,9 +89,9 @@ impl ReportKind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum ReportError {
     Malformed(String),
-    /// This node stores nothing at the moment.
+    /// This node cannot store samples at the moment.
     Unavailable(String),
-    /// A later report under the same name has been stored.
+    /// A newer report from the same sender has already been stored.
     Superseded,
     TooManySenders,
     /// This many series were dropped. The others were stored.
@@ -102,12 +103,14 @@ impl ReportError {
         let (status, reason) = match self {
             ReportError::Malformed(reason) => (StatusCode::BAD_REQUEST, reason),
             ReportError::Unavailable(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason),
-            ReportError::Superseded => {
-                (StatusCode::CONFLICT, "a newer report has the same sender name".into())
-            }
-            ReportError::TooManySenders => {
-                (StatusCode::TOO_MANY_REQUESTS, format!("the limit is {SENDERS_MAX} senders"))
-            }
+            ReportError::Superseded => (
+                StatusCode::CONFLICT,
+                "a newer report with the same sender name was already received".into(),
+            ),
+            ReportError::TooManySenders => (
+                StatusCode::TOO_MANY_REQUESTS,
+                format!("too many report senders: the limit is {SENDERS_MAX}"),
+            ),
             ReportError::TooManySeries(count) => (
                 StatusCode::TOO_MANY_REQUESTS,
                 format!("{count} new series exceed the limit of {SERIES_MAX} or `monitor-series`"),
@@ -128,18 +131,23 @@ struct Envelope {
 
 impl Envelope {
     fn parse(query: &str) -> Result<Envelope, ReportError> {
-        let value = |wanted: &str| {
+        let query_param = |wanted: &str| {
             let mut pairs = form_urlencoded::parse(query.as_bytes());
             pairs.find(|(name, _)| name == wanted).map(|(_, value)| value.into_owned())
         };
-        let number = |name: &str| value(name)?.parse::<u64>().ok();
-        let sender = value("sender").filter(|name| (1..=SENDER_NAME_MAX).contains(&name.len()));
+        let number = |name: &str| query_param(name)?.parse::<u64>().ok();
+        let sender =
+            query_param("sender").filter(|name| (1..=SENDER_NAME_MAX).contains(&name.len()));
         let Some((sender, position)) = sender.zip(number("started").zip(number("sequence"))) else {
             return Err(ReportError::Malformed(format!(
                 "a report needs `sender` (at most {SENDER_NAME_MAX} bytes), `started` and `sequence`"
             )));
         };
-        Ok(Envelope { sender, position, is_relayed: value("nodes").as_deref() == Some("local") })
+        Ok(Envelope {
+            sender,
+            position,
+            is_relayed: query_param("nodes").as_deref() == Some("local"),
+        })
     }
 }
 
@@ -157,10 +165,13 @@ impl<'a> Report<'a> {
         let on_sample = |line: SampleLine<'a>| {
             let labels = parse_labels(line.series)?;
             if !kind.includes(labels.get(NAME)) {
-                return Err(format!("{:?} cannot be reported here", labels.get(NAME)));
+                return Err(format!(
+                    "metric {:?} is not allowed in this kind of report",
+                    labels.get(NAME)
+                ));
             }
             if samples.len() >= SAMPLES_MAX {
-                return Err(format!("a report has at most {SAMPLES_MAX} samples"));
+                return Err(format!("a report can have at most {SAMPLES_MAX} samples"));
             }
             samples.push((labels.with(kind.sender_label(), sender), line.value));
             Ok(())
@@ -183,21 +194,22 @@ struct Sender {
     /// The timestamp of its samples.
     stored_ms: i64,
     series: HashSet<SeriesId>,
-    /// The services for which it has counted a request.
-    called: BTreeSet<String>,
+    /// The services for which the report counts at least one request.
+    called_services: BTreeSet<String>,
 }
 
 /// The senders and series of one kind of report.
 #[derive(Default)]
 struct Ledger {
     senders: BTreeMap<String, Sender>,
-    /// When each series was last reported, by the hash of its labels.
-    recent: HashMap<u64, Instant>,
+    /// When each series was last reported, keyed by the hash of its labels.
+    last_reported: HashMap<u64, Instant>,
     hasher: RandomState,
 }
 
 impl Ledger {
-    /// Refuses a report that was overtaken, because its lower counters would look like a reset.
+    /// Rejects a report older than the sender's last one, because its lower counters would look
+    /// like a reset.
     fn check_sender(&self, envelope: &Envelope) -> Result<(), ReportError> {
         match self.senders.get(&envelope.sender) {
             Some(last) if last.position > envelope.position => Err(ReportError::Superseded),
@@ -209,11 +221,12 @@ impl Ledger {
     /// Returns whether a series is within the limit, and if so counts it.
     fn admit(&mut self, labels: &Labels, now: Instant) -> bool {
         let hash = self.hasher.hash_one(labels);
-        let fits = self.recent.len() < SERIES_MAX || self.recent.contains_key(&hash);
-        if fits {
-            self.recent.insert(hash, now);
+        let has_capacity =
+            self.last_reported.len() < SERIES_MAX || self.last_reported.contains_key(&hash);
+        if has_capacity {
+            self.last_reported.insert(hash, now);
         }
-        fits
+        has_capacity
     }
 
     /// Replaces a sender's last report, and returns the series that only the old one had.
@@ -224,9 +237,9 @@ impl Ledger {
         ended
     }
 
-    /// Forgets silent senders and old series, and returns the series that go stale.
+    /// Removes timed-out senders and old series, and returns the series that go stale.
     fn expire(&mut self, now: Instant) -> Vec<SeriesId> {
-        self.recent.retain(|_, seen| now.saturating_duration_since(*seen) <= SERIES_WINDOW);
+        self.last_reported.retain(|_, seen| now.saturating_duration_since(*seen) <= SERIES_WINDOW);
         let mut ended = Vec::new();
         self.senders.retain(|_, sender| {
             let is_live = now.saturating_duration_since(sender.received) <= SENDER_TIMEOUT;
@@ -263,7 +276,7 @@ impl Monitor {
         let store = move || monitor.store_report(kind, &envelope, &body);
         let stored = tokio::task::spawn_blocking(store).await;
         let stored = stored.unwrap_or_else(|e| Err(ReportError::Unavailable(e.to_string())));
-        // The other nodes may have room where this one has none.
+        // The other nodes may have capacity even if this one does not.
         if !is_relayed
             && !matches!(stored, Err(ReportError::Malformed(_) | ReportError::Superseded))
         {
@@ -296,13 +309,14 @@ impl Monitor {
             if *value > 0.0 && labels.get(NAME) == REQUESTS {
                 called.insert(labels.get("service").to_owned());
             }
-            let count_before = ledger.recent.len();
+            let count_before = ledger.last_reported.len();
             if !ledger.admit(labels, now) {
                 self.metrics().series_rejected.inc();
                 continue;
             }
             // After a restart, the head knows more series than the ledger.
-            let is_new = ledger.recent.len() > count_before && self.head().find(labels).is_none();
+            let is_new =
+                ledger.last_reported.len() > count_before && self.head().find(labels).is_none();
             let Ok(id) = self.series(labels) else { continue };
             samples.push((id, *value));
             if is_new && is_counter(labels.get(NAME)) {
@@ -318,8 +332,13 @@ impl Monitor {
         }
         let acquired: Vec<SeriesId> = samples.iter().map(|(id, _)| *id).collect();
         let series = acquired.iter().copied().collect();
-        let sender =
-            Sender { position: envelope.position, received: now, stored_ms, series, called };
+        let sender = Sender {
+            position: envelope.position,
+            received: now,
+            stored_ms,
+            series,
+            called_services: called,
+        };
         samples.extend(ledger.replace(&envelope.sender, sender).into_iter().map(|id| (id, STALE)));
         self.append(stored_ms, &samples);
         drop(ledger);
@@ -333,12 +352,14 @@ impl Monitor {
         }
     }
 
-    /// Returns the services whose requests a balancer or a container's relay counts.
+    /// Returns the services with requests reported by a balancer or a container's relay.
     pub(crate) fn services_with_reported_requests(&self) -> BTreeSet<String> {
         let mut seen = BTreeSet::new();
         for kind in [ReportKind::Requests, ReportKind::Tasks] {
             let ledger = lock_ignoring_poison(&self.0.reports.0[kind as usize]);
-            seen.extend(ledger.senders.values().flat_map(|sender| sender.called.iter().cloned()));
+            seen.extend(
+                ledger.senders.values().flat_map(|sender| sender.called_services.iter().cloned()),
+            );
         }
         seen
     }
@@ -366,7 +387,7 @@ fn is_counter(metric: &str) -> bool {
     ["_total", "_bucket", "_sum", "_count"].iter().any(|suffix| metric.ends_with(*suffix))
 }
 
-/// Marks the series of silent senders stale.
+/// Periodically marks the series of timed-out senders as stale.
 pub(crate) async fn expire_loop(monitor: Monitor) {
     loop {
         tokio::time::sleep(EXPIRY_INTERVAL).await;
@@ -394,7 +415,7 @@ mod tests {
     #[test]
     fn report_holds_only_its_own_metrics_and_sender() {
         let page = b"# TYPE up gauge\nsynod_task_threads{task=\"0\",node=\"other\"} 3\n";
-        let report = Report::parse(ReportKind::Tasks, "n1", page).expect("a report");
+        let report = Report::parse(ReportKind::Tasks, "n1", page).unwrap();
         assert_eq!(report.samples, [(task(0).with("node", "n1"), 3.0)]);
         assert!(report.metadata.is_empty());
         assert!(Report::parse(ReportKind::Requests, "b", page).is_err());
@@ -408,15 +429,15 @@ mod tests {
     }
 
     #[test]
-    fn series_end_when_omitted_or_when_their_sender_is_silent() {
+    fn series_go_stale_when_omitted_or_sender_times_out() {
         let mut head = Head::new(Limits::default());
-        let [a, b] = [0, 1].map(|number| head.series(&task(number)).expect("a series"));
+        let [a, b] = [0, 1].map(|number| head.series(&task(number)).unwrap());
         let (mut ledger, now) = (Ledger::default(), Instant::now());
         let sender = |series: &[SeriesId]| Sender {
             position: (7, 2),
             received: now,
             stored_ms: 0,
-            called: BTreeSet::new(),
+            called_services: BTreeSet::new(),
             series: series.iter().copied().collect(),
         };
         assert!(ledger.replace("n1", sender(&[a, b])).is_empty());
@@ -425,7 +446,7 @@ mod tests {
             ledger.check_sender(&Envelope { sender: "n1".into(), position, is_relayed: false })
         };
         let order = [(6, 9), (7, 1), (7, 3), (8, 0)];
-        assert_eq!(order.map(|at| accepts(&ledger, at).is_ok()), [false, false, true, true]);
+        assert_eq!(order.map(|time| accepts(&ledger, time).is_ok()), [false, false, true, true]);
         assert!(ledger.expire(now + SENDER_TIMEOUT).is_empty());
         assert_eq!(ledger.expire(now + 2 * SENDER_TIMEOUT), [b]);
         // A sender whose clock was set back is accepted once the old one has expired.

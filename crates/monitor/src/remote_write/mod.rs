@@ -140,7 +140,10 @@ impl WriteQueue {
     /// Queues an exemplar if the receiver is configured for them.
     pub fn push_exemplar(&self, id: SeriesId, exemplar: &Exemplar) {
         if self.exemplars {
-            self.enqueue((exemplar.at, BatchValues::Exemplar(id, Box::new(exemplar.clone()))));
+            self.enqueue((
+                exemplar.timestamp_ms,
+                BatchValues::Exemplar(id, Box::new(exemplar.clone())),
+            ));
         }
     }
 
@@ -160,9 +163,9 @@ impl WriteQueue {
     /// Dequeues up to `max` of the oldest samples.
     fn take(&self, max: usize) -> Vec<Batch> {
         let mut backlog = self.backlog();
-        let taken = take_front(&mut backlog.batches, max);
-        backlog.samples -= taken.iter().map(|(_, values)| values.len()).sum::<usize>();
-        taken
+        let batches = take_front(&mut backlog.batches, max);
+        backlog.samples -= batches.iter().map(|(_, values)| values.len()).sum::<usize>();
+        batches
     }
 
     /// Waits until `batch_size` samples are queued, or until the queue has been non-empty for
@@ -250,7 +253,7 @@ pub(crate) async fn manage(monitor: Monitor) {
         ticker.tick().await;
         let config = monitor.config();
         let receivers = &config.remote_write;
-        let before = running.len();
+        let count_before = running.len();
         running.retain(|(settings, _, task)| {
             let keep = receivers.contains(settings);
             if !keep {
@@ -258,16 +261,17 @@ pub(crate) async fn manage(monitor: Monitor) {
             }
             keep
         });
-        let mut changed = before != running.len();
+        let mut changed = count_before != running.len();
         for settings in receivers {
             if running.iter().any(|(r, ..)| r == settings) {
                 continue;
             }
             // Keep a receiver's queue when its connection settings change.
-            let gets = |o: &WriteQueue| (o.histograms, o.exemplars);
+            let enabled_kinds = |o: &WriteQueue| (o.histograms, o.exemplars);
             let enabled = (settings.histograms, settings.exemplars);
-            let same = |o: &&Arc<WriteQueue>| o.name == settings.name && gets(o) == enabled;
-            let existing_queue = monitor.write_queues().iter().find(same).cloned();
+            let is_same_queue =
+                |o: &&Arc<WriteQueue>| o.name == settings.name && enabled_kinds(o) == enabled;
+            let existing_queue = monitor.write_queues().iter().find(is_same_queue).cloned();
             let queue = existing_queue.unwrap_or_else(|| Arc::new(WriteQueue::new(settings)));
             let sender = match Client::new(&settings.http) {
                 Ok(client) => Sender::new(monitor.clone(), client, settings, queue.clone()),
@@ -306,8 +310,9 @@ mod tests {
             head.series(&Labels::new([("a", &*n.to_string())])).expect("within the limit")
         };
         let ids: Vec<SeriesId> = (0..50).map(id).collect();
-        let batch =
-            |at: i64| (at, BatchValues::Floats(ids.iter().map(|id| (*id, at as f64)).collect()));
+        let batch = |time: i64| {
+            (time, BatchValues::Floats(ids.iter().map(|id| (*id, time as f64)).collect()))
+        };
         let shards = split_by_shard((0..10).map(batch).collect(), 4, &RandomState::new());
         let (mut seen, mut used) = (HashMap::<SeriesId, Vec<f64>>::new(), 0);
         for (shard_of, mut shard) in shards.into_iter().enumerate() {

@@ -48,7 +48,7 @@ impl Request {
         let exemplar = |e: &Exemplar| WireExemplar {
             labels: e.labels.iter().map(label).collect(),
             value: e.value,
-            timestamp: e.at,
+            timestamp: e.timestamp_ms,
         };
         let series = |(labels, content): &(Labels, SeriesData)| TimeSeries {
             labels: labels.iter().map(label).collect(),
@@ -86,8 +86,8 @@ pub(crate) fn find_metadata<'a>(
     metadata: &'a MetadataMap,
     series: &str,
 ) -> Option<(&'a str, &'a MetricMetadata)> {
-    let parts = ["_bucket", "_sum", "_count", "_total"];
-    let family = parts.into_iter().find_map(|part| series.strip_suffix(part));
+    let suffixes = ["_bucket", "_sum", "_count", "_total"];
+    let family = suffixes.into_iter().find_map(|part| series.strip_suffix(part));
     let lookup = |name: &str| metadata.get_key_value(name).map(|(name, m)| (&**name, m));
     lookup(series).or_else(|| lookup(family?))
 }
@@ -100,35 +100,35 @@ pub(super) fn wire_type(meta: &MetricMetadata) -> i32 {
 /// Builds a 2.0 request. One `TimeSeries` may not hold both floats and histograms, so mixed series
 /// are split.
 fn encode_v2(batch: &[(Labels, SeriesData)], all_metadata: &MetadataMap) -> WriteRequestV2 {
-    let mut numbers: HashMap<String, u32> = HashMap::from([(String::new(), 0)]);
+    let mut symbol_refs: HashMap<String, u32> = HashMap::from([(String::new(), 0)]);
     let mut symbols = vec![String::new()];
-    let mut number = |text: &str| {
-        if let Some(number) = numbers.get(text) {
+    let mut intern = |text: &str| {
+        if let Some(number) = symbol_refs.get(text) {
             return *number;
         }
         let number = symbols.len() as u32;
         symbols.push(text.to_owned());
-        numbers.insert(text.to_owned(), number);
+        symbol_refs.insert(text.to_owned(), number);
         number
     };
-    let refs = |labels: &Labels, number: &mut dyn FnMut(&str) -> u32| {
-        labels.iter().flat_map(|(name, value)| [number(name), number(value)]).collect::<Vec<u32>>()
+    let refs = |labels: &Labels, intern: &mut dyn FnMut(&str) -> u32| {
+        labels.iter().flat_map(|(name, value)| [intern(name), intern(value)]).collect::<Vec<u32>>()
     };
     let mut timeseries = Vec::with_capacity(batch.len());
     for (labels, SeriesData { samples, histograms, exemplars }) in batch {
         let exemplar = |e: &Exemplar| ExemplarV2 {
-            labels_refs: refs(&e.labels, &mut number),
+            labels_refs: refs(&e.labels, &mut intern),
             value: e.value,
-            timestamp: e.at,
+            timestamp: e.timestamp_ms,
         };
         let exemplars: Vec<ExemplarV2> = exemplars.iter().map(exemplar).collect();
         let metadata = find_metadata(all_metadata, labels.get(NAME)).map(|(_, meta)| MetadataV2 {
             kind: wire_type(meta),
-            help_ref: number(&meta.help),
-            unit_ref: number(&meta.unit),
+            help_ref: intern(&meta.help),
+            unit_ref: intern(&meta.unit),
         });
         let part = TimeSeriesV2 {
-            labels_refs: refs(labels, &mut number),
+            labels_refs: refs(labels, &mut intern),
             samples: samples.clone(),
             histograms: histograms.clone(),
             exemplars,
@@ -155,7 +155,7 @@ mod tests {
         let content = SeriesData {
             samples: vec![WireSample { value: 1.0, timestamp: 5 }],
             histograms: vec![WireHistogram { timestamp: 6, ..WireHistogram::default() }],
-            exemplars: vec![Exemplar { labels: Labels::default(), value: 2.0, at: 5 }],
+            exemplars: vec![Exemplar { labels: Labels::default(), value: 2.0, timestamp_ms: 5 }],
         };
         let batch = [(Labels::new([(NAME, "a")]), content)];
         let WriteRequestV2 { timeseries, .. } = encode_v2(&batch, &MetadataMap::new());

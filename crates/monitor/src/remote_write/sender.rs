@@ -50,8 +50,8 @@ pub(super) struct Sender {
     config: Arc<Config>,
     /// Time at which each metric's metadata was last sent.
     metadata_sent: HashMap<String, Instant>,
-    /// Exemplars held for the next sample of their series, since receivers reject them on their
-    /// own.
+    /// Exemplars held until the next sample of their series, since receivers reject an exemplar
+    /// without a sample.
     exemplars: HashMap<SeriesId, Vec<Exemplar>>,
     hasher: RandomState,
 }
@@ -138,22 +138,22 @@ impl Sender {
         };
         let mut by_series: HashMap<SeriesId, SeriesData> = HashMap::new();
         let mut order = Vec::new();
-        let mut of = |id: SeriesId, put: &dyn Fn(&mut SeriesData)| {
+        let mut update_series = |id: SeriesId, put: &dyn Fn(&mut SeriesData)| {
             let content = by_series.entry(id).or_insert_with(|| {
                 order.push(id);
                 SeriesData::default()
             });
             put(content);
         };
-        for (at, values) in batches.iter().filter(|(at, _)| *at >= oldest) {
-            let timestamp = *at;
+        for (batch_time, values) in batches.iter().filter(|(batch_time, _)| *batch_time >= oldest) {
+            let timestamp = *batch_time;
             match values {
                 BatchValues::Floats(samples) => samples.iter().for_each(|&(id, value)| {
-                    of(id, &|c| c.samples.push(WireSample { value, timestamp }));
+                    update_series(id, &|c| c.samples.push(WireSample { value, timestamp }));
                 }),
                 BatchValues::Histograms(samples) => samples.iter().for_each(|(id, value)| {
-                    let sample = HistogramSample { at: timestamp, value: value.clone() };
-                    of(*id, &|c| c.histograms.push(encode_histogram(&sample)));
+                    let sample = HistogramSample { timestamp_ms: timestamp, value: value.clone() };
+                    update_series(*id, &|c| c.histograms.push(encode_histogram(&sample)));
                 }),
                 BatchValues::Exemplar(id, exemplar) => {
                     if self.exemplars.len() >= EXEMPLARS_MAX {
@@ -253,9 +253,9 @@ impl Endpoint {
         let (mut backoff, longest) = self.settings.queue.backoff;
         let body = |version2: bool| request.body(version2, &self.monitor.metadata());
         let mut version2 = !self.use_v1.load(Ordering::Relaxed);
-        let mut packed = body(version2);
+        let mut encoded = body(version2);
         loop {
-            let sending = self.send(packed.clone(), version2);
+            let sending = self.send(encoded.clone(), version2);
             let result = tokio::time::timeout(self.settings.timeout, sending).await;
             let timed_out = |_| SendOutcome::Retry("request timed out".into(), None);
             match result.unwrap_or_else(timed_out) {
@@ -287,7 +287,7 @@ impl Endpoint {
                         );
                     }
                     version2 = false;
-                    packed = body(version2);
+                    encoded = body(version2);
                 }
                 SendOutcome::Retry(reason, retry_after) => {
                     self.queue.retried.fetch_add(1, Ordering::Relaxed);
@@ -307,13 +307,13 @@ impl Endpoint {
 
     async fn send(&self, body: Bytes, version2: bool) -> SendOutcome {
         let (proto, version) = if version2 { (VERSION2, "2.0.0") } else { (VERSION1, "0.1.0") };
-        let kind = if version2 {
+        let content_type = if version2 {
             format!("application/x-protobuf;proto={proto}")
         } else {
             "application/x-protobuf".into()
         };
         let mut request = http::Request::post(&*self.settings.url)
-            .header(header::CONTENT_TYPE, kind)
+            .header(header::CONTENT_TYPE, content_type)
             .header(header::CONTENT_ENCODING, "snappy")
             .header("X-Prometheus-Remote-Write-Version", version);
         for (name, value) in &self.settings.headers {

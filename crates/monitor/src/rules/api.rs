@@ -33,9 +33,9 @@ impl RuleFilter {
         if !["", "alert", "record"].contains(&kind) {
             return Err(ApiError::bad_data(format!("not supported value {kind:?}")));
         }
-        let set = |name: &str| form.all(name).map(str::to_owned).collect::<BTreeSet<_>>();
+        let set = |name: &str| form.get_all(name).map(str::to_owned).collect::<BTreeSet<_>>();
         let mut matchers = Vec::new();
-        for selector in form.all("match[]") {
+        for selector in form.get_all("match[]") {
             let parsed = parse_selector(selector);
             matchers.push(
                 parsed.map_err(|e| {
@@ -76,15 +76,17 @@ impl RuleFilter {
     }
 
     fn matches(&self, rule: &Rule) -> bool {
-        let of_kind = match rule.spec.kind {
+        let kind_matches = match rule.spec.kind {
             RuleKind::Alert { .. } => self.alerting,
             RuleKind::Record(_) => self.recording,
         };
-        let matched = self.matchers.is_empty() || {
+        let labels_match = self.matchers.is_empty() || {
             let labels = labels_of(rule);
             self.matchers.iter().any(|m| all_match(m, &labels))
         };
-        of_kind && matched && (self.names.is_empty() || self.names.contains(rule.spec.name()))
+        kind_matches
+            && labels_match
+            && (self.names.is_empty() || self.names.contains(rule.spec.name()))
     }
 }
 
@@ -111,10 +113,10 @@ impl Monitor {
             let group = &running.group;
             let group_token = page_token(&group.file, &group.name);
             reached |= filter.next_token.as_deref() == Some(&group_token);
-            let named =
+            let passes_filter =
                 |set: &BTreeSet<String>, name: &String| set.is_empty() || set.contains(name);
-            let is_selected =
-                named(&filter.groups, &group.name) && named(&filter.files, &group.file);
+            let is_selected = passes_filter(&filter.groups, &group.name)
+                && passes_filter(&filter.files, &group.file);
             if !reached || !is_selected {
                 continue;
             }
@@ -216,8 +218,8 @@ fn rule_json(out: &mut String, rule: &Rule, elapsed: Duration, with_alerts: bool
             let texts = annotations.iter().map(|(n, t)| (n.as_str(), t.text()));
             labels_json(out, &Labels::new(texts));
             out.push_str(",\"alerts\":");
-            let shown = rule.active().filter(|_| with_alerts);
-            write_list(out, shown, |out, a| out.push_str(&alert_json(a)));
+            let alerts = rule.active().filter(|_| with_alerts);
+            write_list(out, alerts, |out, a| out.push_str(&alert_json(a)));
             "alerting"
         }
     };

@@ -208,17 +208,18 @@ impl Monitor {
         let _ = self.0.rules.verdicts.set(Box::new(source));
     }
 
-    /// Adds the verdict about a firing alert's service, unless its rule has such an annotation.
+    /// Adds the `verdict` annotation for a firing alert's service, unless the alert's rule already
+    /// sets it.
     fn add_verdict(&self, alert: &mut Alert) {
         let service = alert.labels.get("service");
         if !service.is_empty()
             && alert.resolved_at.is_none()
-            && let Err(at) = alert
+            && let Err(index) = alert
                 .annotations
                 .binary_search_by(|annotation| annotation.0.as_str().cmp("verdict"))
             && let Some(verdict) = self.0.rules.verdicts.get().and_then(|source| source(service))
         {
-            alert.annotations.insert(at, ("verdict".into(), verdict));
+            alert.annotations.insert(index, ("verdict".into(), verdict));
         }
     }
 
@@ -245,31 +246,31 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
     loop {
         ticker.tick().await;
         receivers.reconcile(&monitor, &cluster);
-        let read = monitor.0.rules.loaded_groups();
-        if applied.as_ref().is_some_and(|t| Arc::ptr_eq(t, &read)) {
+        let loaded = monitor.0.rules.loaded_groups();
+        if applied.as_ref().is_some_and(|t| Arc::ptr_eq(t, &loaded)) {
             continue;
         }
-        let first = applied.is_none();
-        let mut before = tasks;
+        let is_first_load = applied.is_none();
+        let mut old_tasks = tasks;
         tasks = HashMap::new();
-        for (_, task) in before.values() {
+        for (_, task) in old_tasks.values() {
             task.abort();
         }
-        for group in read.iter() {
+        for group in loaded.iter() {
             let key = (group.file.clone(), group.name.clone());
-            let old = before.remove(&key).map(|(old, _)| old);
-            let started = start(&monitor, group.clone(), old, first);
+            let old = old_tasks.remove(&key).map(|(old, _)| old);
+            let started = start(&monitor, group.clone(), old, is_first_load);
             let task = tokio::spawn(run_group(monitor.clone(), started.clone(), group.interval));
             tasks.insert(key, (started, task));
         }
-        for (removed, _) in before.into_values() {
+        for (removed, _) in old_tasks.into_values() {
             removed.lock().group.mark_stale(now_ms(), &monitor.rule_store());
         }
         let sorted: BTreeMap<&GroupKey, _> =
             tasks.iter().map(|(k, (group, _))| (k, group)).collect();
         let running = sorted.into_values().cloned().collect();
         *monitor.0.rules.running.write().unwrap_or_else(PoisonError::into_inner) = running;
-        applied = Some(read);
+        applied = Some(loaded);
     }
 }
 
@@ -277,10 +278,10 @@ fn start(
     monitor: &Monitor,
     mut group: RuleGroup,
     old: Option<Arc<GroupHandle>>,
-    first: bool,
+    is_first_load: bool,
 ) -> Arc<GroupHandle> {
     let mut stats = GroupStats::default();
-    if first {
+    if is_first_load {
         group.await_restore();
     }
     if let Some(old) = old {
@@ -313,11 +314,11 @@ async fn run_group(monitor: Monitor, group: Arc<GroupHandle>, interval: i64) {
         rounds = rounds.saturating_add(1);
         // Restore after the second evaluation, when the inputs have been scraped or recorded by
         // other rules.
-        let restores = rounds == 2;
+        let should_restore = rounds == 2;
         let (task_monitor, handle) = (monitor.clone(), group.clone());
         let evaluating = tokio::task::spawn_blocking(move || {
             evaluate(&task_monitor, &handle, due, missed);
-            if restores {
+            if should_restore {
                 restore(&task_monitor, &handle);
             }
         });
@@ -337,18 +338,18 @@ fn restore(monitor: &Monitor, group: &GroupHandle) {
 
 fn evaluate(monitor: &Monitor, handle: &GroupHandle, eval_ms: i64, missed: u64) {
     let started = Instant::now();
-    let rules = handle.lock().group.rules.len();
+    let rule_count = handle.lock().group.rules.len();
     let mut failures = 0;
-    for index in 0..rules {
+    for index in 0..rule_count {
         // Lock per rule, so that API requests can read the group in between.
         let mut running = handle.lock();
         let started = Instant::now();
-        let before = running.group.rules[index].error.clone();
+        let previous_error = running.group.rules[index].error.clone();
         running.group.eval_rule(index, eval_ms, &monitor.rule_store());
         running.rule_durations[index] = started.elapsed();
         let rule = &running.group.rules[index];
         if !rule.error.is_empty() {
-            if rule.error != before {
+            if rule.error != previous_error {
                 let (group, rule, reason) = (&handle.name, rule.spec.name(), &rule.error);
                 tracing::warn!(group, rule, error = reason, "evaluating a rule failed");
             }
@@ -366,7 +367,8 @@ fn evaluate(monitor: &Monitor, handle: &GroupHandle, eval_ms: i64, missed: u64) 
     let firing = active().filter(|a| a.state == AlertState::Firing).count();
     let pending = active().count() - firing;
     let mut stats = lock_ignoring_poison(&handle.stats);
-    let (evaluations, failures) = (stats.evaluations + rules as u64, stats.failures + failures);
+    let (evaluations, failures) =
+        (stats.evaluations + rule_count as u64, stats.failures + failures);
     let (missed, duration) = (stats.missed + missed, running.duration);
     *stats = GroupStats { missed, evaluations, failures, duration, pending, firing };
 }

@@ -52,8 +52,8 @@ pub(crate) struct Notification {
 
 /// Formats a timestamp as RFC 3339.
 pub(crate) fn format_time(ms: i64) -> String {
-    let at = UNIX_EPOCH + Duration::from_millis(u64::try_from(ms).unwrap_or(0));
-    humantime::format_rfc3339_millis(at.min(SystemTime::UNIX_EPOCH + TIME_MAX)).to_string()
+    let time = UNIX_EPOCH + Duration::from_millis(u64::try_from(ms).unwrap_or(0));
+    humantime::format_rfc3339_millis(time.min(SystemTime::UNIX_EPOCH + TIME_MAX)).to_string()
 }
 
 /// `humantime` can format times only up to the year 9999.
@@ -93,13 +93,13 @@ pub(crate) enum ReceiverKind {
 
 /// Redacts the credentials in a URL, and also the path of a webhook, which is often secret.
 fn display_url(url: &str, kind: &ReceiverKind) -> String {
-    let shown = redact_url(url);
-    let host = shown.find("://").map_or(0, |at| at + 3);
-    match shown[host..].find(['/', '?']) {
-        Some(path) if *kind == ReceiverKind::Webhook && shown.len() > host + path + 1 => {
-            format!("{}/…", &shown[..host + path])
+    let redacted_url = redact_url(url);
+    let host = redacted_url.find("://").map_or(0, |pos| pos + 3);
+    match redacted_url[host..].find(['/', '?']) {
+        Some(path) if *kind == ReceiverKind::Webhook && redacted_url.len() > host + path + 1 => {
+            format!("{}/…", &redacted_url[..host + path])
         }
-        _ => shown,
+        _ => redacted_url,
     }
 }
 
@@ -145,9 +145,9 @@ impl Receiver {
     fn enqueue(&self, notifications: &[Notification]) {
         let mut queue = self.queue();
         queue.extend(notifications.iter().cloned());
-        let over = queue.len().saturating_sub(QUEUE_MAX);
-        queue.drain(..over);
-        self.dropped.fetch_add(over as u64, Ordering::Relaxed);
+        let excess = queue.len().saturating_sub(QUEUE_MAX);
+        queue.drain(..excess);
+        self.dropped.fetch_add(excess as u64, Ordering::Relaxed);
         drop(queue);
         self.wakeup.notify_one();
     }
@@ -229,12 +229,15 @@ impl ReceiverTasks {
     pub fn reconcile(&mut self, monitor: &Monitor, cluster: &ClusterContext) {
         let config = monitor.config();
         if !self.config.as_ref().is_some_and(|c| Arc::ptr_eq(c, &config)) {
-            self.sections =
-                config.alertmanagers.iter().map(|of| start_discovery(of, cluster)).collect();
+            self.sections = config
+                .alertmanagers
+                .iter()
+                .map(|alertmanager| start_discovery(alertmanager, cluster))
+                .collect();
             self.config = Some(config);
         }
         let desired = self.desired_receivers(monitor);
-        let before = self.tasks.len();
+        let count_before = self.tasks.len();
         let mut changed = false;
         self.tasks.retain(|url, (spec, _, task)| {
             let keep = desired.get(url).is_some_and(|w| w == spec);
@@ -243,7 +246,7 @@ impl ReceiverTasks {
             }
             keep
         });
-        changed |= before != self.tasks.len();
+        changed |= count_before != self.tasks.len();
         for (url, spec) in desired {
             if self.tasks.contains_key(&url) {
                 continue;
@@ -255,7 +258,7 @@ impl ReceiverTasks {
                         tracing::error!(
                             url = display_url(&url, &spec.0),
                             error = reason,
-                            "cannot set up an alert receiver; it gets no alerts"
+                            "cannot set up an alert receiver; no alerts will be sent to it"
                         );
                     }
                     continue;
@@ -263,11 +266,11 @@ impl ReceiverTasks {
             };
             self.failed.remove(&url);
             let mut receiver = Receiver::new(&url, spec.0.clone());
-            let equal = self.tasks.values().filter(|(_, r, _)| r.url != url);
-            let is_same =
-                equal.filter(|(_, r, _)| r.display_url.starts_with(&receiver.display_url)).count();
-            if is_same > 0 {
-                let _ = write!(receiver.display_url, " ({})", is_same + 1);
+            let others = self.tasks.values().filter(|(_, r, _)| r.url != url);
+            let duplicate_count =
+                others.filter(|(_, r, _)| r.display_url.starts_with(&receiver.display_url)).count();
+            if duplicate_count > 0 {
+                let _ = write!(receiver.display_url, " ({})", duplicate_count + 1);
             }
             let receiver = Arc::new(receiver);
             let task = tokio::spawn(serve(receiver.clone(), client, spec.2, monitor.clone()));
@@ -282,16 +285,16 @@ impl ReceiverTasks {
     }
 
     fn desired_receivers(&self, monitor: &Monitor) -> BTreeMap<String, ReceiverSpec> {
-        let plain =
+        let default_receiver =
             |kind| (kind, Http { follow_redirects: true, ..Http::default() }, REQUEST_TIMEOUT);
         let settings = &monitor.0.settings.rules;
         let mut desired = BTreeMap::new();
         for url in &settings.alertmanagers {
             let url = format!("{}{ALERTS_PATH}", url.trim_end_matches('/'));
-            desired.insert(url, plain(ReceiverKind::Alertmanager));
+            desired.insert(url, default_receiver(ReceiverKind::Alertmanager));
         }
         for url in &settings.webhooks {
-            desired.insert(url.clone(), plain(ReceiverKind::Webhook));
+            desired.insert(url.clone(), default_receiver(ReceiverKind::Webhook));
         }
         for section in &self.sections {
             for labels in section.sources.iter().flat_map(Discoverer::targets) {
@@ -329,10 +332,10 @@ fn start_discovery(config: &AlertmanagerConfig, cluster: &ClusterContext) -> Ale
 }
 
 /// Returns the alerts URL of a discovered Alertmanager, or `None` if relabelling drops it.
-fn alerts_url(config: &AlertmanagerConfig, found: &Labels) -> Option<String> {
+fn alerts_url(config: &AlertmanagerConfig, discovered: &Labels) -> Option<String> {
     let path = format!("/{}", config.path_prefix.trim_matches('/'));
     let path = format!("{}{ALERTS_PATH}", path.trim_end_matches('/'));
-    let mut labels = found.clone();
+    let mut labels = discovered.clone();
     for (name, value) in [("__scheme__", &config.scheme), ("__alerts_path__", &path)] {
         if labels.get(name).is_empty() {
             labels = labels.with(name, value);
@@ -397,14 +400,14 @@ async fn deliver(
                 return;
             }
             Ok(Err(SendError { reason, .. })) => reason,
-            Err(_) => format!("no answer within {timeout:?}"),
+            Err(_) => format!("no response within {timeout:?}"),
         };
         receiver.failed.fetch_add(count as u64, Ordering::Relaxed);
         tracing::warn!(url = receiver.display_url, error = reason, "alerts could not be sent");
         // Firing alerts are resent to an Alertmanager, so giving up is safe. A webhook receives
         // only changes.
-        let old = started.elapsed() > Duration::from_millis(4 * RESEND_MS as u64);
-        if old && receiver.kind == ReceiverKind::Alertmanager {
+        let retries_exhausted = started.elapsed() > Duration::from_millis(4 * RESEND_MS as u64);
+        if retries_exhausted && receiver.kind == ReceiverKind::Alertmanager {
             receiver.dropped.fetch_add(count as u64, Ordering::Relaxed);
             return;
         }
@@ -441,7 +444,7 @@ async fn send(client: &Client, url: &str, body: &Bytes) -> Result<(), SendError>
 mod tests {
     use super::*;
 
-    fn notice(number: usize, ends_at: i64, resolved: bool) -> Notification {
+    fn notification(number: usize, ends_at: i64, resolved: bool) -> Notification {
         Notification {
             labels: Labels::new([("alertname", "A".to_owned()), ("i", number.to_string())]),
             annotations: Vec::new(),
@@ -456,26 +459,34 @@ mod tests {
     #[test]
     fn queue_drops_oldest_on_overflow_and_skips_expired() {
         let receiver = Receiver::new("http://x", ReceiverKind::Alertmanager);
-        let later = now_ms() + 60_000;
+        let ends_at = now_ms() + 60_000;
         let notifications: Vec<Notification> =
-            (0..QUEUE_MAX + 5).map(|i| notice(i, later, false)).collect();
+            (0..QUEUE_MAX + 5).map(|i| notification(i, ends_at, false)).collect();
         receiver.enqueue(&notifications);
         assert_eq!(receiver.pending(), QUEUE_MAX);
         assert_eq!(receiver.dropped.load(Ordering::Relaxed), 5);
         let first = receiver.next_batch();
         assert_eq!((first.len(), first[0].labels.get("i")), (BATCH_MAX, "5"));
         let receiver = Receiver::new("http://x", ReceiverKind::Webhook);
-        receiver.enqueue(&[notice(0, 1, false), notice(1, 1, true), notice(2, later, false)]);
-        let kept: Vec<String> =
+        receiver.enqueue(&[
+            notification(0, 1, false),
+            notification(1, 1, true),
+            notification(2, ends_at, false),
+        ]);
+        let batch: Vec<String> =
             receiver.next_batch().iter().map(|n| n.labels.get("i").to_owned()).collect();
-        assert_eq!(kept, ["1", "2"], "a queued repeat notification is stale");
+        assert_eq!(batch, ["1", "2"], "a queued repeat notification is stale");
         assert_eq!(receiver.pending(), 0);
     }
 
     #[test]
     fn expired_alerts_count_as_dropped() {
         let receiver = Receiver::new("http://x", ReceiverKind::Alertmanager);
-        receiver.enqueue(&[notice(0, 1, false), notice(1, 1, true), notice(2, i64::MAX, false)]);
+        receiver.enqueue(&[
+            notification(0, 1, false),
+            notification(1, 1, true),
+            notification(2, i64::MAX, false),
+        ]);
         assert_eq!(receiver.next_batch().len(), 2);
         assert_eq!(receiver.dropped.load(Ordering::Relaxed), 1);
     }
@@ -509,8 +520,11 @@ mod tests {
         assert_eq!(url_for("/"), Some("https://am:9093/api/v2/alerts".into()));
         assert_eq!(url_for("/a/b/"), Some("https://am:9093/a/b/api/v2/alerts".into()));
         assert_eq!(alerts_url(&config(""), &Labels::default()), None);
-        let plain = found.with("__scheme__", "http");
-        assert_eq!(alerts_url(&config(""), &plain), Some("http://am:9093/api/v2/alerts".into()));
+        let http_labels = found.with("__scheme__", "http");
+        assert_eq!(
+            alerts_url(&config(""), &http_labels),
+            Some("http://am:9093/api/v2/alerts".into())
+        );
     }
 
     #[test]

@@ -36,15 +36,15 @@ impl WebhookState {
         let mut changed = BTreeMap::new();
         for notification in notifications {
             let sent = self.groups.entry(notification.group.clone()).or_default();
-            let before = sent.alerts.get(&notification.labels).map(|n| n.resolved);
+            let was_resolved = sent.alerts.get(&notification.labels).map(|n| n.resolved);
             // Do not report the resolution of an alert that was never sent as firing.
-            let is_change = match before {
+            let is_change = match was_resolved {
                 Some(resolved) => resolved != notification.resolved,
                 None => !notification.resolved,
             };
             let due = now - sent.sent_at >= REPEAT_INTERVAL_MS && !sent.alerts.is_empty();
             *changed.entry(notification.group.clone()).or_insert(false) |= is_change || due;
-            if is_change || before.is_some() {
+            if is_change || was_resolved.is_some() {
                 sent.alerts.insert(notification.labels.clone(), notification);
             }
         }
@@ -89,11 +89,11 @@ fn write_alert(out: &mut String, notification: &Notification) {
     labels_json(out, &notification.labels);
     out.push_str(",\"annotations\":");
     labels_json(out, &Labels::new(notification.annotations.clone()));
-    let ends =
+    let ends_at =
         if notification.resolved { format_time(notification.ends_at) } else { NO_TIME.to_owned() };
     let _ = write!(
         out,
-        ",\"startsAt\":\"{}\",\"endsAt\":\"{ends}\",\"generatorURL\":{},\"fingerprint\":\"{}\"}}",
+        ",\"startsAt\":\"{}\",\"endsAt\":\"{ends_at}\",\"generatorURL\":{},\"fingerprint\":\"{}\"}}",
         format_time(notification.starts_at),
         text(&notification.link),
         fingerprint(&notification.labels)
@@ -101,7 +101,7 @@ fn write_alert(out: &mut String, notification: &Notification) {
 }
 
 fn message(group: &(String, String), alerts: &[&Notification], url: &str) -> String {
-    let of_group = Labels::new([("rule_group", &*group.1)]);
+    let group_labels = Labels::new([("rule_group", &*group.1)]);
     let key = format!("{{}}:{}", Labels::new([("rule_group", format!("{};{}", group.0, group.1))]));
     let resolved = alerts.iter().all(|a| a.resolved);
     let mut out = format!(
@@ -110,7 +110,7 @@ fn message(group: &(String, String), alerts: &[&Notification], url: &str) -> Str
         text(&key),
         status(resolved)
     );
-    labels_json(&mut out, &of_group);
+    labels_json(&mut out, &group_labels);
     out.push_str(",\"commonLabels\":");
     labels_json(
         &mut out,
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn notice(job: &str, resolved: bool) -> Notification {
+    fn notification(job: &str, resolved: bool) -> Notification {
         Notification {
             labels: Labels::new([("alertname", "A"), ("job", job)]),
             annotations: vec![("summary".into(), "s".into())],
@@ -144,15 +144,16 @@ mod tests {
         }
     }
 
-    fn deliver(known: &mut WebhookState, now: i64, notifications: Vec<Notification>) -> Vec<Value> {
-        let messages = known.messages(notifications, now, "http://x");
-        messages.iter().map(|(_, m)| serde_json::from_str(m).expect("JSON")).collect()
+    fn deliver(state: &mut WebhookState, now: i64, notifications: Vec<Notification>) -> Vec<Value> {
+        let messages = state.messages(notifications, now, "http://x");
+        messages.iter().map(|(_, m)| serde_json::from_str(m).unwrap()).collect()
     }
 
     #[test]
     fn webhook_sends_one_message_per_changed_group() {
         let mut known = WebhookState::default();
-        let first = deliver(&mut known, 0, vec![notice("a", false), notice("b", false)]);
+        let first =
+            deliver(&mut known, 0, vec![notification("a", false), notification("b", false)]);
         assert_eq!(first.len(), 1);
         let m = &first[0];
         assert_eq!((&m["version"], &m["status"]), (&json!("4"), &json!("firing")));
@@ -163,19 +164,20 @@ mod tests {
         assert_eq!(m["alerts"][0]["endsAt"], NO_TIME);
         assert_eq!(m["alerts"].as_array().map(Vec::len), Some(2));
         // A repeat sends nothing. A resolved alert is sent along with the alerts that still fire.
-        assert!(deliver(&mut known, 60_000, vec![notice("a", false)]).is_empty());
-        let second = deliver(&mut known, 61_000, vec![notice("a", true)]);
+        assert!(deliver(&mut known, 60_000, vec![notification("a", false)]).is_empty());
+        let second = deliver(&mut known, 61_000, vec![notification("a", true)]);
         assert_eq!(second[0]["status"], "firing");
         assert_eq!(second[0]["alerts"][0]["status"], "resolved");
         assert_eq!(second[0]["alerts"][0]["endsAt"], "1970-01-01T00:00:02.500Z");
-        let third = deliver(&mut known, 62_000, vec![notice("a", true), notice("b", true)]);
+        let third =
+            deliver(&mut known, 62_000, vec![notification("a", true), notification("b", true)]);
         assert_eq!(third[0]["status"], "resolved");
         assert_eq!(third[0]["alerts"].as_array().map(Vec::len), Some(1));
-        assert!(deliver(&mut known, 63_000, vec![notice("b", true)]).is_empty());
+        assert!(deliver(&mut known, 63_000, vec![notification("b", true)]).is_empty());
         // An alert that keeps firing is sent again after the repeat interval.
-        deliver(&mut known, 70_000, vec![notice("a", false)]);
+        deliver(&mut known, 70_000, vec![notification("a", false)]);
         assert_eq!(
-            deliver(&mut known, 70_000 + REPEAT_INTERVAL_MS, vec![notice("a", false)]).len(),
+            deliver(&mut known, 70_000 + REPEAT_INTERVAL_MS, vec![notification("a", false)]).len(),
             1
         );
     }

@@ -58,8 +58,8 @@ impl ScrapeCache {
 
     /// Looks up a line by its text.
     pub fn find(&self, text: &str) -> Option<Slot> {
-        let same = |slot: &Slot| self.get(*slot).is_some_and(|entry| *entry.text == *text);
-        self.by_text.find(self.hasher.hash_one(text), same).copied()
+        let has_same_text = |slot: &Slot| self.get(*slot).is_some_and(|entry| *entry.text == *text);
+        self.by_text.find(self.hasher.hash_one(text), has_same_text).copied()
     }
 
     /// Inserts a line that is not yet cached.
@@ -78,7 +78,7 @@ impl ScrapeCache {
     }
 
     /// Starts a new scrape.
-    pub fn begin(&mut self) {
+    pub fn start_scrape(&mut self) {
         (self.round, self.seen, self.last) = (self.round + 1, 0, None);
     }
 
@@ -145,7 +145,7 @@ mod tests {
             });
             found.extend(slot);
         }
-        lines.begin();
+        lines.start_scrape();
         for slot in found {
             lines.mark_seen(slot);
         }

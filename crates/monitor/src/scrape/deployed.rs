@@ -1,7 +1,7 @@
-//! Finds out which deployed programs serve metrics.
+//! Discovers which deployed programs serve metrics.
 //!
-//! An instance becomes a target only once it has answered with a metrics page. A program without
-//! one thus gets a rare request, and no `up` series that says it is down.
+//! An instance becomes a target only after it has returned a metrics page. A program without one is
+//! therefore probed only occasionally, and has no `up` series that reports it as down.
 
 use crate::config::{Job, ScrapeLimits};
 use crate::relabel::{Action, Pattern, Rule};
@@ -17,22 +17,23 @@ use synod_promql::{Labels, NAME};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// The label `job` of these targets. The built-in alerts take a name with `synod` for a node.
+/// The `job` label of these targets. It avoids `synod`, because the built-in alerts treat a job
+/// name that contains it as a node.
 pub(crate) const JOB: &str = "deployed";
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
 /// Time between two listings of the instances.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
-/// When an instance without metrics is asked again: the first time, and at most.
+/// Initial and maximum delay before an instance without metrics is probed again.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(30);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
-/// Maximum targets, and maximum instances that are asked at once.
+/// Maximum number of targets, and of concurrent probes.
 const TARGETS_MAX: usize = 500;
 const PROBES_MAX: usize = 20;
 /// Limits of one page.
 const PAGE_BYTES_MAX: u64 = 4 << 20;
 const SAMPLES_MAX: usize = 5_000;
 const LABEL_VALUE_MAX: usize = 1_024;
-/// The metrics that a program must not imitate, because rules and the ranker act on them.
+/// Metric names that a program must not expose, because rules and the ranker act on them.
 const RESERVED_NAMES: &str = "synod_.*|etcd_.*|ALERTS.*|up|node_status";
 
 /// Returns the scrape job.
@@ -45,7 +46,7 @@ pub(crate) fn job() -> Job {
         ..ScrapeLimits::default()
     };
     (job.honor_timestamps, job.http.follow_redirects) = (false, false);
-    let pattern = Pattern::new(RESERVED_NAMES).expect("the constant is a valid pattern");
+    let pattern = Pattern::new(RESERVED_NAMES).expect("RESERVED_NAMES is not a valid pattern");
     job.metric_relabel =
         vec![Rule { source: vec![NAME.into()], pattern, ..Rule::new(Action::Drop) }];
     job
@@ -57,7 +58,8 @@ enum Probe {
     Pending { due: Instant, delay: Duration },
 }
 
-/// Keeps `targets` current. An instance whose labels name a path is a target without being asked.
+/// Keeps `targets` up to date. An instance whose labels specify a metrics path becomes a target
+/// without a probe.
 pub(crate) async fn discover(cluster: ClusterContext, targets: watch::Sender<Vec<Labels>>) {
     let job = Arc::new(job());
     let Ok(client) = Client::new(&job.http) else { return };
@@ -103,6 +105,6 @@ async fn has_metrics(client: &Client, target: &Target) -> bool {
         return false;
     };
     let text = String::from_utf8_lossy(&page.text);
-    // Many programs answer every path, and a short answer can look like a sample.
+    // Many programs respond on every path, and a short response can look like a sample.
     text.contains("# TYPE ") && parse(&text, page.openmetrics, |_| Ok(()), |_, _, _| {}).is_ok()
 }

@@ -139,8 +139,8 @@ impl Provider {
                 let result =
                     tokio::time::timeout(REQUEST_TIMEOUT, discover_http(client, url, interval))
                         .await;
-                let result =
-                    result.unwrap_or_else(|_| Err(format!("no answer within {REQUEST_TIMEOUT:?}")));
+                let result = result
+                    .unwrap_or_else(|_| Err(format!("no response within {REQUEST_TIMEOUT:?}")));
                 vec![(redact_url(url), result)]
             }
             Provider::Dns { names, kind, port } => {
@@ -176,15 +176,15 @@ fn group_targets(group: &TargetGroup, source: &[(&str, &str)]) -> Vec<Labels> {
 /// Returns the sorted paths that match `pattern`.
 pub(crate) fn glob(pattern: &str) -> Result<Vec<PathBuf>, String> {
     let found = glob::glob(pattern).map_err(|e| format!("pattern {pattern:?}: {e}"))?;
-    let mut groups = Vec::new();
+    let mut paths = Vec::new();
     for path in found {
-        groups.push(path.map_err(|e| e.to_string())?);
-        if groups.len() > FILES_MAX {
+        paths.push(path.map_err(|e| e.to_string())?);
+        if paths.len() > FILES_MAX {
             return Err(format!("pattern {pattern:?} matches more than {FILES_MAX} files"));
         }
     }
-    groups.sort();
-    Ok(groups)
+    paths.sort();
+    Ok(paths)
 }
 
 fn discover_files(patterns: &[String]) -> RefreshResults {
@@ -222,9 +222,9 @@ async fn discover_http(
     if response.status() != StatusCode::OK {
         return Err(format!("server returned HTTP status {}", response.status()));
     }
-    let kind = response.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
-    if !kind.is_some_and(|k| k.starts_with("application/json")) {
-        return Err(format!("content type {:?} is not JSON", kind.unwrap_or_default()));
+    let content_type = response.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
+    if !content_type.is_some_and(|k| k.starts_with("application/json")) {
+        return Err(format!("content type {:?} is not JSON", content_type.unwrap_or_default()));
     }
     let text = std::str::from_utf8(response.body()).map_err(|e| e.to_string())?;
     let (groups, url) = (parse_target_groups(text)?, redact_url(url));

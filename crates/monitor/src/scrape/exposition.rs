@@ -12,7 +12,7 @@ pub struct SampleLine<'a> {
     /// Sample value.
     pub value: f64,
     /// Explicit timestamp in Unix milliseconds, if any.
-    pub at: Option<i64>,
+    pub timestamp_ms: Option<i64>,
     /// Unparsed exemplar: labels in braces, a value and an optional timestamp.
     pub exemplar: Option<&'a str>,
 }
@@ -80,10 +80,10 @@ where
 pub fn parse<'a>(
     page: &'a str,
     openmetrics: bool,
-    sample: impl FnMut(SampleLine<'a>) -> Result<(), String>,
+    on_sample: impl FnMut(SampleLine<'a>) -> Result<(), String>,
     on_metadata: impl FnMut(&'a str, &'a str, &'a str),
 ) -> Result<(), ExpositionError> {
-    visit(page, openmetrics, &mut Callbacks(sample, on_metadata))
+    visit(page, openmetrics, &mut Callbacks(on_sample, on_metadata))
 }
 
 /// Like [`parse`], but with a visitor.
@@ -92,15 +92,15 @@ pub(crate) fn visit<'a>(
     openmetrics: bool,
     visitor: &mut impl LineVisitor<'a>,
 ) -> Result<(), ExpositionError> {
-    let mut ended = false;
+    let mut seen_eof = false;
     for (number, line) in page.lines().enumerate() {
-        let bad = |reason: String| ExpositionError { line: number + 1, reason };
-        if ended {
-            return Err(bad("unexpected data after # EOF".into()));
+        let line_error = |reason: String| ExpositionError { line: number + 1, reason };
+        if seen_eof {
+            return Err(line_error("unexpected data after # EOF".into()));
         }
         let line = line.trim();
         if let Some(comment) = line.strip_prefix('#') {
-            ended = openmetrics && comment == " EOF";
+            seen_eof = openmetrics && comment == " EOF";
             let mut tokens = comment.trim_start().splitn(3, [' ', '\t']);
             if let (Some(keyword @ ("HELP" | "TYPE" | "UNIT")), Some(name)) =
                 (tokens.next(), tokens.next())
@@ -110,11 +110,11 @@ pub(crate) fn visit<'a>(
             continue;
         }
         if !line.is_empty() {
-            let read = parse_line(line, openmetrics, visitor.predicted_series());
-            read.and_then(|line| visitor.sample(line)).map_err(bad)?;
+            let parsed = parse_line(line, openmetrics, visitor.predicted_series());
+            parsed.and_then(|line| visitor.sample(line)).map_err(line_error)?;
         }
     }
-    if openmetrics && !ended {
+    if openmetrics && !seen_eof {
         let line = page.lines().count().max(1);
         return Err(ExpositionError { line, reason: "the page does not end with # EOF".into() });
     }
@@ -142,7 +142,7 @@ fn parse_line<'a>(
     let mut tokens = rest.split_ascii_whitespace();
     let value = tokens.next().ok_or_else(|| format!("missing value after {series:?}"))?;
     let value = parse_float(value).ok_or_else(|| format!("{value:?} is not a number"))?;
-    let at = match tokens.next() {
+    let timestamp_ms = match tokens.next() {
         None => None,
         Some(text) if openmetrics => {
             let seconds: f64 = text.parse().map_err(|_| format!("{text:?} is not a timestamp"))?;
@@ -152,26 +152,27 @@ fn parse_line<'a>(
     };
     match tokens.next() {
         Some(trailing) => Err(format!("unexpected trailing text {trailing:?}")),
-        None => Ok(SampleLine { series: series.trim_end(), value, at, exemplar }),
+        None => Ok(SampleLine { series: series.trim_end(), value, timestamp_ms, exemplar }),
     }
 }
 
 /// Parses an exemplar into its labels, value and timestamp (ms).
 pub(crate) fn parse_exemplar(text: &str) -> Result<(Labels, f64, Option<i64>), String> {
-    let bad = || format!("exemplar {text:?} is not {{LABELS}} VALUE [TIME]");
+    let invalid_exemplar = || format!("exemplar {text:?} is not {{LABELS}} VALUE [TIME]");
     let end = series_end(text)?;
     let (labels, rest) = text.split_at(end);
     if !labels.starts_with('{') {
-        return Err(bad());
+        return Err(invalid_exemplar());
     }
     // The label parser requires a metric name, so add a placeholder.
     let labels = parse_labels(&format!("x{labels}"))?.without_name();
     let mut tokens = rest.split_ascii_whitespace();
-    let value = tokens.next().and_then(parse_float).ok_or_else(bad)?;
-    let at = tokens.next().map(|t| t.parse::<f64>().map_err(|_| bad())).transpose()?;
+    let value = tokens.next().and_then(parse_float).ok_or_else(invalid_exemplar)?;
+    let timestamp_s =
+        tokens.next().map(|t| t.parse::<f64>().map_err(|_| invalid_exemplar())).transpose()?;
     match tokens.next() {
-        Some(_) => Err(bad()),
-        None => Ok((labels, value, at.map(|s| (s * 1_000.0).round() as i64))),
+        Some(_) => Err(invalid_exemplar()),
+        None => Ok((labels, value, timestamp_s.map(|s| (s * 1_000.0).round() as i64))),
     }
 }
 
@@ -186,26 +187,26 @@ fn parse_float(text: &str) -> Option<f64> {
 /// Returns the end of the name and labels: after the closing brace, or at the first whitespace.
 fn series_end(line: &str) -> Result<usize, String> {
     let (mut quoted, mut escaped) = (false, false);
-    let mut brace = false;
-    for (at, c) in line.bytes().enumerate() {
+    let mut in_braces = false;
+    for (pos, c) in line.bytes().enumerate() {
         match c {
             _ if escaped => escaped = false,
             b'\\' if quoted => escaped = true,
-            b'"' if brace => quoted = !quoted,
+            b'"' if in_braces => quoted = !quoted,
             _ if quoted => {}
-            b'{' => brace = true,
-            b'}' if brace => return Ok(at + 1),
-            b' ' | b'\t' if !brace => {
+            b'{' => in_braces = true,
+            b'}' if in_braces => return Ok(pos + 1),
+            b' ' | b'\t' if !in_braces => {
                 // Whitespace is allowed before the opening brace.
-                if line[at..].trim_start().starts_with('{') {
+                if line[pos..].trim_start().starts_with('{') {
                     continue;
                 }
-                return Ok(at);
+                return Ok(pos);
             }
             _ => {}
         }
     }
-    Err(if brace { "the braces are not closed".into() } else { "missing value".into() })
+    Err(if in_braces { "the braces are not closed".into() } else { "missing value".into() })
 }
 
 /// Parses the text of a series into labels, including the metric name.
@@ -215,8 +216,8 @@ pub(crate) fn parse_labels(series: &str) -> Result<Labels, String> {
 }
 
 /// Returns whether `name` is valid without quotes.
-fn is_legacy_name(name: &str, colons: bool) -> bool {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '_' || colons && c == ':';
+fn is_legacy_name(name: &str, allow_colons: bool) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '_' || allow_colons && c == ':';
     name.chars().all(is_allowed) && !name.starts_with(|c: char| c.is_ascii_digit())
 }
 
@@ -265,8 +266,8 @@ pub(crate) fn parse_label_pairs(series: &str) -> Result<Vec<(String, String)>, S
             None => return Err(format!("expected a comma before {after:?}")),
         };
     }
-    let named = pairs.iter().any(|(name, value)| name == NAME && !value.is_empty());
-    if named { Ok(pairs) } else { Err("a series has no name".into()) }
+    let has_name = pairs.iter().any(|(name, value)| name == NAME && !value.is_empty());
+    if has_name { Ok(pairs) } else { Err("a series has no name".into()) }
 }
 
 /// Parses a quoted string and returns it with the remaining input.
@@ -275,7 +276,7 @@ fn take_quoted(text: &str) -> Result<(String, &str), String> {
         return Err(format!("expected a quoted string at {text:?}"));
     };
     let (mut out, mut escaped) = (String::new(), false);
-    for (at, c) in rest.char_indices() {
+    for (pos, c) in rest.char_indices() {
         match c {
             'n' if escaped => out.push('\n'),
             c if escaped => out.push(c),
@@ -283,7 +284,7 @@ fn take_quoted(text: &str) -> Result<(String, &str), String> {
                 escaped = true;
                 continue;
             }
-            '"' => return Ok((out, &rest[at + 1..])),
+            '"' => return Ok((out, &rest[pos + 1..])),
             c => out.push(c),
         }
         escaped = false;
@@ -302,7 +303,7 @@ mod tests {
     ) -> Result<Vec<(String, f64, Option<i64>)>, ExpositionError> {
         let mut parsed = Vec::new();
         let sample = |l: SampleLine<'_>| {
-            parsed.push((parse_labels(l.series)?.to_string(), l.value, l.at));
+            parsed.push((parse_labels(l.series)?.to_string(), l.value, l.timestamp_ms));
             Ok(())
         };
         parse(page, openmetrics, sample, |_, _, _| {})?;
@@ -313,18 +314,18 @@ mod tests {
     fn text_and_openmetrics_formats_are_parsed() {
         let page = "# HELP a Things.\n# TYPE a counter\na{b=\"c d}\",e=\"\\\"\\n\"} 1 1500\n\
                     x +Inf\n y {z = \"1\",} 2.5e3 \n{\"with.dots\", l=\"v\"} NaN\n";
-        let parsed = rows(page, false).expect("a page");
+        let parsed = rows(page, false).unwrap();
         assert_eq!(parsed[0], ("a{b=\"c d}\", e=\"\\\"\\n\"}".into(), 1.0, Some(1_500)));
         assert_eq!(parsed[1], ("x".into(), f64::INFINITY, None));
         assert_eq!(parsed[2], ("y{z=\"1\"}".into(), 2_500.0, None));
         assert_eq!(parsed[3].0, "with.dots{l=\"v\"}");
         let open = "a_total 1 1.5 # {trace=\"x\"} 0.5\n# EOF\n";
-        assert_eq!(rows(open, true).expect("a page"), [("a_total".into(), 1.0, Some(1_500))]);
+        assert_eq!(rows(open, true).unwrap(), [("a_total".into(), 1.0, Some(1_500))]);
     }
 
     #[test]
     fn exemplars_are_read() {
-        let read = |text: &str| parse_exemplar(text).map(|(l, v, at)| (l.to_string(), v, at));
+        let read = |text: &str| parse_exemplar(text).map(|(l, v, time)| (l.to_string(), v, time));
         assert_eq!(read("{trace=\"a b\"} 0.5"), Ok(("{trace=\"a b\"}".into(), 0.5, None)));
         assert_eq!(read("{} 1 1.25"), Ok(("{}".into(), 1.0, Some(1_250))));
         for bad in ["", "1", "x 1", "{a=\"b\"}", "{a=\"b\"} x", "{a=\"b\"} 1 2 3", "{a} 1"] {
@@ -372,7 +373,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_page_makes_it_panic(page in "[ -~\n\\\\\"{}=,é]{0,80}", open in any::<bool>()) {
+        fn parser_never_panics(page in "[ -~\n\\\\\"{}=,é]{0,80}", open in any::<bool>()) {
             let _ = (rows(&page, open), parse_exemplar(&page));
         }
     }

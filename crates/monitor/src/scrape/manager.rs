@@ -114,8 +114,8 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
     let mut cluster_pool =
         ScrapePool::start(&Arc::new(cluster.job.clone()), &cluster.registry).ok();
     cluster_pool.iter_mut().for_each(|pool| pool.origin = Origin::Cluster);
-    let mut programs = ScrapePool::start(&Arc::new(deployed::job()), &cluster.registry).ok();
-    programs.iter_mut().for_each(|pool| pool.origin = Origin::Deployed);
+    let mut deployed_pool = ScrapePool::start(&Arc::new(deployed::job()), &cluster.registry).ok();
+    deployed_pool.iter_mut().for_each(|pool| pool.origin = Origin::Deployed);
     let (found, with_metrics) = watch::channel(Vec::new());
     tokio::spawn(deployed::discover(cluster.clone(), found));
     let (mut pools, mut failed) =
@@ -127,11 +127,12 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
         ticker.tick().await;
         let latest = monitor.config();
         let retry = !failed.is_empty() && tried.elapsed() > RETRY_DELAY;
-        let other = !Arc::ptr_eq(&latest, &config);
-        if other || retry {
-            let before = failed;
-            (pools, failed) = sync_pools(&latest.jobs, pools, other, &cluster.registry, &monitor);
-            log_failures(&failed, &before);
+        let reloaded = !Arc::ptr_eq(&latest, &config);
+        if reloaded || retry {
+            let previous_failures = failed;
+            (pools, failed) =
+                sync_pools(&latest.jobs, pools, reloaded, &cluster.registry, &monitor);
+            log_failures(&failed, &previous_failures);
             (config, tried) = (latest, Instant::now());
         }
         if reread.elapsed() > CERT_RELOAD_INTERVAL {
@@ -141,9 +142,9 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
         if let Some(cluster_pool) = &mut cluster_pool {
             cluster_pool.sync_targets((cluster.members)(), &monitor);
         }
-        if let Some(programs) = &mut programs {
+        if let Some(deployed_pool) = &mut deployed_pool {
             let discovered = with_metrics.borrow().clone();
-            programs.sync_targets(discovered, &monitor);
+            deployed_pool.sync_targets(discovered, &monitor);
         }
         for pool in &mut pools {
             let discovered = pool.sources.iter().flat_map(Discoverer::targets).collect();
@@ -155,7 +156,7 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
 /// Logs the job failures that are new since `before`.
 fn log_failures(failed: &JobFailures, before: &JobFailures) {
     for (job, reason) in failed.iter().filter(|f| !before.contains(f)) {
-        tracing::error!(job, error = reason, "the job is not scraped");
+        tracing::error!(job, error = reason, "cannot scrape the job");
     }
 }
 
@@ -278,12 +279,12 @@ impl ScrapePool {
             }
             keep
         });
-        let unreachable = self.client_error();
+        let client_error = self.client_error();
         for (key, target) in desired {
             self.tasks.entry(key.clone()).or_insert_with(|| {
                 targets.active.insert(key, TargetStatus::new(target.clone()));
                 let (client, over) = (self.client.clone(), self.over_limit.clone());
-                if let Some(reason) = &unreachable {
+                if let Some(reason) = &client_error {
                     update_status(&mut targets, &target, Duration::ZERO, Err(reason.clone()));
                 }
                 let task = scrape_loop(monitor.clone(), client, over, target.clone(), self.origin);
@@ -305,21 +306,21 @@ async fn scrape_loop(
 ) {
     let mut scraper = Scraper::new(monitor.clone(), target.clone());
     if origin == Origin::Deployed {
-        // These series are scraped without being configured, so they must leave room for all
-        // others.
+        // These series are scraped without being configured, so they must leave capacity for all
+        // other series.
         scraper.series_max = Some(monitor.0.settings.limits.series / 2);
     }
     // Spread the targets across the interval.
     let mut hasher = DefaultHasher::new();
     target.url.hash(&mut hasher);
-    let spread = hasher.finish() % target.interval.as_millis().max(1) as u64;
-    tokio::time::sleep(Duration::from_millis(spread)).await;
+    let offset_ms = hasher.finish() % target.interval.as_millis().max(1) as u64;
+    tokio::time::sleep(Duration::from_millis(offset_ms)).await;
     let mut ticker = tokio::time::interval(target.interval);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         ticker.tick().await;
         let started = Instant::now();
-        let at = now_ms();
+        let timestamp_ms = now_ms();
         if let Err(reason) = monitor.check_disk_space(origin == Origin::Cluster) {
             record_scrape(&monitor, &target, started.elapsed(), Err(reason));
             continue;
@@ -332,7 +333,7 @@ async fn scrape_loop(
             with_timeout(&target, async { fetch(&client?, &target).await }).await
         };
         let elapsed = started.elapsed();
-        record_scrape(&monitor, &target, elapsed, scraper.ingest(at, elapsed, fetched));
+        record_scrape(&monitor, &target, elapsed, scraper.ingest(timestamp_ms, elapsed, fetched));
     }
 }
 
@@ -346,7 +347,7 @@ async fn with_timeout<T>(
     match fetched {
         // If this process was stalled, a late response can be ready before the timer fires.
         Ok(fetched) if started.elapsed() <= target.timeout => fetched,
-        _ => Err(format!("no answer within {} s", target.timeout.as_secs_f64())),
+        _ => Err(format!("no response within {} s", target.timeout.as_secs_f64())),
     }
 }
 
@@ -384,8 +385,8 @@ pub(crate) async fn fetch(client: &Client, target: &Target) -> Result<ScrapedPag
         0 => u64::MAX,
         limit => limit,
     };
-    let limit_packed = usize::try_from(limit).unwrap_or(usize::MAX);
-    let mut response = client.send(request, limit_packed).await?;
+    let compressed_limit = usize::try_from(limit).unwrap_or(usize::MAX);
+    let mut response = client.send(request, compressed_limit).await?;
     let status = response.status();
     if !status.is_success() {
         return Err(format!("server returned HTTP status {status}"));
@@ -393,8 +394,10 @@ pub(crate) async fn fetch(client: &Client, target: &Target) -> Result<ScrapedPag
     let page =
         decode_body(response.headers(), response.body(), limit).map_err(|(_, reason)| reason)?;
     *response.body_mut() = page;
-    let kind = response.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
-    if target.job.protobuf && kind.is_some_and(|kind| kind.starts_with(protobuf::MEDIA_TYPE)) {
+    let content_type = response.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
+    if target.job.protobuf
+        && content_type.is_some_and(|content_type| content_type.starts_with(protobuf::MEDIA_TYPE))
+    {
         let (text, histograms) = protobuf::read(response.body(), target.job.keep_classic)?;
         return Ok(ScrapedPage { text: text.into(), openmetrics: false, histograms });
     }
@@ -403,8 +406,9 @@ pub(crate) async fn fetch(client: &Client, target: &Target) -> Result<ScrapedPag
 }
 
 fn is_openmetrics(headers: &HeaderMap, fallback: Option<bool>) -> Result<bool, String> {
-    let kind = headers.get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or_default();
-    match kind.split(';').next().unwrap_or_default().trim() {
+    let content_type =
+        headers.get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or_default();
+    match content_type.split(';').next().unwrap_or_default().trim() {
         "application/openmetrics-text" => Ok(true),
         "text/plain" => Ok(false),
         _ if fallback.is_some() => Ok(fallback == Some(true)),

@@ -20,7 +20,7 @@ pub(crate) struct ScrapedHistogram {
     /// Name and labels in the text format.
     pub series: String,
     /// Explicit timestamp in milliseconds, if any.
-    pub at: Option<i64>,
+    pub timestamp_ms: Option<i64>,
     pub value: Arc<Histogram>,
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn read(
             // Keep empty labels, which matter with `honor_labels`.
             let empty = metric.label.iter().filter(|l| l.value.is_empty()).map(|l| l.name.clone());
             let empty: Vec<String> = empty.collect();
-            let at = metric.timestamp_ms.filter(|at| *at != 0);
+            let timestamp_ms = metric.timestamp_ms.filter(|ms| *ms != 0);
             let gauge = family.kind == GAUGE_HISTOGRAM;
             let native = metric.histogram.as_ref().and_then(|h| h.native(gauge));
             if let Some(native) = native {
@@ -54,16 +54,16 @@ pub(crate) fn read(
                     format_series(&Labels::new(pairs.chain([(NAME, &*family.name)])), &empty);
                 let value =
                     decode_histogram(&native).map_err(|reason| format!("{series}: {reason}"))?;
-                natives.push(ScrapedHistogram { series, at, value: Arc::new(value) });
+                natives.push(ScrapedHistogram { series, timestamp_ms, value: Arc::new(value) });
                 if !classic {
                     continue;
                 }
             }
-            let mut families = Vec::new();
-            flatten_metric(&family.name, metric, &mut families);
-            for (labels, value) in families {
+            let mut samples = Vec::new();
+            flatten_metric(&family.name, metric, &mut samples);
+            for (labels, value) in samples {
                 let _ = write!(text, "{} {}", format_series(&labels, &empty), format_float(value));
-                let _ = at.map(|at| write!(text, " {at}"));
+                let _ = timestamp_ms.map(|timestamp_ms| write!(text, " {timestamp_ms}"));
                 text.push('\n');
             }
         }
@@ -123,16 +123,16 @@ mod tests {
             metric: vec![native, classic],
         };
         let body = family.encode_length_delimited_to_vec();
-        let (text, found) = read(&body, false).expect("a page");
+        let (text, found) = read(&body, false).unwrap();
         assert_eq!(
             text,
             "# HELP took two\\nlines\n# TYPE took histogram\ntook_bucket{le=\"+Inf\"} 2\n\
              took_sum{} 1.5\ntook_count{} 2\n"
         );
         let [one] = &found[..] else { panic!("{found:?}") };
-        assert_eq!((&*one.series, one.at), ("took{path=\"/a\\\"b\"}", Some(5_000)));
+        assert_eq!((&*one.series, one.timestamp_ms), ("took{path=\"/a\\\"b\"}", Some(5_000)));
         assert_eq!(one.value.positive, [(0, 2.0), (1, 4.0)]);
-        let (both, _) = read(&body, true).expect("a page");
+        let (both, _) = read(&body, true).unwrap();
         assert!(both.contains("took_count{path=\"/a\\\"b\"} 7 5000\n"), "{both}");
         // Truncated input never panics.
         (0..body.len()).for_each(|end| drop(read(&body[..end], true)));

@@ -33,7 +33,7 @@ struct Row<'a> {
     slot: Option<Slot>,
     series: &'a str,
     value: f64,
-    at: Option<i64>,
+    timestamp_ms: Option<i64>,
 }
 
 /// A visitor that collects the rows of a page.
@@ -53,13 +53,13 @@ impl<'a> LineVisitor<'a> for RowCollector<'a, '_> {
     }
 
     fn sample(&mut self, line: SampleLine<'a>) -> Result<(), String> {
-        let SampleLine { series, value, at, exemplar } = line;
+        let SampleLine { series, value, timestamp_ms, exemplar } = line;
         self.slot = match self.cache.successor(self.slot) {
             Some((slot, entry)) if *entry.text == *series => Some(slot),
             _ => self.cache.find(series),
         };
         self.exemplars.extend(exemplar.map(|text| (self.rows.len(), text)));
-        self.rows.push(Row { slot: self.slot, series, value, at });
+        self.rows.push(Row { slot: self.slot, series, value, timestamp_ms });
         Ok(())
     }
 
@@ -103,7 +103,7 @@ impl Rejections {
     fn summary(&self) -> String {
         match self.count {
             0 => String::new(),
-            count => format!("{count} samples were refused, the first: {}", self.reason),
+            count => format!("{count} samples were refused; first error: {}", self.reason),
         }
     }
 }
@@ -111,7 +111,7 @@ impl Rejections {
 /// Sample and series counts of one scrape.
 #[derive(Default)]
 struct ScrapeCounts {
-    read: usize,
+    scraped: usize,
     kept: usize,
     added: usize,
 }
@@ -133,8 +133,8 @@ impl Scraper {
     fn labels_of(&self, series: &str, kinds: &MetricTypes<'_>) -> Result<Option<Labels>, String> {
         let job = &self.target.job;
         let pairs = parse_label_pairs(series)?;
-        let exemplar_labels = Labels::new(pairs.iter().map(|(n, v)| (&**n, &**v)));
-        let mut labels = normalize_bounds(exemplar_labels, kinds);
+        let scraped_labels = Labels::new(pairs.iter().map(|(n, v)| (&**n, &**v)));
+        let mut labels = normalize_bounds(scraped_labels, kinds);
         for (name, value) in self.labels.iter() {
             // An explicitly empty label suppresses the target's label too.
             if job.honor_labels && pairs.iter().any(|(n, _)| n == name) {
@@ -142,11 +142,11 @@ impl Scraper {
             }
             let exposed_value = labels.get(name).to_owned();
             if !exposed_value.is_empty() {
-                let mut moved = format!("exported_{name}");
-                while !labels.get(&moved).is_empty() {
-                    moved.insert_str(0, "exported_");
+                let mut exported_name = format!("exported_{name}");
+                while !labels.get(&exported_name).is_empty() {
+                    exported_name.insert_str(0, "exported_");
                 }
-                labels = labels.with(&moved, &exposed_value);
+                labels = labels.with(&exported_name, &exposed_value);
             }
             labels = labels.with(name, value);
         }
@@ -162,62 +162,62 @@ impl Scraper {
     /// that failed the scrape.
     pub fn ingest(
         &mut self,
-        at: i64,
+        scrape_ms: i64,
         elapsed: Duration,
         fetched: Result<ScrapedPage, String>,
     ) -> Result<String, String> {
         let mut count = ScrapeCounts::default();
         self.rejected = Rejections::default();
-        let read = fetched.and_then(|page| self.ingest_page(at, &page, &mut count));
-        self.mark_stale(at, read.is_ok());
-        let up = f64::from(u8::from(read.is_ok()));
+        let result = fetched.and_then(|page| self.ingest_page(scrape_ms, &page, &mut count));
+        self.mark_stale(scrape_ms, result.is_ok());
+        let up = f64::from(u8::from(result.is_ok()));
         self.append_report(
-            at,
+            scrape_ms,
             &[
                 ("up", up),
                 ("scrape_duration_seconds", elapsed.as_secs_f64()),
-                ("scrape_samples_scraped", count.read as f64),
+                ("scrape_samples_scraped", count.scraped as f64),
                 ("scrape_samples_post_metric_relabeling", count.kept as f64),
                 ("scrape_series_added", count.added as f64),
                 (NODE_STATUS, up),
             ],
         );
-        read.map(|()| self.rejected.summary())
+        result.map(|()| self.rejected.summary())
     }
 
     /// Appends a page's samples. A parse error or an exceeded job limit rejects the whole page.
     /// Storage rejections affect only individual samples.
     fn ingest_page(
         &mut self,
-        at: i64,
+        scrape_ms: i64,
         page: &ScrapedPage,
         count: &mut ScrapeCounts,
     ) -> Result<(), String> {
         let text =
             std::str::from_utf8(&page.text).map_err(|_| "the page is not UTF-8".to_owned())?;
-        let mut read = RowCollector {
+        let mut collector = RowCollector {
             cache: &self.cache,
             slot: None,
             rows: Vec::new(),
             exemplars: Vec::new(),
             metadata: Vec::new(),
         };
-        exposition::visit(text, page.openmetrics, &mut read).map_err(|e| e.to_string())?;
-        let RowCollector { mut rows, exemplars, metadata, .. } = read;
+        exposition::visit(text, page.openmetrics, &mut collector).map_err(|e| e.to_string())?;
+        let RowCollector { mut rows, exemplars, metadata, .. } = collector;
         // Histogram rows follow the float rows.
-        let numbers = rows.len();
+        let float_count = rows.len();
         rows.extend(page.histograms.iter().map(|h| Row {
             slot: self.cache.find(&h.series),
             series: &h.series,
             value: 0.0,
-            at: h.at,
+            timestamp_ms: h.timestamp_ms,
         }));
-        count.read = rows.len();
+        count.scraped = rows.len();
         let types = metadata.iter().filter(|(keyword, _, _)| *keyword == "TYPE");
         let kinds: MetricTypes<'_> = types.map(|(_, name, kind)| (*name, *kind)).collect();
         let new = self.relabel_new(&rows, &kinds, count)?;
         let mut natives = Vec::with_capacity(page.histograms.len());
-        for (row, native) in rows[numbers..].iter().zip(&page.histograms) {
+        for (row, native) in rows[float_count..].iter().zip(&page.histograms) {
             natives.push(if self.is_kept(row, &new) {
                 limit_resolution(&native.value, &self.target.job.limits)?
             } else {
@@ -247,26 +247,32 @@ impl Scraper {
                 self.monitor.set_metadata(keyword, name, text);
             }
         }
-        let ids = self.append(at, &rows, count.kept, numbers);
-        for ((value, row), id) in natives.into_iter().zip(&rows[numbers..]).zip(&ids[numbers..]) {
-            let exposed_value = row.at.filter(|_| self.target.job.honor_timestamps);
+        let ids = self.append(scrape_ms, &rows, count.kept, float_count);
+        for ((value, row), id) in
+            natives.into_iter().zip(&rows[float_count..]).zip(&ids[float_count..])
+        {
+            let explicit_timestamp = row.timestamp_ms.filter(|_| self.target.job.honor_timestamps);
             let Some(id) = *id else { continue };
-            let at = exposed_value.unwrap_or(at);
-            for (_, reason) in self.monitor.append_histograms(at, &[(id, value)]) {
-                self.rejected
-                    .record(|| format!("{}: {}", row.series, self.monitor.explain(at, &reason)));
+            let timestamp_ms = explicit_timestamp.unwrap_or(scrape_ms);
+            for (_, reason) in self.monitor.append_histograms(timestamp_ms, &[(id, value)]) {
+                self.rejected.record(|| {
+                    format!("{}: {}", row.series, self.monitor.explain(timestamp_ms, &reason))
+                });
             }
         }
         // Series left without samples are removed, and recreated by the next scrape.
         let released: HashSet<SeriesId> = self.monitor.release(&acquired).into_iter().collect();
         self.evict(&released);
         for (row, (labels, value, exemplar_time)) in exemplars {
-            let Some(of) = ids[row].and_then(|id| self.monitor.head().labels(id)) else { continue };
-            let exposed_value = rows[row].at.filter(|_| self.target.job.honor_timestamps);
-            let exemplar =
-                Exemplar { labels, value, at: exemplar_time.or(exposed_value).unwrap_or(at) };
-            if let Err(reason) = self.monitor.add_exemplar(&of, exemplar) {
-                tracing::debug!(series = %of, error = %reason, "an exemplar was refused");
+            let Some(series_labels) = ids[row].and_then(|id| self.monitor.head().labels(id)) else {
+                continue;
+            };
+            let explicit_timestamp =
+                rows[row].timestamp_ms.filter(|_| self.target.job.honor_timestamps);
+            let timestamp_ms = exemplar_time.or(explicit_timestamp).unwrap_or(scrape_ms);
+            let exemplar = Exemplar { labels, value, timestamp_ms };
+            if let Err(reason) = self.monitor.add_exemplar(&series_labels, exemplar) {
+                tracing::debug!(series = %series_labels, error = %reason, "an exemplar was refused");
             }
         }
         Ok(())
@@ -282,7 +288,7 @@ impl Scraper {
     ) -> Result<HashMap<&'a str, Option<Labels>>, String> {
         let mut new = HashMap::new();
         for row in rows {
-            let kept = match row.slot.and_then(|slot| self.cache.get(slot)) {
+            let is_kept = match row.slot.and_then(|slot| self.cache.get(slot)) {
                 Some(entry) => entry.id.is_some(),
                 None => match new.entry(row.series) {
                     Entry::Occupied(seen) => Option::is_some(seen.get()),
@@ -291,7 +297,7 @@ impl Scraper {
                     }
                 },
             };
-            count.kept += usize::from(kept);
+            count.kept += usize::from(is_kept);
         }
         Ok(new)
     }
@@ -328,8 +334,8 @@ impl Scraper {
             };
             acquired.extend(id);
             count.added += usize::from(id.is_some());
-            let timed = row.at.is_some() && self.target.job.honor_timestamps;
-            row.slot = Some(self.cache.insert(row.series, id, timed));
+            let has_timestamp = row.timestamp_ms.is_some() && self.target.job.honor_timestamps;
+            row.slot = Some(self.cache.insert(row.series, id, has_timestamp));
         }
         acquired
     }
@@ -341,35 +347,35 @@ impl Scraper {
         }
     }
 
-    /// Appends the first `numbers` rows, which are floats, and only marks the rest as seen. Returns
-    /// each row's series. `kept` is a capacity hint.
+    /// Appends the first `float_count` rows, which are floats, and only marks the rest as seen.
+    /// Returns each row's series. `kept_count` is a capacity hint.
     fn append(
         &mut self,
-        at: i64,
+        timestamp: i64,
         rows: &[Row<'_>],
-        kept: usize,
-        numbers: usize,
+        kept_count: usize,
+        float_count: usize,
     ) -> Vec<Option<SeriesId>> {
-        let mut current = Vec::with_capacity(kept);
+        let mut current = Vec::with_capacity(kept_count);
         let mut by_time: BTreeMap<i64, Vec<(SeriesId, f64)>> = BTreeMap::new();
-        self.cache.begin();
-        let see = |(slot, row): (usize, &Row<'_>)| {
+        self.cache.start_scrape();
+        let visit_row = |(slot, row): (usize, &Row<'_>)| {
             let id = self.cache.mark_seen(row.slot?)?;
-            if slot >= numbers {
+            if slot >= float_count {
                 return Some(id);
             }
-            match row.at.filter(|_| self.target.job.honor_timestamps) {
-                Some(sample_time) if sample_time != at => {
+            match row.timestamp_ms.filter(|_| self.target.job.honor_timestamps) {
+                Some(sample_time) if sample_time != timestamp => {
                     by_time.entry(sample_time).or_default().push((id, row.value));
                 }
                 _ => current.push((id, row.value)),
             }
             Some(id)
         };
-        let ids = rows.iter().enumerate().map(see).collect();
+        let ids = rows.iter().enumerate().map(visit_row).collect();
         let mut released = HashSet::new();
-        for (at, samples) in by_time.into_iter().chain([(at, current)]) {
-            for (id, reason) in self.monitor.append(at, &samples) {
+        for (timestamp, samples) in by_time.into_iter().chain([(timestamp, current)]) {
+            for (id, reason) in self.monitor.append(timestamp, &samples) {
                 if reason == AppendError::SeriesGone {
                     released.insert(id);
                     continue;
@@ -377,7 +383,7 @@ impl Scraper {
                 let monitor = &self.monitor;
                 self.rejected.record(|| {
                     let labels = monitor.head().labels(id).unwrap_or_default();
-                    format!("{labels}: {}", monitor.explain(at, &reason))
+                    format!("{labels}: {}", monitor.explain(timestamp, &reason))
                 });
             }
         }
@@ -388,9 +394,9 @@ impl Scraper {
 
     /// Writes staleness markers for series missing from the page, or for all series if the scrape
     /// failed. Series with explicit timestamps get none unless the job enables it.
-    fn mark_stale(&mut self, at: i64, read: bool) {
-        if !read {
-            self.cache.begin();
+    fn mark_stale(&mut self, scrape_ms: i64, succeeded: bool) {
+        if !succeeded {
+            self.cache.start_scrape();
         }
         let (mut ended, track_staleness) = (Vec::new(), self.target.job.track_staleness);
         self.cache.evict_unseen(|entry| {
@@ -399,12 +405,12 @@ impl Scraper {
             );
         });
         if !ended.is_empty() {
-            self.monitor.append(at, &ended);
+            self.monitor.append(scrape_ms, &ended);
         }
     }
 
     /// Appends the scrape's own metrics, such as `up`.
-    fn append_report(&mut self, at: i64, report: &[(&'static str, f64)]) {
+    fn append_report(&mut self, scrape_ms: i64, report: &[(&'static str, f64)]) {
         let (mut samples, mut acquired) = (Vec::new(), Vec::new());
         for &(name, value) in report {
             let labels = match name {
@@ -425,7 +431,7 @@ impl Scraper {
                 samples.push((id, value));
             }
         }
-        for (id, _) in self.monitor.append(at, &samples) {
+        for (id, _) in self.monitor.append(scrape_ms, &samples) {
             self.report_series.retain(|_, entry| *entry != id);
         }
         self.monitor.release(&acquired);
@@ -452,8 +458,8 @@ fn normalize_bounds(labels: Labels, kinds: &MetricTypes<'_>) -> Labels {
 
 /// Formats a float as OpenMetrics requires: always with a decimal point or a two-digit exponent.
 fn format_bound(v: f64) -> String {
-    let size = v.abs();
-    if size != 0.0 && !(1e-4..1e21).contains(&size) {
+    let magnitude = v.abs();
+    if magnitude != 0.0 && !(1e-4..1e21).contains(&magnitude) {
         return format_scientific(v);
     }
     let point = if v == v.trunc() { ".0" } else { "" };
@@ -469,7 +475,7 @@ fn limit_resolution(
     let max_schema = limits.max_schema.unwrap_or(*SCHEMAS.end());
     let mut bounded = value.clone();
     if !value.is_custom() && value.schema > max_schema {
-        bounded = Arc::new(value.as_ref().clone().reduced(max_schema));
+        bounded = Arc::new(value.as_ref().clone().reduce_resolution(max_schema));
     }
     while bounded.len() > max {
         if bounded.is_custom() || bounded.schema <= *SCHEMAS.start() {
@@ -479,25 +485,25 @@ fn limit_resolution(
             ));
         }
         let coarser = bounded.schema - 1;
-        bounded = Arc::new(bounded.as_ref().clone().reduced(coarser));
+        bounded = Arc::new(bounded.as_ref().clone().reduce_resolution(coarser));
     }
     Ok(bounded)
 }
 
 fn check_label_limits(labels: &Labels, limits: &ScrapeLimits) -> Result<(), String> {
-    let over = |limit: usize, actual: usize| limit > 0 && actual > limit;
-    if over(limits.labels, labels.len()) {
+    let exceeds = |limit: usize, actual: usize| limit > 0 && actual > limit;
+    if exceeds(limits.labels, labels.len()) {
         return Err(format!(
             "label_limit exceeded: {labels} has more than {} labels",
             limits.labels
         ));
     }
     for (name, value) in labels.iter() {
-        if over(limits.label_name, name.len()) {
+        if exceeds(limits.label_name, name.len()) {
             let limit = limits.label_name;
             return Err(format!("label_name_length_limit exceeded: {name:?}, limit {limit}"));
         }
-        if over(limits.label_value, value.len()) {
+        if exceeds(limits.label_value, value.len()) {
             let limit = limits.label_value;
             return Err(format!(
                 "label_value_length_limit exceeded: {name} of {labels}, limit {limit}"
@@ -511,8 +517,10 @@ impl Drop for Scraper {
     fn drop(&mut self) {
         // The target was removed or the process is exiting, so mark its series stale.
         let track_staleness = self.target.job.track_staleness;
-        let ends = self.cache.iter().filter(|entry| track_staleness || !entry.has_timestamp);
-        let mut ended: Vec<_> = ends.filter_map(|entry| Some((entry.id?, STALE))).collect();
+        let stale_entries =
+            self.cache.iter().filter(|entry| track_staleness || !entry.has_timestamp);
+        let mut ended: Vec<_> =
+            stale_entries.filter_map(|entry| Some((entry.id?, STALE))).collect();
         ended.extend(self.report_series.values().map(|id| (*id, STALE)));
         self.monitor.append(now_ms(), &ended);
     }
@@ -526,36 +534,36 @@ mod tests {
     fn histogram_resolution_is_reduced_to_fit_limits() {
         let histogram = |text: &str| Arc::new(synod_promql::read_histogram(text).expect(text).0);
         let fine = histogram("{{schema:3 count:16 sum:9 buckets:[1 1 1 1 1 1 1 1] n_buckets:[8]}}");
-        let of = |buckets: usize, max_schema: Option<i32>, value: &Arc<Histogram>| {
+        let apply_limits = |buckets: usize, max_schema: Option<i32>, value: &Arc<Histogram>| {
             let limits = ScrapeLimits { buckets, max_schema, ..ScrapeLimits::default() };
             limit_resolution(value, &limits).map(|h| (h.schema, h.len(), h.count))
         };
-        assert_eq!(of(0, None, &fine), Ok((3, 9, 16.0)));
-        assert_eq!(of(9, Some(8), &fine), Ok((3, 9, 16.0)));
-        assert_eq!(of(0, Some(1), &fine), Ok((1, 4, 16.0)));
-        assert_eq!(of(5, None, &fine), Ok((1, 4, 16.0)));
-        assert_eq!(of(3, Some(1), &fine), Ok((0, 3, 16.0)));
+        assert_eq!(apply_limits(0, None, &fine), Ok((3, 9, 16.0)));
+        assert_eq!(apply_limits(9, Some(8), &fine), Ok((3, 9, 16.0)));
+        assert_eq!(apply_limits(0, Some(1), &fine), Ok((1, 4, 16.0)));
+        assert_eq!(apply_limits(5, None, &fine), Ok((1, 4, 16.0)));
+        assert_eq!(apply_limits(3, Some(1), &fine), Ok((0, 3, 16.0)));
         // Three buckets remain even at the coarsest schema.
-        let over = of(1, None, &fine).expect_err("too many");
-        assert!(over.contains("bucket_limit exceeded") && over.contains("limit 1"), "{over}");
+        let error = apply_limits(1, None, &fine).expect_err("too many");
+        assert!(error.contains("bucket_limit exceeded") && error.contains("limit 1"), "{error}");
         let custom =
             histogram("{{schema:-53 count:3 sum:2 buckets:[1 1 1] custom_values:[0.5 7]}}");
-        assert_eq!(of(3, Some(-4), &custom), Ok((-53, 3, 3.0)));
-        assert!(of(2, None, &custom).is_err());
+        assert_eq!(apply_limits(3, Some(-4), &custom), Ok((-53, 3, 3.0)));
+        assert!(apply_limits(2, None, &custom).is_err());
     }
 
     #[test]
     fn le_and_quantile_labels_are_normalized() {
         let kinds: MetricTypes<'_> = [("h", "histogram"), ("s", "summary")].into();
-        let of = |labels: &str| {
+        let normalize = |labels: &str| {
             normalize_bounds(crate::scrape::exposition::parse_labels(labels).expect(labels), &kinds)
                 .to_string()
         };
-        assert_eq!(of("h_bucket{le=\"1\"}"), "h_bucket{le=\"1.0\"}");
-        assert_eq!(of("h_bucket{le=\"0.00001\"}"), "h_bucket{le=\"1e-05\"}");
-        assert_eq!(of("h_bucket{le=\"2.5e+22\"}"), "h_bucket{le=\"2.5e+22\"}");
-        assert_eq!(of("h_bucket{le=\"+Inf\"}"), "h_bucket{le=\"+Inf\"}");
-        assert_eq!(of("s{quantile=\"0.50\"}"), "s{quantile=\"0.5\"}");
-        assert_eq!(of("other_bucket{le=\"1\"}"), "other_bucket{le=\"1\"}");
+        assert_eq!(normalize("h_bucket{le=\"1\"}"), "h_bucket{le=\"1.0\"}");
+        assert_eq!(normalize("h_bucket{le=\"0.00001\"}"), "h_bucket{le=\"1e-05\"}");
+        assert_eq!(normalize("h_bucket{le=\"2.5e+22\"}"), "h_bucket{le=\"2.5e+22\"}");
+        assert_eq!(normalize("h_bucket{le=\"+Inf\"}"), "h_bucket{le=\"+Inf\"}");
+        assert_eq!(normalize("s{quantile=\"0.50\"}"), "s{quantile=\"0.5\"}");
+        assert_eq!(normalize("other_bucket{le=\"1\"}"), "other_bucket{le=\"1\"}");
     }
 }

@@ -106,12 +106,12 @@ impl Target {
                 "target {discovered}: scheme {scheme:?} is neither http nor https"
             ));
         }
-        let time = |name: &str| {
+        let duration_label = |name: &str| {
             let ms = parse_duration(labels.get(name)).filter(|ms| *ms > 0);
-            let bad = || format!("target {discovered}: {name} {:?}", labels.get(name));
-            ms.map(|ms| Duration::from_millis(ms as u64)).ok_or_else(bad)
+            let invalid_label = || format!("target {discovered}: {name} {:?}", labels.get(name));
+            ms.map(|ms| Duration::from_millis(ms as u64)).ok_or_else(invalid_label)
         };
-        let (interval, timeout) = (time(INTERVAL)?, time(TIMEOUT)?);
+        let (interval, timeout) = (duration_label(INTERVAL)?, duration_label(TIMEOUT)?);
         if timeout > interval {
             return Err(format!(
                 "target {discovered}: the scrape timeout is longer than the interval"
@@ -123,11 +123,18 @@ impl Target {
             .filter(|(name, _)| name.starts_with("__"))
             .map(|(name, _)| name.to_owned())
             .collect();
-        let mut kept = labels.without(&internal_names);
-        if kept.get("instance").is_empty() {
-            kept = kept.with("instance", address);
+        let mut public_labels = labels.without(&internal_names);
+        if public_labels.get("instance").is_empty() {
+            public_labels = public_labels.with("instance", address);
         }
-        Ok(Some(Target { job: job.clone(), discovered, labels: kept, url, interval, timeout }))
+        Ok(Some(Target {
+            job: job.clone(),
+            discovered,
+            labels: public_labels,
+            url,
+            interval,
+            timeout,
+        }))
     }
 }
 
@@ -160,14 +167,14 @@ fn path_and_query(job: &Job, labels: &Labels) -> String {
     let path = labels.get(PATH);
     let slash = if path.starts_with('/') { "" } else { "/" };
     let mut query = form_urlencoded::Serializer::new(String::new());
-    let mut named: Vec<&str> = job.params.iter().map(|(name, _)| &**name).collect();
-    let set = labels.iter().filter_map(|(name, _)| name.strip_prefix(PARAM));
-    for name in set {
-        if !named.contains(&name) {
-            named.push(name);
+    let mut param_names: Vec<&str> = job.params.iter().map(|(name, _)| &**name).collect();
+    let label_params = labels.iter().filter_map(|(name, _)| name.strip_prefix(PARAM));
+    for name in label_params {
+        if !param_names.contains(&name) {
+            param_names.push(name);
         }
     }
-    for name in named {
+    for name in param_names {
         let first = labels.get(&format!("{PARAM}{name}"));
         let rest = job.params.iter().find(|(n, _)| n == name).map_or(&[][..], |(_, v)| v);
         if !first.is_empty() {
@@ -178,10 +185,10 @@ fn path_and_query(job: &Job, labels: &Labels) -> String {
         }
     }
     let query = query.finish();
-    let mark = match (query.is_empty(), path.contains('?')) {
+    let separator = match (query.is_empty(), path.contains('?')) {
         (true, _) => "",
         (false, true) => "&",
         (false, false) => "?",
     };
-    format!("{slash}{path}{mark}{query}")
+    format!("{slash}{path}{separator}{query}")
 }

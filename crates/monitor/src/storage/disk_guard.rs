@@ -70,7 +70,7 @@ impl DiskGuard {
     /// Checks the disk unless it was checked recently, and logs any change of level.
     pub fn check(&self) {
         let mut checked_at = lock_ignoring_poison(&self.checked_at);
-        if checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) {
+        if checked_at.is_some_and(|time| time.elapsed() < CHECK_INTERVAL) {
             return;
         }
         *checked_at = Some(Instant::now());
@@ -112,7 +112,7 @@ impl DiskGuard {
 
     /// Returns whether `bytes` of replacement data can be written. Half of the reserve must stay
     /// free while both the old and the new data exist.
-    pub fn fits(&self, bytes: u64) -> bool {
+    pub fn has_space_for(&self, bytes: u64) -> bool {
         let free = self.free.load(Ordering::Relaxed);
         free.saturating_sub(self.reserve() / 2) >= bytes
     }
@@ -142,13 +142,13 @@ impl DiskGuard {
 
 /// Computes the new level, applying hysteresis relative to `before`.
 fn level(before: IngestLevel, free: u64, reserve: u64) -> IngestLevel {
-    let kept = |bound: u64, level: IngestLevel| {
+    let is_above = |bound: u64, level: IngestLevel| {
         let margin = if before >= level { reserve / HYSTERESIS_DIVISOR } else { 0 };
         free >= bound.saturating_add(margin)
     };
-    if kept(reserve, IngestLevel::ClusterOnly) {
+    if is_above(reserve, IngestLevel::ClusterOnly) {
         IngestLevel::All
-    } else if kept(reserve / 2, IngestLevel::Nothing) {
+    } else if is_above(reserve / 2, IngestLevel::Nothing) {
         IngestLevel::ClusterOnly
     } else {
         IngestLevel::Nothing
@@ -195,17 +195,17 @@ mod tests {
 
     #[test]
     fn reserve_shrinks_on_small_disks_and_zero_disables() {
-        let room = DiskGuard::new(Arc::new(|| Some((1_000, 350))), 1 << 30);
-        assert!(room.fits(u64::MAX / 2), "nothing is known yet");
-        room.check();
-        assert_eq!((room.level(), room.reserve()), (IngestLevel::ClusterOnly, 400));
-        assert!(room.fits(150) && !room.fits(151));
-        assert_eq!(room.take_shortfall(1_000), 0);
-        let room = DiskGuard::new(Arc::new(|| Some((1_000, 150))), 1 << 30);
-        room.check();
-        assert_eq!([49, 50, 50].map(|blocks| room.take_shortfall(blocks)), [0, 50, 0]);
-        let room = DiskGuard::new(Arc::new(|| Some((4_000, 0))), 0);
-        room.check();
-        assert_eq!((room.level(), room.reserve()), (IngestLevel::All, 0));
+        let guard = DiskGuard::new(Arc::new(|| Some((1_000, 350))), 1 << 30);
+        assert!(guard.has_space_for(u64::MAX / 2), "nothing is known yet");
+        guard.check();
+        assert_eq!((guard.level(), guard.reserve()), (IngestLevel::ClusterOnly, 400));
+        assert!(guard.has_space_for(150) && !guard.has_space_for(151));
+        assert_eq!(guard.take_shortfall(1_000), 0);
+        let guard = DiskGuard::new(Arc::new(|| Some((1_000, 150))), 1 << 30);
+        guard.check();
+        assert_eq!([49, 50, 50].map(|blocks| guard.take_shortfall(blocks)), [0, 50, 0]);
+        let guard = DiskGuard::new(Arc::new(|| Some((4_000, 0))), 0);
+        guard.check();
+        assert_eq!((guard.level(), guard.reserve()), (IngestLevel::All, 0));
     }
 }

@@ -261,12 +261,12 @@ fn open_log(
             Ok(log)
         }
         Err(reason @ JournalError::Corrupt { .. }) => {
-            let aside = dir.with_extension(format!("damaged-{}", now_ms() / 1_000));
-            quarantine(dir, &aside)
+            let quarantine_dir = dir.with_extension(format!("damaged-{}", now_ms() / 1_000));
+            quarantine(dir, &quarantine_dir)
                 .map_err(|e| format!("{reason}; moving it aside also failed: {e}"))?;
             tracing::error!(
                 error = %reason,
-                aside = %aside.display(),
+                aside = %quarantine_dir.display(),
                 "the series WAL is corrupt; moved it aside and started a new one"
             );
             *head = Head::new(limits);
@@ -279,12 +279,12 @@ fn open_log(
 }
 
 /// Moves the log files to another directory, leaving the blocks in place.
-fn quarantine(dir: &Path, aside: &Path) -> io::Result<()> {
-    fs::create_dir_all(aside)?;
+fn quarantine(dir: &Path, quarantine_dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(quarantine_dir)?;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_type()?.is_file() {
-            fs::rename(entry.path(), aside.join(entry.file_name()))?;
+            fs::rename(entry.path(), quarantine_dir.join(entry.file_name()))?;
         }
     }
     Ok(())
@@ -304,24 +304,26 @@ pub(crate) fn write_loop(shared: &Shared, log: Option<SeriesLog<FileDisk>>, stop
     let mut started = Instant::now();
     loop {
         // A crash may lose at most one interval, so the write time counts towards it.
-        let rest = shared.settings.sync_interval.saturating_sub(started.elapsed());
-        let end = stop.recv_timeout(rest) == Err(RecvTimeoutError::Disconnected);
+        let remaining = shared.settings.sync_interval.saturating_sub(started.elapsed());
+        let is_stopping = stop.recv_timeout(remaining) == Err(RecvTimeoutError::Disconnected);
         started = Instant::now();
         shared.disk_guard.check();
         let batch = lock_ignoring_poison(&shared.log_buffer).take();
         if !batch.is_empty() {
             writer.backlog.push(batch);
         }
-        writer.write(end);
-        if end {
+        writer.write(is_stopping);
+        if is_stopping {
             return;
         }
     }
 }
 
 impl LogWriter<'_> {
-    fn write(&mut self, end: bool) {
-        if self.log.is_none() && (end || self.failed_at.elapsed() >= self.shared.retry_delay()) {
+    fn write(&mut self, is_stopping: bool) {
+        if self.log.is_none()
+            && (is_stopping || self.failed_at.elapsed() >= self.shared.retry_delay())
+        {
             self.reopen();
         }
         while let (Some(log), Some(batch)) = (&mut self.log, self.backlog.first()) {
@@ -367,7 +369,7 @@ impl LogWriter<'_> {
 fn describe_log_error(e: &JournalError) -> String {
     match e {
         JournalError::Io { operation, file, source } => format!(
-            "{operation} {file}: {source}; retrying, and new samples are in memory only until then"
+            "{operation} {file}: {source}; retrying, and new samples are in memory only until a retry succeeds"
         ),
         other => other.to_string(),
     }
@@ -383,17 +385,17 @@ pub(crate) fn block_loop(shared: &Shared, stop: &Receiver<()>) {
         }
         shared.disk_guard.check();
         spill(shared);
-        let waits = failed_at.is_some_and(|at| at.elapsed() < shared.retry_delay());
+        let in_backoff = failed_at.is_some_and(|time| time.elapsed() < shared.retry_delay());
         let Some(blocks) = shared.storage.blocks.get() else {
             trim_without_blocks(shared);
-            if !waits {
+            if !in_backoff {
                 open_blocks(shared);
                 failed_at = Some(Instant::now());
             }
             continue;
         };
         apply_retention(shared, blocks);
-        if waits {
+        if in_backoff {
             continue;
         }
         match maintain_blocks(shared, blocks) {
@@ -442,19 +444,19 @@ fn delete_spilled(shared: &Shared, oldest: i64) {
 
 fn maintain_blocks(shared: &Shared, blocks: &BlockSet) -> Result<(), BlockError> {
     // A block is smaller than the log it replaces, but both exist briefly.
-    while shared.disk_guard.fits(log_bytes(shared))
+    while shared.disk_guard.has_space_for(log_bytes(shared))
         && let Some(until) = blocks.cut(&shared.head, now_ms())?
     {
         shared.storage.persisted_until.store(until, Ordering::Relaxed);
         delete_spilled(shared, until);
     }
     let limits = shared.limits();
-    while shared.disk_guard.fits(blocks.compaction_bytes(&limits))
+    while shared.disk_guard.has_space_for(blocks.compaction_bytes(&limits))
         && blocks.compact(&limits, now_ms())?
     {}
     // Pack only one block, so that cutting the next one from the head is not delayed.
     let newest = shared.newest();
-    if shared.disk_guard.fits(blocks.bytes_to_pack(&limits, newest)) {
+    if shared.disk_guard.has_space_for(blocks.bytes_to_pack(&limits, newest)) {
         blocks.pack(&limits, newest)?;
     }
     Ok(())

@@ -32,18 +32,18 @@ pub(crate) fn explain_rejection(
     now: i64,
     newest: i64,
 ) -> String {
-    let late = [
+    let late_errors = [
         AppendError::OutOfOrder,
         AppendError::OutOfBounds,
         AppendError::TooOld,
         AppendError::OutOfOrderHistogram,
     ];
-    let ahead = newest.saturating_sub(now) / 1_000;
-    if ahead < 1 || timestamp_ms < now - RECENT_MS || !late.contains(reason) {
+    let ahead_secs = newest.saturating_sub(now) / 1_000;
+    if ahead_secs < 1 || timestamp_ms < now - RECENT_MS || !late_errors.contains(reason) {
         return reason.to_string();
     }
     format!(
-        "{reason}: stored samples are {ahead} s ahead of this node's clock. Check the clock, or set \
+        "{reason}: stored samples are {ahead_secs} s ahead of this node's clock. Check the clock, or set \
          monitor-out-of-order-s or out_of_order_time_window above that difference"
     )
 }
@@ -80,13 +80,13 @@ mod tests {
             message.starts_with("out of order sample: ") && message.contains(" 3600 s "),
             "{message}"
         );
-        for (reason, at, newest) in [
+        for (reason, timestamp, newest) in [
             // No hint for a late sender, a conflicting value or a correct clock.
             (AppendError::OutOfOrder, now - 100_000, newest),
             (AppendError::Duplicate, now, newest),
             (AppendError::OutOfOrder, now, now),
         ] {
-            assert_eq!(explain_rejection(&reason, at, now, newest), reason.to_string());
+            assert_eq!(explain_rejection(&reason, timestamp, now, newest), reason.to_string());
         }
     }
 }

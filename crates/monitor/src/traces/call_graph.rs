@@ -3,7 +3,7 @@
 //! **Invariants**
 //! - A request counts once, although its client and its server both report a span, in either order
 //!   and perhaps twice.
-//! - Spans, rows and examples are bounded, whatever the spans contain.
+//! - The numbers of spans, rows and examples are bounded, whatever the spans contain.
 
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,11 +13,12 @@ use synod_promql::quoted;
 
 /// Maximum spans held. Beyond half of it, only the spans of calls are kept.
 pub(super) const SPANS_MAX: usize = 100_000;
-/// The age at which a complete request counts. By then a balancer that saw it has reported it.
+/// The age at which a complete request is counted. By then, any balancer that saw the request has
+/// reported it.
 const SETTLE_MS: i64 = 5_000;
 /// How long a span waits for the other side of its call.
 const WAIT_MS: i64 = 15_000;
-/// A trace is forgotten this long after its last span, or this long after its first.
+/// A trace is evicted `TRACE_IDLE_MS` after its last span, or `TRACE_AGE_MAX_MS` after its first.
 const TRACE_IDLE_MS: i64 = 20_000;
 const TRACE_AGE_MAX_MS: i64 = 120_000;
 /// Maximum rows. Beyond half of it, new rows have no instance and no route.
@@ -26,7 +27,8 @@ pub(super) const ROWS_MAX: usize = 1_000;
 const ROUTES_MAX: usize = 30;
 /// How long a row is reported after its last request.
 const ROW_RETENTION_MS: i64 = 600_000;
-/// Limits of the examples: services, slow or failed traces of each, spans of each, and their age.
+/// Limits on examples: the number of services, slow or failed traces per service, spans per trace,
+/// and retention.
 const EXAMPLE_SERVICES_MAX: usize = 100;
 const EXAMPLES_MAX: usize = 3;
 const EXAMPLE_SPANS_MAX: usize = 100;
@@ -97,10 +99,10 @@ struct Call {
 }
 
 impl Trace {
-    /// Returns the request that `held` represents, if it is due. `answered` holds the IDs of the
-    /// spans that have a server span as a child.
-    fn call_of(&self, held: &HeldSpan, age_ms: i64, answered: &BTreeSet<u64>) -> Option<Call> {
-        let span = &held.span;
+    /// Returns the request that `held_span` represents, if it is due. `answered` holds the IDs of
+    /// the spans that have a server span as a child.
+    fn call_of(&self, held_span: &HeldSpan, age_ms: i64, answered: &BTreeSet<u64>) -> Option<Call> {
+        let span = &held_span.span;
         let (status, mut latency_us) = (span.status, span.duration_us);
         if span.kind == SpanKind::Client {
             let is_due = age_ms >= WAIT_MS && !span.peer.is_empty() && !answered.contains(&span.id);
@@ -115,7 +117,8 @@ impl Trace {
             return None;
         }
         match parent {
-            // The client's span was counted in its place, or this span only wraps the same request.
+            // The client span was already counted instead, or the parent span only wraps the same
+            // request.
             Some(parent) if parent.span.kind == SpanKind::Client && parent.is_counted => {
                 return None;
             }
@@ -124,7 +127,7 @@ impl Trace {
             {
                 return None;
             }
-            // The caller also waits for the network.
+            // Use the caller's latency, which includes the network.
             Some(parent)
                 if parent.span.kind == SpanKind::Client && span.kind == SpanKind::Server =>
             {
@@ -185,15 +188,15 @@ impl Example {
                 "seconds": span.duration_us as f64 / 1e6,
             })
         };
-        let mut totals = span(&self.request);
-        totals["trace_id"] = format!("{:032x}", self.request.trace).into();
-        totals["reason"] = if self.has_failed() { "failed" } else { "slow" }.into();
-        totals["spans"] = self.spans.iter().map(span).collect();
-        totals
+        let mut example = span(&self.request);
+        example["trace_id"] = format!("{:032x}", self.request.trace).into();
+        example["reason"] = if self.has_failed() { "failed" } else { "slow" }.into();
+        example["spans"] = self.spans.iter().map(span).collect();
+        example
     }
 }
 
-/// The spans that wait to be joined, and what was derived from earlier ones.
+/// Spans waiting to be joined, and the counts and examples derived from earlier spans.
 #[derive(Default)]
 pub(super) struct CallGraph {
     traces: BTreeMap<u128, Trace>,
@@ -206,14 +209,14 @@ pub(super) struct CallGraph {
 }
 
 impl CallGraph {
-    /// Holds a span. Returns `false` if a span of a call finds no room.
+    /// Adds a span. Returns `false` if the span belongs to a call and the span limit is reached.
     pub fn add(&mut self, span: Span, now_ms: i64) -> bool {
         let is_internal = span.kind == SpanKind::Internal;
         if self.span_count >= if is_internal { SPANS_MAX / 2 } else { SPANS_MAX } {
             return is_internal;
         }
-        let new = || Trace { spans: BTreeMap::new(), first_ms: now_ms, last_ms: now_ms };
-        let trace = self.traces.entry(span.trace).or_insert_with(new);
+        let new_trace = || Trace { spans: BTreeMap::new(), first_ms: now_ms, last_ms: now_ms };
+        let trace = self.traces.entry(span.trace).or_insert_with(new_trace);
         trace.last_ms = now_ms;
         let before = trace.spans.len();
         trace.spans.entry(span.id).or_insert(HeldSpan {
@@ -231,7 +234,7 @@ impl CallGraph {
     }
 
     /// Counts the requests that are due, except those to the services in `counted_elsewhere`, and
-    /// forgets what has expired. Returns the number of requests that found no row.
+    /// evicts expired data. Returns the number of requests dropped because of the row limit.
     pub fn advance(&mut self, now_ms: i64, counted_elsewhere: &BTreeSet<String>) -> u64 {
         self.rows.retain(|_, (_, used_ms)| now_ms - *used_ms <= ROW_RETENTION_MS);
         self.routes.clear();
@@ -244,18 +247,18 @@ impl CallGraph {
         });
         let (mut traces, mut refused) = (std::mem::take(&mut self.traces), 0);
         traces.retain(|_, trace| {
-            let is_over = now_ms - trace.last_ms >= TRACE_IDLE_MS
+            let is_finished = now_ms - trace.last_ms >= TRACE_IDLE_MS
                 || now_ms - trace.first_ms >= TRACE_AGE_MAX_MS;
-            for call in trace.take_calls(if is_over { i64::MAX } else { now_ms }) {
+            for call in trace.take_calls(if is_finished { i64::MAX } else { now_ms }) {
                 if !counted_elsewhere.contains(&call.edge.service) && !self.count(call, now_ms) {
                     refused += 1;
                 }
             }
-            if is_over {
+            if is_finished {
                 self.span_count -= trace.spans.len();
                 self.keep_examples(trace, now_ms);
             }
-            !is_over
+            !is_finished
         });
         self.traces = traces;
         refused
@@ -282,8 +285,8 @@ impl CallGraph {
         true
     }
 
-    /// Keeps a finished trace for each service of which it has a recent failure, or one of the
-    /// slowest requests.
+    /// Keeps a finished trace as an example for each service for which it holds one of the latest
+    /// failures or slowest requests.
     fn keep_examples(&mut self, trace: &Trace, now_ms: i64) {
         let trace_spans = || trace.spans.values().map(|held| &held.span);
         let mut spans: Option<Arc<[Span]>> = None;
@@ -292,14 +295,15 @@ impl CallGraph {
             if !is_known && self.examples.len() >= EXAMPLE_SERVICES_MAX {
                 continue;
             }
-            let kept = self.examples.entry(request.service.clone()).or_default();
+            let examples = self.examples.entry(request.service.clone()).or_default();
             let has_failed = request.status >= 500;
             let rank = |span: &Span| if has_failed { span.start_us } else { span.duration_us };
-            let rivals = || (0..kept.len()).filter(|i| kept[*i].has_failed() == has_failed);
-            let weakest = rivals().min_by_key(|i| rank(&kept[*i].request));
-            match weakest.filter(|_| rivals().count() >= EXAMPLES_MAX) {
-                Some(i) if rank(&kept[i].request) >= rank(request) => continue,
-                Some(i) => drop(kept.remove(i)),
+            let same_outcome =
+                || (0..examples.len()).filter(|i| examples[*i].has_failed() == has_failed);
+            let lowest_ranked = same_outcome().min_by_key(|i| rank(&examples[*i].request));
+            match lowest_ranked.filter(|_| same_outcome().count() >= EXAMPLES_MAX) {
+                Some(i) if rank(&examples[i].request) >= rank(request) => continue,
+                Some(i) => drop(examples.remove(i)),
                 None => {}
             }
             let spans = spans.get_or_insert_with(|| {
@@ -307,7 +311,11 @@ impl CallGraph {
                 sorted.sort_by_key(|span| span.start_us);
                 sorted.into_iter().take(EXAMPLE_SPANS_MAX).cloned().collect()
             });
-            kept.push(Example { request: request.clone(), kept_ms: now_ms, spans: spans.clone() });
+            examples.push(Example {
+                request: request.clone(),
+                kept_ms: now_ms,
+                spans: spans.clone(),
+            });
         }
     }
 
@@ -375,17 +383,17 @@ mod tests {
     }
 
     #[test]
-    fn client_span_counts_only_without_its_server_and_balancer() {
+    fn client_span_counts_only_if_no_server_or_balancer_reports_it() {
         let mut graph = CallGraph::default();
         for (id, peer) in [(1, "db"), (2, "late"), (3, "balanced"), (4, "")] {
             graph.add(Span { peer: peer.into(), ..span(1, (id, 0), Client, "web") }, 0);
         }
-        let elsewhere = BTreeSet::from(["balanced".to_owned()]);
-        graph.advance(WAIT_MS, &elsewhere);
+        let counted_elsewhere = BTreeSet::from(["balanced".to_owned()]);
+        graph.advance(WAIT_MS, &counted_elsewhere);
         graph.add(span(1, (5, 2), Server, "late"), WAIT_MS);
-        graph.advance(TRACE_AGE_MAX_MS, &elsewhere);
+        graph.advance(TRACE_AGE_MAX_MS, &counted_elsewhere);
         assert_eq!(edges(&graph), ["web>db 1", "web>late 1"]);
-        graph.advance(2 * ROW_RETENTION_MS, &elsewhere);
+        graph.advance(2 * ROW_RETENTION_MS, &counted_elsewhere);
         assert!(graph.is_idle());
     }
 
@@ -411,9 +419,9 @@ mod tests {
             graph.add(Span { status, duration_us, ..span(n, (1, 0), Server, "web") }, 0);
         }
         graph.advance(TRACE_IDLE_MS, &BTreeSet::new());
-        let kept: Vec<u128> =
+        let trace_ids: Vec<u128> =
             graph.examples["web"].iter().map(|example| example.request.trace).collect();
-        assert_eq!(kept, [1, 2, 3, 8, 9, 10]);
+        assert_eq!(trace_ids, [1, 2, 3, 8, 9, 10]);
         assert_eq!(graph.examples("web")[3]["reason"], "failed");
     }
 }

@@ -1,7 +1,8 @@
 //! Derives the request series of services from OTLP traces, and keeps a few traces as examples.
 //!
-//! The two spans of a call come from different programs, and must meet. So every node forwards
-//! traces to the reachable node with the lowest name, which reports the counts as a balancer does.
+//! The two spans of a call come from different programs, and must be joined on one node. Every node
+//! therefore forwards traces to the reachable node with the lowest name, which reports the counts
+//! as a balancer does.
 
 mod call_graph;
 mod wire;
@@ -30,7 +31,7 @@ const INTERVAL: Duration = Duration::from_secs(4);
 /// Timeout and maximum response size for forwarding traces to another node.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
 const FORWARD_RESPONSE_MAX: usize = 64 << 10;
-/// The memory of a decoded protobuf item, and of a decoded byte of JSON.
+/// Memory per decoded protobuf item, and per byte of decoded JSON.
 const ITEM_BYTES: usize = 320;
 const JSON_FACTOR: usize = 16;
 
@@ -39,7 +40,9 @@ const JSON_FACTOR: usize = 16;
 pub(crate) struct Traces(Mutex<CallGraph>);
 
 impl Monitor {
-    /// Returns the response of a node with a lower name, if the request holds traces and one answers.
+    /// Forwards a trace export to the reachable node with the lowest name, and returns its
+    /// response. Returns `None` if the request is not a trace export or no node with a lower name
+    /// accepts it.
     pub(crate) async fn forward_traces(&self, request: &Request<Bytes>) -> Option<Response<Bytes>> {
         let is_export =
             request.method() == Method::POST && TRACE_PATHS.contains(&request.uri().path());
@@ -58,7 +61,7 @@ impl Monitor {
             }
             let copy = copy.body(request.body().clone()).ok()?;
             let sent = self.client().send(copy, FORWARD_RESPONSE_MAX);
-            // An invalid request is refused here as well.
+            // If the peer rejects the request as invalid, this node will reject it too.
             if let Ok(Ok(response)) = tokio::time::timeout(FORWARD_TIMEOUT, sent).await
                 && response.status() == StatusCode::OK
                 && let Some(kind) = response.headers().get(header::CONTENT_TYPE)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 /// Maximum bytes kept of a name or an attribute.
 const TEXT_MAX: usize = 100;
-/// The values of two enumerations, in the order of their numbers.
+/// Names of the span kinds and status codes, indexed by their enum values.
 const KINDS: [&str; 6] = ["UNSPECIFIED", "INTERNAL", "SERVER", "CLIENT", "PRODUCER", "CONSUMER"];
 const STATUS_CODES: [&str; 3] = ["UNSET", "OK", "ERROR"];
 const STATUS_ERROR: i32 = 2;
@@ -87,7 +87,7 @@ pub(super) fn read(body: &[u8], is_json: bool) -> Parsed<Vec<Option<Span>>> {
 fn convert(span: &WireSpan, service: &Arc<str>, instance: &Arc<str>) -> Option<Span> {
     let span_id = |bytes: &[u8]| <[u8; 8]>::try_from(bytes).ok().map(u64::from_be_bytes);
     let attributes = span.attributes.as_slice();
-    let http =
+    let http_status =
         ["http.response.status_code", "http.status_code"].iter().find_map(|name| match attribute(
             attributes, name,
         )? {
@@ -114,7 +114,7 @@ fn convert(span: &WireSpan, service: &Arc<str>, instance: &Arc<str>) -> Option<S
         name: truncate_text(&span.name).into(),
         route: text(attributes, &["http.route"]).unwrap_or_default().into(),
         peer: peer.unwrap_or_default().into(),
-        status: match http {
+        status: match http_status {
             Some(status) if status >= 400 || !has_failed => status,
             _ if has_failed => 500,
             _ => 200,
@@ -165,10 +165,10 @@ fn json_span(json: &Json) -> Parsed<WireSpan> {
 }
 
 /// Reads an enumeration, which is a number or a name that ends with one of `suffixes`.
-fn enumeration(of: &Json, name: &str, suffixes: &[&str]) -> Parsed<i32> {
-    let text = of[name].as_str().unwrap_or_default();
+fn enumeration(object: &Json, name: &str, suffixes: &[&str]) -> Parsed<i32> {
+    let text = object[name].as_str().unwrap_or_default();
     match suffixes.iter().position(|suffix| text.ends_with(*suffix)) {
         Some(number) => Ok(number as i32),
-        None => Ok(integer(of, name)?.unwrap_or(0)),
+        None => Ok(integer(object, name)?.unwrap_or(0)),
     }
 }

@@ -160,8 +160,8 @@ pub(crate) fn read_secret(value: &str, file: &str) -> Result<String, String> {
     if file.is_empty() {
         return Ok(value.to_owned());
     }
-    let read = crate::files::read(file).map_err(|e| format!("reading {file}: {e}"))?;
-    Ok(read.trim().to_owned())
+    let contents = crate::files::read(file).map_err(|e| format!("reading {file}: {e}"))?;
+    Ok(contents.trim().to_owned())
 }
 
 /// Formats an error with its chain of sources.
@@ -247,9 +247,9 @@ fn tls_config(settings: &Tls) -> Result<ClientConfig, String> {
         let verifier = Arc::new(InsecureVerifier(provider));
         builder.dangerous().with_custom_certificate_verifier(verifier)
     } else if let Some((text, origin)) = ca {
-        let servers = synod_tls::server_verifier(&parse_certificates(&text, &origin)?, &provider);
-        let servers = servers.map_err(|e| format!("{origin}: {e}"))?;
-        builder.dangerous().with_custom_certificate_verifier(servers)
+        let verifier = synod_tls::server_verifier(&parse_certificates(&text, &origin)?, &provider);
+        let verifier = verifier.map_err(|e| format!("{origin}: {e}"))?;
+        builder.dangerous().with_custom_certificate_verifier(verifier)
     } else {
         match builder.clone().with_native_roots() {
             Ok(builder) => builder,
@@ -281,8 +281,8 @@ fn read_pem(text: &str, file: &str) -> Result<Option<(String, String)>, String> 
     match (text, file) {
         ("", "") => Ok(None),
         ("", file) => {
-            let read = crate::files::read(file).map_err(|e| format!("reading {file}: {e}"))?;
-            Ok(Some((read, file.to_owned())))
+            let contents = crate::files::read(file).map_err(|e| format!("reading {file}: {e}"))?;
+            Ok(Some((contents, file.to_owned())))
         }
         (text, _) => Ok(Some((text.to_owned(), "tls_config".into()))),
     }

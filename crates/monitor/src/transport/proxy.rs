@@ -66,8 +66,8 @@ impl Proxies {
 
     /// Returns the `Proxy-Authorization` header for a plain HTTP request to `uri`.
     pub fn authorization(&self, uri: &Uri) -> Option<HeaderValue> {
-        let plain = uri.scheme_str() == Some("http");
-        self.matcher.intercept(uri).filter(|_| plain)?.basic_auth().cloned()
+        let is_http = uri.scheme_str() == Some("http");
+        self.matcher.intercept(uri).filter(|_| is_http)?.basic_auth().cloned()
     }
 }
 

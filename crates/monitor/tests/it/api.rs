@@ -61,12 +61,12 @@ impl Sends for Fixture {
         text.extend_pairs(form);
         let kind = [("content-type", "application/x-www-form-urlencoded")];
         let answer = self.send(Method::POST, path, &kind, text.finish().into_bytes()).await;
-        (answer.status(), String::from_utf8(answer.body().to_vec()).expect("text"))
+        (answer.status(), String::from_utf8(answer.body().to_vec()).unwrap())
     }
 
     async fn write(&self, timeseries: Vec<TimeSeries>) -> (StatusCode, String) {
         let body = WriteRequest { timeseries }.encode_to_vec();
-        let body = snap::raw::Encoder::new().compress_vec(&body).expect("compressed");
+        let body = snap::raw::Encoder::new().compress_vec(&body).unwrap();
         let headers = [("content-type", "application/x-protobuf"), ("content-encoding", "snappy")];
         let answer = self.send(Method::POST, "/api/v1/write", &headers, body).await;
         (answer.status(), String::from_utf8_lossy(answer.body()).into_owned())
@@ -106,11 +106,11 @@ async fn grafana_requests_get_the_expected_responses() {
     assert_eq!(status, StatusCode::OK, "{text}");
     // Clients read the type before the result.
     assert!(text.find("resultType") < text.find("\"result\""), "{text}");
-    let answer: Value = serde_json::from_str(&text).expect("JSON");
-    let found = answer["data"]["result"].as_array().expect("series");
+    let answer: Value = serde_json::from_str(&text).unwrap();
+    let found = answer["data"]["result"].as_array().unwrap();
     assert_eq!((found.len(), &found[0]["metric"]), (2, &json!({"code": "200"})));
     assert_eq!(found[0]["values"].as_array().map(Vec::len), Some(5));
-    let rate: f64 = found[0]["values"][4][1].as_str().expect("a string").parse().expect("a number");
+    let rate: f64 = found[0]["values"][4][1].as_str().unwrap().parse().unwrap();
     assert!((rate - 2.0).abs() < 1e-9, "{rate}");
 
     let (_, names) = fixture.get("/api/v1/labels").await;
@@ -145,7 +145,7 @@ async fn query_response_includes_warnings() {
     // At most ten warnings are returned.
     let calls: Vec<String> = (0..12).map(|_| "quantile(2,requests_total)".to_owned()).collect();
     let (_, answer) = fixture.get(&format!("/api/v1/query?query={}", calls.join("%2B"))).await;
-    let reported = answer["warnings"].as_array().expect("warnings");
+    let reported = answer["warnings"].as_array().unwrap();
     assert_eq!((reported.len(), &reported[10]), (11, &json!("2 more warning annotations omitted")));
     let (_, answer) = fixture.get("/api/v1/format_query?query=sum(a)by(b)%2B1").await;
     assert_eq!(answer["data"], "sum by (b) (a) + 1");
@@ -173,9 +173,10 @@ async fn errors_have_status_type_and_message() {
         assert_eq!((actual.as_u16(), &*kind(&value)), (status, expected), "{path}: {value}");
         assert!(reason.contains(words), "{path}: {reason}");
     }
-    let twice = "requests_total * on() group_left() requests_total";
-    let (status, text) =
-        fixture.post("/api/v1/query", &[("query", twice), ("time", &end.to_string())]).await;
+    let duplicate_query = "requests_total * on() group_left() requests_total";
+    let (status, text) = fixture
+        .post("/api/v1/query", &[("query", duplicate_query), ("time", &end.to_string())])
+        .await;
     assert_eq!(status, StatusCode::UNPROCESSABLE_ENTITY);
     assert!(
         text.contains("\"errorType\":\"execution\"") && text.contains("many-to-many"),
@@ -188,11 +189,11 @@ async fn format_query_and_parse_query_handle_expressions() {
     let fixture = Fixture::open("");
     let query = "sum by(job)(rate(up{a=\"b\"}[5m]))>1";
     let (_, formatted) = fixture.post("/api/v1/format_query", &[("query", query)]).await;
-    let formatted: Value = serde_json::from_str(&formatted).expect("JSON");
+    let formatted: Value = serde_json::from_str(&formatted).unwrap();
     assert_eq!(formatted["data"], "sum by (job) (rate(up{a=\"b\"}[5m])) > 1");
     let (status, posted) = fixture.post("/api/v1/parse_query", &[("query", query)]).await;
     assert_eq!(status, StatusCode::OK);
-    let posted: Value = serde_json::from_str(&posted).expect("JSON");
+    let posted: Value = serde_json::from_str(&posted).unwrap();
     let (_, actual) =
         fixture.get("/api/v1/parse_query?query=sum+by(job)(rate(up{a=%22b%22}[5m]))%3E1").await;
     assert_eq!((&actual, &actual["status"]), (&posted, &"success".into()));
@@ -236,9 +237,9 @@ async fn remote_write_accepts_or_rejects_with_a_reason() {
 async fn written_samples_survive_restart() {
     let mut fixture = Fixture::open("");
     let end = (fill(&fixture).await / 1_000).to_string();
-    let ask = [("query", "sum(requests_total)"), ("time", &*end)];
-    let before = fixture.post("/api/v1/query", &ask).await;
+    let form = [("query", "sum(requests_total)"), ("time", &*end)];
+    let before = fixture.post("/api/v1/query", &form).await;
     assert!(before.1.contains("\"1320\""), "{}", before.1);
     fixture.restart();
-    assert_eq!(fixture.post("/api/v1/query", &ask).await, before);
+    assert_eq!(fixture.post("/api/v1/query", &form).await, before);
 }

@@ -20,7 +20,7 @@ async fn empty_label_value_creates_a_distinct_group() {
         let (_, listed) = fixture.get("/api/v1/metrics").await;
         let labels: Vec<String> = listed["data"]
             .as_array()
-            .expect("a list")
+            .unwrap()
             .iter()
             .map(|group| group["labels"].to_string())
             .collect();
@@ -40,12 +40,12 @@ async fn pushes_may_be_compressed() {
     let fixture = Fixture::open("");
     let text = b"packed 7\n";
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), Default::default());
-    gzip.write_all(text).expect("write succeeds");
+    gzip.write_all(text).unwrap();
     let mut snappy = snap::write::FrameEncoder::new(Vec::new());
-    snappy.write_all(text).expect("write succeeds");
+    snappy.write_all(text).unwrap();
     let bodies = [
-        ("gzip", gzip.finish().expect("finish succeeds")),
-        ("snappy", snappy.into_inner().expect("into_inner succeeds")),
+        ("gzip", gzip.finish().unwrap()),
+        ("snappy", snappy.into_inner().unwrap()),
         ("identity", text.to_vec()),
     ];
     for (encoding, body) in bodies {

@@ -23,8 +23,11 @@ async fn group_is_pushed_replaced_persisted_and_deleted() {
         let answer = fixture.send(method, path, &[], body).await;
         (answer.status(), text(answer.body()))
     };
-    let at = "/metrics/job/batch/instance/a";
-    assert_eq!(push(&fixture, Method::PUT, at, PUSH).await, (StatusCode::OK, String::new()));
+    let group_path = "/metrics/job/batch/instance/a";
+    assert_eq!(
+        push(&fixture, Method::PUT, group_path, PUSH).await,
+        (StatusCode::OK, String::new())
+    );
     let done = "{\"__name__\":\"done\",\"instance\":\"a\",\"job\":\"batch\",\"l\":\"1\"}";
     fixture.wait_for_result("done", &[(done, "3")]).await;
     fixture
@@ -39,7 +42,7 @@ async fn group_is_pushed_replaced_persisted_and_deleted() {
     fixture.wait_for_result("sum(push_failure_time_seconds)", &[("{}", "0")]).await;
     // POST replaces only metrics with the same names.
     let (status, _) =
-        push(&fixture, Method::POST, at, "# TYPE done counter\ndone{l=\"2\"} 4\n").await;
+        push(&fixture, Method::POST, group_path, "# TYPE done counter\ndone{l=\"2\"} 4\n").await;
     assert_eq!(status, StatusCode::OK);
     fixture.wait_for_result("sum by (l) (done)", &[("{\"l\":\"2\"}", "4")]).await;
     fixture.wait_for_result("count(took_sum)", &[("{}", "1")]).await;
@@ -49,7 +52,7 @@ async fn group_is_pushed_replaced_persisted_and_deleted() {
         ("done 1\ndone 2\n", "is pushed twice"),
         ("done x\n", "is not a number"),
     ] {
-        let (status, reported) = push(&fixture, Method::PUT, at, body).await;
+        let (status, reported) = push(&fixture, Method::PUT, group_path, body).await;
         assert_eq!(status, StatusCode::BAD_REQUEST);
         assert!(reported.contains(reason), "{reported}");
     }
@@ -65,17 +68,17 @@ async fn group_is_pushed_replaced_persisted_and_deleted() {
     fixture.wait_for_result("sum by (l) (done)", &[("{\"l\":\"2\"}", "4")]).await;
     // An acknowledged push is on disk, so it survives a restart.
     fixture.restart();
-    let again = fixture;
+    let restarted = fixture;
     let done = "# TYPE other counter\nother 1\n";
-    assert_eq!(push(&again, Method::POST, at, done).await.0, StatusCode::OK);
-    again.wait_for_result("sum by (l) (done)", &[("{\"l\":\"2\"}", "4")]).await;
-    again.wait_for_result("sum(other)", &[("{}", "1")]).await;
-    assert_eq!(push(&again, Method::DELETE, at, "").await.0, StatusCode::ACCEPTED);
-    again.wait_for_result("{job=\"batch\"}", &[]).await;
+    assert_eq!(push(&restarted, Method::POST, group_path, done).await.0, StatusCode::OK);
+    restarted.wait_for_result("sum by (l) (done)", &[("{\"l\":\"2\"}", "4")]).await;
+    restarted.wait_for_result("sum(other)", &[("{}", "1")]).await;
+    assert_eq!(push(&restarted, Method::DELETE, group_path, "").await.0, StatusCode::ACCEPTED);
+    restarted.wait_for_result("{job=\"batch\"}", &[]).await;
     // An empty PUT clears the group but keeps its push timestamps.
-    assert_eq!(push(&again, Method::PUT, "/metrics/job/x", "y 1\n").await.0, StatusCode::OK);
-    assert_eq!(push(&again, Method::PUT, "/metrics/job/x", "").await.0, StatusCode::OK);
-    again.wait_for_result("count({job=\"x\"})", &[("{}", "2")]).await;
+    assert_eq!(push(&restarted, Method::PUT, "/metrics/job/x", "y 1\n").await.0, StatusCode::OK);
+    assert_eq!(push(&restarted, Method::PUT, "/metrics/job/x", "").await.0, StatusCode::OK);
+    restarted.wait_for_result("count({job=\"x\"})", &[("{}", "2")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -168,11 +171,11 @@ async fn otlp_json_is_ingested_and_deltas_accumulate() {
     expect_value("sum(histogram_count(native_seconds))", String::new(), "6").await;
     expect_value("histogram_fraction(1, 2, sum(native_seconds))", String::new(), "0.5").await;
     // Later deltas are added. A repeated one is rejected.
-    let again = fixture.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body(now)).await;
-    assert_eq!(again.status(), StatusCode::OK);
+    let retry = fixture.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body(now)).await;
+    assert_eq!(retry.status(), StatusCode::OK);
     expect_value("sum(delta_total)", String::new(), "4").await;
     let old = fixture.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body(now)).await;
-    assert!(text(old.body()).contains("not later than the one before"), "{old:?}");
+    assert!(text(old.body()).contains("not later than the previous one"), "{old:?}");
     expect_value("sum(delta_total)", String::new(), "4").await;
     for (kind, body, status) in [
         ("application/json", "{", StatusCode::BAD_REQUEST),
@@ -216,14 +219,18 @@ async fn otlp_counts_rejected_points_and_stores_exemplars() {
     };
     assert_eq!(send(body(now, exemplars)).await, (StatusCode::OK, "{}".into()));
     let (_, found) = fixture.get("/api/v1/query_exemplars?query=took_bucket").await;
-    let of = |le: &str| {
-        let results = found["data"].as_array().expect("a list");
+    let exemplars_for = |le: &str| {
+        let results = found["data"].as_array().unwrap();
         let series = results.iter().find(|s| s["seriesLabels"]["le"] == le);
         series.map(|s| s["exemplars"].clone()).unwrap_or_default()
     };
     let labels = json!({"trace_id": "5b8efff798038103", "span_id": "eee19b7ec3c1b174"});
-    assert_eq!((&of("1")[0]["labels"], &of("1")[0]["value"]), (&labels, &json!("0.75")), "{found}");
-    assert_eq!(of("+Inf")[0]["labels"], json!({"trace_id": "ff", "a": "y"}), "{found}");
+    assert_eq!(
+        (&exemplars_for("1")[0]["labels"], &exemplars_for("1")[0]["value"]),
+        (&labels, &json!("0.75")),
+        "{found}"
+    );
+    assert_eq!(exemplars_for("+Inf")[0]["labels"], json!({"trace_id": "ff", "a": "y"}), "{found}");
     // An out-of-order point counts as one rejection, however many series it has. The resource's
     // info series does not count.
     let (status, reported) = send(body(now - 60_000, json!([]))).await;
@@ -278,7 +285,7 @@ async fn remote_write_2_reports_written_sample_count() {
         let samples = at.iter().map(|timestamp| Sample { value: 1.5, timestamp: *timestamp });
         let series = Series2 { labels_refs: refs.to_vec(), samples: samples.collect() };
         let body = Request2 { symbols, timeseries: vec![series] }.encode_to_vec();
-        let body = snap::raw::Encoder::new().compress_vec(&body).expect("compressed");
+        let body = snap::raw::Encoder::new().compress_vec(&body).unwrap();
         let answer = fixture.send(Method::POST, "/api/v1/write", &headers, body).await;
         let count = answer.headers().get("x-prometheus-remote-write-samples-written");
         let count = count.and_then(|c| c.to_str().ok()).unwrap_or("none").to_owned();
@@ -360,7 +367,7 @@ async fn remote_write_1_stores_metadata_and_rejects_duplicate_labels() {
             unit: String::new(),
         }],
     };
-    let body = snap::raw::Encoder::new().compress_vec(&request.encode_to_vec()).expect("packed");
+    let body = snap::raw::Encoder::new().compress_vec(&request.encode_to_vec()).unwrap();
     let answer = fixture.send(Method::POST, "/api/v1/write", &[], body).await;
     let reason = text(answer.body());
     assert_eq!(answer.status(), StatusCode::BAD_REQUEST, "{reason}");
@@ -368,8 +375,8 @@ async fn remote_write_1_stores_metadata_and_rejects_duplicate_labels() {
     fixture.wait_for_result("good", &[("{\"__name__\":\"good\",\"a\":\"1\"}", "2.5")]).await;
     fixture.wait_for_result("bad", &[]).await;
     let known = text(fixture.send(Method::GET, "/api/v1/metadata", &[], "").await.body());
-    let wanted = r#""good":[{"type":"gauge","help":"What is good.","unit":""}]"#;
-    assert!(known.contains(wanted), "{known}");
+    let expected = r#""good":[{"type":"gauge","help":"What is good.","unit":""}]"#;
+    assert!(known.contains(expected), "{known}");
 }
 
 /// Alerts link to this path.
@@ -378,9 +385,9 @@ async fn graph_link_redirects_to_the_query_result() {
     let fixture = Fixture::open("");
     let answer = fixture.send(Method::GET, "/graph?g0.expr=up+%3D%3D+0&g0.tab=1", &[], "").await;
     assert_eq!(answer.status(), StatusCode::FOUND);
-    let to = answer.headers()["location"].to_str().expect("text").to_owned();
-    let shown = text(fixture.send(Method::GET, &to, &[], "").await.body());
-    assert!(shown.contains(r#""status":"success""#), "{to}: {shown}");
+    let to = answer.headers()["location"].to_str().unwrap().to_owned();
+    let response_text = text(fixture.send(Method::GET, &to, &[], "").await.body());
+    assert!(response_text.contains(r#""status":"success""#), "{to}: {response_text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -392,7 +399,7 @@ async fn federation_and_remote_read_serve_stored_series() {
     let page = fixture.send(Method::GET, &format!("/federate?{match_}"), &[], "").await;
     assert_eq!(page.headers()["content-type"], "text/plain; version=0.0.4; charset=utf-8");
     let page = text(page.body());
-    let line = page.lines().find(|l| l.starts_with("done{")).expect("a line");
+    let line = page.lines().find(|l| l.starts_with("done{")).unwrap();
     assert!(line.starts_with("done{job=\"x\",l=\"1\",region=\"eu\",instance=\"\"} 3 1"), "{page}");
     assert_eq!(page.matches("# TYPE done counter").count(), 1);
     // Types and names that another Prometheus could not parse are converted.
@@ -403,9 +410,9 @@ async fn federation_and_remote_read_serve_stored_series() {
     let page = text(fixture.send(Method::GET, path, &[], "").await.body());
     assert!(page.contains("# TYPE st untyped\n"), "{page}");
     assert!(page.contains("with_dots{job=\"odd\",l_x=\"v\""), "{page}");
-    let bad = fixture.send(Method::GET, "/federate?match%5B%5D=%7B", &[], "").await;
-    assert_eq!(bad.status(), StatusCode::BAD_REQUEST);
-    let body = snap::raw::Encoder::new().compress_vec(b"\x0a\x00").expect("compressed");
+    let bad_response = fixture.send(Method::GET, "/federate?match%5B%5D=%7B", &[], "").await;
+    assert_eq!(bad_response.status(), StatusCode::BAD_REQUEST);
+    let body = snap::raw::Encoder::new().compress_vec(b"\x0a\x00").unwrap();
     let answer = fixture.send(Method::POST, "/api/v1/read", &[], body).await;
     assert_eq!(answer.status(), StatusCode::OK);
     assert_eq!(answer.headers()["content-encoding"], "snappy");

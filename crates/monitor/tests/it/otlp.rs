@@ -90,8 +90,8 @@ async fn errors_use_the_content_type_of_the_request() {
         answer.into_body()
     };
     let json: serde_json::Value =
-        serde_json::from_slice(&send("application/json", "{").await).expect("JSON");
+        serde_json::from_slice(&send("application/json", "{").await).unwrap();
     assert!(json["code"] == 3 && json["message"].as_str().is_some_and(|m| m.contains("JSON")));
-    let status = Status::decode(&*send("application/x-protobuf", "\u{1}").await).expect("a status");
+    let status = Status::decode(&*send("application/x-protobuf", "\u{1}").await).unwrap();
     assert!(status.code == 3 && !status.message.is_empty(), "{status:?}");
 }

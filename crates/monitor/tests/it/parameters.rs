@@ -71,20 +71,20 @@ async fn limit_truncates_results_with_a_warning() {
         "/api/v1/labels?x=1".into(),
         "/api/v1/label/n/values?x=1".into(),
     ] {
-        let of = async |limit: &str| {
+        let get_with_limit = async |limit: &str| {
             let (status, answer) = fixture.get(&format!("{path}&limit={limit}")).await;
             let data = &answer["data"];
-            let all = data["result"].as_array().or(data.as_array()).map(Vec::len);
+            let count = data["result"].as_array().or(data.as_array()).map(Vec::len);
             let warned = answer["warnings"] == json!([TRUNCATED]);
-            (status, all, warned)
+            (status, count, warned)
         };
-        let all = of("0").await.1;
-        assert!(all >= Some(2), "{path}");
-        assert_eq!(of("1").await, (StatusCode::OK, Some(1), true), "{path}");
+        let total = get_with_limit("0").await.1;
+        assert!(total >= Some(2), "{path}");
+        assert_eq!(get_with_limit("1").await, (StatusCode::OK, Some(1), true), "{path}");
         for enough in ["0", "20", "100"] {
-            assert_eq!(of(enough).await, (StatusCode::OK, all, false), "{path}");
+            assert_eq!(get_with_limit(enough).await, (StatusCode::OK, total, false), "{path}");
         }
-        assert_eq!(of("-1").await.0, StatusCode::BAD_REQUEST, "{path}");
+        assert_eq!(get_with_limit("-1").await.0, StatusCode::BAD_REQUEST, "{path}");
     }
 }
 
@@ -126,7 +126,7 @@ async fn invalid_method_path_or_content_type_is_rejected() {
 async fn target_metadata_is_listed_and_filtered() {
     let page = |text: &'static str| {
         let page = Response::builder().header("content-type", "text/plain");
-        page.body(Bytes::from(text)).expect("a page")
+        page.body(Bytes::from(text)).unwrap()
     };
     let a = serve(move |_| {
         page("# HELP x What it is.\n# TYPE x counter\nx_total 1\n# TYPE y gauge\ny 1\n")
@@ -144,7 +144,7 @@ async fn target_metadata_is_listed_and_filtered() {
     }
     let (_, pools) = fixture.get("/api/v1/scrape_pools").await;
     assert_eq!(pools["data"]["scrapePools"].as_array().map(|all| all.len() >= 2), Some(true));
-    let of = async |query: &str| {
+    let get_metadata = async |query: &str| {
         let (status, answer) = fixture.get(&format!("/api/v1/targets/metadata{query}")).await;
         (status, answer["data"].as_array().cloned().unwrap_or_default())
     };
@@ -153,17 +153,17 @@ async fn target_metadata_is_listed_and_filtered() {
     let x = json!({"target": target("a", a), "metric": "x", "type": "counter",
         "help": "What it is.", "unit": ""});
     let y = |job: &str, at| json!({"target": target(job, at), "metric": "y", "type": "gauge", "help": "", "unit": ""});
-    let (status, all) = of("").await;
+    let (status, all) = get_metadata("").await;
     assert_eq!(status, StatusCode::OK);
     assert_eq!(all, [x.clone(), y("a", a), y("b", b)]);
-    assert_eq!(of("?match_target=%7Bjob=%22b%22%7D").await.1, [y("b", b)]);
-    assert_eq!(of("?limit=1").await.1, [x]);
+    assert_eq!(get_metadata("?match_target=%7Bjob=%22b%22%7D").await.1, [y("b", b)]);
+    assert_eq!(get_metadata("?limit=1").await.1, [x]);
     // The response omits the metric name when the request specifies it.
-    let mut named = y("a", a);
-    named.as_object_mut().expect("an object").remove("metric");
-    assert_eq!(of("?metric=y&limit=1").await.1, [named]);
-    assert_eq!(of("?metric=none").await.0, StatusCode::NOT_FOUND);
-    assert_eq!(of("?match_target=%7B").await.0, StatusCode::BAD_REQUEST);
+    let mut without_metric = y("a", a);
+    without_metric.as_object_mut().unwrap().remove("metric");
+    assert_eq!(get_metadata("?metric=y&limit=1").await.1, [without_metric]);
+    assert_eq!(get_metadata("?metric=none").await.0, StatusCode::NOT_FOUND);
+    assert_eq!(get_metadata("?match_target=%7B").await.0, StatusCode::BAD_REQUEST);
 }
 
 #[tokio::test]
@@ -189,7 +189,7 @@ async fn status_endpoints_match_prometheus() {
     // Label value bytes are counted once per series.
     let bytes = json!([{"name": "n", "value": 40}, {"name": "__name__", "value": 20}]);
     assert_eq!(data["memoryInBytesByLabelName"], bytes);
-    let pairs = data["seriesCountByLabelValuePair"].as_array().expect("a list");
+    let pairs = data["seriesCountByLabelValuePair"].as_array().unwrap();
     assert_eq!((pairs.len(), &pairs[0]), (10, &json!({"name": "__name__=m", "value": 20})));
     let (_, tsdb) = fixture.get("/api/v1/status/tsdb?limit=2").await;
     assert_eq!(tsdb["data"]["seriesCountByLabelValuePair"].as_array().map(Vec::len), Some(2));

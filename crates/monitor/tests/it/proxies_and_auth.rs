@@ -44,7 +44,7 @@ async fn target_is_scraped_through_http_proxy() {
     let proxy = serve(move |request| {
         let secret = request.headers().get("proxy-authorization");
         let secret = secret.map(|v| String::from_utf8_lossy(v.as_bytes()).into_owned());
-        note.lock().expect("lock succeeds").push((request.uri().to_string(), secret));
+        note.lock().unwrap().push((request.uri().to_string(), secret));
         page("a 1\n")
     })
     .await;
@@ -52,7 +52,7 @@ async fn target_is_scraped_through_http_proxy() {
     let extra = format!("  proxy_url: http://u:p@{proxy}\n");
     let fixture = Fixture::open(&config("shop.invalid:80", &extra));
     fixture.wait_for_result("sum(a)", &[("{}", "1")]).await;
-    let (request_line, secret) = seen.lock().expect("lock succeeds")[0].clone();
+    let (request_line, secret) = seen.lock().unwrap()[0].clone();
     assert_eq!(request_line, "http://shop.invalid:80/metrics");
     assert_eq!(secret.as_deref(), Some("Basic dTpw"));
     // Hosts listed in `no_proxy` are reached directly.
@@ -64,22 +64,19 @@ async fn target_is_scraped_through_http_proxy() {
 
 /// Starts a CONNECT proxy that always tunnels to this address and records each request.
 async fn tunnels(to: SocketAddr, requests: Arc<Mutex<Vec<String>>>) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address");
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
             let requests = requests.clone();
             tokio::spawn(async move {
                 let mut head = Vec::new();
                 while !head.ends_with(b"\r\n\r\n") {
-                    head.push(client.read_u8().await.expect("a byte"));
+                    head.push(client.read_u8().await.unwrap());
                 }
-                requests
-                    .lock()
-                    .expect("lock succeeds")
-                    .push(String::from_utf8_lossy(&head).into_owned());
-                client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.expect("written");
-                let mut server = TcpStream::connect(to).await.expect("connected");
+                requests.lock().unwrap().push(String::from_utf8_lossy(&head).into_owned());
+                client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+                let mut server = TcpStream::connect(to).await.unwrap();
                 // The tunnel lasts until either side closes it.
                 let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
             });
@@ -99,7 +96,7 @@ async fn tls_target_is_scraped_through_connect_tunnel() {
     );
     let fixture = Fixture::open(&config("synod.test:4443", &extra));
     fixture.wait_for_result("sum(a)", &[("{}", "1")]).await;
-    let head = requests.lock().expect("lock succeeds")[0].to_ascii_lowercase();
+    let head = requests.lock().unwrap()[0].to_ascii_lowercase();
     assert!(head.starts_with("connect synod.test:4443 http/1.1\r\n"), "{head}");
     assert!(
         head.contains("proxy-authorization: basic dtpw") && head.contains("x-one: y"),
@@ -121,8 +118,8 @@ async fn https_proxy_is_supported() {
 /// Starts a SOCKS5 proxy that requires user `u` and password `p`, always connects to this address
 /// and records each requested destination.
 async fn socks(to: SocketAddr, requests: Arc<Mutex<Vec<String>>>) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address");
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
             let requests = requests.clone();
@@ -130,25 +127,25 @@ async fn socks(to: SocketAddr, requests: Arc<Mutex<Vec<String>>>) -> SocketAddr 
                 // The handshake: version and authentication methods, then credentials, then the
                 // destination.
                 let mut hello = [0; 2];
-                client.read_exact(&mut hello).await.expect("a greeting");
+                client.read_exact(&mut hello).await.unwrap();
                 let mut auth_methods = vec![0; hello[1].into()];
-                client.read_exact(&mut auth_methods).await.expect("read succeeds");
+                client.read_exact(&mut auth_methods).await.unwrap();
                 assert!(auth_methods.contains(&2), "no password is offered");
-                client.write_all(&[5, 2]).await.expect("written");
+                client.write_all(&[5, 2]).await.unwrap();
                 let mut secret = [0; 5];
-                client.read_exact(&mut secret).await.expect("a secret");
+                client.read_exact(&mut secret).await.unwrap();
                 assert_eq!(&secret, b"\x01\x01u\x01p");
-                client.write_all(&[1, 0]).await.expect("written");
+                client.write_all(&[1, 0]).await.unwrap();
                 let mut head = [0; 5];
-                client.read_exact(&mut head).await.expect("a command");
+                client.read_exact(&mut head).await.unwrap();
                 assert_eq!(head[..4], [5, 1, 0, 3], "connect to a name");
                 let mut name = vec![0; usize::from(head[4]) + 2];
-                client.read_exact(&mut name).await.expect("a name");
+                client.read_exact(&mut name).await.unwrap();
                 let port = u16::from_be_bytes([name[name.len() - 2], name[name.len() - 1]]);
                 let name = String::from_utf8_lossy(&name[..name.len() - 2]).into_owned();
-                requests.lock().expect("lock succeeds").push(format!("{name}:{port}"));
-                client.write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]).await.expect("written");
-                let mut server = TcpStream::connect(to).await.expect("connected");
+                requests.lock().unwrap().push(format!("{name}:{port}"));
+                client.write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]).await.unwrap();
+                let mut server = TcpStream::connect(to).await.unwrap();
                 let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
             });
         }
@@ -159,9 +156,11 @@ async fn socks(to: SocketAddr, requests: Arc<Mutex<Vec<String>>>) -> SocketAddr 
 #[tokio::test(flavor = "multi_thread")]
 async fn socks5_proxy_is_supported() {
     let requests = Arc::new(Mutex::new(Vec::new()));
-    let plain = socks(serve(|_| page("a 1\n")).await, requests.clone()).await;
-    let fixture =
-        Fixture::open(&config("shop.invalid:80", &format!("  proxy_url: socks5://u:p@{plain}\n")));
+    let socks_address = socks(serve(|_| page("a 1\n")).await, requests.clone()).await;
+    let fixture = Fixture::open(&config(
+        "shop.invalid:80",
+        &format!("  proxy_url: socks5://u:p@{socks_address}\n"),
+    ));
     fixture.wait_for_result("sum(a)", &[("{}", "1")]).await;
     let behind_tls = socks(serve_tls("b 1\n", false).await, requests.clone()).await;
     let extra = format!(
@@ -170,7 +169,7 @@ async fn socks5_proxy_is_supported() {
     );
     let fixture = Fixture::open(&config("synod.test:4443", &extra));
     fixture.wait_for_result("sum(b)", &[("{}", "1")]).await;
-    let requests = requests.lock().expect("lock succeeds").clone();
+    let requests = requests.lock().unwrap().clone();
     assert!(requests.contains(&"shop.invalid:80".into()), "{requests:?}");
     assert!(requests.contains(&"synod.test:4443".into()), "{requests:?}");
 }
@@ -200,7 +199,7 @@ async fn unusable_proxy_or_ca_marks_target_down() {
 
 /// Starts an OAuth2 server that issues tokens with this lifetime. It expects the client secret
 /// either in the body or as basic auth.
-async fn tokens(lasts: &'static str, in_body: bool, given: Arc<AtomicUsize>) -> SocketAddr {
+async fn tokens(lasts: &'static str, in_body: bool, issued: Arc<AtomicUsize>) -> SocketAddr {
     serve(move |request| {
         let body = String::from_utf8_lossy(request.body()).into_owned();
         let basic = request.headers().get("authorization").map(|v| v.as_bytes().to_vec());
@@ -211,14 +210,14 @@ async fn tokens(lasts: &'static str, in_body: bool, given: Arc<AtomicUsize>) -> 
         };
         let status = |status: StatusCode| Response::builder().status(status);
         if !known {
-            return status(StatusCode::UNAUTHORIZED).body(Bytes::new()).expect("a response");
+            return status(StatusCode::UNAUTHORIZED).body(Bytes::new()).unwrap();
         }
         assert!(body.starts_with("grant_type=client_credentials&scope=one+two&who=me"), "{body}");
-        let token = given.fetch_add(1, Ordering::Relaxed);
+        let token = issued.fetch_add(1, Ordering::Relaxed);
         let body = format!(
             "{{\"access_token\":\"t{token}\",\"token_type\":\"bearer\",\"expires_in\":{lasts}}}"
         );
-        status(StatusCode::OK).body(body.into()).expect("a response")
+        status(StatusCode::OK).body(body.into()).unwrap()
     })
     .await
 }
@@ -226,20 +225,24 @@ async fn tokens(lasts: &'static str, in_body: bool, given: Arc<AtomicUsize>) -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn scrape_sends_oauth2_token() {
     for (in_body, lasts) in [(false, "3600"), (true, "\"3600\""), (false, "10")] {
-        let given = Arc::new(AtomicUsize::new(0));
-        let at = tokens(lasts, in_body, given.clone()).await;
+        let issued = Arc::new(AtomicUsize::new(0));
+        let token_address = tokens(lasts, in_body, issued.clone()).await;
         let target = serve(|request| {
-            let shown = request.headers().get("authorization");
-            let shown = shown.map(|v| String::from_utf8_lossy(v.as_bytes()).into_owned());
-            match shown.as_deref().and_then(|shown| shown.strip_prefix("Bearer t")) {
+            let authorization = request.headers().get("authorization");
+            let authorization =
+                authorization.map(|v| String::from_utf8_lossy(v.as_bytes()).into_owned());
+            match authorization
+                .as_deref()
+                .and_then(|authorization| authorization.strip_prefix("Bearer t"))
+            {
                 Some(number) => page(format!("token {number}\n")),
-                None => Response::builder().status(401).body(Bytes::new()).expect("a response"),
+                None => Response::builder().status(401).body(Bytes::new()).unwrap(),
             }
         })
         .await;
         let extra = format!(
             "  oauth2:\n    client_id: a&b\n    client_secret: 'c:d'\n    scopes: [one, two]\n    \
-             endpoint_params: {{who: me}}\n    token_url: http://{at}/token\n"
+             endpoint_params: {{who: me}}\n    token_url: http://{token_address}/token\n"
         );
         let fixture = Fixture::open(&config(&target.to_string(), &extra));
         fixture.wait_for_result("sum(up)", &[("{}", "1")]).await;
@@ -253,15 +256,15 @@ async fn scrape_sends_oauth2_token() {
             )
             .await;
         // A token that is about to expire is not reused.
-        let given = given.load(Ordering::Relaxed);
-        assert!(if lasts == "10" { given > 3 } else { given == 1 }, "{lasts}: {given}");
+        let issued = issued.load(Ordering::Relaxed);
+        assert!(if lasts == "10" { issued > 3 } else { issued == 1 }, "{lasts}: {issued}");
     }
     let target = serve(|_| page("a 1\n")).await;
-    let none =
-        serve(|_| Response::builder().status(500).body(Bytes::new()).expect("the call succeeds"))
-            .await;
-    let extra =
-        format!("  oauth2: {{client_id: a, client_secret: b, token_url: 'http://{none}/'}}\n");
+    let failing_address =
+        serve(|_| Response::builder().status(500).body(Bytes::new()).unwrap()).await;
+    let extra = format!(
+        "  oauth2: {{client_id: a, client_secret: b, token_url: 'http://{failing_address}/'}}\n"
+    );
     let fixture = Fixture::open(&config(&target.to_string(), &extra));
     output(&fixture, "oauth2: the token endpoint returned 500").await;
 }

@@ -11,10 +11,10 @@ use synod_monitor::{ClusterContext, Settings, encode_write_request};
 use synod_promql::Labels;
 
 /// Starts a monitor with modified settings and an optional configuration.
-fn with(config: &str, change: impl FnOnce(&mut Settings)) -> Fixture {
-    let dir = tempfile::tempdir().expect("a directory");
+fn open_with(config: &str, change: impl FnOnce(&mut Settings)) -> Fixture {
+    let dir = tempfile::tempdir().unwrap();
     if !config.is_empty() {
-        std::fs::write(dir.path().join("prometheus.yml"), config).expect("written");
+        std::fs::write(dir.path().join("prometheus.yml"), config).unwrap();
     }
     Fixture { monitor: start_with(dir.path(), ClusterContext::standalone(), change), dir }
 }
@@ -50,7 +50,7 @@ async fn target(fixture: &Fixture) -> serde_json::Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_pushes_do_not_consume_the_series_limit() {
-    let fixture = with("", |settings| settings.limits.series = 10);
+    let fixture = open_with("", |settings| settings.limits.series = 10);
     let now = now_ms();
     assert_eq!(
         write(&fixture, vec![series("a", vec![(now, 1.0)])]).await.0,
@@ -74,17 +74,17 @@ async fn rejected_pushes_do_not_consume_the_series_limit() {
     let (status, message) = write(&fixture, many_series).await;
     assert!(status == StatusCode::TOO_MANY_REQUESTS && message.contains("(4 refused"), "{message}");
     // A series with one sample that is too old keeps its valid sample.
-    let fixture = with("", |settings| settings.limits.series = 10);
+    let fixture = open_with("", |settings| settings.limits.series = 10);
     write(&fixture, vec![series("a", vec![(now, 1.0)])]).await;
-    let mixed = vec![series("mixed", vec![(now - 20_000_000, 1.0), (now, 2.0)])];
-    assert_eq!(write(&fixture, mixed).await.0, StatusCode::BAD_REQUEST);
+    let mixed_batch = vec![series("mixed", vec![(now - 20_000_000, 1.0), (now, 2.0)])];
+    assert_eq!(write(&fixture, mixed_batch).await.0, StatusCode::BAD_REQUEST);
     fixture.wait_for_result("sum(mixed)", &[("{}", "2")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_head_returns_a_retryable_status() {
     // No memory for a second chunk.
-    let fixture = with("", |settings| settings.limits.head_bytes = 0);
+    let fixture = open_with("", |settings| settings.limits.head_bytes = 0);
     let now = now_ms();
     let many_samples = (0..300).map(|n| (now - 300 + n, n as f64)).collect();
     let (status, message) = write(&fixture, vec![series("a", many_samples)]).await;
@@ -103,35 +103,35 @@ async fn oversized_series_does_not_fail_the_scrape() {
     let body = format!(
         "a 1\nmany{{{many_labels}}} 2\nlong{{l=\"{long_value}\"}} 3\nhuge{{l=\"{huge}\"}} 4\nb 5\n"
     );
-    let at = serve(move |_| page(body.clone())).await;
-    let fixture = Fixture::open(&job(at));
+    let address = serve(move |_| page(body.clone())).await;
+    let fixture = Fixture::open(&job(address));
     for (query, value) in [("a", "1"), ("many", "2"), ("long", "3"), ("b", "5"), ("up", "1")] {
         fixture.wait_for_result(&format!("sum({query})"), &[("{}", value)]).await;
     }
     assert!(fixture.query("huge").await.is_empty());
     let target = target(&fixture).await;
-    let error = target["lastError"].as_str().expect("text");
+    let error = target["lastError"].as_str().unwrap();
     assert!(target["health"] == "up" && error.starts_with("1 samples were refused"), "{target}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scrape_at_series_limit_keeps_existing_series() {
-    let more = Arc::new(AtomicBool::new(false));
-    let is_more = more.clone();
-    let at = serve(move |_| {
+    let add_series = Arc::new(AtomicBool::new(false));
+    let is_more = add_series.clone();
+    let address = serve(move |_| {
         let new = if is_more.load(Ordering::Relaxed) { "new1 1\nnew2 1\nnew3 1\n" } else { "" };
         page(format!("{new}a 1\nb 2\n"))
     })
     .await;
     // Five series describe the scrape itself.
-    let fixture = with(&job(at), |settings| settings.limits.series = 8);
+    let fixture = open_with(&job(address), |settings| settings.limits.series = 8);
     fixture.wait_for_result("sum(a) + sum(b)", &[("{}", "3")]).await;
-    more.store(true, Ordering::Relaxed);
+    add_series.store(true, Ordering::Relaxed);
     fixture.wait_for_result("count({__name__=~\"new.\"})", &[("{}", "1")]).await;
     fixture
         .wait_for_result(
             "count_over_time(a[1s]) > bool 1",
-            &[(&format!("{{\"instance\":\"{at}\",\"job\":\"t\"}}"), "1")],
+            &[(&format!("{{\"instance\":\"{address}\",\"job\":\"t\"}}"), "1")],
         )
         .await;
     assert_eq!(target(&fixture).await["health"], "up");
@@ -144,13 +144,14 @@ async fn scrape_at_series_limit_keeps_existing_series() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scrape_error_mentions_clock_skew() {
-    let at = serve(|_| page("a 1\n")).await;
-    let fixture = Fixture::open(&job(at));
+    let address = serve(|_| page("a 1\n")).await;
+    let fixture = Fixture::open(&job(address));
     fixture.wait_for_result("sum(a)", &[("{}", "1")]).await;
     // Simulate this node's clock briefly running nine minutes ahead.
-    let labels = Labels::new([("__name__", "a"), ("instance", &*at.to_string()), ("job", "t")]);
-    let ahead = vec![(labels, vec![(now_ms() + 540_000, 1.0)])];
-    assert_eq!(write(&fixture, ahead).await.0, StatusCode::NO_CONTENT);
+    let labels =
+        Labels::new([("__name__", "a"), ("instance", &*address.to_string()), ("job", "t")]);
+    let future_series = vec![(labels, vec![(now_ms() + 540_000, 1.0)])];
+    assert_eq!(write(&fixture, future_series).await.0, StatusCode::NO_CONTENT);
     let started = std::time::Instant::now();
     loop {
         let target = target(&fixture).await;

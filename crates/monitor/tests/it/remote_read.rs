@@ -65,11 +65,11 @@ async fn regions(fixture: &Fixture, path: &str, kind: i32, value: &str) -> Vec<S
     let matchers = vec![matcher(2, "__name__", "a|b"), matcher(kind, "region", value)];
     let query = Query { from: now_ms() - 60_000, to: now_ms() + 1_000, matchers };
     let body = Request { queries: vec![query] }.encode_to_vec();
-    let body = snap::raw::Encoder::new().compress_vec(&body).expect("compressed");
+    let body = snap::raw::Encoder::new().compress_vec(&body).unwrap();
     let answer = fixture.send(Method::POST, path, &[], body).await;
     assert_eq!(answer.status(), StatusCode::OK);
-    let body = snap::raw::Decoder::new().decompress_vec(answer.body()).expect("compressed");
-    let answer = Answer::decode(&*body).expect("an answer");
+    let body = snap::raw::Decoder::new().decompress_vec(answer.body()).unwrap();
+    let answer = Answer::decode(&*body).unwrap();
     let region = |series: &Series| {
         let label = series.labels.iter().find(|label| label.name == "region");
         label.map_or(String::new(), |label| label.value.clone())
@@ -83,7 +83,7 @@ async fn remote_read_matches_and_returns_external_labels() {
     let pushed =
         fixture.send(Method::PUT, "/metrics/job/x", &[], "a 1\nb{region=\"us\"} 2\n").await;
     assert_eq!(pushed.status(), StatusCode::OK);
-    let outside = "/api/v1/read";
+    let path = "/api/v1/read";
     for (kind, value, found) in [
         (0, "eu", &["eu"][..]),
         (0, "us", &["us"]),
@@ -92,7 +92,7 @@ async fn remote_read_matches_and_returns_external_labels() {
         (3, "us", &["eu"]),
         (0, "", &[]),
     ] {
-        assert_eq!(regions(&fixture, outside, kind, value).await, found, "{kind} {value}");
+        assert_eq!(regions(&fixture, path, kind, value).await, found, "{kind} {value}");
     }
     // Reads from other nodes see the series without external labels.
     assert_eq!(regions(&fixture, "/api/v1/read?nodes=local", 0, "").await, [""]);

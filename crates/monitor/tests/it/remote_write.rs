@@ -14,16 +14,16 @@ use synod_testkit::scaled;
 /// Starts a receiver that fails the given number of requests, then forwards to this monitor.
 async fn receiver(monitor: Monitor, failures: usize, request_count: Arc<AtomicUsize>) -> String {
     let runtime = tokio::runtime::Handle::current();
-    let at = serve(move |request| {
+    let address = serve(move |request| {
         let empty = |status: StatusCode| {
-            Response::builder().status(status).body(bytes::Bytes::new()).expect("a response")
+            Response::builder().status(status).body(bytes::Bytes::new()).unwrap()
         };
         // The URL's credentials arrive as a header.
         let basic = request.headers().get("authorization").map(|v| v.as_bytes());
         assert_eq!(basic, Some(&b"Basic dTpw"[..]));
         if request.uri().path() == "/moved" {
             let mut moved = empty(StatusCode::PERMANENT_REDIRECT);
-            moved.headers_mut().insert("location", "/api/v1/write".parse().expect("a value"));
+            moved.headers_mut().insert("location", "/api/v1/write".parse().unwrap());
             return moved;
         }
         if request_count.fetch_add(1, Ordering::Relaxed) < failures {
@@ -33,7 +33,7 @@ async fn receiver(monitor: Monitor, failures: usize, request_count: Arc<AtomicUs
         tokio::task::block_in_place(|| runtime.block_on(answering))
     })
     .await;
-    format!("http://u:p@{at}/moved")
+    format!("http://u:p@{address}/moved")
 }
 
 /// Waits for a receiver status that matches the predicate. The status appears once the sender has
@@ -63,8 +63,8 @@ async fn remote_write_relabels_and_retries() {
         status(&fixture, |_| true).await;
         let push = fixture.send(Method::PUT, "/metrics/job/x", &[], "a{l=\"1\"} 5\nb 6\n").await;
         assert_eq!(push.status(), StatusCode::OK);
-        let wanted = "{\"__name__\":\"a\",\"job\":\"x\",\"l\":\"1\",\"region\":\"eu\"}";
-        remote.wait_for_result("a", &[(wanted, "5")]).await;
+        let expected = "{\"__name__\":\"a\",\"job\":\"x\",\"l\":\"1\",\"region\":\"eu\"}";
+        remote.wait_for_result("a", &[(expected, "5")]).await;
         remote.wait_for_result("sum(b)", &[("{}", "6")]).await;
         assert!(remote.query("{__name__=~\"push_.*\"}").await.is_empty());
         assert!(request_count.load(Ordering::Relaxed) > 3, "{message}");
@@ -86,8 +86,8 @@ async fn exemplars_are_forwarded_only_if_enabled() {
              queue_config: {{batch_send_deadline: 50ms}}\n"
         ));
         status(&fixture, |_| true).await;
-        let at = common::now_ms();
-        let nanos = (at * 1_000_000).to_string();
+        let timestamp_ms = common::now_ms();
+        let nanos = (timestamp_ms * 1_000_000).to_string();
         let body = serde_json::json!({"resourceMetrics": [{"scopeMetrics": [{"metrics": [
             {"name": "n", "sum": {"aggregationTemporality": 2, "isMonotonic": true, "dataPoints": [
                 {"timeUnixNano": nanos, "asInt": 5, "exemplars": [
@@ -107,7 +107,7 @@ async fn exemplars_are_forwarded_only_if_enabled() {
             )
             .await;
         let (_, found) = remote.get("/api/v1/query_exemplars?query=n_total").await;
-        let results = found["data"].as_array().expect("a list");
+        let results = found["data"].as_array().unwrap();
         assert_eq!(results.len(), usize::from(send), "{message} {found}");
         if send {
             assert_eq!(results[0]["seriesLabels"]["region"], "eu");
@@ -122,13 +122,13 @@ async fn exemplars_are_forwarded_only_if_enabled() {
 async fn rejected_samples_are_not_retried() {
     let request_count = Arc::new(AtomicUsize::new(0));
     let count = request_count.clone();
-    let at = serve(move |_| {
+    let address = serve(move |_| {
         count.fetch_add(1, Ordering::Relaxed);
-        Response::builder().status(400).body("no\n".into()).expect("a response")
+        Response::builder().status(400).body("no\n".into()).unwrap()
     })
     .await;
     let fixture = Fixture::open(&format!(
-        "remote_write: [{{url: \"http://{at}/\", queue_config: {{batch_send_deadline: 50ms}}}}]\n"
+        "remote_write: [{{url: \"http://{address}/\", queue_config: {{batch_send_deadline: 50ms}}}}]\n"
     ));
     status(&fixture, |_| true).await;
     fixture.send(Method::PUT, "/metrics/job/x", &[], "a 5\n").await;
@@ -150,20 +150,20 @@ async fn native_histograms_are_forwarded_only_if_enabled() {
             "remote_write:\n- url: \"{url}\"\n  queue_config: {{batch_send_deadline: 50ms}}\n  {extra}\n"
         ));
         status(&fixture, |_| true).await;
-        let at = (common::now_ms() * 1_000_000).to_string();
+        let timestamp_ns = (common::now_ms() * 1_000_000).to_string();
         let body = serde_json::json!({"resourceMetrics": [{"scopeMetrics": [{"metrics": [
             {"name": "took", "exponentialHistogram": {"aggregationTemporality": 2, "dataPoints": [
-                {"timeUnixNano": at, "count": 5, "sum": 4.5, "scale": 1,
+                {"timeUnixNano": timestamp_ns, "count": 5, "sum": 4.5, "scale": 1,
                  "positive": {"offset": 0, "bucketCounts": [2, 3]}}]}},
-            {"name": "load", "gauge": {"dataPoints": [{"timeUnixNano": at, "asDouble": 1}]}}
+            {"name": "load", "gauge": {"dataPoints": [{"timeUnixNano": timestamp_ns, "asDouble": 1}]}}
         ]}]}]});
         let json = [("content-type", "application/json")];
         let answer =
             fixture.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body.to_string()).await;
         assert_eq!((answer.status(), answer.body().as_ref()), (StatusCode::OK, &b"{}"[..]));
         remote.wait_for_result("load", &[("{\"__name__\":\"load\"}", "1")]).await;
-        let wanted: &[(&str, &str)] = if sent { &[("{}", "5")] } else { &[] };
-        remote.wait_for_result("histogram_count(took)", wanted).await;
+        let expected: &[(&str, &str)] = if sent { &[("{}", "5")] } else { &[] };
+        remote.wait_for_result("histogram_count(took)", expected).await;
         let count = if sent { 2 } else { 1 };
         status(&fixture, |status| (status.sent, status.pending) == (count, 0)).await;
     }
@@ -177,18 +177,18 @@ async fn sender_falls_back_to_remote_write_1() {
         let (monitor, runtime) = (remote.monitor.clone(), tokio::runtime::Handle::current());
         let newer = Arc::new(AtomicUsize::new(0));
         let count = newer.clone();
-        let at = serve(move |request| {
-            let kind = request.headers()["content-type"].to_str().expect("text");
+        let address = serve(move |request| {
+            let kind = request.headers()["content-type"].to_str().unwrap();
             if kind.contains("write.v2") {
                 count.fetch_add(1, Ordering::Relaxed);
-                return Response::builder().status(unknown).body("".into()).expect("a response");
+                return Response::builder().status(unknown).body("".into()).unwrap();
             }
             let answering = monitor.handle(request);
             tokio::task::block_in_place(|| runtime.block_on(answering))
         })
         .await;
         let fixture = Fixture::open(&format!(
-            "remote_write:\n- url: \"http://{at}/api/v1/write\"\n  protobuf_message: \
+            "remote_write:\n- url: \"http://{address}/api/v1/write\"\n  protobuf_message: \
              io.prometheus.write.v2.Request\n  queue_config: {{batch_send_deadline: 50ms}}\n"
         ));
         status(&fixture, |_| true).await;
@@ -207,7 +207,7 @@ async fn slow_receiver_gets_concurrent_requests_in_series_order() {
     let (monitor, runtime) = (remote.monitor.clone(), tokio::runtime::Handle::current());
     let (at_once, most) = (AtomicUsize::new(0), Arc::new(AtomicUsize::new(0)));
     let seen = most.clone();
-    let at = serve(move |request| {
+    let address = serve(move |request| {
         seen.fetch_max(at_once.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
         let answering = monitor.handle(request);
         let answer = tokio::task::block_in_place(|| {
@@ -219,7 +219,7 @@ async fn slow_receiver_gets_concurrent_requests_in_series_order() {
     })
     .await;
     let fixture = Fixture::open(&format!(
-        "remote_write:\n- url: \"http://{at}/api/v1/write\"\n  queue_config: \
+        "remote_write:\n- url: \"http://{address}/api/v1/write\"\n  queue_config: \
          {{max_samples_per_send: 100, max_shards: 4, batch_send_deadline: 50ms}}\n"
     ));
     status(&fixture, |_| true).await;
@@ -235,29 +235,29 @@ async fn slow_receiver_gets_concurrent_requests_in_series_order() {
     let status = status(&fixture, |status| status.sent + status.rejected == 5_000).await;
     assert_eq!((status.rejected, status.pending), (0, 0), "{status:?}");
     remote.wait_for_result("sum(count_over_time(s[1m]))", &[("{}", "5000")]).await;
-    let most = most.load(Ordering::Relaxed);
-    assert!((2..=4).contains(&most), "{most} at once");
+    let max_in_flight = most.load(Ordering::Relaxed);
+    assert!((2..=4).contains(&max_in_flight), "{max_in_flight} at once");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn sender_honors_retry_after() {
     let requests = Arc::new(std::sync::Mutex::new(Vec::new()));
     let times = requests.clone();
-    let at = serve(move |_| {
-        let mut times = times.lock().expect("lock succeeds");
+    let address = serve(move |_| {
+        let mut times = times.lock().unwrap();
         times.push(Instant::now());
         let status = if times.len() == 1 { 503 } else { 204 };
         let answer = Response::builder().status(status).header("retry-after", "1");
-        answer.body("".into()).expect("a response")
+        answer.body("".into()).unwrap()
     })
     .await;
     let fixture = Fixture::open(&format!(
-        "remote_write: [{{url: \"http://{at}/\", queue_config: {{batch_send_deadline: 50ms}}}}]\n"
+        "remote_write: [{{url: \"http://{address}/\", queue_config: {{batch_send_deadline: 50ms}}}}]\n"
     ));
     status(&fixture, |_| true).await;
     fixture.send(Method::PUT, "/metrics/job/x", &[], "a 5\n").await;
     status(&fixture, |status| status.sent >= 3).await;
-    let times = requests.lock().expect("lock succeeds");
+    let times = requests.lock().unwrap();
     assert!(times[1] - times[0] >= Duration::from_secs(1), "{:?}", times[1] - times[0]);
 }
 
@@ -283,19 +283,19 @@ async fn exemplars_are_sent_with_a_sample_of_their_series() {
     use prost::Message;
     let seen = Arc::new(AtomicUsize::new(0));
     let count = seen.clone();
-    let at = serve(move |request| {
-        let body = snap::raw::Decoder::new().decompress_vec(request.body()).expect("snappy");
-        for series in Counted::decode(&*body).expect("a request").timeseries {
+    let address = serve(move |request| {
+        let body = snap::raw::Decoder::new().decompress_vec(request.body()).unwrap();
+        for series in Counted::decode(&*body).unwrap().timeseries {
             // The specification requires either samples or histograms, but not both.
             assert_ne!(series.samples.is_empty(), series.histograms.is_empty(), "{series:?}");
             count.fetch_add(series.exemplars.len(), Ordering::Relaxed);
         }
         let answer = Response::builder().header("x-prometheus-remote-write-samples-written", "1");
-        answer.body("".into()).expect("a response")
+        answer.body("".into()).unwrap()
     })
     .await;
     let fixture = Fixture::open(&format!(
-        "remote_write:\n- url: \"http://{at}/\"\n  protobuf_message: io.prometheus.write.v2.Request\n  \
+        "remote_write:\n- url: \"http://{address}/\"\n  protobuf_message: io.prometheus.write.v2.Request\n  \
          send_exemplars: true\n  queue_config: {{batch_send_deadline: 10ms}}\n"
     ));
     status(&fixture, |_| true).await;

@@ -18,11 +18,11 @@ const MIB: u64 = 1 << 20;
 
 fn page() -> Response<Bytes> {
     let text = Response::builder().header("content-type", "text/plain");
-    text.body(Bytes::from("x 1\n")).expect("a page")
+    text.body(Bytes::from("x 1\n")).unwrap()
 }
 
 /// Builds a remote-write request with one sample of this metric.
-fn one(name: &str) -> Bytes {
+fn single_sample_request(name: &str) -> Bytes {
     encode_write_request([(Labels::new([("__name__", name)]), vec![(now_ms(), 1.0)])])
 }
 
@@ -56,14 +56,20 @@ async fn ingestion_stops_to_reserve_disk_for_the_keyspace() {
         "scrape_configs:\n- job_name: theirs\n  scrape_interval: 100ms\n  static_configs:\n  \
          - targets: [\"{others}\"]\n"
     );
-    let fixture = Fixture::within(&config, around);
+    let fixture = Fixture::with_context(&config, around);
     let push = async |path: &str, method: Method, kind: &str, body: Bytes| {
         let answer = fixture.send(method, path, &[("content-type", kind)], body).await;
         (answer.status(), String::from_utf8_lossy(answer.body()).into_owned())
     };
     let send_all = async || {
         [
-            push("/api/v1/write", Method::POST, "application/x-protobuf", one("w")).await,
+            push(
+                "/api/v1/write",
+                Method::POST,
+                "application/x-protobuf",
+                single_sample_request("w"),
+            )
+            .await,
             push("/metrics/job/j", Method::PUT, "text/plain", "p 1\n".into()).await,
             push("/api/v1/otlp/v1/metrics", Method::POST, "application/json", "{}".into()).await,
         ]
@@ -114,7 +120,10 @@ async fn lowered_series_limit_keeps_existing_and_counts_rejections() {
     let mut fixture = Fixture::open("");
     let write = async |fixture: &Fixture, name: &str| {
         let headers = [("content-type", "application/x-protobuf")];
-        fixture.send(Method::POST, "/api/v1/write", &headers, one(name)).await.status()
+        fixture
+            .send(Method::POST, "/api/v1/write", &headers, single_sample_request(name))
+            .await
+            .status()
     };
     for n in 0..20 {
         assert_eq!(write(&fixture, &format!("s{n}")).await, StatusCode::NO_CONTENT);

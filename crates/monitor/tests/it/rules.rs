@@ -32,13 +32,13 @@ groups:
 
 /// Starts a monitor in a directory with these rules and a configuration that loads them.
 fn fixture(config: &str, rules: &str) -> Fixture {
-    let dir = tempfile::tempdir().expect("a directory");
-    std::fs::create_dir(dir.path().join("rules")).expect("a directory");
-    std::fs::write(dir.path().join("rules/a.yml"), rules).expect("the rules");
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("rules")).unwrap();
+    std::fs::write(dir.path().join("rules/a.yml"), rules).unwrap();
     let config = format!(
         "global: {{external_labels: {{region: eu}}}}\nrule_files: ['rules/*.yml']\n{config}"
     );
-    std::fs::write(dir.path().join("prometheus.yml"), config).expect("the configuration");
+    std::fs::write(dir.path().join("prometheus.yml"), config).unwrap();
     let monitor = common::start(dir.path(), ClusterContext::standalone());
     Fixture { monitor, dir }
 }
@@ -67,19 +67,19 @@ type Received = Arc<Mutex<Vec<(String, Value)>>>;
 async fn listener(failures: usize) -> (String, Received) {
     let (received, request_count) = (Received::default(), AtomicUsize::new(0));
     let list = received.clone();
-    let at = serve(move |request: Request<Bytes>| {
+    let address = serve(move |request: Request<Bytes>| {
         let status =
             if request_count.fetch_add(1, Ordering::Relaxed) < failures { 503 } else { 200 };
         if status == 200 {
-            let body = serde_json::from_slice(request.body()).expect("JSON");
+            let body = serde_json::from_slice(request.body()).unwrap();
             list.lock()
                 .expect("the lock is not poisoned")
                 .push((request.uri().path().to_owned(), body));
         }
-        Response::builder().status(status).body(Bytes::new()).expect("a response")
+        Response::builder().status(status).body(Bytes::new()).unwrap()
     })
     .await;
-    (format!("{at}"), received)
+    (format!("{address}"), received)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -118,7 +118,7 @@ async fn rules_are_evaluated_and_alertmanager_is_notified() {
     let labels = json!({"alertname": "High", "job": "a", "region": "eu", "severity": "page"});
     assert_eq!(alert["labels"], labels, "relabelled, and with the external label");
     assert_eq!(alert["annotations"]["summary"], "a has 12 in eu");
-    let link = alert["generatorURL"].as_str().expect("a link");
+    let link = alert["generatorURL"].as_str().unwrap();
     assert!(link.ends_with("/graph?g0.expr=x%3Adouble+%3E+10&g0.tab=1"), "{link}");
     assert!(alert["endsAt"].as_str() > alert["startsAt"].as_str());
 
@@ -133,15 +133,15 @@ async fn rules_are_evaluated_and_alertmanager_is_notified() {
     .await;
     assert_eq!((&end["labels"], &end["startsAt"]), (&alert["labels"], &alert["startsAt"]));
     assert!(fixture.query("ALERTS").await.is_empty(), "the series ended with the alert");
-    let shown = |text: &str| fixture.page().contains(text).then_some(());
+    let page_contains = |text: &str| fixture.page().contains(text).then_some(());
     let url = format!("receiver=\"http://{at}/am/api/v2/alerts\"");
     let sent = format!("synod_monitor_notifications_sent_total{{{url}}} ");
     let failed = format!("synod_monitor_notifications_failed_total{{{url}}} 1\n");
-    until("the count of a failed try", async || shown(&failed)).await;
-    assert!(shown(&sent).is_some() && shown(&format!("{sent}0\n")).is_none());
-    assert!(shown("synod_monitor_rule_evaluation_failures_total{rule_group=").is_some());
-    let none = "synod_monitor_alerts{state=\"firing\"} 0\n";
-    until("the page shows no firing alert", async || shown(none)).await;
+    until("the count of a failed try", async || page_contains(&failed)).await;
+    assert!(page_contains(&sent).is_some() && page_contains(&format!("{sent}0\n")).is_none());
+    assert!(page_contains("synod_monitor_rule_evaluation_failures_total{rule_group=").is_some());
+    let zero_firing = "synod_monitor_alerts{state=\"firing\"} 0\n";
+    until("the page shows no firing alert", async || page_contains(zero_firing)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -154,10 +154,10 @@ async fn rules_api_filters_and_paginates() {
         assert_eq!(status, StatusCode::OK, "{query}: {body}");
         body["data"].clone()
     };
-    let all = rules("").await;
-    let groups = all["groups"].as_array().expect("a list");
+    let all_rules = rules("").await;
+    let groups = all_rules["groups"].as_array().unwrap();
     assert_eq!((groups.len(), &groups[0]["name"]), (2, &json!("quick")));
-    assert!(groups[0]["file"].as_str().is_some_and(|f| f.ends_with("rules/a.yml")), "{all}");
+    assert!(groups[0]["file"].as_str().is_some_and(|f| f.ends_with("rules/a.yml")), "{all_rules}");
     assert_eq!((&groups[0]["interval"], &groups[0]["limit"]), (&json!(0.2), &json!(0)));
     let record = &groups[0]["rules"][0];
     assert_eq!((&record["type"], &record["health"]), (&json!("recording"), &json!("ok")));
@@ -166,15 +166,21 @@ async fn rules_api_filters_and_paginates() {
     assert_eq!((&alert["type"], &alert["state"]), (&json!("alerting"), &json!("firing")));
     assert_eq!((&alert["duration"], &alert["keepFiringFor"]), (&json!(0), &json!(0)));
     assert_eq!(alert["alerts"][0]["labels"]["job"], "a");
-    let never = &groups[1]["rules"][0];
-    assert_eq!((&never["state"], &never["duration"]), (&json!("inactive"), &json!(300)));
-    assert_eq!((&never["health"], &never["alerts"]), (&json!("unknown"), &json!([])));
-    assert_eq!(never["lastEvaluation"], "0001-01-01T00:00:00Z");
+    let inactive_rule = &groups[1]["rules"][0];
+    assert_eq!(
+        (&inactive_rule["state"], &inactive_rule["duration"]),
+        (&json!("inactive"), &json!(300))
+    );
+    assert_eq!(
+        (&inactive_rule["health"], &inactive_rule["alerts"]),
+        (&json!("unknown"), &json!([]))
+    );
+    assert_eq!(inactive_rule["lastEvaluation"], "0001-01-01T00:00:00Z");
 
     let names = |data: &Value| -> Vec<String> {
-        let groups = data["groups"].as_array().expect("a list").iter();
-        let rules = groups.flat_map(|g| g["rules"].as_array().expect("a list").clone());
-        rules.map(|r| r["name"].as_str().expect("a name").to_owned()).collect()
+        let groups = data["groups"].as_array().unwrap().iter();
+        let rules = groups.flat_map(|g| g["rules"].as_array().unwrap().clone());
+        rules.map(|r| r["name"].as_str().unwrap().to_owned()).collect()
     };
     assert_eq!(names(&rules("?type=alert").await), ["High", "Never"]);
     assert_eq!(names(&rules("?type=record").await), ["x:double"]);
@@ -182,11 +188,11 @@ async fn rules_api_filters_and_paginates() {
     assert_eq!(names(&rules("?rule_group[]=slow").await), ["Never"]);
     assert_eq!(names(&rules("?file[]=none").await), Vec::<String>::new());
     assert_eq!(names(&rules("?match[]=%7Bseverity=%22page%22%7D").await), ["High"]);
-    let without = rules("?exclude_alerts=true").await;
-    assert_eq!(without["groups"][0]["rules"][1]["alerts"], json!([]));
+    let without_alerts = rules("?exclude_alerts=true").await;
+    assert_eq!(without_alerts["groups"][0]["rules"][1]["alerts"], json!([]));
     let first = rules("?group_limit=1").await;
     assert_eq!(names(&first), ["x:double", "High"]);
-    let token = first["groupNextToken"].as_str().expect("a token");
+    let token = first["groupNextToken"].as_str().unwrap();
     let second = rules(&format!("?group_limit=1&group_next_token={token}")).await;
     assert_eq!(
         (names(&second), &second["groupNextToken"]),
@@ -214,18 +220,17 @@ async fn reload_applies_valid_rules_and_rejects_invalid_ones() {
     push(&fixture, "x 6\n").await;
     fixture.wait_for_result("count(x:double)", &[("{}", "1")]).await;
     let file = fixture.dir.path().join("rules/a.yml");
-    std::fs::write(&file, "groups: [{name: g, rules: [{record: y, expr: 'x +'}]}]")
-        .expect("written");
+    std::fs::write(&file, "groups: [{name: g, rules: [{record: y, expr: 'x +'}]}]").unwrap();
     let error = fixture.monitor.reload().expect_err("the invalid rules are rejected");
     assert!(error.contains("a.yml: 1:") && error.contains("could not parse expression"), "{error}");
     fixture.wait_for_result("count(x:double)", &[("{}", "1")]).await;
     let other = "groups: [{name: quick, interval: 200ms, rules: [{record: y, expr: 'x + 1'}]}]";
-    std::fs::write(&file, other).expect("written");
-    fixture.monitor.reload().expect("read");
+    std::fs::write(&file, other).unwrap();
+    fixture.monitor.reload().unwrap();
     fixture.wait_for_result("y", &[("{\"__name__\":\"y\",\"job\":\"a\"}", "7")]).await;
     fixture.wait_for_result("{__name__=~\"x:double|ALERTS\"}", &[]).await;
     // A monitor does not start with invalid rules.
-    std::fs::write(&file, "groups: 3").expect("written");
+    std::fs::write(&file, "groups: 3").unwrap();
     let mut settings = Settings::in_dir(&fixture.dir.path().join("other"));
     settings.rules.files = vec![file.display().to_string()];
     let failed = Monitor::start(settings, ClusterContext::standalone())
@@ -241,7 +246,7 @@ fn start(dir: &Path, webhooks: Vec<String>) -> Monitor {
     settings.rules.webhooks = webhooks;
     settings.rules.external_url = "http://node:7070".into();
     settings.rules.restore.grace = 0;
-    let monitor = Monitor::start(settings, ClusterContext::standalone()).expect("start succeeds");
+    let monitor = Monitor::start(settings, ClusterContext::standalone()).unwrap();
     while !monitor.is_ready() {
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -250,8 +255,8 @@ fn start(dir: &Path, webhooks: Vec<String>) -> Monitor {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn webhook_is_notified_of_changes_with_retries() {
-    let dir = tempfile::tempdir().expect("a directory");
-    std::fs::write(dir.path().join("r.yml"), RULES).expect("the rules");
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("r.yml"), RULES).unwrap();
     let (at, received) = listener(2).await;
     let monitor = start(dir.path(), vec![format!("http://{at}/hook")]);
     let fixture = Fixture { monitor, dir };
@@ -277,22 +282,23 @@ async fn webhook_is_notified_of_changes_with_retries() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn alert_for_state_is_restored_after_restart() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let rules =
         "groups: [{name: g, interval: 200ms, rules: [{alert: Held, expr: x > 5, for: 1h}]}]";
-    std::fs::write(dir.path().join("r.yml"), rules).expect("the rules");
+    std::fs::write(dir.path().join("r.yml"), rules).unwrap();
     let mut fixture = Fixture { monitor: start(dir.path(), Vec::new()), dir };
     push(&fixture, "x 6\n").await;
     let since = |fixture: &Fixture| {
         let monitor = fixture.monitor.clone();
         async move {
-            let request = Request::get("/api/v1/alerts").body(Bytes::new()).expect("a request");
+            let request = Request::get("/api/v1/alerts").body(Bytes::new()).unwrap();
             let answer = monitor.handle(request).await;
-            let body: Value = serde_json::from_slice(answer.body()).expect("JSON");
-            let at = body["data"]["alerts"][0]["activeAt"].as_str()?.to_owned();
-            let at = humantime::parse_rfc3339(&at).expect("a time");
+            let body: Value = serde_json::from_slice(answer.body()).unwrap();
+            let active_at = body["data"]["alerts"][0]["activeAt"].as_str()?.to_owned();
+            let active_at = humantime::parse_rfc3339(&active_at).unwrap();
             Some(
-                at.duration_since(std::time::UNIX_EPOCH)
+                active_at
+                    .duration_since(std::time::UNIX_EPOCH)
                     .expect("the clock is after 1970")
                     .as_secs_f64(),
             )

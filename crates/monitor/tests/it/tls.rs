@@ -27,7 +27,7 @@ fn config(address: SocketAddr, tls: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn target_certificate_is_verified_against_the_ca() {
-    let at = serve_tls("a 1\n", false).await;
+    let address = serve_tls("a 1\n", false).await;
     for (tls, up, reason) in [
         ("ca_file: DIR/ca.pem", "1", ""),
         ("insecure_skip_verify: true", "1", ""),
@@ -35,7 +35,7 @@ async fn target_certificate_is_verified_against_the_ca() {
         ("ca_file: DIR/ca.pem, server_name: other.test", "0", "certificate"),
         ("", "0", "certificate"),
     ] {
-        let fixture = Fixture::open(&config(at, tls));
+        let fixture = Fixture::open(&config(address, tls));
         fixture.wait_for_result("sum(up)", &[("{}", up)]).await;
         let (_, targets) = fixture.get("/api/v1/targets").await;
         let error = targets["data"]["activeTargets"][0]["lastError"].to_string();
@@ -45,10 +45,10 @@ async fn target_certificate_is_verified_against_the_ca() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scrape_presents_client_certificate() {
-    let at = serve_tls("a 1\n", true).await;
+    let address = serve_tls("a 1\n", true).await;
     let client_tls = "ca_file: DIR/ca.pem, cert_file: DIR/client.pem, key_file: DIR/client.key";
     for (tls, up) in [(client_tls, "1"), ("ca_file: DIR/ca.pem", "0")] {
-        let fixture = Fixture::open(&config(at, tls));
+        let fixture = Fixture::open(&config(address, tls));
         fixture.wait_for_result("sum(up)", &[("{}", up)]).await;
     }
 }
@@ -66,26 +66,26 @@ async fn alertmanager(known: bool, password: &'static str) -> (SocketAddr, Taken
     let pair = base64::engine::general_purpose::STANDARD.encode(format!("synod:{password}"));
     let (wanted, taken) = (format!("Basic {pair}"), Taken::default());
     let list = taken.clone();
-    let at = serve_tls_with(known, move |request: Request<Bytes>| {
+    let address = serve_tls_with(known, move |request: Request<Bytes>| {
         let message = request.headers().get("authorization").and_then(|v| v.to_str().ok());
-        let good = password.is_empty() || message == Some(&wanted);
-        if good {
+        let is_authorized = password.is_empty() || message == Some(&wanted);
+        if is_authorized {
             assert_eq!(request.uri().path(), "/api/v2/alerts");
-            let body: Value = serde_json::from_slice(request.body()).expect("JSON");
+            let body: Value = serde_json::from_slice(request.body()).unwrap();
             list.lock().expect("the lock is not poisoned").push(body[0].clone());
         }
-        let status = if good { 200 } else { 401 };
-        Response::builder().status(status).body(Bytes::new()).expect("a response")
+        let status = if is_authorized { 200 } else { 401 };
+        Response::builder().status(status).body(Bytes::new()).unwrap()
     })
     .await;
-    (at, taken)
+    (address, taken)
 }
 
 /// Starts a monitor that sends its alert to this Alertmanager with these settings.
 fn alerting(at: SocketAddr, settings: &str) -> Fixture {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| {
-        std::fs::write(dir.path().join(name), text).expect("written");
+        std::fs::write(dir.path().join(name), text).unwrap();
     };
     write("rules.yml", RULES);
     write("password", "secret\n");

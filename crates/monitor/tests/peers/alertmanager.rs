@@ -32,30 +32,30 @@ impl Alertmanager {
         let package = package.canonicalize().unwrap_or(package);
         let program = package.join("bin/prometheus-alertmanager");
         require_peer(&program);
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let config = format!(
             "route: {{receiver: hook, group_by: [alertname], group_wait: 100ms, group_interval: 500ms, \
              repeat_interval: 1h}}\nreceivers: [{{name: hook, webhook_configs: [{{url: '{receiver}'}}]}}]\n"
         );
-        std::fs::write(dir.path().join("am.yml"), config).expect("the settings");
+        std::fs::write(dir.path().join("am.yml"), config).unwrap();
         let port = free_port();
-        let log = std::fs::File::create(dir.path().join("log")).expect("a log");
+        let log = std::fs::File::create(dir.path().join("log")).unwrap();
         // The packaged binary expects its templates at their install path. The package is not
         // installed, so run it in private namespaces with its own `/usr/share`.
-        let within = "mount --bind \"$1\" /usr/share && shift && exec \"$@\"";
+        let mount_script = "mount --bind \"$1\" /usr/share && shift && exec \"$@\"";
         let process = Command::new("unshare")
             .current_dir(dir.path())
-            .args(["--map-root-user", "--mount", "sh", "-c", within, "sh"])
+            .args(["--map-root-user", "--mount", "sh", "-c", mount_script, "sh"])
             .args([package.join("share"), program])
             .args(["--config.file=am.yml", "--storage.path=data", "--cluster.listen-address="])
             .arg(format!("--web.listen-address=127.0.0.1:{port}"))
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
-            .expect("the process starts");
+            .unwrap();
         let server = Alertmanager { process, port, dir };
         let started = Instant::now();
-        while server.ask("GET", "/-/ready", "").is_none() {
+        while server.request("GET", "/-/ready", "").is_none() {
             let log = std::fs::read_to_string(server.dir.path().join("log")).unwrap_or_default();
             assert!(started.elapsed() < scaled(TIMEOUT), "{log}");
             std::thread::sleep(Duration::from_millis(50));
@@ -64,7 +64,7 @@ impl Alertmanager {
     }
 
     /// Sends a request and returns the body if the status is 200.
-    fn ask(&self, method: &str, path: &str, body: &str) -> Option<String> {
+    fn request(&self, method: &str, path: &str, body: &str) -> Option<String> {
         let mut connection = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
         connection.set_read_timeout(Some(scaled(Duration::from_secs(10)))).ok()?;
         write!(
@@ -81,8 +81,8 @@ impl Alertmanager {
     }
 
     fn alerts(&self) -> Vec<Value> {
-        let body = self.ask("GET", "/api/v2/alerts", "").expect("an answer");
-        serde_json::from_str(&body).expect("a list")
+        let body = self.request("GET", "/api/v2/alerts", "").unwrap();
+        serde_json::from_str(&body).unwrap()
     }
 }
 
@@ -98,7 +98,7 @@ fn free_port() -> u16 {
     let first = std::process::id().wrapping_mul(137);
     let ports = (0..20_000).map(|i| 10_500 + (first.wrapping_add(i) % 20_000) as u16);
     let free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    ports.into_iter().find(free).expect("a free port")
+    ports.into_iter().find(free).unwrap()
 }
 
 async fn until<T>(description: &str, mut look: impl FnMut() -> Option<T>) -> T {
@@ -117,22 +117,22 @@ async fn alertmanager_groups_silences_and_resolves_our_alerts() {
     let received: Arc<Mutex<Vec<Value>>> = Arc::default();
     let list = received.clone();
     let hook = serve(move |request: Request<Bytes>| {
-        let body = serde_json::from_slice(request.body()).expect("JSON");
+        let body = serde_json::from_slice(request.body()).unwrap();
         list.lock().expect("the lock is not poisoned").push(body);
         Response::new(Bytes::new())
     })
     .await;
     let server = Alertmanager::start(&format!("http://{hook}/"));
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let rules = "groups: [{name: g, interval: 200ms, rules: [{alert: High, expr: x > 5, \
                  labels: {severity: page}, annotations: {summary: '{{ $labels.job }}: {{ $value }}'}}]}]";
-    std::fs::write(dir.path().join("r.yml"), rules).expect("the rules");
+    std::fs::write(dir.path().join("r.yml"), rules).unwrap();
     let config = format!(
         "global: {{external_labels: {{region: eu}}}}\nrule_files: [r.yml]\nalerting:\n  alertmanagers:\n  \
          - static_configs: [{{targets: ['127.0.0.1:{}']}}]\n",
         server.port
     );
-    std::fs::write(dir.path().join("prometheus.yml"), config).expect("the configuration");
+    std::fs::write(dir.path().join("prometheus.yml"), config).unwrap();
     let fixture = Fixture { monitor: common::start(dir.path(), ClusterContext::standalone()), dir };
     let push = async |job: &str, value: u32| {
         let text = format!("x {value}\n");
@@ -159,14 +159,14 @@ async fn alertmanager_groups_silences_and_resolves_our_alerts() {
     assert_eq!(known[0]["fingerprint"], message["alerts"][0]["fingerprint"]);
 
     let time = |from_now: u64| {
-        let at = SystemTime::now() + Duration::from_secs(from_now);
-        humantime::format_rfc3339_millis(at).to_string()
+        let instant = SystemTime::now() + Duration::from_secs(from_now);
+        humantime::format_rfc3339_millis(instant).to_string()
     };
     let silence = json!({
         "matchers": [{"name": "job", "value": "b", "isRegex": false, "isEqual": true}],
         "startsAt": time(0), "endsAt": time(600), "createdBy": "a test", "comment": "not b",
     });
-    server.ask("POST", "/api/v2/silences", &silence.to_string()).expect("ask succeeds");
+    server.request("POST", "/api/v2/silences", &silence.to_string()).unwrap();
     push("b", 7).await;
     until("the other is silenced", || {
         let alerts = server.alerts();

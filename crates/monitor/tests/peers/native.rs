@@ -11,8 +11,8 @@ use crate::native_peer;
 use common::{Fixture, serve};
 use http::{Response, StatusCode};
 use native_peer::{
-    Family, Label, Metric, Prometheus, Scraped, Span, ask, begin, data, leaves_the_head, now_ms,
-    write,
+    Family, Label, Metric, Prometheus, Scraped, Span, call_api, data, leaves_the_head, now_ms,
+    start_monitor, write,
 };
 use prost::Message;
 use serde_json::Value;
@@ -185,7 +185,7 @@ fn flat(value: &Value) -> Vec<f64> {
     }
     let mut numbers = vec![number(&value["count"]), number(&value["sum"])];
     for bucket in value["buckets"].as_array().into_iter().flatten() {
-        numbers.push(bucket[0].as_f64().expect("a rule"));
+        numbers.push(bucket[0].as_f64().unwrap());
         numbers.extend((1..4).map(|i| number(&bucket[i])));
     }
     numbers
@@ -195,9 +195,9 @@ fn rows(answer: &Value) -> Result<BTreeMap<String, Row>, String> {
     if answer["status"] != "success" {
         return Err(answer["error"].to_string());
     }
-    let pair = |p: &Value| ((p[0].as_f64().expect("a time") * 1_000.0).round() as i64, flat(&p[1]));
+    let pair = |p: &Value| ((p[0].as_f64().unwrap() * 1_000.0).round() as i64, flat(&p[1]));
     let mut by_labels = BTreeMap::new();
-    for series in answer["data"]["result"].as_array().expect("series") {
+    for series in answer["data"]["result"].as_array().unwrap() {
         let mut row = Row::new();
         for instant_field in ["value", "histogram"] {
             row.extend(series.get(instant_field).map(pair));
@@ -233,9 +233,9 @@ fn difference(actual: &Value, expected: &Value, compared: &mut usize) -> Option<
         for (at, values) in row {
             let expected = &other[at];
             *compared += 1;
-            let same = values.len() == expected.len()
+            let is_equal = values.len() == expected.len()
                 && values.iter().zip(expected).all(|(x, y)| close(*x, *y));
-            if !same {
+            if !is_equal {
                 return Some(format!("{labels} at {at}: ours {values:?}\ntheirs {expected:?}"));
             }
         }
@@ -254,18 +254,18 @@ async fn compare(
     let mut compared = 0;
     for (i, query) in queries().into_iter().enumerate() {
         for &at in moments {
-            let at = text(at);
-            let form = [("query", query), ("time", &at)];
-            let (_, actual) = ask(monitor, "/api/v1/query", &form).await;
+            let time = text(at);
+            let form = [("query", query), ("time", &time)];
+            let (_, actual) = call_api(monitor, "/api/v1/query", &form).await;
             let expected = server.json("/api/v1/query", &form);
             if let Some(reason) = difference(&actual, &expected, &mut compared) {
-                wrong.push(format!("{query} at {at}: {reason}"));
+                wrong.push(format!("{query} at {time}: {reason}"));
             }
         }
         let (start, end) = (text(moments[0]), text(moments[moments.len() - 1]));
         let step = ["97", "61"][i % 2];
         let form = [("query", query), ("start", &start), ("end", &end), ("step", step)];
-        let (_, actual) = ask(monitor, "/api/v1/query_range", &form).await;
+        let (_, actual) = call_api(monitor, "/api/v1/query_range", &form).await;
         let expected = server.json("/api/v1/query_range", &form);
         if let Some(reason) = difference(&actual, &expected, &mut compared) {
             wrong.push(format!("{query}, a range: {reason}"));
@@ -276,8 +276,8 @@ async fn compare(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn native_histograms_match_prometheus_in_head_and_blocks() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let monitor = begin(dir.path());
+    let dir = tempfile::tempdir().unwrap();
+    let monitor = start_monitor(dir.path());
     let server = Prometheus::start(None);
     let base = (now_ms() - 3_600_000) / 60_000 * 60_000;
     for request in data(base) {
@@ -286,18 +286,18 @@ async fn native_histograms_match_prometheus_in_head_and_blocks() {
         server.write(&request);
     }
     let moments = [310, 900, 1_777, 2_405, 3_500].map(|s| base + s * 1_000 + 13);
-    let mut wrong = Vec::new();
-    let compared = compare(&monitor, &server, &moments, &mut wrong).await;
+    let mut mismatches = Vec::new();
+    let compared = compare(&monitor, &server, &moments, &mut mismatches).await;
     println!("{} queries, {compared} rows compared", queries().len());
-    assert!(wrong.is_empty(), "{} differ:\n\n{}", wrong.len(), wrong.join("\n\n"));
+    assert!(mismatches.is_empty(), "{} differ:\n\n{}", mismatches.len(), mismatches.join("\n\n"));
     assert!(compared > ROWS_MIN, "{compared}");
     for (query, reason) in NEWER.into_iter().filter(|_| native_peer::newer().is_none()) {
-        let at = format!("{}", moments[4] / 1_000);
-        let form = [("query", query), ("time", &at)];
-        let (status, ours) = ask(&monitor, "/api/v1/query", &form).await;
+        let time = format!("{}", moments[4] / 1_000);
+        let form = [("query", query), ("time", &time)];
+        let (status, ours) = call_api(&monitor, "/api/v1/query", &form).await;
         assert_eq!(status, StatusCode::OK, "{query}: {ours}");
-        let differs = difference(&ours, &server.json("/api/v1/query", &form), &mut 0);
-        assert!(differs.is_some(), "{query} does not differ any more: {reason}");
+        let mismatch = difference(&ours, &server.json("/api/v1/query", &form), &mut 0);
+        assert!(mismatch.is_some(), "{query} does not differ any more: {reason}");
     }
 
     // A second Prometheus reads our blocks. Query only times old enough to be in them.
@@ -305,11 +305,12 @@ async fn native_histograms_match_prometheus_in_head_and_blocks() {
     leaves_the_head(&monitor, oldest).await;
     monitor.close();
     let prometheus = Prometheus::start(Some(&dir.path().join("series/blocks")));
-    let early: Vec<i64> = moments.iter().copied().filter(|at| *at < oldest - 120_000).collect();
-    let reopened = begin(dir.path());
-    let compared = compare(&reopened, &prometheus, &early, &mut wrong).await;
+    let early_moments: Vec<i64> =
+        moments.iter().copied().filter(|at| *at < oldest - 120_000).collect();
+    let reopened = start_monitor(dir.path());
+    let compared = compare(&reopened, &prometheus, &early_moments, &mut mismatches).await;
     println!("our blocks: {compared} rows compared");
-    assert!(wrong.is_empty(), "{} differ:\n\n{}", wrong.len(), wrong.join("\n\n"));
+    assert!(mismatches.is_empty(), "{} differ:\n\n{}", mismatches.len(), mismatches.join("\n\n"));
     assert!(compared > ROWS_MIN / 2, "{compared}");
     reopened.close();
 
@@ -320,14 +321,14 @@ async fn native_histograms_match_prometheus_in_head_and_blocks() {
         request.series.retain(|s| s.labels[0].value != "level");
         server.write(&request);
     }
-    let other = tempfile::tempdir().expect("a directory");
+    let other = tempfile::tempdir().unwrap();
     server.snapshot(&other.path().join("series/blocks"));
-    let ours = begin(other.path());
-    let compared = compare(&ours, &server, &moments, &mut wrong).await;
+    let synod_monitor = start_monitor(other.path());
+    let compared = compare(&synod_monitor, &server, &moments, &mut mismatches).await;
     println!("their blocks: {compared} rows compared");
-    assert!(wrong.is_empty(), "{} differ:\n\n{}", wrong.len(), wrong.join("\n\n"));
+    assert!(mismatches.is_empty(), "{} differ:\n\n{}", mismatches.len(), mismatches.join("\n\n"));
     assert!(compared > ROWS_MIN, "{compared}");
-    ours.close();
+    synod_monitor.close();
 }
 
 fn job(address: impl std::fmt::Display, extra: &str) -> String {
@@ -339,14 +340,14 @@ fn job(address: impl std::fmt::Display, extra: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scrape_uses_protobuf_when_configured() {
-    let gone = Arc::new(AtomicBool::new(false));
-    let is_gone = gone.clone();
-    let at = serve(move |request| {
-        let accept = request.headers()["accept"].to_str().expect("text").to_owned();
+    let removed = Arc::new(AtomicBool::new(false));
+    let is_gone = removed.clone();
+    let address = serve(move |request| {
+        let accept = request.headers()["accept"].to_str().unwrap().to_owned();
         let answer = Response::builder();
         if !accept.starts_with("application/vnd.google.protobuf") {
             let answer = answer.header("content-type", "text/plain; version=0.0.4");
-            return answer.body("took_count 5\n".into()).expect("a response");
+            return answer.body("took_count 5\n".into()).unwrap();
         }
         let native = Metric {
             labels: vec![Label { name: "path".into(), value: "/a".into() }],
@@ -367,17 +368,18 @@ async fn scrape_uses_protobuf_when_configured() {
         };
         let kind = "application/vnd.google.protobuf; \
                     proto=io.prometheus.client.MetricFamily; encoding=delimited";
-        answer.header("content-type", kind).body(body.into()).expect("a response")
+        answer.header("content-type", kind).body(body.into()).unwrap()
     })
     .await;
     let fixture =
-        Fixture::open(&job(at, "metric_relabel_configs: [{target_label: y, replacement: z}]"));
+        Fixture::open(&job(address, "metric_relabel_configs: [{target_label: y, replacement: z}]"));
     fixture.wait_for_result("sum(took_count)", &[("{}", "5")]).await;
     drop(fixture);
     let extra = "scrape_native_histograms: true\n  \
                 metric_relabel_configs: [{target_label: y, replacement: z}]";
-    let fixture = Fixture::open(&job(at, extra));
-    let labels = format!("{{\"instance\":\"{at}\",\"job\":\"t\",\"path\":\"/a\",\"y\":\"z\"}}");
+    let fixture = Fixture::open(&job(address, extra));
+    let labels =
+        format!("{{\"instance\":\"{address}\",\"job\":\"t\",\"path\":\"/a\",\"y\":\"z\"}}");
     fixture.wait_for_result("histogram_count(took)", &[(&labels, "7")]).await;
     fixture
         .wait_for_result("histogram_fraction(1, 2, took)", &[(&labels, &(4.0 / 7.0).to_string())])
@@ -385,10 +387,10 @@ async fn scrape_uses_protobuf_when_configured() {
     fixture.wait_for_result("sum(scrape_samples_scraped)", &[("{}", "1")]).await;
     fixture.wait_for_result("count(took_bucket)", &[]).await;
     // A series that disappears from the target goes stale.
-    gone.store(true, Ordering::Relaxed);
+    removed.store(true, Ordering::Relaxed);
     fixture.wait_for_result("histogram_count(took)", &[]).await;
     drop(fixture);
-    let fixture = Fixture::open(&job(at, "scrape_protocols: [PrometheusText0.0.4]"));
+    let fixture = Fixture::open(&job(address, "scrape_protocols: [PrometheusText0.0.4]"));
     fixture.wait_for_result("sum(took_count)", &[("{}", "5")]).await;
     drop(fixture);
     // Scrape a real Prometheus. Skip 3.x: it exposes native histograms alongside classic ones, and

@@ -35,11 +35,11 @@ fn group_columns(columns: Vec<Column>, grouping: &Grouping) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
     for column in columns {
         let labels = group_labels(&column.labels, grouping);
-        let at = *positions.entry(labels.clone()).or_insert_with(|| {
+        let index = *positions.entry(labels.clone()).or_insert_with(|| {
             groups.push(Group { labels, members: Vec::new() });
             groups.len() - 1
         });
-        groups[at].members.push(column);
+        groups[index].members.push(column);
     }
     groups
 }
@@ -54,9 +54,9 @@ impl Evaluator<'_> {
         grouping: &Grouping,
         steps: usize,
     ) -> Result<Vec<Column>, Error> {
-        let mut by = grouping.clone();
-        if !by.without {
-            by.labels.push(label.to_owned());
+        let mut output_grouping = grouping.clone();
+        if !output_grouping.without {
+            output_grouping.labels.push(label.to_owned());
         }
         let mut positions: BTreeMap<Labels, usize> = BTreeMap::new();
         let mut output: Vec<Column> = Vec::new();
@@ -67,9 +67,9 @@ impl Evaluator<'_> {
                     StepValue::Float(v) => format_float(v),
                     StepValue::Histogram(h) => h.to_string(),
                 };
-                let labels = group_labels(&column.labels.with(label, &text), &by);
-                let at = match positions.get(&labels) {
-                    Some(at) => *at,
+                let labels = group_labels(&column.labels.with(label, &text), &output_grouping);
+                let index = match positions.get(&labels) {
+                    Some(pos) => *pos,
                     None => {
                         // Each distinct value may create a series.
                         self.charge(steps)?;
@@ -79,7 +79,7 @@ impl Evaluator<'_> {
                         output.len() - 1
                     }
                 };
-                let count = &mut output[at].values[step];
+                let count = &mut output[index].values[step];
                 *count = if is_stale(*count) { 1.0 } else { *count + 1.0 };
             }
         }
@@ -108,38 +108,38 @@ impl Evaluator<'_> {
             };
         }
         let groups = group_columns(columns, grouping);
-        let number = match &param {
+        let params = match &param {
             Some(Value::Scalar(values)) => values.clone(),
             _ => Vec::new(),
         };
         match op {
             Topk | Bottomk | Limitk | LimitRatio => {
-                check_params(op, &number)?;
+                check_params(op, &params)?;
                 if matches!(op, Topk | Bottomk) {
                     groups.iter().for_each(|g| self.annotate_ignored(spec, g));
                 }
-                Ok(groups.into_iter().flat_map(|g| select_members(op, &number, g)).collect())
+                Ok(groups.into_iter().flat_map(|g| select_members(op, &params, g)).collect())
             }
             _ => {
                 self.charge(groups.len().saturating_mul(steps))?;
                 let aggregate_group = |group: Group| {
                     if group.members.iter().any(Column::has_histograms) {
-                        let at = |step| {
-                            let param = number.get(step).copied();
+                        let value_at = |step| {
+                            let param = params.get(step).copied();
                             self.charge_histogram(self.aggregate_mixed(spec, &group, step, param))
                         };
-                        let contents: Vec<StepValue> = (0..steps).map(at).collect();
-                        return Column::mixed(group.labels, contents);
+                        let contents: Vec<StepValue> = (0..steps).map(value_at).collect();
+                        return Column::from_step_values(group.labels, contents);
                     }
-                    let at = |step: usize| {
+                    let value_at = |step: usize| {
                         let present = group.members.iter().map(|c| c.values[step]);
                         let present: Vec<f64> = present.filter(|v| !is_stale(*v)).collect();
                         if present.is_empty() {
                             return ABSENT;
                         }
-                        aggregate_floats(op, present, number.get(step).copied())
+                        aggregate_floats(op, present, params.get(step).copied())
                     };
-                    let values = (0..steps).map(at).collect();
+                    let values = (0..steps).map(value_at).collect();
                     Column::new(group.labels, values)
                 };
                 Ok(groups.into_iter().map(aggregate_group).filter(|c| !c.is_empty()).collect())
@@ -155,7 +155,7 @@ pub(super) fn aggregate_floats(op: Aggregation, present: Vec<f64>, param: Option
         present.iter().fold(present[0], take)
     };
     match op {
-        Aggregation::Sum => KahanSum::of(present),
+        Aggregation::Sum => KahanSum::total(present),
         Aggregation::Avg => mean(&present),
         Aggregation::Min => best(|a, b| a < b),
         Aggregation::Max => best(|a, b| a > b),
@@ -168,11 +168,11 @@ pub(super) fn aggregate_floats(op: Aggregation, present: Vec<f64>, param: Option
     }
 }
 
-fn check_params(op: Aggregation, numbers: &[f64]) -> Result<(), Error> {
-    for n in numbers {
+fn check_params(op: Aggregation, params: &[f64]) -> Result<(), Error> {
+    for n in params {
         if n.is_nan() {
-            let what = if op == Aggregation::LimitRatio { "Ratio" } else { "Parameter" };
-            return Err(Error::execution(format!("{what} value is NaN")));
+            let subject = if op == Aggregation::LimitRatio { "Ratio" } else { "Parameter" };
+            return Err(Error::execution(format!("{subject} value is NaN")));
         }
         if op != Aggregation::LimitRatio && (*n >= i64::MAX as f64 || *n <= i64::MIN as f64) {
             return Err(Error::execution(format!("Scalar value {n} overflows int64")));
@@ -182,23 +182,23 @@ fn check_params(op: Aggregation, numbers: &[f64]) -> Result<(), Error> {
 }
 
 /// Returns the group members that the operator keeps at each step.
-fn select_members(op: Aggregation, numbers: &[f64], group: Group) -> Vec<Column> {
-    let mut kept: Vec<Column> = group
+fn select_members(op: Aggregation, params: &[f64], group: Group) -> Vec<Column> {
+    let mut selected: Vec<Column> = group
         .members
         .iter()
         .map(|c| Column::new(c.labels.clone(), vec![ABSENT; c.values.len()]))
         .collect();
-    let mut rank = vec![usize::MAX; kept.len()];
-    for (step, &number) in numbers.iter().enumerate() {
-        let ranks = matches!(op, Aggregation::Topk | Aggregation::Bottomk);
+    let mut rank = vec![usize::MAX; selected.len()];
+    for (step, &number) in params.iter().enumerate() {
+        let is_ranking = matches!(op, Aggregation::Topk | Aggregation::Bottomk);
         let is_present = |i: &usize| {
-            if ranks {
+            if is_ranking {
                 !is_stale(group.members[*i].values[step])
             } else {
-                group.members[*i].has(step)
+                group.members[*i].has_value(step)
             }
         };
-        let mut present: Vec<usize> = (0..kept.len()).filter(is_present).collect();
+        let mut present: Vec<usize> = (0..selected.len()).filter(is_present).collect();
         let value = |i: &usize| group.members[*i].values[step];
         match op {
             Aggregation::Topk => present.sort_by(|a, b| nan_last(value(b), value(a), value(a))),
@@ -207,30 +207,30 @@ fn select_members(op: Aggregation, numbers: &[f64], group: Group) -> Vec<Column>
         }
         let keep = match op {
             Aggregation::LimitRatio => {
-                present.retain(|i| super::limit_ratio::is_sampled(&kept[*i].labels, number));
+                present.retain(|i| super::limit_ratio::is_sampled(&selected[*i].labels, number));
                 present.len()
             }
             _ => number.max(0.0) as usize,
         };
         for (place, &i) in present.iter().take(keep).enumerate() {
-            kept[i].copy_step(&group.members[i], step);
+            selected[i].copy_step(&group.members[i], step);
             rank[i] = rank[i].min(place);
         }
     }
     // An instant result is ordered by value.
-    let mut order: Vec<usize> = (0..kept.len()).collect();
+    let mut order: Vec<usize> = (0..selected.len()).collect();
     order.sort_by_key(|i| rank[*i]);
-    let mut kept: Vec<Option<Column>> = kept.into_iter().map(Some).collect();
-    let ordered = order.into_iter().filter_map(|i| kept[i].take());
+    let mut selected: Vec<Option<Column>> = selected.into_iter().map(Some).collect();
+    let ordered = order.into_iter().filter_map(|i| selected[i].take());
     ordered.filter(|c| !c.is_empty()).collect()
 }
 
-/// Compares `a` with `b`, ordering NaN last. `own` is the value of the sort's left element.
-fn nan_last(a: f64, b: f64, own: f64) -> Ordering {
+/// Compares `a` with `b`, ordering NaN last. `left_value` is the value of the sort's left element.
+fn nan_last(a: f64, b: f64, left_value: f64) -> Ordering {
     match (a.is_nan(), b.is_nan()) {
         (false, false) => a.total_cmp(&b),
         (true, true) => Ordering::Equal,
-        _ if own.is_nan() => Ordering::Greater,
+        _ if left_value.is_nan() => Ordering::Greater,
         _ => Ordering::Less,
     }
 }

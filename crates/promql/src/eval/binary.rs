@@ -26,8 +26,8 @@ impl Evaluator<'_> {
         let BinarySpec { op, matching, .. } = spec;
         Ok(match (left, right) {
             (Value::Scalar(_), Value::Scalar(_)) if op.is_trim() => {
-                let sign = op.symbol();
-                let reason = format!("operator {sign:?} not allowed for Scalar operations");
+                let symbol = op.symbol();
+                let reason = format!("operator {symbol:?} not allowed for Scalar operations");
                 return Err(Error::execution(reason));
             }
             (Value::Scalar(a), Value::Scalar(b)) => {
@@ -67,16 +67,16 @@ impl Evaluator<'_> {
         columns: Vec<Column>,
         scalar: &[f64],
         swapped: bool,
-        of: impl Fn(usize, f64) -> Option<f64>,
+        apply: impl Fn(usize, f64) -> Option<f64>,
     ) -> Result<Vec<Column>, Error> {
         let BinarySpec { op, returns_bool, .. } = spec;
-        let named = op.keeps_names() && !returns_bool;
+        let keeps_name = op.keeps_names() && !returns_bool;
         let apply_column = |c: Column| {
             if c.has_histograms() || op.is_trim() {
-                let at = |(step, content)| match content {
+                let value_at = |(step, content)| match content {
                     StepValue::Absent => StepValue::Absent,
                     StepValue::Float(v) if !op.is_trim() => {
-                        apply_bool(of(step, v), returns_bool).into()
+                        apply_bool(apply(step, v), returns_bool).into()
                     }
                     histogram if swapped => self.charge_histogram(self.apply_mixed_op(
                         spec,
@@ -89,9 +89,9 @@ impl Evaluator<'_> {
                         StepValue::Float(scalar[step]),
                     )),
                 };
-                let contents: Vec<StepValue> = c.contents().enumerate().map(at).collect();
-                return Column::mixed(
-                    if named { c.labels } else { c.labels.without_name() },
+                let contents: Vec<StepValue> = c.contents().enumerate().map(value_at).collect();
+                return Column::from_step_values(
+                    if keeps_name { c.labels } else { c.labels.without_name() },
                     contents,
                 );
             }
@@ -99,11 +99,11 @@ impl Evaluator<'_> {
                 if is_stale(v) {
                     ABSENT
                 } else {
-                    apply_bool(of(step, v), returns_bool).unwrap_or(ABSENT)
+                    apply_bool(apply(step, v), returns_bool).unwrap_or(ABSENT)
                 }
             });
             let values = values.collect();
-            Column::new(if named { c.labels } else { c.labels.without_name() }, values)
+            Column::new(if keeps_name { c.labels } else { c.labels.without_name() }, values)
         };
         let output = columns.into_iter().map(apply_column).filter(|c| !c.is_empty()).collect();
         self.merge_columns(output)
@@ -123,29 +123,29 @@ impl Evaluator<'_> {
         } else {
             (matching.fill_left, matching.fill_right)
         };
-        let fill = |value: Option<f64>, of: &[Column], side: &[Column]| {
-            value.map_or(Vec::new(), |value| fill_columns(of, side, matching, value))
+        let fill = |value: Option<f64>, source: &[Column], side: &[Column]| {
+            value.map_or(Vec::new(), |value| fill_columns(source, side, matching, value))
         };
-        let mut ones = fill(fill_one, &many, &one);
+        let mut one_side_fillers = fill(fill_one, &many, &one);
         many.append(&mut fill(fill_many, &one, &many));
-        one.append(&mut ones);
+        one.append(&mut one_side_fillers);
         // If one side is empty, duplicates on the other are not an error, unless a fill modifier is
         // set.
-        let fills = fill_many.or(fill_one).is_some();
-        let Some(first) = one.first().filter(|_| fills || !many.is_empty()) else {
+        let has_fill = fill_many.or(fill_one).is_some();
+        let Some(first) = one.first().filter(|_| has_fill || !many.is_empty()) else {
             return Ok(Vec::new());
         };
         let steps = first.values.len();
-        let ones = by_signature(&one, matching);
+        let one_by_signature = by_signature(&one, matching);
         let present = LazyCell::new(|| presence(many.iter(), steps));
-        for (signature, group) in &ones {
+        for (signature, group) in &one_by_signature {
             let duplicate_step = (0..steps).find(|&step| {
-                let count = group.iter().filter(|i| one[**i].has(step)).count();
-                count > 1 && (fills || present[step])
+                let count = group.iter().filter(|i| one[**i].has_value(step)).count();
+                count > 1 && (has_fill || present[step])
             });
             if let Some(step) = duplicate_step {
                 let side = if swapped { "left" } else { "right" };
-                let at_step = group.iter().map(|i| &one[*i]).filter(|c| c.has(step));
+                let at_step = group.iter().map(|i| &one[*i]).filter(|c| c.has_value(step));
                 let mut duplicates: Vec<String> =
                     at_step.take(2).map(|c| format_braced(&c.labels)).collect();
                 duplicates.sort();
@@ -157,21 +157,23 @@ impl Evaluator<'_> {
                 )));
             }
         }
-        let mut taken: BTreeMap<Labels, Vec<bool>> = BTreeMap::new();
+        let mut matched_steps: BTreeMap<Labels, Vec<bool>> = BTreeMap::new();
         let mut output = Vec::new();
         for column in &many {
             let signature = signature(&column.labels, matching);
-            for &i in ones.get(&signature).map_or(&[][..], |group| group) {
+            for &i in one_by_signature.get(&signature).map_or(&[][..], |group| group) {
                 if self.poll_cancelled(steps) {
                     self.charge(0)?;
                 }
                 let other = &one[i];
-                let seen = (matching.cardinality == Cardinality::OneToOne)
-                    .then(|| taken.entry(signature.clone()).or_insert_with(|| vec![false; steps]));
+                let seen = (matching.cardinality == Cardinality::OneToOne).then(|| {
+                    matched_steps.entry(signature.clone()).or_insert_with(|| vec![false; steps])
+                });
                 let labels = result_labels(op, column, other, returns_bool, matching);
-                let mixed = column.has_histograms() || other.has_histograms() || op.is_trim();
-                let result = if mixed {
-                    Column::mixed(labels, self.combine_mixed(spec, column, other, seen)?)
+                let needs_histograms =
+                    column.has_histograms() || other.has_histograms() || op.is_trim();
+                let result = if needs_histograms {
+                    Column::from_step_values(labels, self.combine_mixed(spec, column, other, seen)?)
                 } else {
                     Column::new(labels, combine_pair(spec, column, other, seen)?)
                 };
@@ -282,25 +284,25 @@ fn by_signature(columns: &[Column], matching: &VectorMatching) -> BTreeMap<Label
     groups
 }
 
-/// Creates filler series for `for_side` wherever a series in `of` has no match. Each has the
+/// Creates filler series for `for_side` wherever a series in `source` has no match. Each has the
 /// matching labels and `value`.
 fn fill_columns(
-    of: &[Column],
+    source: &[Column],
     for_side: &[Column],
     matching: &VectorMatching,
     value: f64,
 ) -> Vec<Column> {
     let present = by_signature(for_side, matching);
     let mut filled = Vec::new();
-    for (labels, wanted) in by_signature(of, matching) {
+    for (labels, wanted) in by_signature(source, matching) {
         let members = present.get(&labels).map_or(&[][..], |group| group);
-        let steps = of[wanted[0]].values.len();
-        let at = |step: usize| {
-            let missing = wanted.iter().any(|i| of[*i].has(step))
-                && !members.iter().any(|i| for_side[*i].has(step));
+        let steps = source[wanted[0]].values.len();
+        let value_at = |step: usize| {
+            let missing = wanted.iter().any(|i| source[*i].has_value(step))
+                && !members.iter().any(|i| for_side[*i].has_value(step));
             if missing { value } else { ABSENT }
         };
-        let column = Column::new(labels, (0..steps).map(at).collect());
+        let column = Column::new(labels, (0..steps).map(value_at).collect());
         if !column.is_empty() {
             filled.push(column);
         }
@@ -336,7 +338,7 @@ fn result_labels(
 fn presence<'a>(columns: impl Iterator<Item = &'a Column>, steps: usize) -> Vec<bool> {
     let mut present = vec![false; steps];
     for column in columns {
-        (0..steps).for_each(|step| present[step] |= column.has(step));
+        (0..steps).for_each(|step| present[step] |= column.has_value(step));
     }
     present
 }

@@ -24,14 +24,17 @@ impl Evaluator<'_> {
         let steps = query.steps();
         let column = |values| Column::new(Labels::default(), values);
         Ok(Value::Vector(match name {
-            "time" => return Ok(Value::Scalar((0..steps).map(|i| seconds(query.at(i))).collect())),
+            "time" => {
+                let times = (0..steps).map(|i| seconds(query.step_time(i)));
+                return Ok(Value::Scalar(times.collect()));
+            }
             "start" | "end" | "step" | "range" => {
                 return Ok(Value::Scalar(vec![self.query_bound(name); steps]));
             }
             "min_of" | "max_of" => {
                 let (a, b) = (self.scalar(&args[0], query)?, self.scalar(&args[1], query)?);
-                let of = if name == "min_of" { float_min } else { float_max };
-                return Ok(Value::Scalar(a.iter().zip(b).map(|(a, b)| of(*a, b)).collect()));
+                let pick = if name == "min_of" { float_min } else { float_max };
+                return Ok(Value::Scalar(a.iter().zip(b).map(|(a, b)| pick(*a, b)).collect()));
             }
             "pi" => return Ok(Value::Scalar(vec![std::f64::consts::PI; steps])),
             "scalar" => return Ok(Value::Scalar(to_scalar(&self.vector(&args[0], query)?, steps))),
@@ -52,8 +55,8 @@ impl Evaluator<'_> {
             "clamp" | "clamp_min" | "clamp_max" => self.clamp(name, args, query)?,
             "round" => self.round(args, query)?,
             "sort" | "sort_desc" => {
-                let numbers = self.vector(&args[0], query)?.into_iter().map(Column::floats_only);
-                sort_by_value(numbers.filter(|c| !c.is_empty()).collect(), name == "sort_desc")
+                let floats = self.vector(&args[0], query)?.into_iter().map(Column::floats_only);
+                sort_by_value(floats.filter(|c| !c.is_empty()).collect(), name == "sort_desc")
             }
             "sort_by_label" | "sort_by_label_desc" => {
                 let names = string_args(self, &args[1..], query)?;
@@ -66,11 +69,11 @@ impl Evaluator<'_> {
             "label_replace" | "label_join" => {
                 let columns = self.vector(&args[0], query)?;
                 let texts = string_args(self, &args[1..], query)?;
-                let done = match name {
+                let relabeled = match name {
                     "label_join" => self.label_join(columns, &texts)?,
                     _ => self.label_replace(columns, &texts)?,
                 };
-                self.merge_columns(done)?
+                self.merge_columns(relabeled)?
             }
             "info" => self.info(args, query)?,
             "histogram_quantile" => {
@@ -90,11 +93,11 @@ impl Evaluator<'_> {
             | "histogram_stdvar" => self.histogram_stat(name, &args[0], query)?,
             "minute" | "hour" | "day_of_week" | "day_of_month" | "day_of_year"
             | "days_in_month" | "month" | "year" => {
-                let of = match args.first() {
+                let timestamps = match args.first() {
                     Some(node) => self.vector(node, query)?,
-                    None => vec![column((0..steps).map(|i| seconds(query.at(i))).collect())],
+                    None => vec![column((0..steps).map(|i| seconds(query.step_time(i))).collect())],
                 };
-                self.map(of, |t| super::label_functions::date_part(name, t))?
+                self.map(timestamps, |t| super::label_functions::date_part(name, t))?
             }
             _ => match math_function(name) {
                 Some(function) => self.map(self.vector(&args[0], query)?, function)?,
@@ -106,7 +109,7 @@ impl Evaluator<'_> {
     /// Returns the top-level query's start, end, step or range, in seconds.
     fn query_bound(&self, name: &str) -> f64 {
         let query = self.outer;
-        let length = |of: DurationExpr| of.seconds(query).unwrap_or(0.0);
+        let length = |duration: DurationExpr| duration.seconds(query).unwrap_or(0.0);
         match name {
             "start" => seconds(query.start),
             "end" => seconds(query.end),
@@ -128,11 +131,11 @@ impl Evaluator<'_> {
             _ => {
                 let mut columns = self.vector(node, query)?;
                 for column in columns.iter_mut().filter(|c| c.has_histograms()) {
-                    let at = |step| column.has(step).then_some(0.0).into();
-                    let contents: Vec<StepValue> = (0..query.steps()).map(at).collect();
-                    *column = Column::mixed(column.labels.clone(), contents);
+                    let value_at = |step| column.has_value(step).then_some(0.0).into();
+                    let contents: Vec<StepValue> = (0..query.steps()).map(value_at).collect();
+                    *column = Column::from_step_values(column.labels.clone(), contents);
                 }
-                self.map_steps(columns, |i, _| seconds(query.at(i)))
+                self.map_steps(columns, |i, _| seconds(query.step_time(i)))
             }
         }
     }
@@ -170,9 +173,9 @@ impl Evaluator<'_> {
 
     fn round(&self, args: &[Node], query: QueryRange) -> Result<Vec<Column>, Error> {
         let columns = self.vector(&args[0], query)?;
-        let to = args.get(1).map(|n| self.scalar(n, query)).transpose()?;
+        let to_nearest = args.get(1).map(|n| self.scalar(n, query)).transpose()?;
         self.map_steps(columns, |i, v| {
-            let inverse = 1.0 / to.as_ref().map_or(1.0, |to| to[i]);
+            let inverse = 1.0 / to_nearest.as_ref().map_or(1.0, |to_nearest| to_nearest[i]);
             (v * inverse + 0.5).floor() / inverse
         })
     }
@@ -200,23 +203,26 @@ impl Evaluator<'_> {
 
     /// Warns about an invalid `integral` strategy.
     fn check_strategy(&self, node: Option<&Node>, strategies: &[f64]) {
-        let bad = strategies.iter().find(|strategy| !matches!(**strategy, 0.0 | 1.0 | 2.0));
-        if let (Some(node), Some(bad)) = (node, bad) {
-            let bad = super::aggregate::format_float(*bad);
-            let text = format!("integral strategy should be 0, 1 or 2, got {bad}, using 2");
+        let invalid = strategies.iter().find(|strategy| !matches!(**strategy, 0.0 | 1.0 | 2.0));
+        if let (Some(node), Some(invalid)) = (node, invalid) {
+            let invalid = super::aggregate::format_float(*invalid);
+            let text = format!("integral strategy should be 0, 1 or 2, got {invalid}, using 2");
             self.annotate(node, true, text);
         }
     }
 
     /// Annotates rates of metrics that do not look like counters, then drops the metric names.
     pub(super) fn check_counters(&self, node: &Node, rates: &mut [Column]) {
-        const ENDS: [&str; 4] = ["_total", "_sum", "_count", "_bucket"];
+        const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_sum", "_count", "_bucket"];
         for column in rates {
             let labels = std::mem::take(&mut column.labels);
             column.labels = labels.without_name();
             let name = labels.get(NAME);
-            let numbers = column.values.iter().any(|v| !is_stale(*v));
-            if numbers && !name.is_empty() && !ENDS.iter().any(|end| name.ends_with(end)) {
+            let has_floats = column.values.iter().any(|v| !is_stale(*v));
+            if has_floats
+                && !name.is_empty()
+                && !COUNTER_SUFFIXES.iter().any(|end| name.ends_with(end))
+            {
                 let text = format!(
                     "metric might not be a counter, name does not end in _total/_sum/_count/_bucket: {}",
                     crate::quoted(name)
@@ -243,13 +249,13 @@ impl Evaluator<'_> {
         if let Some(selector) = range_modifiers::modified_selector(matrix) {
             return self.modified_range_function(name, matrix, selector, query);
         }
-        let second = scalar(2)?;
+        let second_param = scalar(2)?;
         let windows = self.windows(matrix, query)?;
         self.reserve_columns(windows.series.len(), query)?;
         let range = windows.range;
-        let named = matches!(name, "last_over_time" | "first_over_time" | "rate" | "increase");
+        let keeps_name = matches!(name, "last_over_time" | "first_over_time" | "rate" | "increase");
         // A bad factor matters only at a step that has samples.
-        let bad = Cell::new(None);
+        let invalid_factor = Cell::new(None);
         let on_floats = |step: usize, window: &[Sample], end: i64| match name {
             _ if self.poll_cancelled(window.len()) => None,
             "rate" => extrapolated_rate(window, end, range, true, true),
@@ -258,10 +264,11 @@ impl Evaluator<'_> {
             "irate" => instant_rate(window, true),
             "idelta" => instant_rate(window, false),
             "integral" => Some(integral(window, param.get(step).copied())),
-            "deriv" => linear_regression(window, window[0].at).map(|(slope, _)| slope),
+            "deriv" => linear_regression(window, window[0].timestamp_ms).map(|(slope, _)| slope),
             "predict_linear" => {
-                let at = query.at(step);
-                linear_regression(window, at).map(|(slope, now)| slope * param[step] + now)
+                let timestamp_ms = query.step_time(step);
+                linear_regression(window, timestamp_ms)
+                    .map(|(slope, now)| slope * param[step] + now)
             }
             "quantile_over_time" => {
                 Some(quantile(param[step], window.iter().map(|s| s.value).collect()))
@@ -269,13 +276,13 @@ impl Evaluator<'_> {
             "double_exponential_smoothing" | "holt_winters" => {
                 // NaN passes, as in Prometheus.
                 let bad_factor = |v: &f64| *v <= 0.0 || *v >= 1.0;
-                let factors = [param[step], second[step]];
-                bad.set(factors.into_iter().find(bad_factor).or(bad.get()));
+                let factors = [param[step], second_param[step]];
+                invalid_factor.set(factors.into_iter().find(bad_factor).or(invalid_factor.get()));
                 holt_smoothing(window, factors[0], factors[1])
             }
             _ => simple_over_time(name, window),
         };
-        let mut columns = windows.map_windows(named, on_floats, |labels, window| {
+        let mut columns = windows.map_windows(keeps_name, on_floats, |labels, window| {
             if self.poll_cancelled(window.histograms.len()) {
                 return StepValue::Absent;
             }
@@ -283,8 +290,9 @@ impl Evaluator<'_> {
                 self.mixed_range_function(name, matrix, labels, &window, on_floats),
             )
         });
-        if let Some(bad) = bad.get() {
-            let reason = format!("invalid smoothing factor. Expected: 0 < sf < 1, got: {bad}");
+        if let Some(invalid_factor) = invalid_factor.get() {
+            let reason =
+                format!("invalid smoothing factor. Expected: 0 < sf < 1, got: {invalid_factor}");
             return Err(Error::execution(reason));
         }
         match name {
@@ -315,19 +323,19 @@ fn string_args(
 
 /// Returns the value of the only series at each step, or NaN.
 fn to_scalar(columns: &[Column], steps: usize) -> Vec<f64> {
-    let at = |step: usize| {
+    let value_at = |step: usize| {
         let mut present = columns.iter().map(|c| c.values[step]).filter(|v| !is_stale(*v));
         match (present.next(), present.next()) {
             (Some(v), None) => v,
             _ => f64::NAN,
         }
     };
-    (0..steps).map(at).collect()
+    (0..steps).map(value_at).collect()
 }
 
 /// Returns 1 at steps without any value, labelled from the selector's equality matchers.
 fn absent(node: &Node, found: &[Column], steps: usize) -> Vec<Column> {
-    let is_absent = |step: usize| !found.iter().any(|c| c.has(step));
+    let is_absent = |step: usize| !found.iter().any(|c| c.has_value(step));
     let values: Vec<f64> = (0..steps).map(|i| if is_absent(i) { 1.0 } else { ABSENT }).collect();
     let column = Column::new(absent_labels(node), values);
     if column.is_empty() { Vec::new() } else { vec![column] }

@@ -11,27 +11,28 @@ const SMALL_DELTA: f64 = 1e-12;
 /// Returns the quantile at each step for each histogram (series that differ only in `le`). Also
 /// returns the metric names whose counts decreased by more than rounding error.
 pub(super) fn quantiles(q: &[f64], columns: Vec<Column>) -> (Vec<Column>, BTreeSet<String>) {
-    let mut fixed = BTreeSet::new();
-    let found =
-        map_histograms(q.len(), columns, &mut fixed, |step, buckets| quantile(q[step], buckets));
-    (found, fixed)
+    let mut non_monotonic = BTreeSet::new();
+    let found = map_histograms(q.len(), columns, &mut non_monotonic, |step, buckets| {
+        quantile(q[step], buckets)
+    });
+    (found, non_monotonic)
 }
 
 /// Returns the fraction of each histogram's observations between two values.
 pub(super) fn fractions(lower: &[f64], upper: &[f64], columns: Vec<Column>) -> Vec<Column> {
-    let fixed = &mut BTreeSet::new();
-    map_histograms(lower.len(), columns, fixed, |step, buckets| {
+    let non_monotonic = &mut BTreeSet::new();
+    map_histograms(lower.len(), columns, non_monotonic, |step, buckets| {
         fraction(lower[step], upper[step], buckets)
     })
 }
 
-/// Calls `of` for each histogram and step, with (upper bound, cumulative count) pairs sorted by
-/// bound.
+/// Calls `compute` for each histogram and step, with (upper bound, cumulative count) pairs sorted
+/// by bound.
 fn map_histograms(
     steps: usize,
     columns: Vec<Column>,
-    fixed: &mut BTreeSet<String>,
-    of: impl Fn(usize, Vec<(f64, f64)>) -> f64,
+    non_monotonic: &mut BTreeSet<String>,
+    compute: impl Fn(usize, Vec<(f64, f64)>) -> f64,
 ) -> Vec<Column> {
     let mut order: Vec<Labels> = Vec::new();
     let mut groups: BTreeMap<Labels, Vec<(f64, Vec<f64>)>> = BTreeMap::new();
@@ -47,18 +48,18 @@ fn map_histograms(
     let to_column = |labels: Labels| {
         let buckets = groups.remove(&labels).unwrap_or_default();
         let mut decreased = false;
-        let at = |step: usize| {
+        let value_at = |step: usize| {
             let present = buckets.iter().map(|(bound, values)| (*bound, values[step]));
             let present: Vec<(f64, f64)> = present.filter(|(_, count)| !is_stale(*count)).collect();
             if present.is_empty() {
                 ABSENT
             } else {
-                of(step, normalize_buckets(present, &mut decreased))
+                compute(step, normalize_buckets(present, &mut decreased))
             }
         };
-        let values = (0..steps).map(at).collect();
+        let values = (0..steps).map(value_at).collect();
         if decreased {
-            fixed.insert(labels.get(NAME).to_owned());
+            non_monotonic.insert(labels.get(NAME).to_owned());
         }
         Column::new(labels.without_name(), values)
     };
@@ -69,11 +70,11 @@ fn map_histograms(
 fn normalize_buckets(mut buckets: Vec<(f64, f64)>, decreased: &mut bool) -> Vec<(f64, f64)> {
     buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
     buckets.dedup_by(|next, kept| {
-        let same = next.0 == kept.0;
-        if same {
+        let is_duplicate = next.0 == kept.0;
+        if is_duplicate {
             kept.1 += next.1;
         }
-        same
+        is_duplicate
     });
     *decreased |= ensure_monotonic(&mut buckets);
     buckets
@@ -105,18 +106,19 @@ fn fraction(lower: f64, upper: f64, buckets: Vec<(f64, f64)>) -> f64 {
 
 /// Estimates the number of observations up to `value` by interpolation.
 fn rank(value: f64, buckets: &[(f64, f64)], total: f64) -> f64 {
-    let mut below = (if buckets[0].0 > 0.0 { 0.0 } else { f64::NEG_INFINITY }, 0.0);
-    if value <= below.0 {
+    let mut lower_bucket = (if buckets[0].0 > 0.0 { 0.0 } else { f64::NEG_INFINITY }, 0.0);
+    if value <= lower_bucket.0 {
         return 0.0;
     }
     for &(bound, count) in buckets {
-        if value < bound && below.0 == f64::NEG_INFINITY {
+        if value < bound && lower_bucket.0 == f64::NEG_INFINITY {
             return count;
         }
         if value < bound {
-            return below.1 + (count - below.1) * (value - below.0) / (bound - below.0);
+            return lower_bucket.1
+                + (count - lower_bucket.1) * (value - lower_bucket.0) / (bound - lower_bucket.0);
         }
-        below = (bound, count);
+        lower_bucket = (bound, count);
     }
     total
 }
@@ -133,35 +135,35 @@ fn quantile(q: f64, buckets: Vec<(f64, f64)>) -> f64 {
     }
     let Some(total) = total(&buckets).filter(|_| buckets.len() > 1) else { return f64::NAN };
     let rank = q * total;
-    let at = buckets.partition_point(|(_, count)| *count < rank).min(buckets.len() - 1);
-    if at == buckets.len() - 1 {
-        return buckets[at - 1].0;
+    let index = buckets.partition_point(|(_, count)| *count < rank).min(buckets.len() - 1);
+    if index == buckets.len() - 1 {
+        return buckets[index - 1].0;
     }
-    let (upper, count) = buckets[at];
-    if at == 0 {
+    let (upper, count) = buckets[index];
+    if index == 0 {
         return if upper <= 0.0 { upper } else { upper * (rank / count) };
     }
-    let (lower, below) = buckets[at - 1];
+    let (lower, below) = buckets[index - 1];
     lower + (upper - lower) * ((rank - below) / (count - below))
 }
 
 /// Makes cumulative counts monotonic, which non-atomic scrapes and rounding can break. Returns
 /// whether a count decreased by more than rounding error.
 fn ensure_monotonic(buckets: &mut [(f64, f64)]) -> bool {
-    let mut before = match buckets.first() {
+    let mut previous = match buckets.first() {
         Some(first) => first.1,
         None => return false,
     };
     let mut decreased = false;
     for bucket in &mut buckets[1..] {
         let count = bucket.1;
-        let near =
-            (count - before).abs() <= SMALL_DELTA * (count.abs() + before.abs()).min(f64::MAX);
-        if near || count < before {
-            decreased |= !near;
-            bucket.1 = before;
+        let is_close =
+            (count - previous).abs() <= SMALL_DELTA * (count.abs() + previous.abs()).min(f64::MAX);
+        if is_close || count < previous {
+            decreased |= !is_close;
+            bucket.1 = previous;
         } else {
-            before = count;
+            previous = count;
         }
     }
     decreased

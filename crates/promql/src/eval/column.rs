@@ -42,7 +42,10 @@ impl Column {
     }
 
     /// Creates a column of floats and histograms.
-    pub(crate) fn mixed(labels: Labels, contents: impl IntoIterator<Item = StepValue>) -> Column {
+    pub(crate) fn from_step_values(
+        labels: Labels,
+        contents: impl IntoIterator<Item = StepValue>,
+    ) -> Column {
         let contents = contents.into_iter();
         let mut column = Column::new(labels, Vec::with_capacity(contents.size_hint().0));
         for content in contents {
@@ -70,7 +73,7 @@ impl Column {
     }
 
     /// Returns whether there is a float or histogram at this step.
-    pub(crate) fn has(&self, step: usize) -> bool {
+    pub(crate) fn has_value(&self, step: usize) -> bool {
         !is_stale(self.values[step]) || self.histogram(step).is_some()
     }
 
@@ -115,8 +118,8 @@ impl Column {
     /// Merges another column into this one. Returns false if both have a value at the same step.
     pub(crate) fn merge(&mut self, other: Column) -> bool {
         for step in 0..self.values.len() {
-            if other.has(step) {
-                if self.has(step) {
+            if other.has_value(step) {
+                if self.has_value(step) {
                     return false;
                 }
                 self.copy_step(&other, step);
@@ -126,9 +129,9 @@ impl Column {
     }
 
     /// Maps each histogram in place.
-    pub(crate) fn map_histograms(&mut self, of: impl Fn(Histogram) -> Histogram) {
+    pub(crate) fn map_histograms(&mut self, transform: impl Fn(Histogram) -> Histogram) {
         for histogram in self.histograms.iter_mut().flatten() {
-            *histogram = Arc::new(of(Histogram::clone(histogram)));
+            *histogram = Arc::new(transform(Histogram::clone(histogram)));
         }
     }
 
@@ -145,10 +148,12 @@ impl Column {
     /// Converts the column to a result series.
     pub(crate) fn into_series(self, query: QueryRange) -> Series {
         let values = self.values.into_iter().enumerate().filter(|(_, v)| !is_stale(*v));
-        let samples = values.map(|(i, value)| Sample { at: query.at(i), value }).collect();
+        let samples =
+            values.map(|(i, value)| Sample { timestamp_ms: query.step_time(i), value }).collect();
         let histograms = self.histograms.into_iter().enumerate();
-        let histograms =
-            histograms.filter_map(|(i, h)| Some(HistogramSample { at: query.at(i), value: h? }));
+        let histograms = histograms.filter_map(|(i, h)| {
+            Some(HistogramSample { timestamp_ms: query.step_time(i), value: h? })
+        });
         Series { labels: self.labels, samples, histograms: histograms.collect() }
     }
 }

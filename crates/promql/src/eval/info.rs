@@ -57,19 +57,19 @@ impl Evaluator<'_> {
         let filter = InfoMatchers::from_arg(args.get(1))?;
         let columns = self.vector(&args[0], query)?;
         let infos = self.fetch_info(&filter, &columns, self.common_time(&args[0]), query)?;
-        let mut done = Vec::with_capacity(columns.len());
+        let mut output = Vec::with_capacity(columns.len());
         for column in columns {
             // Info series themselves are not enriched.
             if filter.is_info(&column.labels) {
-                done.push(column);
+                output.push(column);
                 continue;
             }
-            let about = infos.get(&identity(&column.labels));
-            let built = enrich(&column, about, &filter)?;
-            self.charge(built.len().saturating_sub(1).saturating_mul(column.values.len()))?;
-            done.extend(built);
+            let info_series = infos.get(&identity(&column.labels));
+            let enriched = enrich(&column, info_series, &filter)?;
+            self.charge(enriched.len().saturating_sub(1).saturating_mul(column.values.len()))?;
+            output.extend(enriched);
         }
-        self.merge_columns(done)
+        self.merge_columns(output)
     }
 
     /// Returns the time modifiers for looking up info series: those that all selectors in `node`
@@ -104,9 +104,9 @@ impl Evaluator<'_> {
             Expr::Subquery { time, .. } => self.combine_times(time, &outer),
             _ => outer,
         };
-        let before = times.len();
+        let count_before = times.len();
         node.children().into_iter().for_each(|part| self.collect_times(part, outer.clone(), times));
-        if times.len() == before {
+        if times.len() == count_before {
             times.push(None);
         }
     }
@@ -120,9 +120,12 @@ impl Evaluator<'_> {
                 at: Some(AtModifier::Time(self.apply_time(time, 0))),
                 ..TimeModifiers::default()
             },
-            (None, Some(AtModifier::Time(at))) => {
-                let at = at.saturating_sub(time.offset);
-                TimeModifiers { at: Some(AtModifier::Time(at)), ..TimeModifiers::default() }
+            (None, Some(AtModifier::Time(at_ms))) => {
+                let timestamp_ms = at_ms.saturating_sub(time.offset);
+                TimeModifiers {
+                    at: Some(AtModifier::Time(timestamp_ms)),
+                    ..TimeModifiers::default()
+                }
             }
             _ => TimeModifiers { offset, ..TimeModifiers::default() },
         }
@@ -138,8 +141,9 @@ impl Evaluator<'_> {
     ) -> Result<InfoSeries, Error> {
         let mut matchers: Vec<Matcher> = filter.names.iter().chain(&filter.data).cloned().collect();
         for name in IDENTIFYING {
-            let of = columns.iter().filter(|c| !filter.is_info(&c.labels));
-            let mut values: Vec<String> = of.map(|c| regex::escape(c.labels.get(name))).collect();
+            let base_columns = columns.iter().filter(|c| !filter.is_info(&c.labels));
+            let mut values: Vec<String> =
+                base_columns.map(|c| regex::escape(c.labels.get(name))).collect();
             values.sort_unstable();
             values.dedup();
             let matcher = Matcher::new(name, "=~", &values.join("|")).map_err(Error::execution)?;
@@ -165,13 +169,13 @@ impl Evaluator<'_> {
 /// Adds info labels to a series. They may vary by step, so the result may be several series.
 fn enrich(
     column: &Column,
-    about: Option<&BTreeMap<String, Vec<Column>>>,
+    info_series: Option<&BTreeMap<String, Vec<Column>>>,
     filter: &InfoMatchers,
 ) -> Result<Vec<Column>, Error> {
     let mut enriched: BTreeMap<Labels, Column> = BTreeMap::new();
-    for step in (0..column.values.len()).filter(|step| column.has(*step)) {
+    for step in (0..column.values.len()).filter(|step| column.has_value(*step)) {
         let (mut labels, mut found) = (column.labels.clone(), false);
-        for infos in about.into_iter().flat_map(BTreeMap::values) {
+        for infos in info_series.into_iter().flat_map(BTreeMap::values) {
             if let Some(info) = newest(infos, step)? {
                 found = true;
                 labels = with_data(labels, &column.labels, &info.labels, filter)?;
@@ -181,10 +185,10 @@ fn enrich(
         if !found && filter.data.iter().any(|m| !m.is_match("")) {
             continue;
         }
-        let built = enriched.entry(labels).or_insert_with_key(|labels| {
+        let output = enriched.entry(labels).or_insert_with_key(|labels| {
             Column::new(labels.clone(), vec![ABSENT; column.values.len()])
         });
-        built.copy_step(column, step);
+        output.copy_step(column, step);
     }
     Ok(enriched.into_values().collect())
 }
@@ -193,7 +197,7 @@ fn enrich(
 /// earlier versions.
 fn newest(infos: &[Column], step: usize) -> Result<Option<&Column>, Error> {
     let mut newest: Option<&Column> = None;
-    for info in infos.iter().filter(|info| info.has(step)) {
+    for info in infos.iter().filter(|info| info.has_value(step)) {
         match newest {
             Some(other) if other.values[step] > info.values[step] => {}
             Some(other) if other.values[step] == info.values[step] => {
@@ -210,18 +214,18 @@ fn newest(infos: &[Column], step: usize) -> Result<Option<&Column>, Error> {
 /// Adds the requested data labels from `info`. The series' own labels take precedence.
 fn with_data(
     mut labels: Labels,
-    own: &Labels,
+    base_labels: &Labels,
     info: &Labels,
     filter: &InfoMatchers,
 ) -> Result<Labels, Error> {
     for (name, value) in info.iter() {
         let is_data = name != NAME && !IDENTIFYING.contains(&name);
         let requested = filter.data.is_empty() || filter.data.iter().any(|m| m.name == name);
-        if !is_data || !requested || !own.get(name).is_empty() {
+        if !is_data || !requested || !base_labels.get(name).is_empty() {
             continue;
         }
-        let before = labels.get(name);
-        if !before.is_empty() && before != value {
+        let existing = labels.get(name);
+        if !existing.is_empty() && existing != value {
             return Err(Error::execution(format!("conflicting label: {name}")));
         }
         labels = labels.with(name, value);

@@ -5,9 +5,9 @@ use crate::Error;
 use crate::labels::is_valid_name;
 use std::cmp::Ordering;
 
-pub(super) fn check_name(name: &str, which: &str, function: &str) -> Result<(), Error> {
+pub(super) fn check_name(name: &str, role: &str, function: &str) -> Result<(), Error> {
     if !is_valid_name(name) {
-        let reason = format!("invalid {which} label name in {function}(): {name}");
+        let reason = format!("invalid {role} label name in {function}(): {name}");
         return Err(Error::execution(reason));
     }
     Ok(())
@@ -95,8 +95,8 @@ pub(super) fn sort_by_labels(
     descending: bool,
 ) -> Vec<Column> {
     columns.sort_by(|a, b| {
-        let of_one = |name: &String| natural_cmp(a.labels.get(name), b.labels.get(name));
-        let by_names = names.iter().map(of_one).find(|o| o.is_ne());
+        let compare_label = |name: &String| natural_cmp(a.labels.get(name), b.labels.get(name));
+        let by_names = names.iter().map(compare_label).find(|o| o.is_ne());
         let order = by_names.unwrap_or_else(|| a.labels.cmp(&b.labels));
         if descending { order.reverse() } else { order }
     });
@@ -105,11 +105,12 @@ pub(super) fn sort_by_labels(
 
 /// Compares in natural order, so that `a2` precedes `a10`.
 fn natural_cmp(mut a: &str, mut b: &str) -> Ordering {
-    let number = |s: &str| s.starts_with(|c: char| c.is_ascii_digit());
-    let part = |s: &str| s.find(|c: char| c.is_ascii_digit() != number(s)).unwrap_or(s.len());
+    let starts_with_digit = |s: &str| s.starts_with(|c: char| c.is_ascii_digit());
+    let chunk_len =
+        |s: &str| s.find(|c: char| c.is_ascii_digit() != starts_with_digit(s)).unwrap_or(s.len());
     loop {
-        let ((x, after_x), (y, after_y)) = (a.split_at(part(a)), b.split_at(part(b)));
-        let order = if number(x) && number(y) {
+        let ((x, after_x), (y, after_y)) = (a.split_at(chunk_len(a)), b.split_at(chunk_len(b)));
+        let order = if starts_with_digit(x) && starts_with_digit(y) {
             let (x, y) = (x.trim_start_matches('0'), y.trim_start_matches('0'));
             x.len().cmp(&y.len()).then_with(|| x.cmp(y))
         } else {

@@ -47,8 +47,9 @@ fn xxh64(bytes: &[u8]) -> u64 {
             }
             rest = after;
         }
-        let turned = states.iter().zip([1, 7, 12, 18]).map(|(state, by)| state.rotate_left(by));
-        hash = turned.fold(0, u64::wrapping_add);
+        let rotated =
+            states.iter().zip([1, 7, 12, 18]).map(|(state, bits)| state.rotate_left(bits));
+        hash = rotated.fold(0, u64::wrapping_add);
         for state in states {
             hash = (hash ^ round(0, state)).wrapping_mul(p1).wrapping_add(p4);
         }
@@ -72,7 +73,7 @@ fn xxh64(bytes: &[u8]) -> u64 {
 }
 
 #[test]
-fn hashes_are_the_known_ones() {
+fn xxh64_matches_reference_vectors() {
     assert_eq!(xxh64(b""), 0xef46_db37_51d8_e999);
     assert_eq!(xxh64(b"a"), 0xd24e_c4f1_a98c_6e5b);
     assert_eq!(xxh64(b"abc"), 0x44bc_2cf5_ad77_0999);

@@ -45,7 +45,7 @@ const TIME_MAX: i64 = i64::MAX / 4;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Sample {
     /// Unix time, in ms.
-    pub at: i64,
+    pub timestamp_ms: i64,
     /// The value.
     pub value: f64,
 }
@@ -91,8 +91,8 @@ pub trait SeriesSource {
         false
     }
 
-    /// Makes room for the samples that the query holds in total, or returns why it must fail. After
-    /// one error, every later call must fail too.
+    /// Reserves memory for the total number of samples that the query holds, or returns why the
+    /// query must fail. After one error, every later call must fail too.
     fn reserve(&self, _samples: usize) -> Result<(), String> {
         Ok(())
     }
@@ -142,7 +142,7 @@ impl QueryRange {
     }
 
     /// Returns the time of a step.
-    pub fn at(&self, step: usize) -> i64 {
+    pub fn step_time(&self, step: usize) -> i64 {
         self.start + step as i64 * self.step
     }
 }
@@ -198,14 +198,14 @@ pub(crate) struct Evaluator<'a> {
     cancelled: Cell<bool>,
     annotations: RefCell<BTreeSet<Annotation>>,
     /// The histogram data that the enclosing expression needs.
-    needs: Cell<resets::HistogramNeeds>,
+    histogram_needs: Cell<resets::HistogramNeeds>,
 }
 
 /// A warning or info annotation on a query result.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Annotation {
     /// The byte offset of the relevant expression in the query.
-    pub at: usize,
+    pub offset: usize,
     /// True for a warning, false for an info annotation.
     pub is_warning: bool,
     /// The message.
@@ -278,7 +278,7 @@ impl<'a> Evaluator<'a> {
             samples_read,
             cancelled,
             annotations,
-            needs,
+            histogram_needs: needs,
         }
     }
 }
@@ -324,38 +324,38 @@ impl Evaluator<'_> {
         }
         let windows = self.windows(node, query)?;
         let (range, end) = (windows.range, windows.ends[0]);
-        let inside = |at: i64| at > end - range && at <= end;
+        let in_window = |timestamp: i64| timestamp > end - range && timestamp <= end;
         let series = windows.series.into_iter().map(|mut s| {
-            s.samples.retain(|s| inside(s.at) && !is_stale(s.value));
-            s.histograms.retain(|h| inside(h.at));
+            s.samples.retain(|s| in_window(s.timestamp_ms) && !is_stale(s.value));
+            s.histograms.retain(|h| in_window(h.timestamp_ms));
             s
         });
         Ok(QueryValue::Matrix(series.filter(|s| !s.is_empty()).collect()))
     }
 
     /// Adds an annotation for a part of the query, ignoring duplicates.
-    pub(crate) fn annotate(&self, at: &Node, is_warning: bool, text: String) {
+    pub(crate) fn annotate(&self, node: &Node, is_warning: bool, text: String) {
         let mut notes = self.annotations.borrow_mut();
         if notes.len() < ANNOTATIONS_MAX {
-            notes.insert(Annotation { at: at.span.start, is_warning, text });
+            notes.insert(Annotation { offset: node.span.start, is_warning, text });
         }
     }
 
     /// Warns if a quantile is not between 0 and 1.
-    pub(crate) fn check_quantile(&self, at: &Node, q: &[f64]) {
-        let bad = |q: &&f64| q.is_nan() || **q < 0.0 || **q > 1.0;
-        if let Some(q) = q.iter().find(bad) {
+    pub(crate) fn check_quantile(&self, node: &Node, q: &[f64]) {
+        let is_invalid = |q: &&f64| q.is_nan() || **q < 0.0 || **q > 1.0;
+        if let Some(q) = q.iter().find(is_invalid) {
             let q = aggregate::format_float(*q);
-            self.annotate(at, true, format!("quantile value should be between 0 and 1, got {q}"));
+            self.annotate(node, true, format!("quantile value should be between 0 and 1, got {q}"));
         }
     }
 
     /// Warns if a ratio is outside -1 to 1.
-    fn check_ratio(&self, at: &Node, ratios: &[f64]) {
+    fn check_ratio(&self, node: &Node, ratios: &[f64]) {
         if let Some(ratio) = ratios.iter().find(|ratio| ratio.abs() > 1.0) {
             let (got, max) = (aggregate::format_float(*ratio), ratio.signum());
             let text = "ratio value should be between -1 and 1";
-            self.annotate(at, true, format!("{text}, got {got}, capping to {max}"));
+            self.annotate(node, true, format!("{text}, got {got}, capping to {max}"));
         }
     }
 
@@ -374,8 +374,8 @@ impl Evaluator<'_> {
                 "query processing would load too many samples into memory in query execution";
             return Err(Error::execution(message));
         }
-        let held = self.charged.get().saturating_add(self.uncounted.get());
-        self.source.reserve(held).map_err(Error::execution)?;
+        let total = self.charged.get().saturating_add(self.uncounted.get());
+        self.source.reserve(total).map_err(Error::execution)?;
         if self.cancelled.get() || self.source.is_cancelled() {
             let message = "query timed out in expression evaluation".into();
             return Err(Error { kind: ErrorKind::Timeout, span: None, message });
@@ -383,7 +383,7 @@ impl Evaluator<'_> {
         Ok(())
     }
 
-    /// Reserves memory for a value of each series at each step, which takes half of a sample.
+    /// Reserves memory for one value per series and step. A value is half the size of a sample.
     fn reserve_columns(&self, series: usize, query: QueryRange) -> Result<(), Error> {
         let samples = series.saturating_mul(query.steps()) / 2;
         self.uncounted.set(self.uncounted.get().saturating_add(samples));
@@ -405,10 +405,10 @@ impl Evaluator<'_> {
 
     /// Counts a computed histogram against the limit. Over the limit it is dropped, and the next
     /// `charge` reports the error.
-    pub(crate) fn charge_histogram(&self, content: StepValue) -> StepValue {
-        match &content {
+    pub(crate) fn charge_histogram(&self, value: StepValue) -> StepValue {
+        match &value {
             StepValue::Histogram(h) if self.charge(h.weight()).is_err() => StepValue::Absent,
-            _ => content,
+            _ => value,
         }
     }
 
@@ -438,7 +438,7 @@ impl Evaluator<'_> {
                 text => text,
             }),
             Expr::Vector(selector) if selector.modifier == RangeModifier::Smoothed => {
-                Ok(Value::Vector(self.smoothed(node, selector, query)?))
+                Ok(Value::Vector(self.select_smoothed(node, selector, query)?))
             }
             Expr::Vector(selector) => Ok(Value::Vector(self.instant(selector, query)?)),
             Expr::Call { function, args } => {
@@ -459,14 +459,14 @@ impl Evaluator<'_> {
                 {
                     self.check_ratio(node, ratios);
                 }
-                let by = aggregate::AggregateSpec { op: *op, grouping, node: inner };
-                Ok(Value::Vector(self.aggregate(by, param, columns, query)?))
+                let spec = aggregate::AggregateSpec { op: *op, grouping, node: inner };
+                Ok(Value::Vector(self.aggregate(spec, param, columns, query)?))
             }
             Expr::Binary { op, left, right, returns_bool, matching } => {
                 let (left, right) = (self.value(left, query)?, self.value(right, query)?);
-                let by =
+                let spec =
                     binary::BinarySpec { op: *op, returns_bool: *returns_bool, matching, node };
-                self.binary(by, left, right)
+                self.binary(spec, left, right)
             }
             Expr::Matrix { .. } | Expr::Subquery { .. } => {
                 Err(Error::execution("a range vector cannot be used here"))
@@ -492,20 +492,20 @@ impl Evaluator<'_> {
     pub(crate) fn map(
         &self,
         columns: Vec<Column>,
-        with: impl Fn(f64) -> f64,
+        transform: impl Fn(f64) -> f64,
     ) -> Result<Vec<Column>, Error> {
-        self.map_steps(columns, |_, v| with(v))
+        self.map_steps(columns, |_, v| transform(v))
     }
 
     /// Like [`Evaluator::map`], but also passes the step index.
     pub(crate) fn map_steps(
         &self,
         columns: Vec<Column>,
-        with: impl Fn(usize, f64) -> f64,
+        transform: impl Fn(usize, f64) -> f64,
     ) -> Result<Vec<Column>, Error> {
         let mapped = columns.into_iter().map(|c| {
             let values = c.values.into_iter().enumerate();
-            let values = values.map(|(i, v)| if is_stale(v) { ABSENT } else { with(i, v) });
+            let values = values.map(|(i, v)| if is_stale(v) { ABSENT } else { transform(i, v) });
             Column::new(c.labels.without_name(), values.collect())
         });
         self.merge_columns(mapped.filter(|c| !c.is_empty()).collect())
@@ -521,8 +521,8 @@ impl Evaluator<'_> {
                     positions.insert(column.labels.clone(), merged.len());
                     merged.push(column);
                 }
-                Some(&at) => {
-                    if !merged[at].merge(column) {
+                Some(&index) => {
+                    if !merged[index].merge(column) {
                         let reason = "vector cannot contain metrics with the same labelset";
                         return Err(Error::execution(reason));
                     }
@@ -533,21 +533,21 @@ impl Evaluator<'_> {
     }
 
     /// Applies the `@` and `offset` modifiers to the time `step`.
-    pub(crate) fn apply_time(&self, when: &TimeModifiers, step: i64) -> i64 {
-        let at = match when.at {
+    pub(crate) fn apply_time(&self, modifiers: &TimeModifiers, step: i64) -> i64 {
+        let timestamp_ms = match modifiers.at {
             None => step,
             Some(AtModifier::Time(t)) => t,
             Some(AtModifier::Start) => self.outer.start,
             Some(AtModifier::End) => self.outer.end,
         };
-        at.saturating_sub(when.offset).clamp(-TIME_MAX, TIME_MAX)
+        timestamp_ms.saturating_sub(modifiers.offset).clamp(-TIME_MAX, TIME_MAX)
     }
 }
 
 /// Applies an operator to two floats. Returns `None` for a false comparison.
 pub(crate) fn apply_op(op: BinaryOp, a: f64, b: f64) -> Option<f64> {
     use BinaryOp::*;
-    let kept = |holds: bool| holds.then_some(a);
+    let keep_if = |holds: bool| holds.then_some(a);
     match op {
         Add => Some(a + b),
         Sub => Some(a - b),
@@ -559,12 +559,12 @@ pub(crate) fn apply_op(op: BinaryOp, a: f64, b: f64) -> Option<f64> {
         BitAnd => Some(bitwise(a, b, |a, b| a & b)),
         BitOr => Some(bitwise(a, b, |a, b| a | b)),
         BitXor => Some(bitwise(a, b, |a, b| a ^ b)),
-        Eq => kept(a == b),
-        Ne => kept(a != b),
-        Gt => kept(a > b),
-        Lt => kept(a < b),
-        Ge => kept(a >= b),
-        Le => kept(a <= b),
+        Eq => keep_if(a == b),
+        Ne => keep_if(a != b),
+        Gt => keep_if(a > b),
+        Lt => keep_if(a < b),
+        Ge => keep_if(a >= b),
+        Le => keep_if(a <= b),
         And | Or | Unless | TrimUpper | TrimLower => None,
     }
 }
@@ -572,10 +572,10 @@ pub(crate) fn apply_op(op: BinaryOp, a: f64, b: f64) -> Option<f64> {
 /// Applies a bitwise operator to non-negative, exactly representable integers; other operands give
 /// NaN. Not inlined, to keep the common operators small.
 #[inline(never)]
-fn bitwise(a: f64, b: f64, of: fn(u64, u64) -> u64) -> f64 {
+fn bitwise(a: f64, b: f64, op: fn(u64, u64) -> u64) -> f64 {
     const END: f64 = (1u64 << 53) as f64;
     let is_integral = |v: f64| (0.0..END).contains(&v) && v.fract() == 0.0;
-    if is_integral(a) && is_integral(b) { of(a as u64, b as u64) as f64 } else { f64::NAN }
+    if is_integral(a) && is_integral(b) { op(a as u64, b as u64) as f64 } else { f64::NAN }
 }
 
 #[cfg(test)]

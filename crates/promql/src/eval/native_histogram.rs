@@ -30,14 +30,14 @@ enum CombineOp {
 
 impl Evaluator<'_> {
     pub(super) fn warn_mismatch(&self, node: &Node, mix: Mismatch, labels: &Labels) {
-        let what = match mix {
+        let message = match mix {
             Mismatch::Floats => "encountered a mix of histograms and floats for",
             Mismatch::Layouts => {
                 "vector contains a mix of histograms with exponential and custom buckets schemas for"
             }
         };
         let name = quoted(labels.get(NAME));
-        self.annotate(node, true, format!("{what} metric name {name}"));
+        self.annotate(node, true, format!("{message} metric name {name}"));
     }
 
     /// Adds or subtracts a histogram and records any annotations.
@@ -46,9 +46,9 @@ impl Evaluator<'_> {
         node: &Node,
         to: &mut Histogram,
         other: &Histogram,
-        what: CombineOp,
+        op: CombineOp,
     ) -> Result<(), IncompatibleLayout> {
-        match what {
+        match op {
             CombineOp::Subtraction => {
                 self.annotate_combine(node, to.subtract(other)?, "subtraction")
             }
@@ -57,16 +57,16 @@ impl Evaluator<'_> {
         Ok(())
     }
 
-    fn annotate_combine(&self, node: &Node, notes: CombineNotes, what: &str) {
+    fn annotate_combine(&self, node: &Node, notes: CombineNotes, operation: &str) {
         if notes.hint_conflict {
             self.annotate(
                 node,
                 true,
-                format!("conflicting counter resets during histogram {what}"),
+                format!("conflicting counter resets during histogram {operation}"),
             );
         }
         if notes.bounds_reduced {
-            let text = format!("mismatched custom buckets were reconciled during {what}");
+            let text = format!("mismatched custom buckets were reconciled during {operation}");
             self.annotate(node, false, text);
         }
     }
@@ -108,11 +108,11 @@ impl Evaluator<'_> {
             return Ok(sum.divided(count));
         }
         // Scale by a power of two, which is exact, so that the sum stays finite.
-        let part = 0.5_f64.powf(count.log2().ceil());
-        let parts: Vec<_> =
-            histograms.iter().map(|h| Arc::new(Histogram::clone(h).scaled(part))).collect();
-        let sum = self.sum(node, &parts.iter().collect::<Vec<_>>())?;
-        Ok(sum.divided(count * part))
+        let scale = 0.5_f64.powf(count.log2().ceil());
+        let scaled: Vec<_> =
+            histograms.iter().map(|h| Arc::new(Histogram::clone(h).scaled(scale))).collect();
+        let sum = self.sum(node, &scaled.iter().collect::<Vec<_>>())?;
+        Ok(sum.divided(count * scale))
     }
 
     /// Aggregates a group that contains histograms, at one step.
@@ -176,7 +176,7 @@ impl Evaluator<'_> {
         b: StepValue,
     ) -> StepValue {
         use BinaryOp::{Add, Div, Eq, Mul, Ne, Sub, TrimLower, TrimUpper};
-        let kept = |holds: bool, h: Arc<Histogram>| match (spec.returns_bool, holds) {
+        let keep_if = |holds: bool, h: Arc<Histogram>| match (spec.returns_bool, holds) {
             (true, _) => StepValue::Float(f64::from(u8::from(holds))),
             (false, true) => StepValue::Histogram(h),
             (false, false) => StepValue::Absent,
@@ -196,9 +196,9 @@ impl Evaluator<'_> {
             }
             (Add | Sub, StepValue::Histogram(a), StepValue::Histogram(b)) => {
                 let mut result = Histogram::clone(&a);
-                let what =
+                let combine_op =
                     if spec.op == Sub { CombineOp::Subtraction } else { CombineOp::Addition };
-                match self.add(spec.node, &mut result, &b, what) {
+                match self.add(spec.node, &mut result, &b, combine_op) {
                     Ok(()) => {
                         if spec.op == Sub {
                             result.hint = ResetHint::Gauge;
@@ -218,8 +218,8 @@ impl Evaluator<'_> {
             (TrimUpper | TrimLower, StepValue::Histogram(h), StepValue::Float(v)) => {
                 Histogram::clone(&h).trimmed(v, spec.op == TrimUpper).into()
             }
-            (Eq, StepValue::Histogram(a), StepValue::Histogram(b)) => kept(a.same_data(&b), a),
-            (Ne, StepValue::Histogram(a), StepValue::Histogram(b)) => kept(!a.same_data(&b), a),
+            (Eq, StepValue::Histogram(a), StepValue::Histogram(b)) => keep_if(a.same_data(&b), a),
+            (Ne, StepValue::Histogram(a), StepValue::Histogram(b)) => keep_if(!a.same_data(&b), a),
             _ => {
                 let (op, (a, b)) = (spec.op.symbol(), kinds);
                 let text = format!(
@@ -239,14 +239,14 @@ impl Evaluator<'_> {
         node: &Node,
         query: QueryRange,
     ) -> Result<Vec<Column>, Error> {
-        let of = |h: &Histogram| match name {
+        let extract = |h: &Histogram| match name {
             "histogram_avg" => h.sum / h.count,
             "histogram_count" => h.count,
             "histogram_sum" => h.sum,
             "histogram_stddev" => h.variance().sqrt(),
             _ => h.variance(),
         };
-        let found = map_to_floats(&self.vector(node, query)?, |_, h| of(h));
+        let found = map_to_floats(&self.vector(node, query)?, |_, h| extract(h));
         self.merge_columns(found)
     }
 
@@ -311,7 +311,7 @@ impl Evaluator<'_> {
             for column in self.histogram_quantile(&args[0], columns.clone(), &q)? {
                 // The quantile may differ at each step.
                 let mut by_text = BTreeMap::<String, Column>::new();
-                for step in (0..q.len()).filter(|step| column.has(*step)) {
+                for step in (0..q.len()).filter(|step| column.has_value(*step)) {
                     let text = super::label_functions::open_metrics_number(q[step]);
                     if !by_text.contains_key(&text) {
                         self.charge(q.len())?;
@@ -335,11 +335,12 @@ impl Evaluator<'_> {
         describe: impl Fn(usize, &Histogram) -> Option<&'static str>,
     ) {
         for column in columns.iter().filter(|c| c.has_histograms()) {
-            let of = |step| column.histogram(step).filter(|h| h.has_nan());
-            let annotations = (0..column.values.len()).filter_map(|step| describe(step, of(step)?));
-            for what in annotations.collect::<BTreeSet<_>>() {
+            let nan_histogram_at = |step| column.histogram(step).filter(|h| h.has_nan());
+            let annotations =
+                (0..column.values.len()).filter_map(|step| describe(step, nan_histogram_at(step)?));
+            for annotation in annotations.collect::<BTreeSet<_>>() {
                 let name = metric_suffix(column.labels.get(NAME));
-                self.annotate(node, false, format!("input to {what}{name}"));
+                self.annotate(node, false, format!("input to {annotation}{name}"));
             }
         }
     }
@@ -359,10 +360,10 @@ impl Evaluator<'_> {
                 positions.entry(column.labels.clone()).or_default().push(i);
             }
             for column in &mut classic {
-                let same = positions.get(&column.labels).into_iter().flatten();
-                for &i in same {
+                let same_labels = positions.get(&column.labels).into_iter().flatten();
+                for &i in same_labels {
                     for step in 0..column.values.len() {
-                        if column.has(step) && native[i].has(step) {
+                        if column.has_value(step) && native[i].has_value(step) {
                             column.clear(step);
                             native[i].clear(step);
                             let text = "vector contains a mix of classic and native histograms";
@@ -392,20 +393,25 @@ impl Evaluator<'_> {
     ) -> StepValue {
         let Window { step, end, floats, histograms, .. } = *window;
         let count = floats.len() + histograms.len();
-        let newest = (floats.last().map(|s| s.at), histograms.last().map(|h| h.at));
-        let oldest = (floats.first().map(|s| s.at), histograms.first().map(|h| h.at));
-        let seconds = |at: Option<i64>| StepValue::Float(at.unwrap_or(0) as f64 / 1_000.0);
+        let last_times =
+            (floats.last().map(|s| s.timestamp_ms), histograms.last().map(|h| h.timestamp_ms));
+        let first_times =
+            (floats.first().map(|s| s.timestamp_ms), histograms.first().map(|h| h.timestamp_ms));
+        let seconds =
+            |timestamp: Option<i64>| StepValue::Float(timestamp.unwrap_or(0) as f64 / 1_000.0);
         match name {
             "count_over_time" => StepValue::Float(count as f64),
             "present_over_time" => StepValue::Float(1.0),
-            "last_over_time" if newest.0 > newest.1 => float_value(floats.last()),
+            "last_over_time" if last_times.0 > last_times.1 => float_value(floats.last()),
             "last_over_time" => histogram_value(histograms.last()),
-            "first_over_time" if oldest.0.is_some() && oldest.0 < oldest.1 => {
+            "first_over_time" if first_times.0.is_some() && first_times.0 < first_times.1 => {
                 float_value(floats.first())
             }
             "first_over_time" => histogram_value(histograms.first()),
-            "ts_of_last_over_time" => seconds(newest.0.max(newest.1)),
-            "ts_of_first_over_time" => seconds(oldest.0.into_iter().chain(oldest.1).min()),
+            "ts_of_last_over_time" => seconds(last_times.0.max(last_times.1)),
+            "ts_of_first_over_time" => {
+                seconds(first_times.0.into_iter().chain(first_times.1).min())
+            }
             "changes" => {
                 StepValue::Float(count_pairs(window, |a, b| a != b, |a, b| !a.same_data(b)))
             }
@@ -419,7 +425,7 @@ impl Evaluator<'_> {
                 self.warn_mismatch(node, Mismatch::Floats, labels);
                 StepValue::Absent
             }
-            "rate" | "increase" | "delta" => self.extrapolated(name, node, labels, window),
+            "rate" | "increase" | "delta" => self.extrapolate(name, node, labels, window),
             "sum_over_time" | "avg_over_time" => {
                 let values: Vec<&Arc<Histogram>> = histograms.iter().map(|h| &h.value).collect();
                 match self.sum_or_mean(node, &values, name == "avg_over_time") {
@@ -451,18 +457,23 @@ impl Evaluator<'_> {
         labels: &Labels,
         samples: &[HistogramSample],
     ) {
-        let gauge = |h: &HistogramSample| h.value.hint == ResetHint::Gauge;
-        let describe = match counter {
-            true if samples.iter().any(gauge) => "this native histogram metric is not a counter:",
-            false if !samples.first().is_some_and(gauge) || !samples.last().is_some_and(gauge) => {
+        let is_gauge = |h: &HistogramSample| h.value.hint == ResetHint::Gauge;
+        let message = match counter {
+            true if samples.iter().any(is_gauge) => {
+                "this native histogram metric is not a counter:"
+            }
+            false
+                if !samples.first().is_some_and(is_gauge)
+                    || !samples.last().is_some_and(is_gauge) =>
+            {
                 "this native histogram metric is not a gauge:"
             }
             _ => return,
         };
-        self.annotate(node, true, format!("{describe} {}", quoted(labels.get(NAME))));
+        self.annotate(node, true, format!("{message} {}", quoted(labels.get(NAME))));
     }
 
-    fn extrapolated(
+    fn extrapolate(
         &self,
         name: &str,
         node: &Node,
@@ -480,7 +491,8 @@ impl Evaluator<'_> {
         let initial = first.value.count;
         let zero = (counter && difference.count > 0.0 && initial >= 0.0)
             .then(|| initial / difference.count);
-        let sampled = SampleSpan { first: first.at, last: last.at, count: samples.len() };
+        let sampled =
+            SampleSpan { first: first.timestamp_ms, last: last.timestamp_ms, count: samples.len() };
         let factor = sampled.extrapolation(window.end, window.range, zero, name == "rate");
         difference.scaled(factor).into()
     }
@@ -494,14 +506,14 @@ impl Evaluator<'_> {
     ) -> Result<Histogram, IncompatibleLayout> {
         let [first, .., last] = samples else { return Err(IncompatibleLayout) };
         // If a reset follows the first sample, ignore that sample, including its layout.
-        let reset_at_once = counter && samples[1].value.is_reset_since(&first.value);
-        let nothing = Histogram {
+        let reset_after_first = counter && samples[1].value.is_reset_since(&first.value);
+        let empty = Histogram {
             schema: samples[1].value.schema,
             bounds: samples[1].value.bounds.clone(),
             zero_threshold: samples[1].value.zero_threshold,
             ..Histogram::default()
         };
-        let initial = if reset_at_once { &nothing } else { &*first.value };
+        let initial = if reset_after_first { &empty } else { &*first.value };
         let coarsest = if counter {
             samples[1..].iter().map(|h| h.value.schema).min().unwrap_or(initial.schema)
         } else {
@@ -510,7 +522,8 @@ impl Evaluator<'_> {
         if counter && samples[1..].iter().any(|h| h.value.is_custom() != initial.is_custom()) {
             return Err(IncompatibleLayout);
         }
-        let mut result = Histogram::clone(&last.value).reduced(coarsest.min(initial.schema));
+        let mut result =
+            Histogram::clone(&last.value).reduce_resolution(coarsest.min(initial.schema));
         // Conflicting reset hints are expected here, so suppress the warning.
         result.hint = ResetHint::Gauge;
         self.add(node, &mut result, initial, CombineOp::Subtraction)?;
@@ -535,10 +548,11 @@ impl Evaluator<'_> {
         labels: &Labels,
         window: &Window<'_>,
     ) -> StepValue {
-        let numbers = window.floats.iter().rev().take(2).map(|s| (s.at, None));
-        let histograms = window.histograms.iter().rev().take(2).map(|h| (h.at, Some(&h.value)));
+        let numbers = window.floats.iter().rev().take(2).map(|s| (s.timestamp_ms, None));
+        let histograms =
+            window.histograms.iter().rev().take(2).map(|h| (h.timestamp_ms, Some(&h.value)));
         let mut samples: Vec<(i64, Option<&Arc<Histogram>>)> = numbers.chain(histograms).collect();
-        samples.sort_by_key(|(at, _)| *at);
+        samples.sort_by_key(|(timestamp, _)| *timestamp);
         let [.., (initial, before), (ended, last)] = samples[..] else { return StepValue::Absent };
         let (before, last) = match (before, last) {
             (Some(before), Some(last)) => (before, last),
@@ -576,23 +590,26 @@ pub(super) fn metric_suffix(name: &str) -> String {
 }
 
 /// Maps each histogram to a float and drops metric names.
-fn map_to_floats(columns: &[Column], of: impl Fn(usize, &Histogram) -> f64) -> Vec<Column> {
-    let with = columns.iter().filter(|c| c.has_histograms());
+fn map_to_floats(columns: &[Column], to_float: impl Fn(usize, &Histogram) -> f64) -> Vec<Column> {
+    let histogram_columns = columns.iter().filter(|c| c.has_histograms());
     let column = |c: &Column| {
-        let at = |step| c.histogram(step).map(|h| of(step, h)).into();
-        let contents: Vec<StepValue> = (0..c.values.len()).map(at).collect();
-        Column::mixed(c.labels.without_name(), contents)
+        let value_at = |step| c.histogram(step).map(|h| to_float(step, h)).into();
+        let contents: Vec<StepValue> = (0..c.values.len()).map(value_at).collect();
+        Column::from_step_values(c.labels.without_name(), contents)
     };
-    with.map(column).collect()
+    histogram_columns.map(column).collect()
 }
 
-/// Like [`numbers`], but also returns the dropped names.
+/// Like [`map_to_floats`], but also returns the dropped names.
 fn named_floats(
     columns: &[Column],
-    of: impl Fn(usize, &Histogram) -> f64,
+    to_float: impl Fn(usize, &Histogram) -> f64,
 ) -> (Vec<Column>, Vec<String>) {
-    let with = columns.iter().filter(|c| c.has_histograms());
-    (map_to_floats(columns, of), with.map(|c| c.labels.get(NAME).to_owned()).collect())
+    let histogram_columns = columns.iter().filter(|c| c.has_histograms());
+    (
+        map_to_floats(columns, to_float),
+        histogram_columns.map(|c| c.labels.get(NAME).to_owned()).collect(),
+    )
 }
 
 fn float_value(sample: Option<&Sample>) -> StepValue {
@@ -608,20 +625,21 @@ fn histogram_value(sample: Option<&HistogramSample>) -> StepValue {
 fn count_pairs(
     window: &Window<'_>,
     on_floats: impl Fn(f64, f64) -> bool,
-    of_histograms: impl Fn(&Histogram, &Histogram) -> bool,
+    on_histograms: impl Fn(&Histogram, &Histogram) -> bool,
 ) -> f64 {
     enum Either<'a> {
         Number(f64),
         Histogram(&'a Histogram),
     }
-    let numbers = window.floats.iter().map(|s| (s.at, Either::Number(s.value)));
-    let histograms = window.histograms.iter().map(|h| (h.at, Either::Histogram(&h.value)));
+    let numbers = window.floats.iter().map(|s| (s.timestamp_ms, Either::Number(s.value)));
+    let histograms =
+        window.histograms.iter().map(|h| (h.timestamp_ms, Either::Histogram(&h.value)));
     let mut samples: Vec<(i64, Either<'_>)> = numbers.chain(histograms).collect();
-    samples.sort_by_key(|(at, _)| *at);
-    let differs = |pair: &&[(i64, Either<'_>)]| match (&pair[0].1, &pair[1].1) {
+    samples.sort_by_key(|(timestamp, _)| *timestamp);
+    let has_changed = |pair: &&[(i64, Either<'_>)]| match (&pair[0].1, &pair[1].1) {
         (Either::Number(a), Either::Number(b)) => on_floats(*a, *b) && !(a.is_nan() && b.is_nan()),
-        (Either::Histogram(a), Either::Histogram(b)) => of_histograms(a, b),
+        (Either::Histogram(a), Either::Histogram(b)) => on_histograms(a, b),
         _ => true,
     };
-    samples.windows(2).filter(differs).count() as f64
+    samples.windows(2).filter(has_changed).count() as f64
 }

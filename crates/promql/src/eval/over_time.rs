@@ -26,7 +26,7 @@ impl KahanSum {
         self.sum + self.compensation
     }
 
-    pub(super) fn of(values: impl IntoIterator<Item = f64>) -> f64 {
+    pub(super) fn total(values: impl IntoIterator<Item = f64>) -> f64 {
         let mut sum = KahanSum::default();
         values.into_iter().for_each(|v| sum.add(v));
         sum.get()
@@ -39,7 +39,7 @@ fn values(window: &[Sample]) -> impl Iterator<Item = f64> {
 
 /// Returns the mean, computed incrementally if the sum would overflow.
 pub(super) fn mean(values: &[f64]) -> f64 {
-    let sum = KahanSum::of(values.iter().copied());
+    let sum = KahanSum::total(values.iter().copied());
     if sum.is_finite() || values.iter().any(|v| !v.is_finite()) {
         return sum / values.len() as f64;
     }
@@ -114,7 +114,8 @@ pub(super) fn extrapolated_rate(
     }
     // Do not extrapolate a counter below zero.
     let zero = (counter && result > 0.0 && first.value >= 0.0).then(|| first.value / result);
-    let span = SampleSpan { first: first.at, last: last.at, count: window.len() };
+    let span =
+        SampleSpan { first: first.timestamp_ms, last: last.timestamp_ms, count: window.len() };
     Some(result * span.extrapolation(end, range, zero, per_second))
 }
 
@@ -159,13 +160,13 @@ impl SampleSpan {
 /// Computes `irate` or `idelta` from the last two samples.
 pub(super) fn instant_rate(window: &[Sample], rate: bool) -> Option<f64> {
     let [.., before, last] = window else { return None };
-    let passed = last.at - before.at;
-    if passed == 0 {
+    let elapsed_ms = last.timestamp_ms - before.timestamp_ms;
+    if elapsed_ms == 0 {
         return None;
     }
     let value =
         if rate && last.value < before.value { last.value } else { last.value - before.value };
-    Some(if rate { value / (passed as f64 / 1_000.0) } else { value })
+    Some(if rate { value / (elapsed_ms as f64 / 1_000.0) } else { value })
 }
 
 /// Returns the least-squares slope per second and the value at `origin`.
@@ -181,7 +182,7 @@ pub(super) fn linear_regression(window: &[Sample], origin: i64) -> Option<(f64, 
     // Use a single pass, because windows overlap and each sample is in many.
     let mut sums = [(); 4].map(|()| KahanSum::default());
     for sample in window {
-        let (x, y) = ((sample.at - origin) as f64 / 1_000.0, sample.value);
+        let (x, y) = ((sample.timestamp_ms - origin) as f64 / 1_000.0, sample.value);
         sums.iter_mut().zip([x, y, x * y, x * x]).for_each(|(sum, term)| sum.add(term));
     }
     let [sum_x, sum_y, sum_xy, sum_xx] = sums.map(|sum| sum.get());
@@ -198,7 +199,7 @@ pub(super) fn integral(window: &[Sample], strategy: Option<f64>) -> f64 {
     let mut sum = KahanSum::default();
     for pair in window.windows(2) {
         let (a, b) = (value(&pair[0]), value(&pair[1]));
-        let seconds = (pair[1].at - pair[0].at) as f64 / 1_000.0;
+        let seconds = (pair[1].timestamp_ms - pair[0].timestamp_ms) as f64 / 1_000.0;
         match strategy {
             Some(0.0) => sum.add(a * seconds),
             Some(1.0) => sum.add(b * seconds),
@@ -231,7 +232,7 @@ pub(super) fn holt_smoothing(window: &[Sample], factor: f64, trend_factor: f64) 
 pub(super) fn simple_over_time(name: &str, window: &[Sample]) -> Option<f64> {
     let all_values = || values(window).collect::<Vec<f64>>();
     let last = window.last()?;
-    let pairs = |differs: fn(f64, f64) -> bool| {
+    let count_pairs = |differs: fn(f64, f64) -> bool| {
         window.windows(2).filter(|p| differs(p[0].value, p[1].value)).count() as f64
     };
     // Any number replaces NaN.
@@ -244,10 +245,10 @@ pub(super) fn simple_over_time(name: &str, window: &[Sample]) -> Option<f64> {
         }
         best
     };
-    let time = |s: Sample| s.at as f64 / 1_000.0;
+    let time = |s: Sample| s.timestamp_ms as f64 / 1_000.0;
     Some(match name {
         "avg_over_time" => mean(&all_values()),
-        "sum_over_time" => KahanSum::of(values(window)),
+        "sum_over_time" => KahanSum::total(values(window)),
         "count_over_time" => window.len() as f64,
         "min_over_time" => best(|a, b| a < b).value,
         "max_over_time" => best(|a, b| a > b).value,
@@ -260,8 +261,8 @@ pub(super) fn simple_over_time(name: &str, window: &[Sample]) -> Option<f64> {
         "last_over_time" => last.value,
         "first_over_time" => window[0].value,
         "present_over_time" => 1.0,
-        "changes" => pairs(|a, b| a != b && !(a.is_nan() && b.is_nan())),
-        "resets" => pairs(|a, b| b < a),
+        "changes" => count_pairs(|a, b| a != b && !(a.is_nan() && b.is_nan())),
+        "resets" => count_pairs(|a, b| b < a),
         "mad_over_time" if values(window).any(f64::is_nan) => f64::NAN,
         "mad_over_time" => {
             let median = quantile(0.5, all_values());

@@ -41,7 +41,7 @@ pub(super) fn check(function: &str, node: &Node) -> Result<(), Error> {
     )))
 }
 
-/// A range, with the distance outside it in which samples count.
+/// A time range, with the lookback within which samples outside the range still count.
 #[derive(Clone, Copy)]
 struct RangeBounds {
     start: i64,
@@ -70,8 +70,8 @@ impl SampleIndices {
         let end = first + samples[first..].partition_point(|s| time_of(s) <= span.end);
         let before =
             first.checked_sub(1).filter(|i| time_of(&samples[*i]) > span.start - span.lookback);
-        let near = |s: &T| span.smoothed && time_of(s) <= span.end + span.lookback;
-        let after = samples.get(end).is_some_and(near).then_some(end);
+        let in_lookback = |s: &T| span.smoothed && time_of(s) <= span.end + span.lookback;
+        let after = samples.get(end).is_some_and(in_lookback).then_some(end);
         let has_samples = first < end || before.is_some() && after.is_some();
         has_samples.then_some(SampleIndices { before, first, end, after })
     }
@@ -84,18 +84,19 @@ impl SampleIndices {
 
 /// Interpolates between two samples. After a counter reset, starts from zero.
 fn interpolate(a: Sample, b: Sample, timestamp_ms: i64, counter: bool) -> f64 {
-    if timestamp_ms <= a.at || b.at == a.at {
+    if timestamp_ms <= a.timestamp_ms || b.timestamp_ms == a.timestamp_ms {
         return a.value;
     }
-    let part = (timestamp_ms - a.at) as f64 / (b.at - a.at) as f64;
+    let fraction =
+        (timestamp_ms - a.timestamp_ms) as f64 / (b.timestamp_ms - a.timestamp_ms) as f64;
     let from = if counter && b.value < a.value { 0.0 } else { a.value };
-    from + (b.value - from) * part
+    from + (b.value - from) * fraction
 }
 
 /// Collects a range's samples, with one added at each boundary.
 fn boundary_points(samples: &[Sample], span: RangeBounds, counter: bool, out: &mut Vec<Sample>) {
     out.clear();
-    let Some(found) = SampleIndices::locate(samples, span, |s| s.at) else { return };
+    let Some(found) = SampleIndices::locate(samples, span, |s| s.timestamp_ms) else { return };
     let left = match found.before {
         Some(i) if span.smoothed => interpolate(samples[i], samples[i + 1], span.start, counter),
         i => samples[i.unwrap_or(found.first)].value,
@@ -104,16 +105,17 @@ fn boundary_points(samples: &[Sample], span: RangeBounds, counter: bool, out: &m
         Some(i) => interpolate(samples[i - 1], samples[i], span.end, counter),
         None => samples[found.end - 1].value,
     };
-    let within = samples[found.first..found.end].iter().filter(|s| s.at < span.end);
-    out.push(Sample { at: span.start, value: left });
-    out.extend(within);
-    out.push(Sample { at: span.end, value: right });
+    let inner_samples =
+        samples[found.first..found.end].iter().filter(|s| s.timestamp_ms < span.end);
+    out.push(Sample { timestamp_ms: span.start, value: left });
+    out.extend(inner_samples);
+    out.push(Sample { timestamp_ms: span.end, value: right });
 }
 
 fn eval_points(name: &str, points: &[Sample], range: i64) -> Option<f64> {
     let (first, last) = (points.first()?, points.last()?);
-    let pairs = points.windows(2).filter(|pair| name != "delta" && pair[1].value < pair[0].value);
-    let change = || last.value - first.value + pairs.map(|pair| pair[0].value).sum::<f64>();
+    let resets = points.windows(2).filter(|pair| name != "delta" && pair[1].value < pair[0].value);
+    let change = || last.value - first.value + resets.map(|pair| pair[0].value).sum::<f64>();
     match name {
         "rate" => Some(change() / (range as f64 / 1_000.0)),
         "increase" | "delta" => Some(change()),
@@ -128,20 +130,21 @@ fn interpolate_histograms(
     timestamp_ms: i64,
     counter: bool,
 ) -> Result<(Histogram, bool), IncompatibleLayout> {
-    if timestamp_ms <= a.at || b.at == a.at {
+    if timestamp_ms <= a.timestamp_ms || b.timestamp_ms == a.timestamp_ms {
         return Ok((Histogram::clone(&a.value), false));
     }
     if a.value.is_custom() != b.value.is_custom() {
         return Err(IncompatibleLayout);
     }
-    let part = (timestamp_ms - a.at) as f64 / (b.at - a.at) as f64;
+    let fraction =
+        (timestamp_ms - a.timestamp_ms) as f64 / (b.timestamp_ms - a.timestamp_ms) as f64;
     let next = Histogram::clone(&b.value);
     if counter && next.is_reset_since(&a.value) {
-        return Ok((next.scaled(part), true));
+        return Ok((next.scaled(fraction), true));
     }
-    let increment = next.combined(&a.value, true).ok_or(IncompatibleLayout)?.scaled(part);
+    let increment = next.combine(&a.value, true).ok_or(IncompatibleLayout)?.scaled(fraction);
     let mut sum =
-        Histogram::clone(&a.value).combined(&increment, false).ok_or(IncompatibleLayout)?;
+        Histogram::clone(&a.value).combine(&increment, false).ok_or(IncompatibleLayout)?;
     sum.hint = a.value.hint;
     Ok((sum, false))
 }
@@ -152,13 +155,15 @@ fn histogram_points(
     span: RangeBounds,
     counter: bool,
 ) -> Result<Vec<HistogramSample>, IncompatibleLayout> {
-    let Some(found) = SampleIndices::locate(samples, span, |h| h.at) else { return Ok(Vec::new()) };
+    let Some(found) = SampleIndices::locate(samples, span, |h| h.timestamp_ms) else {
+        return Ok(Vec::new());
+    };
     // A reset hint refers to the preceding sample, which may be excluded here.
-    let hinted = |at: i64, mut value: Histogram, reset: bool| {
+    let with_hint = |timestamp: i64, mut value: Histogram, reset: bool| {
         if value.hint != ResetHint::Gauge {
             value.hint = if reset { ResetHint::Reset } else { ResetHint::NoReset };
         }
-        HistogramSample { at, value: value.into() }
+        HistogramSample { timestamp_ms: timestamp, value: value.into() }
     };
     let (left, is_reset) = match found.before {
         Some(i) if span.smoothed => {
@@ -167,17 +172,17 @@ fn histogram_points(
         Some(i) => (Histogram::clone(&samples[i].value), false),
         None => (Histogram::clone(&samples[found.first].value), true),
     };
-    let mut out = vec![HistogramSample { at: span.start, value: left.into() }];
+    let mut out = vec![HistogramSample { timestamp_ms: span.start, value: left.into() }];
     out.extend(samples[found.first..found.end].iter().cloned());
     if let Some(first) = out.get_mut(1).filter(|_| is_reset) {
-        *first = hinted(first.at, Histogram::clone(&first.value), false);
+        *first = with_hint(first.timestamp_ms, Histogram::clone(&first.value), false);
     }
     let (right, reset) = match found.after {
         Some(i) => interpolate_histograms(&samples[i - 1], &samples[i], span.end, counter)?,
         None => (Histogram::clone(&samples[found.end - 1].value), false),
     };
-    let counts = reset && !(is_reset && found.first == found.end);
-    out.push(hinted(span.end, right, counts));
+    let reset_at_end = reset && !(is_reset && found.first == found.end);
+    out.push(with_hint(span.end, right, reset_at_end));
     Ok(out)
 }
 
@@ -192,10 +197,10 @@ impl Evaluator<'_> {
             return Err(Error::execution("a range vector is expected"));
         };
         let (first, last) = self.time_bounds(&selector.time, query);
-        let window_at = self.limits.lookback;
-        let later = if selector.modifier == RangeModifier::Smoothed { window_at } else { 0 };
-        let from = first.saturating_sub(*range).saturating_sub(window_at) + 1;
-        let series = self.fetch(selector, from, last.saturating_add(later))?;
+        let lookback = self.limits.lookback;
+        let lookahead = if selector.modifier == RangeModifier::Smoothed { lookback } else { 0 };
+        let from = first.saturating_sub(*range).saturating_sub(lookback) + 1;
+        let series = self.fetch(selector, from, last.saturating_add(lookahead))?;
         Ok(self.build_windows(series, *range, &selector.time, query))
     }
 
@@ -217,8 +222,8 @@ impl Evaluator<'_> {
         self.reserve_columns(windows.series.len(), query)?;
         let Windows { series, range, ends } = windows;
         let (counter, mut buffer) = (name != "delta", Vec::new());
-        let pairs = matches!(name, "changes" | "resets");
-        let mut number = |samples: &[Sample], end: i64| {
+        let compares_pairs = matches!(name, "changes" | "resets");
+        let mut eval_floats = |samples: &[Sample], end: i64| {
             // Estimate this window's size from the previous one.
             if self.poll_cancelled(buffer.len()) {
                 return None;
@@ -226,30 +231,33 @@ impl Evaluator<'_> {
             boundary_points(samples, self.bounds(selector, range, end), counter, &mut buffer);
             eval_points(name, &buffer, range)
         };
-        let counts = matches!(name, "rate" | "increase");
+        let expects_counter = matches!(name, "rate" | "increase");
         let column = |s: Series| {
-            let labels = if counts { s.labels.clone() } else { s.labels.without_name() };
+            let labels = if expects_counter { s.labels.clone() } else { s.labels.without_name() };
             if s.histograms.is_empty() {
-                let values = ends.iter().map(|end| number(&s.samples, *end).unwrap_or(ABSENT));
+                let values = ends.iter().map(|end| eval_floats(&s.samples, *end).unwrap_or(ABSENT));
                 return Column::new(labels, values.collect());
             }
             let contents = ends.iter().enumerate().map(|(step, &end)| {
                 let span = self.bounds(selector, range, end);
-                let window =
-                    if pairs { changes_window(&s, span, step) } else { window_at(&s, span, step) };
+                let window = if compares_pairs {
+                    changes_window(&s, span, step)
+                } else {
+                    window_at(&s, span, step)
+                };
                 match (window.floats.is_empty(), window.histograms.is_empty()) {
                     (true, true) => StepValue::Absent,
-                    (false, true) if !pairs => number(&s.samples, end).into(),
+                    (false, true) if !compares_pairs => eval_floats(&s.samples, end).into(),
                     _ if self.poll_cancelled(window.histograms.len()) => StepValue::Absent,
                     _ => self
                         .charge_histogram(self.modified_histograms(name, node, &s, &window, span)),
                 }
             });
-            Column::mixed(labels, contents)
+            Column::from_step_values(labels, contents)
         };
         let columns = series.into_iter().map(column).filter(|c| !c.is_empty());
         let mut columns: Vec<Column> = columns.collect();
-        if counts {
+        if expects_counter {
             self.check_counters(node, &mut columns);
         }
         self.merge_columns(columns)
@@ -297,9 +305,9 @@ impl Evaluator<'_> {
         let Windows { series, range, ends } = self.modified_windows(node, query)?;
         let span = self.bounds(selector, range, ends[0]);
         let modify = |mut s: Series| {
-            let mut numbers = Vec::new();
-            boundary_points(&s.samples, span, false, &mut numbers);
-            s.samples = numbers;
+            let mut floats = Vec::new();
+            boundary_points(&s.samples, span, false, &mut floats);
+            s.samples = floats;
             s.histograms = histogram_points(&s.histograms, span, false).unwrap_or_default();
             s
         };
@@ -307,39 +315,42 @@ impl Evaluator<'_> {
     }
 
     /// Evaluates a smoothed instant selector by linear interpolation.
-    pub(super) fn smoothed(
+    pub(super) fn select_smoothed(
         &self,
         node: &Node,
         selector: &Selector,
         query: QueryRange,
     ) -> Result<Vec<Column>, Error> {
         let (first, last) = self.time_bounds(&selector.time, query);
-        let near = self.limits.lookback;
-        let found =
-            self.fetch(selector, first.saturating_sub(near) + 1, last.saturating_add(near))?;
+        let lookback = self.limits.lookback;
+        let found = self.fetch(
+            selector,
+            first.saturating_sub(lookback) + 1,
+            last.saturating_add(lookback),
+        )?;
         self.charge(found.len().saturating_mul(query.steps()))?;
-        let windows = self.build_windows(found, near, &selector.time, query);
+        let windows = self.build_windows(found, lookback, &selector.time, query);
         let column = |s: Series| {
-            let at = |at: &i64| {
-                let window_at = RangeBounds {
-                    start: *at - near,
-                    end: *at + near,
+            let value_at = |timestamp: &i64| {
+                let bounds = RangeBounds {
+                    start: *timestamp - lookback,
+                    end: *timestamp + lookback,
                     lookback: 0,
                     smoothed: false,
                 };
-                let window_at = self::window_at(&s, window_at, 0);
-                if !window_at.floats.is_empty() && !window_at.histograms.is_empty() {
+                let window = self::window_at(&s, bounds, 0);
+                if !window.floats.is_empty() && !window.histograms.is_empty() {
                     self.warn_mismatch(node, Mismatch::Floats, &s.labels);
                     return StepValue::Absent;
                 }
                 match (
-                    neighbors(window_at.floats, *at, |s| s.at),
-                    neighbors(window_at.histograms, *at, |h| h.at),
+                    neighbors(window.floats, *timestamp, |s| s.timestamp_ms),
+                    neighbors(window.histograms, *timestamp, |h| h.timestamp_ms),
                 ) {
-                    (Some((a, b)), _) => StepValue::Float(interpolate(*a, *b, *at, false)),
+                    (Some((a, b)), _) => StepValue::Float(interpolate(*a, *b, *timestamp, false)),
                     (None, Some((a, b))) => {
                         let counter = b.value.hint != ResetHint::Gauge;
-                        match interpolate_histograms(a, b, *at, counter) {
+                        match interpolate_histograms(a, b, *timestamp, counter) {
                             Ok((histogram, _)) => self.charge_histogram(histogram.into()),
                             Err(IncompatibleLayout) => {
                                 self.warn_mismatch(node, Mismatch::Layouts, &s.labels);
@@ -350,29 +361,29 @@ impl Evaluator<'_> {
                     (None, None) => StepValue::Absent,
                 }
             };
-            let contents: Vec<StepValue> = windows.ends.iter().map(at).collect();
-            Column::mixed(s.labels.clone(), contents)
+            let contents: Vec<StepValue> = windows.ends.iter().map(value_at).collect();
+            Column::from_step_values(s.labels.clone(), contents)
         };
         Ok(windows.series.into_iter().map(column).filter(|c| !c.is_empty()).collect())
     }
 }
 
-/// Returns the samples on both sides of `moment`. After the last sample its value persists; before
-/// the first there is none.
-fn neighbors<T>(samples: &[T], moment: i64, time_of: impl Fn(&T) -> i64) -> Option<(&T, &T)> {
-    let next = samples.partition_point(|s| time_of(s) <= moment);
+/// Returns the samples on both sides of `timestamp_ms`. After the last sample its value persists;
+/// before the first there is none.
+fn neighbors<T>(samples: &[T], timestamp_ms: i64, time_of: impl Fn(&T) -> i64) -> Option<(&T, &T)> {
+    let next = samples.partition_point(|s| time_of(s) <= timestamp_ms);
     let before = samples.get(next.checked_sub(1)?)?;
-    Some((before, samples.get(next).filter(|_| time_of(before) < moment).unwrap_or(before)))
+    Some((before, samples.get(next).filter(|_| time_of(before) < timestamp_ms).unwrap_or(before)))
 }
 
 /// Returns the float and histogram samples relevant to a range.
 fn window_at(series: &Series, span: RangeBounds, step: usize) -> Window<'_> {
     let mut floats: &[Sample] = &[];
     let mut histograms: &[HistogramSample] = &[];
-    if let Some(found) = SampleIndices::locate(&series.samples, span, |s| s.at) {
+    if let Some(found) = SampleIndices::locate(&series.samples, span, |s| s.timestamp_ms) {
         floats = found.slice(&series.samples);
     }
-    if let Some(found) = SampleIndices::locate(&series.histograms, span, |h| h.at) {
+    if let Some(found) = SampleIndices::locate(&series.histograms, span, |h| h.timestamp_ms) {
         histograms = found.slice(&series.histograms);
     }
     Window { step, end: span.end, range: span.end - span.start, floats, histograms }
@@ -381,16 +392,16 @@ fn window_at(series: &Series, span: RangeBounds, step: usize) -> Window<'_> {
 /// Returns the window for `changes` and `resets`: the samples in the range plus the latest one
 /// before it, whether float or histogram.
 fn changes_window(series: &Series, span: RangeBounds, step: usize) -> Window<'_> {
-    let (number, mut floats) = with_previous(&series.samples, span, |s| s.at);
-    let (histogram, mut histograms) = with_previous(&series.histograms, span, |h| h.at);
+    let (number, mut floats) = with_previous(&series.samples, span, |s| s.timestamp_ms);
+    let (histogram, mut histograms) = with_previous(&series.histograms, span, |h| h.timestamp_ms);
     if number.is_some() && number < histogram {
         floats = &floats[1..];
     }
     if histogram.is_some() && histogram < number {
         histograms = &histograms[1..];
     }
-    let before = usize::from(number.or(histogram).is_some());
-    if floats.len() + histograms.len() == before {
+    let previous_count = usize::from(number.or(histogram).is_some());
+    if floats.len() + histograms.len() == previous_count {
         (floats, histograms) = (&[], &[]);
     }
     Window { step, end: span.end, range: span.end - span.start, floats, histograms }

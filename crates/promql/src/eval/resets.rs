@@ -46,23 +46,23 @@ impl HistogramNeeds {
 impl Evaluator<'_> {
     /// Runs `evaluate` with the requirement for `node`'s subexpressions in effect.
     pub(super) fn with_needs<T>(&self, node: &Node, evaluate: impl FnOnce() -> T) -> T {
-        let before = self.needs.replace(self.needs.get().for_children(node));
+        let before = self.histogram_needs.replace(self.histogram_needs.get().for_children(node));
         let value = evaluate();
-        self.needs.set(before);
+        self.histogram_needs.set(before);
         value
     }
 
     /// Evaluates the inside of a subquery, which needs the buckets to find resets.
     pub(super) fn with_buckets<T>(&self, evaluate: impl FnOnce() -> T) -> T {
-        let before = self.needs.replace(HistogramNeeds::Buckets);
+        let before = self.histogram_needs.replace(HistogramNeeds::Buckets);
         let value = evaluate();
-        self.needs.set(before);
+        self.histogram_needs.set(before);
         value
     }
 
     /// Fills in unknown reset hints after the first histogram, in the cases where Prometheus does.
     pub(super) fn find_resets(&self, samples: &mut [HistogramSample]) {
-        if self.needs.get() != HistogramNeeds::Counts {
+        if self.histogram_needs.get() != HistogramNeeds::Counts {
             return;
         }
         let mut before: Option<Arc<_>> = None;

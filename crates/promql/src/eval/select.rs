@@ -23,9 +23,9 @@ impl Evaluator<'_> {
     }
 
     /// Returns a selector's first and last evaluation times.
-    pub(super) fn time_bounds(&self, when: &TimeModifiers, query: QueryRange) -> (i64, i64) {
-        let last = query.at(query.steps().saturating_sub(1));
-        (self.apply_time(when, query.start), self.apply_time(when, last))
+    pub(super) fn time_bounds(&self, modifiers: &TimeModifiers, query: QueryRange) -> (i64, i64) {
+        let last = query.step_time(query.steps().saturating_sub(1));
+        (self.apply_time(modifiers, query.start), self.apply_time(modifiers, last))
     }
 
     /// Selects the latest value within the lookback window, whose start is exclusive.
@@ -43,22 +43,27 @@ impl Evaluator<'_> {
         s: &Selector,
         query: QueryRange,
     ) -> Result<Vec<Column>, Error> {
-        let time = |s: &Sample| s.at as f64 / 1_000.0;
+        let time = |s: &Sample| s.timestamp_ms as f64 / 1_000.0;
         self.select_latest(s, query, time, |h| StepValue::Histogram(h.value.clone()))
     }
 
     /// Like [`Evaluator::instant`], but returns the sample timestamps in seconds.
     pub(super) fn timestamps(&self, s: &Selector, query: QueryRange) -> Result<Vec<Column>, Error> {
-        let seconds = |at: i64| at as f64 / 1_000.0;
-        self.select_latest(s, query, |s| seconds(s.at), |h| StepValue::Float(seconds(h.at)))
+        let seconds = |timestamp: i64| timestamp as f64 / 1_000.0;
+        self.select_latest(
+            s,
+            query,
+            |s| seconds(s.timestamp_ms),
+            |h| StepValue::Float(seconds(h.timestamp_ms)),
+        )
     }
 
     fn select_latest(
         &self,
         selector: &Selector,
         query: QueryRange,
-        of: impl Fn(&Sample) -> f64,
-        of_histogram: impl Fn(&HistogramSample) -> StepValue,
+        to_value: impl Fn(&Sample) -> f64,
+        on_histogram: impl Fn(&HistogramSample) -> StepValue,
     ) -> Result<Vec<Column>, Error> {
         let (first, last) = self.time_bounds(&selector.time, query);
         let lookback = self.limits.lookback;
@@ -67,26 +72,28 @@ impl Evaluator<'_> {
         self.charge(found.len().saturating_mul(steps))?;
         let column = |series: Series| {
             if !series.histograms.is_empty() {
-                let times = (0..steps).map(|step| self.apply_time(&selector.time, query.at(step)));
-                return latest_mixed(series, times, lookback, &of, &of_histogram);
+                let times =
+                    (0..steps).map(|step| self.apply_time(&selector.time, query.step_time(step)));
+                return latest_mixed(series, times, lookback, &to_value, &on_histogram);
             }
             let mut next = 0;
             let mut values = Vec::with_capacity(steps);
             for step in 0..steps {
-                let at = self.apply_time(&selector.time, query.at(step));
-                while series.samples.get(next).is_some_and(|s| s.at <= at) {
+                let timestamp_ms = self.apply_time(&selector.time, query.step_time(step));
+                while series.samples.get(next).is_some_and(|s| s.timestamp_ms <= timestamp_ms) {
                     next += 1;
                 }
                 let newest = next.checked_sub(1).map(|i| &series.samples[i]);
-                let fresh = newest.filter(|s| s.at > at - lookback && !is_stale(s.value));
-                values.push(fresh.map_or(ABSENT, &of));
+                let fresh = newest
+                    .filter(|s| s.timestamp_ms > timestamp_ms - lookback && !is_stale(s.value));
+                values.push(fresh.map_or(ABSENT, &to_value));
             }
             Column::new(series.labels, values)
         };
         let columns: Vec<Column> =
             found.into_iter().map(column).filter(|c| !c.is_empty()).collect();
         self.count_read(|| {
-            let steps = |c: &Column| (0..steps).filter(|step| c.has(*step)).count() as u64;
+            let steps = |c: &Column| (0..steps).filter(|step| c.has_value(*step)).count() as u64;
             columns.iter().map(steps).sum()
         });
         Ok(columns)
@@ -109,11 +116,11 @@ impl Evaluator<'_> {
                 let inner_query = QueryRange { start, end: last, step };
                 let series = match self.with_buckets(|| self.value(inner, inner_query))? {
                     Value::Vector(columns) => {
-                        let hintless = |mut column: Column| {
+                        let without_hints = |mut column: Column| {
                             column.clear_reset_hints();
                             column.into_series(inner_query)
                         };
-                        columns.into_iter().map(hintless).collect()
+                        columns.into_iter().map(without_hints).collect()
                     }
                     _ => return Err(Error::execution("a subquery needs an instant vector")),
                 };
@@ -127,15 +134,16 @@ impl Evaluator<'_> {
         &self,
         mut series: Vec<Series>,
         range: i64,
-        when: &TimeModifiers,
+        modifiers: &TimeModifiers,
         query: QueryRange,
     ) -> Windows {
         for entry in &mut series {
             entry.samples.retain(|s| !is_stale(s.value));
             entry.histograms.retain(|h| !h.value.is_stale());
         }
-        let ends = (0..query.steps()).map(|i| self.apply_time(when, query.at(i))).collect();
-        let windows = Windows { series, range, ends };
+        let window_ends =
+            (0..query.steps()).map(|i| self.apply_time(modifiers, query.step_time(i))).collect();
+        let windows = Windows { series, range, ends: window_ends };
         self.count_read(|| windows.sample_count());
         windows
     }
@@ -146,27 +154,34 @@ fn latest_mixed(
     series: Series,
     times: impl Iterator<Item = i64>,
     lookback: i64,
-    of: impl Fn(&Sample) -> f64,
-    of_histogram: impl Fn(&HistogramSample) -> StepValue,
+    to_value: impl Fn(&Sample) -> f64,
+    on_histogram: impl Fn(&HistogramSample) -> StepValue,
 ) -> Column {
     let Series { labels, samples, histograms } = series;
     let contents: Vec<StepValue> = times
-        .map(|at| {
-            let number = samples.partition_point(|s| s.at <= at).checked_sub(1);
-            let number = number.map(|i| &samples[i]).filter(|s| s.at > at - lookback);
-            let histogram = histograms.partition_point(|h| h.at <= at).checked_sub(1);
-            let histogram = histogram.map(|i| &histograms[i]).filter(|h| h.at > at - lookback);
+        .map(|timestamp| {
+            let number = samples.partition_point(|s| s.timestamp_ms <= timestamp).checked_sub(1);
+            let number =
+                number.map(|i| &samples[i]).filter(|s| s.timestamp_ms > timestamp - lookback);
+            let histogram =
+                histograms.partition_point(|h| h.timestamp_ms <= timestamp).checked_sub(1);
+            let histogram =
+                histogram.map(|i| &histograms[i]).filter(|h| h.timestamp_ms > timestamp - lookback);
             match (number, histogram) {
-                (Some(s), Some(h)) if s.at < h.at && !h.value.is_stale() => of_histogram(h),
-                (None, Some(h)) if !h.value.is_stale() => of_histogram(h),
-                (Some(s), h) if h.is_none_or(|h| h.at < s.at) && !is_stale(s.value) => {
-                    StepValue::Float(of(s))
+                (Some(s), Some(h)) if s.timestamp_ms < h.timestamp_ms && !h.value.is_stale() => {
+                    on_histogram(h)
+                }
+                (None, Some(h)) if !h.value.is_stale() => on_histogram(h),
+                (Some(s), h)
+                    if h.is_none_or(|h| h.timestamp_ms < s.timestamp_ms) && !is_stale(s.value) =>
+                {
+                    StepValue::Float(to_value(s))
                 }
                 _ => StepValue::Absent,
             }
         })
         .collect();
-    Column::mixed(labels, contents)
+    Column::from_step_values(labels, contents)
 }
 
 /// A range function's input for one series at one step.
@@ -181,26 +196,27 @@ pub(super) struct Window<'a> {
 impl Windows {
     /// Returns the total number of samples in all windows.
     fn sample_count(&self) -> u64 {
-        let of = |s: &Series| {
+        let count_samples = |s: &Series| {
             let (mut numbers, mut histograms) =
                 (SlidingWindow::default(), SlidingWindow::default());
             let window = |end: &i64| {
-                let numbers = numbers.advance(&s.samples, *end, self.range, |s| s.at);
-                let histograms = histograms.advance(&s.histograms, *end, self.range, |h| h.at);
+                let numbers = numbers.advance(&s.samples, *end, self.range, |s| s.timestamp_ms);
+                let histograms =
+                    histograms.advance(&s.histograms, *end, self.range, |h| h.timestamp_ms);
                 (numbers.len() + histograms.len()) as u64
             };
             self.ends.iter().map(window).sum::<u64>()
         };
-        self.series.iter().map(of).sum()
+        self.series.iter().map(count_samples).sum()
     }
 
-    /// Computes a value for each non-empty window, using `of_mixed` for those with histograms.
-    /// Drops metric names unless `named` is set.
+    /// Computes a value for each non-empty window, using `on_mixed` for those with histograms.
+    /// Drops metric names unless `keep_name` is set.
     pub(super) fn map_windows(
         self,
-        named: bool,
-        of: impl Fn(usize, &[Sample], i64) -> Option<f64>,
-        of_mixed: impl Fn(&crate::Labels, Window<'_>) -> StepValue,
+        keep_name: bool,
+        on_floats: impl Fn(usize, &[Sample], i64) -> Option<f64>,
+        on_mixed: impl Fn(&crate::Labels, Window<'_>) -> StepValue,
     ) -> Vec<Column> {
         let Windows { series, range, ends } = self;
         let column = |s: Series| {
@@ -208,24 +224,29 @@ impl Windows {
             if !s.histograms.is_empty() {
                 let mut histograms = SlidingWindow::default();
                 let contents = ends.iter().enumerate().map(|(step, &end)| {
-                    let floats = floats.advance(&s.samples, end, range, |s| s.at);
-                    let histograms = histograms.advance(&s.histograms, end, range, |h| h.at);
+                    let floats = floats.advance(&s.samples, end, range, |s| s.timestamp_ms);
+                    let histograms =
+                        histograms.advance(&s.histograms, end, range, |h| h.timestamp_ms);
                     match (floats.is_empty(), histograms.is_empty()) {
                         (true, true) => StepValue::Absent,
-                        (false, true) => of(step, floats, end).into(),
-                        _ => of_mixed(&s.labels, Window { step, end, range, floats, histograms }),
+                        (false, true) => on_floats(step, floats, end).into(),
+                        _ => on_mixed(&s.labels, Window { step, end, range, floats, histograms }),
                     }
                 });
                 let contents: Vec<StepValue> = contents.collect();
-                let labels = if named { s.labels } else { s.labels.without_name() };
-                return Column::mixed(labels, contents);
+                let labels = if keep_name { s.labels } else { s.labels.without_name() };
+                return Column::from_step_values(labels, contents);
             }
             let values = ends.iter().enumerate().map(|(step, &end)| {
-                let window = floats.advance(&s.samples, end, range, |s| s.at);
-                if window.is_empty() { ABSENT } else { of(step, window, end).unwrap_or(ABSENT) }
+                let window = floats.advance(&s.samples, end, range, |s| s.timestamp_ms);
+                if window.is_empty() {
+                    ABSENT
+                } else {
+                    on_floats(step, window, end).unwrap_or(ABSENT)
+                }
             });
             let values = values.collect();
-            Column::new(if named { s.labels } else { s.labels.without_name() }, values)
+            Column::new(if keep_name { s.labels } else { s.labels.without_name() }, values)
         };
         series.into_iter().map(column).filter(|c| !c.is_empty()).collect()
     }
@@ -244,12 +265,12 @@ impl SlidingWindow {
         samples: &'a [T],
         end: i64,
         range: i64,
-        at: impl Fn(&T) -> i64,
+        time_of: impl Fn(&T) -> i64,
     ) -> &'a [T] {
-        while samples.get(self.to).is_some_and(|s| at(s) <= end) {
+        while samples.get(self.to).is_some_and(|s| time_of(s) <= end) {
             self.to += 1;
         }
-        while self.from < self.to && at(&samples[self.from]) <= end - range {
+        while self.from < self.to && time_of(&samples[self.from]) <= end - range {
             self.from += 1;
         }
         &samples[self.from..self.to]

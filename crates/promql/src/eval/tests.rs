@@ -16,8 +16,8 @@ impl SeriesSource for Memory {
         let mut found: Vec<Series> =
             self.0.iter().filter(|s| all_match(matchers, &s.labels)).cloned().collect();
         for series in &mut found {
-            series.samples.retain(|s| (from..=to).contains(&s.at));
-            series.histograms.retain(|h| (from..=to).contains(&h.at));
+            series.samples.retain(|s| (from..=to).contains(&s.timestamp_ms));
+            series.histograms.retain(|h| (from..=to).contains(&h.timestamp_ms));
         }
         found.retain(|s| !s.is_empty());
         Ok(found)
@@ -29,12 +29,12 @@ impl SeriesSource for Memory {
 fn memory(lines: &[&str]) -> Memory {
     let series = |line: &&str| {
         let (selector, values) = line.split_once(" | ").expect("the separator is present");
-        let matchers = crate::parse_selector(selector).expect("a selector");
+        let matchers = crate::parse_selector(selector).unwrap();
         let labels = Labels::new(matchers.iter().map(|m| (&*m.name, &*m.value)));
         let values = values.split(' ').enumerate().filter(|(_, v)| *v != "_");
         let samples = values.map(|(i, v)| Sample {
-            at: i as i64 * 10_000,
-            value: if v == "stale" { STALE } else { v.parse().expect("a number") },
+            timestamp_ms: i as i64 * 10_000,
+            value: if v == "stale" { STALE } else { v.parse().unwrap() },
         });
         Series::new(labels, samples.collect())
     };
@@ -61,8 +61,7 @@ fn count_values_series_count_toward_sample_limit() {
     let node = parse("count(count_over_time(count_values(\"v\", vector(time()))[3h:1s]))");
     let limits = Limits { samples: 1_000_000, ..Limits::default() };
     let query = QueryRange::instant(1_000_000_000);
-    let refused =
-        evaluate(&node.expect("a query"), query, &CancelAfter(Cell::new(usize::MAX)), limits);
+    let refused = evaluate(&node.unwrap(), query, &CancelAfter(Cell::new(usize::MAX)), limits);
     assert!(refused.expect_err("too much").message.contains("too many samples"));
 }
 
@@ -87,10 +86,13 @@ struct Small(usize);
 
 impl SeriesSource for Small {
     fn select(&self, _: &[Matcher], _: i64, _: i64) -> Result<Vec<Series>, String> {
-        let one = |n: usize| {
-            Series::new(Labels::new([("n", n.to_string())]), vec![Sample { at: 0, value: 1.0 }])
+        let make_series = |n: usize| {
+            Series::new(
+                Labels::new([("n", n.to_string())]),
+                vec![Sample { timestamp_ms: 0, value: 1.0 }],
+            )
         };
-        Ok((0..100).map(one).collect())
+        Ok((0..100).map(make_series).collect())
     }
 
     fn reserve(&self, samples: usize) -> Result<(), String> {
@@ -100,7 +102,7 @@ impl SeriesSource for Small {
 
 #[test]
 fn the_results_of_range_functions_need_memory() {
-    let node = parse("count_over_time(m[1s])").expect("a query");
+    let node = parse("count_over_time(m[1s])").unwrap();
     let query = QueryRange { start: 0, end: 999_000, step: 1_000 };
     let run = |samples| evaluate(&node, query, &Small(samples), Limits::default());
     assert!(run(60_000).is_ok());
@@ -112,7 +114,7 @@ fn query_times_out_while_iterating_windows() {
     // The sample limit does not apply while iterating these 86,400 windows of 86,400 samples each.
     let inner = "max_over_time(vector(time())[1d:1s])[1d:1s]";
     for query in [format!("max_over_time({inner})"), inner.to_owned()] {
-        let node = parse(&query).expect("a query");
+        let node = parse(&query).unwrap();
         let source = CancelAfter(Cell::new(100));
         let given_up =
             evaluate(&node, QueryRange::instant(1_000_000_000), &source, Limits::default());
@@ -121,7 +123,7 @@ fn query_times_out_while_iterating_windows() {
 }
 
 fn format_value(answer: QueryValue) -> Vec<String> {
-    let of = |s: Series| {
+    let format_series = |s: Series| {
         let values: Vec<String> = s.samples.iter().map(|s| format!("{}", s.value)).collect();
         format!("{} {}", s.labels, values.join(" "))
     };
@@ -129,9 +131,9 @@ fn format_value(answer: QueryValue) -> Vec<String> {
         QueryValue::Scalar(values) => values.iter().map(f64::to_string).collect(),
         QueryValue::Text(text) => vec![text],
         QueryValue::Vector(series) | QueryValue::Matrix(series) => {
-            let mut all: Vec<String> = series.into_iter().map(of).collect();
-            all.sort();
-            all
+            let mut lines: Vec<String> = series.into_iter().map(format_series).collect();
+            lines.sort();
+            lines
         }
     }
 }
@@ -274,8 +276,8 @@ fn parse_errors_include_the_position() {
     ] {
         assert_eq!(parse(query).expect_err(query).to_string(), reported, "{query}");
     }
-    let deep = "(".repeat(100_000);
-    assert!(parse(&deep).expect_err("too deep").to_string().contains("nests deeper"));
+    let nested = "(".repeat(100_000);
+    assert!(parse(&nested).expect_err("too deep").to_string().contains("nests deeper"));
 }
 
 #[test]
@@ -313,11 +315,11 @@ fn annotations_include_the_position() {
         let (_, notes) =
             evaluate_annotated(&node, QueryRange::instant(30_000), &m, Limits::default())
                 .unwrap_or_else(|e| panic!("{query}: {e}"));
-        let one = |n: Annotation| {
+        let format_note = |n: Annotation| {
             let kind = if n.is_warning { "warning" } else { "info" };
-            format!("{kind} {}: {}", crate::line_column(query, n.at), n.text)
+            format!("{kind} {}: {}", crate::line_column(query, n.offset), n.text)
         };
-        notes.into_iter().map(one).collect::<Vec<_>>()
+        notes.into_iter().map(format_note).collect::<Vec<_>>()
     };
     assert!(
         reported("sum(rate(a_total[30s])) + histogram_quantile(0.9, a_total{le=\"1\"})").is_empty()

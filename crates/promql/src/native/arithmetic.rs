@@ -8,7 +8,7 @@ use std::borrow::Cow;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IncompatibleLayout;
 
-/// Conditions worth an annotation that arose in an addition.
+/// Conditions that arose in an addition and need an annotation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct CombineNotes {
     /// The reset hints conflict: one operand was reset and the other was not.
@@ -17,10 +17,10 @@ pub(crate) struct CombineNotes {
     pub bounds_reduced: bool,
 }
 
-/// Maps a bucket index to a schema that is `by` levels coarser.
-fn coarser_index(index: i32, by: u32) -> i32 {
+/// Maps a bucket index to a schema that is `shift` levels coarser.
+fn coarser_index(index: i32, shift: u32) -> i32 {
     // A larger shift would also leave only the sign.
-    (index.wrapping_sub(1) >> by.min(31)).wrapping_add(1)
+    (index.wrapping_sub(1) >> shift.min(31)).wrapping_add(1)
 }
 
 /// Sums buckets with equal indices. The input must be sorted.
@@ -35,24 +35,24 @@ fn sum_by_index(buckets: impl IntoIterator<Item = (i32, f64)>) -> Vec<(i32, f64)
     sums
 }
 
-/// Merges `others` into `to`, combining counts with `of`. Works in place when the indices match, as
-/// they usually do within a series.
+/// Merges `others` into `to`, combining counts with `combine`. Works in place when the indices
+/// match, as they usually do within a series.
 pub(super) fn join(
     to: &mut Vec<(i32, f64)>,
     others: &[(i32, f64)],
-    mut of: impl FnMut(i32, f64, f64) -> f64,
+    mut combine: impl FnMut(i32, f64, f64) -> f64,
 ) {
     if to.len() == others.len() && to.iter().zip(others).all(|(a, b)| a.0 == b.0) {
-        to.iter_mut().zip(others).for_each(|(a, b)| a.1 = of(a.0, a.1, b.1));
+        to.iter_mut().zip(others).for_each(|(a, b)| a.1 = combine(a.0, a.1, b.1));
     } else if !others.is_empty() {
-        *to = merge_buckets(to, others, of);
+        *to = merge_buckets(to, others, combine);
     }
 }
 
 fn merge_buckets(
     a: &[(i32, f64)],
     b: &[(i32, f64)],
-    mut of: impl FnMut(i32, f64, f64) -> f64,
+    mut combine: impl FnMut(i32, f64, f64) -> f64,
 ) -> Vec<(i32, f64)> {
     let mut merged = Vec::with_capacity(a.len().max(b.len()));
     let (mut a, mut b) = (a.iter().peekable(), b.iter().peekable());
@@ -65,7 +65,7 @@ fn merge_buckets(
         };
         let left = a.next_if(|x| x.0 == index).map_or(0.0, |x| x.1);
         let right = b.next_if(|x| x.0 == index).map_or(0.0, |x| x.1);
-        merged.push((index, of(index, left, right)));
+        merged.push((index, combine(index, left, right)));
     }
 }
 
@@ -77,12 +77,13 @@ fn common_bounds(a: &[f64], b: &[f64]) -> Vec<f64> {
 impl Histogram {
     /// Reduces the resolution to `schema`. Does nothing unless that is a coarser exponential
     /// schema.
-    pub fn reduced(mut self, schema: i32) -> Histogram {
+    pub fn reduce_resolution(mut self, schema: i32) -> Histogram {
         if self.schema > schema && self.schema != CUSTOM_SCHEMA && schema != CUSTOM_SCHEMA {
-            let by = self.schema.abs_diff(schema);
+            let shift = self.schema.abs_diff(schema);
             for buckets in [&mut self.positive, &mut self.negative] {
-                *buckets =
-                    sum_by_index(buckets.iter().map(|(i, count)| (coarser_index(*i, by), *count)));
+                *buckets = sum_by_index(
+                    buckets.iter().map(|(i, count)| (coarser_index(*i, shift), *count)),
+                );
             }
             self.schema = schema;
         }
@@ -91,11 +92,12 @@ impl Histogram {
 
     /// Merges custom buckets into `bounds`, a subset of the current bounds.
     fn with_bounds(mut self, bounds: &[f64]) -> Histogram {
-        let place = |index: i32| match self.bounds.get(index.max(0) as usize) {
+        let map_index = |index: i32| match self.bounds.get(index.max(0) as usize) {
             Some(bound) => bounds.partition_point(|b| b < bound) as i32,
             None => bounds.len() as i32,
         };
-        self.positive = sum_by_index(self.positive.iter().map(|(i, count)| (place(*i), *count)));
+        self.positive =
+            sum_by_index(self.positive.iter().map(|(i, count)| (map_index(*i), *count)));
         self.bounds = bounds.to_vec();
         self
     }
@@ -108,11 +110,12 @@ impl Histogram {
             let (mut count, before) = (self.zero_count, zero_width);
             for buckets in [&self.positive, &self.negative] {
                 let inner = |index: i32| bound(index.saturating_sub(1), self.schema);
-                for &(index, of) in buckets.iter().take_while(|b| inner(b.0) < zero_width) {
-                    count += of;
+                for &(index, bucket_count) in buckets.iter().take_while(|b| inner(b.0) < zero_width)
+                {
+                    count += bucket_count;
                     let outer = bound(index, self.schema);
                     if outer > zero_width {
-                        if of != 0.0 {
+                        if bucket_count != 0.0 {
                             zero_width = outer;
                         }
                         break;
@@ -175,8 +178,8 @@ impl Histogram {
             self.widen_zero(other.zero_threshold);
         }
         let schema = self.schema.min(other.schema);
-        *self = std::mem::take(self).reduced(schema);
-        Ok((notes, Cow::Owned(other.reduced(schema))))
+        *self = std::mem::take(self).reduce_resolution(schema);
+        Ok((notes, Cow::Owned(other.reduce_resolution(schema))))
     }
 
     /// Adopts the layout of `other`, which must not be finer.
@@ -187,14 +190,14 @@ impl Histogram {
         if self.zero_threshold != other.zero_threshold {
             let (zero_width, schema) = (other.zero_threshold, self.schema);
             for buckets in [&mut self.positive, &mut self.negative] {
-                let within =
+                let absorbed =
                     buckets.partition_point(|(index, _)| bound(*index, schema) <= zero_width);
-                self.zero_count += buckets.drain(..within).map(|(_, count)| count).sum::<f64>();
+                self.zero_count += buckets.drain(..absorbed).map(|(_, count)| count).sum::<f64>();
             }
             self.zero_threshold = zero_width;
         }
         if self.schema != other.schema {
-            *self = std::mem::take(self).reduced(other.schema);
+            *self = std::mem::take(self).reduce_resolution(other.schema);
         }
     }
 
@@ -218,7 +221,7 @@ impl Histogram {
     }
 
     /// Returns the sum or difference, or `None` if only one operand has custom buckets.
-    pub fn combined(mut self, other: &Histogram, subtract: bool) -> Option<Histogram> {
+    pub fn combine(mut self, other: &Histogram, subtract: bool) -> Option<Histogram> {
         self.add_scaled(other, if subtract { -1.0 } else { 1.0 }).ok().map(|_| self)
     }
 
@@ -234,10 +237,10 @@ impl Histogram {
     }
 
     /// Applies a function to every count and to the sum.
-    fn map_counts(&mut self, of: impl Fn(f64) -> f64) {
+    fn map_counts(&mut self, transform: impl Fn(f64) -> f64) {
         let buckets = self.positive.iter_mut().chain(&mut self.negative).map(|(_, count)| count);
         let counts = buckets.chain([&mut self.zero_count, &mut self.count, &mut self.sum]);
-        counts.for_each(|count| *count = of(*count));
+        counts.for_each(|count| *count = transform(*count));
     }
 
     /// Returns whether all counts and the sum are finite.
@@ -255,12 +258,12 @@ impl Histogram {
         self
     }
 
-    pub(crate) fn divided(mut self, by: f64) -> Histogram {
-        self.map_counts(|count| count / by);
-        if by == 0.0 {
+    pub(crate) fn divided(mut self, divisor: f64) -> Histogram {
+        self.map_counts(|count| count / divisor);
+        if divisor == 0.0 {
             self.positive.clear();
             self.negative.clear();
-        } else if by < 0.0 {
+        } else if divisor < 0.0 {
             self.hint = ResetHint::Gauge;
         }
         self
@@ -275,18 +278,18 @@ impl Histogram {
 
     /// Returns whether both have the same observations in the same buckets.
     pub fn same_data(&self, other: &Histogram) -> bool {
-        let number = |a: f64, b: f64| a == b || a.is_nan() && b.is_nan();
-        let filled = |buckets: &[(i32, f64)]| -> Vec<(i32, f64)> {
+        let same_float = |a: f64, b: f64| a == b || a.is_nan() && b.is_nan();
+        let non_empty = |buckets: &[(i32, f64)]| -> Vec<(i32, f64)> {
             buckets.iter().filter(|(_, count)| *count != 0.0).copied().collect()
         };
         self.schema == other.schema
             && self.bounds == other.bounds
             && self.zero_threshold == other.zero_threshold
-            && number(self.zero_count, other.zero_count)
-            && number(self.count, other.count)
-            && number(self.sum, other.sum)
-            && filled(&self.positive) == filled(&other.positive)
-            && filled(&self.negative) == filled(&other.negative)
+            && same_float(self.zero_count, other.zero_count)
+            && same_float(self.count, other.count)
+            && same_float(self.sum, other.sum)
+            && non_empty(&self.positive) == non_empty(&other.positive)
+            && non_empty(&self.negative) == non_empty(&other.negative)
     }
 
     /// Returns whether the counter was reset since `before`.
@@ -315,7 +318,7 @@ impl Histogram {
         if before.zero_threshold != self.zero_threshold || self.zero_count < before.zero_count {
             return true;
         }
-        let before = before.reduced(self.schema);
+        let before = before.reduce_resolution(self.schema);
         any_decreased(&self.positive, &before.positive)
             || any_decreased(&self.negative, &before.negative)
     }
@@ -325,6 +328,6 @@ impl Histogram {
 fn any_decreased(now: &[(i32, f64)], before: &[(i32, f64)]) -> bool {
     before.iter().any(|(index, count)| {
         let found = now.binary_search_by_key(index, |(i, _)| *i);
-        found.map_or(0.0, |at| now[at].1) < *count
+        found.map_or(0.0, |pos| now[pos].1) < *count
     })
 }

@@ -7,7 +7,7 @@ impl Histogram {
     /// Tightens a bucket's bounds. The zero bucket starts at zero if there are only positive
     /// buckets, and ends there if there are only negative ones. A custom bucket without a lower
     /// bound starts at zero if its upper bound is positive.
-    pub(super) fn tightened(&self, mut bucket: Bucket) -> Bucket {
+    pub(super) fn tighten_bounds(&self, mut bucket: Bucket) -> Bucket {
         if self.is_custom() {
             if bucket.lower == f64::NEG_INFINITY && bucket.upper > 0.0 {
                 bucket.lower = 0.0;
@@ -28,8 +28,8 @@ impl Histogram {
 
     /// Returns whether some observations were NaN, and so are in no bucket.
     pub(crate) fn has_nan(&self) -> bool {
-        let found = || self.buckets().map(|bucket| bucket.count).sum::<f64>();
-        self.sum.is_nan() && !self.is_custom() && found() < self.count
+        let bucket_total = || self.buckets().map(|bucket| bucket.count).sum::<f64>();
+        self.sum.is_nan() && !self.is_custom() && bucket_total() < self.count
     }
 
     pub(crate) fn quantile(&self, q: f64) -> f64 {
@@ -46,17 +46,17 @@ impl Histogram {
         let upwards = self.sum.is_nan() || q < 0.5;
         let mut rank = if upwards { q * self.count } else { (1.0 - q) * self.count };
         let (mut count, mut last) = (0.0, None);
-        let mut reaches = |bucket: Bucket| {
+        let mut reaches_rank = |bucket: Bucket| {
             count += bucket.count;
             last = Some(bucket);
             count >= rank
         };
         let _ = if upwards {
-            self.buckets().any(&mut reaches)
+            self.buckets().any(&mut reaches_rank)
         } else {
-            self.buckets().rev().any(&mut reaches)
+            self.buckets().rev().any(&mut reaches_rank)
         };
-        let Some(bucket) = last.map(|bucket| self.tightened(bucket)) else { return f64::NAN };
+        let Some(bucket) = last.map(|bucket| self.tighten_bounds(bucket)) else { return f64::NAN };
         if self.is_custom() && bucket.lower == f64::NEG_INFINITY {
             return bucket.upper;
         }
@@ -104,7 +104,7 @@ impl Histogram {
     /// Estimates the number of observations below `value`.
     fn rank(&self, value: f64) -> f64 {
         let mut rank = 0f64;
-        for bucket in self.buckets().map(|bucket| self.tightened(bucket)) {
+        for bucket in self.buckets().map(|bucket| self.tighten_bounds(bucket)) {
             if bucket.lower >= value {
                 return rank.min(self.count);
             }
@@ -130,7 +130,7 @@ impl Histogram {
     /// Estimates the variance, placing each observation at its bucket's midpoint.
     pub(crate) fn variance(&self) -> f64 {
         let mean = self.sum / self.count;
-        let of = |bucket: Bucket| {
+        let squared_deviation = |bucket: Bucket| {
             let middle = if self.is_custom() {
                 (bucket.lower + bucket.upper) / 2.0
             } else if self.is_linear(&bucket) {
@@ -140,6 +140,6 @@ impl Histogram {
             };
             bucket.count * (middle - mean) * (middle - mean)
         };
-        self.buckets().map(of).sum::<f64>() / self.count
+        self.buckets().map(squared_deviation).sum::<f64>() / self.count
     }
 }

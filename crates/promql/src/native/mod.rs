@@ -65,7 +65,7 @@ pub struct Histogram {
 #[derive(Clone, Debug, PartialEq)]
 pub struct HistogramSample {
     /// Unix time, in ms.
-    pub at: i64,
+    pub timestamp_ms: i64,
     /// The histogram.
     pub value: Arc<Histogram>,
 }
@@ -115,7 +115,7 @@ pub(crate) fn bound(index: i32, schema: i32) -> f64 {
     if schema <= 0 {
         let exponent = i64::from(index) << -schema;
         // The last finite bucket extends to the largest float.
-        return if exponent == 1_024 { f64::MAX } else { power(exponent) };
+        return if exponent == 1_024 { f64::MAX } else { pow2(exponent) };
     }
     let exponent = i64::from(index >> schema);
     let part = index & ((1 << schema) - 1);
@@ -123,10 +123,10 @@ pub(crate) fn bound(index: i32, schema: i32) -> f64 {
         return f64::MAX;
     }
     let fraction = (f64::from(part) / f64::from(1 << schema)).exp2();
-    fraction * power(exponent)
+    fraction * pow2(exponent)
 }
 
-fn power(exponent: i64) -> f64 {
+fn pow2(exponent: i64) -> f64 {
     f64::exp2(exponent.clamp(-2_000, 2_000) as f64)
 }
 
@@ -275,12 +275,12 @@ impl Histogram {
             if indices.len() + span.length as usize > BUCKETS_MAX || i > BUCKETS_MAX {
                 return invalid(format!("more than {BUCKETS_MAX} buckets"));
             }
-            let begin = next.checked_add(span.offset);
-            let end = begin.and_then(|begin| begin.checked_add_unsigned(span.length));
-            let (Some(begin), Some(end)) = (begin, end) else {
+            let start = next.checked_add(span.offset);
+            let end = start.and_then(|start| start.checked_add_unsigned(span.length));
+            let (Some(start), Some(end)) = (start, end) else {
                 return invalid("bucket index overflow");
             };
-            indices.extend(begin..end);
+            indices.extend(start..end);
             next = end;
         }
         Ok(indices)

@@ -22,13 +22,13 @@ fn rounding_error(a: f64, b: f64, sum: f64) -> f64 {
     }
 }
 
-fn add(sum: &mut f64, lost: &mut f64, value: f64) {
+fn add(sum: &mut f64, compensation: &mut f64, value: f64) {
     let next = *sum + value;
-    *lost += rounding_error(*sum, value, next);
+    *compensation += rounding_error(*sum, value, next);
     *sum = next;
 }
 
-fn add_all(sum: &mut Vec<(i32, f64)>, lost: &mut Vec<(i32, f64)>, values: &[(i32, f64)]) {
+fn add_all(sum: &mut Vec<(i32, f64)>, compensation: &mut Vec<(i32, f64)>, values: &[(i32, f64)]) {
     let mut errors = Vec::new();
     join(sum, values, |index, a, b| {
         let next = a + b;
@@ -38,7 +38,7 @@ fn add_all(sum: &mut Vec<(i32, f64)>, lost: &mut Vec<(i32, f64)>, values: &[(i32
         }
         next
     });
-    join(lost, &errors, |_, a, b| a + b);
+    join(compensation, &errors, |_, a, b| a + b);
 }
 
 impl HistogramSum {

@@ -36,13 +36,13 @@ fn display_shows_bucket_bounds() {
 
 #[test]
 fn invalid_histograms_fail_validation() {
-    let good = read("{{schema:0 count:5 sum:18 z_bucket:1 buckets:[2 0 1] n_buckets:[1]}}");
-    assert_eq!(good.check(), Ok(()));
-    let refused = |change: fn(&mut Histogram), why: &str| {
-        let mut bad = good.clone();
-        change(&mut bad);
-        let message = bad.check().expect_err(why).to_string();
-        assert!(message.contains(why), "{message} / {why}");
+    let valid = read("{{schema:0 count:5 sum:18 z_bucket:1 buckets:[2 0 1] n_buckets:[1]}}");
+    assert_eq!(valid.check(), Ok(()));
+    let refused = |change: fn(&mut Histogram), expected: &str| {
+        let mut invalid = valid.clone();
+        change(&mut invalid);
+        let message = invalid.check().expect_err(expected).to_string();
+        assert!(message.contains(expected), "{message} / {expected}");
     };
     refused(|h| h.schema = 9, "schema");
     refused(|h| h.count = 4.0, "observations");
@@ -68,8 +68,8 @@ fn invalid_histograms_fail_validation() {
 fn spans_and_bucket_indexes_round_trip() {
     let buckets = [(-3, 1.0), (-2, 1.0), (1, 2.0), (2, 2.0), (9, 1.0)];
     let spans = Histogram::spans(&buckets);
-    let plain: Vec<(i32, u32)> = spans.iter().map(|s| (s.offset, s.length)).collect();
-    assert_eq!(plain, [(-3, 2), (2, 2), (6, 1)]);
+    let layout: Vec<(i32, u32)> = spans.iter().map(|s| (s.offset, s.length)).collect();
+    assert_eq!(layout, [(-3, 2), (2, 2), (6, 1)]);
     assert_eq!(Histogram::indices(spans), Ok(buckets.map(|(i, _)| i).to_vec()));
     let span = |offset, length| BucketSpan { offset, length };
     for bad in [
@@ -202,8 +202,8 @@ proptest! {
     fn quantiles_and_fractions_undo_each_other(h in any_histogram(), q in 0.01f64..0.99) {
         let value = h.quantile(q);
         if value.is_finite() && h.zero_count == 0.0 {
-            let back = h.fraction(f64::NEG_INFINITY, value);
-            prop_assert!((back - q).abs() < 1e-6, "{} is {}, of which {}", q, value, back);
+            let fraction = h.fraction(f64::NEG_INFINITY, value);
+            prop_assert!((fraction - q).abs() < 1e-6, "{} is {}, of which {}", q, value, fraction);
         }
     }
 }

@@ -67,25 +67,25 @@ pub fn read(text: &str) -> Result<(Histogram, &str), InvalidHistogram> {
             _ => return invalid(format!("unknown histogram field {name:?}")),
         }
     }
-    let placed = |counts: Vec<f64>, offset: i32| {
+    let with_indices = |counts: Vec<f64>, offset: i32| {
         let indices = (0..counts.len() as i32).map(|i| i.saturating_add(offset));
         indices.zip(counts).collect()
     };
-    read.positive = placed(positive, offsets[0]);
-    read.negative = placed(negative, offsets[1]);
+    read.positive = with_indices(positive, offsets[0]);
+    read.negative = with_indices(negative, offsets[1]);
     if read.schema != CUSTOM_SCHEMA && !super::SCHEMAS.contains(&read.schema) {
         return invalid(format!("unknown schema {}", read.schema));
     }
     Ok((read, behind))
 }
 
-/// Splits off a `name::value` pair and returns it with the remaining text.
+/// Splits off a `name:value` pair and returns it with the remaining text.
 fn split_pair(text: &str) -> Result<(&str, &str, &str), InvalidHistogram> {
     let Some((name, rest)) = text.split_once(':') else {
         return invalid(format!("expected NAME:VALUE, got {text:?}"));
     };
     let end = if rest.starts_with('[') {
-        rest.find(']').map(|at| at + 1)
+        rest.find(']').map(|pos| pos + 1)
     } else {
         Some(rest.find(char::is_whitespace).unwrap_or(rest.len()))
     };

@@ -10,15 +10,15 @@ struct Remainder {
     midpoint: f64,
 }
 
-const NOTHING: Remainder = Remainder { count: 0.0, midpoint: 0.0 };
+const EMPTY: Remainder = Remainder { count: 0.0, midpoint: 0.0 };
 
 impl Histogram {
-    /// Removes the observations above `at` if `above` is set, otherwise those below.
-    pub(crate) fn trimmed(self, at: f64, above: bool) -> Histogram {
+    /// Removes the observations above `cutoff` if `above` is set, otherwise those below.
+    pub(crate) fn trimmed(self, cutoff: f64, above: bool) -> Histogram {
         let before = self.compacted();
         let mut after = before.clone();
         let (mut sum, mut changed) = (0.0, false);
-        let mut take = |count: &mut f64, left: Remainder| {
+        let mut apply_remainder = |count: &mut f64, left: Remainder| {
             changed |= left.count != *count;
             *count = left.count;
             sum += left.count * left.midpoint;
@@ -33,17 +33,18 @@ impl Histogram {
         for (index, count) in &mut after.negative {
             let (lower, upper) =
                 (-before.upper_bound(*index), -before.upper_bound(index.saturating_sub(1)));
-            take(count, before.remainder(&bucket(lower, upper, *count), at, above));
+            apply_remainder(count, before.remainder(&bucket(lower, upper, *count), cutoff, above));
         }
         if before.zero_count != 0.0 {
             let zero_threshold = before.zero_threshold;
-            let zero = before.tightened(bucket(-zero_threshold, zero_threshold, before.zero_count));
-            take(&mut after.zero_count, before.remainder(&zero, at, above));
+            let zero =
+                before.tighten_bounds(bucket(-zero_threshold, zero_threshold, before.zero_count));
+            apply_remainder(&mut after.zero_count, before.remainder(&zero, cutoff, above));
         }
         for (index, count) in &mut after.positive {
             let (lower, upper) =
                 (before.upper_bound(index.saturating_sub(1)), before.upper_bound(*index));
-            take(count, before.remainder(&bucket(lower, upper, *count), at, above));
+            apply_remainder(count, before.remainder(&bucket(lower, upper, *count), cutoff, above));
         }
         if !changed {
             return before;
@@ -54,48 +55,48 @@ impl Histogram {
         after.compacted()
     }
 
-    fn remainder(&self, bucket: &Bucket, at: f64, above: bool) -> Remainder {
+    fn remainder(&self, bucket: &Bucket, cutoff: f64, above: bool) -> Remainder {
         let Bucket { lower, upper, count, .. } = *bucket;
         let is_linear = self.is_linear(bucket);
-        if if above { upper <= at } else { lower >= at } {
+        if if above { upper <= cutoff } else { lower >= cutoff } {
             return Remainder { count, midpoint: midpoint(lower, upper, is_linear) };
         }
-        if !(lower < at && at < upper) {
-            return NOTHING;
+        if !(lower < cutoff && cutoff < upper) {
+            return EMPTY;
         }
         if lower.is_infinite() || upper.is_infinite() {
-            return trim_unbounded(bucket, at, above);
+            return trim_unbounded(bucket, cutoff, above);
         }
-        let below = count * self.fraction_below(bucket, at);
+        let count_below = count * self.fraction_below(bucket, cutoff);
         if above {
-            Remainder { count: below, midpoint: midpoint(lower, at, is_linear) }
+            Remainder { count: count_below, midpoint: midpoint(lower, cutoff, is_linear) }
         } else {
-            Remainder { count: count - below, midpoint: midpoint(at, upper, is_linear) }
+            Remainder { count: count - count_below, midpoint: midpoint(cutoff, upper, is_linear) }
         }
     }
 }
 
 /// Trims an unbounded bucket. Its observations count as infinitely far away, except that a bucket
 /// with a positive upper bound starts at zero, as for quantiles.
-fn trim_unbounded(bucket: &Bucket, at: f64, above: bool) -> Remainder {
+fn trim_unbounded(bucket: &Bucket, cutoff: f64, above: bool) -> Remainder {
     let Bucket { lower, upper, count, .. } = *bucket;
     let from_zero = lower.is_infinite() && upper.is_finite() && upper > 0.0;
     match above {
-        true if from_zero && at > 0.0 => {
-            Remainder { count: count * at / upper, midpoint: at / 2.0 }
+        true if from_zero && cutoff > 0.0 => {
+            Remainder { count: count * cutoff / upper, midpoint: cutoff / 2.0 }
         }
-        true if upper <= 0.0 => Remainder { count, midpoint: at },
-        false if from_zero && at >= 0.0 => {
-            Remainder { count: count * (1.0 - at / upper), midpoint: (at + upper) / 2.0 }
+        true if upper <= 0.0 => Remainder { count, midpoint: cutoff },
+        false if from_zero && cutoff >= 0.0 => {
+            Remainder { count: count * (1.0 - cutoff / upper), midpoint: (cutoff + upper) / 2.0 }
         }
-        false if lower.is_finite() => Remainder { count, midpoint: at },
-        _ => NOTHING,
+        false if lower.is_finite() => Remainder { count, midpoint: cutoff },
+        _ => EMPTY,
     }
 }
 
-fn midpoint(lower: f64, upper: f64, even: bool) -> f64 {
+fn midpoint(lower: f64, upper: f64, is_linear: bool) -> f64 {
     match (lower.is_finite(), upper.is_finite()) {
-        (true, true) if even => (lower + upper) / 2.0,
+        (true, true) if is_linear => (lower + upper) / 2.0,
         (true, true) => (lower * upper).sqrt().copysign(upper),
         (false, true) if upper > 0.0 => upper / 2.0,
         (false, true) => upper,

@@ -40,38 +40,38 @@ impl Parser {
 
     fn finish_duration(
         &self,
-        length: DurationExpr,
+        expr: DurationExpr,
         positive: bool,
         from: usize,
     ) -> Result<ParsedDuration, Error> {
         let fail = |reason: &str| Error::parse(from..self.end(), reason);
-        let bare = matches!(length, DurationExpr::Ms(_) | DurationExpr::Seconds(_));
-        if !length.is_constant() {
-            return Ok((0, Some(length)));
+        let is_literal = matches!(expr, DurationExpr::Ms(_) | DurationExpr::Seconds(_));
+        if !expr.is_constant() {
+            return Ok((0, Some(expr)));
         }
-        if let DurationExpr::Seconds(s) = length
+        if let DurationExpr::Seconds(s) = expr
             && s * 1_000.0 > DURATION_MAX as f64
         {
             return Err(fail("duration out of range"));
         }
         // The expression is constant.
-        let ms = match length {
+        let ms = match expr {
             DurationExpr::Ms(ms) => ms,
             // Round to nanoseconds, then truncate to ms.
             DurationExpr::Seconds(s) => (s * 1e9).round() as i64 / 1_000_000,
-            _ => length.to_ms(QueryRange::instant(0), false).map_err(fail)?,
+            _ => expr.to_ms(QueryRange::instant(0), false).map_err(fail)?,
         };
         if positive && ms <= 0 {
             return Err(fail("duration must be greater than 0"));
         }
-        Ok((ms, (!bare).then_some(length)))
+        Ok((ms, (!is_literal).then_some(expr)))
     }
 
-    /// Parses terms joined by operators of precedence `lowest` or higher.
+    /// Parses terms joined by operators of precedence `min_precedence` or higher.
     fn duration_expr(
         &mut self,
         context: &str,
-        lowest: u8,
+        min_precedence: u8,
         op_count: &mut usize,
     ) -> Result<DurationExpr, Error> {
         self.depth += 1;
@@ -79,12 +79,18 @@ impl Parser {
             return self.fail(format!("the expression nests deeper than {DEPTH_MAX} levels"));
         }
         let mut left = if self.eat("-") {
-            DurationExpr::Minus(Box::new(self.duration_expr(context, lowest.max(2), op_count)?))
+            DurationExpr::Minus(Box::new(self.duration_expr(
+                context,
+                min_precedence.max(2),
+                op_count,
+            )?))
         } else {
             self.eat("+");
             self.duration_term(context, op_count)?
         };
-        while let Some((sign, binds)) = self.duration_op().filter(|(_, binds)| *binds >= lowest) {
+        while let Some((sign, binds)) =
+            self.duration_op().filter(|(_, binds)| *binds >= min_precedence)
+        {
             *op_count += 1;
             if *op_count > OPERATORS_MAX {
                 return self.fail(format!("a duration has more than {OPERATORS_MAX} operators"));
@@ -115,7 +121,7 @@ impl Parser {
         context: &str,
         op_count: &mut usize,
     ) -> Result<DurationExpr, Error> {
-        let length = match self.peek() {
+        let term = match self.peek() {
             Token::Duration(ms) => DurationExpr::Ms(*ms),
             Token::Number(s) => DurationExpr::Seconds(*s),
             Token::Symbol("(") => {
@@ -134,7 +140,7 @@ impl Parser {
             }
         };
         self.next();
-        Ok(length)
+        Ok(term)
     }
 
     fn duration_call(
@@ -149,7 +155,7 @@ impl Parser {
         }
         self.next();
         self.expect("(", context)?;
-        let length = match word {
+        let call = match word {
             "step" => DurationExpr::Step,
             "range" => DurationExpr::Range,
             _ => {
@@ -163,6 +169,6 @@ impl Parser {
             }
         };
         self.expect(")", context)?;
-        Ok(length)
+        Ok(call)
     }
 }

@@ -10,8 +10,8 @@ impl Parser {
     /// Parses the arguments of `info`. The second is a possibly empty list of label matchers, not a
     /// series selector.
     pub(super) fn info_args(&mut self) -> Result<Vec<Node>, Error> {
-        let place = "function call";
-        self.expect("(", place)?;
+        let context = "function call";
+        self.expect("(", context)?;
         let mut args = vec![self.expr(1)?];
         if self.eat(",") {
             let from = self.span();
@@ -23,7 +23,7 @@ impl Parser {
             // Time modifiers are accepted here but ignored.
             args.push(self.postfix(node)?);
         }
-        self.expect(")", place)?;
+        self.expect(")", context)?;
         self.add_height(2)?;
         Ok(args)
     }
@@ -32,11 +32,13 @@ impl Parser {
     pub(super) fn set_range_modifier(
         &mut self,
         node: &mut Node,
-        edges: RangeModifier,
+        modifier: RangeModifier,
     ) -> Result<(), Error> {
-        let (name, place) = (edges.name(), self.end());
+        let (name, place) = (modifier.name(), self.end());
         let selector = match &mut node.expr {
-            Expr::Vector(_) if edges == RangeModifier::Anchored => Err("is for range vectors only"),
+            Expr::Vector(_) if modifier == RangeModifier::Anchored => {
+                Err("is for range vectors only")
+            }
             Expr::Vector(selector) | Expr::Matrix { selector, .. } => Ok(selector),
             Expr::Subquery { .. } => Err("is not supported for subqueries"),
             _ => Err("must be preceded by a vector selector"),
@@ -47,7 +49,7 @@ impl Parser {
         if selector.modifier != RangeModifier::Plain {
             return self.fail("anchored and smoothed cannot be combined or repeated");
         }
-        selector.modifier = edges;
+        selector.modifier = modifier;
         node.span.end = place;
         Ok(())
     }
@@ -99,7 +101,8 @@ impl Parser {
     fn fill_keyword(&self) -> Option<String> {
         let Token::Name(name) = self.peek() else { return None };
         let word = name.to_ascii_lowercase();
-        let opens = matches!(self.tokens.get(self.at + 1), Some((Token::Symbol("("), _)));
-        (opens && matches!(&*word, "fill" | "fill_left" | "fill_right")).then_some(word)
+        let paren_follows =
+            matches!(self.tokens.get(self.position + 1), Some((Token::Symbol("("), _)));
+        (paren_follows && matches!(&*word, "fill" | "fill_left" | "fill_right")).then_some(word)
     }
 }

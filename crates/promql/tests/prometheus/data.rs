@@ -31,7 +31,7 @@ impl Random {
     }
 
     /// Returns a number between -1 and 1.
-    fn signed(&mut self) -> f64 {
+    fn next_signed(&mut self) -> f64 {
         self.below(2_000_001) as f64 / 1e6 - 1.0
     }
 }
@@ -44,12 +44,12 @@ pub struct Data {
 
 impl SeriesSource for Data {
     fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
-        let inside = |s: &&Sample| (from..=to).contains(&s.at);
-        let cut = |s: &Series| {
-            let samples = s.samples.iter().filter(inside).copied().collect();
+        let in_range = |s: &&Sample| (from..=to).contains(&s.timestamp_ms);
+        let clip = |s: &Series| {
+            let samples = s.samples.iter().filter(in_range).copied().collect();
             Series::new(s.labels.clone(), samples)
         };
-        let found = self.series.iter().filter(|s| all_match(matchers, &s.labels)).map(cut);
+        let found = self.series.iter().filter(|s| all_match(matchers, &s.labels)).map(clip);
         Ok(found.filter(|s| !s.samples.is_empty()).collect())
     }
 }
@@ -61,7 +61,7 @@ impl Data {
         data.counters();
         data.gauges();
         data.odd_values();
-        data.interrupted();
+        data.add_interrupted_series();
         data.histograms();
         data.for_matching();
         data.for_labels();
@@ -91,8 +91,8 @@ impl Data {
                     v => format!("{v:?}"),
                 };
                 let (name, labels) = (series.labels.get(NAME), labels.join(","));
-                let (seconds, ms) = (s.at / 1_000, s.at % 1_000);
-                writeln!(text, "{name}{{{labels}}} {value} {seconds}.{ms:03}").expect("a string");
+                let (seconds, ms) = (s.timestamp_ms / 1_000, s.timestamp_ms % 1_000);
+                writeln!(text, "{name}{{{labels}}} {value} {seconds}.{ms:03}").unwrap();
             }
         }
         text + "# EOF\n"
@@ -109,7 +109,7 @@ impl Data {
         let mut samples = Vec::new();
         for turn in 0..COUNT {
             if let Some(value) = value(&mut self.random, turn) {
-                samples.push(Sample { at: BASE + turn * EVERY + shift, value });
+                samples.push(Sample { timestamp_ms: BASE + turn * EVERY + shift, value });
             }
         }
         self.series.push(Series::new(Labels::new(labels.iter().copied()), samples));
@@ -143,7 +143,7 @@ impl Data {
                 let mut heat = 20.0 * z as f64 - 15.0 + 3.3 * h as f64;
                 let labels = [(NAME, "heat"), ("zone", zone), ("host", host)];
                 self.add(&labels, |random, _| {
-                    heat += random.signed() * 2.0;
+                    heat += random.next_signed() * 2.0;
                     Some(heat)
                 });
                 // Not every host has a limit.
@@ -183,14 +183,14 @@ impl Data {
         for (kind, value) in odd {
             self.add(&[(NAME, "odd"), ("kind", kind), ("mix", "always")], |_, _| Some(value));
             self.add(&[(NAME, "odd"), ("kind", kind), ("mix", "at_times")], |random, _| {
-                Some(if random.below(9) == 0 { value } else { 5.0 + random.signed() })
+                Some(if random.below(9) == 0 { value } else { 5.0 + random.next_signed() })
             });
         }
     }
 
     /// Adds series that start late, end early or have gaps longer than the lookback. The counters
     /// are far from zero and never reset: see the differences in `main.rs`.
-    fn interrupted(&mut self) {
+    fn add_interrupted_series(&mut self) {
         let kinds: [(&str, Present); 5] = [
             ("gap", |turn| !(90..140).contains(&turn)),
             ("short_gap", |turn| !(100..112).contains(&turn)),
@@ -205,7 +205,7 @@ impl Data {
                 present(turn).then_some(count)
             });
             self.add(&[(NAME, "broken"), ("kind", kind)], |random, turn| {
-                present(turn).then(|| random.signed() * 40.0)
+                present(turn).then(|| random.next_signed() * 40.0)
             });
         }
         // One label set under two names that never overlap in time.
@@ -220,8 +220,8 @@ impl Data {
             let mut table = vec![[0.0; 6]; COUNT as usize];
             for row in &mut table {
                 for _ in 0..20 {
-                    let place = self.random.below(6).min(self.random.below(6)) as usize;
-                    counts[place..].iter_mut().for_each(|c| *c += 1.0);
+                    let bucket = self.random.below(6).min(self.random.below(6)) as usize;
+                    counts[bucket..].iter_mut().for_each(|c| *c += 1.0);
                 }
                 *row = counts;
             }
@@ -264,7 +264,7 @@ impl Data {
             self.add(&[(NAME, "job_weight"), ("job", job)], |_, _| Some(job.len() as f64 * 1.5));
             for code in ["200", "500"] {
                 let labels = [(NAME, "share"), ("job", job), ("code", code)];
-                self.add(&labels, |random, _| Some(0.5 + random.signed() / 4.0));
+                self.add(&labels, |random, _| Some(0.5 + random.next_signed() / 4.0));
             }
         }
     }
@@ -273,11 +273,14 @@ impl Data {
     fn for_info(&mut self) {
         for (i, instance) in ["a:1", "b:1", "b:2"].into_iter().enumerate() {
             let change = 60 + 40 * i as i64;
-            let own = [("job", "api"), ("instance", instance)];
-            let target = |version| [(NAME, "target_info"), own[0], own[1], ("version", version)];
+            let target_labels = [("job", "api"), ("instance", instance)];
+            let target = |version| {
+                [(NAME, "target_info"), target_labels[0], target_labels[1], ("version", version)]
+            };
             self.add(&target("1"), |_, turn| (turn < change).then_some(1.0));
             self.add(&target("2"), |_, turn| (turn >= change).then_some(1.0));
-            let build = [(NAME, "build_info"), own[0], own[1], ("commit", "c0ffee")];
+            let build =
+                [(NAME, "build_info"), target_labels[0], target_labels[1], ("commit", "c0ffee")];
             self.add(&build, |_, turn| (turn > 30 * i as i64).then_some(1.0));
         }
     }

@@ -105,12 +105,12 @@ enum ExpectedText {
 fn rows(series: Vec<Series>) -> Vec<Row> {
     let row = |s: Series| {
         let labels = s.labels.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect();
-        (labels, s.samples.iter().map(|s| (s.at, s.value)).collect())
+        (labels, s.samples.iter().map(|s| (s.timestamp_ms, s.value)).collect())
     };
     series.into_iter().map(row).collect()
 }
 
-fn ours(data: &Data, text: &str, when: QueryRange, ranged: bool) -> ExpectedText {
+fn query_synod(data: &Data, text: &str, when: QueryRange, ranged: bool) -> ExpectedText {
     let node = match parse(text) {
         Ok(node) => node,
         Err(e) => return ExpectedText::Error(e.to_string()),
@@ -122,7 +122,7 @@ fn ours(data: &Data, text: &str, when: QueryRange, ranged: bool) -> ExpectedText
         Err(e) => ExpectedText::Error(e.to_string()),
         Ok(QueryValue::Text(text)) => ExpectedText::Text(text),
         Ok(QueryValue::Scalar(values)) => {
-            let values = values.into_iter().enumerate().map(|(i, v)| (when.at(i), v));
+            let values = values.into_iter().enumerate().map(|(i, v)| (when.step_time(i), v));
             ExpectedText::Rows(vec![(BTreeMap::new(), values.collect())])
         }
         Ok(QueryValue::Vector(series) | QueryValue::Matrix(series)) => {
@@ -131,7 +131,12 @@ fn ours(data: &Data, text: &str, when: QueryRange, ranged: bool) -> ExpectedText
     }
 }
 
-fn theirs(server: &Prometheus, text: &str, when: QueryRange, ranged: bool) -> ExpectedText {
+fn query_prometheus(
+    server: &Prometheus,
+    text: &str,
+    when: QueryRange,
+    ranged: bool,
+) -> ExpectedText {
     let seconds = |ms: i64| format!("{}.{:03}", ms / 1_000, ms % 1_000);
     let (start, end) = (seconds(when.start), seconds(when.end));
     let answer = if ranged {
@@ -146,23 +151,23 @@ fn theirs(server: &Prometheus, text: &str, when: QueryRange, ranged: bool) -> Ex
     }
     let result = &answer["data"]["result"];
     let pair = |p: &Value| {
-        let at = (p[0].as_f64().expect("a time") * 1_000.0).round() as i64;
-        (at, p[1].as_str().and_then(|v| v.parse().ok()).expect("a value"))
+        let timestamp_ms = (p[0].as_f64().unwrap() * 1_000.0).round() as i64;
+        (timestamp_ms, p[1].as_str().and_then(|v| v.parse().ok()).unwrap())
     };
     match answer["data"]["resultType"].as_str() {
-        Some("string") => ExpectedText::Text(result[1].as_str().expect("a string").to_owned()),
+        Some("string") => ExpectedText::Text(result[1].as_str().unwrap().to_owned()),
         Some("scalar") => ExpectedText::Rows(vec![(BTreeMap::new(), vec![pair(result)])]),
         _ => {
             let row = |r: &Value| {
-                let labels = r["metric"].as_object().expect("labels").iter();
-                let labels = labels.map(|(n, v)| (n.clone(), v.as_str().expect("a value").into()));
+                let labels = r["metric"].as_object().unwrap().iter();
+                let labels = labels.map(|(n, v)| (n.clone(), v.as_str().unwrap().into()));
                 let values = match r.get("values") {
-                    Some(values) => values.as_array().expect("values").iter().map(pair).collect(),
+                    Some(values) => values.as_array().unwrap().iter().map(pair).collect(),
                     None => vec![pair(&r["value"])],
                 };
                 (labels.collect(), values)
             };
-            ExpectedText::Rows(result.as_array().expect("series").iter().map(row).collect())
+            ExpectedText::Rows(result.as_array().unwrap().iter().map(row).collect())
         }
     }
 }
@@ -201,11 +206,11 @@ fn difference(ours: &ExpectedText, theirs: &ExpectedText, ordered: bool) -> Opti
     for (labels, values) in &a {
         if !same_values(values, &b[labels]) {
             let other = &b[labels];
-            let at =
+            let index =
                 values.iter().zip(other).position(|(x, y)| x.0 != y.0 || !same_value(x.1, y.1));
-            let at = at.unwrap_or(values.len().min(other.len()));
+            let index = index.unwrap_or(values.len().min(other.len()));
             let (count, others) = (values.len(), other.len());
-            let (x, y) = (values.get(at), other.get(at));
+            let (x, y) = (values.get(index), other.get(index));
             return Some(format!("{labels:?}: ours {x:?} of {count}, theirs {y:?} of {others}"));
         }
     }
@@ -234,9 +239,9 @@ fn printed_queries_round_trip() {
     for text in queries::all().into_iter().chain(random::all()).chain(newer) {
         let Ok(node) = parse(&text) else { continue };
         let printed = node.to_string();
-        let again = parse(&printed).unwrap_or_else(|e| panic!("{text}: {printed}: {e}"));
-        assert_eq!(again.to_string(), printed, "{text}");
-        assert_eq!(again.kind(), node.kind(), "{text}: {printed}");
+        let reparsed = parse(&printed).unwrap_or_else(|e| panic!("{text}: {printed}: {e}"));
+        assert_eq!(reparsed.to_string(), printed, "{text}");
+        assert_eq!(reparsed.kind(), node.kind(), "{text}: {printed}");
         read += 1;
     }
     assert!(read > 2_500, "{read}");
@@ -269,10 +274,12 @@ fn query_results_match_prometheus() {
             continue;
         }
         let sorts = ["sort", "topk", "bottomk"].iter().any(|s| text.starts_with(s));
-        let twice = [instants[i % 5], instants[(i + 2) % 5]].map(|when| (when, false));
-        for (when, ranged) in twice.into_iter().chain([(ranges[i % 2], true)]) {
-            let (ours, theirs) =
-                (ours(&data, text, when, ranged), theirs(&server, text, when, ranged));
+        let instant_cases = [instants[i % 5], instants[(i + 2) % 5]].map(|when| (when, false));
+        for (when, ranged) in instant_cases.into_iter().chain([(ranges[i % 2], true)]) {
+            let (ours, theirs) = (
+                query_synod(&data, text, when, ranged),
+                query_prometheus(&server, text, when, ranged),
+            );
             let ordered = sorts && !ranged && !text.contains(" by ") && !text.contains(" without ");
             compared += 1;
             errors += usize::from(matches!(theirs, ExpectedText::Error(_)));

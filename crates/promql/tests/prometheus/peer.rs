@@ -25,18 +25,18 @@ pub struct Prometheus {
 impl Prometheus {
     /// Creates blocks from OpenMetrics text and starts a server on them.
     pub fn start(text: &str) -> Prometheus {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let input = dir.path().join("samples.txt");
-        std::fs::write(&input, text).expect("the samples");
-        std::fs::write(dir.path().join("prometheus.yml"), "global: {}\n").expect("the settings");
-        let made = Command::new(program("promtool"))
+        std::fs::write(&input, text).unwrap();
+        std::fs::write(dir.path().join("prometheus.yml"), "global: {}\n").unwrap();
+        let output = Command::new(program("promtool"))
             .args(["tsdb", "create-blocks-from", "openmetrics"])
             .args([&input, &dir.path().join("data")])
             .output()
             .expect("promtool runs");
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let port = free_port();
-        let log = std::fs::File::create(dir.path().join("log")).expect("a log");
+        let log = std::fs::File::create(dir.path().join("log")).unwrap();
         let mut command = Command::new(program("prometheus"));
         if newer().is_some() {
             command.arg(format!("--enable-feature={FEATURES}"));
@@ -58,8 +58,8 @@ impl Prometheus {
     fn wait(&mut self) {
         let started = Instant::now();
         loop {
-            let ended = self.process.try_wait().expect("the process");
-            let ready = self.ask("GET", "/-/ready", "").is_ok_and(|a| a.contains("Ready"));
+            let ended = self.process.try_wait().unwrap();
+            let ready = self.request("GET", "/-/ready", "").is_ok_and(|a| a.contains("Ready"));
             if ready && ended.is_none() {
                 return;
             }
@@ -73,14 +73,14 @@ impl Prometheus {
 
     /// Posts a form and returns the JSON response.
     pub fn json(&self, path: &str, form: &[(&str, &str)]) -> Value {
-        let pairs = form.iter().map(|(name, value)| format!("{name}={}", escaped(value)));
+        let pairs = form.iter().map(|(name, value)| format!("{name}={}", percent_encode(value)));
         let body = pairs.collect::<Vec<_>>().join("&");
-        let answer = self.ask("POST", path, &body).expect("an answer");
+        let answer = self.request("POST", path, &body).unwrap();
         serde_json::from_str(&answer).unwrap_or_else(|e| panic!("{e}: {answer}"))
     }
 
     /// Returns the response body. Uses HTTP/1.0, so the body ends when the connection closes.
-    fn ask(&self, method: &str, path: &str, body: &str) -> std::io::Result<String> {
+    fn request(&self, method: &str, path: &str, body: &str) -> std::io::Result<String> {
         let mut connection = TcpStream::connect(("127.0.0.1", self.port))?;
         connection.set_read_timeout(Some(scaled(Duration::from_secs(20))))?;
         let (kind, length) = ("application/x-www-form-urlencoded", body.len());
@@ -102,7 +102,7 @@ impl Drop for Prometheus {
     }
 }
 
-fn escaped(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     text.bytes().map(|b| format!("%{b:02X}")).collect()
 }
 
@@ -127,5 +127,5 @@ fn free_port() -> u16 {
     let first = std::process::id().wrapping_mul(101);
     let ports = (0..22_000).map(|i| 10_240 + (first.wrapping_add(i) % 22_000) as u16);
     let free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    ports.into_iter().find(free).expect("a free port")
+    ports.into_iter().find(free).unwrap()
 }

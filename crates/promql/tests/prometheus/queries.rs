@@ -6,36 +6,36 @@ pub mod prometheus3;
 
 /// Returns all queries, without duplicates.
 pub fn all() -> Vec<String> {
-    let mut all = Vec::new();
-    selectors(&mut all);
-    instant_functions(&mut all);
-    range_functions(&mut all);
-    label_functions(&mut all);
-    histograms(&mut all);
-    aggregations(&mut all);
-    operators::arithmetic(&mut all);
-    operators::matching(&mut all);
-    modifiers(&mut all);
-    subqueries(&mut all);
-    edge_cases::literals(&mut all);
-    edge_cases::errors(&mut all);
+    let mut queries = Vec::new();
+    selectors(&mut queries);
+    instant_functions(&mut queries);
+    range_functions(&mut queries);
+    label_functions(&mut queries);
+    histograms(&mut queries);
+    aggregations(&mut queries);
+    operators::arithmetic(&mut queries);
+    operators::matching(&mut queries);
+    modifiers(&mut queries);
+    subqueries(&mut queries);
+    edge_cases::literals(&mut queries);
+    edge_cases::errors(&mut queries);
     let mut seen = std::collections::BTreeSet::new();
-    all.retain(|q| seen.insert(q.clone()));
-    all
+    queries.retain(|q| seen.insert(q.clone()));
+    queries
 }
 
 /// Adds each template once per argument, with the argument in place of `%`.
-fn fill(all: &mut Vec<String>, templates: &[&str], fillings: &[&str]) {
+fn fill(out: &mut Vec<String>, templates: &[&str], fillings: &[&str]) {
     for template in templates {
-        all.extend(fillings.iter().map(|filling| template.replace('%', filling)));
+        out.extend(fillings.iter().map(|filling| template.replace('%', filling)));
     }
 }
 
-fn add(all: &mut Vec<String>, queries: &[&str]) {
-    all.extend(queries.iter().map(|q| (*q).to_owned()));
+fn add(out: &mut Vec<String>, queries: &[&str]) {
+    out.extend(queries.iter().map(|q| (*q).to_owned()));
 }
 
-fn selectors(all: &mut Vec<String>) {
+fn selectors(out: &mut Vec<String>) {
     let selectors = [
         "requests_total",
         "broken",
@@ -58,11 +58,11 @@ fn selectors(all: &mut Vec<String>) {
         "requests_total{job=~\"a\"}",
         "odd # and a remark\n",
     ];
-    fill(all, &["%", "count(%)"], &selectors);
-    fill(all, &["%[2m]", "%[2m] offset 3m"], &["broken", "heat{zone=\"a\"}", "odd", "nothing"]);
+    fill(out, &["%", "count(%)"], &selectors);
+    fill(out, &["%[2m]", "%[2m] offset 3m"], &["broken", "heat{zone=\"a\"}", "odd", "nothing"]);
 }
 
-fn instant_functions(all: &mut Vec<String>) {
+fn instant_functions(out: &mut Vec<String>) {
     let functions = [
         "abs",
         "ceil",
@@ -95,7 +95,7 @@ fn instant_functions(all: &mut Vec<String>) {
         "absent",
     ];
     for function in functions {
-        fill(all, &[&format!("{function}(%)")], &["number", "odd", "nothing", "heat * 10"]);
+        fill(out, &[&format!("{function}(%)")], &["number", "odd", "nothing", "heat * 10"]);
     }
     let dates = [
         "minute",
@@ -108,18 +108,18 @@ fn instant_functions(all: &mut Vec<String>) {
         "year",
     ];
     for date in dates {
-        fill(all, &[&format!("{date}(%)")], &["", "moment", "vector(time() * 3)", "moment - 1e9"]);
+        fill(out, &[&format!("{date}(%)")], &["", "moment", "vector(time() * 3)", "moment - 1e9"]);
     }
     let clamps =
         ["-1, 1", "1, -1", "NaN, 1", "-Inf, Inf", "0.5, scalar(heat{zone=\"a\",host=\"h1\"})"];
-    fill(all, &["clamp(heat, %)", "clamp(odd, %)"], &clamps);
+    fill(out, &["clamp(heat, %)", "clamp(odd, %)"], &clamps);
     let bounds = ["0", "-3.5", "NaN", "Inf", "time() - 1600001800"];
     let clamps =
         ["clamp_min(heat, %)", "clamp_max(heat, %)", "clamp_min(odd, %)", "clamp_max(odd, %)"];
-    fill(all, &clamps, &bounds);
-    fill(all, &["round(heat, %)", "round(odd, %)"], &["0.1", "5", "-2", "0", "NaN", "1e10"]);
+    fill(out, &clamps, &bounds);
+    fill(out, &["round(heat, %)", "round(odd, %)"], &["0.1", "5", "-2", "0", "NaN", "1e10"]);
     add(
-        all,
+        out,
         &[
             "vector(1)",
             "vector(time())",
@@ -150,7 +150,7 @@ fn instant_functions(all: &mut Vec<String>) {
     );
 }
 
-fn range_functions(all: &mut Vec<String>) {
+fn range_functions(out: &mut Vec<String>) {
     let functions = [
         "rate",
         "increase",
@@ -186,22 +186,22 @@ fn range_functions(all: &mut Vec<String>) {
         // Squares of huge values overflow differently in 2.42: see `main.rs`.
         let deviation = function.starts_with("std");
         let fit = ranges.iter().filter(|r| !(deviation && r.starts_with("odd"))).copied();
-        fill(all, &[&format!("{function}(%)")], &fit.collect::<Vec<_>>());
+        fill(out, &[&format!("{function}(%)")], &fit.collect::<Vec<_>>());
     }
     fill(
-        all,
+        out,
         &["stddev_over_time(%)", "stdvar_over_time(%)"],
         &["odd{kind!=\"huge\"}[2m]", "small[1m]"],
     );
     let quantiles =
         ["0", "0.5", "0.9", "1", "-1", "2", "NaN", "scalar(share{job=\"api\",code=\"200\"})"];
-    fill(all, &["quantile_over_time(%, heat[5m])", "quantile_over_time(%, odd[2m])"], &quantiles);
+    fill(out, &["quantile_over_time(%, heat[5m])", "quantile_over_time(%, odd[2m])"], &quantiles);
     let lengths = ["60", "-3600", "0", "time() - 1.6e9"];
-    fill(all, &["predict_linear(heat[5m], %)", "predict_linear(broken[10m], %)"], &lengths);
+    fill(out, &["predict_linear(heat[5m], %)", "predict_linear(broken[10m], %)"], &lengths);
     let factors = ["0.5, 0.1", "0.01, 0.99", "0.3, scalar(share{job=\"api\",code=\"200\"})"];
-    fill(all, &["holt_winters(heat[5m], %)", "holt_winters(broken[10m], %)"], &factors);
+    fill(out, &["holt_winters(heat[5m], %)", "holt_winters(broken[10m], %)"], &factors);
     add(
-        all,
+        out,
         &[
             "absent_over_time(broken{kind=\"gap\"}[2m])",
             "absent_over_time(nothing{a=\"b\"}[2m])",
@@ -222,9 +222,9 @@ fn range_functions(all: &mut Vec<String>) {
     );
 }
 
-fn label_functions(all: &mut Vec<String>) {
+fn label_functions(out: &mut Vec<String>) {
     add(
-        all,
+        out,
         &[
             r#"label_replace(page, "n", "$1", "path", ".*-([0-9]+)")"#,
             r#"label_replace(page, "n", "${1}_$2", "path", "/(.)/(.).*")"#,
@@ -255,7 +255,7 @@ fn label_functions(all: &mut Vec<String>) {
     );
 }
 
-fn histograms(all: &mut Vec<String>) {
+fn histograms(out: &mut Vec<String>) {
     let quantiles = [
         "0",
         "0.1",
@@ -273,9 +273,9 @@ fn histograms(all: &mut Vec<String>) {
         "histogram_quantile(%, rate(latency_bucket[5m]))",
         "histogram_quantile(%, sum by (le) (rate(latency_bucket[10m])))",
     ];
-    fill(all, &templates, &quantiles);
+    fill(out, &templates, &quantiles);
     add(
-        all,
+        out,
         &[
             "histogram_quantile(0.5, heat)",
             "histogram_quantile(0.9, nothing)",
@@ -289,7 +289,7 @@ fn histograms(all: &mut Vec<String>) {
     );
 }
 
-fn aggregations(all: &mut Vec<String>) {
+fn aggregations(out: &mut Vec<String>) {
     let inner = [
         "heat",
         "requests_total",
@@ -312,30 +312,30 @@ fn aggregations(all: &mut Vec<String>) {
             // The deviation of an infinity differs in 2.42: see `main.rs`.
             let deviation = op.starts_with("std");
             let fit = inner.iter().filter(|i| !(deviation && i.contains("/ 0"))).copied();
-            fill(all, &[&template], &fit.collect::<Vec<_>>());
+            fill(out, &[&template], &fit.collect::<Vec<_>>());
         }
     }
     for op in ["sum", "avg", "min", "max", "count", "group"] {
         fill(
-            all,
+            out,
             &[&format!("{op}(%)"), &format!("{op} by (mix) (%)")],
             &["odd{kind!=\"huge\"}", "odd{kind=\"nan\"}", "odd{kind=~\".*inf\"}"],
         );
     }
     for op in ["topk", "bottomk"] {
         let numbers = ["1", "3", "0", "-1", "100", "2.9", "NaN", "1e30", "scalar(sum(host_info))"];
-        fill(all, &[&format!("{op}(%, heat)"), &format!("{op} by (zone) (%, heat)")], &numbers);
+        fill(out, &[&format!("{op}(%, heat)"), &format!("{op} by (zone) (%, heat)")], &numbers);
         fill(
-            all,
+            out,
             &[&format!("{op} without (host) (2, %)"), &format!("{op}(4, %)")],
             &["heat", "heat * 7", "broken"],
         );
     }
-    add(all, &["topk(50, odd)", "bottomk(50, odd)", "topk(1, nothing)", "topk(NaN, nothing)"]);
+    add(out, &["topk(50, odd)", "bottomk(50, odd)", "topk(1, nothing)", "topk(NaN, nothing)"]);
     let quantiles =
         ["0", "0.3", "0.5", "1", "-1", "7", "NaN", "scalar(share{job=\"api\",code=\"200\"})"];
     fill(
-        all,
+        out,
         &["quantile(%, heat)", "quantile(%, odd)", "quantile by (zone) (%, heat)"],
         &quantiles,
     );
@@ -348,9 +348,9 @@ fn aggregations(all: &mut Vec<String>) {
         "count_values without (odd) (\"n\", %)",
         "count_values(\"__name__\", %)",
     ];
-    fill(all, &counted, &["small", "odd{mix=\"always\"}", "host_info * 2.5e10", "nothing"]);
+    fill(out, &counted, &["small", "odd{mix=\"always\"}", "host_info * 2.5e10", "nothing"]);
     add(
-        all,
+        out,
         &[
             "count_values(\"\", small)",
             "SUM(heat)",
@@ -361,7 +361,7 @@ fn aggregations(all: &mut Vec<String>) {
     );
 }
 
-fn modifiers(all: &mut Vec<String>) {
+fn modifiers(out: &mut Vec<String>) {
     let times = [
         "offset 5m",
         "offset -5m",
@@ -387,9 +387,9 @@ fn modifiers(all: &mut Vec<String>) {
         "sum(heat %) + sum(heat)",
         "max_over_time(sum(heat)[4m7s:30s] %)",
     ];
-    fill(all, &templates, &times);
+    fill(out, &templates, &times);
     add(
-        all,
+        out,
         &[
             "heat - heat offset 5m",
             "rate(requests_total[5m]) - rate(requests_total[5m] offset 10m)",
@@ -407,7 +407,7 @@ fn modifiers(all: &mut Vec<String>) {
     );
 }
 
-fn subqueries(all: &mut Vec<String>) {
+fn subqueries(out: &mut Vec<String>) {
     let functions = [
         "avg_over_time",
         "min_over_time",
@@ -435,11 +435,11 @@ fn subqueries(all: &mut Vec<String>) {
         "nothing[5m:1m]",
     ];
     for function in functions {
-        fill(all, &[&format!("{function}(%)")], &inner);
+        fill(out, &[&format!("{function}(%)")], &inner);
     }
     // The ranges are not multiples of the steps, so no inner window starts at a sample's timestamp.
     add(
-        all,
+        out,
         &[
             "max_over_time(avg_over_time(heat[4m7s:40s])[9m:1m])",
             "sum_over_time(max_over_time(rate(requests_total[2m])[5m13s:30s])[11m:2m])",

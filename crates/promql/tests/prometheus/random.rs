@@ -45,8 +45,8 @@ const LABELS: [&str; 9] = ["job", "code", "zone", "host", "n", "le", "kind", "od
 /// Returns all random queries.
 pub fn all() -> Vec<String> {
     let mut random = Random(17);
-    let made: Vec<String> = (0..COUNT).map(|i| vector(&mut random, 1 + i % 4)).collect();
-    made.into_iter().chain((0..TOKENS_COUNT).map(|_| tokens(&mut random))).collect()
+    let queries: Vec<String> = (0..COUNT).map(|i| vector(&mut random, 1 + i % 4)).collect();
+    queries.into_iter().chain((0..TOKENS_COUNT).map(|_| tokens(&mut random))).collect()
 }
 
 /// Number of queries that use features newer than 2.42.
@@ -87,9 +87,9 @@ fn newer_one(random: &mut Random) -> String {
             format!("{function}_over_time({selector}{}{time})", pick(random, &LENGTHS))
         }
         4 => {
-            let wanted =
+            let selectors =
                 ["", ", {version=~\".+\"}", ", {__name__=~\".+_info\"}", ", {commit=\"\"}"];
-            format!("info({of}{})", pick(random, &wanted))
+            format!("info({of}{})", pick(random, &selectors))
         }
         _ => {
             let matching = format!("{} {}", pick(random, &["on", "ignoring"]), labels(random));
@@ -207,18 +207,19 @@ fn vector(random: &mut Random, depth: usize) -> String {
 }
 
 fn operator(random: &mut Random) -> &'static str {
-    let all = ["+", "-", "*", "/", ">", "<", ">=", "!=", "> bool", "<= bool", "== bool"];
-    pick(random, &all)
+    let operators = ["+", "-", "*", "/", ">", "<", ">=", "!=", "> bool", "<= bool", "== bool"];
+    pick(random, &operators)
 }
 
 fn aggregate(random: &mut Random, depth: usize) -> String {
-    let all = ["sum", "avg", "min", "max", "count", "group", "quantile"];
-    let op = pick(random, &all);
-    let by = pick(random, &["", "by", "without"]);
-    let by = if by.is_empty() { String::new() } else { format!(" {by} {}", labels(random)) };
+    let aggregations = ["sum", "avg", "min", "max", "count", "group", "quantile"];
+    let op = pick(random, &aggregations);
+    let grouping = pick(random, &["", "by", "without"]);
+    let grouping =
+        if grouping.is_empty() { String::new() } else { format!(" {grouping} {}", labels(random)) };
     let param = if op == "quantile" { "0.3, " } else { "" };
     let inner = vector(random, depth - 1);
-    format!("{op}{by} ({param}{inner})")
+    format!("{op}{grouping} ({param}{inner})")
 }
 
 fn window(random: &mut Random, depth: usize) -> String {

@@ -36,7 +36,7 @@ use tokio_rustls::TlsAcceptor;
 
 /// The directory of Let's Encrypt, the default certificate authority.
 pub const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
-/// The path at which a CA asks for the answer to a challenge; the token follows.
+/// The path prefix at which a CA fetches a challenge response; the token follows.
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 const HOST_MAX: usize = 253;
 
@@ -50,7 +50,7 @@ pub fn certificate_key(route: &str) -> Result<String, String> {
     if host.len() > HOST_MAX || !host.contains('.') || !host.split('.').all(is_label) || is_address
     {
         return Err(format!(
-            "{host:?} cannot get a certificate: expected a name such as shop.example.com"
+            "cannot get a certificate for {host:?}: expected a domain name such as shop.example.com"
         ));
     }
     Ok(format!("{CERTIFICATES}{host}"))
@@ -74,13 +74,13 @@ impl Loaded {
     fn parse(pem: &[u8]) -> Result<Loaded, String> {
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
         let chain = chain.map_err(|e| format!("invalid certificate: {e}"))?;
-        let leaf = chain.first().ok_or("there is no certificate")?;
+        let leaf = chain.first().ok_or("no certificate found")?;
         let (_, leaf) = x509_parser::parse_x509_certificate(leaf)
             .map_err(|e| format!("invalid certificate: {e}"))?;
         let validity = leaf.validity();
         let (not_before, not_after) =
             (validity.not_before.timestamp(), validity.not_after.timestamp());
-        let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| "there is no private key")?;
+        let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| "no private key found")?;
         let key = CertifiedKey::from_der(chain.clone(), key, &synod_tls::provider());
         Ok(Loaded { key: Arc::new(key.map_err(|e| e.to_string())?), not_before, not_after })
     }
@@ -89,7 +89,7 @@ impl Loaded {
 #[derive(Debug, Default)]
 struct State {
     records: BTreeMap<String, CertificateRecord>,
-    /// Each host's certificate, with the generation in the record when it was read.
+    /// Each host's certificate, with the record's generation at the time it was loaded.
     loaded: BTreeMap<String, (i64, Loaded)>,
     /// The answers to challenges, by token.
     challenges: BTreeMap<String, Bytes>,
@@ -117,7 +117,7 @@ impl Certificates {
         self.read().records.clone()
     }
 
-    /// Returns an acceptor that presents the certificate of the name that a client asks for.
+    /// Returns an acceptor that selects the certificate by the client's SNI.
     pub fn acceptor(self: &Arc<Self>) -> io::Result<TlsAcceptor> {
         let mut config = ServerConfig::builder_with_provider(Arc::new(synod_tls::provider()))
             .with_safe_default_protocol_versions()

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: usize = 128 << 10;
-/// How a pending order is polled.
+/// The retry policy for polling a pending order.
 const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.5).timeout(Duration::from_secs(90));
 
 /// An HTTPS client for a certificate authority.
@@ -53,7 +53,8 @@ impl Http {
         };
         let builder = HttpsConnectorBuilder::new().with_tls_config(config.with_no_client_auth());
         let connector = builder.https_only().enable_http1().build();
-        // Orders are months apart, and no request may meet a connection that the CA has closed.
+        // Disable pooling: orders are months apart, and no request may reuse a connection that the
+        // CA has closed.
         Ok(Http(Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(connector)))
     }
 }
@@ -118,8 +119,8 @@ pub(super) async fn open_account(
     Ok(account)
 }
 
-/// Orders a certificate with a new key, and returns the chain and that key as PEM. `serve` gets the
-/// token and the answer of a challenge, and returns once that is served.
+/// Orders a certificate with a new key, and returns the chain and that key as PEM. `serve` receives
+/// a challenge's token and response, and returns once the response is being served.
 pub(super) async fn obtain(
     account: &Account,
     host: &str,
@@ -138,7 +139,7 @@ pub(super) async fn obtain(
         let mut challenge = challenge.ok_or_else(|| other("the CA offers no HTTP challenge"))?;
         let answer = challenge.key_authorization();
         serve(&challenge.token, answer.as_str()).await.map_err(other)?;
-        // A balancer that has died may have asked for the validation already.
+        // A balancer that has since died may already have requested validation.
         if matches!(challenge.status, ChallengeStatus::Pending) {
             challenge.set_ready().await?;
         }

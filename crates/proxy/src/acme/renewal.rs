@@ -1,4 +1,4 @@
-//! Follows the cluster's certificates, and orders those that are due.
+//! Watches the cluster's certificates, and orders those that are due.
 
 use super::protocol::{Http, describe, generate_account_key, obtain, open_account};
 use super::{Certificates, Loaded, certificate_file};
@@ -17,17 +17,17 @@ const ORDERS: &str = "synod/acme/order/";
 const CHALLENGES: &str = "synod/acme/challenge/";
 const ACCOUNT_FILE: &str = ".acme/account";
 
-/// How soon another balancer takes over the order of one that has died.
+/// The session TTL: the time until another balancer takes over a dead balancer's order.
 const SESSION_TTL: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay after the cluster has refused or not answered a request.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The time that the other balancers get to learn the answer to a challenge.
+/// The time allowed for a challenge response to reach the other balancers.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(1);
 const ORDER_TIMEOUT: Duration = Duration::from_secs(180);
-/// How often a new certificate is offered to a cluster that is changing its leader.
+/// Maximum attempts to store a new certificate while the cluster changes its leader.
 const STORE_ATTEMPTS: usize = 5;
-/// The longest error that is stored, in characters.
+/// Maximum length of a stored error, in characters.
 const ERROR_MAX: usize = 500;
 
 type Entries = BTreeMap<Bytes, Entry>;
@@ -40,8 +40,8 @@ pub struct AcmeSettings {
 }
 
 impl AcmeSettings {
-    /// `ca_file` has the certificates that the directory's server is verified with, by default the
-    /// system's. Nothing is contacted until a host needs a certificate.
+    /// Creates the settings. `ca_file` holds the root certificates for verifying the directory's
+    /// server, by default the system's. The CA is not contacted until a host needs a certificate.
     pub fn new(
         directory: String,
         email: Option<String>,
@@ -58,8 +58,8 @@ fn now() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64
 }
 
-/// Returns the entries below a prefix, by the rest of their keys.
-fn below<'a>(entries: &'a Entries, prefix: &str) -> Vec<(&'a str, &'a Entry)> {
+/// Returns the entries under a prefix, with the prefix stripped from their keys.
+fn entries_under<'a>(entries: &'a Entries, prefix: &str) -> Vec<(&'a str, &'a Entry)> {
     let mut found = Vec::new();
     for (key, entry) in entries {
         let rest = std::str::from_utf8(key).ok().and_then(|key| key.strip_prefix(prefix));
@@ -77,7 +77,7 @@ fn put_record(host: &str, record: &CertificateRecord) -> Change {
     Change::Put(format!("{CERTIFICATES}{host}"), value.into(), 0)
 }
 
-/// Sessions are short, so that the file cache of a dead balancer rarely delays a write.
+/// Opens a session with a short TTL, so that a dead balancer's file cache rarely delays a write.
 async fn open_session(client: &Client) -> Result<Session, Error> {
     client.open_session(SessionOptions { ttl: SESSION_TTL, ..SessionOptions::named("acme") }).await
 }
@@ -110,10 +110,10 @@ async fn follow(store: &Certificates, client: &Client, sender: &watch::Sender<En
 }
 
 fn apply(store: &Certificates, entries: &Entries) {
-    let records = below(entries, CERTIFICATES).into_iter();
+    let records = entries_under(entries, CERTIFICATES).into_iter();
     let records: BTreeMap<_, _> =
         records.map(|(host, entry)| (host.to_owned(), decode(entry))).collect();
-    let challenges = below(entries, CHALLENGES).into_iter();
+    let challenges = entries_under(entries, CHALLENGES).into_iter();
     let mut state = store.write();
     state.challenges =
         challenges.map(|(token, entry)| (token.to_owned(), entry.value.clone())).collect();
@@ -129,11 +129,12 @@ async fn load_forever(
     loop {
         let current = entries.borrow_and_update().clone();
         let mut is_complete = true;
-        for (host, entry) in below(&current, CERTIFICATES) {
-            let have = store.read().loaded.get(host).map(|(generation, _)| *generation);
+        for (host, entry) in entries_under(&current, CERTIFICATES) {
+            let loaded_generation =
+                store.read().loaded.get(host).map(|(generation, _)| *generation);
             let generation = decode(entry).generation;
             if generation != 0
-                && have != Some(generation)
+                && loaded_generation != Some(generation)
                 && let Err(error) = load(store, client, host, entry).await
             {
                 tracing::warn!(target: "synod::proxy", host, error, "cannot load a certificate");
@@ -186,9 +187,9 @@ async fn order_forever(
     loop {
         sleep(CHECK_INTERVAL).await;
         let current = entries.borrow().clone();
-        for (host, entry) in below(&current, CERTIFICATES) {
-            let is_taken = current.contains_key(format!("{ORDERS}{host}").as_bytes());
-            if !is_taken
+        for (host, entry) in entries_under(&current, CERTIFICATES) {
+            let is_claimed = current.contains_key(format!("{ORDERS}{host}").as_bytes());
+            if !is_claimed
                 && decode(entry).due_at() <= now()
                 && let Err(e) = try_order(client, settings, host, entry).await
             {
@@ -199,7 +200,7 @@ async fn order_forever(
     }
 }
 
-/// Orders a certificate and records the outcome, unless another balancer was first.
+/// Orders a certificate and records the outcome, unless another balancer claims the order first.
 async fn try_order(
     client: &Client,
     settings: &AcmeSettings,
@@ -208,32 +209,33 @@ async fn try_order(
 ) -> Result<(), Error> {
     let (record_key, order_key) = (format!("{CERTIFICATES}{host}"), format!("{ORDERS}{host}"));
     let session = open_session(client).await?;
-    let is_first = vec![
+    let claim_conditions = vec![
         Condition::Modified(record_key.clone(), entry.modified),
         Condition::Created(order_key.clone(), 0),
     ];
     let claim = Change::Put(order_key.clone(), Bytes::new(), session.id());
-    if let Some(claimed) = client.write_if(is_first, vec![claim], None).await? {
+    if let Some(claimed) = client.write_if(claim_conditions, vec![claim], None).await? {
         tracing::info!(target: "synod::proxy", host, "ordering a certificate");
         let outcome = timeout(ORDER_TIMEOUT, order(client, &session, settings, host)).await;
-        let outcome = outcome.unwrap_or_else(|_| Err("the CA did not complete it in time".into()));
+        let outcome =
+            outcome.unwrap_or_else(|_| Err("the CA did not complete the order in time".into()));
         let record = outcome.unwrap_or_else(|error| {
             let error: String =
                 error.replace(char::is_control, " ").chars().take(ERROR_MAX).collect();
             tracing::warn!(target: "synod::proxy", host, error, "cannot obtain a certificate");
-            decode(entry).failed(error, now())
+            decode(entry).after_failure(error, now())
         });
-        let is_current = vec![
+        let commit_conditions = vec![
             Condition::Created(record_key, entry.created),
             Condition::Created(order_key, claimed),
         ];
-        client.write_if(is_current, vec![put_record(host, &record)], None).await?;
+        client.write_if(commit_conditions, vec![put_record(host, &record)], None).await?;
     }
     session.close().await
 }
 
 async fn account_key(session: &Session) -> Result<Vec<u8>, String> {
-    let failed = |e: Error| format!("the cluster's file {ACCOUNT_FILE}: {e}");
+    let failed = |e: Error| format!("cannot access {ACCOUNT_FILE} in the cluster: {e}");
     if let Some(file) = session.files().get(ACCOUNT_FILE).await.map_err(failed)? {
         return Ok(file.contents.to_vec());
     }
@@ -265,7 +267,7 @@ async fn order(
         CertificateRecord { generation, not_before, not_after, ..CertificateRecord::default() };
     if record.due_at() <= now() {
         // Without a delay, this would order certificates until the CA's limit is reached.
-        return Ok(record.failed(
+        return Ok(record.after_failure(
             "the new certificate is already due for renewal; check the clock".into(),
             now(),
         ));

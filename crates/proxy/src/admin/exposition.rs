@@ -25,7 +25,7 @@ const METRICS: &[Family] = &[
         "synod_proxy_certificate_expiry_timestamp_seconds",
         "Expiry time of a host's ACME certificate, or 0 if it has none yet.",
     ),
-    gauge("haproxy_backend_active_servers", "Instances that get requests."),
+    gauge("haproxy_backend_active_servers", "Instances that receive requests."),
     gauge("haproxy_backend_current_sessions", "Requests in flight."),
     gauge("haproxy_backend_current_queue", "Requests queued for an instance."),
     counter("haproxy_backend_http_requests_total", "Requests for the service."),
@@ -40,15 +40,15 @@ const METRICS: &[Family] = &[
     counter("synod_proxy_ejections_total", "Instances ejected after consecutive failures."),
     gauge(
         "synod_proxy_panic",
-        "Whether panic mode is on: too few instances are healthy, so all get requests.",
+        "Whether panic mode is on: too few instances are healthy, so all instances receive requests.",
     ),
-    gauge("haproxy_backend_status", "Whether any instance gets requests."),
+    gauge("haproxy_backend_status", "Whether any instance receives requests."),
     counter("haproxy_backend_http_responses_total", "Responses from the service, by status class."),
     histogram(
         "synod_proxy_request_seconds",
         "Time from the request headers to the response headers.",
     ),
-    gauge("haproxy_server_status", "Whether an instance gets requests."),
+    gauge("haproxy_server_status", "Whether an instance receives requests."),
     gauge("haproxy_server_current_sessions", "Requests in flight."),
     gauge("haproxy_server_weight", "Weight of the instance."),
     counter("haproxy_server_sessions_total", "Requests sent to the instance."),
@@ -78,7 +78,7 @@ fn haproxy_state(availability: Availability) -> &'static str {
 
 /// Returns response counts by status class, with `labels`.
 fn classes(labels: &str, responses: &StatusCounters) -> Vec<(String, u64)> {
-    let by_class = responses.each();
+    let by_class = responses.iter();
     by_class.map(|(class, count)| (format!("{labels},code=\"{class}\""), count)).collect()
 }
 
@@ -123,8 +123,9 @@ fn write_frontend(page: &mut MetricsPage, catalog: &Catalog) {
 }
 
 /// Counts the instances that receive requests.
-fn count_up(view: &ServiceSnapshot) -> u64 {
-    view.endpoints.iter().filter(|s| haproxy_state(s.endpoint.availability) == "UP").count() as u64
+fn count_up(snapshot: &ServiceSnapshot) -> u64 {
+    snapshot.endpoints.iter().filter(|s| haproxy_state(s.endpoint.availability) == "UP").count()
+        as u64
 }
 
 /// Writes the per-service metrics.
@@ -141,8 +142,8 @@ fn write_backends(page: &mut MetricsPage, services: &Services) {
     per_service("synod_proxy_ejections_total", |s, _| s.counters.ejections.get());
     per_service("synod_proxy_panic", |_, v| v.in_panic.into());
     let states = services.iter().flat_map(|(label, _, view)| {
-        let is = |name| u8::from((count_up(view) > 0) == (name == "UP"));
-        ["UP", "DOWN"].map(|name| (format!("{label},state=\"{name}\""), is(name)))
+        let state_value = |name| u8::from((count_up(view) > 0) == (name == "UP"));
+        ["UP", "DOWN"].map(|name| (format!("{label},state=\"{name}\""), state_value(name)))
     });
     page.samples("haproxy_backend_status", states);
     let responses = services.iter().flat_map(|(label, s, _)| classes(label, &s.counters.responses));
@@ -161,8 +162,8 @@ fn write_servers(page: &mut MetricsPage, services: &Services) {
         })
         .collect();
     let states = instances.iter().flat_map(|(label, status)| {
-        let is = |name| u8::from(haproxy_state(status.endpoint.availability) == name);
-        ["DOWN", "UP", "DRAIN"].map(|name| (format!("{label},state=\"{name}\""), is(name)))
+        let state_value = |name| u8::from(haproxy_state(status.endpoint.availability) == name);
+        ["DOWN", "UP", "DRAIN"].map(|name| (format!("{label},state=\"{name}\""), state_value(name)))
     });
     page.samples("haproxy_server_status", states);
     let mut per_instance = |name: &str, value: fn(&InstanceStatus) -> u64| {

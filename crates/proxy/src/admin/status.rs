@@ -14,10 +14,10 @@ use synod_proxy_balance::Availability;
 const TRACES_PATH: &str = "/requests/";
 
 pub(crate) fn handle(catalog: &Catalog, request: &Request<Incoming>) -> Response<Full<Bytes>> {
-    let reads = matches!(*request.method(), Method::GET | Method::HEAD);
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     let path = request.uri().path();
     let (status, text) = match path {
-        _ if !reads => (StatusCode::METHOD_NOT_ALLOWED, "only GET\n".to_owned()),
+        _ if !is_read => (StatusCode::METHOD_NOT_ALLOWED, "only GET\n".to_owned()),
         _ if path.starts_with(TRACES_PATH) => trace_page(catalog, &path[TRACES_PATH.len()..]),
         "/metrics" => (StatusCode::OK, exposition::render(catalog)),
         "/" => (StatusCode::OK, overview(catalog)),
@@ -28,12 +28,12 @@ pub(crate) fn handle(catalog: &Catalog, request: &Request<Incoming>) -> Response
     };
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;
-    let kind =
+    let content_type =
         HeaderValue::from_static(match path.starts_with(TRACES_PATH) && status.is_success() {
             true => "application/json",
             false => "text/plain; version=0.0.4; charset=utf-8",
         });
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     response
 }
 
@@ -54,12 +54,12 @@ pub(crate) fn describe_availability(status: &InstanceStatus) -> String {
     match status.endpoint.availability {
         Availability::Up => "gets requests".to_owned(),
         Availability::Warming(ms) => format!("warming up, {} s left", ms.div_ceil(1_000)),
-        Availability::Out => format!("gets none: {}", status.why),
-        Availability::Silent => format!("is silent: {}", status.why),
+        Availability::Out => format!("gets none: {}", status.reason),
+        Availability::Silent => format!("is silent: {}", status.reason),
         Availability::Ejected(ms) => {
             format!("ejected for {} s after consecutive failures", ms.div_ceil(1_000))
         }
-        Availability::Drained => "gets no new requests: its weight is 0".to_owned(),
+        Availability::Drained => "receives no new requests: its weight is 0".to_owned(),
     }
 }
 
@@ -74,18 +74,20 @@ fn overview(catalog: &Catalog) -> String {
         }
     };
     for service in catalog.services().values() {
-        let view = service.snapshot();
-        let _ = writeln!(text, "\n{}  {} open requests", service.name, view.open);
-        if view.in_panic {
-            text.push_str("  panic mode: too few instances are healthy, so all get requests\n");
+        let snapshot = service.snapshot();
+        let _ = writeln!(text, "\n{}  {} open requests", service.name, snapshot.open);
+        if snapshot.in_panic {
+            text.push_str(
+                "  panic mode: too few instances are healthy, so all instances receive requests\n",
+            );
         }
-        for status in &view.endpoints {
+        for status in &snapshot.endpoints {
             let description = describe_availability(status);
             let (name, open) = (&status.target.name, status.endpoint.in_flight);
             let _ = writeln!(text, "  {name:<40} {open:>5} open  {description}");
         }
-        for (at, event) in &view.events {
-            let _ = writeln!(text, "  {} s ago: {event}", at.elapsed().as_secs());
+        for (time, event) in &snapshot.events {
+            let _ = writeln!(text, "  {} s ago: {event}", time.elapsed().as_secs());
         }
     }
     text

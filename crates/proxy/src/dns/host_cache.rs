@@ -1,5 +1,5 @@
-//! Resolves instances registered by host name. DNS clients want addresses, and few follow up on a
-//! name.
+//! Resolves instances registered by host name. DNS clients want addresses, and few resolve a name
+//! that they receive in a response.
 
 use crate::upstream::pool::host_port;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ impl HostCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts resolving these instances' hosts, and forgets all others.
+    /// Starts resolving these instances' hosts, and evicts all others.
     pub fn refresh(&self, instances: &[Instance]) {
         let hosts = instances.iter().filter_map(|instance| {
             let (host, _) = host_port(&instance.record.address).ok()?.rsplit_once(':')?;

@@ -237,10 +237,10 @@ fn add_records(
 
 /// Shuffles the instances for one query.
 fn shuffle(mut instances: Vec<ListedInstance>, seed: u64) -> Vec<ListedInstance> {
-    let place = |l: &ListedInstance| {
+    let shuffle_key = |l: &ListedInstance| {
         synod_base::hash64(&[&seed.to_le_bytes(), l.instance.instance.as_bytes()])
     };
-    instances.sort_by_cached_key(place);
+    instances.sort_by_cached_key(shuffle_key);
     instances.truncate(INSTANCES_MAX);
     instances
 }
@@ -350,7 +350,7 @@ mod tests {
         }
     }
 
-    fn tagged(
+    fn with_tags(
         mut instance: synod_kv_coordination::Instance,
         tag: &str,
     ) -> synod_kv_coordination::Instance {
@@ -362,7 +362,7 @@ mod tests {
         QueryContext { transport, local_address: Ipv4Addr::new(10, 0, 0, 53).into(), seed }
     }
 
-    fn ask(
+    fn send_query(
         catalog: &Catalog,
         name: &str,
         kind: RecordType,
@@ -370,54 +370,53 @@ mod tests {
         seed: u64,
     ) -> Message {
         let mut question = Message::query();
-        question.add_query(Query::query(Name::from_ascii(name).expect("a name"), kind));
-        let question = question.to_vec().expect("serializable");
-        let response =
-            answer_query(catalog, &question, query_context(transport, seed)).expect("an answer");
+        question.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
+        let question = question.to_vec().unwrap();
+        let response = answer_query(catalog, &question, query_context(transport, seed)).unwrap();
         assert!(transport == Transport::Tcp || response.len() <= UDP_BYTES_MAX);
-        Message::from_vec(&response).expect("a message")
+        Message::from_vec(&response).unwrap()
     }
 
     #[test]
     fn service_name_resolves_to_active_instances() {
         let catalog = Catalog::new(Settings::default());
         let get = |name: &str, kind| {
-            let response = ask(&catalog, name, kind, Transport::Udp, 1);
+            let response = send_query(&catalog, name, kind, Transport::Udp, 1);
             let data = response.answers.iter().map(|r| r.data.to_string());
             (response.metadata.response_code, data.collect::<Vec<_>>())
         };
         assert_eq!(get("web.service.synod.", RecordType::A).0, ResponseCode::ServFail);
         catalog.set(vec![
-            tagged(instance("web", "a", "10.0.0.1:80", true), "Primary"),
+            with_tags(instance("web", "a", "10.0.0.1:80", true), "Primary"),
             instance("web", "b", "10.0.0.2:80", false),
             instance("web", "c", "[::1]:81", true),
             instance("Shop.Cart", "x", "cart.example:80", true),
         ]);
-        let good = |data: &[&str]| {
+        let success = |data: &[&str]| {
             (ResponseCode::NoError, data.iter().map(|d| (*d).to_owned()).collect::<Vec<_>>())
         };
-        assert_eq!(get("WeB.service.synod.", RecordType::A), good(&["10.0.0.1"]));
-        assert_eq!(get("web.service.synod.", RecordType::AAAA), good(&["::1"]));
-        assert_eq!(get("web.service.synod.", RecordType::TXT), good(&[]));
-        assert_eq!(get("shop.cart.service.synod.", RecordType::A), good(&["cart.example."]));
-        assert_eq!(get("0a000001.addr.synod.", RecordType::A), good(&["10.0.0.1"]));
+        assert_eq!(get("WeB.service.synod.", RecordType::A), success(&["10.0.0.1"]));
+        assert_eq!(get("web.service.synod.", RecordType::AAAA), success(&["::1"]));
+        assert_eq!(get("web.service.synod.", RecordType::TXT), success(&[]));
+        assert_eq!(get("shop.cart.service.synod.", RecordType::A), success(&["cart.example."]));
+        assert_eq!(get("0a000001.addr.synod.", RecordType::A), success(&["10.0.0.1"]));
         for name in [
             "primary.web.service.synod.",
             "web.service.dc1.synod.",
             "PRIMARY.web.service.synod.synod.",
         ] {
-            assert_eq!(get(name, RecordType::A), good(&["10.0.0.1"]), "{name}");
+            assert_eq!(get(name, RecordType::A), success(&["10.0.0.1"]), "{name}");
         }
-        let one = good(&["0 1 80 0a000001.addr.synod."]);
-        assert_eq!(get("_web._primary.service.synod.", RecordType::SRV), one);
-        assert_eq!(get("synod.", RecordType::NS), good(&["ns.synod."]));
-        assert_eq!(get("ns.synod.", RecordType::A), good(&["10.0.0.53"]));
+        let expected = success(&["0 1 80 0a000001.addr.synod."]);
+        assert_eq!(get("_web._primary.service.synod.", RecordType::SRV), expected);
+        assert_eq!(get("synod.", RecordType::NS), success(&["ns.synod."]));
+        assert_eq!(get("ns.synod.", RecordType::A), success(&["10.0.0.53"]));
         assert!(get("synod.", RecordType::SOA).1[0].starts_with("ns.synod. hostmaster.synod. "));
         for ports in ["web.service.synod.", "_web._tcp.service.synod.", "_web._tcp.dc1.synod."] {
             let (code, mut data) = get(ports, RecordType::SRV);
             data.sort();
             let v6 = format!("0 1 81 {:032x}.addr.synod.", 1);
-            assert_eq!((code, data), good(&["0 1 80 0a000001.addr.synod.", &v6]), "{ports}");
+            assert_eq!((code, data), success(&["0 1 80 0a000001.addr.synod.", &v6]), "{ports}");
         }
         for (name, code) in [
             ("other.service.synod.", ResponseCode::NXDomain),
@@ -437,11 +436,12 @@ mod tests {
     #[test]
     fn addresses_suppress_cname_and_do_bit_is_echoed() {
         let catalog = Catalog::new(Settings::default());
-        let instances = ["10.0.0.1:80", "b.example:80"].map(|at| instance("web", at, at, true));
+        let instances =
+            ["10.0.0.1:80", "b.example:80"].map(|address| instance("web", address, address, true));
         catalog.set(instances.into());
         for seed in 0..8 {
             let response =
-                ask(&catalog, "web.service.synod.", RecordType::AAAA, Transport::Udp, seed);
+                send_query(&catalog, "web.service.synod.", RecordType::AAAA, Transport::Udp, seed);
             assert_eq!(
                 (response.metadata.response_code, response.answers),
                 (ResponseCode::NoError, vec![])
@@ -452,10 +452,10 @@ mod tests {
             question.add_query(Query::query(Name::root(), RecordType::A));
             edns.set_dnssec_ok(wanted);
             question.set_edns(edns);
-            let question = question.to_vec().expect("serializable");
-            let response = answer_query(&catalog, &question, query_context(Transport::Udp, 1))
-                .expect("an answer");
-            let response = Message::from_vec(&response).expect("a message");
+            let question = question.to_vec().unwrap();
+            let response =
+                answer_query(&catalog, &question, query_context(Transport::Udp, 1)).unwrap();
+            let response = Message::from_vec(&response).unwrap();
             assert_eq!(response.edns.map(|edns| edns.flags().dnssec_ok), Some(wanted));
         }
     }
@@ -466,8 +466,9 @@ mod tests {
         let many_instances =
             (0..200).map(|n| instance("web", &format!("i{n}"), &format!("10.0.1.{n}:80"), true));
         catalog.set(many_instances.collect());
-        let get =
-            |transport, seed| ask(&catalog, "web.service.synod.", RecordType::A, transport, seed);
+        let get = |transport, seed| {
+            send_query(&catalog, "web.service.synod.", RecordType::A, transport, seed)
+        };
         let (over_udp, over_tcp) = (get(Transport::Udp, 1), get(Transport::Tcp, 1));
         assert!(
             over_udp.metadata.truncation && over_udp.answers.len() > 20,
@@ -478,7 +479,7 @@ mod tests {
         assert_ne!(get(Transport::Udp, 2).answers[0], over_udp.answers[0]);
         // Neither garbage nor a DNS response gets a reply.
         assert_eq!(answer_query(&catalog, b"hello", query_context(Transport::Udp, 1)), None);
-        let response = over_tcp.to_vec().expect("a message");
+        let response = over_tcp.to_vec().unwrap();
         assert_eq!(answer_query(&catalog, &response, query_context(Transport::Udp, 1)), None);
     }
 }

@@ -29,7 +29,7 @@ pub struct DnsServer {
 }
 
 impl DnsServer {
-    /// Listens on `HOST::PORT` over UDP and TCP.
+    /// Listens on `HOST:PORT` over UDP and TCP.
     pub async fn start(address: &str, catalog: Arc<Catalog>) -> io::Result<DnsServer> {
         let (listener, address) = bind(address).await?;
         let socket = UdpSocket::bind(address).await?;
@@ -55,8 +55,8 @@ impl DnsServer {
             }
         });
         let connections = tokio::spawn(async move {
-            let free = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-            while let Some((stream, _, permit)) = accept(&listener, &free).await {
+            let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+            while let Some((stream, _, permit)) = accept(&listener, &permits).await {
                 let (catalog, seeds) = (catalog.clone(), seeds.clone());
                 tokio::spawn(async move {
                     // Ignore early disconnects.
@@ -77,13 +77,13 @@ impl DnsServer {
 async fn serve(mut stream: TcpStream, catalog: &Catalog, seeds: &AtomicU64) -> io::Result<()> {
     let local_address = stream.local_addr()?.ip();
     loop {
-        let question = async {
+        let read_query = async {
             let length = stream.read_u16().await?;
             let mut query = vec![0; usize::from(length).min(QUERY_BYTES_MAX)];
             stream.read_exact(&mut query).await?;
             Ok::<_, io::Error>(query)
         };
-        let query = tokio::time::timeout(IDLE_TIMEOUT, question).await??;
+        let query = tokio::time::timeout(IDLE_TIMEOUT, read_query).await??;
         let context = QueryContext {
             transport: Transport::Tcp,
             local_address,

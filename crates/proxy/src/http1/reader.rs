@@ -43,7 +43,7 @@ impl fmt::Display for ParseError {
             ParseError::TooLong => {
                 write!(
                     f,
-                    "it has more than {FIELDS_MAX} headers, or {} KiB of them",
+                    "more than {FIELDS_MAX} headers, or more than {} KiB of headers",
                     HEAD_MAX >> 10
                 )
             }
@@ -101,14 +101,14 @@ fn framing(fields: &Fields) -> Result<Option<BodyState>, ParseError> {
         return if coding.eq_ignore_ascii_case(b"chunked") && codings.next().is_none() {
             Ok(Some(BodyState::ChunkSize))
         } else {
-            Err(Invalid("its Transfer-Encoding is not `chunked` alone"))
+            Err(Invalid("Transfer-Encoding must be exactly `chunked`"))
         };
     }
     let mut lengths = fields.values(Name::ContentLength).map(|length| parse_digits(length, 10));
     match lengths.next() {
         None => Ok(None),
         Some(Some(first)) if lengths.all(|other| other == Some(first)) => Ok(Some(length(first))),
-        Some(_) => Err(Invalid("its Content-Length is not a single number")),
+        Some(_) => Err(Invalid("Content-Length is not a single number")),
     }
 }
 
@@ -140,22 +140,22 @@ fn version(minor: Option<u8>) -> Version {
 /// Returns whether the connection is kept alive after this message.
 fn is_keep_alive(fields: &Fields, version: Version) -> bool {
     // An intermediary may have framed the message differently (RFC 9112, section 6.1).
-    let is_doubtful = fields.has(Name::TransferEncoding)
+    let is_ambiguous = fields.has(Name::TransferEncoding)
         && (fields.has(Name::ContentLength) || version == Version::HTTP_10);
     let wants_keep_alive =
         version > Version::HTTP_10 || fields.has_token(Name::Connection, "keep-alive");
-    wants_keep_alive && !is_doubtful && !fields.has_token(Name::Connection, "close")
+    wants_keep_alive && !is_ambiguous && !fields.has_token(Name::Connection, "close")
 }
 
 /// Splits a request target into path with query, and optional authority.
-fn parse_target(method: &Method, written: &str) -> Result<(String, Option<String>), ParseError> {
-    if written.starts_with('/') || (written == "*" && method == Method::OPTIONS) {
-        let without_fragment = written.split_once('#').map_or(written, |(before, _)| before);
+fn parse_target(method: &Method, target: &str) -> Result<(String, Option<String>), ParseError> {
+    if target.starts_with('/') || (target == "*" && method == Method::OPTIONS) {
+        let without_fragment = target.split_once('#').map_or(target, |(before, _)| before);
         return Ok((without_fragment.to_owned(), None));
     }
     let is_absolute = |uri: &Uri| uri.scheme().is_some() || method == Method::CONNECT;
-    let uri = written.parse::<Uri>().ok().filter(is_absolute);
-    let uri = uri.ok_or(Invalid("its target is neither a path nor a URL"))?;
+    let uri = target.parse::<Uri>().ok().filter(is_absolute);
+    let uri = uri.ok_or(Invalid("the request target is neither a path nor a URL"))?;
     let path = uri.path_and_query().map_or("", |path| path.as_str());
     let slash = if path.starts_with('/') { "" } else { "/" };
     Ok((format!("{slash}{path}"), uri.authority().map(|host| host.as_str().to_owned())))
@@ -195,14 +195,14 @@ impl MessageReader {
         stream: &mut (impl AsyncRead + Unpin),
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        let room = match self.state {
+        let read_size = match self.state {
             BodyState::Done => HEAD_READ_BYTES,
             BodyState::Length(left) if left < HEAD_READ_BYTES as u64 => HEAD_READ_BYTES,
             _ => BODY_READ_BYTES,
         };
         // Reserving rewinds an empty buffer to its start, which is still in the CPU cache.
-        if self.buffer.is_empty() || self.buffer.capacity() - self.buffer.len() < room / 4 {
-            self.buffer.reserve(room);
+        if self.buffer.is_empty() || self.buffer.capacity() - self.buffer.len() < read_size / 4 {
+            self.buffer.reserve(read_size);
         }
         pin!(stream.read_buf(&mut self.buffer)).poll(cx)
     }
@@ -215,9 +215,10 @@ impl MessageReader {
     ) -> Result<Option<T>, ParseError> {
         let buffer = &self.buffer[..self.buffer.len().min(HEAD_MAX)];
         let new = &buffer[self.scanned.saturating_sub(2)..];
-        let ends = |at: usize| matches!(new[at..], [b'\n', b'\n', ..] | [b'\n', b'\r', b'\n', ..]);
+        let is_head_end =
+            |pos: usize| matches!(new[pos..], [b'\n', b'\n', ..] | [b'\n', b'\r', b'\n', ..]);
         let is_full = buffer.len() == HEAD_MAX;
-        let may_end = self.scanned < 2 || is_full || (0..new.len()).any(ends);
+        let may_end = self.scanned < 2 || is_full || (0..new.len()).any(is_head_end);
         match if may_end && !buffer.is_empty() { parse(buffer) } else { Ok(None) } {
             Ok(Some((bytes, found))) => {
                 self.buffer.advance(bytes);
@@ -238,12 +239,14 @@ impl MessageReader {
     /// Returns the next complete request head and its keep-alive flag.
     pub fn request(&mut self) -> Result<Option<(Request, bool)>, ParseError> {
         // Some clients send a blank line after a body.
-        let empty = self.buffer.iter().take_while(|b| matches!(b, b'\r' | b'\n')).count();
-        self.buffer.advance(empty);
+        let blank_bytes = self.buffer.iter().take_while(|b| matches!(b, b'\r' | b'\n')).count();
+        self.buffer.advance(blank_bytes);
         let found = self.parse_block(|buffer| {
-            let mut room = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+            let mut header_slots = [const { MaybeUninit::uninit() }; FIELDS_MAX];
             let mut head = httparse::Request::new(&mut []);
-            let Status::Complete(bytes) = head.parse_with_uninit_headers(buffer, &mut room)? else {
+            let Status::Complete(bytes) =
+                head.parse_with_uninit_headers(buffer, &mut header_slots)?
+            else {
                 return Ok(None);
             };
             let method = Method::from_bytes(head.method.unwrap_or_default().as_bytes());
@@ -264,19 +267,20 @@ impl MessageReader {
     }
 
     /// Returns the next complete response head and its keep-alive flag.
-    pub fn response(&mut self, to_head: bool) -> Result<Option<(Response, bool)>, ParseError> {
+    pub fn response(&mut self, is_head: bool) -> Result<Option<(Response, bool)>, ParseError> {
         let found = self.parse_block(|buffer| {
-            let mut room = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+            let mut header_slots = [const { MaybeUninit::uninit() }; FIELDS_MAX];
             let mut head = httparse::Response::new(&mut []);
             let parser = httparse::ParserConfig::default();
-            let parsed = parser.parse_response_with_uninit_headers(&mut head, buffer, &mut room)?;
+            let parsed =
+                parser.parse_response_with_uninit_headers(&mut head, buffer, &mut header_slots)?;
             let Status::Complete(bytes) = parsed else { return Ok(None) };
             let status = StatusCode::from_u16(head.code.unwrap_or_default());
             let status = status.map_err(|_| httparse::Error::Status)?;
             let (fields, version) =
                 (Fields::from_parsed(head.headers, bytes), version(head.version));
             let mut response = Response { status, fields };
-            let left = if response.is_bodyless(to_head) {
+            let left = if response.is_bodyless(is_head) {
                 BodyState::Done
             } else {
                 framing(&response.fields)?.unwrap_or(BodyState::UntilClosed)
@@ -308,7 +312,7 @@ impl MessageReader {
     fn next(&mut self) -> Result<Option<Frame<Bytes>>, ParseError> {
         loop {
             match self.state {
-                BodyState::Broken => return Err(Invalid("its body is malformed")),
+                BodyState::Broken => return Err(Invalid("the body is malformed")),
                 BodyState::Done => return Ok(None),
                 _ if self.buffer.is_empty() => return Ok(None),
                 BodyState::UntilClosed => return Ok(Some(self.take_data(u64::MAX).0)),
@@ -340,7 +344,7 @@ impl MessageReader {
                         self.buffer.advance(2);
                         self.state = BodyState::ChunkSize;
                     }
-                    _ => return Err(Invalid("a chunk is longer than its size")),
+                    _ => return Err(Invalid("a chunk is longer than its declared size")),
                 },
                 BodyState::Trailers => return self.trailers(),
             }
@@ -349,8 +353,8 @@ impl MessageReader {
 
     fn trailers(&mut self) -> Result<Option<Frame<Bytes>>, ParseError> {
         let found = self.parse_block(|buffer| {
-            let mut room = [httparse::EMPTY_HEADER; FIELDS_MAX];
-            Ok(match httparse::parse_headers(buffer, &mut room)? {
+            let mut header_slots = [httparse::EMPTY_HEADER; FIELDS_MAX];
+            Ok(match httparse::parse_headers(buffer, &mut header_slots)? {
                 Status::Complete((bytes, [])) => Some((bytes, None)),
                 Status::Complete((bytes, parsed)) => {
                     Some((bytes, Some(Fields::from_parsed(parsed, bytes))))
@@ -365,9 +369,11 @@ impl MessageReader {
 
     /// Handles EOF, failing if the body is truncated.
     pub fn on_eof(&mut self) -> Result<(), ParseError> {
-        let is_whole = matches!(self.state, BodyState::UntilClosed | BodyState::Done);
-        self.state = if is_whole { BodyState::Done } else { BodyState::Broken };
-        is_whole.then_some(()).ok_or(Invalid("the connection closed before the body was complete"))
+        let is_complete = matches!(self.state, BodyState::UntilClosed | BodyState::Done);
+        self.state = if is_complete { BodyState::Done } else { BodyState::Broken };
+        is_complete
+            .then_some(())
+            .ok_or(Invalid("the connection closed before the body was complete"))
     }
 
     /// Polls for the next body frame, reading as needed.

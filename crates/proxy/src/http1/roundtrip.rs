@@ -5,7 +5,7 @@ use crate::fields::{Name, NameSet};
 use http_body::Frame;
 use std::task::{Context, Waker};
 
-const FRAMING: NameSet = NameSet::of(&[Name::ContentLength, Name::TransferEncoding]);
+const FRAMING: NameSet = NameSet::from_names(&[Name::ContentLength, Name::TransferEncoding]);
 
 /// Re-serializes the complete requests or responses at the start of `bytes`, fed in pieces of size
 /// `chunk` and followed by EOF. Each body is written as one frame.
@@ -72,7 +72,7 @@ impl Source<'_> {
 mod tests {
     use super::reserialize;
 
-    fn again(text: &str, are_responses: bool) -> String {
+    fn roundtrip(text: &str, are_responses: bool) -> String {
         let unsplit = reserialize(text.as_bytes(), usize::MAX, are_responses);
         for chunk in [1, 2, 7] {
             assert_eq!(reserialize(text.as_bytes(), chunk, are_responses), unsplit, "{text:?}");
@@ -87,14 +87,14 @@ mod tests {
             "\r\n{head}002 ;a=\"b\"\r\nhi\r\nA\r\n0123456789\r\n0\r\nHost: y\r\nA: 1\r\n\r\n"
         );
         assert_eq!(
-            again(&received, false),
+            roundtrip(&received, false),
             format!("{head}c\r\nhi0123456789\r\n0\r\na: 1\r\n\r\n")
         );
-        let twice = "PUT http://x?a HTTP/1.0\nContent-Length: 02\nContent-Length:2\n\nokGET /#a HTTP/1.1\n\n";
-        let once = "PUT /?a HTTP/1.1\r\ncontent-length: 2\r\n\r\nokGET / HTTP/1.1\r\n\r\n";
-        assert_eq!(again(twice, false), once);
+        let input = "PUT http://x?a HTTP/1.0\nContent-Length: 02\nContent-Length:2\n\nokGET /#a HTTP/1.1\n\n";
+        let normalized = "PUT /?a HTTP/1.1\r\ncontent-length: 2\r\n\r\nokGET / HTTP/1.1\r\n\r\n";
+        assert_eq!(roundtrip(input, false), normalized);
         let chunks = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n3\r\nall\r\n0\r\n\r\n";
-        assert_eq!(again("HTTP/1.0 200\r\n\r\nall", true), chunks);
+        assert_eq!(roundtrip("HTTP/1.0 200\r\n\r\nall", true), chunks);
     }
 
     #[test]
@@ -114,7 +114,7 @@ mod tests {
             "0\r\nGET / HTTP/1.1\r\n\r\n",
         ] {
             let received = format!("POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{chunks}");
-            assert_eq!(again(&received, false), "", "{chunks:?}");
+            assert_eq!(roundtrip(&received, false), "", "{chunks:?}");
         }
     }
 }

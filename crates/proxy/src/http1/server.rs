@@ -122,7 +122,7 @@ struct ResponseOptions {
 }
 
 impl ResponseOptions {
-    fn of(request: &Request, keep_alive: bool) -> ResponseOptions {
+    fn for_request(request: &Request, keep_alive: bool) -> ResponseOptions {
         ResponseOptions {
             is_head: request.method == Method::HEAD,
             is_http10: request.version == Version::HTTP_10,
@@ -142,10 +142,10 @@ pub(crate) async fn serve(
     let wire = Wire { stream, reader, writer, has_body_reader: false, expects_continue: false };
     let connection = Arc::new(Connection(Mutex::new(wire)));
     // A broken connection is routine.
-    let ended = connection.serve_requests(catalog, &client).await.ok()?;
+    let upgraded = connection.serve_requests(catalog, &client).await.ok()?;
     let wire = Arc::into_inner(connection)?.0.into_inner().unwrap_or_else(PoisonError::into_inner);
     let Wire { mut stream, mut reader, .. } = wire;
-    if let Some(switched) = ended {
+    if let Some(switched) = upgraded {
         return Some(switched.tunnel(stream, reader));
     }
     let _ = stream.shutdown().await;
@@ -161,9 +161,10 @@ pub(crate) async fn serve(
 }
 
 /// Discards input until it ends or a drain timeout expires.
-async fn drain_input(mut piece: impl FnMut(&mut Context<'_>) -> Poll<bool>) {
-    let drain =
-        async { while timeout(DRAIN_READ_TIMEOUT, poll_fn(&mut piece)).await == Ok(true) {} };
+async fn drain_input(mut poll_discard: impl FnMut(&mut Context<'_>) -> Poll<bool>) {
+    let drain = async {
+        while timeout(DRAIN_READ_TIMEOUT, poll_fn(&mut poll_discard)).await == Ok(true) {}
+    };
     let _ = timeout(DRAIN_TIMEOUT, drain).await;
 }
 
@@ -180,7 +181,7 @@ impl Connection {
         if if is_continue {
             std::mem::take(&mut wire.expects_continue)
         } else {
-            wire.writer.has_room()
+            wire.writer.has_capacity()
         } {
             wire.writer.response(response, None, false);
         }
@@ -206,7 +207,7 @@ impl Connection {
                 }
             };
             let (mut busy, options) =
-                (RequestGuard::new(client), ResponseOptions::of(&request, keep_alive));
+                (RequestGuard::new(client), ResponseOptions::for_request(&request, keep_alive));
             let (response, body) = self.exchange(catalog, client, request).await?;
             busy.mark_answered();
             if let ResponseBody::Upgraded(switched) = body {
@@ -236,8 +237,8 @@ impl Connection {
             // The instance may never send `100 Continue`.
             continue_timer = expects.then(|| Box::pin(sleep(SLOW_RESPONSE)));
         }
-        let hints = accepts_interim.then_some(&**self);
-        let mut answer = pin!(exchange(catalog, client, request, upload, hints));
+        let interim_to = accepts_interim.then_some(&**self);
+        let mut answer = pin!(exchange(catalog, client, request, upload, interim_to));
         poll_fn(|cx| {
             if let Poll::Ready(answer) = answer.as_mut().poll(cx) {
                 return Poll::Ready(Ok(answer));
@@ -268,9 +269,9 @@ impl Connection {
         let is_bodyless = response.is_bodyless(options.is_head);
         let fields = &mut response.fields;
         // A client that got no `100 Continue` may or may not send its body.
-        let is_unclear = std::mem::take(&mut wire.expects_continue) || wire.reader.is_broken();
+        let is_ambiguous = std::mem::take(&mut wire.expects_continue) || wire.reader.is_broken();
         let keep_alive = options.keep_alive
-            && !is_unclear
+            && !is_ambiguous
             && !wire.stream.client.is_closing()
             && !fields.has_token(Name::Connection, "close")
             && (is_bodyless || length.is_some() || !options.is_http10);
@@ -307,10 +308,10 @@ impl Connection {
         let mut body = Some(body).filter(|body| has_body && !body.is_end_stream());
         poll_fn(|cx| {
             loop {
-                let mut waits = false;
-                while let Some(rest) = body.as_mut().filter(|_| self.wire().writer.has_room()) {
+                let mut is_pending = false;
+                while let Some(rest) = body.as_mut().filter(|_| self.wire().writer.has_capacity()) {
                     let Poll::Ready(frame) = Pin::new(&mut *rest).poll_frame(cx) else {
-                        waits = true;
+                        is_pending = true;
                         break;
                     };
                     let is_last = frame.is_none() || rest.is_end_stream();
@@ -333,7 +334,7 @@ impl Connection {
                 let wire = &mut *self.wire();
                 match wire.poll_flush(cx)? {
                     Poll::Ready(()) if body.is_none() => return Poll::Ready(Ok(keep_alive)),
-                    Poll::Ready(()) if !waits => {}
+                    Poll::Ready(()) if !is_pending => {}
                     _ => {
                         return wire
                             .watch_client(cx)

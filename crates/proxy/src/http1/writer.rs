@@ -16,9 +16,10 @@ use tokio::io::AsyncWrite;
 const COALESCE_BYTES_MAX: usize = 16 << 10;
 const COPY_BYTES_MAX: usize = 4 << 10;
 /// Fields removed from trailers, because a server might mistake them for validated headers.
-const FORBIDDEN_TRAILERS: NameSet = NameSet::of(&[Name::ContentLength, Name::Host, Name::Expect])
-    .union(HOP_BY_HOP)
-    .union(FORWARDING_HEADERS);
+const FORBIDDEN_TRAILERS: NameSet =
+    NameSet::from_names(&[Name::ContentLength, Name::Host, Name::Expect])
+        .union(HOP_BY_HOP)
+        .union(FORWARDING_HEADERS);
 
 /// A connection's write buffer. The three parts are sent in order.
 #[derive(Default)]
@@ -43,7 +44,7 @@ impl MessageWriter {
     }
 
     /// Returns whether another frame fits before a flush.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.text.len() < COALESCE_BYTES_MAX && self.large.is_empty() && self.after.is_empty()
     }
 
@@ -155,12 +156,12 @@ impl MessageWriter {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             *sent += count as u64;
-            let of_text = count.min(self.text.len());
-            let of_large = (count - of_text).min(self.large.len());
-            self.text.drain(..of_text);
-            self.large.advance(of_large);
-            self.after.drain(..count - of_text - of_large);
-            if of_large > 0 && self.large.is_empty() {
+            let text_sent = count.min(self.text.len());
+            let large_sent = (count - text_sent).min(self.large.len());
+            self.text.drain(..text_sent);
+            self.large.advance(large_sent);
+            self.after.drain(..count - text_sent - large_sent);
+            if large_sent > 0 && self.large.is_empty() {
                 // Drop the reference so that the underlying buffer can be reused.
                 self.large = Bytes::new();
             }

@@ -171,13 +171,13 @@ impl Http1Connection {
     /// more. A reset proves nothing, since data may have been read but not yet acknowledged.
     pub fn into_unsent_body(mut self) -> Option<RequestBody> {
         let before = self.current.sent_before;
-        let was_not_taken = || {
+        let is_unacked = || {
             let is_silent = !self.was_reset && self.reader.buffered().is_empty();
             before > 0
                 && is_silent
                 && bytes_acked(&self.stream).is_some_and(|acked| acked <= before)
         };
-        let is_unread = self.sent == before || was_not_taken();
+        let is_unread = self.sent == before || is_unacked();
         let (replay, _) = self.current.replay.take().filter(|_| is_unread)?;
         let rest = self.current.upload.0.take().unwrap_or(RequestBody::Empty);
         Some(if replay.is_empty() { rest } else { RequestBody::Replay(replay, Box::new(rest)) })
@@ -186,10 +186,10 @@ impl Http1Connection {
     /// Sends the available data; ready once the whole request is written.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
         loop {
-            let mut waits = false;
-            while !waits && self.current.upload.0.is_some() && self.writer.has_room() {
+            let mut is_pending = false;
+            while !is_pending && self.current.upload.0.is_some() && self.writer.has_capacity() {
                 match self.current.poll_frame(cx)? {
-                    Poll::Pending => waits = true,
+                    Poll::Pending => is_pending = true,
                     Poll::Ready(Some(frame)) => self.writer.frame(frame),
                     Poll::Ready(None) => self.writer.end(),
                 }
@@ -198,7 +198,7 @@ impl Http1Connection {
             flushed.map_err(|e| self.record_reset(e))?;
             match self.current.upload.0 {
                 None => return Poll::Ready(Ok(())),
-                Some(_) if waits => return Poll::Pending,
+                Some(_) if is_pending => return Poll::Pending,
                 Some(_) => {}
             }
         }
@@ -242,8 +242,11 @@ impl Http1Connection {
             }
             let filled = ready!(self.reader.poll_fill(&mut self.stream, cx));
             if filled.map_err(|e| self.record_reset(e))? == 0 {
-                let closed =
-                    || Error::other("it closed the connection before the response was complete");
+                let closed = || {
+                    Error::other(
+                        "the instance closed the connection before the response was complete",
+                    )
+                };
                 return Poll::Ready(Err(send_error.unwrap_or_else(closed)));
             }
         }
@@ -288,26 +291,23 @@ mod tests {
     use tokio::net::TcpListener;
 
     fn request(method: Method, length: u64) -> Request {
-        let (target, fields) = ("/a?b".to_owned(), Fields::of(&[("host", "x")]));
+        let (target, fields) = ("/a?b".to_owned(), Fields::from_pairs(&[("host", "x")]));
         let (version, length) = (Version::HTTP_11, Some(length));
         Request { method, target, authority: None, version, fields, length }
     }
 
-    async fn ask(
+    async fn exchange(
         connection: &mut Http1Connection,
         request: &Request,
         body: RequestBody,
     ) -> Result<Response> {
         connection.send_request(request, body);
-        connection
-            .read_response(Duration::from_secs(60), None)
-            .await
-            .expect("read_response succeeds")
+        connection.read_response(Duration::from_secs(60), None).await.unwrap()
     }
 
     /// Sends a request to a server that replies with these bytes in pieces and optionally closes.
     /// Returns the status, body, trailer count, and whether the connection is reusable.
-    async fn current(
+    async fn read_scripted_response(
         method: Method,
         response: &[u8],
         piece: usize,
@@ -331,7 +331,8 @@ mod tests {
             Ok::<_, Error>(String::from_utf8_lossy(&request[..count]).into_owned())
         });
         let mut connection = Http1Connection::new(TcpStream::connect(address).await?);
-        let status = ask(&mut connection, &request(method, 0), RequestBody::Empty).await?.status;
+        let status =
+            exchange(&mut connection, &request(method, 0), RequestBody::Empty).await?.status;
         let (mut bytes, mut trailers) = (Vec::new(), 0);
         while let Some(frame) = poll_fn(|cx| connection.poll_frame(cx)).await {
             match frame?.into_data() {
@@ -370,13 +371,14 @@ mod tests {
         ];
         for (response, closes, body, trailers, keep_alive) in cases {
             for piece in [1, 7, 10_000] {
-                let found = current(Method::GET, response, piece, closes).await.expect("an answer");
-                let wanted = (found.0, body.to_vec(), trailers, keep_alive);
-                assert_eq!(found, wanted, "{}", String::from_utf8_lossy(response));
+                let found =
+                    read_scripted_response(Method::GET, response, piece, closes).await.unwrap();
+                let expected = (found.0, body.to_vec(), trailers, keep_alive);
+                assert_eq!(found, expected, "{}", String::from_utf8_lossy(response));
             }
         }
         let head = b"HTTP/1.1 200 OK\r\ncontent-length: 200\r\n\r\n";
-        let found = current(Method::HEAD, head, 99, false).await.expect("an answer");
+        let found = read_scripted_response(Method::HEAD, head, 99, false).await.unwrap();
         assert_eq!((found.1.len(), found.3), (0, true));
     }
 
@@ -384,8 +386,8 @@ mod tests {
     /// either before or after reading part of the second request. The close is optionally a TCP
     /// reset.
     async fn reuse_connection(reads: bool, resets: bool) -> (Result<()>, Option<usize>) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("its address");
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
         let server = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await?;
             for _ in 0..=u8::from(reads) {
@@ -402,25 +404,22 @@ mod tests {
             }
             Ok::<_, Error>(())
         });
-        let mut connection =
-            Http1Connection::new(TcpStream::connect(address).await.expect("connect succeeds"));
-        ask(&mut connection, &request(Method::POST, 0), RequestBody::Empty)
-            .await
-            .expect("an answer");
+        let mut connection = Http1Connection::new(TcpStream::connect(address).await.unwrap());
+        exchange(&mut connection, &request(Method::POST, 0), RequestBody::Empty).await.unwrap();
         assert!(connection.is_reusable());
         if !reads {
-            server.await.expect("no panic").expect("the call succeeds");
+            server.await.expect("no panic").unwrap();
         }
         let body = RequestBody::Replay(
             [Bytes::from_static(b"hello")].into(),
             Box::new(RequestBody::Empty),
         );
-        match ask(&mut connection, &request(Method::POST, 5), body).await {
+        match exchange(&mut connection, &request(Method::POST, 5), body).await {
             Ok(_) => (Ok(()), None),
             Err(error) => {
                 let left = connection.into_unsent_body().map(|unsent| unsent.collect());
                 let left = match left {
-                    Some(left) => Some(left.await.expect("a body").to_bytes().len()),
+                    Some(left) => Some(left.await.unwrap().to_bytes().len()),
                     None => None,
                 };
                 (Err(error), left)
@@ -457,7 +456,7 @@ mod tests {
             b"",
         ];
         for response in cases {
-            let found = current(Method::GET, response, 10_000, true).await;
+            let found = read_scripted_response(Method::GET, response, 10_000, true).await;
             assert!(found.is_err(), "{}: {found:?}", String::from_utf8_lossy(response));
         }
     }

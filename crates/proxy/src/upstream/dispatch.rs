@@ -120,10 +120,10 @@ impl<'a> Dispatcher<'a> {
                         "{} switched protocols without an upgrade request",
                         pick.target().name
                     );
-                    (None, AttemptFailure { kind: FailureKind::Broken, why: reason })
+                    (None, AttemptFailure { kind: FailureKind::Broken, reason })
                 }
                 AttemptResult::Answered(response, content) => {
-                    // One reading of the clock serves the trace, the record and the balancer.
+                    // Read the clock once for the trace, the record and the balancer.
                     let us = micros(started);
                     if let Some(attempt) = self.attempts.last_mut() {
                         attempt.took = Some(Duration::from_micros(us));
@@ -147,7 +147,7 @@ impl<'a> Dispatcher<'a> {
                     ((retry && self.service.try_retry()).then_some(RequestBody::Empty), failure)
                 }
             };
-            self.finish_attempt(&failure.why);
+            self.finish_attempt(&failure.reason);
             pick.record_failure(&failure, started);
             self.failures += 1;
             self.tried.push(pick.id);
@@ -225,7 +225,7 @@ impl<'a> Dispatcher<'a> {
                 }
             };
             connection.send_request(request, body);
-            // Most responses arrive by then, which avoids subscribing to table changes.
+            // Most responses arrive within this time, which avoids subscribing to table changes.
             let slow_threshold = self.catalog.settings.timeouts.first_byte.min(SLOW_RESPONSE);
             let result = match connection.read_response(slow_threshold, interim_to).await {
                 Some(result) => Ok(result),
@@ -269,12 +269,12 @@ impl<'a> Dispatcher<'a> {
         let (name, limit) = (&pick.target().name, self.catalog.settings.timeouts.first_byte);
         tokio::select! {
             result = connection.read_response(limit, interim_to) => result.ok_or_else(|| {
-                let reason = format!("{name} did not answer within {limit:?}");
-                AttemptFailure { kind: FailureKind::TimedOut, why: reason }
+                let reason = format!("{name} did not respond within {limit:?}");
+                AttemptFailure { kind: FailureKind::TimedOut, reason }
             }),
             () = pick.until_excluded(self.catalog.subscribe()), if retryable => {
-                let reason = format!("{name} does not answer, and its checks fail");
-                Err(AttemptFailure { kind: FailureKind::Broken, why: reason })
+                let reason = format!("{name} is not responding, and its health checks are failing");
+                Err(AttemptFailure { kind: FailureKind::Broken, reason })
             }
         }
     }
@@ -314,7 +314,7 @@ impl<'a> Dispatcher<'a> {
 }
 
 fn connection_broken(name: &str, reason: &str) -> AttemptFailure {
-    AttemptFailure { kind: FailureKind::Broken, why: format!("{name} broke off: {reason}") }
+    AttemptFailure { kind: FailureKind::Broken, reason: format!("{name} broke off: {reason}") }
 }
 
 fn cause(error: &hyper::Error) -> String {

@@ -25,8 +25,8 @@ const IDLE_MS: u64 = 30_000;
 /// Maximum idle time in ms of a connection reused for a non-retryable request. The instance might
 /// close an older one just as it is reused.
 const FRESH_MS: u64 = 250;
-/// That idle time is also limited to the instance's observed idle timeout divided by this, since
-/// either side may be busy.
+/// The [`FRESH_MS`] limit is also capped at the instance's observed idle timeout divided by this,
+/// since either side may be busy.
 const FRESH_DIVISOR: u64 = 10;
 /// A close within this many ms is a close after a response, not an idle timeout.
 const IDLE_MIN_MS: u64 = 8;
@@ -96,15 +96,15 @@ pub(crate) struct InstancePool {
     pub requests: Arc<RequestCounters>,
 }
 
-/// Extracts `HOST::PORT` from an instance's registered address.
+/// Extracts `HOST:PORT` from an instance's registered address.
 pub(crate) fn host_port(address: &str) -> Result<&str, String> {
-    let plain = address.strip_prefix("http://").unwrap_or(address);
-    let plain = plain.strip_suffix('/').unwrap_or(plain);
-    let port = plain.rsplit_once(':').filter(|(host, _)| !host.is_empty());
+    let authority = address.strip_prefix("http://").unwrap_or(address);
+    let authority = authority.strip_suffix('/').unwrap_or(authority);
+    let port = authority.rsplit_once(':').filter(|(host, _)| !host.is_empty());
     match port.and_then(|(_, port)| port.parse::<u16>().ok()) {
-        Some(port) if port > 0 && !plain.contains('/') => Ok(plain),
-        _ if address.is_empty() => Err("it has no address (--address HOST:PORT)".into()),
-        _ => Err(format!("its address {address:?} is not HOST:PORT")),
+        Some(port) if port > 0 && !authority.contains('/') => Ok(authority),
+        _ if address.is_empty() => Err("the instance has no address (--address HOST:PORT)".into()),
+        _ => Err(format!("invalid address {address:?}: expected HOST:PORT")),
     }
 }
 
@@ -169,7 +169,7 @@ impl InstancePool {
 
     fn unreachable(&self, reason: &str) -> AttemptFailure {
         let reason = format!("cannot connect to {}: {reason}", self.name);
-        AttemptFailure { kind: FailureKind::NotConnected, why: reason }
+        AttemptFailure { kind: FailureKind::NotConnected, reason }
     }
 
     /// Opens a TCP connection.
@@ -181,7 +181,7 @@ impl InstancePool {
             Ok(Err(e)) => return Err(self.unreachable(&e.to_string())),
             Err(_) => {
                 return Err(
-                    self.unreachable(&format!("no answer within {} ms", to_millis(timeout)))
+                    self.unreachable(&format!("no response within {} ms", to_millis(timeout)))
                 );
             }
         };
@@ -195,9 +195,9 @@ impl InstancePool {
             return Err(self.unreachable("earlier connection attempts are still pending"));
         };
         calls.retain(|shared| !shared.sender.is_closed());
-        let room =
+        let has_capacity =
             |shared: &&SharedConnection| shared.open_calls() < shared.max_calls.load(Relaxed);
-        if let Some(shared) = calls.iter().find(room) {
+        if let Some(shared) = calls.iter().find(has_capacity) {
             return Ok(shared.new_call());
         }
         let stream = TokioIo::new(self.connect(timeout).await?);
@@ -216,9 +216,9 @@ impl InstancePool {
             allowed.store(connection.current_max_send_streams().clamp(1, CALLS_MAX), Relaxed);
             polled
         }));
-        let connection = shared.new_call();
+        let call = shared.new_call();
         calls.push(shared);
-        Ok(connection)
+        Ok(call)
     }
 
     /// Returns a connection to the pool after a complete response.

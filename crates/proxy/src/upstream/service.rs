@@ -24,8 +24,8 @@ const EVENTS_MAX: usize = 20;
 /// Threshold for a slow response. A client that gives up sooner does not count against the
 /// instance.
 pub(crate) const SLOW_RESPONSE: Duration = Duration::from_secs(1);
-/// The message with which an agent of any release reports a health check that timed out.
-const LATE_CHECK: &str = "no result within";
+/// The message that agents of all releases report for a health check that timed out.
+const CHECK_TIMEOUT_MESSAGE: &str = "no result within";
 /// Cap on instance weights.
 const WEIGHT_MAX: u32 = 1_000;
 /// Maximum characters shown of externally supplied text.
@@ -47,7 +47,7 @@ struct State {
     balancer: Balancer,
     targets: BTreeMap<EndpointId, Arc<InstancePool>>,
     /// Instance name, numeric version (if any) and target.
-    named: Vec<(String, Option<u64>, Arc<InstancePool>)>,
+    named_targets: Vec<(String, Option<u64>, Arc<InstancePool>)>,
     /// Instances as listed in the registry.
     instances: Vec<Instance>,
     events: VecDeque<(Instant, BalancerEvent)>,
@@ -56,18 +56,18 @@ struct State {
 }
 
 impl State {
-    /// Returns whether an endpoint is gone, or excluded for another reason than late checks.
+    /// Returns whether an endpoint is gone, or excluded for a reason other than a check timeout.
     fn has_failed(&self, id: EndpointId) -> bool {
-        let is_late = |instance: &Instance| {
-            let serves = |(name, _, target): &(String, Option<u64>, Arc<InstancePool>)| {
+        let check_timed_out = |instance: &Instance| {
+            let is_endpoint = |(name, _, target): &(String, Option<u64>, Arc<InstancePool>)| {
                 *name == instance.instance
                     && self.targets.get(&id).is_some_and(|known| Arc::ptr_eq(known, target))
             };
             instance.record.mode == ServiceMode::ActiveActive
-                && instance.record.why.contains(LATE_CHECK)
-                && self.named.iter().any(serves)
+                && instance.record.why.contains(CHECK_TIMEOUT_MESSAGE)
+                && self.named_targets.iter().any(is_endpoint)
         };
-        self.balancer.is_out(id) && !self.instances.iter().any(is_late)
+        self.balancer.is_out(id) && !self.instances.iter().any(check_timed_out)
     }
 }
 
@@ -82,7 +82,7 @@ impl Service {
         let state = State {
             balancer: Balancer::new(options, seed),
             targets: BTreeMap::new(),
-            named: Vec::new(),
+            named_targets: Vec::new(),
             instances: Vec::new(),
             events: VecDeque::new(),
             latencies: BTreeMap::new(),
@@ -102,7 +102,7 @@ impl Service {
     /// Applies `change`, then records and logs the balancer's events.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.lock();
-        let done = change(&mut state);
+        let result = change(&mut state);
         let events = state.balancer.take_events();
         for event in &events {
             state.events.truncate(EVENTS_MAX - 1);
@@ -121,7 +121,7 @@ impl Service {
                 "{event}"
             );
         }
-        done
+        result
     }
 
     /// Replaces the instances with the registry's current list.
@@ -136,11 +136,13 @@ impl Service {
             status: registry_status(i, token),
         };
         let members = instances.iter().map(member).collect();
-        let number = |i: &Instance| Some((i.instance.clone(), i.record.version.parse().ok()?));
-        let numbers: BTreeMap<String, u64> = instances.iter().filter_map(number).collect();
+        let numeric_version =
+            |i: &Instance| Some((i.instance.clone(), i.record.version.parse().ok()?));
+        let versions: BTreeMap<String, u64> =
+            instances.iter().filter_map(numeric_version).collect();
         let now = self.clock.now();
         self.update(|state| {
-            state.named.clear();
+            state.named_targets.clear();
             state.balancer.set_members(members, exclusive, now);
             let mut before = std::mem::take(&mut state.targets);
             let targets = state.balancer.endpoints(now).map(|e| {
@@ -152,7 +154,11 @@ impl Service {
                 let target = before.remove(&e.id).unwrap_or_else(new);
                 target.set_draining(e.member.weight == 0);
                 let name = &e.member.name;
-                state.named.push((name.clone(), numbers.get(name).copied(), target.clone()));
+                state.named_targets.push((
+                    name.clone(),
+                    versions.get(name).copied(),
+                    target.clone(),
+                ));
                 (e.id, target)
             });
             state.targets = targets.collect();
@@ -193,10 +199,10 @@ impl Service {
     pub fn instances(&self) -> Vec<(Instance, bool)> {
         let state = self.lock();
         let token = state.instances.iter().map(|i| i.record.token).max().unwrap_or(0);
-        let offered = |i: &Instance| {
+        let is_routable = |i: &Instance| {
             registry_status(i, token) == RegistryStatus::Active && i.record.weight != Some(0)
         };
-        state.instances.iter().map(|i| (i.clone(), offered(i))).collect()
+        state.instances.iter().map(|i| (i.clone(), is_routable(i))).collect()
     }
 
     /// Closes long-idle connections.
@@ -210,7 +216,7 @@ impl Service {
         let mut state = self.lock();
         let latencies = std::mem::take(&mut state.latencies);
         let (mut versions, mut instances) = (BTreeMap::new(), BTreeMap::new());
-        for (name, version, target) in &state.named {
+        for (name, version, target) in &state.named_targets {
             let [requests, failed, errors] = target.counters.take_deltas();
             if let Some(version) = version {
                 let sum = versions.entry(*version).or_insert((0, 0));
@@ -230,10 +236,14 @@ impl Service {
         let state = self.lock();
         let endpoint = |e: Endpoint| {
             let target = state.targets.get(&e.id)?.clone();
-            let same = |i: &&Instance| i.instance == e.member.name;
-            let reason =
-                state.instances.iter().find(same).map(exclusion_reason).unwrap_or_default();
-            Some(InstanceStatus { endpoint: e, target, why: reason })
+            let is_same_instance = |i: &&Instance| i.instance == e.member.name;
+            let reason = state
+                .instances
+                .iter()
+                .find(is_same_instance)
+                .map(exclusion_reason)
+                .unwrap_or_default();
+            Some(InstanceStatus { endpoint: e, target, reason })
         };
         ServiceSnapshot {
             open: state.balancer.in_flight(),
@@ -247,7 +257,7 @@ impl Service {
     pub fn unavailable_reasons(&self) -> Vec<String> {
         let state = self.lock();
         let reason = |i: &Instance| match exclusion_reason(i) {
-            reason if reason.is_empty() => "it was ejected after consecutive failures".into(),
+            reason if reason.is_empty() => "ejected after consecutive failures".into(),
             reason => reason,
         };
         state.instances.iter().map(|i| format!("{}: {}", i.instance, reason(i))).collect()
@@ -266,37 +276,35 @@ pub(crate) struct InstanceStatus {
     pub endpoint: Endpoint,
     pub target: Arc<InstancePool>,
     /// Reason why the registry excludes the instance, if it does.
-    pub why: String,
+    pub reason: String,
 }
 
-fn registry_status(i: &Instance, newest: i64) -> RegistryStatus {
-    let silent = i.silent.is_some();
+fn registry_status(i: &Instance, newest_token: i64) -> RegistryStatus {
+    let is_silent = i.silent.is_some();
     match i.record.mode {
         _ if host_port(&i.record.address).is_err() => RegistryStatus::Out,
-        ServiceMode::ActivePassive if i.is_active() && i.record.token == newest => {
+        ServiceMode::ActivePassive if i.is_active() && i.record.token == newest_token => {
             RegistryStatus::Active
         }
         ServiceMode::ActivePassive => RegistryStatus::Out,
         ServiceMode::ActiveActive if i.is_active() => RegistryStatus::Active,
-        ServiceMode::ActiveActive if i.record.active && silent => RegistryStatus::Silent,
+        ServiceMode::ActiveActive if i.record.active && is_silent => RegistryStatus::Silent,
         ServiceMode::ActiveActive => RegistryStatus::Out,
     }
 }
 
 fn exclusion_reason(i: &Instance) -> String {
-    let plain = |text: &str| -> String {
+    let sanitize = |text: &str| -> String {
         text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MESSAGE_MAX).collect()
     };
     match (host_port(&i.record.address), &i.silent, i.record.healthy) {
-        (Err(error), _, _) => plain(&error),
-        (_, Some(error), _) => plain(error),
-        (_, _, Some(false)) => format!("its checks fail: {}", plain(&i.record.why)),
-        (_, _, None) => "it is not checked yet".into(),
-        (_, _, Some(true)) if i.is_active() && i.record.weight == Some(0) => {
-            "its weight is 0".into()
-        }
+        (Err(error), _, _) => sanitize(&error),
+        (_, Some(error), _) => sanitize(error),
+        (_, _, Some(false)) => format!("health checks are failing: {}", sanitize(&i.record.why)),
+        (_, _, None) => "not health-checked yet".into(),
+        (_, _, Some(true)) if i.is_active() && i.record.weight == Some(0) => "weight is 0".into(),
         (_, _, Some(true)) if i.is_active() => String::new(),
-        (_, _, Some(true)) => "it is passive".into(),
+        (_, _, Some(true)) => "the instance is passive".into(),
     }
 }
 
@@ -355,8 +363,8 @@ impl PickedInstance {
         }
     }
 
-    /// Waits until the registry excludes the instance, for example because its checks fail. A late
-    /// check does not count, because the instance may be busy with this very request.
+    /// Waits until the registry excludes the instance, for example because its checks fail. A check
+    /// timeout does not count, because the instance may be busy with this very request.
     pub async fn until_excluded(&self, mut changes: watch::Receiver<u64>) {
         while !self.service.lock().has_failed(self.id) {
             if changes.changed().await.is_err() {
@@ -467,6 +475,6 @@ mod tests {
         let mut nowhere = instance(active_active, true, 0, false, None);
         nowhere.record.address = "x".into();
         assert_eq!(registry_status(&nowhere, 0), RegistryStatus::Out);
-        assert_eq!(exclusion_reason(&nowhere), "its address \"x\" is not HOST:PORT");
+        assert_eq!(exclusion_reason(&nowhere), "invalid address \"x\": expected HOST:PORT");
     }
 }

@@ -13,8 +13,9 @@ const BYTES_ACKED_OFFSET: usize = 120;
 pub(crate) fn bytes_acked(stream: &TcpStream) -> Option<u64> {
     let mut info = [0_u8; BYTES_ACKED_OFFSET + 8];
     let mut length = size_of_val(&info) as libc::socklen_t;
-    // SAFETY: the kernel writes at most `length` bytes to `info`, and says how many these were.
-    let done = unsafe {
+    // SAFETY: the kernel writes at most `length` bytes to `info`, and stores the number written in
+    // `length`.
+    let result = unsafe {
         libc::getsockopt(
             stream.as_raw_fd(),
             libc::IPPROTO_TCP,
@@ -23,7 +24,7 @@ pub(crate) fn bytes_acked(stream: &TcpStream) -> Option<u64> {
             &raw mut length,
         )
     };
-    let is_complete = done == 0 && length as usize == info.len();
+    let is_complete = result == 0 && length as usize == info.len();
     let count = info.last_chunk().map(|count| u64::from_ne_bytes(*count));
     count.filter(|_| is_complete).map(|count| count.saturating_sub(1))
 }

@@ -45,15 +45,15 @@ impl Web {
         name: &'static str,
         reply: impl Fn(&str) -> Reply + Send + Sync + 'static,
     ) -> Web {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("an address");
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
         let (connections, requests) = (Arc::<AtomicUsize>::default(), Arc::default());
         let (count, seen, reply) = (connections.clone(), Arc::clone(&requests), Arc::new(reply));
         let task = tokio::spawn(async move {
             // Connection tasks are aborted with this task.
             let mut serving = JoinSet::new();
             loop {
-                let (stream, _) = listener.accept().await.expect("a connection");
+                let (stream, _) = listener.accept().await.unwrap();
                 count.fetch_add(1, SeqCst);
                 serving.spawn(serve(name, stream, reply.clone(), Arc::clone(&seen)));
             }
@@ -62,7 +62,7 @@ impl Web {
     }
 
     /// Starts a server that responds 200 to every request.
-    pub async fn plain(name: &'static str) -> Web {
+    pub async fn start_ok(name: &'static str) -> Web {
         Web::start(name, |_| Reply::Words("")).await
     }
 
@@ -73,7 +73,7 @@ impl Web {
     }
 
     pub fn seen(&self) -> Vec<String> {
-        self.requests.lock().expect("requests").clone()
+        self.requests.lock().unwrap().clone()
     }
 
     pub fn instance(&self, service: &str) -> Instance {
@@ -113,7 +113,7 @@ async fn serve(
 ) {
     let mut buffer = String::new();
     while let Some(request) = message(&mut stream, &mut buffer).await {
-        seen.lock().expect("requests").push(request.clone());
+        seen.lock().unwrap().push(request.clone());
         let (bytes, keep_alive) = match reply(&request) {
             Reply::Words(body_text) => {
                 let (n, close) = (name.len() + body_text.len(), request.contains("/last "));
@@ -140,7 +140,7 @@ pub async fn message(stream: &mut TcpStream, buffer: &mut String) -> Option<Stri
             let after =
                 |name: &str| Some(lower.split_once(name)?.1.lines().next()?.trim().to_owned());
             let length = match after("\r\ncontent-length:") {
-                Some(length) => Some(head + length.parse::<usize>().expect("a length")),
+                Some(length) => Some(head + length.parse::<usize>().unwrap()),
                 None if lower.contains("\r\ntransfer-encoding: chunked") => {
                     let rest = &buffer[head - 2..];
                     let end = rest.find("\r\n0\r\n").map(|at| at + 5);
@@ -156,7 +156,7 @@ pub async fn message(stream: &mut TcpStream, buffer: &mut String) -> Option<Stri
         let mut piece = [0; 16 << 10];
         match stream.read(&mut piece).await {
             Ok(0) | Err(_) => return None,
-            Ok(n) => buffer.push_str(std::str::from_utf8(&piece[..n]).expect("text")),
+            Ok(n) => buffer.push_str(std::str::from_utf8(&piece[..n]).unwrap()),
         }
     }
 }
@@ -165,19 +165,19 @@ pub async fn message(stream: &mut TcpStream, buffer: &mut String) -> Option<Stri
 pub async fn proxy(settings: Settings, instances: Vec<Instance>) -> (Proxy, Arc<Catalog>) {
     let directory = Catalog::new(settings);
     directory.set(instances);
-    let proxy = Proxy::start("127.0.0.1:0", directory.clone()).await.expect("a port");
+    let proxy = Proxy::start("127.0.0.1:0", directory.clone()).await.unwrap();
     (proxy, directory)
 }
 
 /// Sends these bytes and reads until the connection is closed.
 pub async fn wire(to: SocketAddr, bytes: &str) -> String {
-    let mut stream = TcpStream::connect(to).await.expect("a connection");
-    stream.write_all(bytes.as_bytes()).await.expect("sent");
+    let mut stream = TcpStream::connect(to).await.unwrap();
+    stream.write_all(bytes.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
     let read = tokio::time::timeout(scaled(LONG), stream.read_to_end(&mut answer)).await;
     // A server that rejects the request may close before reading all of it.
-    let _ = read.expect("the connection closes");
-    String::from_utf8(answer).expect("text")
+    let _ = read.unwrap();
+    String::from_utf8(answer).unwrap()
 }
 
 /// Sends one GET, and returns the status and body.

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 const CLIENTS: usize = 8;
 
 fn count() -> usize {
-    std::env::var("SYNOD_REQUESTS").map_or(400, |count| count.parse().expect("a number"))
+    std::env::var("SYNOD_REQUESTS").map_or(400, |count| count.parse().unwrap())
 }
 
 /// Reads until the headers are complete, and returns them with any bytes that followed.
@@ -37,20 +37,20 @@ async fn head(stream: &mut TcpStream) -> Option<String> {
 async fn instance<F: Future<Output = ()> + Send + 'static>(
     serve: impl Fn(TcpStream) -> F + Send + 'static,
 ) -> Instance {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("its address").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(serve(stream));
         }
     });
-    let mut instance = Web::plain("a").await.instance("web");
+    let mut instance = Web::start_ok("a").await.instance("web");
     instance.record.address = address;
     instance
 }
 
 /// Sends requests from several concurrent clients, and returns the errors.
-async fn all(
+async fn run_clients(
     at: SocketAddr,
     send: impl AsyncFn(SocketAddr, usize) -> String + Copy + 'static,
 ) -> Vec<String> {
@@ -88,32 +88,25 @@ impl Drop for Peer {
 /// Starts HAProxy in front of an instance, reusing backend connections as Synod does.
 async fn haproxy(instance: &Instance) -> Option<(Peer, SocketAddr)> {
     let program = std::env::var_os("SYNOD_HAPROXY")?;
-    let at =
-        TcpListener::bind("127.0.0.1:0").await.and_then(|free| free.local_addr()).expect("a port");
+    let address =
+        TcpListener::bind("127.0.0.1:0").await.and_then(|free| free.local_addr()).unwrap();
     let settings = format!(
         "listen web\n mode http\n timeout connect 2s\n timeout client 60s\n timeout server 60s\n \
-         http-reuse always\n bind {at}\n server a {}\n",
+         http-reuse always\n bind {address}\n server a {}\n",
         instance.record.address
     );
-    let file = std::env::temp_dir().join(format!("synod-haproxy-{}.cfg", at.port()));
-    std::fs::write(&file, settings).expect("written");
+    let file = std::env::temp_dir().join(format!("synod-haproxy-{}.cfg", address.port()));
+    std::fs::write(&file, settings).unwrap();
     let mut command = Command::new(program);
-    let peer = Peer(
-        command
-            .args(["-db", "-f"])
-            .arg(&file)
-            .stdin(Stdio::null())
-            .spawn()
-            .expect("the process starts"),
-    );
+    let peer = Peer(command.args(["-db", "-f"]).arg(&file).stdin(Stdio::null()).spawn().unwrap());
     let listens = async {
-        while TcpStream::connect(at).await.is_err() {
+        while TcpStream::connect(address).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     tokio::time::timeout(scaled(crate::backends::LONG), listens).await.expect("no timeout");
     std::fs::remove_file(file).expect("the file is removed");
-    Some((peer, at))
+    Some((peer, address))
 }
 
 /// Asserts that no request fails. The callback returns an error message, or an empty string on
@@ -123,18 +116,18 @@ async fn assert_none_lost(
     send: impl AsyncFn(SocketAddr, usize) -> String + Copy + 'static,
 ) {
     if let Some((_peer, at)) = haproxy(&instance).await {
-        println!("HAProxy lost {} of {}", all(at, send).await.len(), count());
+        println!("HAProxy lost {} of {}", run_clients(at, send).await.len(), count());
     }
     let (proxy, _directory) = proxy(Settings::default(), vec![instance]).await;
-    let lost = all(proxy.address(), send).await;
+    let lost = run_clients(proxy.address(), send).await;
     assert!(lost.is_empty(), "{} of {}: {lost:?}", lost.len(), count());
 }
 
 /// Returns whether the kernel has no pending data. If a server closes a connection with an unread
 /// request, any proxy loses that request, because it cannot prove that the request was not read.
 fn is_quiet(stream: &TcpStream) -> bool {
-    let same = stream.as_fd().try_clone_to_owned().map(std::net::TcpStream::from);
-    same.and_then(|same| same.peek(&mut [0])).is_err()
+    let cloned = stream.as_fd().try_clone_to_owned().map(std::net::TcpStream::from);
+    cloned.and_then(|cloned| cloned.peek(&mut [0])).is_err()
 }
 
 /// The instance closes idle connections after 10 to 20 ms, and requests arrive at similar
@@ -143,8 +136,10 @@ fn is_quiet(stream: &TcpStream) -> bool {
 async fn no_post_is_lost_on_a_closing_connection() {
     let serve = async |mut stream: TcpStream| {
         for n in 0_u64.. {
-            let within = Duration::from_millis(10 + n % 11);
-            if tokio::time::timeout(within, stream.readable()).await.is_err() && is_quiet(&stream) {
+            let idle_timeout = Duration::from_millis(10 + n % 11);
+            if tokio::time::timeout(idle_timeout, stream.readable()).await.is_err()
+                && is_quiet(&stream)
+            {
                 return;
             }
             let Some(request) = head(&mut stream).await else { return };
@@ -160,10 +155,10 @@ async fn no_post_is_lost_on_a_closing_connection() {
     };
     assert_none_lost(instance(serve).await, async |at, n| {
         tokio::time::sleep(Duration::from_millis((n % 23) as u64)).await;
-        let mut stream = TcpStream::connect(at).await.expect("connect succeeds");
+        let mut stream = TcpStream::connect(at).await.unwrap();
         let post =
             b"POST / HTTP/1.1\r\nHost: web\r\nConnection: close\r\nContent-Length: 5\r\n\r\nhello";
-        stream.write_all(post).await.expect("sent");
+        stream.write_all(post).await.unwrap();
         let answer = head(&mut stream).await.unwrap_or_default();
         if answer.starts_with("HTTP/1.1 200") { String::new() } else { format!("{answer:?}") }
     })
@@ -179,7 +174,7 @@ async fn response_to_a_rejected_upload_reaches_the_client() {
         let _ = stream.write_all(answer).await;
     };
     assert_none_lost(instance(serve).await, async |at, n| {
-        let mut stream = TcpStream::connect(at).await.expect("connect succeeds");
+        let mut stream = TcpStream::connect(at).await.unwrap();
         let (pieces, piece) = (64, vec![b'x'; 64 << 10]);
         let form = match n % 2 {
             0 => format!("Content-Length: {}", pieces * piece.len()),

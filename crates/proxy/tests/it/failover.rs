@@ -18,19 +18,19 @@ fn quick() -> Settings {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killing_an_instance_under_load_fails_no_requests() {
-    let (mut a, b) = (Web::plain("a").await, Web::plain("b").await);
+    let (mut a, b) = (Web::start_ok("a").await, Web::start_ok("b").await);
     let (proxy, _directory) = proxy(quick(), vec![a.instance("web"), b.instance("web")]).await;
     let (at, done) = (proxy.address(), Arc::new(AtomicUsize::new(0)));
     let clients: Vec<_> = (0..16)
         .map(|_| {
             let done = done.clone();
             tokio::spawn(async move {
-                let mut stream = TcpStream::connect(at).await.expect("a connection");
+                let mut stream = TcpStream::connect(at).await.unwrap();
                 let (mut buffer, mut of_a) = (String::new(), 0);
                 for _ in 0..100 {
                     let request = b"GET / HTTP/1.1\r\nHost: web\r\n\r\n";
-                    stream.write_all(request).await.expect("sent");
-                    let answer = message(&mut stream, &mut buffer).await.expect("an answer");
+                    stream.write_all(request).await.unwrap();
+                    let answer = message(&mut stream, &mut buffer).await.unwrap();
                     let (status, body) = split(&answer);
                     assert_eq!(status, 200, "{answer}");
                     of_a += usize::from(body == "a");
@@ -53,7 +53,7 @@ async fn killing_an_instance_under_load_fails_no_requests() {
 
 #[tokio::test]
 async fn delivered_post_is_not_retried() {
-    let (a, b) = (Web::start("a", |_| Reply::Close).await, Web::plain("b").await);
+    let (a, b) = (Web::start("a", |_| Reply::Close).await, Web::start_ok("b").await);
     let (proxy, _directory) = proxy(quick(), vec![a.instance("web"), b.instance("web")]).await;
     let post = "POST / HTTP/1.1\r\nHost: web\r\nConnection: close\r\nContent-Length: 2\r\n\r\nhi";
     let (status, body_text) = split(&wire(proxy.address(), post).await);
@@ -67,7 +67,7 @@ async fn delivered_post_is_not_retried() {
 
 #[tokio::test]
 async fn unsent_request_is_retried_with_its_body() {
-    let (mut a, b) = (Web::plain("a").await, Web::plain("b").await);
+    let (mut a, b) = (Web::start_ok("a").await, Web::start_ok("b").await);
     let instances = vec![a.instance("web"), b.instance("web")];
     a.kill().await;
     let (proxy, _directory) = proxy(quick(), instances).await;
@@ -92,35 +92,35 @@ async fn stale_pooled_connection_does_not_fail_requests() {
 
 #[tokio::test]
 async fn active_passive_requests_queue_until_failover() {
-    let (mut a, b) = (Web::plain("a").await, Web::plain("b").await);
+    let (mut a, b) = (Web::start_ok("a").await, Web::start_ok("b").await);
     let timeouts = Timeouts { wait: LONG, ..Timeouts::default() };
     let settings = Settings { timeouts, ..Settings::default() };
     let (proxy, directory) =
         proxy(settings, vec![a.exclusive("web", 7), b.exclusive("web", 0)]).await;
-    let at = proxy.address();
+    let address = proxy.address();
     for _ in 0..4 {
-        assert_eq!(get(at, "web", "/").await.1, "a");
+        assert_eq!(get(address, "web", "/").await.1, "a");
     }
     a.kill().await;
-    let waiting = tokio::spawn(async move { get(at, "web", "/").await });
+    let waiting = tokio::spawn(async move { get(address, "web", "/").await });
     let page = || async {
         let pages = synod_proxy::AdminServer::start("127.0.0.1:0", directory.clone()).await;
-        get(pages.expect("a port").address(), "x", "/metrics").await.1
+        get(pages.unwrap().address(), "x", "/metrics").await.1
     };
     while !page().await.contains("haproxy_backend_current_queue{proxy=\"web\"} 1\n") {}
     assert!(b.seen().is_empty(), "it is passive");
     directory.set(vec![b.exclusive("web", 9)]);
-    assert_eq!(waiting.await.expect("an answer"), (200, "b".into()));
+    assert_eq!(waiting.await.unwrap(), (200, "b".into()));
 }
 
 #[tokio::test]
 async fn error_responses_explain_the_cause() {
-    let mut a = Web::plain("a").await;
+    let mut a = Web::start_ok("a").await;
     let mut failing = a.instance("sick");
     (failing.record.active, failing.record.healthy) = (false, Some(false));
     failing.record.why = "no\ndisk".into();
     let (proxy, directory) = proxy(quick(), vec![a.instance("web"), failing]).await;
-    let ask = |host: &'static str, path: &'static str| get(proxy.address(), host, path);
+    let fetch = |host: &'static str, path: &'static str| get(proxy.address(), host, path);
     for (host, path, wanted) in [
         ("x", "/", "specifies no service; there are: sick, web."),
         ("x", "/nope/", "no service \"nope\" is registered; there are: sick, web."),
@@ -128,44 +128,44 @@ async fn error_responses_explain_the_cause() {
         (
             "sick",
             "/",
-            "no instance of service \"sick\" became available within 50ms: a: its checks fail: \
+            "no instance of service \"sick\" became available within 50ms: a: health checks are failing: \
              no disk",
         ),
     ] {
-        let (status, body_text) = ask(host, path).await;
+        let (status, body_text) = fetch(host, path).await;
         assert!(status == 503 && body_text.contains(wanted), "{status} {body_text}");
     }
     a.kill().await;
-    let (status, body_text) = ask("web", "/").await;
+    let (status, body_text) = fetch("web", "/").await;
     assert!(
         status == 502 && body_text.contains("cannot connect to a (127.0.0.1:"),
         "{status} {body_text}"
     );
     directory.set(Vec::new());
-    assert!(ask("web", "/").await.1.contains("`synod service register`"));
+    assert!(fetch("web", "/").await.1.contains("`synod service register`"));
 }
 
 /// Clients usually time out before the proxy does.
 #[tokio::test]
 async fn hanging_instance_is_ejected_when_clients_time_out() {
-    let (a, b) = (Web::start("a", |_| Reply::Silence).await, Web::plain("b").await);
+    let (a, b) = (Web::start("a", |_| Reply::Silence).await, Web::start_ok("b").await);
     let balance = BalancerOptions { policy: Policy::RoundRobin, ..BalancerOptions::default() };
     let settings = Settings { balance, ..quick() };
     let (proxy, directory) = proxy(settings, vec![a.instance("web"), b.instance("web")]).await;
-    let at = proxy.address();
-    let ask = async move |id: usize| {
+    let address = proxy.address();
+    let send = async move |id: usize| {
         let request = format!(
             "GET / HTTP/1.1\r\nHost: web\r\nX-Request-Id: r{id}\r\nConnection: close\r\n\r\n"
         );
-        tokio::time::timeout(Duration::from_millis(1_200), wire(at, &request)).await.is_ok()
+        tokio::time::timeout(Duration::from_millis(1_200), wire(address, &request)).await.is_ok()
     };
     let mut asking = JoinSet::new();
-    (0..16).for_each(|id| drop(asking.spawn(async move { (id, ask(id).await) })));
+    (0..16).for_each(|id| drop(asking.spawn(async move { (id, send(id).await) })));
     let responses = asking.join_all().await;
     let lost = responses.iter().find(|(_, answered)| !answered);
     let (lost, _) = lost.expect("a request reached the hung instance");
     // The proxy notices the disconnects a moment later.
-    let pages = AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
+    let pages = AdminServer::start("127.0.0.1:0", directory).await.unwrap();
     let ejection = async {
         while !get(pages.address(), "x", "/").await.1.contains("ejected for ") {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -173,7 +173,7 @@ async fn hanging_instance_is_ejected_when_clients_time_out() {
     };
     tokio::time::timeout(scaled(Duration::from_secs(10)), ejection).await.expect("no timeout");
     for id in 100..110 {
-        assert!(ask(id).await, "the other one answers");
+        assert!(send(id).await, "the other one answers");
     }
     let (_, reply) = get(pages.address(), "x", &format!("/requests/r{lost}")).await;
     assert!(
@@ -185,9 +185,9 @@ async fn hanging_instance_is_ejected_when_clients_time_out() {
 #[tokio::test]
 async fn forwarding_loop_is_detected() {
     let (proxy, directory) = proxy(quick(), Vec::new()).await;
-    let mut own = Web::plain("a").await.instance("web");
-    own.record.address = proxy.address().to_string();
-    directory.set(vec![own]);
+    let mut looping = Web::start_ok("a").await.instance("web");
+    looping.record.address = proxy.address().to_string();
+    directory.set(vec![looping]);
     let (status, body_text) = get(proxy.address(), "web", "/").await;
     assert!(
         status == 508 && body_text.contains("this proxy's own address"),
@@ -197,7 +197,7 @@ async fn forwarding_loop_is_detected() {
 
 #[tokio::test]
 async fn instances_are_kept_until_they_can_reregister() {
-    let a = Web::plain("a").await;
+    let a = Web::start_ok("a").await;
     let (proxy, directory) = proxy(quick(), vec![a.instance("web")]).await;
     directory.mark_unreachable("no quorum".into());
     // All sessions expired during the outage.
@@ -209,10 +209,10 @@ async fn instances_are_kept_until_they_can_reregister() {
 
 #[tokio::test]
 async fn idempotent_request_is_retried_when_its_instance_turns_unhealthy() {
-    let (a, b) = (Web::start("a", |_| Reply::Silence).await, Web::plain("b").await);
+    let (a, b) = (Web::start("a", |_| Reply::Silence).await, Web::start_ok("b").await);
     let (proxy, directory) = proxy(quick(), vec![a.instance("web")]).await;
-    let at = proxy.address();
-    let waiting = tokio::spawn(async move { get(at, "web", "/").await });
+    let address = proxy.address();
+    let waiting = tokio::spawn(async move { get(address, "web", "/").await });
     while a.seen().is_empty() {
         tokio::task::yield_now().await;
     }
@@ -220,17 +220,17 @@ async fn idempotent_request_is_retried_when_its_instance_turns_unhealthy() {
     (unhealthy.record.active, unhealthy.record.healthy) = (false, Some(false));
     directory.set(vec![unhealthy, b.instance("web")]);
     let answer = tokio::time::timeout(scaled(LONG), waiting).await.expect("no timeout");
-    assert_eq!(answer.expect("an answer"), (200, "b".into()));
+    assert_eq!(answer.unwrap(), (200, "b".into()));
 }
 
 #[tokio::test]
 async fn late_check_does_not_cancel_a_request() {
-    let (a, b) = (Web::start("a", |_| Reply::Silence).await, Web::plain("b").await);
+    let (a, b) = (Web::start("a", |_| Reply::Silence).await, Web::start_ok("b").await);
     let timeouts = Timeouts { first_byte: Duration::from_secs(2), ..Timeouts::default() };
     let settings = Settings { timeouts, ..Settings::default() };
     let (proxy, directory) = proxy(settings, vec![a.instance("web")]).await;
-    let at = proxy.address();
-    let waiting = tokio::spawn(async move { get(at, "web", "/").await });
+    let address = proxy.address();
+    let waiting = tokio::spawn(async move { get(address, "web", "/").await });
     while a.seen().is_empty() {
         tokio::task::yield_now().await;
     }
@@ -238,18 +238,18 @@ async fn late_check_does_not_cancel_a_request() {
     (busy.record.active, busy.record.healthy) = (false, Some(false));
     busy.record.why = "no result within 500 ms".into();
     directory.set(vec![busy, b.instance("web")]);
-    assert_eq!(waiting.await.expect("an answer").0, 504);
+    assert_eq!(waiting.await.unwrap().0, 504);
     assert!(b.seen().is_empty(), "the request ran twice");
 }
 
 #[tokio::test]
 async fn truncated_response_appears_in_the_request_trace() {
-    let short = "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf";
-    let a = Web::start("a", move |_| Reply::RawThenClose(short.into())).await;
+    let truncated = "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf";
+    let a = Web::start("a", move |_| Reply::RawThenClose(truncated.into())).await;
     let (proxy, directory) = proxy(quick(), vec![a.instance("web")]).await;
     let request = "GET / HTTP/1.1\r\nHost: web\r\nX-Request-Id: r\r\nConnection: close\r\n\r\n";
     assert!(wire(proxy.address(), request).await.ends_with("half"));
-    let pages = AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
+    let pages = AdminServer::start("127.0.0.1:0", directory).await.unwrap();
     let (_, reply) = get(pages.address(), "x", "/requests/r").await;
-    assert!(reply.contains("its response was truncated"), "{reply}");
+    assert!(reply.contains("the instance's response was truncated"), "{reply}");
 }

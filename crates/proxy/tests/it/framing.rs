@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 #[tokio::test]
 async fn ambiguous_request_is_rejected_and_the_connection_closed() {
-    let a = Web::plain("a").await;
+    let a = Web::start_ok("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     // Each case tries to smuggle a second request.
     let hidden = "GET /hidden HTTP/1.1\r\nHost: web\r\n\r\n";
@@ -41,7 +41,7 @@ async fn ambiguous_request_is_rejected_and_the_connection_closed() {
 /// present or the request is HTTP/1.0.
 #[tokio::test]
 async fn transfer_encoding_overrides_content_length() {
-    let a = Web::plain("a").await;
+    let a = Web::start_ok("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     let (length, encoding) = ("Content-Length: 4\r\n", "Transfer-Encoding: chunked\r\n");
     let old = format!("0\r\nConnection: keep-alive\r\n{encoding}");
@@ -52,7 +52,7 @@ async fn transfer_encoding_overrides_content_length() {
         );
         let answer = wire(proxy.address(), &request).await;
         assert_eq!(answer.matches("HTTP/1.1").count(), 1, "it closes: {answer}");
-        let seen = a.seen().pop().expect("a request");
+        let seen = a.seen().pop().unwrap();
         assert!(!seen.to_lowercase().contains("content-length"), "{seen}");
         assert!(seen.ends_with("\r\n\r\n2\r\nhi\r\n0\r\n\r\n"), "{seen}");
     }
@@ -86,7 +86,7 @@ async fn bodyless_responses_are_forwarded_without_a_body() {
              GET /empty HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n"
         );
         let answer = wire(proxy.address(), &request).await;
-        let (first, rest) = answer.split_once("\r\n\r\n").expect("a head");
+        let (first, rest) = answer.split_once("\r\n\r\n").unwrap();
         assert!(first.contains(wanted), "{method} {path}: {answer}");
         assert!(rest.starts_with("HTTP/1.1 200 OK\r\n"), "{method} {path}: {answer}");
     }
@@ -98,11 +98,12 @@ async fn chunks_and_trailers_are_forwarded() {
                    2\r\nhi\r\n0\r\nx-sum: 7\r\n\r\n";
     let a = Web::start("a", move |_| Reply::Raw(chunked.into())).await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
-    let ask = |te: &str| format!("GET / HTTP/1.1\r\nHost: web\r\n{te}Connection: close\r\n\r\n");
-    let with = wire(proxy.address(), &ask("TE: trailers\r\n")).await;
-    assert!(with.ends_with("\r\n\r\n2\r\nhi\r\n0\r\nx-sum: 7\r\n\r\n"), "{with}");
-    let without = wire(proxy.address(), &ask("")).await;
-    assert!(without.ends_with("\r\n\r\n2\r\nhi\r\n0\r\n\r\n"), "{without}");
+    let make_request =
+        |te: &str| format!("GET / HTTP/1.1\r\nHost: web\r\n{te}Connection: close\r\n\r\n");
+    let with_trailers = wire(proxy.address(), &make_request("TE: trailers\r\n")).await;
+    assert!(with_trailers.ends_with("\r\n\r\n2\r\nhi\r\n0\r\nx-sum: 7\r\n\r\n"), "{with_trailers}");
+    let without_trailers = wire(proxy.address(), &make_request("")).await;
+    assert!(without_trailers.ends_with("\r\n\r\n2\r\nhi\r\n0\r\n\r\n"), "{without_trailers}");
     // HTTP/1.0 has no chunked encoding, so closing the connection ends the body.
     let old = wire(proxy.address(), "GET / HTTP/1.0\r\nHost: web\r\n\r\n").await;
     assert_eq!(split(&old), (200, "hi".into()), "{old}");
@@ -111,17 +112,17 @@ async fn chunks_and_trailers_are_forwarded() {
 /// Starts an instance that sends this text after the request headers, and counts the body bytes it
 /// receives.
 async fn at_the_head(reply: &'static str) -> (Web, Arc<AtomicUsize>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let mut web = Web::plain("a").await;
-    web.address = listener.local_addr().expect("an address");
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut web = Web::start_ok("a").await;
+    web.address = listener.local_addr().unwrap();
     let received = Arc::new(AtomicUsize::new(0));
     let count = received.clone();
     tokio::spawn(async move {
-        let (mut stream, _) = listener.accept().await.expect("a connection");
+        let (mut stream, _) = listener.accept().await.unwrap();
         let mut piece = [0; 4096];
-        let length = stream.read(&mut piece).await.expect("a request");
+        let length = stream.read(&mut piece).await.unwrap();
         assert!(piece[..length].ends_with(b"\r\n\r\n"), "a head alone");
-        stream.write_all(reply.as_bytes()).await.expect("sent");
+        stream.write_all(reply.as_bytes()).await.unwrap();
         while let Ok(length @ 1..) = stream.read(&mut piece).await {
             if count.fetch_add(length, SeqCst) == 0 {
                 let _ = stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await;
@@ -139,13 +140,13 @@ async fn expect_continue_gets_one_100_even_from_silent_instances() {
     for reply in ["HTTP/1.1 100 Continue\r\n\r\n", ""] {
         let (a, received) = at_the_head(reply).await;
         let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
-        let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
-        stream.write_all(EXPECT_CONTINUE.as_bytes()).await.expect("sent");
+        let mut stream = TcpStream::connect(proxy.address()).await.unwrap();
+        stream.write_all(EXPECT_CONTINUE.as_bytes()).await.unwrap();
         let mut buffer = String::new();
-        let interim = message(&mut stream, &mut buffer).await.expect("an answer");
+        let interim = message(&mut stream, &mut buffer).await.unwrap();
         assert_eq!(interim, "HTTP/1.1 100 Continue\r\n\r\n");
-        stream.write_all(b"hi").await.expect("sent");
-        assert_eq!(split(&message(&mut stream, &mut buffer).await.expect("an answer")).0, 204);
+        stream.write_all(b"hi").await.unwrap();
+        assert_eq!(split(&message(&mut stream, &mut buffer).await.unwrap()).0, 204);
         assert_eq!(received.load(SeqCst), 2);
     }
 }
@@ -168,17 +169,18 @@ async fn early_hints_and_upgrade_required_are_forwarded() {
                 Upgrade: websocket\r\nConnection: upgrade\r\nContent-Length: 0\r\n\r\n";
     let a = Web::start("a", move |_| Reply::Raw(response.into())).await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
-    let ask = |minor| format!("GET / HTTP/1.{minor}\r\nHost: web\r\nConnection: close\r\n\r\n");
-    let answer = wire(proxy.address(), &ask(1)).await;
+    let make_request =
+        |minor| format!("GET / HTTP/1.{minor}\r\nHost: web\r\nConnection: close\r\n\r\n");
+    let answer = wire(proxy.address(), &make_request(1)).await;
     let hint = "HTTP/1.1 103 Early Hints\r\nlink: </a.css>\r\n\r\nHTTP/1.1 426 ";
     assert!(answer.starts_with(hint) && answer.contains("\r\nupgrade: websocket\r\n"), "{answer}");
     // HTTP/1.0 has no interim responses.
-    assert_eq!(split(&wire(proxy.address(), &ask(0)).await).0, 426);
+    assert_eq!(split(&wire(proxy.address(), &make_request(0)).await).0, 426);
 }
 
 #[tokio::test]
 async fn proxy_decrements_max_forwards() {
-    let a = Web::plain("a").await;
+    let a = Web::start_ok("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     for (method, left, status, seen) in [
         ("OPTIONS", 0, 200, None),
@@ -200,7 +202,7 @@ async fn proxy_decrements_max_forwards() {
 /// Five consecutive failures would eject an instance.
 #[tokio::test]
 async fn malformed_client_chunks_return_400_without_ejecting_instances() {
-    let backends = [Web::plain("a").await, Web::plain("b").await];
+    let backends = [Web::start_ok("a").await, Web::start_ok("b").await];
     let (proxy, _directory) =
         proxy(Settings::default(), backends.iter().map(|web| web.instance("web")).collect()).await;
     for _ in 0..12 {
@@ -217,10 +219,10 @@ async fn malformed_client_chunks_return_400_without_ejecting_instances() {
 
 #[tokio::test]
 async fn http_1_0_keep_alive_is_honored() {
-    let a = Web::plain("a").await;
+    let a = Web::start_ok("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
-    let two = "GET /web HTTP/1.0\r\nConnection: Keep-Alive\r\n\r\nGET /web HTTP/1.0\r\n\r\n";
-    let answers = wire(proxy.address(), two).await;
+    let pipelined = "GET /web HTTP/1.0\r\nConnection: Keep-Alive\r\n\r\nGET /web HTTP/1.0\r\n\r\n";
+    let answers = wire(proxy.address(), pipelined).await;
     let (first, second) = answers.split_once("\r\n\r\na").expect("two answers");
     assert!(
         first.contains("connection: keep-alive") && second.contains("connection: close"),
@@ -230,8 +232,8 @@ async fn http_1_0_keep_alive_is_honored() {
 
 #[tokio::test]
 async fn truncated_response_does_not_appear_complete() {
-    let short = "HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nshort";
-    let a = Web::start("a", move |_| Reply::RawThenClose(short.into())).await;
+    let truncated = "HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nshort";
+    let a = Web::start("a", move |_| Reply::RawThenClose(truncated.into())).await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     let answer = wire(proxy.address(), "GET / HTTP/1.1\r\nHost: web\r\n\r\n").await;
     assert!(answer.contains("content-length: 10\r\n") && answer.ends_with("short"), "{answer}");
@@ -242,27 +244,27 @@ async fn truncated_response_does_not_appear_complete() {
 async fn bodies_are_streamed_without_buffering() {
     const BODY_BYTES: usize = 64 << 20;
     let sent = Arc::new(AtomicUsize::new(0));
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let mut a = Web::plain("a").await;
-    a.address = listener.local_addr().expect("an address");
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut a = Web::start_ok("a").await;
+    a.address = listener.local_addr().unwrap();
     let count = sent.clone();
     tokio::spawn(async move {
-        let (mut stream, _) = listener.accept().await.expect("a connection");
+        let (mut stream, _) = listener.accept().await.unwrap();
         let mut head = [0; 4096];
-        stream.read(&mut head).await.map(drop).expect("a request");
+        stream.read(&mut head).await.map(drop).unwrap();
         let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {BODY_BYTES}\r\n\r\n");
-        stream.write_all(head.as_bytes()).await.expect("sent");
+        stream.write_all(head.as_bytes()).await.unwrap();
         let piece = vec![b'x'; 64 << 10];
         while count.load(SeqCst) < BODY_BYTES {
-            stream.write_all(&piece).await.expect("sent");
+            stream.write_all(&piece).await.unwrap();
             count.fetch_add(piece.len(), SeqCst);
         }
     });
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
-    let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
-    stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").await.expect("sent");
+    let mut stream = TcpStream::connect(proxy.address()).await.unwrap();
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").await.unwrap();
     let mut buffer = vec![0; 1 << 20];
-    let mut length = stream.read(&mut buffer).await.expect("read succeeds");
+    let mut length = stream.read(&mut buffer).await.unwrap();
     // Wait until the sender stalls, having filled the socket buffers and little more.
     let mut before = usize::MAX;
     while before != sent.load(SeqCst) {
@@ -275,7 +277,7 @@ async fn bodies_are_streamed_without_buffering() {
     );
     let rest = async {
         while length < BODY_BYTES {
-            length += stream.read(&mut buffer).await.expect("read succeeds");
+            length += stream.read(&mut buffer).await.unwrap();
         }
     };
     tokio::time::timeout(scaled(LONG), rest).await.expect("no timeout");

@@ -24,15 +24,15 @@ type Answer = http_body_util::combinators::BoxBody<Bytes, hyper::Error>;
 /// Starts a gRPC server. `/echo.Echo/Both` echoes the request stream, `/echo.Echo/Wait` never
 /// responds, and other methods end with trailers.
 async fn calls() -> (Web, Arc<AtomicUsize>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     // Only its name and address are used.
-    let mut web = Web::plain("calls").await;
-    web.address = listener.local_addr().expect("an address");
+    let mut web = Web::start_ok("calls").await;
+    web.address = listener.local_addr().unwrap();
     let (open, connections) = (Arc::new(AtomicUsize::new(0)), web.connections.clone());
     let count = open.clone();
     tokio::spawn(async move {
         loop {
-            let (stream, _) = listener.accept().await.expect("a connection");
+            let (stream, _) = listener.accept().await.unwrap();
             connections.fetch_add(1, SeqCst);
             let count = count.clone();
             let answer = service_fn(move |request| answer(request, count.clone()));
@@ -83,7 +83,7 @@ async fn connect<B>(to: SocketAddr) -> SendRequest<B>
 where
     B: Body<Data = Bytes, Error = Infallible> + Send + Unpin + 'static,
 {
-    let stream = TcpStream::connect(to).await.expect("a connection");
+    let stream = TcpStream::connect(to).await.unwrap();
     let (sender, connection) =
         handshake(TokioExecutor::new(), TokioIo::new(stream)).await.expect("HTTP/2");
     tokio::spawn(connection);
@@ -95,7 +95,7 @@ fn call<B>(path: &str, body: B) -> Request<B> {
         .header("content-type", "application/grpc+proto")
         .header("te", "trailers")
         .body(body)
-        .expect("a request")
+        .unwrap()
 }
 
 #[tokio::test]
@@ -105,8 +105,8 @@ async fn grpc_trailers_are_forwarded() {
     let mut client = connect(proxy.address()).await;
     for _ in 0..3 {
         let request = call("/echo.Echo/Once", Full::new(Bytes::from_static(b"hi")));
-        let answer = client.send_request(request).await.expect("an answer");
-        let collected = answer.into_body().collect().await.expect("the call succeeds");
+        let answer = client.send_request(request).await.unwrap();
+        let collected = answer.into_body().collect().await.unwrap();
         assert_eq!(collected.trailers().map(|t| t["grpc-status"].as_bytes()), Some(&b"0"[..]));
         assert_eq!(collected.to_bytes(), "/echo.Echo/Once");
     }
@@ -119,17 +119,17 @@ async fn bidirectional_streaming_is_forwarded() {
     let (proxy, _directory) = proxy(Settings::default(), vec![web.instance("echo")]).await;
     let mut client = connect(proxy.address()).await;
     let (body_text, body) = mpsc::channel(1);
-    body_text.send(Bytes::from_static(b"0")).await.expect("sent");
-    let answer = client.send_request(call("/echo.Echo/Both", Sent(body))).await.expect("a head");
+    body_text.send(Bytes::from_static(b"0")).await.unwrap();
+    let answer = client.send_request(call("/echo.Echo/Both", Sent(body))).await.unwrap();
     let mut answer = answer.into_body();
     for n in 0..5 {
         let frame = tokio::time::timeout(scaled(LONG), answer.frame()).await.expect("no timeout");
-        let data = frame.expect("the call succeeds").expect("a frame").into_data().expect("data");
+        let data = frame.unwrap().unwrap().into_data().unwrap();
         assert_eq!(data, n.to_string());
-        body_text.send((n + 1).to_string().into()).await.expect("sent");
+        body_text.send((n + 1).to_string().into()).await.unwrap();
     }
     drop(body_text);
-    let rest = answer.collect().await.expect("the call succeeds");
+    let rest = answer.collect().await.unwrap();
     assert_eq!(rest.to_bytes(), "5");
 }
 
@@ -159,24 +159,24 @@ async fn unroutable_call_gets_grpc_status_unavailable() {
     let (proxy, _directory) = proxy(Settings::default(), Vec::new()).await;
     let mut client = connect(proxy.address()).await;
     let answer = client.send_request(call("/echo.Echo/Once", Empty::<Bytes>::new())).await;
-    let answer = answer.expect("an answer");
+    let answer = answer.unwrap();
     assert_eq!(
         (answer.status(), answer.headers()["grpc-status"].as_bytes()),
         (StatusCode::OK, &b"14"[..])
     );
-    let reason = answer.headers()["grpc-message"].to_str().expect("text");
+    let reason = answer.headers()["grpc-message"].to_str().unwrap();
     assert!(reason.contains("no service \"echo.Echo\" is registered"), "{reason}");
 }
 
 #[tokio::test]
 async fn http1_instance_serves_http2_clients() {
-    let a = Web::plain("a").await;
+    let a = Web::start_ok("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     let mut client = connect(proxy.address()).await;
     let request = Request::get("http://web/x").header("cookie", "a=1").header("cookie", "b=2");
-    let request = request.body(Empty::<Bytes>::new()).expect("a request");
-    let answer = client.send_request(request).await.expect("an answer");
-    assert_eq!(answer.into_body().collect().await.expect("the call succeeds").to_bytes(), "a");
+    let request = request.body(Empty::<Bytes>::new()).unwrap();
+    let answer = client.send_request(request).await.unwrap();
+    assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), "a");
     let seen = a.seen().remove(0);
     assert!(
         seen.starts_with("GET /x HTTP/1.1\r\n") && seen.contains("\r\nhost: web\r\n"),

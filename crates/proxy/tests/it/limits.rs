@@ -15,31 +15,31 @@ fn times(timeouts: Timeouts) -> Settings {
 }
 
 /// Returns the time until the connection is closed.
-async fn closed(mut stream: TcpStream) -> Duration {
+async fn time_until_closed(mut stream: TcpStream) -> Duration {
     let (started, mut rest) = (Instant::now(), Vec::new());
     let end = tokio::time::timeout(scaled(LONG), stream.read_to_end(&mut rest)).await;
-    let _ = end.expect("the connection closes");
+    let _ = end.unwrap();
     assert!(rest.is_empty(), "{rest:?}");
     started.elapsed()
 }
 
 #[tokio::test]
 async fn header_timeout_is_separate_from_idle_timeout() {
-    let a = Web::plain("a").await;
+    let a = Web::start_ok("a").await;
     let settings = times(Timeouts { head: SHORT, idle: SHORT * 10, ..Timeouts::default() });
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
-    let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
+    let mut stream = TcpStream::connect(proxy.address()).await.unwrap();
     // Stay idle for longer than the header timeout, both before and between requests.
     for _ in 0..2 {
         tokio::time::sleep(SHORT * 2).await;
-        stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").await.expect("sent");
-        let answer = message(&mut stream, &mut String::new()).await.expect("an answer");
+        stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").await.unwrap();
+        let answer = message(&mut stream, &mut String::new()).await.unwrap();
         assert_eq!(split(&answer).0, 200);
     }
-    stream.write_all(b"GET / HT").await.expect("sent");
-    assert!(closed(stream).await < SHORT * 8);
-    let idle = TcpStream::connect(proxy.address()).await.expect("a connection");
-    assert!(closed(idle).await >= SHORT * 9);
+    stream.write_all(b"GET / HT").await.unwrap();
+    assert!(time_until_closed(stream).await < SHORT * 8);
+    let idle = TcpStream::connect(proxy.address()).await.unwrap();
+    assert!(time_until_closed(idle).await >= SHORT * 9);
 }
 
 #[tokio::test]
@@ -49,7 +49,7 @@ async fn first_byte_timeout_returns_504() {
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
     let (status, body_text) = get(proxy.address(), "web", "/").await;
     assert!(
-        status == 504 && body_text.contains("did not answer within 150ms"),
+        status == 504 && body_text.contains("did not respond within 150ms"),
         "{status} {body_text}"
     );
     assert_eq!(a.seen().len(), 1);
@@ -57,20 +57,17 @@ async fn first_byte_timeout_returns_504() {
 
 #[tokio::test]
 async fn ongoing_upload_does_not_trigger_the_first_byte_timeout() {
-    let a = Web::plain("a").await;
+    let a = Web::start_ok("a").await;
     // The timeout must exceed the scheduling pauses of a busy machine.
     let settings = times(Timeouts { first_byte: SHORT * 5, ..Timeouts::default() });
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
-    let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
-    stream
-        .write_all(b"POST / HTTP/1.1\r\nHost: web\r\nContent-Length: 8\r\n\r\n")
-        .await
-        .expect("sent");
+    let mut stream = TcpStream::connect(proxy.address()).await.unwrap();
+    stream.write_all(b"POST / HTTP/1.1\r\nHost: web\r\nContent-Length: 8\r\n\r\n").await.unwrap();
     for _ in 0..8 {
         tokio::time::sleep(SHORT).await;
-        stream.write_all(b"x").await.expect("sent");
+        stream.write_all(b"x").await.unwrap();
     }
-    let answer = message(&mut stream, &mut String::new()).await.expect("an answer");
+    let answer = message(&mut stream, &mut String::new()).await.unwrap();
     assert_eq!(split(&answer).0, 200, "{answer}");
 }
 
@@ -80,8 +77,8 @@ async fn concurrency_limit_returns_503_naming_the_limit() {
     let balance = BalancerOptions { open_max: 1, ..BalancerOptions::default() };
     let settings = Settings { balance, ..Settings::default() };
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
-    let mut first = TcpStream::connect(proxy.address()).await.expect("a connection");
-    first.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").await.expect("sent");
+    let mut first = TcpStream::connect(proxy.address()).await.unwrap();
+    first.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").await.unwrap();
     while a.seen().is_empty() {
         tokio::task::yield_now().await;
     }
@@ -95,37 +92,37 @@ async fn concurrency_limit_returns_503_naming_the_limit() {
     let started = Instant::now();
     while a.seen().len() < 2 {
         assert!(started.elapsed() < scaled(LONG));
-        let mut next = TcpStream::connect(proxy.address()).await.expect("a connection");
-        next.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").await.expect("sent");
+        let mut next = TcpStream::connect(proxy.address()).await.unwrap();
+        next.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").await.unwrap();
         let _ = tokio::time::timeout(SHORT, next.read(&mut [0; 512])).await;
     }
 }
 
 #[tokio::test]
 async fn shutdown_drains_in_flight_requests() {
-    let a = Web::plain("a").await;
+    let a = Web::start_ok("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
-    let at = proxy.address();
-    let mut stream = TcpStream::connect(at).await.expect("a connection");
+    let address = proxy.address();
+    let mut stream = TcpStream::connect(address).await.unwrap();
     let head = b"POST / HTTP/1.1\r\nHost: web\r\nContent-Length: 2\r\n\r\n";
-    stream.write_all(head).await.expect("sent");
-    let idle = TcpStream::connect(at).await.expect("a connection");
+    stream.write_all(head).await.unwrap();
+    let idle = TcpStream::connect(address).await.unwrap();
     while a.connections.load(std::sync::atomic::Ordering::SeqCst) == 0 {
         tokio::task::yield_now().await;
     }
     let stopped = tokio::spawn(proxy.stop());
-    closed(idle).await;
-    stream.write_all(b"hi").await.expect("sent");
+    time_until_closed(idle).await;
+    stream.write_all(b"hi").await.unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.expect("an answer, then the end");
     assert_eq!(split(&answer), (200, "a".into()));
-    assert!(stopped.await.expect("stopped"), "nothing is open");
-    assert!(TcpStream::connect(at).await.is_err());
+    assert!(stopped.await.unwrap(), "nothing is open");
+    assert!(TcpStream::connect(address).await.is_err());
 }
 
 #[tokio::test]
 async fn oversized_headers_are_rejected() {
-    let a = Web::plain("a").await;
+    let a = Web::start_ok("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     let long_value = "x".repeat(80 << 10);
     let answer =

@@ -18,19 +18,20 @@ use synod_proxy_balance::{BalancerOptions, Policy};
 
 #[tokio::test]
 async fn routes_by_host_or_path_and_rotates_instances() {
-    let (a, b, other) = (Web::plain("a").await, Web::plain("b").await, Web::plain("other").await);
+    let (a, b, other) =
+        (Web::start_ok("a").await, Web::start_ok("b").await, Web::start_ok("other").await);
     let instances = vec![a.instance("web"), b.instance("web"), other.instance("shop")];
     let (proxy, _directory) = proxy(Settings::default(), instances).await;
-    let at = proxy.address();
+    let address = proxy.address();
     let mut bodies = Vec::new();
     for (host, path) in
         [("web", "/x"), ("web.service.synod", "/x"), ("localhost:1", "/web/x"), ("x", "/web/x")]
     {
-        bodies.push(get(at, host, path).await);
+        bodies.push(get(address, host, path).await);
     }
-    let wanted = ["a", "b", "a", "b"].map(|name| (200, name.to_owned()));
-    assert_eq!(bodies, wanted);
-    assert_eq!(get(at, "localhost", "/shop").await, (200, "other".into()));
+    let expected = ["a", "b", "a", "b"].map(|name| (200, name.to_owned()));
+    assert_eq!(bodies, expected);
+    assert_eq!(get(address, "localhost", "/shop").await, (200, "other".into()));
     for request in a.seen().iter().chain(&b.seen()) {
         assert!(request.starts_with("GET /x HTTP/1.1\r\n"), "{request}");
         assert!(request.contains("x-forwarded-for: 127.0.0.1\r\n"), "{request}");
@@ -42,7 +43,7 @@ async fn routes_by_host_or_path_and_rotates_instances() {
 
 #[tokio::test]
 async fn single_service_listener_accepts_any_host_and_path() {
-    let a = Web::plain("a").await;
+    let a = Web::start_ok("a").await;
     let settings = Settings { service: Some("web".into()), ..Settings::default() };
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
     assert_eq!(get(proxy.address(), "any.example", "/web/x").await.0, 200);
@@ -56,34 +57,33 @@ async fn single_service_listener_accepts_any_host_and_path() {
 
 #[tokio::test]
 async fn explicit_route_takes_precedence_over_service_names() {
-    let (web, shop) = (Web::plain("web").await, Web::plain("shop").await);
+    let (web, shop) = (Web::start_ok("web").await, Web::start_ok("shop").await);
     let instances = vec![web.instance("web"), shop.instance("shop")];
     let (proxy, directory) = proxy(Settings::default(), instances).await;
-    let at = proxy.address();
-    let set =
-        |place: &str, goal: &str| (route_key(place).expect("route_key succeeds"), goal.to_owned());
+    let address = proxy.address();
+    let set = |place: &str, goal: &str| (route_key(place).unwrap(), goal.to_owned());
     let routes = [
         set("x.example/web/api", r#"{"service": "shop", "strip": true}"#),
         set("gone.example", r#"{"service": "gone"}"#),
     ];
     directory.set_routes(routes.iter().map(|(key, goal)| (key.as_bytes(), goal.as_bytes())));
-    assert_eq!(get(at, "X.example:80", "/web/api/y?z").await, (200, "shop".into()));
+    assert_eq!(get(address, "X.example:80", "/web/api/y?z").await, (200, "shop".into()));
     assert!(shop.seen()[0].starts_with("GET /y?z HTTP/1.1\r\n"), "{:?}", shop.seen());
-    assert_eq!(get(at, "x.example", "/web/other").await, (200, "web".into()));
-    let (status, body_text) = get(at, "gone.example", "/web/").await;
+    assert_eq!(get(address, "x.example", "/web/other").await, (200, "web".into()));
+    let (status, body_text) = get(address, "gone.example", "/web/").await;
     assert!(status == 503 && body_text.contains("gone"), "{status} {body_text}");
     directory.set_routes(std::iter::empty());
-    assert_eq!(get(at, "x.example", "/web/api").await, (200, "web".into()));
+    assert_eq!(get(address, "x.example", "/web/api").await, (200, "web".into()));
 }
 
 #[tokio::test]
 async fn proxy_protocol_sets_the_forwarded_client_address() {
-    let a = Web::plain("a").await;
+    let a = Web::start_ok("a").await;
     let settings = Settings { proxy_protocol: true, ..Settings::default() };
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
     let request = "GET / HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n";
-    let front = format!("PROXY TCP4 10.0.0.1 10.0.0.2 80 81\r\n{request}");
-    assert_eq!(split(&wire(proxy.address(), &front).await).0, 200);
+    let proxied_request = format!("PROXY TCP4 10.0.0.1 10.0.0.2 80 81\r\n{request}");
+    assert_eq!(split(&wire(proxy.address(), &proxied_request).await).0, 200);
     assert!(a.seen()[0].contains("x-forwarded-for: 10.0.0.1\r\n"), "{:?}", a.seen());
     assert_eq!(wire(proxy.address(), request).await, "");
 }
@@ -93,7 +93,7 @@ async fn hash_key_sticks_to_one_instance() {
     let names = ["a", "b", "c", "d"];
     let mut webs = Vec::new();
     for name in names {
-        webs.push(Web::plain(name).await);
+        webs.push(Web::start_ok(name).await);
     }
     let settings = Settings {
         balance: BalancerOptions { policy: Policy::Hash, ..BalancerOptions::default() },
@@ -124,9 +124,9 @@ async fn response_headers_are_forwarded_except_hop_by_hop() {
     let a = Web::start("a", move |_| Reply::RawThenClose(answer.into())).await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     // The client connection stays open until the second request closes it.
-    let two = "GET / HTTP/1.1\r\nHost: web\r\n\r\n\
+    let pipelined = "GET / HTTP/1.1\r\nHost: web\r\n\r\n\
                GET / HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n";
-    let answers = wire(proxy.address(), two).await;
+    let answers = wire(proxy.address(), pipelined).await;
     assert_eq!(answers.matches("HTTP/1.1 203").count(), 2, "{answers}");
     assert_eq!(answers.matches("set-cookie: ").count(), 4, "{answers}");
     assert!(!answers.contains("x-own") && !answers.contains("keep-alive"), "{answers}");
@@ -134,7 +134,7 @@ async fn response_headers_are_forwarded_except_hop_by_hop() {
 
 #[tokio::test]
 async fn traffic_follows_weights_and_zero_gets_none() {
-    let (a, b, c) = (Web::plain("a").await, Web::plain("b").await, Web::plain("c").await);
+    let (a, b, c) = (Web::start_ok("a").await, Web::start_ok("b").await, Web::start_ok("c").await);
     let weighing = |web: &Web, weight| {
         let mut instance = web.instance("web");
         instance.record.weight = weight;

@@ -5,7 +5,7 @@ use synod_proxy::{AdminServer, Catalog, Proxy, Settings};
 
 #[tokio::test]
 async fn metrics_use_haproxy_names() {
-    let (a, b) = (Web::plain("a").await, Web::plain("b").await);
+    let (a, b) = (Web::start_ok("a").await, Web::start_ok("b").await);
     let mut unhealthy = b.instance("we\"b");
     (unhealthy.record.active, unhealthy.record.healthy) = (false, Some(false));
     let (proxy, directory) = proxy(Settings::default(), vec![a.instance("we\"b"), unhealthy]).await;
@@ -14,7 +14,7 @@ async fn metrics_use_haproxy_names() {
     }
     wire(proxy.address(), "GET / HTTP/1.1\r\n\r\n").await;
     wire(proxy.address(), "GET / HTTP\r\n\r\n").await;
-    let pages = AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
+    let pages = AdminServer::start("127.0.0.1:0", directory).await.unwrap();
     let (_, text) = get(pages.address(), "x", "/metrics").await;
     for line in [
         r#"haproxy_frontend_http_requests_total{proxy="synod"} 4"#,
@@ -36,10 +36,10 @@ async fn metrics_use_haproxy_names() {
 
 #[tokio::test]
 async fn registry_outage_keeps_the_table_and_reports_its_age() {
-    let a = Web::plain("a").await;
+    let a = Web::start_ok("a").await;
     let directory = Catalog::new(Settings::default());
-    let proxy = Proxy::start("127.0.0.1:0", directory.clone()).await.expect("a port");
-    let pages = AdminServer::start("127.0.0.1:0", directory.clone()).await.expect("a port");
+    let proxy = Proxy::start("127.0.0.1:0", directory.clone()).await.unwrap();
+    let pages = AdminServer::start("127.0.0.1:0", directory.clone()).await.unwrap();
     directory.mark_unreachable("nobody there".into());
     let (status, body_text) = get(proxy.address(), "web", "/").await;
     assert!(status == 503 && body_text.contains("not loaded yet: nobody there"), "{body_text}");
@@ -56,7 +56,7 @@ async fn registry_outage_keeps_the_table_and_reports_its_age() {
 
 #[tokio::test]
 async fn request_trace_is_available_by_id() {
-    let (mut a, b) = (Web::plain("a").await, Web::plain("b").await);
+    let (mut a, b) = (Web::start_ok("a").await, Web::start_ok("b").await);
     let (proxy, directory) =
         proxy(Settings::default(), vec![a.instance("web"), b.instance("web")]).await;
     a.kill().await;
@@ -68,7 +68,7 @@ async fn request_trace_is_available_by_id() {
         "{answers:?}"
     );
     assert!(b.seen().iter().all(|head| head.contains("\r\nx-request-id: mine\r\n")));
-    let pages = AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
+    let pages = AdminServer::start("127.0.0.1:0", directory).await.unwrap();
     let reply = async |id: &str| get(pages.address(), "x", &format!("/requests/{id}")).await;
     let (status, text) = reply("mine").await;
     assert!(status == 200 && text.contains("by its host"), "{text}");
@@ -77,6 +77,6 @@ async fn request_trace_is_available_by_id() {
     let answer =
         wire(proxy.address(), "GET /x HTTP/1.1\r\nHost: none\r\nConnection: close\r\n\r\n").await;
     let id = answer.split("x-request-id: ").nth(1).and_then(|rest| rest.split("\r\n").next());
-    let (_, text) = reply(id.expect("an id")).await;
+    let (_, text) = reply(id.unwrap()).await;
     assert!(text.contains(r#""status":503"#) && text.contains("no service"), "{text}");
 }

@@ -7,24 +7,21 @@ use synod_proxy::{Catalog, Proxy, Settings, Timeouts, route_key};
 fn set_routes(directory: &Catalog, routes: &[(&str, &str)]) {
     let mut pairs = Vec::new();
     for (place, service) in routes {
-        pairs.push((
-            route_key(place).expect("route_key succeeds"),
-            format!(r#"{{"service": "{service}"}}"#),
-        ));
+        pairs.push((route_key(place).unwrap(), format!(r#"{{"service": "{service}"}}"#)));
     }
     directory.set_routes(pairs.iter().map(|(key, goal)| (key.as_bytes(), goal.as_bytes())));
 }
 
 #[tokio::test]
 async fn only_routes_are_served() {
-    let (site, billing) = (Web::plain("a").await, Web::plain("b").await);
+    let (site, billing) = (Web::start_ok("a").await, Web::start_ok("b").await);
     let instances = vec![site.instance("site"), billing.instance("billing")];
     let (internal, directory) = proxy(Settings::default(), instances).await;
-    let public = Proxy::start_public("127.0.0.1:0", directory.clone()).await.expect("a port");
-    let at = public.address();
-    assert_eq!(get(at, "www.example", "/").await.0, 503, "the routes are not known yet");
+    let public = Proxy::start_public("127.0.0.1:0", directory.clone()).await.unwrap();
+    let address = public.address();
+    assert_eq!(get(address, "www.example", "/").await.0, 503, "the routes are not known yet");
     set_routes(&directory, &[("www.example", "site")]);
-    assert_eq!(get(at, "www.example", "/billing/").await, (200, "a".into()));
+    assert_eq!(get(address, "www.example", "/billing/").await, (200, "a".into()));
     for (host, path) in [
         ("billing", "/"),
         ("billing.service.synod", "/"),
@@ -35,7 +32,7 @@ async fn only_routes_are_served() {
         ("other", "/sd"),
         ("other", "/v1/catalog/services"),
     ] {
-        let answer = get(at, host, path).await;
+        let answer = get(address, host, path).await;
         assert_eq!(answer, (404, "synod proxy: Not Found\n".into()), "{host} {path}");
     }
     assert!(billing.seen().is_empty());
@@ -49,7 +46,7 @@ async fn errors_name_no_service_or_instance() {
     let instances = vec![broken.instance("hidden-broken"), broken.exclusive("hidden-passive", 0)];
     let (internal, directory) =
         proxy(Settings { timeouts, ..Settings::default() }, instances).await;
-    let public = Proxy::start_public("127.0.0.1:0", directory.clone()).await.expect("a port");
+    let public = Proxy::start_public("127.0.0.1:0", directory.clone()).await.unwrap();
     set_routes(
         &directory,
         &[("a", "hidden-broken"), ("b", "hidden-passive"), ("c", "hidden-gone")],

@@ -78,14 +78,14 @@ impl Grant {
     }
 
     /// Returns whether this grant gives the caller a permission.
-    pub fn allows(&self, caller: Identity<'_>, wanted: Permission) -> bool {
+    pub fn allows(&self, caller: Identity<'_>, required: Permission) -> bool {
         let is_grantee = match &self.to {
             Grantee::Everybody => true,
             Grantee::Cluster => *caller.requester == Requester::Cluster,
             Grantee::Users => *caller.requester != Requester::Anonymous,
             Grantee::User(name) => caller.is_user(name, self.number),
         };
-        is_grantee && (self.permission == wanted || self.permission == Permission::FullControl)
+        is_grantee && (self.permission == required || self.permission == Permission::FullControl)
     }
 }
 
@@ -143,7 +143,7 @@ fn grantee_from_group(uri: &str) -> S3Result<Grantee> {
 
 /// Returns the grants of a canned ACL. `None` means private.
 fn canned_grants(name: &str, owner: &Owner, is_object: bool) -> S3Result<Option<Vec<Grant>>> {
-    let others: &[(Grantee, Permission)] = match name {
+    let extra_grants: &[(Grantee, Permission)] = match name {
         "private" => &[],
         "public-read" => &[(Grantee::Everybody, Permission::Read)],
         "public-read-write" => {
@@ -162,11 +162,11 @@ fn canned_grants(name: &str, owner: &Owner, is_object: bool) -> S3Result<Option<
             return Err(S3Error::bad_request("InvalidArgument", message));
         }
     };
-    if others.is_empty() {
+    if extra_grants.is_empty() {
         return Ok(None);
     }
     let owner_grant = (Grantee::from_owner(owner), Permission::FullControl);
-    let grants = others.iter().cloned().chain([owner_grant]);
+    let grants = extra_grants.iter().cloned().chain([owner_grant]);
     Ok(Some(grants.map(|(to, permission)| Grant::new(to, permission)).collect()))
 }
 
@@ -253,7 +253,7 @@ pub fn from_xml(
     let malformed =
         |reason: &str| S3Error::bad_request("MalformedACLError", format!("In the ACL {reason}."));
     let list = document.child("AccessControlList");
-    let list = list.ok_or_else(|| malformed("there is no AccessControlList"))?;
+    let list = list.ok_or_else(|| malformed("AccessControlList is missing"))?;
     let grant = |element: &Element| {
         let name = element.get("Permission").unwrap_or_default();
         let permission = Permission::ALL.into_iter().find(|known| known.name() == name);
@@ -300,30 +300,34 @@ pub fn to_xml(grants: Option<&[Grant]>, owner: &Owner) -> XmlWriter {
 mod tests {
     use super::*;
 
-    fn given(name: &'static str, value: &str, owner: &Owner) -> Result<HeaderAcl, &'static str> {
-        let value = value.parse().expect("a value");
-        let headers = HeaderMap::from_iter([(name.parse().expect("a name"), value)]);
-        let given = from_headers(&headers, owner, true, &|name| name == "ann");
-        given.map_err(|error| error.code)
+    fn parse_header(
+        name: &'static str,
+        value: &str,
+        owner: &Owner,
+    ) -> Result<HeaderAcl, &'static str> {
+        let value = value.parse().unwrap();
+        let headers = HeaderMap::from_iter([(name.parse().unwrap(), value)]);
+        let result = from_headers(&headers, owner, true, &|name| name == "ann");
+        result.map_err(|error| error.code)
     }
 
     #[test]
     fn acl_headers_are_parsed_into_grants() {
         let ann = || Grantee::User("ann".into());
         let acl = |all: &[(Grantee, Permission)]| {
-            let all = all.iter().cloned();
+            let grants = all.iter().cloned();
             Ok(HeaderAcl::Acl(Some(
-                all.map(|(to, permission)| Grant::new(to, permission)).collect(),
+                grants.map(|(to, permission)| Grant::new(to, permission)).collect(),
             )))
         };
         let of_ann = Some("ann".to_owned());
-        assert_eq!(given("x-amz-acl", "private", &None), Ok(HeaderAcl::Acl(None)));
-        assert_eq!(given("x-amz-acl", "bucket-owner-read", &None), Ok(HeaderAcl::Acl(None)));
+        assert_eq!(parse_header("x-amz-acl", "private", &None), Ok(HeaderAcl::Acl(None)));
+        assert_eq!(parse_header("x-amz-acl", "bucket-owner-read", &None), Ok(HeaderAcl::Acl(None)));
         let read = [(Grantee::Cluster, Permission::Read), (ann(), Permission::FullControl)];
-        assert_eq!(given("x-amz-acl", "bucket-owner-read", &of_ann), acl(&read));
-        let both = [(ann(), Permission::ReadAcp), (Grantee::Everybody, Permission::ReadAcp)];
+        assert_eq!(parse_header("x-amz-acl", "bucket-owner-read", &of_ann), acl(&read));
+        let two_grants = [(ann(), Permission::ReadAcp), (Grantee::Everybody, Permission::ReadAcp)];
         let text = "id=\"ann\", uri=\"http://acs.amazonaws.com/groups/global/AllUsers\"";
-        assert_eq!(given("x-amz-grant-read-acp", text, &None), acl(&both));
+        assert_eq!(parse_header("x-amz-grant-read-acp", text, &None), acl(&two_grants));
         for (name, value, code) in [
             ("x-amz-acl", "open", "InvalidArgument"),
             ("x-amz-acl", "log-delivery-write", "NotImplemented"),
@@ -331,14 +335,14 @@ mod tests {
             ("x-amz-grant-read", "id=bob", "InvalidArgument"),
             ("x-amz-grant-read", "emailAddress=bob", "UnresolvableGrantByEmailAddress"),
         ] {
-            assert_eq!(given(name, value, &None), Err(code), "{value}");
+            assert_eq!(parse_header(name, value, &None), Err(code), "{value}");
         }
     }
 
     #[test]
     fn user_named_like_the_owner_gets_no_owner_grants() {
-        let who = Requester::User(OWNER.into(), 1);
-        let caller = Identity { requester: &who, added_after: None };
+        let requester = Requester::User(OWNER.into(), 1);
+        let caller = Identity { requester: &requester, added_after: None };
         let grant = Grant::new(Grantee::Cluster, Permission::FullControl);
         assert!(!grant.allows(caller, Permission::Read));
     }

@@ -74,7 +74,7 @@ pub fn for_request(
     method: &Method,
     subresource: &str,
     is_object: bool,
-    version: bool,
+    has_version: bool,
 ) -> Option<&'static str> {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
     let rows: &[ActionRow] = if is_object { &OBJECT_ACTIONS } else { &BUCKET_ACTIONS };
@@ -83,7 +83,7 @@ pub fn for_request(
     });
     row.map(
         |(_, _, action, of_version)| {
-            if version && !of_version.is_empty() { *of_version } else { *action }
+            if has_version && !of_version.is_empty() { *of_version } else { *action }
         },
     )
 }
@@ -91,10 +91,10 @@ pub fn for_request(
 /// Returns all actions, each with whether it applies to objects.
 pub fn all() -> impl Iterator<Item = (&'static str, bool)> {
     let names = |row: &ActionRow| [row.2, row.3];
-    let of_buckets = BUCKET_ACTIONS.iter().flat_map(names).map(|name| (name, false));
-    let of_objects = OBJECT_ACTIONS.iter().flat_map(names).map(|name| (name, true));
-    of_buckets
-        .chain(of_objects)
+    let bucket_actions = BUCKET_ACTIONS.iter().flat_map(names).map(|name| (name, false));
+    let object_actions = OBJECT_ACTIONS.iter().flat_map(names).map(|name| (name, true));
+    bucket_actions
+        .chain(object_actions)
         .chain([(BYPASS_GOVERNANCE, true)])
         .filter(|(name, _)| !name.is_empty())
 }

@@ -54,9 +54,11 @@ const KEYS: [&str; 41] = [
     "s3:x-amz-storage-class",
     "s3:x-amz-website-redirect-location",
 ];
-/// Its value is `BUCKET/KEY`, decoded, without a leading slash and without a version.
+/// The key for a copy's source. Its value is `BUCKET/KEY`, decoded, without a leading slash or a
+/// version.
 pub const COPY_SOURCE: &str = "s3:x-amz-copy-source";
-/// Its value is [`USER_ARN`] and the user's name. Synod has no accounts, so it ignores those in policies.
+/// The key for the caller's ARN: [`USER_ARN`] followed by the user's name. Synod has no accounts,
+/// so it ignores account IDs in policies.
 pub const PRINCIPAL_ARN: &str = "aws:principalarn";
 pub const USER_ARN: &str = "arn:aws:iam:::user/";
 /// Prefixes that are followed by a case-sensitive tag name.
@@ -139,15 +141,16 @@ pub type KeyLookup<'a> = &'a dyn Fn(&str) -> Vec<String>;
 
 /// Parses a statement's `Condition` block.
 pub fn parse_conditions(block: &Value) -> S3Result<Vec<Condition>> {
-    let wrong = || malformed("a Condition is not {\"OPERATOR\": {\"KEY\": VALUES}}");
+    let invalid_shape =
+        || malformed("a Condition must have the form {\"OPERATOR\": {\"KEY\": VALUES}}");
     let mut conditions = Vec::new();
-    for (operator, keys) in block.as_object().ok_or_else(wrong)? {
-        for (key, values) in keys.as_object().ok_or_else(wrong)? {
+    for (operator, keys) in block.as_object().ok_or_else(invalid_shape)? {
+        for (key, values) in keys.as_object().ok_or_else(invalid_shape)? {
             let values = match values {
                 Value::Array(values) => values.iter().map(scalar_text).collect(),
                 scalar => scalar_text(scalar).map(|scalar| vec![scalar]),
             };
-            conditions.push(Condition::parse(operator, key, values.ok_or_else(wrong)?)?);
+            conditions.push(Condition::parse(operator, key, values.ok_or_else(invalid_shape)?)?);
         }
     }
     Ok(conditions)
@@ -202,14 +205,14 @@ impl Condition {
                     "the variable {name:?} in a policy"
                 )));
             }
-            let good = match comparison {
+            let is_valid = match comparison {
                 Comparison::Text | Comparison::TextIgnoreCase | Comparison::Pattern => true,
                 Comparison::Number(_) => value.parse::<f64>().is_ok(),
                 Comparison::Date(_) => parse_date(value).is_some(),
                 Comparison::Bool | Comparison::Missing => value.parse::<bool>().is_ok(),
                 Comparison::Address => Cidr::parse(value).is_some(),
             };
-            if !good {
+            if !is_valid {
                 return Err(malformed(&format!("{value:?} is not a valid value for {operator}")));
             }
         }
@@ -218,48 +221,53 @@ impl Condition {
 
     /// Evaluates the condition against a request.
     pub fn evaluate(&self, lookup: KeyLookup<'_>) -> bool {
-        let found = lookup(&self.key);
+        let request_values = lookup(&self.key);
         if self.comparison == Comparison::Missing {
-            return self.values.iter().any(|value| (value == "true") == found.is_empty());
+            return self.values.iter().any(|value| (value == "true") == request_values.is_empty());
         }
         let user = lookup("aws:username").into_iter().next();
-        let fits = |found: &String| {
-            self.values.iter().any(|value| self.matches_value(value, found, user.as_deref()))
+        let is_match = |request_values: &String| {
+            self.values
+                .iter()
+                .any(|value| self.matches_value(value, request_values, user.as_deref()))
                 != self.negated
         };
-        match (found.is_empty(), self.set_operator) {
+        match (request_values.is_empty(), self.set_operator) {
             // Set operators quantify over the request's values, regardless of negation.
             (true, Some(set_operator)) => set_operator == SetOperator::All,
             (true, None) => self.if_exists || self.negated,
-            (false, Some(SetOperator::All)) => found.iter().all(fits),
-            (false, _) => found.iter().any(fits),
+            (false, Some(SetOperator::All)) => request_values.iter().all(is_match),
+            (false, _) => request_values.iter().any(is_match),
         }
     }
 
-    fn matches_value(&self, value: &str, found: &str, user: Option<&str>) -> bool {
-        let by = |orders: &[Ordering], order: Option<Ordering>| {
+    fn matches_value(&self, value: &str, actual: &str, user: Option<&str>) -> bool {
+        let order_matches = |orders: &[Ordering], order: Option<Ordering>| {
             order.is_some_and(|order| orders.contains(&order))
         };
         match self.comparison {
-            Comparison::Text => equals_for_user(value, found, user),
+            Comparison::Text => equals_for_user(value, actual, user),
             Comparison::TextIgnoreCase => {
                 let user = user.map(str::to_lowercase);
-                equals_for_user(&value.to_lowercase(), &found.to_lowercase(), user.as_deref())
+                equals_for_user(&value.to_lowercase(), &actual.to_lowercase(), user.as_deref())
             }
-            Comparison::Pattern => wildcard_match_for(value, found, user),
+            Comparison::Pattern => wildcard_match_for(value, actual, user),
             Comparison::Number(orders) => {
                 let number = |text: &str| text.parse::<f64>().ok();
-                let operands = number(found).zip(number(value));
-                by(orders, operands.and_then(|(found, value)| found.partial_cmp(&value)))
+                let operands = number(actual).zip(number(value));
+                order_matches(
+                    orders,
+                    operands.and_then(|(actual, value)| actual.partial_cmp(&value)),
+                )
             }
             Comparison::Date(orders) => {
-                let operands = parse_date(found).zip(parse_date(value));
-                by(orders, operands.map(|(found, value)| found.cmp(&value)))
+                let operands = parse_date(actual).zip(parse_date(value));
+                order_matches(orders, operands.map(|(actual, value)| actual.cmp(&value)))
             }
-            Comparison::Bool => value.eq_ignore_ascii_case(found),
+            Comparison::Bool => value.eq_ignore_ascii_case(actual),
             Comparison::Address => {
-                let address = found.parse::<IpAddr>().ok();
-                Cidr::parse(value).zip(address).is_some_and(|(network, at)| network.contains(at))
+                let address = actual.parse::<IpAddr>().ok();
+                Cidr::parse(value).zip(address).is_some_and(|(network, ip)| network.contains(ip))
             }
             Comparison::Missing => false,
         }
@@ -267,15 +275,15 @@ impl Condition {
 
     /// Returns whether the condition limits access to specific users or networks, which makes its
     /// statement non-public.
-    pub fn is_narrow(&self) -> bool {
+    pub fn restricts_callers(&self) -> bool {
         let is_fixed = |value: &String| match self.comparison {
             Comparison::Address => Cidr::parse(value).is_some_and(|network| network.is_small()),
             Comparison::Text => !value.contains("${"),
             Comparison::Pattern => !value.contains("${") && !value.contains(['*', '?']),
             _ => false,
         };
-        let names = ["aws:sourceip", "aws:username"].contains(&&*self.key);
-        names && self.requires_value() && self.values.iter().all(is_fixed)
+        let is_caller_key = ["aws:sourceip", "aws:username"].contains(&&*self.key);
+        is_caller_key && self.requires_value() && self.values.iter().all(is_fixed)
     }
 
     /// Returns whether the condition requires the key to be present with a listed value.
@@ -310,7 +318,7 @@ fn parse_date(text: &str) -> Option<u64> {
 /// A CIDR block.
 #[derive(Clone, Copy)]
 struct Cidr {
-    first: IpAddr,
+    network: IpAddr,
     prefix_len: u32,
 }
 
@@ -318,14 +326,15 @@ impl Cidr {
     fn parse(text: &str) -> Option<Cidr> {
         let (address, prefix_len) =
             text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
-        let first: IpAddr = address.parse().ok()?;
-        let limit = if first.is_ipv4() { 32 } else { 128 };
-        let prefix_len = prefix_len.map_or(Some(limit), |prefix_len| prefix_len.parse().ok())?;
-        (prefix_len <= limit).then_some(Cidr { first, prefix_len })
+        let network: IpAddr = address.parse().ok()?;
+        let max_prefix_len = if network.is_ipv4() { 32 } else { 128 };
+        let prefix_len =
+            prefix_len.map_or(Some(max_prefix_len), |prefix_len| prefix_len.parse().ok())?;
+        (prefix_len <= max_prefix_len).then_some(Cidr { network, prefix_len })
     }
 
     fn contains(self, address: IpAddr) -> bool {
-        let (differ, limit) = match (self.first, address.to_canonical()) {
+        let (differ, limit) = match (self.network, address.to_canonical()) {
             (IpAddr::V4(a), IpAddr::V4(b)) => (u128::from(a.to_bits() ^ b.to_bits()), 32),
             (IpAddr::V6(a), IpAddr::V6(b)) => (a.to_bits() ^ b.to_bits(), 128),
             _ => return false,
@@ -335,7 +344,7 @@ impl Cidr {
 
     /// Returns whether the block is narrow enough for S3 to consider it non-public.
     fn is_small(self) -> bool {
-        self.prefix_len >= if self.first.is_ipv4() { 8 } else { 32 }
+        self.prefix_len >= if self.network.is_ipv4() { 8 } else { 32 }
     }
 }
 
@@ -345,7 +354,7 @@ mod tests {
     use serde_json::json;
 
     fn facts(key: &str) -> Vec<String> {
-        let all: &[&str] = match key {
+        let values: &[&str] = match key {
             "aws:sourceip" => &["10.1.2.3"],
             "aws:username" => &["ann"],
             PRINCIPAL_ARN => &["arn:aws:iam:::user/ann"],
@@ -357,7 +366,7 @@ mod tests {
             REQUEST_TAG_KEYS => &["a", "b"],
             _ => &[],
         };
-        all.iter().map(|text| (*text).to_owned()).collect()
+        values.iter().map(|text| (*text).to_owned()).collect()
     }
 
     #[test]
@@ -394,8 +403,9 @@ mod tests {
             ("ForAnyValue:StringEquals", "s3:delimiter", json!("/"), false),
             ("ForAnyValue:StringNotEquals", "s3:delimiter", json!("/"), false),
         ] {
-            let all = parse_conditions(&json!({ operator: { key: &value } })).expect(operator);
-            assert_eq!(all[0].evaluate(&facts), holds, "{operator} {key} {value}");
+            let conditions =
+                parse_conditions(&json!({ operator: { key: &value } })).expect(operator);
+            assert_eq!(conditions[0].evaluate(&facts), holds, "{operator} {key} {value}");
         }
     }
 

@@ -34,12 +34,12 @@ impl ConditionKeys<'_> {
             Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
         };
         let signing = call.head.extensions.get::<Signing>();
-        // A request with a document ignores the headers for the same property.
-        let lock = |element: &str, name: &str| match self.document() {
+        // If the request has an XML body, the body's value is used and the header is ignored.
+        let lock_value = |element: &str, name: &str| match self.document() {
             Some(document) => document?.get(element).map(str::to_owned),
             None => header(name),
         };
-        let until = || time::parse_iso(&lock("RetainUntilDate", RETAIN_UNTIL_HEADER)?);
+        let retain_until = || time::parse_iso(&lock_value("RetainUntilDate", RETAIN_UNTIL_HEADER)?);
         let found = match key {
             "aws:principalisawsservice" | "aws:viaawsservice" => signing.map(|_| "false".into()),
             "aws:principaltype" => Some(
@@ -69,12 +69,11 @@ impl ConditionKeys<'_> {
                     (call.head.method.as_str(), subresource_of(&call.head.method, &call.query));
                 Some(matches!(operation, ("PUT", "") | ("POST", "uploadId")).to_string())
             }
-            "s3:object-lock-mode" => lock("Mode", MODE_HEADER),
-            "s3:object-lock-legal-hold" => lock("Status", LEGAL_HOLD_HEADER),
-            "s3:object-lock-retain-until-date" => until().map(time::iso),
-            "s3:object-lock-remaining-retention-days" => {
-                until().map(|ms| ms.saturating_sub(time::now()).div_ceil(time::DAY_MS).to_string())
-            }
+            "s3:object-lock-mode" => lock_value("Mode", MODE_HEADER),
+            "s3:object-lock-legal-hold" => lock_value("Status", LEGAL_HOLD_HEADER),
+            "s3:object-lock-retain-until-date" => retain_until().map(time::iso),
+            "s3:object-lock-remaining-retention-days" => retain_until()
+                .map(|ms| ms.saturating_sub(time::now()).div_ceil(time::DAY_MS).to_string()),
             "aws:currenttime" => Some(time::iso(time::now())),
             "aws:epochtime" => Some((time::now() / 1_000).to_string()),
             "aws:referer" => header("referer"),
@@ -97,14 +96,17 @@ impl ConditionKeys<'_> {
         found.into_iter().collect()
     }
 
-    /// Returns the request's document if it should have one, and that is `None` if it is malformed.
+    /// Returns the request's XML body: `None` if no body is expected, and `Some(None)` if it is
+    /// malformed.
     fn document(&self) -> Option<Option<&Element>> {
         self.call.head.extensions.get::<PropertyDocument>().map(|document| document.root().ok())
     }
 
     fn request_tags(&self) -> Tags {
         if let Some(document) = self.document() {
-            return document.and_then(|root| tagging::of_object(root).ok()).unwrap_or_default();
+            return document
+                .and_then(|root| tagging::parse_object_tags(root).ok())
+                .unwrap_or_default();
         }
         if sets_tags(self.call) {
             tagging::from_headers(&self.call.head.headers).unwrap_or_default()

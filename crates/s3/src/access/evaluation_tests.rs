@@ -1,6 +1,6 @@
 //! Implied actions, refused and stored policies, owners, presigned headers and rotation.
 
-use super::tests::{by, with_ann};
+use super::tests::{assert_as_user, with_ann};
 use crate::metadata::keyspace::WriteBatch;
 use crate::test_nodes::Rights;
 use crate::test_nodes::TestCluster;
@@ -11,8 +11,8 @@ const NONE: &[(&str, &str)] = &[];
 const PUBLIC: &[(&str, &str)] = &[("x-amz-acl", "public-read")];
 const WRITER: Rights = Rights { number: 5, read: true, write: true };
 
-fn statement(effect: &str, who: &str, actions: &[&str]) -> Value {
-    json!({"Effect": effect, "Principal": {"AWS": who}, "Action": actions, "Resource": "arn:aws:s3:::b/*"})
+fn statement(effect: &str, principal: &str, actions: &[&str]) -> Value {
+    json!({"Effect": effect, "Principal": {"AWS": principal}, "Action": actions, "Resource": "arn:aws:s3:::b/*"})
 }
 
 fn with_condition(mut statement: Value, condition: Value) -> Value {
@@ -37,7 +37,7 @@ fn store_policy(nodes: &TestCluster, text: &str) {
 
 async fn pair_of(nodes: &TestCluster, user: &str) -> KeyPair {
     let (_, _, text) = nodes.request_text("GET", &format!("/?synod-key={user}"), &[], "").await;
-    serde_json::from_str(&text).expect("a pair")
+    serde_json::from_str(&text).unwrap()
 }
 
 fn url(
@@ -48,7 +48,7 @@ fn url(
     more: &[(&str, &str)],
 ) -> String {
     let (host, method) = (nodes.serving[0].addresses[0].to_string(), method.parse());
-    presign(access, &method.expect("a method"), &host, path, more, time::now() / 1_000, 600)
+    presign(access, &method.unwrap(), &host, path, more, time::now() / 1_000, 600)
 }
 
 async fn enable_lock(nodes: &TestCluster) {
@@ -79,14 +79,14 @@ async fn headers_need_the_actions_that_they_imply() {
         ("s3:PutObjectLegalHold", &[("x-amz-object-lock-legal-hold", "ON")]),
     ];
     let copy = [("x-amz-copy-source", "b/source"), ("x-amz-tagging-directive", "REPLACE")];
-    let plain = statement("Allow", "ann", &["s3:PutObject", "s3:GetObject"]);
+    let allow_basic = statement("Allow", "ann", &["s3:PutObject", "s3:GetObject"]);
     for (action, headers) in cases {
         let copies = [headers, &copy].concat();
-        let all = statement("Allow", "ann", &["s3:*"]);
+        let allow_all = statement("Allow", "ann", &["s3:*"]);
         for (statements, status) in [
-            (vec![plain.clone()], 403),
-            (vec![all, statement("Deny", "*", &[action])], 403),
-            (vec![plain.clone(), statement("Allow", "ann", &[action])], 200),
+            (vec![allow_basic.clone()], 403),
+            (vec![allow_all, statement("Deny", "*", &[action])], 403),
+            (vec![allow_basic.clone(), statement("Allow", "ann", &[action])], 200),
         ] {
             set_policy(&nodes, &statements).await;
             let requests = [
@@ -95,7 +95,7 @@ async fn headers_need_the_actions_that_they_imply() {
                 ("POST", "/b/x?uploads=", headers, "", status),
                 ("PUT", "/b/x", &copies, "", status),
             ];
-            by(&mut nodes, &ann, &requests).await;
+            assert_as_user(&mut nodes, &ann, &requests).await;
         }
     }
     // Tags that a copy takes from its source count, too.
@@ -103,15 +103,19 @@ async fn headers_need_the_actions_that_they_imply() {
         nodes.request_text("PUT", "/b/source", &[("x-amz-tagging", "a=b")], "").await.0,
         200
     );
-    set_policy(&nodes, &[plain]).await;
-    by(&mut nodes, &ann, &[("PUT", "/b/x", &copy[..1], "", 403), ("PUT", "/b/x", &copy, "", 200)])
-        .await;
+    set_policy(&nodes, &[allow_basic]).await;
+    assert_as_user(
+        &mut nodes,
+        &ann,
+        &[("PUT", "/b/x", &copy[..1], "", 403), ("PUT", "/b/x", &copy, "", 200)],
+    )
+    .await;
     // A statement that demands one ACL allows that ACL.
     let condition = json!({"StringEquals": {"s3:x-amz-acl": "public-read"}});
     set_policy(&nodes, &[with_condition(statement("Allow", "ann", &["s3:PutObject"]), condition)])
         .await;
     let compares = [PUBLIC[0], ("if-match", "\"0\"")];
-    by(
+    assert_as_user(
         &mut nodes,
         &ann,
         &[("PUT", "/b/y", PUBLIC, "", 200), ("PUT", "/b/source", &compares, "", 403)],
@@ -144,14 +148,19 @@ async fn invalid_policy_is_rejected_or_fails_closed_if_stored() {
     nodes.keys.allow("bob", "b", Some(Rights { number: 6, ..WRITER }));
     let bob = pair_of(&nodes, "bob").await;
     nodes.put("/b/x", b"data").await;
-    for (who, of_bob) in
+    for (principal, of_bob) in
         [("111122223333", 403), ("arn:aws:iam::1:user/staff/ann", 200), ("anm", 403)]
     {
-        let text = document(&[statement("Deny", who, &["s3:GetObject"])]);
+        let text = document(&[statement("Deny", principal, &["s3:GetObject"])]);
         nodes.assert_responses(&[("PUT", "/b?policy=", &text, 400, "is not a user")]).await;
         store_policy(&nodes, &text);
-        by(&mut nodes, &ann, &[("GET", "/b/x", NONE, "", 403), ("GET", "/b", NONE, "", 200)]).await;
-        by(&mut nodes, &bob, &[("GET", "/b/x", NONE, "", of_bob)]).await;
+        assert_as_user(
+            &mut nodes,
+            &ann,
+            &[("GET", "/b/x", NONE, "", 403), ("GET", "/b", NONE, "", 200)],
+        )
+        .await;
+        assert_as_user(&mut nodes, &bob, &[("GET", "/b/x", NONE, "", of_bob)]).await;
         nodes.assert_responses(&[("GET", "/b/x", "", 200, "data")]).await;
     }
     let variable = statement("Allow", "ann", &["s3:GetObject"])
@@ -162,7 +171,7 @@ async fn invalid_policy_is_rejected_or_fails_closed_if_stored() {
         .assert_responses(&[
             ("PUT", "/b?policy=", TWO_BLOCKS, 400, "occurs twice"),
             ("PUT", "/b?policy=", &format!("{{\"Statement\":{variable}}}"), 400, "Version"),
-            ("PUT", "/b?policy=", &bypass, 501, "needs root"),
+            ("PUT", "/b?policy=", &bypass, 501, "requires root"),
         ])
         .await;
     store_policy(&nodes, TWO_BLOCKS);
@@ -172,7 +181,7 @@ async fn invalid_policy_is_rejected_or_fails_closed_if_stored() {
     // Deleting a user named in a validated Deny statement locks nobody else out.
     set_policy(&nodes, &[statement("Deny", "ann", &["s3:GetObject"])]).await;
     nodes.keys.allow("ann", "", None);
-    by(&mut nodes, &bob, &[("GET", "/b/x", NONE, "", 200)]).await;
+    assert_as_user(&mut nodes, &bob, &[("GET", "/b/x", NONE, "", 200)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -208,7 +217,7 @@ async fn write_grant_does_not_cover_other_users_objects() {
         nodes.request_text("PUT", "/b?acl=", &[("x-amz-grant-write", "id=ann")], "").await.0,
         200
     );
-    let both = "<Delete><Object><Key>x</Key></Object><Object><Key>z</Key></Object></Delete>";
+    let delete_body = "<Delete><Object><Key>x</Key></Object><Object><Key>z</Key></Object></Delete>";
     let requests = [
         ("PUT", "/b/x", NONE, "mine", 403),
         ("DELETE", "/b/x", NONE, "", 403),
@@ -218,9 +227,9 @@ async fn write_grant_does_not_cover_other_users_objects() {
         ("PUT", "/b/y", NONE, "two", 200),
         ("DELETE", "/b/y", NONE, "", 204),
         ("PUT", "/b/z", NONE, "", 200),
-        ("POST", "/b?delete=", NONE, both, 200),
+        ("POST", "/b?delete=", NONE, delete_body, 200),
     ];
-    by(&mut nodes, &ann, &requests).await;
+    assert_as_user(&mut nodes, &ann, &requests).await;
     nodes.assert_responses(&[("GET", "/b/x", "", 200, "data"), ("GET", "/b/z", "", 404, "")]).await;
 }
 
@@ -228,14 +237,14 @@ async fn write_grant_does_not_cover_other_users_objects() {
 async fn presigned_url_headers_are_applied_and_authorized() {
     let nodes = TestCluster::start().await;
     enable_lock(&nodes).await;
-    let more = [
+    let extra_headers = [
         PUBLIC[0],
         ("x-amz-meta-color", "blue"),
         ("x-amz-object-lock-legal-hold", "ON"),
         ("x-amz-checksum-crc32", "AAAAAA=="),
         ("x-amz-sdk-checksum-algorithm", "CRC32"),
     ];
-    let put = url(&nodes, &nodes.access, "PUT", "/b/x", &more);
+    let put = url(&nodes, &nodes.access, "PUT", "/b/x", &extra_headers);
     assert_eq!(nodes.request_unsigned("PUT", &put, NONE, b"data").await.0, 200);
     let (status, headers, _) = nodes.request_unsigned("GET", "/b/x", NONE, b"").await;
     assert_eq!(status, 200);
@@ -253,12 +262,22 @@ async fn presigned_url_headers_are_applied_and_authorized() {
 async fn owner_loses_object_access_with_write_permission() {
     let (mut nodes, ann) = with_ann().await;
     nodes.keys.allow("ann", "b", Some(WRITER));
-    let own = [("x-amz-grant-full-control", "id=ann")];
-    by(&mut nodes, &ann, &[("PUT", "/b/x", NONE, "", 200), ("PUT", "/b/y", &own, "", 200)]).await;
+    let grant_header = [("x-amz-grant-full-control", "id=ann")];
+    assert_as_user(
+        &mut nodes,
+        &ann,
+        &[("PUT", "/b/x", NONE, "", 200), ("PUT", "/b/y", &grant_header, "", 200)],
+    )
+    .await;
     nodes.keys.allow("ann", "b", Some(Rights { number: 5, ..Rights::default() }));
     for path in ["/b/x", "/b/y"] {
         let acl = format!("{path}?acl=");
-        by(&mut nodes, &ann, &[("GET", path, NONE, "", 403), ("PUT", &acl, PUBLIC, "", 403)]).await;
+        assert_as_user(
+            &mut nodes,
+            &ann,
+            &[("GET", path, NONE, "", 403), ("PUT", &acl, PUBLIC, "", 403)],
+        )
+        .await;
     }
     // Write permission counts whatever headers it requires, but only if it applies to the owner.
     for (key, value, status) in [("s3:x-amz-acl", "private", 200), ("aws:username", "bob", 403)] {
@@ -268,7 +287,7 @@ async fn owner_loses_object_access_with_write_permission() {
             &[with_condition(statement("Allow", "*", &["s3:PutObject"]), condition)],
         )
         .await;
-        by(&mut nodes, &ann, &[("GET", "/b/x", NONE, "", status)]).await;
+        assert_as_user(&mut nodes, &ann, &[("GET", "/b/x", NONE, "", status)]).await;
     }
 }
 
@@ -278,7 +297,7 @@ async fn rotation_invalidates_all_key_pairs_and_presigned_urls() {
     nodes.keys.allow("ann", "b", Some(WRITER));
     nodes.put("/b/x", b"data").await;
     let urls = [&ann, &nodes.access].map(|access| url(&nodes, access, "GET", "/b/x", NONE));
-    by(&mut nodes, &ann, &[("POST", "/?synod-rotate=", NONE, "", 403)]).await;
+    assert_as_user(&mut nodes, &ann, &[("POST", "/?synod-rotate=", NONE, "", 403)]).await;
     for url in &urls {
         assert_eq!(nodes.request_unsigned("GET", url, NONE, b"").await.0, 200);
     }
@@ -288,11 +307,14 @@ async fn rotation_invalidates_all_key_pairs_and_presigned_urls() {
         assert_eq!(nodes.request_unsigned("GET", url, NONE, b"").await.0, 403);
     }
     let stored = crate::Keyspace::get(&*nodes.keys, crate::KEY_PAIR_KEY.into()).await;
-    nodes.access =
-        crate::metadata::keyspace::decode(&stored.expect("read").expect("a pair")).expect("JSON");
+    nodes.access = crate::metadata::keyspace::decode(&stored.unwrap().unwrap()).unwrap();
     let ann = pair_of(&nodes, "ann").await;
-    by(&mut nodes, &ann, &[("PUT", "/b/y", NONE, "new", 200), ("GET", "/b/x", NONE, "", 200)])
-        .await;
+    assert_as_user(
+        &mut nodes,
+        &ann,
+        &[("PUT", "/b/y", NONE, "new", 200), ("GET", "/b/x", NONE, "", 200)],
+    )
+    .await;
 }
 
 async fn deny_if(nodes: &TestCluster, actions: &[&str], condition: Value) {
@@ -313,7 +335,7 @@ async fn conditions_see_the_signature() {
         time::now() / 1_000 - 300,
         600,
     );
-    let old = &old[old.find("/b/x").expect("a path")..];
+    let old = &old[old.find("/b/x").unwrap()..];
     for (condition, by_header, by_url) in [
         (json!({"NumericGreaterThan": {"s3:signatureAge": 200_000}}), 200, 403),
         (json!({"NumericGreaterThan": {"s3:signatureAge": 900_000}}), 200, 200),

@@ -12,7 +12,7 @@ use crate::metadata::keyspace::{self as keys, ObjectMeta, UploadRecord};
 use crate::metadata::versioning::find_version;
 use synod_kv_coordination::{DenialReason, ResourcePolicy};
 
-/// Everything that the decision depends on, read beforehand.
+/// The preloaded inputs of an authorization decision.
 pub struct Evaluator<'a> {
     access: &'a BucketAccess,
     policy: &'a BucketPolicy,
@@ -56,7 +56,9 @@ impl<'a> Evaluator<'a> {
             // A put replaces the current version, whichever version its URL names.
             let version = request.version.filter(|_| request.action != "PutObject");
             let found = find_version(ctx, bucket, request.key, version).await?;
-            object = found.filter(|f| !f.head.marker).map(|found| (found.head, found.revision));
+            object = found
+                .filter(|f| !f.head.is_delete_marker)
+                .map(|found| (found.head, found.revision));
         }
         if let Some(id) = call.query.get("uploadId").filter(|_| role.is_err()) {
             let pair = ctx.keys.get(keys::upload(bucket, request.key, id)).await?;
@@ -120,12 +122,13 @@ impl<'a> Evaluator<'a> {
         })
     }
 
-    /// Combines the roles with the bucket's rules. `grants` looks for a rule that allows the action.
+    /// Combines the roles with the bucket's rules. `check_grants` looks for a rule that allows the
+    /// action.
     fn decide(
         &self,
         action: &str,
         key: &str,
-        grants: impl FnOnce() -> AccessDecision,
+        check_grants: impl FnOnce() -> AccessDecision,
     ) -> AccessDecision {
         let denial = self.with_request(action, key, |request| self.policy.find_deny(request));
         let (policy, verdict) = match (denial, &self.role) {
@@ -134,7 +137,7 @@ impl<'a> Evaluator<'a> {
                 (ResourcePolicy::Denies, deny(reason))
             }
             (None, Ok(role)) => (ResourcePolicy::Abstains, allow(role)),
-            (None, Err(_)) => match grants() {
+            (None, Err(_)) => match check_grants() {
                 verdict if verdict.allowed => (ResourcePolicy::Allows, verdict),
                 verdict => (ResourcePolicy::Abstains, verdict),
             },
@@ -149,8 +152,8 @@ impl<'a> Evaluator<'a> {
         key: &str,
         filter: impl Fn(&Statement) -> bool,
     ) -> Option<&'a Statement> {
-        let restricted =
-            self.access.block().restricts && *self.caller.requester == Requester::Anonymous;
+        let restricted = self.access.public_access_block().restrict_public_buckets
+            && *self.caller.requester == Requester::Anonymous;
         let filter =
             |statement: &Statement| filter(statement) && !(restricted && statement.is_public());
         self.with_request(action, key, |request| self.policy.find_allow(request, filter))
@@ -179,9 +182,10 @@ impl<'a> Evaluator<'a> {
     fn implicit_deny(&self) -> AccessDecision {
         deny(match (self.caller.requester, &self.role) {
             (Requester::User(..), Err(reason)) => {
-                format!("{reason} Nor does the bucket's policy or an ACL allow it")
+                format!("{reason} Neither the bucket's policy nor an ACL allows the request")
             }
-            _ => "neither the bucket's policy nor an ACL allows it without a signature".into(),
+            _ => "neither the bucket's policy nor an ACL allows the request without a signature"
+                .into(),
         })
     }
 
@@ -190,7 +194,8 @@ impl<'a> Evaluator<'a> {
     }
 
     fn grant_allows(&self, grant: &Grant, permission: Permission) -> bool {
-        let is_ignored = self.access.block().ignores_acls && grant.to.is_public();
+        let is_ignored =
+            self.access.public_access_block().ignore_public_acls && grant.to.is_public();
         self.acls_enabled() && !is_ignored && grant.allows(self.caller, permission)
     }
 
@@ -204,35 +209,41 @@ impl<'a> Evaluator<'a> {
             .filter(move |grant| self.grant_allows(grant, permission))
     }
 
-    fn owns(&self, owner: Option<&str>, number: u64) -> bool {
-        owner.is_some_and(|owner| self.caller.is_user(owner, number))
+    fn is_owned_by_caller(&self, owner: Option<&str>, owner_number: u64) -> bool {
+        owner.is_some_and(|owner| self.caller.is_user(owner, owner_number))
     }
 
     /// `WRITE` on a bucket creates objects, and replaces or deletes only the grantee's own.
     fn by_write_grant(&self, action: &str) -> AccessDecision {
         let verdict = allow("the bucket's ACL allows it");
-        let foreign = |what: &str| {
-            deny(format!("the bucket's ACL allows writing, but the {what} has another owner"))
+        let deny_foreign = |subject: &str| {
+            deny(format!("the bucket's ACL allows writing, but the {subject} has another owner"))
         };
-        // An upload keeps its initiator's number even if the bucket's owner is to own the object.
-        let began = |upload: &UploadRecord| {
-            self.owns(upload.owner.as_deref(), upload.owner_number)
+        // An upload records its initiator's user number even if the bucket's owner will own the
+        // object.
+        let is_initiator = |upload: &UploadRecord| {
+            self.is_owned_by_caller(upload.owner.as_deref(), upload.owner_number)
                 || upload.owner.is_none() && upload.owner_number == self.caller.requester.number()
         };
-        if self.upload.as_ref().is_some_and(|upload| !began(upload)) {
-            return foreign("upload");
+        if self.upload.as_ref().is_some_and(|upload| !is_initiator(upload)) {
+            return deny_foreign("upload");
         }
-        // The cluster owns what anonymous writers put, so in a publicly writable bucket a put may
-        // replace the cluster's objects. Those of users stay protected.
-        let is_open = self.bucket_grants(Permission::Write).any(|g| g.to == Grantee::Everybody)
-            && self.object.as_ref().is_none_or(|(head, _)| head.owner.is_none());
-        if !(action == "DeleteObject" || action == "PutObject" && !is_open) {
+        // The cluster owns anonymously written objects, so in a publicly writable bucket a put may
+        // replace the cluster's objects. Objects owned by users stay protected.
+        let anyone_may_overwrite =
+            self.bucket_grants(Permission::Write).any(|g| g.to == Grantee::Everybody)
+                && self.object.as_ref().is_none_or(|(head, _)| head.owner.is_none());
+        if !(action == "DeleteObject" || action == "PutObject" && !anyone_may_overwrite) {
             return verdict;
         }
         let revision = match &self.object {
             None => 0,
-            Some((head, at)) if self.owns(head.owner.as_deref(), head.owner_number) => *at,
-            Some(_) => return foreign("object"),
+            Some((head, head_revision))
+                if self.is_owned_by_caller(head.owner.as_deref(), head.owner_number) =>
+            {
+                *head_revision
+            }
+            Some(_) => return deny_foreign("object"),
         };
         let key = keys::object(&self.access.bucket, self.request.key);
         AccessDecision { pin: Some(RevisionPin { key, revision }), ..verdict }
@@ -250,13 +261,15 @@ impl<'a> Evaluator<'a> {
             || self.bucket_grants(Permission::Write).next().is_some()
     }
 
-    /// An owner's permissions come from the permission to write the object, and end with it. That
-    /// includes grants to the owner, which the owner could have made.
+    /// Returns whether the object's ACL gives the caller a permission. An owner has permissions
+    /// only while allowed to write the object. This also applies to explicit grants to the owner,
+    /// since the owner could have added them.
     fn object_acl_allows(&self, permission: Permission) -> bool {
         let Some((head, _)) = self.object.as_ref().filter(|_| self.acls_enabled()) else {
             return false;
         };
-        let is_owner = self.owns(head.owner.as_deref(), head.owner_number) && self.may_write();
+        let is_owner =
+            self.is_owned_by_caller(head.owner.as_deref(), head.owner_number) && self.may_write();
         let Some(grants) = &head.acl else { return is_owner };
         let to_owner = Grantee::from_owner(&head.owner);
         let mut grants = grants.iter().filter(|grant| is_owner || grant.to != to_owner);

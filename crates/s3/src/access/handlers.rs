@@ -53,9 +53,9 @@ pub async fn explain_permissions(call: &S3Request, user: &str) -> S3Result<Vec<A
     let mut decisions = Vec::new();
     for action in EXPLAINED_ACTIONS {
         let request = AccessRequest { action, key: &call.key, version: call.version() };
-        let found = access.evaluate(call, &requester, request).await?;
-        let (action, rule) = (format!("s3:{action}"), found.rule);
-        decisions.push(ActionDecision { action, allowed: found.allowed, rule });
+        let decision = access.evaluate(call, &requester, request).await?;
+        let (action, rule) = (format!("s3:{action}"), decision.rule);
+        decisions.push(ActionDecision { action, allowed: decision.allowed, rule });
     }
     Ok(decisions)
 }
@@ -63,13 +63,13 @@ pub async fn explain_permissions(call: &S3Request, user: &str) -> S3Result<Vec<A
 /// Updates a bucket's access rules, retrying on conflicts.
 async fn update_rules(
     call: &S3Request,
-    set: impl Fn(&mut AccessRules) -> S3Result<()>,
+    update: impl Fn(&mut AccessRules) -> S3Result<()>,
 ) -> S3Result<()> {
     for _ in 0..MAX_ATTEMPTS {
         require_bucket(&call.ctx, &call.bucket).await?;
         let BucketAccess { mut rules, revision, .. } =
             BucketAccess::load(&call.ctx, &call.bucket).await?;
-        set(&mut rules)?;
+        update(&mut rules)?;
         let mut change = WriteBatch::default();
         change.conditions.push(key_exists(keys::bucket(&call.bucket)));
         change.conditions.push(mod_revision_eq(rules_key(&call.bucket), revision));
@@ -88,8 +88,8 @@ async fn load_rules(call: &S3Request) -> S3Result<AccessRules> {
     Ok(BucketAccess::load(&call.ctx, &call.bucket).await?.rules)
 }
 
-fn not_configured(call: &S3Request, what: &str, code: &'static str) -> S3Error {
-    let message = format!("The bucket {:?} has no {what}.", call.bucket);
+fn not_configured(call: &S3Request, subject: &str, code: &'static str) -> S3Error {
+    let message = format!("The bucket {:?} has no {subject}.", call.bucket);
     S3Error::new(StatusCode::NOT_FOUND, code, message)
 }
 
@@ -119,7 +119,7 @@ impl AccessRules {
                 "The bucket does not allow ACLs: its object ownership is BucketOwnerEnforced.";
             return Err(S3Error::bad_request("AccessControlListNotSupported", message));
         }
-        if self.block.unwrap_or_default().acls && grants.is_some_and(acl::is_public) {
+        if self.block.unwrap_or_default().block_public_acls && grants.is_some_and(acl::is_public) {
             let message = "The bucket's public access block prohibits public ACLs.";
             return Err(S3Error::denied("AccessDenied", message));
         }
@@ -131,9 +131,11 @@ impl AccessRules {
 pub async fn new_object_acl(call: &S3Request) -> S3Result<(Owner, Option<Vec<Grant>>)> {
     let rules = BucketAccess::load(&call.ctx, &call.bucket).await?.rules;
     let writer = call.requester.name().map(str::to_owned);
-    let gives = call.header(CANNED_ACL_HEADER) == Some(OWNER_FULL_CONTROL);
+    let grants_full_control = call.header(CANNED_ACL_HEADER) == Some(OWNER_FULL_CONTROL);
     match rules.ownership {
-        Some(Ownership::BucketOwnerEnforced | Ownership::BucketOwnerPreferred) if gives => {
+        Some(Ownership::BucketOwnerEnforced | Ownership::BucketOwnerPreferred)
+            if grants_full_control =>
+        {
             return Ok((None, None));
         }
         _ => {}
@@ -182,18 +184,18 @@ pub async fn reapply_bucket_acl(call: &S3Request, new: &AccessRules) -> S3Result
 /// Parses the ACL from the request's headers or body.
 fn requested_acl(
     call: &S3Request,
-    list: Option<&Element>,
+    body_acl: Option<&Element>,
     owner: &Owner,
 ) -> S3Result<Option<Vec<Grant>>> {
     let user_exists = user_lookup(&call.ctx);
-    let of_headers =
+    let header_acl =
         acl::from_headers(&call.head.headers, owner, !call.key.is_empty(), &user_exists)?;
-    match (of_headers, list) {
+    match (header_acl, body_acl) {
         (HeaderAcl::Acl(grants), None) => Ok(bind_grants(&call.ctx, grants)),
-        (HeaderAcl::Absent, Some(list)) => {
-            let (grants, named) = acl::from_xml(list, &user_exists)?;
+        (HeaderAcl::Absent, Some(body_acl)) => {
+            let (grants, acl_owner) = acl::from_xml(body_acl, &user_exists)?;
             let current_owner = owner.as_deref().unwrap_or(crate::api::buckets::OWNER);
-            if let Some(other) = named.filter(|named| named != current_owner) {
+            if let Some(other) = acl_owner.filter(|acl_owner| acl_owner != current_owner) {
                 let message =
                     format!("An ACL cannot change the owner from {current_owner:?} to {other:?}.");
                 return Err(S3Error::denied("AccessDenied", message));
@@ -219,14 +221,14 @@ pub async fn put_acl(
 ) -> S3Result<Response<Body>> {
     let payload = Payload::new(body, &call.head.headers, verified, None)?;
     let text = payload.read_all(MAX_DOCUMENT_BYTES).await?;
-    let list = if text.is_empty() {
+    let body_acl = if text.is_empty() {
         None
     } else {
         Some(xml::parse_document(&text, "AccessControlPolicy")?)
     };
     if call.key.is_empty() {
         let set = |rules: &mut AccessRules| {
-            let grants = requested_acl(call, list.as_ref(), &None)?;
+            let grants = requested_acl(call, body_acl.as_ref(), &None)?;
             rules.check_acl(grants.as_deref())?;
             rules.grants = grants;
             Ok(())
@@ -236,7 +238,7 @@ pub async fn put_acl(
     }
     let rules = load_rules(call).await?;
     let set = |head: &mut ObjectMeta| {
-        let grants = requested_acl(call, list.as_ref(), &head.owner)?;
+        let grants = requested_acl(call, body_acl.as_ref(), &head.owner)?;
         rules.check_acl(grants.as_deref())?;
         head.acl = grants;
         Ok(())
@@ -263,13 +265,13 @@ pub async fn put_policy(
     let payload = Payload::new(body, &call.head.headers, verified, None)?;
     let text = payload.read_all(MAX_DOCUMENT_BYTES).await?;
     let text = String::from_utf8(text.to_vec());
-    let text = text.map_err(|_| policy::malformed("it is not UTF-8"))?;
+    let text = text.map_err(|_| policy::malformed("the policy is not valid UTF-8"))?;
     // The policy may name users that were just created through another node.
     call.ctx.keys.barrier().await?;
     let policy = BucketPolicy::parse_new(&call.bucket, &text, |name| user_number(&call.ctx, name))?;
     let is_public = policy.statements().any(policy::Statement::is_public);
     let set = |rules: &mut AccessRules| {
-        if is_public && rules.block.unwrap_or_default().policies {
+        if is_public && rules.block.unwrap_or_default().block_public_policy {
             let message = "The bucket's public access block prohibits public policies.";
             return Err(S3Error::denied("AccessDenied", message));
         }
@@ -285,8 +287,8 @@ pub async fn get_policy(call: &S3Request) -> S3Result<Response<Body>> {
     let policy = load_rules(call).await?.policy;
     let policy = policy.ok_or_else(|| not_configured(call, "policy", "NoSuchBucketPolicy"))?;
     let mut response = Response::new(Body::from(policy));
-    let kind = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(CONTENT_TYPE, kind);
+    let content_type = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
     Ok(response)
 }
 
@@ -314,7 +316,7 @@ pub async fn get_policy_status(call: &S3Request) -> S3Result<Response<Body>> {
     let access = BucketAccess::load(&call.ctx, &call.bucket).await?;
     let by_acl = access.rules.grants.as_deref().is_some_and(acl::is_public);
     let is_public = access.policy()?.statements().any(policy::Statement::is_public)
-        || by_acl && !access.block().ignores_acls;
+        || by_acl && !access.public_access_block().ignore_public_acls;
     let mut xml = XmlWriter::new("PolicyStatus");
     xml.value("IsPublic", is_public);
     Ok(xml_response(xml))
@@ -336,10 +338,10 @@ pub async fn put_public_access_block(
         }
     };
     let block = PublicAccessBlock {
-        acls: flag("BlockPublicAcls")?,
-        ignores_acls: flag("IgnorePublicAcls")?,
-        policies: flag("BlockPublicPolicy")?,
-        restricts: flag("RestrictPublicBuckets")?,
+        block_public_acls: flag("BlockPublicAcls")?,
+        ignore_public_acls: flag("IgnorePublicAcls")?,
+        block_public_policy: flag("BlockPublicPolicy")?,
+        restrict_public_buckets: flag("RestrictPublicBuckets")?,
     };
     let set = |rules: &mut AccessRules| {
         rules.block = Some(block);
@@ -355,8 +357,10 @@ pub async fn get_public_access_block(call: &S3Request) -> S3Result<Response<Body
         not_configured(call, "public access block", "NoSuchPublicAccessBlockConfiguration")
     })?;
     let mut xml = XmlWriter::new("PublicAccessBlockConfiguration");
-    xml.value("BlockPublicAcls", block.acls).value("IgnorePublicAcls", block.ignores_acls);
-    xml.value("BlockPublicPolicy", block.policies).value("RestrictPublicBuckets", block.restricts);
+    xml.value("BlockPublicAcls", block.block_public_acls)
+        .value("IgnorePublicAcls", block.ignore_public_acls);
+    xml.value("BlockPublicPolicy", block.block_public_policy)
+        .value("RestrictPublicBuckets", block.restrict_public_buckets);
     Ok(xml_response(xml))
 }
 
@@ -382,14 +386,14 @@ pub async fn put_ownership(
     verified: VerifiedSignature,
 ) -> S3Result<Response<Body>> {
     let request = read_xml_body(call, body, verified, "OwnershipControls").await?;
-    let named = request.child("Rule").and_then(|rule| rule.get("ObjectOwnership"));
-    let named = named.ok_or_else(|| {
+    let value = request.child("Rule").and_then(|rule| rule.get("ObjectOwnership"));
+    let value = value.ok_or_else(|| {
         S3Error::bad_request("MalformedXML", "A Rule with an ObjectOwnership is required.")
     })?;
-    let ownership = parse_ownership(named)?;
+    let ownership = parse_ownership(value)?;
     let set = |rules: &mut AccessRules| {
         if ownership == Ownership::BucketOwnerEnforced && rules.grants.is_some() {
-            let message = "The bucket's ACL gives rights to others: make it private first.";
+            let message = "The bucket's ACL grants permissions to others: make it private first.";
             return Err(S3Error::bad_request("InvalidBucketAclWithObjectOwnership", message));
         }
         rules.ownership = Some(ownership);

@@ -7,19 +7,19 @@ use crate::api::object_lock;
 use crate::api::router::{S3Request, subresource_of};
 use crate::error::S3Result;
 
-/// A property that a request gives to the object it creates.
+/// An action that a request implies by setting a property on the object it creates.
 pub struct ImpliedAction {
     /// The action that sets the property of an existing object.
     pub action: &'static str,
     /// The prefix of the property's condition keys, or empty if there are none. A statement that
-    /// allows `s3::PutObject` only for certain values also allows setting those values.
+    /// allows `s3:PutObject` only for certain values also allows setting those values.
     pub condition_prefix: String,
     /// Whether `WRITE` in the bucket's ACL allows it.
     pub allowed_by_acl: bool,
 }
 
 impl ImpliedAction {
-    /// Returns the property for a new object's tags.
+    /// Returns the implied action for tagging a new object.
     pub fn tags() -> ImpliedAction {
         let condition_prefix = REQUEST_TAG.trim_end_matches('/').to_owned();
         ImpliedAction { action: "PutObjectTagging", condition_prefix, allowed_by_acl: true }
@@ -29,16 +29,16 @@ impl ImpliedAction {
 fn implied_actions(call: &S3Request) -> Vec<ImpliedAction> {
     let mut actions = Vec::new();
     for name in call.head.headers.keys().map(http::HeaderName::as_str) {
-        let locks = |action| ImpliedAction {
+        let lock_action = |action| ImpliedAction {
             action,
             condition_prefix: String::new(),
             allowed_by_acl: false,
         };
         match name {
             object_lock::MODE_HEADER | object_lock::RETAIN_UNTIL_HEADER => {
-                actions.push(locks("PutObjectRetention"))
+                actions.push(lock_action("PutObjectRetention"))
             }
-            object_lock::LEGAL_HOLD_HEADER => actions.push(locks("PutObjectLegalHold")),
+            object_lock::LEGAL_HOLD_HEADER => actions.push(lock_action("PutObjectLegalHold")),
             name if name == "x-amz-acl" || name.starts_with("x-amz-grant-") => {
                 let condition_prefix = format!("s3:{name}");
                 actions.push(ImpliedAction {
@@ -58,27 +58,27 @@ fn implied_actions(call: &S3Request) -> Vec<ImpliedAction> {
 pub async fn check(
     access: &BucketAccess,
     call: &S3Request,
-    wanted: AccessRequest<'_>,
+    requested: AccessRequest<'_>,
 ) -> S3Result<()> {
-    let action = wanted.action;
+    let action = requested.action;
     // The parts of an upload and its completion set no properties.
     if action == "PutObject" && subresource_of(&call.head.method, &call.query) != "uploadId" {
         for implied in implied_actions(call) {
             access.require_implied(call, &implied).await?;
         }
     }
-    let changes = matches!(action, "PutObject" | "DeleteObject" | "DeleteObjectVersion");
+    let is_write = matches!(action, "PutObject" | "DeleteObject" | "DeleteObjectVersion");
     // The outcome of a conditional write reveals the object's ETag.
-    let compares = changes && call.header("if-match").is_some_and(|tag| tag.trim() != "*");
-    if compares || action.ends_with("Attributes") {
-        let version = wanted.version.filter(|_| action != "PutObject");
-        access.require(call, AccessRequest::read(wanted.key, version)).await?;
+    let compares_etag = is_write && call.header("if-match").is_some_and(|tag| tag.trim() != "*");
+    if compares_etag || action.ends_with("Attributes") {
+        let version = requested.version.filter(|_| action != "PutObject");
+        access.require(call, AccessRequest::read(requested.key, version)).await?;
     }
     if matches!(action, "DeleteObjectVersion" | "PutObjectRetention")
         && object_lock::bypasses_governance(call)?
     {
         access
-            .require(call, AccessRequest { action: actions::BYPASS_GOVERNANCE, ..wanted })
+            .require(call, AccessRequest { action: actions::BYPASS_GOVERNANCE, ..requested })
             .await?;
     }
     Ok(())

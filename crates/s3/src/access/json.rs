@@ -5,7 +5,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// A JSON value in which each key of an object has all the values that it was given.
+/// A JSON value whose objects keep every value of a repeated key.
 pub enum MultiKeyJson {
     Scalar(Value),
     Array(Vec<MultiKeyJson>),
@@ -28,7 +28,8 @@ impl MultiKeyJson {
         }
     }
 
-    /// Returns the value with the given occurrence of each repeated key, or with its last one.
+    /// Converts to a plain `Value`, taking the given occurrence of each repeated key, or the key's
+    /// last occurrence if it has fewer.
     pub fn variant(&self, occurrence: usize) -> Value {
         match self {
             MultiKeyJson::Scalar(value) => value.clone(),

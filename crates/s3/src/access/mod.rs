@@ -70,13 +70,17 @@ pub struct AccessRules {
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct PublicAccessBlock {
     /// `BlockPublicAcls`: rejects public ACLs.
-    acls: bool,
+    #[serde(rename = "acls")]
+    block_public_acls: bool,
     /// `IgnorePublicAcls`: ignores existing public ACLs.
-    ignores_acls: bool,
+    #[serde(rename = "ignores_acls")]
+    ignore_public_acls: bool,
     /// `BlockPublicPolicy`: rejects public policies.
-    policies: bool,
+    #[serde(rename = "policies")]
+    block_public_policy: bool,
     /// `RestrictPublicBuckets`: limits existing public policies to authenticated users.
-    restricts: bool,
+    #[serde(rename = "restricts")]
+    restrict_public_buckets: bool,
 }
 
 /// A bucket's object ownership setting.
@@ -149,12 +153,12 @@ impl BucketAccess {
         &self,
         call: &S3Request,
         requester: &Requester,
-        wanted: AccessRequest<'_>,
+        requested: AccessRequest<'_>,
     ) -> S3Result<AccessDecision> {
-        Ok(Evaluator::new(self, call, requester, wanted).await?.evaluate())
+        Ok(Evaluator::new(self, call, requester, requested).await?.evaluate())
     }
 
-    fn block(&self) -> PublicAccessBlock {
+    fn public_access_block(&self) -> PublicAccessBlock {
         self.rules.block.unwrap_or_default()
     }
 
@@ -183,26 +187,27 @@ impl BucketAccess {
     pub async fn require(
         &self,
         call: &S3Request,
-        wanted: AccessRequest<'_>,
+        requested: AccessRequest<'_>,
     ) -> S3Result<Option<RevisionPin>> {
-        let is_free = POLICY_ACTIONS.contains(&wanted.action) && call.requester.is_root(&call.ctx);
-        if self.is_unrestricted(call) || is_free {
+        let is_root_exempt =
+            POLICY_ACTIONS.contains(&requested.action) && call.requester.is_root(&call.ctx);
+        if self.is_unrestricted(call) || is_root_exempt {
             return Ok(None);
         }
-        let verdict = self.evaluate(call, &call.requester, wanted).await?;
+        let verdict = self.evaluate(call, &call.requester, requested).await?;
         if verdict.allowed {
             return Ok(verdict.pin);
         }
-        let is_new = wanted.action == "CreateBucket";
+        let is_create = requested.action == "CreateBucket";
         match find_bucket(&call.ctx, &self.bucket).await {
-            Ok(_) if is_new && call.requester != Requester::Anonymous => {
+            Ok(_) if is_create && call.requester != Requester::Anonymous => {
                 let message = format!(
                     "The bucket {:?} already exists and belongs to another user.",
                     self.bucket
                 );
                 return Err(S3Error::new(StatusCode::CONFLICT, "BucketAlreadyExists", message));
             }
-            Err(error) if !is_new => return Err(error),
+            Err(error) if !is_create => return Err(error),
             _ => {}
         }
         let hint = match call.requester {
@@ -248,7 +253,7 @@ pub async fn authorize(mut call: S3Request) -> S3Result<S3Request> {
         call.ctx.keys.barrier().await?;
     }
     let access = BucketAccess::load(&call.ctx, &call.bucket).await?;
-    let reads = call.head.method == Method::GET || call.head.method == Method::HEAD;
+    let is_read = call.head.method == Method::GET || call.head.method == Method::HEAD;
     let is_batch_delete =
         subresource_of(&call.head.method, &call.query) == "delete" && call.key.is_empty();
     let mut pins = Vec::new();
@@ -260,14 +265,14 @@ pub async fn authorize(mut call: S3Request) -> S3Result<S3Request> {
         // `DeleteObjects` authorizes each object separately.
         None if is_batch_delete => {}
         None => {
-            call.requester.check_role(&call.ctx, &call.bucket, !reads)?;
+            call.requester.check_role(&call.ctx, &call.bucket, !is_read)?;
             // Root is exempt, in order to find out why a policy denies something.
             if describes_object(&call) && !call.requester.is_root(&call.ctx) {
                 access.require(&call, AccessRequest::read(&call.key, call.version())).await?;
             }
         }
     }
-    let revision = (!reads).then_some(access.revision);
+    let revision = (!is_read).then_some(access.revision);
     call.ctx = call.requester.restrict_pinned(call.ctx, &call.bucket, revision, pins);
     Ok(call)
 }

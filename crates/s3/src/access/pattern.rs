@@ -48,9 +48,9 @@ fn match_tokens(tokens: &[Token], text: &[char]) -> bool {
             }
             // Backtrack: the last `*` consumes one more character.
             _ => match star {
-                Some((at, from)) => {
-                    star = Some((at, from + 1));
-                    (p, t) = (at + 1, from + 1);
+                Some((star_pos, from)) => {
+                    star = Some((star_pos, from + 1));
+                    (p, t) = (star_pos + 1, from + 1);
                 }
                 None => return false,
             },

@@ -23,9 +23,9 @@ const FIELDS: [&str; 9] = [
     "NotResource",
     "Condition",
 ];
-/// The version of the policy language that has variables, and the one before it.
+/// The policy language versions: the current one, which supports variables, and its predecessor.
 const VERSIONS: [&str; 2] = ["2012-10-17", "2008-10-17"];
-/// The limit on repetitions of a JSON key in a stored policy. Each adds one reading to evaluate.
+/// The limit on repetitions of a JSON key in a stored policy. Each adds one variant to evaluate.
 const MAX_VARIANTS: usize = 16;
 const S3_ARN_PREFIX: &str = "arn:aws:s3:::";
 /// A user ARN consists of `IAM_ARN_PREFIX`, the account number, `USER_ARN_INFIX` and the name.
@@ -93,10 +93,10 @@ fn parse_principal(text: &str) -> S3Result<Principal> {
         ("*", _) => Ok(Principal::Everybody),
         (_, Some(user)) if !user.contains('*') => Ok(Principal::User(user.to_owned())),
         _ => {
-            let what = format!(
-                "the principal {text:?} in a policy: use \"*\", a user's name and {IAM_ARN_PREFIX}ACCOUNT{USER_ARN_INFIX}NAME"
+            let feature = format!(
+                "the principal {text:?} in a policy: use \"*\", a user's name or {IAM_ARN_PREFIX}ACCOUNT{USER_ARN_INFIX}NAME"
             );
-            Err(S3Error::not_implemented(&what))
+            Err(S3Error::not_implemented(&feature))
         }
     }
 }
@@ -134,12 +134,12 @@ fn expand_action(pattern: &str) -> S3Result<Vec<(&'static str, bool)>> {
     }
 }
 
-/// Returns whether a resource pattern can match an object, or a bucket if `object` is false.
-fn can_match(resource: &str, object: bool) -> bool {
-    resource.contains('/') == object || object && resource.ends_with('*')
+/// Returns whether a resource pattern can match an object, or a bucket if `is_object` is false.
+fn can_match(resource: &str, is_object: bool) -> bool {
+    resource.contains('/') == is_object || is_object && resource.ends_with('*')
 }
 
-fn resources(bucket: &str, value: &Value) -> S3Result<Vec<String>> {
+fn parse_resources(bucket: &str, value: &Value) -> S3Result<Vec<String>> {
     let patterns = string_list(value).ok_or_else(|| malformed("a statement has no Resource"))?;
     let parse_resource = |resource: &String| {
         if let Some(name) = unknown_variable(resource) {
@@ -159,38 +159,40 @@ impl Statement {
         let fields =
             value.as_object().ok_or_else(|| malformed("a statement must be a JSON object"))?;
         if let Some(name) = fields.keys().find(|name| !FIELDS.contains(&name.as_str())) {
-            return Err(malformed(&format!("a statement has the field {name:?}")));
+            return Err(malformed(&format!("a statement has the unknown field {name:?}")));
         }
         // Exactly one of the field and its `Not` form must be present.
-        let either = |name: &str| match (fields.get(name), fields.get(&format!("Not{name}"))) {
-            (Some(value), None) => Ok((true, value)),
-            (None, Some(value)) => Ok((false, value)),
-            _ => Err(malformed(&format!("a statement needs {name} or Not{name}"))),
-        };
+        let field_or_negation =
+            |name: &str| match (fields.get(name), fields.get(&format!("Not{name}"))) {
+                (Some(value), None) => Ok((true, value)),
+                (None, Some(value)) => Ok((false, value)),
+                _ => Err(malformed(&format!("a statement needs {name} or Not{name}"))),
+            };
         let allows = match fields.get("Effect").and_then(Value::as_str) {
             Some("Allow") => true,
             Some("Deny") => false,
             _ => return Err(malformed("an Effect is neither Allow nor Deny")),
         };
-        let (names_principals, principal_value) = either("Principal")?;
+        let (names_principals, principal_value) = field_or_negation("Principal")?;
         if allows && !names_principals {
             return Err(malformed("NotPrincipal requires the Effect Deny"));
         }
-        let (names_actions, what) = either("Action")?;
-        let patterns = string_list(what).filter(|list| !list.is_empty());
+        let (names_actions, action_value) = field_or_negation("Action")?;
+        let patterns = string_list(action_value).filter(|list| !list.is_empty());
         let patterns = patterns.ok_or_else(|| malformed("a statement has no Action"))?;
-        let found =
+        let expanded =
             patterns.iter().map(|pattern| expand_action(pattern)).collect::<S3Result<Vec<_>>>()?;
-        let (names_resources, on) = either("Resource")?;
-        let resources = resources(bucket, on)?;
+        let (names_resources, on) = field_or_negation("Resource")?;
+        let resources = parse_resources(bucket, on)?;
         let applies = |list: &Vec<(&str, bool)>| {
             list.iter().any(|(_, object)| resources.iter().any(|r| can_match(r, *object)))
         };
-        if names_actions && names_resources && !found.iter().all(applies) {
+        if names_actions && names_resources && !expanded.iter().all(applies) {
             return Err(malformed("an Action does not apply to any Resource of its statement"));
         }
-        let named = |action: &str| found.iter().flatten().any(|(name, _)| *name == action);
-        let actions = actions::all().map(|(name, _)| name).filter(|n| named(n) == names_actions);
+        let is_listed = |action: &str| expanded.iter().flatten().any(|(name, _)| *name == action);
+        let actions =
+            actions::all().map(|(name, _)| name).filter(|n| is_listed(n) == names_actions);
         let actions: Vec<_> = actions.collect();
         let conditions = fields.get("Condition").map(condition::parse_conditions).transpose()?;
         let conditions = conditions.unwrap_or_default();
@@ -208,24 +210,25 @@ impl Statement {
         })
     }
 
-    /// Returns whether the statement matches the request. For `number`, see [`BucketPolicy::number`].
-    fn matches(&self, request: &PolicyRequest<'_>, number: u64) -> bool {
+    /// Returns whether the statement matches the request. For `max_user_number`, see
+    /// [`BucketPolicy::number`].
+    fn matches(&self, request: &PolicyRequest<'_>, max_user_number: u64) -> bool {
         let user = request.caller.requester.name();
-        let is_meant = |item: &Principal| match item {
+        let matches_caller = |item: &Principal| match item {
             Principal::Everybody => true,
             // A later user of the same name inherits denials, but neither grants nor exemptions.
             Principal::User(name) if !self.allows && self.names_principals => user == Some(name),
-            Principal::User(name) => request.caller.is_user(name, number),
+            Principal::User(name) => request.caller.is_user(name, max_user_number),
         };
-        let holds = |item: &Condition| {
+        let is_satisfied = |item: &Condition| {
             request.is_hypothetical && item.key.starts_with("s3:") || item.evaluate(request.lookup)
         };
         self.actions.contains(&request.action)
-            && (self.principals.iter().any(is_meant) == self.names_principals
+            && (self.principals.iter().any(matches_caller) == self.names_principals
                 || self.applies_to_all && !request.is_root)
             && self.resources.iter().any(|item| wildcard_match_for(item, request.resource, user))
                 == self.names_resources
-            && self.conditions.iter().all(holds)
+            && self.conditions.iter().all(is_satisfied)
     }
 
     fn users(&self) -> impl Iterator<Item = &str> {
@@ -261,8 +264,9 @@ impl Statement {
                 Some(last) => *name = last.to_owned(),
                 None => {
                     self.applies_to_all = true;
-                    self.name +=
-                        &format!(", which applies to all but root because {name:?} is not a user");
+                    self.name += &format!(
+                        ", which applies to all users except root because {name:?} is not a user"
+                    );
                 }
             }
         }
@@ -271,9 +275,9 @@ impl Statement {
     /// Returns whether the statement requires certain values of a condition key. Tag keys match by
     /// prefix.
     pub fn requires_key(&self, key: &str) -> bool {
-        let of_tags = key == REQUEST_TAG.trim_end_matches('/');
+        let is_tag_key = key == REQUEST_TAG.trim_end_matches('/');
         let is_key = |condition: &Condition| {
-            condition.key == key || of_tags && condition.key.starts_with(key)
+            condition.key == key || is_tag_key && condition.key.starts_with(key)
         };
         self.conditions.iter().any(|condition| is_key(condition) && condition.requires_value())
     }
@@ -282,7 +286,7 @@ impl Statement {
     pub fn is_public(&self) -> bool {
         self.allows
             && self.principals.contains(&Principal::Everybody)
-            && !self.conditions.iter().any(Condition::is_narrow)
+            && !self.conditions.iter().any(Condition::restricts_callers)
     }
 
     /// Returns whether evaluation needs the object's tags.
@@ -294,8 +298,8 @@ impl Statement {
 /// A bucket's policy, ready to evaluate. The default has no statements.
 #[derive(Default)]
 pub struct BucketPolicy {
-    /// One list of statements, or for a stored policy with repeated keys one for each occurrence.
-    /// A request is denied if any reading denies it, and allowed only if all readings allow it.
+    /// One list of statements, or one per occurrence if a stored policy has repeated keys. A
+    /// request is denied if any variant denies it, and allowed only if all variants allow it.
     variants: Vec<Vec<Statement>>,
     /// The highest user number among its principals when it was set.
     pub number: u64,
@@ -308,12 +312,12 @@ impl BucketPolicy {
         text: &str,
         number_of: impl Fn(&str) -> Option<u64>,
     ) -> S3Result<BucketPolicy> {
-        let json = parse(text)?;
+        let json = parse_json(text)?;
         if let Some((_, key)) = json.most_repeated() {
             return Err(malformed(&format!("the key {key:?} occurs twice in one object")));
         }
         let document = json.variant(0);
-        let statements = read(bucket, &document)?;
+        let statements = parse_statements(bucket, &document)?;
         check_document(&document)?;
         statements.iter().try_for_each(Statement::check)?;
         let mut number = 0;
@@ -333,12 +337,13 @@ impl BucketPolicy {
         number: Option<u64>,
         exists: impl Fn(&str) -> bool,
     ) -> S3Result<BucketPolicy> {
-        let json = parse(text)?;
+        let json = parse_json(text)?;
         let (count, key) = json.most_repeated().unwrap_or((1, ""));
         if count > MAX_VARIANTS {
             return Err(malformed(&format!("the key {key:?} occurs {count} times in one object")));
         }
-        let variants = (0..count).map(|occurrence| read(bucket, &json.variant(occurrence)));
+        let variants =
+            (0..count).map(|occurrence| parse_statements(bucket, &json.variant(occurrence)));
         let mut variants = variants.collect::<S3Result<Vec<_>>>()?;
         if number.is_none() {
             variants.iter_mut().flatten().for_each(|statement| statement.fail_closed(&exists));
@@ -346,7 +351,7 @@ impl BucketPolicy {
         Ok(BucketPolicy { variants, number: number.unwrap_or_default() })
     }
 
-    /// Returns the statements of all readings.
+    /// Returns the statements of all variants.
     pub fn statements(&self) -> impl Iterator<Item = &Statement> {
         self.variants.iter().flatten()
     }
@@ -357,7 +362,7 @@ impl BucketPolicy {
             .find(|statement| !statement.allows && statement.matches(request, self.number))
     }
 
-    /// Returns a statement that allows the request and passes the filter `filter`.
+    /// Returns a statement that allows the request and passes `filter`.
     pub fn find_allow(
         &self,
         request: &PolicyRequest<'_>,
@@ -371,16 +376,16 @@ impl BucketPolicy {
     }
 }
 
-fn parse(text: &str) -> S3Result<MultiKeyJson> {
+fn parse_json(text: &str) -> S3Result<MultiKeyJson> {
     serde_json::from_str(text).map_err(|e| malformed(&e.to_string()))
 }
 
-/// Refuses a document that means something else at AWS than it would here.
+/// Rejects a document that AWS would interpret differently from Synod.
 fn check_document(document: &Value) -> S3Result<()> {
     let [current, first] = VERSIONS;
     let version = document.get("Version").map_or(Some(first), Value::as_str);
     if !version.is_some_and(|version| VERSIONS.contains(&version)) {
-        return Err(malformed(&format!("its Version is neither {current} nor {first}")));
+        return Err(malformed(&format!("Version must be {current} or {first}")));
     }
     if version != Some(current) && document["Statement"].to_string().contains("${") {
         return Err(malformed(&format!("variables need the Version {current}")));
@@ -390,25 +395,27 @@ fn check_document(document: &Value) -> S3Result<()> {
     let allowed = statements.iter().filter(|statement| statement["Effect"] == "Allow");
     for pattern in allowed.filter_map(|statement| string_list(&statement["Action"])).flatten() {
         if expand_action(&pattern)? == [(actions::BYPASS_GOVERNANCE, true)] {
-            let what =
-                format!("policies that allow s3:{}, which needs root,", actions::BYPASS_GOVERNANCE);
-            return Err(S3Error::not_implemented(&what));
+            let feature = format!(
+                "policies that allow s3:{}, which requires root,",
+                actions::BYPASS_GOVERNANCE
+            );
+            return Err(S3Error::not_implemented(&feature));
         }
     }
     Ok(())
 }
 
-fn read(bucket: &str, document: &Value) -> S3Result<Vec<Statement>> {
+fn parse_statements(bucket: &str, document: &Value) -> S3Result<Vec<Statement>> {
     if let Some(name) = document.as_object().and_then(|fields| {
         fields.keys().find(|name| !["Version", "Id", "Statement"].contains(&name.as_str()))
     }) {
-        return Err(malformed(&format!("it has the field {name:?}")));
+        return Err(malformed(&format!("unknown field {name:?}")));
     }
     let single = std::slice::from_ref(&document["Statement"]);
     let items = match &document["Statement"] {
         Value::Array(items) if !items.is_empty() => items.as_slice(),
         Value::Object(_) => single,
-        _ => return Err(malformed("it has no Statement")),
+        _ => return Err(malformed("Statement is missing")),
     };
     items.iter().zip(1..).map(|(value, number)| Statement::parse(bucket, value, number)).collect()
 }
@@ -419,21 +426,21 @@ mod tests {
     use crate::auth::identity::Requester;
     use serde_json::json;
 
-    fn with(change: Value) -> S3Result<Vec<Statement>> {
-        let mut one = json!({"Effect": "Allow", "Principal": {"AWS": ["ann", "arn:aws:iam::1:user/bob"]},
+    fn parse_with(change: Value) -> S3Result<Vec<Statement>> {
+        let mut statement = json!({"Effect": "Allow", "Principal": {"AWS": ["ann", "arn:aws:iam::1:user/bob"]},
             "Action": "s3:Get*", "Resource": "arn:aws:s3:::b/home/${aws:username}/*"});
-        for (name, value) in change.as_object().expect("fields") {
-            let fields = one.as_object_mut().expect("fields");
+        for (name, value) in change.as_object().unwrap() {
+            let fields = statement.as_object_mut().unwrap();
             fields.remove(name.trim_start_matches("Not"));
             fields.insert(name.clone(), value.clone());
         }
-        read("b", &json!({"Version": "2012-10-17", "Statement": one}))
+        parse_statements("b", &json!({"Version": "2012-10-17", "Statement": statement}))
     }
 
     #[test]
     fn statements_match_principal_action_and_resource() {
-        let fits = |change: Value, user: &str, action: &str, resource: &str| {
-            let who = match user {
+        let applies = |change: Value, user: &str, action: &str, resource: &str| {
+            let requester = match user {
                 "" => Requester::Anonymous,
                 user => Requester::User(user.into(), 1),
             };
@@ -441,7 +448,7 @@ mod tests {
                 "aws:username" if !user.is_empty() => vec![user.to_owned()],
                 _ => Vec::new(),
             };
-            let caller = Identity { requester: &who, added_after: None };
+            let caller = Identity { requester: &requester, added_after: None };
             let request = PolicyRequest {
                 caller,
                 is_root: false,
@@ -450,21 +457,21 @@ mod tests {
                 resource,
                 lookup: &facts,
             };
-            with(change).expect("a policy")[0].matches(&request, 0)
+            parse_with(change).unwrap()[0].matches(&request, 0)
         };
-        let none = || json!({});
-        assert!(fits(none(), "ann", "GetObject", "b/home/ann/x"));
-        assert!(fits(none(), "bob", "GetObjectTagging", "b/home/bob/x"));
-        assert!(!fits(none(), "bob", "GetObject", "b/home/ann/x"));
-        assert!(!fits(none(), "eve", "GetObject", "b/home/eve/x"));
-        assert!(!fits(none(), "ann", "PutObject", "b/home/ann/x"));
+        let no_change = || json!({});
+        assert!(applies(no_change(), "ann", "GetObject", "b/home/ann/x"));
+        assert!(applies(no_change(), "bob", "GetObjectTagging", "b/home/bob/x"));
+        assert!(!applies(no_change(), "bob", "GetObject", "b/home/ann/x"));
+        assert!(!applies(no_change(), "eve", "GetObject", "b/home/eve/x"));
+        assert!(!applies(no_change(), "ann", "PutObject", "b/home/ann/x"));
         let all_but = json!({"Effect": "Deny", "NotPrincipal": {"AWS": "ann"}});
-        assert!(!fits(all_but.clone(), "ann", "GetObject", "b/home/ann/x"));
-        assert!(fits(all_but, "eve", "GetObject", "b/home/eve/x"));
-        let others = json!({"NotAction": "s3:Get*", "NotResource": "arn:aws:s3:::b/kept/*"});
-        assert!(fits(others.clone(), "ann", "PutObject", "b/x"));
-        assert!(!fits(others.clone(), "ann", "PutObject", "b/kept/x"));
-        assert!(!fits(others, "ann", "GetObject", "b/x"));
+        assert!(!applies(all_but.clone(), "ann", "GetObject", "b/home/ann/x"));
+        assert!(applies(all_but, "eve", "GetObject", "b/home/eve/x"));
+        let negated = json!({"NotAction": "s3:Get*", "NotResource": "arn:aws:s3:::b/kept/*"});
+        assert!(applies(negated.clone(), "ann", "PutObject", "b/x"));
+        assert!(!applies(negated.clone(), "ann", "PutObject", "b/kept/x"));
+        assert!(!applies(negated, "ann", "GetObject", "b/x"));
     }
 
     #[test]
@@ -482,7 +489,7 @@ mod tests {
             (json!({"Resource": "arn:aws:s3:::b/${x}"}), "NotImplemented", "x"),
             (json!({"Conditions": {}}), "MalformedPolicy", "Conditions"),
         ] {
-            let error = with(change.clone()).expect_err(fragment);
+            let error = parse_with(change.clone()).expect_err(fragment);
             assert!(error.code == code && error.message.contains(fragment), "{change}: {error}");
         }
     }
@@ -491,7 +498,7 @@ mod tests {
     fn statement_restricted_to_fixed_callers_is_not_public() {
         let everybody = |condition: Value| {
             let change = json!({"Principal": "*", "Condition": condition});
-            with(change).expect("a policy")[0].is_public()
+            parse_with(change).unwrap()[0].is_public()
         };
         assert!(everybody(json!({})));
         assert!(everybody(json!({"IpAddress": {"aws:SourceIp": "0.0.0.0/0"}})));
@@ -501,6 +508,6 @@ mod tests {
         assert!(everybody(json!({"StringEquals": {"aws:username": "${aws:username}"}})));
         assert!(!everybody(json!({"ForAnyValue:StringEquals": {"aws:username": "ann"}})));
         assert!(!everybody(json!({"IpAddress": {"aws:SourceIp": "10.0.0.0/32"}})));
-        assert!(!with(json!({})).expect("a policy")[0].is_public());
+        assert!(!parse_with(json!({})).unwrap()[0].is_public());
     }
 }

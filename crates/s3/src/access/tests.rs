@@ -12,20 +12,20 @@ pub(super) async fn with_ann() -> (TestCluster, KeyPair) {
     nodes.keys.allow("ann", "", Some(Rights { number: 5, ..Rights::default() }));
     let (status, _, reply) = nodes.request_text("GET", "/?synod-key=ann", &[], "").await;
     assert_eq!(status, 200, "{reply}");
-    (nodes, serde_json::from_str(&reply).expect("a pair"))
+    (nodes, serde_json::from_str(&reply).unwrap())
 }
 
 /// Method, path, headers, body and expected status.
 pub(super) type Case<'a> = (&'a str, &'a str, &'a [(&'a str, &'a str)], &'a str, u16);
 
 /// Runs the cases with another key pair.
-pub(super) async fn by(nodes: &mut TestCluster, access: &KeyPair, cases: &[Case<'_>]) {
-    let own = std::mem::replace(&mut nodes.access, access.clone());
+pub(super) async fn assert_as_user(nodes: &mut TestCluster, access: &KeyPair, cases: &[Case<'_>]) {
+    let previous = std::mem::replace(&mut nodes.access, access.clone());
     for (method, path, headers, body, status) in cases {
         let (found, _, reply) = nodes.request_text(method, path, headers, body).await;
         assert_eq!(found, *status, "{method} {path} {headers:?}: {reply}");
     }
-    nodes.access = own;
+    nodes.access = previous;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -73,8 +73,8 @@ async fn public_policy_or_acl_allows_anonymous_reads() {
         assert_eq!(bare("GET", path).await.0, status, "{path}");
     }
     assert!(nodes.request_text("GET", "/b/one?acl=", &[], "").await.2.contains("AllUsers"));
-    let own = [("x-amz-acl", "private")];
-    assert_eq!(nodes.request_text("PUT", "/b/one?acl=", &own, "").await.0, 200);
+    let private_acl = [("x-amz-acl", "private")];
+    assert_eq!(nodes.request_text("PUT", "/b/one?acl=", &private_acl, "").await.0, 200);
     assert_eq!(nodes.request_text("PUT", "/b/two", &[], "newer").await.0, 200);
     for path in ["/b/one", "/b/two"] {
         assert_eq!(bare("GET", path).await.0, 403, "{path}");
@@ -87,10 +87,17 @@ async fn public_policy_or_acl_allows_anonymous_reads() {
 async fn acl_grants_give_access_without_a_role() {
     let (mut nodes, ann) = with_ann().await;
     nodes.put("/b/x", b"data").await;
-    let none: &[(&str, &str)] = &[];
-    by(&mut nodes, &ann, &[("PUT", "/b/y", none, "", 403), ("GET", "/b/x", none, "", 403)]).await;
-    let grant = |who: &str, may: &str| {
-        format!("<Grant><Grantee><ID>{who}</ID></Grantee><Permission>{may}</Permission></Grant>")
+    let no_headers: &[(&str, &str)] = &[];
+    assert_as_user(
+        &mut nodes,
+        &ann,
+        &[("PUT", "/b/y", no_headers, "", 403), ("GET", "/b/x", no_headers, "", 403)],
+    )
+    .await;
+    let grant = |grantee: &str, may: &str| {
+        format!(
+            "<Grant><Grantee><ID>{grantee}</ID></Grantee><Permission>{may}</Permission></Grant>"
+        )
     };
     let acl = |grants: &str| {
         format!(
@@ -98,30 +105,30 @@ async fn acl_grants_give_access_without_a_role() {
              </AccessControlList></AccessControlPolicy>"
         )
     };
-    let both = grant("synod", "FULL_CONTROL") + &grant("ann", "WRITE");
+    let two_grants = grant("synod", "FULL_CONTROL") + &grant("ann", "WRITE");
     nodes
         .assert_responses(&[
             ("PUT", "/b?acl=", &acl(&grant("bob", "READ")), 400, "InvalidArgument"),
             ("PUT", "/b?acl=", &acl(&grant("ann", "FLY")), 400, "MalformedACLError"),
-            ("PUT", "/b?acl=", &acl(&both), 200, ""),
+            ("PUT", "/b?acl=", &acl(&two_grants), 200, ""),
             ("GET", "/b?acl=", "", 200, "<ID>ann</ID>"),
         ])
         .await;
     let to_all =
         [("x-amz-grant-read", "uri=http://acs.amazonaws.com/groups/global/AuthenticatedUsers")];
     let delete = "<Delete><Object><Key>x</Key></Object></Delete>";
-    by(
+    assert_as_user(
         &mut nodes,
         &ann,
         &[
-            ("PUT", "/b/y", none, "hers", 200),
-            ("GET", "/b/y", none, "", 200),
-            ("GET", "/b/y?acl=", none, "", 200),
+            ("PUT", "/b/y", no_headers, "hers", 200),
+            ("GET", "/b/y", no_headers, "", 200),
+            ("GET", "/b/y?acl=", no_headers, "", 200),
             ("PUT", "/b/y?acl=", &to_all, "", 200),
-            ("GET", "/b/x", none, "", 403),
-            ("GET", "/b", none, "", 403),
+            ("GET", "/b/x", no_headers, "", 403),
+            ("GET", "/b", no_headers, "", 403),
             ("PUT", "/b?acl=", &[("x-amz-acl", "public-read")], "", 403),
-            ("POST", "/b?delete=", none, delete, 200),
+            ("POST", "/b?delete=", no_headers, delete, 200),
         ],
     )
     .await;
@@ -145,15 +152,20 @@ async fn acl_grants_give_access_without_a_role() {
             ("PUT", "/b?ownershipControls=", &enforced, 400, "InvalidBucketAclWithObjectOwnership"),
         ])
         .await;
-    let gives = [("x-amz-acl", "bucket-owner-full-control")];
-    by(&mut nodes, &ann, &[("PUT", "/b/z", &gives, "", 200), ("GET", "/b/z", none, "", 403)]).await;
-    let own = [("x-amz-acl", "private")];
-    assert_eq!(nodes.request_text("PUT", "/b?acl=", &own, "").await.0, 200);
+    let full_control = [("x-amz-acl", "bucket-owner-full-control")];
+    assert_as_user(
+        &mut nodes,
+        &ann,
+        &[("PUT", "/b/z", &full_control, "", 200), ("GET", "/b/z", no_headers, "", 403)],
+    )
+    .await;
+    let private_acl = [("x-amz-acl", "private")];
+    assert_eq!(nodes.request_text("PUT", "/b?acl=", &private_acl, "").await.0, 200);
     nodes.assert_responses(&[("PUT", "/b?ownershipControls=", &enforced, 200, "")]).await;
     let open = [("x-amz-acl", "public-read")];
     let (status, _, reply) = nodes.request_text("PUT", "/b/x", &open, "").await;
     assert_eq!((status, element_text(&reply, "Code")), (400, "AccessControlListNotSupported"));
-    by(&mut nodes, &ann, &[("GET", "/b/y", none, "", 403)]).await;
+    assert_as_user(&mut nodes, &ann, &[("GET", "/b/y", no_headers, "", 403)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -172,21 +184,21 @@ async fn policy_allows_users_and_can_deny_root() {
         {"Sid":"Kept","Effect":"Deny","Principal":"*","Action":["s3:DeleteObject","s3:*Policy"],
          "Resource":["arn:aws:s3:::b/kept/*","arn:aws:s3:::b"]}]}"#;
     nodes.assert_responses(&[("PUT", "/b?policy=", policy, 204, "")]).await;
-    let none: &[(&str, &str)] = &[];
-    by(
+    let no_headers: &[(&str, &str)] = &[];
+    assert_as_user(
         &mut nodes,
         &ann,
         &[
-            ("GET", "/b/home/ann/x", none, "", 200),
-            ("PUT", "/b/home/ann/y", none, "new", 200),
-            ("DELETE", "/b/home/ann/y", none, "", 204),
-            ("GET", "/b/home/bob/x", none, "", 403),
-            ("PUT", "/b/home/bob/x", none, "", 403),
+            ("GET", "/b/home/ann/x", no_headers, "", 200),
+            ("PUT", "/b/home/ann/y", no_headers, "new", 200),
+            ("DELETE", "/b/home/ann/y", no_headers, "", 204),
+            ("GET", "/b/home/bob/x", no_headers, "", 403),
+            ("PUT", "/b/home/bob/x", no_headers, "", 403),
             ("PUT", "/b/home/ann/y", &[("x-amz-copy-source", "b/home/bob/x")], "", 403),
             ("PUT", "/b/home/ann/y", &[("x-amz-copy-source", "b/home/ann/x")], "", 200),
-            ("GET", "/b?prefix=home%2Fann%2F", none, "", 200),
-            ("GET", "/b?prefix=home%2F", none, "", 403),
-            ("GET", "/b?policy=", none, "", 403),
+            ("GET", "/b?prefix=home%2Fann%2F", no_headers, "", 200),
+            ("GET", "/b?prefix=home%2F", no_headers, "", 403),
+            ("GET", "/b?policy=", no_headers, "", 403),
         ],
     )
     .await;
@@ -198,7 +210,7 @@ async fn policy_allows_users_and_can_deny_root() {
             ("DELETE", "/b/kept/x", "", 403, "statement &quot;Kept&quot;"),
             ("POST", "/b?delete=", delete, 200, "AccessDenied"),
             ("GET", "/b/kept/x", "", 200, "data"),
-            ("GET", "/b/kept/x?synod-explain=ann", "", 200, "Nor does the bucket's policy"),
+            ("GET", "/b/kept/x?synod-explain=ann", "", 200, "Neither the bucket's policy"),
             ("GET", "/b/home/ann/x?synod-explain=ann", "", 200, "statement number 1"),
             ("GET", "/b/home/ann/x?synod-explain=eve", "", 404, "NoSuchEntity"),
         ])
@@ -218,8 +230,8 @@ async fn policy_allows_users_and_can_deny_root() {
 async fn public_access_block_overrides_acls_and_policies() {
     let (mut nodes, ann) = with_ann().await;
     let block = |names: &[&str]| {
-        let all: String = names.iter().map(|name| format!("<{name}>true</{name}>")).collect();
-        format!("<PublicAccessBlockConfiguration>{all}</PublicAccessBlockConfiguration>")
+        let elements: String = names.iter().map(|name| format!("<{name}>true</{name}>")).collect();
+        format!("<PublicAccessBlockConfiguration>{elements}</PublicAccessBlockConfiguration>")
     };
     let open = [("x-amz-acl", "public-read")];
     assert_eq!(nodes.request_text("PUT", "/b/shown/x", &open, "data").await.0, 200);
@@ -237,7 +249,7 @@ async fn public_access_block_overrides_acls_and_policies() {
     for path in ["/b?acl=", "/b/shown/x?acl=", "/b/shown/y"] {
         assert_eq!(nodes.request_text("PUT", path, &open, "").await.0, 403, "{path}");
     }
-    by(&mut nodes, &ann, &[("GET", "/b/shown/x", &[], "", 403)]).await;
+    assert_as_user(&mut nodes, &ann, &[("GET", "/b/shown/x", &[], "", 403)]).await;
     let restricts = block(&["IgnorePublicAcls", "RestrictPublicBuckets"]);
     nodes
         .assert_responses(&[
@@ -246,7 +258,7 @@ async fn public_access_block_overrides_acls_and_policies() {
         ])
         .await;
     assert_eq!(nodes.request_unsigned("GET", "/b/shown/x", &[], b"").await.0, 403);
-    by(&mut nodes, &ann, &[("GET", "/b/shown/x", &[], "", 200)]).await;
+    assert_as_user(&mut nodes, &ann, &[("GET", "/b/shown/x", &[], "", 200)]).await;
     nodes
         .assert_responses(&[
             ("DELETE", "/b?publicAccessBlock=", "", 204, ""),
@@ -271,9 +283,14 @@ async fn bucket_is_created_with_acl_ownership_and_tags() {
         ])
         .await;
     assert_eq!(nodes.request_unsigned("PUT", "/new/x", &[], b"data").await.0, 200);
-    by(&mut nodes, &ann, &[("PUT", "/new", &[], "", 409), ("PUT", "/other", &[], "", 403)]).await;
+    assert_as_user(
+        &mut nodes,
+        &ann,
+        &[("PUT", "/new", &[], "", 409), ("PUT", "/other", &[], "", 403)],
+    )
+    .await;
     // Everybody may write, but nobody replaces a user's object.
-    by(&mut nodes, &ann, &[("PUT", "/new/hers", &[], "data", 200)]).await;
+    assert_as_user(&mut nodes, &ann, &[("PUT", "/new/hers", &[], "data", 200)]).await;
     assert_eq!(nodes.request_unsigned("PUT", "/new/hers", &[], b"other").await.0, 403);
     assert_eq!(nodes.request_unsigned("PUT", "/new/x", &[], b"data").await.0, 200);
     // Re-creating the bucket applies the new ACL and keeps everything else.
@@ -290,8 +307,8 @@ async fn bucket_is_created_with_acl_ownership_and_tags() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn denied_object_is_neither_described_nor_compared() {
     let (mut nodes, ann) = with_ann().await;
-    let both = Rights { number: 5, read: true, write: true };
-    nodes.keys.allow("ann", "b", Some(both));
+    let read_write = Rights { number: 5, read: true, write: true };
+    nodes.keys.allow("ann", "b", Some(read_write));
     for path in ["/b/open", "/b/hidden"] {
         nodes.put(path, b"data").await;
     }

@@ -1,7 +1,7 @@
 //! GetObjectAttributes: the metadata of an object and its multipart parts.
 
 use crate::api::checksum::checksum_type;
-use crate::api::encryption::{self, CUSTOMER};
+use crate::api::encryption::{self, CUSTOMER_KEY_PREFIX};
 use crate::api::objects::set;
 use crate::api::router::{S3Request, xml_response};
 use crate::api::xml::XmlWriter;
@@ -34,7 +34,7 @@ pub async fn get(call: &S3Request) -> S3Result<Response<Body>> {
     }
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
     let head = require_version(&call.ctx, &call.bucket, &call.key, call.version()).await?.head;
-    encryption::unlock(call, head.encryption.as_ref(), CUSTOMER)?;
+    encryption::unlock(call, head.encryption.as_ref(), CUSTOMER_KEY_PREFIX)?;
     let is_requested = |name: &str| requested.contains(&name);
     let mut xml = XmlWriter::new("GetObjectAttributesResponse");
     if is_requested("ETag") {
@@ -58,7 +58,7 @@ pub async fn get(call: &S3Request) -> S3Result<Response<Body>> {
     }
     let mut response = xml_response(xml);
     set(response.headers_mut(), LAST_MODIFIED, &time::http(head.modified));
-    if bucket.versions.is_some() {
+    if bucket.versioning.is_some() {
         set(response.headers_mut(), "x-amz-version-id", head.version());
     }
     Ok(response)
@@ -72,17 +72,17 @@ fn write_parts(call: &S3Request, head: &ObjectMeta, xml: &mut XmlWriter) -> S3Re
         }),
     };
     let limit = number("x-amz-max-parts", MAX_LISTED_PARTS)?.min(MAX_LISTED_PARTS);
-    let before = number("x-amz-part-number-marker", 0)?;
-    let shown = head.piece_sizes().into_iter().enumerate().skip(before).take(limit);
-    let last = shown.clone().next_back().map_or(before, |(at, _)| at + 1);
+    let marker = number("x-amz-part-number-marker", 0)?;
+    let page = head.piece_sizes().into_iter().enumerate().skip(marker).take(limit);
+    let last = page.clone().next_back().map_or(marker, |(index, _)| index + 1);
     xml.open("ObjectParts").value("IsTruncated", last < head.pieces.len()).value("MaxParts", limit);
-    xml.value("PartNumberMarker", before).value("NextPartNumberMarker", last);
-    for (at, size) in shown {
+    xml.value("PartNumberMarker", marker).value("NextPartNumberMarker", last);
+    for (index, size) in page {
         xml.open("Part");
-        if let (Some(sum), Some(kind)) = (head.part_sums.get(at), head.sums.keys().next()) {
+        if let (Some(sum), Some(kind)) = (head.part_sums.get(index), head.sums.keys().next()) {
             xml.text(&kind.element(), sum);
         }
-        xml.value("PartNumber", at + 1).value("Size", size).close();
+        xml.value("PartNumber", index + 1).value("Size", size).close();
     }
     xml.value("PartsCount", head.pieces.len()).close();
     Ok(())
@@ -102,12 +102,12 @@ mod tests {
         for (number, size) in [(1, 5 << 20), (2, 7)] {
             let path = format!("/b/x?partNumber={number}&uploadId={id}");
             let (_, head, _) = nodes.request_text("PUT", &path, &[], &"x".repeat(size)).await;
-            let etag = head["etag"].to_str().expect("text");
+            let etag = head["etag"].to_str().unwrap();
             list += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
         }
-        let all = format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>");
+        let complete_body = format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>");
         let (status, _, message) =
-            nodes.request_text("POST", &format!("/b/x?uploadId={id}"), &[], &all).await;
+            nodes.request_text("POST", &format!("/b/x?uploadId={id}"), &[], &complete_body).await;
         assert_eq!(status, 200, "{message}");
         let request = async |key: &str, names: &str, marker: &str| {
             let headers = [(super::ATTRIBUTES_HEADER, names), ("x-amz-part-number-marker", marker)];

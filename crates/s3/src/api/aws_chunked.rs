@@ -25,7 +25,7 @@ enum State {
 
 /// A streaming `aws-chunked` decoder.
 pub struct ChunkedDecoder {
-    chain: Option<ChunkVerifier>,
+    verifier: Option<ChunkVerifier>,
     state: State,
     buffer: BytesMut,
     hash: digest::Context,
@@ -44,10 +44,10 @@ fn signature_mismatch() -> S3Error {
 }
 
 impl ChunkedDecoder {
-    /// Creates a decoder, which verifies chunk signatures if `chain` is given.
-    pub fn new(chain: Option<ChunkVerifier>) -> ChunkedDecoder {
+    /// Creates a decoder, which verifies chunk signatures if `verifier` is given.
+    pub fn new(verifier: Option<ChunkVerifier>) -> ChunkedDecoder {
         ChunkedDecoder {
-            chain,
+            verifier,
             state: State::Length,
             buffer: BytesMut::new(),
             hash: digest::Context::new(&SHA256),
@@ -75,11 +75,11 @@ impl ChunkedDecoder {
             State::End => Ok(self.trailers),
             // Some clients omit the final empty line.
             State::Trailers
-                if self.buffer.is_empty() && (self.chain.is_none() || self.trailers_signed) =>
+                if self.buffer.is_empty() && (self.verifier.is_none() || self.trailers_signed) =>
             {
                 Ok(self.trailers)
             }
-            _ => Err(malformed("it ends too early")),
+            _ => Err(malformed("unexpected end of data")),
         }
     }
 
@@ -106,7 +106,7 @@ impl ChunkedDecoder {
                 }
                 let length = usize::try_from(*left).unwrap_or(usize::MAX).min(self.buffer.len());
                 let data = self.buffer.split_to(length).freeze();
-                if self.chain.is_some() {
+                if self.verifier.is_some() {
                     self.hash.update(&data);
                 }
                 *left -= length as u64;
@@ -149,7 +149,7 @@ impl ChunkedDecoder {
 
     fn parse_trailer(&mut self, line: &str) -> S3Result<()> {
         if line.is_empty() {
-            if self.chain.is_some() && !self.trailers.is_empty() && !self.trailers_signed {
+            if self.verifier.is_some() && !self.trailers.is_empty() && !self.trailers_signed {
                 return Err(signature_mismatch());
             }
             self.state = State::End;
@@ -164,9 +164,9 @@ impl ChunkedDecoder {
         if name != TRAILER_SIGNATURE {
             self.trailers.push((name, value));
             let too_many = self.trailers.len() > TRAILERS_MAX;
-            return if too_many { Err(malformed("it has too many trailers")) } else { Ok(()) };
+            return if too_many { Err(malformed("too many trailers")) } else { Ok(()) };
         }
-        if let Some(chain) = &mut self.chain {
+        if let Some(chain) = &mut self.verifier {
             let lines = self.trailers.iter().map(|(name, value)| format!("{name}:{value}\n"));
             if !chain.verify_trailer(&lines.collect::<String>(), &value) {
                 return Err(signature_mismatch());
@@ -177,7 +177,7 @@ impl ChunkedDecoder {
     }
 
     fn check_chunk(&mut self, signature: &str) -> S3Result<()> {
-        let Some(chain) = &mut self.chain else { return Ok(()) };
+        let Some(chain) = &mut self.verifier else { return Ok(()) };
         let hash = std::mem::replace(&mut self.hash, digest::Context::new(&SHA256));
         if chain.verify_chunk(&hex(hash.finish().as_ref()), signature) {
             Ok(())
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     /// Decodes the text, fed in pieces of the given size.
-    fn decoded(text: &str, step: usize) -> S3Result<(Vec<u8>, Trailers)> {
+    fn decode(text: &str, step: usize) -> S3Result<(Vec<u8>, Trailers)> {
         let (mut chunks, mut all) = (ChunkedDecoder::new(None), Vec::new());
         for piece in text.as_bytes().chunks(step) {
             chunks.feed(piece)?;
@@ -207,7 +207,7 @@ mod tests {
     fn decodes_chunks_and_trailers() {
         let text = "5\r\nhello\r\n3\r\n, w\r\n0\r\nX-Amz-Checksum-CRC32: abc=\r\n\r\n";
         for step in 1..text.len() {
-            let (data, trailers) = decoded(text, step).expect("the encoding");
+            let (data, trailers) = decode(text, step).unwrap();
             assert_eq!(data, b"hello, w");
             assert_eq!(trailers, [("x-amz-checksum-crc32".to_owned(), "abc=".to_owned())]);
         }
@@ -219,7 +219,7 @@ mod tests {
             "0\r\n\r\nmore",
             "0\r\nno colon\r\n",
         ] {
-            assert_eq!(decoded(bad, 64).expect_err(bad).code, "IncompleteBody", "{bad}");
+            assert_eq!(decode(bad, 64).expect_err(bad).code, "IncompleteBody", "{bad}");
         }
     }
 }

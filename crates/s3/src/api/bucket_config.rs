@@ -34,13 +34,13 @@ pub async fn read_xml_body(
     xml::parse_document(&payload.read_all(MAX_DOCUMENT_BYTES).await?, root)
 }
 
-/// The body of a request that sets an object's tags, retention or legal hold. It is an extension of
-/// the request.
+/// The body of a request that sets an object's tags, retention or legal hold. It is stored in the
+/// request's `extensions`.
 #[derive(Clone)]
 pub struct PropertyDocument(S3Result<Arc<Element>>);
 
 impl PropertyDocument {
-    /// Enough for ten tags, and little enough to read for a caller who may not be authorized.
+    /// Large enough for ten tags, and small enough to read before the caller is authorized.
     const BYTES_MAX: usize = 128 << 10;
 
     fn root_name(call: &S3Request) -> Option<&'static str> {
@@ -59,7 +59,8 @@ impl PropertyDocument {
         PropertyDocument::root_name(call).is_some()
     }
 
-    /// Reads the body. An error is kept, because a refusal takes precedence.
+    /// Reads the body. An error is stored instead of returned, because an access denial takes
+    /// precedence.
     pub async fn read(
         call: &S3Request,
         body: Incoming,
@@ -81,12 +82,12 @@ impl PropertyDocument {
 /// Updates a bucket's record, retrying on conflicts.
 pub async fn update_bucket(
     call: &S3Request,
-    set: impl Fn(&mut BucketRecord) -> S3Result<()>,
+    update: impl Fn(&mut BucketRecord) -> S3Result<()>,
 ) -> S3Result<()> {
     for _ in 0..MAX_ATTEMPTS {
         call.ctx.keys.barrier().await?;
         let (mut bucket, revision) = find_bucket(&call.ctx, &call.bucket).await?;
-        set(&mut bucket)?;
+        update(&mut bucket)?;
         let (key, mut change) = (keys::bucket(&call.bucket), WriteBatch::default());
         change.conditions.push(mod_revision_eq(key.clone(), revision));
         change.put(key, &bucket);

@@ -31,13 +31,13 @@ pub const OWNER: &str = "synod";
 
 /// Checks S3's naming rules, which make a bucket name valid in a host name.
 fn check_name(name: &str) -> S3Result<()> {
-    let edge = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
+    let is_valid_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = name.as_bytes();
     let allowed = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
     let valid = (3..=63).contains(&bytes.len())
         && bytes.iter().all(allowed)
-        && edge(bytes.first())
-        && edge(bytes.last())
+        && is_valid_end(bytes.first())
+        && is_valid_end(bytes.last())
         && !["..", "-.", ".-"].iter().any(|pair| name.contains(pair))
         && name.parse::<Ipv4Addr>().is_err();
     if valid {
@@ -46,8 +46,8 @@ fn check_name(name: &str) -> S3Result<()> {
         Err(S3Error::bad_request(
             "InvalidBucketName",
             format!(
-                "Invalid bucket name {name:?}: use 3 to 63 lower-case letters, digits, dots and \
-                 hyphens, with a letter or digit at both ends and beside each dot, and no IP address."
+                "Invalid bucket name {name:?}: use 3 to 63 lower-case letters, digits, dots and hyphens, \
+                 with a letter or digit at both ends and beside each dot. The name must not be an IP address."
             ),
         ))
     }
@@ -65,19 +65,19 @@ pub async fn create(
     let (location, tags) = if body.is_empty() {
         (String::new(), Tags::new())
     } else {
-        let read = xml::parse_document(&body, "CreateBucketConfiguration")?;
-        let location = read.get("LocationConstraint").unwrap_or_default().to_owned();
-        (location, tagging::from_bucket_config(&read)?)
+        let config = xml::parse_document(&body, "CreateBucketConfiguration")?;
+        let location = config.get("LocationConstraint").unwrap_or_default().to_owned();
+        (location, tagging::from_bucket_config(&config)?)
     };
     call.ctx.keys.barrier().await?;
     let key = keys::bucket(&call.bucket);
     let mut change = WriteBatch::default();
     change.conditions.push(mod_revision_eq(key.clone(), 0));
     let locks = call.header("x-amz-bucket-object-lock-enabled");
-    let locks = locks.is_some_and(|text| text.eq_ignore_ascii_case("true"));
+    let lock_enabled = locks.is_some_and(|text| text.eq_ignore_ascii_case("true"));
     let (versions, lock) = (VersioningState::Enabled, ObjectLockConfig { default: None });
-    let (versions, lock) = (locks.then_some(versions), locks.then_some(lock));
-    change.put(key, &BucketRecord { created: time::now(), location, versions, lock });
+    let (versions, lock) = (lock_enabled.then_some(versions), lock_enabled.then_some(lock));
+    change.put(key, &BucketRecord { created: time::now(), location, versioning: versions, lock });
     if rules != access::AccessRules::default() {
         change.put(access::rules_key(&call.bucket), &rules);
     }
@@ -85,9 +85,12 @@ pub async fn create(
         change.put(keys::setting(&call.bucket, tagging::SETTING), &tags);
     }
     if !call.ctx.keys.commit(change).await? {
-        let old = find_bucket(&call.ctx, &call.bucket).await?.0;
+        let existing = find_bucket(&call.ctx, &call.bucket).await?.0;
         // In us-east-1, S3 accepts re-creating a bucket and applies the new ACL.
-        if !is_in_region(&old, "us-east-1") || locks && old.lock.is_none() || !tags.is_empty() {
+        if !is_in_region(&existing, "us-east-1")
+            || lock_enabled && existing.lock.is_none()
+            || !tags.is_empty()
+        {
             let message = format!("The bucket {:?} already exists, and you own it.", call.bucket);
             return Err(S3Error::new(StatusCode::CONFLICT, "BucketAlreadyOwnedByYou", message));
         }
@@ -159,22 +162,23 @@ pub async fn delete(call: &S3Request) -> S3Result<Response<Body>> {
         ..WriteBatch::default()
     };
     if !call.ctx.keys.commit(change).await? {
-        let mut kept = Vec::new();
-        for (what, prefix) in [
+        let mut remaining = Vec::new();
+        for (label, prefix) in [
             ("objects", objects),
             ("versions or delete markers of objects", versions),
             ("incomplete multipart uploads", uploads),
         ] {
             if !call.ctx.keys.page(prefix.clone(), keys::prefix_end(&prefix), 1).await?.is_empty() {
-                kept.push(what);
+                remaining.push(label);
             }
         }
-        if kept.is_empty() {
+        if remaining.is_empty() {
             let message =
                 format!("The bucket {:?} was modified concurrently; try again.", call.bucket);
             return Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message));
         }
-        let message = format!("The bucket {:?} still has {}.", call.bucket, kept.join(", and "));
+        let message =
+            format!("The bucket {:?} still has {}.", call.bucket, remaining.join(", and "));
         return Err(S3Error::new(StatusCode::CONFLICT, "BucketNotEmpty", message));
     }
     let mut response = Response::new(Body::empty());
@@ -198,8 +202,8 @@ pub async fn list(call: &S3Request) -> S3Result<Response<Body>> {
     }
     call.ctx.keys.barrier().await?;
     let bucket_prefix = keys::bucket("");
-    let wanted = call.query.get("prefix").unwrap_or_default();
-    let (mut from, end) = (keys::bucket(wanted), keys::prefix_end(&keys::bucket(wanted)));
+    let prefix = call.query.get("prefix").unwrap_or_default();
+    let (mut from, end) = (keys::bucket(prefix), keys::prefix_end(&keys::bucket(prefix)));
     // The token is the last name returned.
     if let Some(last) = call.query.get("continuation-token").filter(|last| !last.is_empty()) {
         from = from.max(keys::successor(&keys::bucket(last)));
@@ -231,8 +235,8 @@ pub async fn list(call: &S3Request) -> S3Result<Response<Body>> {
     if let Some((last, _)) = found.last().filter(|_| truncated) {
         xml.text("ContinuationToken", last);
     }
-    if !wanted.is_empty() {
-        xml.text("Prefix", wanted);
+    if !prefix.is_empty() {
+        xml.text("Prefix", prefix);
     }
     Ok(xml_response(xml))
 }

@@ -73,10 +73,10 @@ impl ChecksumAlgorithm {
         let algorithm = self.crc()?;
         let number = |sum: &[u8]| sum.iter().fold(0, |n, byte| n << 8 | u64::from(*byte));
         let combined = checksum_combine(algorithm, number(first), number(second), length);
-        Some(self.bytes(combined))
+        Some(self.crc_to_bytes(combined))
     }
 
-    fn bytes(self, sum: u64) -> Vec<u8> {
+    fn crc_to_bytes(self, sum: u64) -> Vec<u8> {
         let from = if self == ChecksumAlgorithm::Crc64Nvme { 0 } else { 4 };
         sum.to_be_bytes()[from..].to_vec()
     }
@@ -122,7 +122,7 @@ impl ChecksumHasher {
 
     pub fn finish(self) -> Vec<u8> {
         match self.state {
-            State::Crc(digest) => self.algorithm.bytes(digest.finalize()),
+            State::Crc(digest) => self.algorithm.crc_to_bytes(digest.finalize()),
             State::Hash(context) => context.finish().as_ref().to_vec(),
         }
     }
@@ -152,7 +152,7 @@ pub enum DeclaredChecksum {
 }
 
 /// Parses the declared checksum from the headers.
-pub fn declared(headers: &HeaderMap) -> S3Result<DeclaredChecksum> {
+pub fn from_headers(headers: &HeaderMap) -> S3Result<DeclaredChecksum> {
     let mut claim = DeclaredChecksum::Absent;
     for (name, value) in headers {
         let Some(name) = name.as_str().strip_prefix(PREFIX) else { continue };
@@ -162,7 +162,7 @@ pub fn declared(headers: &HeaderMap) -> S3Result<DeclaredChecksum> {
         if !matches!(claim, DeclaredChecksum::Absent) {
             return Err(S3Error::bad_request(
                 "InvalidRequest",
-                "There is more than one checksum header.",
+                "Only one checksum header is allowed.",
             ));
         }
         claim = DeclaredChecksum::InHeader(
@@ -185,12 +185,15 @@ mod tests {
 
     #[test]
     fn checksums_match_known_values() {
-        let of = |kind: ChecksumAlgorithm| encode(&kind.compute(b"123456789"));
-        assert_eq!(of(ChecksumAlgorithm::Crc32), "y/Q5Jg==");
-        assert_eq!(of(ChecksumAlgorithm::Crc32c), "4waSgw==");
-        assert_eq!(of(ChecksumAlgorithm::Crc64Nvme), "rosUhgp5mIg=");
-        assert_eq!(of(ChecksumAlgorithm::Sha1), "98O8HYCOBHMq32eZZczDTKeuNEE=");
-        assert_eq!(of(ChecksumAlgorithm::Sha256), "FeKw08M4keuw8e9gnsQZQgwg4yDOlMZfvIwzEkSOsiU=");
+        let checksum = |kind: ChecksumAlgorithm| encode(&kind.compute(b"123456789"));
+        assert_eq!(checksum(ChecksumAlgorithm::Crc32), "y/Q5Jg==");
+        assert_eq!(checksum(ChecksumAlgorithm::Crc32c), "4waSgw==");
+        assert_eq!(checksum(ChecksumAlgorithm::Crc64Nvme), "rosUhgp5mIg=");
+        assert_eq!(checksum(ChecksumAlgorithm::Sha1), "98O8HYCOBHMq32eZZczDTKeuNEE=");
+        assert_eq!(
+            checksum(ChecksumAlgorithm::Sha256),
+            "FeKw08M4keuw8e9gnsQZQgwg4yDOlMZfvIwzEkSOsiU="
+        );
     }
 
     #[test]
@@ -198,8 +201,8 @@ mod tests {
         for kind in
             [ChecksumAlgorithm::Crc32, ChecksumAlgorithm::Crc32c, ChecksumAlgorithm::Crc64Nvme]
         {
-            let both = kind.combine(&kind.compute(b"1234"), &kind.compute(b"56789"), 5);
-            assert_eq!(both, Some(kind.compute(b"123456789")));
+            let combined = kind.combine(&kind.compute(b"1234"), &kind.compute(b"56789"), 5);
+            assert_eq!(combined, Some(kind.compute(b"123456789")));
         }
         assert_eq!(ChecksumAlgorithm::Sha1.combine(b"", b"", 0), None);
     }

@@ -2,7 +2,7 @@
 
 use crate::access::{self, AccessRequest, BucketAccess, ImpliedAction};
 use crate::api::checksum::{self, ChecksumAlgorithm, ChecksumHasher};
-use crate::api::encryption::{self, CUSTOMER, SOURCE_CUSTOMER, Unlocked};
+use crate::api::encryption::{self, CUSTOMER_KEY_PREFIX, SOURCE_CUSTOMER_KEY_PREFIX, Unlocked};
 use crate::api::etag::EtagHasher;
 use crate::api::multipart;
 use crate::api::objects::{
@@ -82,13 +82,13 @@ async fn find_source(call: &S3Request, with_tags: bool) -> S3Result<CopySource> 
         return Err(S3Error::precondition_failed("x-amz-copy-source-if-none-match"));
     }
     let is_target = id.is_none() && (bucket, key) == (&*call.bucket, &*call.key);
-    let version = record.versions.map(|_| head.version().to_owned());
+    let version = record.versioning.map(|_| head.version().to_owned());
     Ok(CopySource { head, is_target, version })
 }
 
 /// Sets the version ID headers of the source and the copy.
-fn set_version_headers(response: &mut Response<Body>, source: Option<&str>, done: &WriteResult) {
-    set_version(response.headers_mut(), done);
+fn set_version_headers(response: &mut Response<Body>, source: Option<&str>, result: &WriteResult) {
+    set_version(response.headers_mut(), result);
     if let Some(version) = source.and_then(|version| version.parse().ok()) {
         response.headers_mut().insert("x-amz-copy-source-version-id", version);
     }
@@ -107,7 +107,8 @@ async fn copy_range(
         let message = format!("The source exceeds {MAX_PUT_BYTES} bytes: use a multipart copy.");
         return Err(S3Error::bad_request("InvalidRequest", message));
     }
-    let source_key = encryption::unlock(call, source.encryption.as_ref(), SOURCE_CUSTOMER)?;
+    let source_key =
+        encryption::unlock(call, source.encryption.as_ref(), SOURCE_CUSTOMER_KEY_PREFIX)?;
     let (mut md5, mut sum) = (EtagHasher::new(), algorithm.map(ChecksumHasher::new));
     let mut written = None;
     if from < to {
@@ -125,11 +126,11 @@ async fn copy_range(
             }
             writer.write(data).await?;
         }
-        let done = writer.finish().await?;
-        if cipher::data_size(done.size, done.is_encrypted) != to - from {
+        let blob = writer.finish().await?;
+        if cipher::data_size(blob.size, blob.is_encrypted) != to - from {
             return Err(S3Error::internal("The source ended too early."));
         }
-        written = Some(done);
+        written = Some(blob);
     }
     let checksums = sum.into_iter().map(|sum| (sum.algorithm, sum.finish())).collect();
     let md5 = md5.finish().await?;
@@ -152,17 +153,17 @@ fn is_replace(call: &S3Request, directive: &str) -> S3Result<bool> {
 pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
     let headers = &call.head.headers;
     reject_unsupported(headers)?;
-    let own_tags = is_replace(call, "x-amz-tagging-directive")?;
-    let CopySource { head: source, is_target, version } = find_source(call, !own_tags).await?;
-    let replace = is_replace(call, "x-amz-metadata-directive")?;
-    let tags = if own_tags { tagging::from_headers(headers)? } else { source.tags.clone() };
-    if !replace && is_target && !encryption::is_requested(call) {
+    let replace_tags = is_replace(call, "x-amz-tagging-directive")?;
+    let CopySource { head: source, is_target, version } = find_source(call, !replace_tags).await?;
+    let replace_metadata = is_replace(call, "x-amz-metadata-directive")?;
+    let tags = if replace_tags { tagging::from_headers(headers)? } else { source.tags.clone() };
+    if !replace_metadata && is_target && !encryption::is_requested(call) {
         let message =
             "The copy of an object onto itself must replace its metadata or its encryption.";
         return Err(S3Error::bad_request("InvalidRequest", message));
     }
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
-    let locked = object_lock::from_headers(headers, &bucket)?;
+    let lock = object_lock::from_headers(headers, &bucket)?;
     let (owner, acl) = access::new_object_acl(call).await?;
     let algorithm =
         call.header("x-amz-checksum-algorithm").map(ChecksumAlgorithm::parse).transpose()?;
@@ -173,10 +174,10 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
         size: source.size,
         etag: hex(&sums.md5),
         modified: time::now(),
-        headers: if replace { stored_headers(headers)? } else { source.headers.clone() },
+        headers: if replace_metadata { stored_headers(headers)? } else { source.headers.clone() },
         pieces: written.iter().map(|written| (written.blob, written.size)).collect(),
         tags,
-        lock: locked,
+        lock,
         owner,
         owner_number: call.requester.number(),
         acl,
@@ -191,7 +192,7 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
     }
     let conditions = Preconditions::from_headers(headers, "");
     let name = (&*call.bucket, &*call.key);
-    let done = commit_blob(&call.ctx, name, &head, written, &conditions).await?;
+    let result = commit_blob(&call.ctx, name, &head, written, &conditions).await?;
     let mut xml = XmlWriter::new("CopyObjectResult");
     xml.text("LastModified", &time::iso(head.modified));
     xml.text("ETag", &format!("\"{}\"", head.etag));
@@ -199,7 +200,7 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
         xml.text(&algorithm.element(), sum);
     }
     let mut response = xml_response(xml);
-    set_version_headers(&mut response, version.as_deref(), &done);
+    set_version_headers(&mut response, version.as_deref(), &result);
     encryption::set_headers(call, head.encryption.as_ref(), response.headers_mut());
     Ok(response)
 }
@@ -211,12 +212,12 @@ fn parse_source_range(text: &str, size: u64) -> S3Result<(u64, u64)> {
         S3Error::bad_request("InvalidArgument", message)
     })?;
     let last = text.rsplit('-').next().and_then(|last| last.parse::<u64>().ok());
-    let is_there = if text.contains("=-") {
+    let in_bounds = if text.contains("=-") {
         last.is_none_or(|bytes| bytes <= size)
     } else {
         last.is_none_or(|last| last < size)
     };
-    if !is_there {
+    if !in_bounds {
         let message = format!("The range {text:?} exceeds the source's {size} bytes.");
         return Err(S3Error::new(StatusCode::RANGE_NOT_SATISFIABLE, "InvalidRange", message));
     }
@@ -227,14 +228,14 @@ fn parse_source_range(text: &str, size: u64) -> S3Result<(u64, u64)> {
 pub async fn upload_part_copy(call: &S3Request) -> S3Result<Response<Body>> {
     let (number, upload) = multipart::find_upload(call).await?;
     let CopySource { head: source, version, .. } = find_source(call, false).await?;
-    let bytes = match call.header("x-amz-copy-source-range") {
+    let range = match call.header("x-amz-copy-source-range") {
         None => (0, source.size),
         Some(text) => parse_source_range(text, source.size)?,
     };
     let ctx = call.ctx.for_part(multipart::upload_id(call), number);
-    let key = encryption::unlock(call, upload.encryption.as_ref(), CUSTOMER)?;
-    let algorithm = upload.sum.map(|(algorithm, _)| algorithm);
-    let (written, sums) = copy_range(call, &ctx, &source, bytes, algorithm, key.as_ref()).await?;
+    let key = encryption::unlock(call, upload.encryption.as_ref(), CUSTOMER_KEY_PREFIX)?;
+    let algorithm = upload.checksum.map(|(algorithm, _)| algorithm);
+    let (written, sums) = copy_range(call, &ctx, &source, range, algorithm, key.as_ref()).await?;
     let part = multipart::record_part(call, number, written, &sums).await?;
     let mut xml = XmlWriter::new("CopyPartResult");
     xml.text("LastModified", &time::iso(part.modified));

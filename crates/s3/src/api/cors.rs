@@ -158,10 +158,11 @@ pub async fn put(
     let rules = request.children.iter().filter(|child| child.name == "CORSRule");
     let rules = rules.map(CorsRule::from_xml).collect::<S3Result<Vec<_>>>()?;
     if rules.is_empty() {
-        return Err(S3Error::bad_request("MalformedXML", "There is no CORSRule."));
+        return Err(S3Error::bad_request("MalformedXML", "At least one CORSRule is required."));
     }
     if rules.len() > RULES_MAX {
-        let message = format!("There are {} rules, more than {RULES_MAX}.", rules.len());
+        let message =
+            format!("The configuration has {} rules; the limit is {RULES_MAX}.", rules.len());
         return Err(S3Error::bad_request("InvalidRequest", message));
     }
     bucket_config::write(call, SETTING, &rules).await?;
@@ -188,11 +189,12 @@ fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
 
 /// Handles a preflight request, which is never signed.
 pub async fn preflight(ctx: &StoreContext, head: &Parts) -> S3Result<Response<Body>> {
-    let needed = |name: HeaderName| {
+    let require_header = |name: HeaderName| {
         let message = format!("A preflight request needs the header {name}.");
         header_text(&head.headers, name).ok_or_else(|| S3Error::bad_request("BadRequest", message))
     };
-    let (origin, method) = (needed(ORIGIN)?, needed(ACCESS_CONTROL_REQUEST_METHOD)?);
+    let (origin, method) =
+        (require_header(ORIGIN)?, require_header(ACCESS_CONTROL_REQUEST_METHOD)?);
     let requested = header_text(&head.headers, ACCESS_CONTROL_REQUEST_HEADERS).unwrap_or_default();
     let headers = requested.split(',').map(|name| name.trim().to_ascii_lowercase());
     let headers: Vec<String> = headers.filter(|name| !name.is_empty()).collect();
@@ -273,23 +275,23 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn cors_rules_control_preflight_and_response_headers() {
         let nodes = TestCluster::start().await;
-        let wrong = RULES.replace("PUT", "PATCH");
+        let invalid_rules = RULES.replace("PUT", "PATCH");
         let rule = RULES.split_once("<CORSRule>").map(|(_, rest)| rest.split_once("<CORSRule>"));
         let rule = format!("<CORSRule>{}", rule.flatten().expect("two rules").0);
-        let many = format!("<CORSConfiguration>{}</CORSConfiguration>", rule.repeat(101));
+        let too_many_rules = format!("<CORSConfiguration>{}</CORSConfiguration>", rule.repeat(101));
         nodes
             .assert_responses(&[
                 ("GET", "/b?cors=", "", 404, "NoSuchCORSConfiguration"),
-                ("PUT", "/b?cors=", &wrong, 400, "InvalidRequest"),
+                ("PUT", "/b?cors=", &invalid_rules, 400, "InvalidRequest"),
                 ("PUT", "/b?cors=", &RULES.replace("*.a", "*.*"), 400, "InvalidRequest"),
-                ("PUT", "/b?cors=", &many, 400, "InvalidRequest"),
+                ("PUT", "/b?cors=", &too_many_rules, 400, "InvalidRequest"),
                 ("PUT", "/b?cors=", "<CORSConfiguration/>", 400, "MalformedXML"),
                 ("PUT", "/none?cors=", RULES, 404, "NoSuchBucket"),
                 ("PUT", "/b?cors=", RULES, 200, ""),
                 ("GET", "/b?cors=", "", 200, "<AllowedHeader>x-amz-*</AllowedHeader>"),
             ])
             .await;
-        let ask = async |path: &str, origin: &str, method: &str, headers: &str| {
+        let preflight = async |path: &str, origin: &str, method: &str, headers: &str| {
             let requested = [
                 ("origin", origin),
                 ("access-control-request-method", method),
@@ -297,14 +299,15 @@ mod tests {
             ];
             nodes.request_unsigned("OPTIONS", path, &requested, b"").await
         };
-        let (status, head, _) = ask("/b/x", "http://x.a", "PUT", "x-amz-date, X-Amz-Acl").await;
+        let (status, head, _) =
+            preflight("/b/x", "http://x.a", "PUT", "x-amz-date, X-Amz-Acl").await;
         assert_eq!(
             (status, &head["access-control-allow-origin"]),
-            (200, &"http://x.a".parse().expect("text"))
+            (200, &"http://x.a".parse().unwrap())
         );
         assert_eq!(head["access-control-allow-headers"], "x-amz-date, x-amz-acl");
         assert_eq!(head["access-control-max-age"], "60");
-        let (status, head, _) = ask("/b", "http://other", "GET", "").await;
+        let (status, head, _) = preflight("/b", "http://other", "GET", "").await;
         assert!(status == 200 && head["access-control-allow-origin"] == "*");
         for (path, origin, method, headers) in [
             ("/b/x", "http://other", "PUT", ""),
@@ -312,7 +315,7 @@ mod tests {
             ("/b/x", "http://x.a", "PUT", "content-type"),
             ("/none/x", "http://x.a", "GET", ""),
         ] {
-            let (status, head, message) = ask(path, origin, method, headers).await;
+            let (status, head, message) = preflight(path, origin, method, headers).await;
             assert!(status == 403 && message.contains("AccessForbidden"), "{path}: {message}");
             assert!(!head.contains_key("access-control-allow-origin"));
         }
@@ -330,6 +333,6 @@ mod tests {
             nodes.request_text("DELETE", "/b/x", &[("origin", "http://x.a")], "").await;
         assert!(!head.contains_key("access-control-allow-origin"));
         nodes.assert_responses(&[("DELETE", "/b?cors=", "", 204, "")]).await;
-        assert_eq!(ask("/b", "http://other", "GET", "").await.0, 403);
+        assert_eq!(preflight("/b", "http://other", "GET", "").await.0, 403);
     }
 }

@@ -64,15 +64,15 @@ pub async fn handle(
     let mut results = Vec::with_capacity(names.len());
     let (mut permitted, mut denied) = (Vec::with_capacity(names.len()), Vec::new());
     let mut pins = Vec::new();
-    for (at, name) in names.iter().enumerate() {
-        match authorize_entry(call, &access, &entries[at], bypass).await {
+    for (index, name) in names.iter().enumerate() {
+        match authorize_entry(call, &access, &entries[index], bypass).await {
             Ok(pin) => {
-                permitted.push(at);
+                permitted.push(index);
                 pins.extend(pin);
             }
             Err(error) => {
                 audit::log_object_denial(call, name.0, &error);
-                denied.push((at, Err(error)));
+                denied.push((index, Err(error)));
             }
         }
     }
@@ -80,23 +80,23 @@ pub async fn handle(
         call.requester.restrict_pinned(call.ctx.clone(), &call.bucket, Some(access.revision), pins);
     let bucket = (&*ctx, &*call.bucket);
     results.extend(denied);
-    let allowed: Vec<ObjectRef<'_>> = permitted.iter().map(|at| names[*at]).collect();
+    let allowed: Vec<ObjectRef<'_>> = permitted.iter().map(|index| names[*index]).collect();
     for group in plan_batches(&allowed) {
         let group: Vec<usize> = group.into_iter().map(|number| permitted[number]).collect();
-        let batch: Vec<&DeleteEntry<'_>> = group.iter().map(|at| &entries[*at]).collect();
-        let together = delete_batch(bucket, &batch, bypass).await?;
-        for (number, at) in group.into_iter().enumerate() {
-            let done = match &together {
+        let batch: Vec<&DeleteEntry<'_>> = group.iter().map(|index| &entries[*index]).collect();
+        let batch_results = delete_batch(bucket, &batch, bypass).await?;
+        for (number, index) in group.into_iter().enumerate() {
+            let result = match &batch_results {
                 Some(done) => Ok(done[number].clone()),
-                None => delete_one(bucket, &entries[at], bypass).await,
+                None => delete_one(bucket, &entries[index], bypass).await,
             };
-            results.push((at, done));
+            results.push((index, result));
         }
     }
-    results.sort_by_key(|(at, _)| *at);
+    results.sort_by_key(|(index, _)| *index);
     let mut xml = XmlWriter::new("DeleteResult");
-    for (at, done) in results {
-        write_result(&mut xml, &names[at], done, quiet);
+    for (index, done) in results {
+        write_result(&mut xml, &names[index], done, quiet);
     }
     Ok(xml_response(xml))
 }
@@ -123,12 +123,12 @@ async fn authorize_entry(
 /// go into successive groups, in order.
 fn plan_batches(names: &[ObjectRef<'_>]) -> Vec<Vec<usize>> {
     let (mut seen, mut rounds) = (BTreeMap::new(), Vec::<Vec<usize>>::new());
-    for (at, (key, _)) in names.iter().enumerate() {
+    for (index, (key, _)) in names.iter().enumerate() {
         let round: &mut usize = seen.entry(*key).or_default();
         if *round == rounds.len() {
             rounds.push(Vec::new());
         }
-        rounds[*round].push(at);
+        rounds[*round].push(index);
         *round += 1;
     }
     rounds.iter().flat_map(|round| round.chunks(BATCH_SIZE)).map(<[usize]>::to_vec).collect()
@@ -156,8 +156,8 @@ async fn delete_batch(
             Err(error) => return Err(error),
         }
     }
-    let done = change.is_empty() || ctx.keys.commit(change).await?;
-    Ok(done.then_some(results))
+    let committed = change.is_empty() || ctx.keys.commit(change).await?;
+    Ok(committed.then_some(results))
 }
 
 async fn delete_one(
@@ -182,18 +182,18 @@ async fn delete_one(
 fn write_result(
     xml: &mut XmlWriter,
     (key, version): &ObjectRef<'_>,
-    done: S3Result<WriteResult>,
+    result: S3Result<WriteResult>,
     quiet: bool,
 ) {
-    match done {
+    match result {
         Ok(_) if quiet => return,
-        Ok(done) => {
+        Ok(result) => {
             xml.open("Deleted").text("Key", key);
             if let Some(version) = version {
                 xml.text("VersionId", version);
             }
-            if let Some(made) = done.version.filter(|_| done.delete_marker) {
-                xml.value("DeleteMarker", true).text("DeleteMarkerVersionId", &made);
+            if let Some(marker_version) = result.version.filter(|_| result.delete_marker) {
+                xml.value("DeleteMarker", true).text("DeleteMarkerVersionId", &marker_version);
             }
         }
         Err(error) => {
@@ -216,9 +216,12 @@ mod tests {
     fn versions_of_one_key_are_deleted_in_separate_batches() {
         let names = [("a", None), ("a", Some("1")), ("b", None), ("a", Some("2")), ("b", None)];
         assert_eq!(plan_batches(&names), [vec![0, 2], vec![1, 4], vec![3]]);
-        let many: Vec<String> = (0..=BATCH_SIZE).map(|n| n.to_string()).collect();
-        let many: Vec<ObjectRef<'_>> = many.iter().map(|name| (&**name, None)).collect();
-        assert_eq!(plan_batches(&many).iter().map(Vec::len).collect::<Vec<_>>(), [BATCH_SIZE, 1]);
+        let overflow: Vec<String> = (0..=BATCH_SIZE).map(|n| n.to_string()).collect();
+        let overflow: Vec<ObjectRef<'_>> = overflow.iter().map(|name| (&**name, None)).collect();
+        assert_eq!(
+            plan_batches(&overflow).iter().map(Vec::len).collect::<Vec<_>>(),
+            [BATCH_SIZE, 1]
+        );
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -228,23 +231,25 @@ mod tests {
             nodes.put(&format!("/b/{key}"), b"data").await;
         }
         let object = |inner: &str| format!("<Object>{inner}</Object>");
-        let wrong = "<Key>c</Key><VersionId>x</VersionId>";
-        let objects = ["<Key>a</Key>", "<Key>none</Key>", "<Key>a</Key>", wrong, "<Key>b</Key>"];
+        let invalid_version = "<Key>c</Key><VersionId>x</VersionId>";
+        let objects =
+            ["<Key>a</Key>", "<Key>none</Key>", "<Key>a</Key>", invalid_version, "<Key>b</Key>"];
         let objects: String = objects.map(object).concat();
         let request = format!("<Delete>{objects}</Delete>");
         let (status, _, message) = nodes.request_text("POST", "/b?delete=", &[], &request).await;
         assert!(status == 200 && message.matches("<Deleted>").count() == 4, "{message}");
         assert_eq!(element_text(&message, "Code"), "NoSuchVersion");
-        let many = format!("<Delete>{}</Delete>", object("<Key>a</Key>").repeat(OBJECTS_MAX + 1));
-        let quiet = "<Delete><Quiet>true</Quiet><Object><Key>c</Key></Object></Delete>";
+        let too_many_keys =
+            format!("<Delete>{}</Delete>", object("<Key>a</Key>").repeat(OBJECTS_MAX + 1));
+        let quiet_body = "<Delete><Quiet>true</Quiet><Object><Key>c</Key></Object></Delete>";
         nodes
             .assert_responses(&[
                 ("GET", "/b?prefix=", "", 200, "<Key>c</Key>"),
                 ("GET", "/b/a", "", 404, "NoSuchKey"),
                 ("GET", "/b/b", "", 404, "NoSuchKey"),
-                ("POST", "/b?delete=", &many, 400, "MalformedXML"),
+                ("POST", "/b?delete=", &too_many_keys, 400, "MalformedXML"),
                 ("POST", "/b?delete=", "<Delete/>", 400, "MalformedXML"),
-                ("POST", "/b?delete=", quiet, 200, "/2006-03-01/\"></DeleteResult>"),
+                ("POST", "/b?delete=", quiet_body, 200, "/2006-03-01/\"></DeleteResult>"),
                 ("GET", "/b/c", "", 404, "NoSuchKey"),
             ])
             .await;
@@ -255,22 +260,22 @@ mod tests {
         let nodes = TestCluster::start().await;
         let etag = async |path: &str, body: &str| {
             let (_, head, _) = nodes.request_text("PUT", path, &[], body).await;
-            head["etag"].to_str().expect("text").replace('"', "&quot;")
+            head["etag"].to_str().unwrap().replace('"', "&quot;")
         };
         let old = etag("/b/a", "old").await;
         let new = etag("/b/a", "new").await;
-        let same = etag("/b/c", "data").await;
+        let current_etag = etag("/b/c", "data").await;
         let request = async |objects: &[(&str, &str)]| {
             let object =
                 |(key, more): &(&str, &str)| format!("<Object><Key>{key}</Key>{more}</Object>");
-            let all: String = objects.iter().map(object).collect();
+            let elements: String = objects.iter().map(object).collect();
             nodes
-                .request_text("POST", "/b?delete=", &[], &format!("<Delete>{all}</Delete>"))
+                .request_text("POST", "/b?delete=", &[], &format!("<Delete>{elements}</Delete>"))
                 .await
                 .2
         };
         let tag = |tag: &str| format!("<ETag>{tag}</ETag>");
-        let message = request(&[("a", &tag(&old)), ("c", &tag(&same))]).await;
+        let message = request(&[("a", &tag(&old)), ("c", &tag(&current_etag))]).await;
         assert_eq!(
             (element_text(&message, "Code"), element_text(&message, "Key")),
             ("PreconditionFailed", "a")

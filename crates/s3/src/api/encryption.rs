@@ -23,9 +23,10 @@ use synod_http::Body;
 const SETTING: &str = "encryption";
 const ALGORITHM: &str = "AES256";
 const HEADER: &str = "x-amz-server-side-encryption";
-/// The start of the three headers that carry a client's key, for the object and for a copy's source.
-pub const CUSTOMER: &str = "x-amz-server-side-encryption-customer";
-pub const SOURCE_CUSTOMER: &str = "x-amz-copy-source-server-side-encryption-customer";
+/// The prefix of the three headers that carry a client's key, for the object and for a copy's
+/// source.
+pub const CUSTOMER_KEY_PREFIX: &str = "x-amz-server-side-encryption-customer";
+pub const SOURCE_CUSTOMER_KEY_PREFIX: &str = "x-amz-copy-source-server-side-encryption-customer";
 const KEY_BYTES: usize = 32;
 
 /// How an object's key is obtained. Bytes are in Base64.
@@ -34,13 +35,14 @@ const KEY_BYTES: usize = 32;
 pub enum Encryption {
     /// A random key, sealed if the cluster's secrets are.
     Managed { key: String },
-    /// The key is derived from the client's key and `salt`. `check` recognizes the right one.
+    /// The key is derived from the client's key and `salt`. `check` verifies that the client's key
+    /// is correct.
     Customer { salt: String, check: String },
 }
 
 impl Encryption {
-    /// Returns what may be written into the object's files, so that it can be recovered from them.
-    /// An unsealed key may not.
+    /// Returns the record to store in the label of the object's files, so that the object can be
+    /// recovered from them. An unsealed key is omitted.
     pub fn for_label(&self) -> Encryption {
         match self {
             Encryption::Managed { key } if decode(key).is_none_or(|key| key.len() == KEY_BYTES) => {
@@ -50,7 +52,7 @@ impl Encryption {
         }
     }
 
-    /// Returns whether this comes from a label, and lacks the key.
+    /// Returns whether this record came from a label that omits the key.
     pub fn lacks_key(&self) -> bool {
         matches!(self, Encryption::Managed { key } if key.is_empty())
     }
@@ -63,8 +65,8 @@ pub struct Unlocked {
 }
 
 impl Unlocked {
-    /// Returns the digest for the ETag. With a client's key it is not the data's MD5, which would
-    /// confirm a guess of the data.
+    /// Returns the digest for the ETag. With a client's key it is not the plaintext's MD5, which
+    /// would let an attacker confirm a guess of the plaintext.
     pub fn etag(&self, mut md5: [u8; 16]) -> [u8; 16] {
         if matches!(self.record, Encryption::Customer { .. }) {
             let keyed = self.key.derive("etag", &md5);
@@ -77,7 +79,8 @@ impl Unlocked {
 /// A bucket's default encryption, as it was written.
 #[derive(Default, Serialize, Deserialize)]
 struct BucketEncryption {
-    is_default: bool,
+    #[serde(rename = "is_default")]
+    encrypt_by_default: bool,
     /// `BucketKeyEnabled`, which only concerns a KMS.
     bucket_key: Option<bool>,
     /// `BlockedEncryptionTypes`: true for `SSE-C`, and false for `NONE`.
@@ -117,7 +120,7 @@ fn with_customer_key(customer: &ObjectKey, salt: String) -> Unlocked {
     Unlocked { record: Encryption::Customer { salt, check }, key }
 }
 
-/// Returns whether the request has any header about the encryption of its own object.
+/// Returns whether the request has any encryption header for its target object.
 pub fn is_requested(call: &S3Request) -> bool {
     call.head.headers.keys().any(|name| name.as_str().starts_with(HEADER))
 }
@@ -133,23 +136,25 @@ pub fn reject_on_read(call: &S3Request) -> S3Result<()> {
 /// Creates the key of a new object or upload, if the request or the bucket asks for encryption.
 /// Call it after a read barrier.
 pub async fn for_new_object(call: &S3Request) -> S3Result<Option<Unlocked>> {
-    let (headers, customer) = (&call.head.headers, customer_key(call, CUSTOMER)?);
+    let (headers, customer) = (&call.head.headers, customer_key(call, CUSTOMER_KEY_PREFIX)?);
     let is_managed = match headers.get(HEADER).map(http::HeaderValue::as_bytes) {
         None => false,
         Some(_) if customer.is_some() => {
-            return Err(invalid(format!("{HEADER} cannot be combined with a key of the client.")));
+            return Err(invalid(format!(
+                "{HEADER} cannot be combined with a client-provided key."
+            )));
         }
         Some(b"AES256") => true,
         Some(b"aws:kms" | b"aws:kms:dsse") => return Err(no_kms()),
         Some(_) => return Err(invalid(format!("{HEADER} must be {ALGORITHM}."))),
     };
-    let of_kms = ["aws-kms-key-id", "context"].map(|name| format!("{HEADER}-{name}"));
-    if let Some(name) = of_kms.iter().find(|name| headers.contains_key(*name)) {
+    let kms_headers = ["aws-kms-key-id", "context"].map(|name| format!("{HEADER}-{name}"));
+    if let Some(name) = kms_headers.iter().find(|name| headers.contains_key(*name)) {
         return Err(invalid(format!("{name} requires {HEADER}: aws:kms.")));
     }
     let bucket: BucketEncryption =
         bucket_config::read(&call.ctx, &call.bucket, SETTING).await?.unwrap_or_default();
-    if customer.is_none() && !is_managed && !bucket.is_default {
+    if customer.is_none() && !is_managed && !bucket.encrypt_by_default {
         return Ok(None);
     }
     require_support(call).await?;
@@ -181,8 +186,8 @@ pub fn unlock(
     match (record, customer_key(call, prefix)?) {
         (None, None) => Ok(None),
         (Some(record @ Encryption::Managed { key }), None) => {
-            let sealed =
-                decode(key).ok_or_else(|| S3Error::internal("The object's key is damaged."))?;
+            let sealed = decode(key)
+                .ok_or_else(|| S3Error::internal("The object's encryption key is damaged."))?;
             let key = ObjectKey::new(&call.ctx.keys.open_key(&sealed)?);
             Ok(Some(Unlocked { record: record.clone(), key }))
         }
@@ -193,10 +198,10 @@ pub fn unlock(
             }
             Ok(Some(unlocked))
         }
-        (Some(Encryption::Customer { .. }), None) => {
-            refuse(format!("The object is encrypted with a client's key: send it in {prefix}-key."))
-        }
-        (_, Some(_)) => refuse("The object is not encrypted with a client's key.".into()),
+        (Some(Encryption::Customer { .. }), None) => refuse(format!(
+            "The object is encrypted with a client-provided key: send the key in {prefix}-key."
+        )),
+        (_, Some(_)) => refuse("The object is not encrypted with a client-provided key.".into()),
     }
 }
 
@@ -224,7 +229,7 @@ pub async fn put(
     let malformed = |message: &str| S3Error::bad_request("MalformedXML", message);
     let request = read_xml_body(call, body, verified, "ServerSideEncryptionConfiguration").await?;
     let ([_], Some(rule)) = (&request.children[..], request.child("Rule")) else {
-        return Err(malformed("There must be exactly one Rule."));
+        return Err(malformed("Exactly one Rule is required."));
     };
     let default = rule.child("ApplyServerSideEncryptionByDefault");
     match default.map(|default| (default.get("SSEAlgorithm"), default.get("KMSMasterKeyID"))) {
@@ -247,8 +252,11 @@ pub async fn put(
     };
     // An older node would ignore the default.
     require_support(call).await?;
-    let record =
-        BucketEncryption { is_default: default.is_some(), bucket_key, blocks_customer_keys };
+    let record = BucketEncryption {
+        encrypt_by_default: default.is_some(),
+        bucket_key,
+        blocks_customer_keys,
+    };
     bucket_config::write(call, SETTING, &record).await?;
     Ok(Response::new(Body::empty()))
 }
@@ -259,7 +267,7 @@ pub async fn get(call: &S3Request) -> S3Result<Response<Body>> {
     let record: BucketEncryption = bucket_config::require(call, SETTING, code).await?;
     let mut xml = XmlWriter::new("ServerSideEncryptionConfiguration");
     xml.open("Rule");
-    if record.is_default {
+    if record.encrypt_by_default {
         xml.open("ApplyServerSideEncryptionByDefault").text("SSEAlgorithm", ALGORITHM).close();
     }
     if let Some(is_enabled) = record.bucket_key {

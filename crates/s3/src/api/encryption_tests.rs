@@ -17,7 +17,7 @@ fn key_headers(prefix: &str, byte: u8) -> Vec<(String, String)> {
         .collect()
 }
 
-fn borrowed(headers: &[(String, String)]) -> Vec<(&str, &str)> {
+fn as_str_pairs(headers: &[(String, String)]) -> Vec<(&str, &str)> {
     headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }
 
@@ -32,9 +32,9 @@ fn holds_secret(path: &Path) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_hold_no_plaintext_and_every_range_reads_back() {
     let nodes = TestCluster::start().await;
-    let (data, own) = (SECRET.repeat(7_000), key_headers(CUSTOMER, 1));
-    let own = borrowed(&own);
-    for (put, get) in [(MANAGED, &[][..]), (&own[..], &own[..])] {
+    let (data, own_key) = (SECRET.repeat(7_000), key_headers(CUSTOMER_KEY_PREFIX, 1));
+    let customer_headers = as_str_pairs(&own_key);
+    for (put, get) in [(MANAGED, &[][..]), (&customer_headers[..], &customer_headers[..])] {
         let (status, head, _) = nodes.request_text("PUT", "/b/x", put, &data).await;
         assert_eq!((status, head[put[0].0].as_bytes()), (200, ALGORITHM.as_bytes()));
         assert!(nodes.request_text("GET", "/b/x", get, "").await.2 == data);
@@ -53,18 +53,19 @@ async fn files_hold_no_plaintext_and_every_range_reads_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clients_key_is_needed_to_read_and_to_copy() {
     let nodes = TestCluster::start().await;
-    let (own, other) = (key_headers(CUSTOMER, 1), key_headers(CUSTOMER, 2));
-    assert_eq!(nodes.request_text("PUT", "/b/x", &borrowed(&own), SECRET).await.0, 200);
-    for headers in [&[][..], &borrowed(&other), &borrowed(&own)[..2]] {
+    let (own_key, other) =
+        (key_headers(CUSTOMER_KEY_PREFIX, 1), key_headers(CUSTOMER_KEY_PREFIX, 2));
+    assert_eq!(nodes.request_text("PUT", "/b/x", &as_str_pairs(&own_key), SECRET).await.0, 200);
+    for headers in [&[][..], &as_str_pairs(&other), &as_str_pairs(&own_key)[..2]] {
         assert_eq!(nodes.request_text("GET", "/b/x", headers, "").await.0, 400, "{headers:?}");
     }
     // A copy onto itself replaces the key.
     let mut copy =
         [vec![("x-amz-copy-source".to_owned(), "b/x".to_owned())], other.clone()].concat();
-    assert_eq!(nodes.request_text("PUT", "/b/x", &borrowed(&copy), "").await.0, 400);
-    copy.extend(key_headers(SOURCE_CUSTOMER, 1));
-    assert_eq!(nodes.request_text("PUT", "/b/x", &borrowed(&copy), "").await.0, 200);
-    assert_eq!(nodes.request_text("GET", "/b/x", &borrowed(&other), "").await.2, SECRET);
+    assert_eq!(nodes.request_text("PUT", "/b/x", &as_str_pairs(&copy), "").await.0, 400);
+    copy.extend(key_headers(SOURCE_CUSTOMER_KEY_PREFIX, 1));
+    assert_eq!(nodes.request_text("PUT", "/b/x", &as_str_pairs(&copy), "").await.0, 200);
+    assert_eq!(nodes.request_text("GET", "/b/x", &as_str_pairs(&other), "").await.2, SECRET);
     assert_eq!(nodes.request_text("PUT", "/b/y", &[(HEADER, "aws:kms")], "").await.0, 501);
 }
 
@@ -81,7 +82,10 @@ async fn a_buckets_default_covers_multipart_uploads() {
         [("PUT", "/b?encryption=", &*setting, 200, ""), ("GET", "/b?encryption=", "", 200, rule)];
     nodes.assert_responses(&cases).await;
     assert_eq!(
-        nodes.request_text("PUT", "/b/y", &borrowed(&key_headers(CUSTOMER, 1)), "").await.0,
+        nodes
+            .request_text("PUT", "/b/y", &as_str_pairs(&key_headers(CUSTOMER_KEY_PREFIX, 1)), "")
+            .await
+            .0,
         403
     );
 
@@ -92,7 +96,7 @@ async fn a_buckets_default_covers_multipart_uploads() {
     for (number, part) in (1..).zip(&parts) {
         let path = format!("/b/x?partNumber={number}&uploadId={id}");
         let head = nodes.request_text("PUT", &path, &[], part).await.1;
-        let etag = head["etag"].to_str().expect("ASCII");
+        let etag = head["etag"].to_str().unwrap();
         list += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
     }
     let (upload, list) = (

@@ -16,7 +16,7 @@ const BATCH_BYTES: usize = 256 << 10;
 
 /// A batch of data to hash.
 struct HashJob {
-    sum: Md5State,
+    state: Md5State,
     data: VecDeque<Bytes>,
     done: oneshot::Sender<Md5State>,
 }
@@ -24,33 +24,36 @@ struct HashJob {
 /// A streaming MD5 hasher.
 pub struct EtagHasher {
     /// `None` while the hashing thread has the state.
-    sum: Option<Md5State>,
+    state: Option<Md5State>,
     pending: Option<oneshot::Receiver<Md5State>>,
     queued: VecDeque<Bytes>,
-    bytes: usize,
+    queued_bytes: usize,
 }
 
 impl EtagHasher {
     pub fn new() -> EtagHasher {
         EtagHasher {
-            sum: Some(Md5State::default()),
+            state: Some(Md5State::default()),
             pending: None,
             queued: VecDeque::new(),
-            bytes: 0,
+            queued_bytes: 0,
         }
     }
 
     /// Appends data, and waits if the hashing thread is behind.
     pub async fn update(&mut self, data: &Bytes) -> S3Result<()> {
         self.queued.push_back(data.clone());
-        self.bytes += data.len();
-        if self.bytes < BATCH_BYTES {
+        self.queued_bytes += data.len();
+        if self.queued_bytes < BATCH_BYTES {
             return Ok(());
         }
         let (done, pending) = oneshot::channel();
-        let job =
-            HashJob { sum: self.take_state().await?, data: std::mem::take(&mut self.queued), done };
-        (self.pending, self.bytes) = (Some(pending), 0);
+        let job = HashJob {
+            state: self.take_state().await?,
+            data: std::mem::take(&mut self.queued),
+            done,
+        };
+        (self.pending, self.queued_bytes) = (Some(pending), 0);
         // If the thread is gone, the next wait for the state reports the error.
         let _ = hash_queue().send(job);
         Ok(())
@@ -59,7 +62,7 @@ impl EtagHasher {
     async fn take_state(&mut self) -> S3Result<Md5State> {
         let sum = match self.pending.take() {
             Some(pending) => pending.await.ok(),
-            None => self.sum.take(),
+            None => self.state.take(),
         };
         sum.ok_or_else(|| S3Error::internal("the MD5 thread has stopped"))
     }
@@ -92,9 +95,10 @@ impl HashJob {
             let piece = self.data.front_mut()?;
             if piece.is_empty() {
                 self.data.pop_front();
-            } else if self.sum.buffered_len() > 0 || piece.len() < BLOCK_BYTES {
-                let batch = piece.split_to(piece.len().min(BLOCK_BYTES - self.sum.buffered_len()));
-                self.sum.update(&batch);
+            } else if self.state.buffered_len() > 0 || piece.len() < BLOCK_BYTES {
+                let batch =
+                    piece.split_to(piece.len().min(BLOCK_BYTES - self.state.buffered_len()));
+                self.state.update(&batch);
             } else {
                 return Some(piece.slice(..piece.len() / BLOCK_BYTES * BLOCK_BYTES));
             }
@@ -104,39 +108,39 @@ impl HashJob {
 
 fn run_hasher(jobs: &Receiver<HashJob>) {
     let level = Level::new();
-    let mut open: Vec<HashJob> = Vec::new();
+    let mut active: Vec<HashJob> = Vec::new();
     loop {
-        if open.is_empty() {
+        if active.is_empty() {
             match jobs.recv() {
-                Ok(job) => open.push(job),
+                Ok(job) => active.push(job),
                 Err(_) => return,
             }
         }
-        open.extend(jobs.try_iter().take(LANES - open.len()));
+        active.extend(jobs.try_iter().take(LANES - active.len()));
         let (mut next, mut blocks) = (Vec::new(), Vec::new());
-        for mut job in open.drain(..) {
+        for mut job in active.drain(..) {
             match job.next_blocks() {
                 Some(batch) => {
                     blocks.push(batch);
                     next.push(job);
                 }
                 // The upload may have been aborted.
-                None => drop(job.done.send(job.sum)),
+                None => drop(job.done.send(job.state)),
             }
         }
-        open = next;
+        active = next;
         let Some(length) = blocks.iter().map(Bytes::len).min() else { continue };
-        if let ([job], [all]) = (&mut open[..], &blocks[..]) {
-            job.sum.update(all);
+        if let ([job], [all]) = (&mut active[..], &blocks[..]) {
+            job.state.update(all);
         } else {
             // Unused lanes duplicate the first, since using only some lanes would be slower.
-            let lane = |at: usize| if at < blocks.len() { at } else { 0 };
-            let data = std::array::from_fn(|at| blocks[lane(at)][..length].as_chunks().0);
-            let mut sums: [Md5State; LANES] = std::array::from_fn(|at| open[lane(at)].sum);
+            let lane = |i: usize| if i < blocks.len() { i } else { 0 };
+            let data = std::array::from_fn(|i| blocks[lane(i)][..length].as_chunks().0);
+            let mut sums: [Md5State; LANES] = std::array::from_fn(|i| active[lane(i)].state);
             update_lanes(level, &mut sums, data);
-            open.iter_mut().zip(sums).for_each(|(job, sum)| job.sum = sum);
+            active.iter_mut().zip(sums).for_each(|(job, sum)| job.state = sum);
         }
-        for job in &mut open {
+        for job in &mut active {
             if let Some(piece) = job.data.front_mut() {
                 piece.advance(length);
             }
@@ -152,22 +156,22 @@ mod tests {
     async fn concurrent_uploads_get_correct_digests() {
         let uploads = (0..20_usize).map(|number| {
             tokio::spawn(async move {
-                let byte = |at: usize| (at * (number + 3) / 7) as u8;
-                let all: Vec<u8> = (0..number * 170_001).map(byte).collect();
-                let (mut sum, mut left) = (EtagHasher::new(), Bytes::from(all.clone()));
+                let byte = |i: usize| (i * (number + 3) / 7) as u8;
+                let data: Vec<u8> = (0..number * 170_001).map(byte).collect();
+                let (mut sum, mut left) = (EtagHasher::new(), Bytes::from(data.clone()));
                 // Pieces of all lengths, some shorter than a block.
                 for length in (1..).map(|n| n * n * 37 % 60_000 + 1) {
                     if left.is_empty() {
                         break;
                     }
                     let piece = left.split_to(length.min(left.len()));
-                    sum.update(&piece).await.expect("taken");
+                    sum.update(&piece).await.unwrap();
                 }
-                assert_eq!(sum.finish().await.expect("a sum"), ::md5::compute(&all).0, "{number}");
+                assert_eq!(sum.finish().await.unwrap(), ::md5::compute(&data).0, "{number}");
             })
         });
         for upload in uploads.collect::<Vec<_>>() {
-            upload.await.expect("equal");
+            upload.await.unwrap();
         }
     }
 }

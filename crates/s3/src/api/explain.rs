@@ -33,7 +33,8 @@ pub struct ObjectReport {
     pub pieces: Vec<PieceReport>,
     /// A user's permissions on the object, with the deciding rules.
     #[serde(default)]
-    pub rights: Vec<ActionDecision>,
+    #[serde(rename = "rights")]
+    pub permissions: Vec<ActionDecision>,
 }
 
 /// One piece of an object's bytes.
@@ -57,7 +58,8 @@ pub struct ReplicaReport {
     /// `whole`, `missing`, `damaged` or `unknown`.
     pub state: String,
     /// The reason for the state.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 /// Has all holders verify the object's files, and returns the report.
@@ -71,11 +73,11 @@ pub async fn explain_object(call: &S3Request) -> S3Result<Response<Body>> {
         let record = call.ctx.keys.get(keys::blob(blob)).await?;
         let record = record.map(|pair| keys::decode::<BlobRecord>(&pair)).transpose()?;
         let (mut replicas, mut states) = (Vec::new(), Vec::new());
-        let needed = record.as_ref().map_or(1, |record| record.data);
-        let what = if needed > 1 { "parts" } else { "copies" };
+        let data_shards = record.as_ref().map_or(1, |record| record.data_shards);
+        let noun = if data_shards > 1 { "parts" } else { "copies" };
         let nodes = record.map(|record| record.nodes).unwrap_or_default();
         for (node, shard) in nodes.into_iter().zip(0..) {
-            let shard = (needed > 1).then_some(shard);
+            let shard = (data_shards > 1).then_some(shard);
             let (state, reason) = if node == call.ctx.name {
                 peer_server::verify_local(&call.ctx, blob, shard).await
             } else {
@@ -88,35 +90,35 @@ pub async fn explain_object(call: &S3Request) -> S3Result<Response<Body>> {
             replicas.push(ReplicaReport {
                 node,
                 state: format!("{state:?}").to_lowercase(),
-                why: reason,
+                reason,
             });
         }
-        let verdict = match assess_health(&states, needed) {
-            BlobHealth::Healthy => format!("all {what} are intact"),
+        let verdict = match assess_health(&states, data_shards) {
+            BlobHealth::Healthy => format!("all {noun} are intact"),
             BlobHealth::Degraded(count) => {
-                format!("it can be read; {count} {what} could not be verified")
+                format!("readable; {count} {noun} could not be verified")
             }
-            BlobHealth::Unreadable => "it cannot be read until a node answers again".to_owned(),
-            BlobHealth::Lost => format!("it is lost: too few {what} are intact"),
+            BlobHealth::Unreadable => "unreadable until a node responds again".to_owned(),
+            BlobHealth::Lost => format!("lost: too few {noun} are intact"),
         };
         pieces.push(PieceReport { blob: blob.to_string(), size, verdict, copies: replicas });
     }
     let permissions =
         access::explain_permissions(call, call.query.get("synod-explain").unwrap_or_default())
             .await?;
-    let explained = ObjectReport {
+    let report = ObjectReport {
         size: head.size,
         etag: head.etag,
         modified,
         revision,
         count,
         pieces,
-        rights: permissions,
+        permissions,
     };
-    let text = serde_json::to_string(&explained).map_err(|e| S3Error::internal(e.to_string()))?;
+    let text = serde_json::to_string(&report).map_err(|e| S3Error::internal(e.to_string()))?;
     let mut response = Response::new(Body::from(text));
-    let kind = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(CONTENT_TYPE, kind);
+    let content_type = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
     Ok(response)
 }
 

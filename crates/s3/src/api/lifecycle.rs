@@ -70,22 +70,27 @@ enum Expiration {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LifecycleRule {
     id: String,
-    on: bool,
+    #[serde(rename = "on")]
+    enabled: bool,
     filter: Filter,
-    written: FilterForm,
+    #[serde(rename = "written")]
+    filter_form: FilterForm,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    objects: Option<Expiration>,
+    #[serde(rename = "objects")]
+    expiration: Option<Expiration>,
     /// `NoncurrentDays` and `NewerNoncurrentVersions`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    old: Option<(u32, u32)>,
+    #[serde(rename = "old")]
+    noncurrent_expiration: Option<(u32, u32)>,
     /// `DaysAfterInitiation` for aborting incomplete uploads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    uploads: Option<u32>,
+    #[serde(rename = "uploads")]
+    abort_upload_days: Option<u32>,
     /// Whether `ExpiredObjectDeleteMarker` was written as false, which has no effect.
     #[serde(default, skip_serializing_if = "is_default")]
     keeps_markers: bool,
-    /// Whether the configuration came with the second of [`MINIMUM_SIZES`]. Every rule has it, since
-    /// older nodes read the setting as a list of rules.
+    /// Whether the configuration was set with `varies_by_storage_class` (see [`MINIMUM_SIZES`]).
+    /// The flag is stored in every rule, since older nodes read the setting as a list of rules.
     #[serde(default, skip_serializing_if = "is_default")]
     minimum_size_varies: bool,
 }
@@ -197,7 +202,7 @@ impl LifecycleRule {
                 return Err(S3Error::not_implemented("transitions to other storage classes"));
             }
         }
-        let on = match element.get("Status") {
+        let enabled = match element.get("Status") {
             Some("Enabled") => true,
             Some("Disabled") => false,
             other => {
@@ -231,7 +236,7 @@ impl LifecycleRule {
             Some(id) => id.to_owned(),
             None => hex(&random::<16>()),
         };
-        let old = match element.child("NoncurrentVersionExpiration") {
+        let noncurrent_expiration = match element.child("NoncurrentVersionExpiration") {
             None => None,
             Some(old) => {
                 let days = parse_positive(old, "NoncurrentDays")?;
@@ -245,7 +250,7 @@ impl LifecycleRule {
                 Some((days, newer))
             }
         };
-        let uploads = match element.child("AbortIncompleteMultipartUpload") {
+        let abort_upload_days = match element.child("AbortIncompleteMultipartUpload") {
             None => None,
             Some(uploads) => {
                 let days = parse_positive(uploads, "DaysAfterInitiation")?;
@@ -259,12 +264,12 @@ impl LifecycleRule {
         let objects = expiration.map(Expiration::from_xml).transpose()?;
         let rule = LifecycleRule {
             id,
-            on,
+            enabled,
             filter,
-            written,
-            objects,
-            old,
-            uploads,
+            filter_form: written,
+            expiration: objects,
+            noncurrent_expiration,
+            abort_upload_days,
             keeps_markers,
             minimum_size_varies: false,
         };
@@ -273,15 +278,19 @@ impl LifecycleRule {
 
     fn check(&self) -> S3Result<()> {
         let reject = |message: &str| Err(S3Error::bad_request("InvalidRequest", message));
-        if self.objects.is_none()
-            && self.old.is_none()
-            && self.uploads.is_none()
+        if self.expiration.is_none()
+            && self.noncurrent_expiration.is_none()
+            && self.abort_upload_days.is_none()
             && !self.keeps_markers
         {
             return reject("A rule must have an action.");
         }
-        let of_objects = self.filter.count() > usize::from(self.filter.prefix.is_some());
-        if of_objects && (self.uploads.is_some() || self.objects == Some(Expiration::LoneMarkers)) {
+        let filters_by_tag_or_size =
+            self.filter.count() > usize::from(self.filter.prefix.is_some());
+        if filters_by_tag_or_size
+            && (self.abort_upload_days.is_some()
+                || self.expiration == Some(Expiration::LoneMarkers))
+        {
             return reject(
                 "A rule for incomplete uploads or delete markers cannot filter by tag or size.",
             );
@@ -291,9 +300,9 @@ impl LifecycleRule {
 
     fn write_xml(&self, xml: &mut XmlWriter) {
         xml.open("Rule");
-        if self.objects.is_some() || self.keeps_markers {
+        if self.expiration.is_some() || self.keeps_markers {
             xml.open("Expiration");
-            if let Some(expiration) = self.objects {
+            if let Some(expiration) = self.expiration {
                 match expiration {
                     Expiration::Days(days) => xml.value("Days", days),
                     Expiration::From(date) => xml.text("Date", &time::iso(date)),
@@ -306,7 +315,7 @@ impl LifecycleRule {
             xml.close();
         }
         xml.text("ID", &self.id);
-        match self.written {
+        match self.filter_form {
             FilterForm::Bare => self.filter.write_xml(xml),
             FilterForm::One => {
                 xml.open("Filter");
@@ -319,15 +328,15 @@ impl LifecycleRule {
                 xml.close().close();
             }
         }
-        xml.text("Status", if self.on { "Enabled" } else { "Disabled" });
-        if let Some((days, newer)) = self.old {
+        xml.text("Status", if self.enabled { "Enabled" } else { "Disabled" });
+        if let Some((days, newer)) = self.noncurrent_expiration {
             xml.open("NoncurrentVersionExpiration").value("NoncurrentDays", days);
             if newer > 0 {
                 xml.value("NewerNoncurrentVersions", newer);
             }
             xml.close();
         }
-        if let Some(days) = self.uploads {
+        if let Some(days) = self.abort_upload_days {
             xml.open("AbortIncompleteMultipartUpload").value("DaysAfterInitiation", days).close();
         }
         xml.close();
@@ -337,12 +346,12 @@ impl LifecycleRule {
     pub fn abort_uploads(id: &str, days: u32) -> LifecycleRule {
         LifecycleRule {
             id: id.into(),
-            on: true,
+            enabled: true,
             filter: Filter { prefix: Some(String::new()), ..Filter::default() },
-            written: FilterForm::One,
-            objects: None,
-            old: None,
-            uploads: Some(days),
+            filter_form: FilterForm::One,
+            expiration: None,
+            noncurrent_expiration: None,
+            abort_upload_days: Some(days),
             keeps_markers: false,
             minimum_size_varies: false,
         }
@@ -354,17 +363,17 @@ impl LifecycleRule {
     }
 
     pub fn is_enabled(&self) -> bool {
-        self.on
+        self.enabled
     }
 
     /// Returns when a current version expires, if the rule applies to it.
     fn expires_at(&self, key: &str, head: &ObjectMeta) -> Option<u64> {
-        let end = match self.objects? {
+        let expiry = match self.expiration? {
             Expiration::Days(days) => days_after(head.modified, days),
             Expiration::From(date) => date,
             Expiration::LoneMarkers => return None,
         };
-        (!head.marker && self.filter.matches(key, head)).then_some(end)
+        (!head.is_delete_marker && self.filter.matches(key, head)).then_some(expiry)
     }
 
     /// Returns whether a current version has expired.
@@ -374,12 +383,12 @@ impl LifecycleRule {
 
     /// Returns whether a delete marker has expired, provided that it has no other versions.
     pub fn expires_marker(&self, key: &str, head: &ObjectMeta, now: u64) -> bool {
-        let due = match self.objects {
+        let due = match self.expiration {
             Some(Expiration::Days(days)) => is_past(head.modified, days, now),
             Some(Expiration::LoneMarkers) => true,
             Some(Expiration::From(_)) | None => false,
         };
-        due && head.marker && self.filter.matches(key, head)
+        due && head.is_delete_marker && self.filter.matches(key, head)
     }
 
     /// Returns whether a noncurrent version has expired, given when it was replaced and the number
@@ -388,17 +397,17 @@ impl LifecycleRule {
         &self,
         key: &str,
         head: &ObjectMeta,
-        replaced: u64,
-        newer: u32,
+        replaced_at: u64,
+        newer_versions: u32,
         now: u64,
     ) -> bool {
-        let due = |(days, stay)| is_past(replaced, days, now) && newer >= stay;
-        self.old.is_some_and(due) && self.filter.matches(key, head)
+        let due = |(days, stay)| is_past(replaced_at, days, now) && newer_versions >= stay;
+        self.noncurrent_expiration.is_some_and(due) && self.filter.matches(key, head)
     }
 
     /// Returns whether an incomplete upload has expired.
     pub fn expires_upload(&self, key: &str, started: u64, now: u64) -> bool {
-        self.uploads.is_some_and(|days| is_past(started, days, now))
+        self.abort_upload_days.is_some_and(|days| is_past(started, days, now))
             && key.starts_with(self.prefix())
     }
 }
@@ -421,9 +430,10 @@ pub async fn set_expiration_header(
     headers: &mut HeaderMap,
 ) -> S3Result<()> {
     let rules = load_rules(&call.ctx, &call.bucket).await?;
-    let ends = rules.iter().filter(|rule| rule.on);
-    let ends = ends.filter_map(|rule| Some((rule.expires_at(&call.key, head)?, rule)));
-    if let Some((end, rule)) = ends.min_by_key(|(end, _)| *end) {
+    let expirations = rules.iter().filter(|rule| rule.enabled);
+    let expirations =
+        expirations.filter_map(|rule| Some((rule.expires_at(&call.key, head)?, rule)));
+    if let Some((end, rule)) = expirations.min_by_key(|(end, _)| *end) {
         let (date, id) = (time::http(end), encode(&rule.id));
         set_header(
             headers,
@@ -449,7 +459,9 @@ pub async fn put(
     let rules = request.children.iter().filter(|child| child.name == "Rule");
     let count = rules.clone().count();
     if count == 0 || count > RULES_MAX {
-        return Err(malformed(format!("There are {count} rules; expected 1 to {RULES_MAX}.")));
+        return Err(malformed(format!(
+            "The configuration has {count} rules; expected 1 to {RULES_MAX}."
+        )));
     }
     let mut rules = rules.map(LifecycleRule::from_xml).collect::<S3Result<Vec<_>>>()?;
     let size = call.header(MINIMUM_SIZE_HEADER).unwrap_or(MINIMUM_SIZES[0]);

@@ -7,7 +7,7 @@ fn rule(inner: &str) -> String {
     format!("<Rule><Status>Enabled</Status>{inner}</Rule>")
 }
 
-fn all(rules: &str) -> String {
+fn configuration(rules: &str) -> String {
     format!("<LifecycleConfiguration>{rules}</LifecycleConfiguration>")
 }
 
@@ -34,7 +34,7 @@ async fn lifecycle_rules_round_trip() {
     nodes
         .assert_responses(&[
             ("GET", path, "", 404, "NoSuchLifecycleConfiguration"),
-            ("PUT", path, &all(&rules.concat()), 200, ""),
+            ("PUT", path, &configuration(&rules.concat()), 200, ""),
         ])
         .await;
     let (_, _, reply) = nodes.request_text("GET", path, &[], "").await;
@@ -67,7 +67,7 @@ async fn details_without_effect_read_back_as_written() {
     for size in MINIMUM_SIZES {
         let header = [(MINIMUM_SIZE_HEADER, size)];
         let (status, put, _) =
-            nodes.request_text("PUT", "/b?lifecycle=", &header, &all(&rules)).await;
+            nodes.request_text("PUT", "/b?lifecycle=", &header, &configuration(&rules)).await;
         let (_, got, text) = nodes.request_text("GET", "/b?lifecycle=", &[], "").await;
         assert!(status == 200 && text.contains(&rules), "{status} {text}");
         assert!(put[MINIMUM_SIZE_HEADER] == size && got[MINIMUM_SIZE_HEADER] == size, "{got:?}");
@@ -79,7 +79,7 @@ async fn responses_include_the_expiration_header() {
     let nodes = TestCluster::start().await;
     let date = "<Expiration><Date>2130-01-01T00:00:00.000Z</Date></Expiration>";
     let rules = rule(&format!("<ID>a b</ID><Filter><Prefix>log/</Prefix></Filter>{date}"));
-    nodes.assert_responses(&[("PUT", "/b?lifecycle=", &all(&rules), 200, "")]).await;
+    nodes.assert_responses(&[("PUT", "/b?lifecycle=", &configuration(&rules), 200, "")]).await;
     for method in ["PUT", "GET", "HEAD"] {
         let (_, headers, _) = nodes.request_text(method, "/b/log/x", &[], "").await;
         let end = "expiry-date=\"Sun, 01 Jan 2130 00:00:00 GMT\", rule-id=\"a%20b\"";
@@ -94,26 +94,29 @@ async fn responses_include_the_expiration_header() {
 async fn invalid_lifecycle_rules_are_rejected() {
     let nodes = TestCluster::start().await;
     let put = async |rules: &str, status: u16, fragment: &str| {
-        nodes.assert_responses(&[("PUT", "/b?lifecycle=", &all(rules), status, fragment)]).await;
+        nodes
+            .assert_responses(&[("PUT", "/b?lifecycle=", &configuration(rules), status, fragment)])
+            .await;
     };
     let filter = "<Filter/>";
-    let good = rule(&format!("{filter}{DAYS}"));
-    put(&good, 200, "").await;
-    put(&good.repeat(1_000), 200, "").await;
-    put(&good.repeat(1_001), 400, "MalformedXML").await;
+    let valid_rule = rule(&format!("{filter}{DAYS}"));
+    put(&valid_rule, 200, "").await;
+    put(&valid_rule.repeat(1_000), 200, "").await;
+    put(&valid_rule.repeat(1_001), 400, "MalformedXML").await;
     put("", 400, "MalformedXML").await;
-    put(&good.replace("Enabled", "enabled"), 400, "MalformedXML").await;
+    put(&valid_rule.replace("Enabled", "enabled"), 400, "MalformedXML").await;
     put(&rule(DAYS), 400, "MalformedXML").await;
     put(&rule(filter), 400, "InvalidRequest").await;
     put(&rule(&format!("<ID>a</ID>{filter}{DAYS}")).repeat(2), 400, "InvalidArgument").await;
-    put(&good.replace("<Days>1", "<Days>0"), 400, "InvalidArgument").await;
-    put(&good.replace("<Days>1", "<Days>x"), 400, "MalformedXML").await;
+    put(&valid_rule.replace("<Days>1", "<Days>0"), 400, "InvalidArgument").await;
+    put(&valid_rule.replace("<Days>1", "<Days>x"), 400, "MalformedXML").await;
     let noon = "<Expiration><Date>2030-01-01T12:00:00Z</Date></Expiration>";
     put(&rule(&format!("{filter}{noon}")), 400, "InvalidArgument").await;
-    let both = DAYS.replace("</Days>", "</Days><Date>2030-01-01</Date>");
-    put(&rule(&format!("{filter}{both}")), 400, "MalformedXML").await;
-    let two = "<Filter><Prefix>a</Prefix><Tag><Key>k</Key><Value>v</Value></Tag></Filter>";
-    put(&rule(&format!("{two}{DAYS}")), 400, "MalformedXML").await;
+    let days_and_date = DAYS.replace("</Days>", "</Days><Date>2030-01-01</Date>");
+    put(&rule(&format!("{filter}{days_and_date}")), 400, "MalformedXML").await;
+    let ambiguous_filter =
+        "<Filter><Prefix>a</Prefix><Tag><Key>k</Key><Value>v</Value></Tag></Filter>";
+    put(&rule(&format!("{ambiguous_filter}{DAYS}")), 400, "MalformedXML").await;
     let class = "<Transition><Days>1</Days><StorageClass>GLACIER</StorageClass></Transition>";
     put(&rule(&format!("{filter}{class}")), 501, "NotImplemented").await;
     let id = format!("<ID>{}</ID>", "i".repeat(256));

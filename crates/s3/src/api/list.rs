@@ -105,8 +105,8 @@ pub fn initial_batch_size(delimiter: &str) -> usize {
 /// Returns a key's common prefix: up to and including the first delimiter after `prefix`.
 pub fn common_prefix<'a>(key: &'a str, prefix: &str, delimiter: &str) -> Option<&'a str> {
     let rest = key.strip_prefix(prefix).filter(|_| !delimiter.is_empty())?;
-    let at = rest.find(delimiter)?;
-    Some(&key[..prefix.len() + at + delimiter.len()])
+    let index = rest.find(delimiter)?;
+    Some(&key[..prefix.len() + index + delimiter.len()])
 }
 
 /// Returns whether the client wants URL-encoded keys, since XML cannot carry all characters.
@@ -132,8 +132,8 @@ pub async fn list_objects(call: &S3Request) -> S3Result<Response<Body>> {
             return Err(S3Error::bad_request("InvalidArgument", message));
         }
     };
-    let url = wants_url_encoding(call)?;
-    let encode_key = |text: &str| if url { encode_path(text) } else { text.to_owned() };
+    let url_encode = wants_url_encoding(call)?;
+    let encode_key = |text: &str| if url_encode { encode_path(text) } else { text.to_owned() };
     let (prefix, delimiter, token) = (get("prefix"), get("delimiter"), get("continuation-token"));
     let limit = call.query.number("max-keys", PAGE_MAX)?;
     let start = match (is_v2, token) {
@@ -160,7 +160,7 @@ pub async fn list_objects(call: &S3Request) -> S3Result<Response<Body>> {
     if !delimiter.is_empty() {
         xml.text("Delimiter", &encode_key(delimiter));
     }
-    if url {
+    if url_encode {
         xml.text("EncodingType", "url");
     }
     xml.value("IsTruncated", page.truncated);

@@ -29,7 +29,8 @@ struct PieceHolders {
     /// The holders of replicas or data shards, but not of parity.
     nodes: Vec<String>,
     /// The number of data shards; 1 for replicas.
-    parts: u64,
+    #[serde(rename = "parts")]
+    data_shards: u64,
 }
 
 impl ObjectHolders {
@@ -38,10 +39,15 @@ impl ObjectHolders {
     pub fn in_range(&self, from: u64, to: u64) -> impl Iterator<Item = (&str, u64)> {
         let mut end = 0_u64;
         self.0.iter().flat_map(move |piece| {
-            let begin = end;
+            let start = end;
             end = end.saturating_add(piece.bytes);
-            let per_part = to.min(end).saturating_sub(from.max(begin)) / piece.parts.max(1);
-            piece.nodes.iter().filter(move |_| per_part > 0).map(move |node| (&**node, per_part))
+            let bytes_per_shard =
+                to.min(end).saturating_sub(from.max(start)) / piece.data_shards.max(1);
+            piece
+                .nodes
+                .iter()
+                .filter(move |_| bytes_per_shard > 0)
+                .map(move |node| (&**node, bytes_per_shard))
         })
     }
 }
@@ -73,11 +79,11 @@ async fn object_holders(call: &S3Request) -> S3Result<ObjectHolders> {
         let record = call.ctx.keys.get(keys::blob(blob)).await?;
         let record = record.map(|pair| keys::decode::<BlobRecord>(&pair)).transpose()?;
         let (mut nodes, data_shards) =
-            record.map_or((Vec::new(), 1), |blob| (blob.nodes, blob.data));
+            record.map_or((Vec::new(), 1), |blob| (blob.nodes, blob.data_shards));
         if data_shards > 1 {
             nodes.truncate(data_shards);
         }
-        pieces.push(PieceHolders { bytes, nodes, parts: data_shards as u64 });
+        pieces.push(PieceHolders { bytes, nodes, data_shards: data_shards as u64 });
     }
     Ok(ObjectHolders(pieces))
 }
@@ -91,12 +97,12 @@ mod tests {
         let piece = |nodes: [&str; 2], data_shards| PieceHolders {
             bytes: 100,
             nodes: nodes.map(String::from).into(),
-            parts: data_shards,
+            data_shards,
         };
         let holders = ObjectHolders(vec![piece(["a", "b"], 1), piece(["b", "c"], 2)]);
-        let of = |from, to| holders.in_range(from, to).collect::<Vec<_>>();
-        assert_eq!(of(10, 100), [("a", 90), ("b", 90)]);
-        assert_eq!(of(90, u64::MAX), [("a", 10), ("b", 10), ("b", 50), ("c", 50)]);
-        assert_eq!(of(200, 300), []);
+        let bytes_in_range = |from, to| holders.in_range(from, to).collect::<Vec<_>>();
+        assert_eq!(bytes_in_range(10, 100), [("a", 90), ("b", 90)]);
+        assert_eq!(bytes_in_range(90, u64::MAX), [("a", 10), ("b", 10), ("b", 50), ("c", 50)]);
+        assert_eq!(bytes_in_range(200, 300), []);
     }
 }

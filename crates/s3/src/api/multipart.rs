@@ -3,7 +3,7 @@
 use crate::access;
 use crate::api::bucket_config::no_content;
 use crate::api::checksum::{self, ChecksumAlgorithm, DeclaredChecksum, checksum_type};
-use crate::api::encryption::{self, CUSTOMER};
+use crate::api::encryption::{self, CUSTOMER_KEY_PREFIX};
 use crate::api::list::{ListEntry, ListScan, wants_url_encoding};
 use crate::api::objects::{
     reject_unsupported, set, set_checksums, set_upload_version, store_body, stored_headers,
@@ -91,7 +91,7 @@ pub async fn create(call: &S3Request) -> S3Result<Response<Body>> {
     let upload = UploadRecord {
         started,
         headers,
-        sum,
+        checksum: sum,
         tags,
         lock: locked,
         owner,
@@ -141,7 +141,11 @@ pub async fn upload_part(
     verified: VerifiedSignature,
 ) -> S3Result<Response<Body>> {
     let found = find_upload(call).await.and_then(|(number, upload)| {
-        Ok((number, encryption::unlock(call, upload.encryption.as_ref(), CUSTOMER)?, upload))
+        Ok((
+            number,
+            encryption::unlock(call, upload.encryption.as_ref(), CUSTOMER_KEY_PREFIX)?,
+            upload,
+        ))
     });
     let (number, key, upload) = match found {
         Ok(found) => found,
@@ -150,9 +154,9 @@ pub async fn upload_part(
             return Err(error);
         }
     };
-    let sum_algorithm = upload.sum.map(|(algorithm, _)| algorithm);
+    let sum_algorithm = upload.checksum.map(|(algorithm, _)| algorithm);
     let payload = Payload::new(body, &call.head.headers, verified, sum_algorithm)?;
-    let labelling = S3Request {
+    let part_call = S3Request {
         ctx: call.ctx.for_part(upload_id(call), number),
         head: call.head.clone(),
         query: call.query.clone(),
@@ -160,7 +164,7 @@ pub async fn upload_part(
         key: call.key.clone(),
         requester: call.requester.clone(),
     };
-    let (written, sums) = store_body(&labelling, payload, key.as_ref()).await?;
+    let (written, sums) = store_body(&part_call, payload, key.as_ref()).await?;
     let part = record_part(call, number, written, &sums).await?;
     let mut response = Response::new(Body::empty());
     let head = ObjectMeta { etag: part.etag, sums: part.sums, ..ObjectMeta::default() };
@@ -255,13 +259,13 @@ fn select_parts(
     let mut parts: Vec<PartRecord> = Vec::new();
     for (number, element) in numbers.into_iter().zip(&listed) {
         let etag = element.get("ETag").unwrap_or_default().trim_matches('"');
-        let wrong = |part: &PartRecord| {
-            let other = |(algorithm, sum): (&ChecksumAlgorithm, &String)| {
+        let is_mismatch = |part: &PartRecord| {
+            let sum_differs = |(algorithm, sum): (&ChecksumAlgorithm, &String)| {
                 element.get(&algorithm.element()).is_some_and(|claimed| claimed != sum)
             };
-            part.etag != etag || part.sums.iter().any(other)
+            part.etag != etag || part.sums.iter().any(sum_differs)
         };
-        let Some(part) = uploaded.remove(&number).filter(|part| !wrong(part)) else {
+        let Some(part) = uploaded.remove(&number).filter(|part| !is_mismatch(part)) else {
             let message =
                 format!("Part {number} was not uploaded, or its ETag or checksum does not match.");
             return Err(S3Error::bad_request("InvalidPart", message));
@@ -305,24 +309,24 @@ fn combine_checksums(
 fn verify_checksum(
     parts: &[PartRecord],
     algorithm: ChecksumAlgorithm,
-    text: &str,
-    made: Option<(ChecksumAlgorithm, bool)>,
+    claimed: &str,
+    upload_checksum: Option<(ChecksumAlgorithm, bool)>,
 ) -> S3Result<()> {
-    let full_object = match made {
-        Some((of, full_object)) if of == algorithm => full_object,
-        _ => !text.contains('-'),
+    let full_object = match upload_checksum {
+        Some((upload_algorithm, full_object)) if upload_algorithm == algorithm => full_object,
+        _ => !claimed.contains('-'),
     };
     let Some(sum) = combine_checksums(parts, algorithm, full_object) else {
         let name = algorithm.name();
         let message = format!(
-            "The object's {name} cannot be checked, since its parts have none: create the upload with \
-             x-amz-checksum-algorithm: {name}."
+            "The object's {name} cannot be verified, because its parts do not have \
+             that checksum: create the upload with x-amz-checksum-algorithm: {name}."
         );
         return Err(S3Error::bad_request("InvalidRequest", message));
     };
     // The part count suffix is optional.
-    if sum != text && sum.split_once('-').is_none_or(|(sum, _)| sum != text) {
-        let message = format!("The object's {} is {sum}, not {text}.", algorithm.name());
+    if sum != claimed && sum.split_once('-').is_none_or(|(sum, _)| sum != claimed) {
+        let message = format!("The object's {} is {sum}, not {claimed}.", algorithm.name());
         return Err(S3Error::bad_request("BadDigest", message));
     }
     Ok(())
@@ -335,7 +339,7 @@ pub async fn complete(
     verified: VerifiedSignature,
 ) -> S3Result<Response<Body>> {
     // A checksum in the headers is the object's, not the body's.
-    let claim = checksum::declared(&call.head.headers)?;
+    let claim = checksum::from_headers(&call.head.headers)?;
     let mut headers = call.head.headers.clone();
     ChecksumAlgorithm::ALL.iter().for_each(|algorithm| drop(headers.remove(algorithm.header())));
     let body = Payload::new(body, &headers, verified, None)?.read_all(MAX_COMPLETE_BYTES).await?;
@@ -346,7 +350,7 @@ pub async fn complete(
             return match find_object(&call.ctx, &call.bucket, &call.key).await? {
                 Some((head, _)) if head.upload == upload_id(call) => {
                     let version =
-                        Some(head.version().to_owned()).filter(|_| !head.place.is_empty());
+                        Some(head.version().to_owned()).filter(|_| !head.position.is_empty());
                     Ok(complete_response(
                         call,
                         &head,
@@ -378,9 +382,9 @@ pub async fn complete(
         return Err(S3Error::bad_request("InvalidRequest", message));
     }
     if let DeclaredChecksum::InHeader(algorithm, text) = &claim {
-        verify_checksum(&parts, *algorithm, text, upload.sum)?;
+        verify_checksum(&parts, *algorithm, text, upload.checksum)?;
     }
-    if let Some((algorithm, full_object)) = upload.sum
+    if let Some((algorithm, full_object)) = upload.checksum
         && let Some(sum) = combine_checksums(&parts, algorithm, full_object)
     {
         head.sums.insert(algorithm, sum);
@@ -390,8 +394,9 @@ pub async fn complete(
     let change = end_upload(upload_key(call), upload_id(call), uploaded.values());
     let conditions = Preconditions::from_headers(&call.head.headers, "");
     let name = (&*call.bucket, &*call.key);
-    let done = commit_write(&call.ctx, name, ObjectWrite::Put(&head), &conditions, &change).await?;
-    Ok(complete_response(call, &head, &done))
+    let result =
+        commit_write(&call.ctx, name, ObjectWrite::Put(&head), &conditions, &change).await?;
+    Ok(complete_response(call, &head, &result))
 }
 
 /// Builds the metadata of the object that these parts form.
@@ -408,24 +413,24 @@ pub fn meta_from_parts(parts: &[PartRecord]) -> ObjectMeta {
 
 /// Returns the change that ends an upload and moves its `unused` parts to the trash.
 pub fn end_upload<'a>(
-    upload: Vec<u8>,
+    record_key: Vec<u8>,
     id: &str,
     unused: impl Iterator<Item = &'a PartRecord>,
 ) -> WriteBatch {
     let mut change = WriteBatch::default();
-    change.conditions.push(key_exists(upload.clone()));
-    change.deletes.push(single_key(upload));
+    change.conditions.push(key_exists(record_key.clone()));
+    change.deletes.push(single_key(record_key));
     change.deletes.push(prefix_range(&keys::parts(id)));
     trash_blobs(&mut change, &unused.filter_map(|part| part.blob).collect::<Vec<_>>());
     change
 }
 
 fn unhex(digits: &str) -> Vec<u8> {
-    let pairs = (0..digits.len()).step_by(2).filter_map(|at| digits.get(at..at + 2));
+    let pairs = (0..digits.len()).step_by(2).filter_map(|pos| digits.get(pos..pos + 2));
     pairs.filter_map(|pair| u8::from_str_radix(pair, 16).ok()).collect()
 }
 
-fn complete_response(call: &S3Request, head: &ObjectMeta, done: &WriteResult) -> Response<Body> {
+fn complete_response(call: &S3Request, head: &ObjectMeta, result: &WriteResult) -> Response<Body> {
     let mut xml = XmlWriter::new("CompleteMultipartUploadResult");
     xml.text("Location", &format!("{}{}", call.origin(), original_path(&call.head)));
     xml.text("Bucket", &call.bucket).text("Key", &call.key);
@@ -434,7 +439,7 @@ fn complete_response(call: &S3Request, head: &ObjectMeta, done: &WriteResult) ->
         xml.text(&algorithm.element(), sum).text("ChecksumType", checksum_type(sum));
     }
     let mut response = xml_response(xml);
-    set_upload_version(response.headers_mut(), done);
+    set_upload_version(response.headers_mut(), result);
     encryption::set_headers(call, head.encryption.as_ref(), response.headers_mut());
     response
 }
@@ -477,7 +482,7 @@ pub async fn list_parts(call: &S3Request) -> S3Result<Response<Body>> {
     xml.owner("Initiator", &upload.owner).owner("Owner", &upload.owner);
     xml.text("StorageClass", "STANDARD").value("PartNumberMarker", marker);
     xml.value("MaxParts", limit).value("IsTruncated", truncated);
-    if let Some((algorithm, full_object)) = upload.sum {
+    if let Some((algorithm, full_object)) = upload.checksum {
         xml.text("ChecksumAlgorithm", algorithm.name());
         xml.text("ChecksumType", checksum_type_name(full_object));
     }
@@ -503,8 +508,8 @@ pub async fn list_parts(call: &S3Request) -> S3Result<Response<Body>> {
 /// ListMultipartUploads.
 pub async fn list_uploads(call: &S3Request) -> S3Result<Response<Body>> {
     let get = |name: &str| call.query.get(name).unwrap_or_default();
-    let url = wants_url_encoding(call)?;
-    let encode_key = |text: &str| if url { encode_path(text) } else { text.to_owned() };
+    let url_encode = wants_url_encoding(call)?;
+    let encode_key = |text: &str| if url_encode { encode_path(text) } else { text.to_owned() };
     require_bucket(&call.ctx, &call.bucket).await?;
     let limit = call.query.number("max-uploads", PAGE_SIZE)?;
     let (prefix, delimiter) = (get("prefix").to_owned(), get("delimiter").to_owned());
@@ -528,7 +533,7 @@ pub async fn list_uploads(call: &S3Request) -> S3Result<Response<Body>> {
     if !get("delimiter").is_empty() {
         xml.text("Delimiter", &encode_key(get("delimiter")));
     }
-    if url {
+    if url_encode {
         xml.text("EncodingType", "url");
     }
     xml.value("MaxUploads", limit).value("IsTruncated", page.truncated);
@@ -600,15 +605,16 @@ mod tests {
             for (number, data) in [(1, &*first), (2, second)] {
                 let path = format!("/b/x?partNumber={number}&uploadId={id}");
                 let (_, head, _) = nodes.request_text("PUT", &path, &[], data).await;
-                let etag = head["etag"].to_str().expect("text");
+                let etag = head["etag"].to_str().unwrap();
                 list +=
                     &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
             }
-            let all = format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>");
+            let complete_body =
+                format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>");
             let path = format!("/b/x?uploadId={id}");
             let complete = async |name: &str, value: &str| {
                 let (status, _, message) =
-                    nodes.request_text("POST", &path, &[(name, value)], &all).await;
+                    nodes.request_text("POST", &path, &[(name, value)], &complete_body).await;
                 (status, element_text(&message, "Code").to_owned())
             };
             let error = |code: &str| (400, code.to_owned());
@@ -616,17 +622,17 @@ mod tests {
             assert_eq!(complete("x-amz-mp-object-size", "7").await, error("InvalidRequest"));
             let (kind, full_object) =
                 (ChecksumAlgorithm::Crc64Nvme, [first.as_bytes(), second.as_bytes()].concat());
-            let wrong = encode(&kind.compute(b"other"));
+            let wrong_checksum = encode(&kind.compute(b"other"));
             let sha = ChecksumAlgorithm::Sha256;
             let unknown = complete(&sha.header(), &encode(&sha.compute(&full_object))).await;
             assert_eq!(unknown, error("InvalidRequest"));
             let code = if algorithm.is_some() { "BadDigest" } else { "InvalidRequest" };
-            assert_eq!(complete(&kind.header(), &wrong).await, error(code));
-            let good = match algorithm {
+            assert_eq!(complete(&kind.header(), &wrong_checksum).await, error(code));
+            let response = match algorithm {
                 Some(_) => complete(&kind.header(), &encode(&kind.compute(&full_object))).await,
                 None => complete("x-amz-mp-object-size", &size).await,
             };
-            assert_eq!(good, (200, String::new()));
+            assert_eq!(response, (200, String::new()));
         }
     }
 }

@@ -86,12 +86,12 @@ pub fn from_headers(headers: &HeaderMap, bucket: &BucketRecord) -> S3Result<Lock
 }
 
 fn parse_retention(mode: &str, until: &str) -> Result<Retention, String> {
-    let read = RetentionMode::parse(mode)
+    let parsed_mode = RetentionMode::parse(mode)
         .ok_or(format!("The mode is {mode:?}, not GOVERNANCE or COMPLIANCE."));
-    let at = time::parse_iso(until)
+    let until_ms = time::parse_iso(until)
         .ok_or(format!("Invalid date {until:?}: expected the form 2030-01-31T00:00:00Z."))?;
-    if at > time::now() {
-        Ok(Retention { mode: read?, until: at })
+    if until_ms > time::now() {
+        Ok(Retention { mode: parsed_mode?, until: until_ms })
     } else {
         Err(format!("{until} is not in the future."))
     }
@@ -157,14 +157,14 @@ pub async fn put_config(
     let default = match request.child("Rule") {
         None => None,
         Some(rule) => {
-            let of_new = rule.child("DefaultRetention");
+            let default_retention = rule.child("DefaultRetention");
             Some(parse_default_retention(
-                of_new.ok_or_else(|| malformed("The Rule has no DefaultRetention."))?,
+                default_retention.ok_or_else(|| malformed("The Rule has no DefaultRetention."))?,
             )?)
         }
     };
     let set = |bucket: &mut BucketRecord| {
-        if bucket.versions != Some(VersioningState::Enabled) {
+        if bucket.versioning != Some(VersioningState::Enabled) {
             let message = "Object lock requires versioning to be enabled.";
             return Err(S3Error::new(StatusCode::CONFLICT, "InvalidBucketState", message));
         }
@@ -187,7 +187,10 @@ fn parse_default_retention(element: &Element) -> S3Result<(RetentionMode, Retent
     let number = text.parse::<i64>().map_err(|_| malformed("Days or Years must be a number."))?;
     let number = u32::try_from(number).ok().filter(|number| (1..=limit).contains(number));
     let number = number.ok_or_else(|| {
-        S3Error::bad_request("InvalidRetentionPeriod", format!("{text} is not from 1 to {limit}."))
+        S3Error::bad_request(
+            "InvalidRetentionPeriod",
+            format!("The retention period {text} must be from 1 to {limit}."),
+        )
     })?;
     let period = if limit == DAYS_MAX {
         RetentionPeriod::Days(number)
@@ -225,7 +228,7 @@ pub async fn put_retention(call: &S3Request, request: &Element) -> S3Result<Resp
             Some(new.map_err(|message| S3Error::bad_request("InvalidArgument", message))?)
         }
         _ => {
-            let message = "There must be a Mode, GOVERNANCE or COMPLIANCE, and a RetainUntilDate.";
+            let message = "A Mode (GOVERNANCE or COMPLIANCE) and a RetainUntilDate are required.";
             return Err(S3Error::bad_request("MalformedXML", message));
         }
     };
@@ -245,8 +248,8 @@ pub async fn put_retention(call: &S3Request, request: &Element) -> S3Result<Resp
     update_version(call, set).await
 }
 
-fn not_configured(call: &S3Request, what: &str) -> S3Error {
-    let message = format!("The object {:?} has no {what}.", call.key);
+fn not_configured(call: &S3Request, subject: &str) -> S3Error {
+    let message = format!("The object {:?} has no {subject}.", call.key);
     S3Error::new(StatusCode::NOT_FOUND, "NoSuchObjectLockConfiguration", message)
 }
 

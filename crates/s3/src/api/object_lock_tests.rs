@@ -11,8 +11,8 @@ fn until(mode: &str, ms: u64) -> String {
 }
 
 fn configuration(rule: &str) -> String {
-    let on = "<ObjectLockEnabled>Enabled</ObjectLockEnabled>";
-    format!("<ObjectLockConfiguration>{on}{rule}</ObjectLockConfiguration>")
+    let enabled = "<ObjectLockEnabled>Enabled</ObjectLockEnabled>";
+    format!("<ObjectLockConfiguration>{enabled}{rule}</ObjectLockConfiguration>")
 }
 
 fn default(rule: &str) -> String {
@@ -23,7 +23,7 @@ fn default(rule: &str) -> String {
 async fn put(nodes: &TestCluster, path: &str, headers: &[(&str, &str)]) -> String {
     let (status, head, reply) = nodes.request_text("PUT", path, headers, "data").await;
     assert_eq!(status, 200, "{reply}");
-    head["x-amz-version-id"].to_str().expect("text").to_owned()
+    head["x-amz-version-id"].to_str().unwrap().to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -32,10 +32,10 @@ async fn retention_prevents_deletion() {
     let locks = [("x-amz-bucket-object-lock-enabled", "true")];
     assert_eq!(nodes.request_text("PUT", "/locked", &locks, "").await.0, 200);
     let version = put(&nodes, "/locked/x", &[]).await;
-    let one = format!("/locked/x?versionId={version}");
+    let version_path = format!("/locked/x?versionId={version}");
     let retention = format!("/locked/x?retention=&versionId={version}");
     let passes = [("x-amz-bypass-governance-retention", "true")];
-    let long = until("GOVERNANCE", 2 * HOUR);
+    let long_retention = until("GOVERNANCE", 2 * HOUR);
     nodes
         .assert_responses(&[
             ("GET", &retention, "", 404, "NoSuchObjectLockConfiguration"),
@@ -47,17 +47,17 @@ async fn retention_prevents_deletion() {
                 "MalformedXML",
             ),
             ("PUT", &retention, &until("NONE", HOUR), 400, "MalformedXML"),
-            ("PUT", &retention, &long.replace("20", "19"), 400, "InvalidArgument"),
+            ("PUT", &retention, &long_retention.replace("20", "19"), 400, "InvalidArgument"),
             ("PUT", &retention, &until("GOVERNANCE", HOUR), 200, ""),
-            ("PUT", &retention, &long, 200, ""),
+            ("PUT", &retention, &long_retention, 200, ""),
             ("GET", &retention, "", 200, "<Mode>GOVERNANCE</Mode>"),
             ("PUT", &retention, &until("GOVERNANCE", HOUR), 403, "AccessDenied"),
             ("PUT", &retention, &until("COMPLIANCE", 3 * HOUR), 403, "AccessDenied"),
             ("PUT", &retention, "<Retention/>", 403, "AccessDenied"),
-            ("DELETE", &one, "", 403, "is locked until"),
+            ("DELETE", &version_path, "", 403, "is locked until"),
             // This adds a delete marker and removes nothing.
             ("DELETE", "/locked/x", "", 204, ""),
-            ("GET", &one, "", 200, "data"),
+            ("GET", &version_path, "", 200, "data"),
             (
                 "PUT",
                 "/locked?versioning=",
@@ -67,7 +67,7 @@ async fn retention_prevents_deletion() {
             ),
         ])
         .await;
-    let (_, head, _) = nodes.request_text("HEAD", &one, &[], "").await;
+    let (_, head, _) = nodes.request_text("HEAD", &version_path, &[], "").await;
     assert!(
         head[MODE_HEADER] == "GOVERNANCE"
             && head.contains_key(RETAIN_UNTIL_HEADER)
@@ -80,7 +80,7 @@ async fn retention_prevents_deletion() {
 
     let strict = until("COMPLIANCE", HOUR);
     assert_eq!(nodes.request_text("PUT", &retention, &passes, &strict).await.0, 200);
-    assert_eq!(nodes.request_text("DELETE", &one, &passes, "").await.0, 403);
+    assert_eq!(nodes.request_text("DELETE", &version_path, &passes, "").await.0, 403);
     assert_eq!(nodes.request_text("PUT", &retention, &passes, "<Retention/>").await.0, 403);
 }
 
@@ -92,8 +92,8 @@ async fn legal_hold_and_lock_headers_prevent_deletion() {
     let passes = [("x-amz-bypass-governance-retention", "true")];
     // A legal hold protects a version until it is lifted.
     let version = put(&nodes, "/locked/y", &[(LEGAL_HOLD_HEADER, "ON")]).await;
-    let one = format!("/locked/y?versionId={version}");
-    assert_eq!(nodes.request_text("DELETE", &one, &passes, "").await.0, 403);
+    let version_path = format!("/locked/y?versionId={version}");
+    assert_eq!(nodes.request_text("DELETE", &version_path, &passes, "").await.0, 403);
     nodes
         .assert_responses(&[
             ("GET", "/locked/y?legal-hold=", "", 200, "<Status>ON</Status>"),
@@ -106,16 +106,16 @@ async fn legal_hold_and_lock_headers_prevent_deletion() {
                 "",
             ),
             ("GET", "/locked/y?legal-hold=", "", 200, "<Status>OFF</Status>"),
-            ("DELETE", &one, "", 204, ""),
+            ("DELETE", &version_path, "", 204, ""),
         ])
         .await;
     let date = time::iso(time::now() + HOUR);
     let version =
         put(&nodes, "/locked/z", &[(MODE_HEADER, "GOVERNANCE"), (RETAIN_UNTIL_HEADER, &date)])
             .await;
-    let one = format!("/locked/z?versionId={version}");
-    assert_eq!(nodes.request_text("DELETE", &one, &[], "").await.0, 403);
-    assert_eq!(nodes.request_text("DELETE", &one, &passes, "").await.0, 204);
+    let version_path = format!("/locked/z?versionId={version}");
+    assert_eq!(nodes.request_text("DELETE", &version_path, &[], "").await.0, 403);
+    assert_eq!(nodes.request_text("DELETE", &version_path, &passes, "").await.0, 204);
     for headers in [
         &[(MODE_HEADER, "GOVERNANCE")][..],
         &[(MODE_HEADER, "X"), (RETAIN_UNTIL_HEADER, &date)],
@@ -129,13 +129,14 @@ async fn legal_hold_and_lock_headers_prevent_deletion() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn default_retention_applies_to_new_versions() {
     let nodes = TestCluster::start().await;
-    let on = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    let enable_versioning =
+        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let days = default("<Mode>COMPLIANCE</Mode><Days>1</Days>");
     nodes
         .assert_responses(&[
             ("GET", "/b?object-lock=", "", 404, "ObjectLockConfigurationNotFoundError"),
             ("PUT", "/b?object-lock=", &days, 409, "InvalidBucketState"),
-            ("PUT", "/b?versioning=", on, 200, ""),
+            ("PUT", "/b?versioning=", enable_versioning, 200, ""),
             ("PUT", "/b/x", "data", 200, ""),
             ("PUT", "/b/x?retention=", &until("GOVERNANCE", HOUR), 400, "InvalidRequest"),
             ("GET", "/b/x?legal-hold=", "", 400, "InvalidRequest"),
@@ -161,7 +162,7 @@ async fn default_retention_applies_to_new_versions() {
         nodes.request_text("PUT", "/b/y", &[(LEGAL_HOLD_HEADER, "ON")], "data").await;
     assert_eq!(status, 200, "{reply}");
     let (_, head, _) = nodes.request_text("HEAD", "/b/y", &[], "").await;
-    let until = head[RETAIN_UNTIL_HEADER].to_str().ok().and_then(time::parse_iso).expect("a time");
+    let until = head[RETAIN_UNTIL_HEADER].to_str().ok().and_then(time::parse_iso).unwrap();
     assert!(until.abs_diff(time::now() + DAY_MS) < 60_000 && head[MODE_HEADER] == "COMPLIANCE");
     // Existing objects get no retention.
     let (_, head, _) = nodes.request_text("HEAD", "/b/x", &[], "").await;

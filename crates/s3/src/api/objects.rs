@@ -2,7 +2,7 @@
 
 use crate::access;
 use crate::api::checksum;
-use crate::api::encryption::{self, CUSTOMER, Unlocked};
+use crate::api::encryption::{self, CUSTOMER_KEY_PREFIX, Unlocked};
 use crate::api::payload::{BodyChecksums, Payload};
 use crate::api::preconditions::{Preconditions, parse_range};
 use crate::api::router::S3Request;
@@ -103,16 +103,16 @@ pub async fn store_body(
             return Err(S3Error::bad_request("EntityTooLarge", message));
         }
         let (name, size) = ((&*call.bucket, &*call.key), payload.remaining());
-        let begin = || BlobWriter::begin(&call.ctx, name, size, key);
+        let begin_blob = || BlobWriter::begin(&call.ctx, name, size, key);
         // Without a known length, wait for data before creating a blob: a form's file may be empty.
         let mut writer = match payload.remaining() {
             None | Some(0) => None,
-            Some(_) => Some(begin().await?),
+            Some(_) => Some(begin_blob().await?),
         };
         while let Some(data) = payload.next().await? {
             let writer = match &mut writer {
                 Some(writer) => writer,
-                None => writer.insert(begin().await?),
+                None => writer.insert(begin_blob().await?),
             };
             writer.write(data).await?;
         }
@@ -146,17 +146,17 @@ pub async fn commit_blob(
 ) -> S3Result<WriteResult> {
     let mut change = WriteBatch::default();
     let recorded = written.as_ref().map_or(Ok(()), |written| written.add_to(&mut change));
-    let done = match recorded {
+    let result = match recorded {
         Ok(()) => commit_write(ctx, name, ObjectWrite::Put(head), conditions, &change).await,
         Err(error) => Err(error),
     };
     // After a server error, the commit may still have succeeded.
-    if let (Err(error), Some(written)) = (&done, written)
+    if let (Err(error), Some(written)) = (&result, written)
         && error.status.is_client_error()
     {
         written.discard(ctx);
     }
-    done
+    result
 }
 
 /// PutObject.
@@ -233,18 +233,18 @@ pub fn set(headers: &mut HeaderMap, name: impl IntoHeaderName, value: &str) {
 }
 
 /// Sets an upload's version ID header. As in S3, it is omitted while versioning is suspended.
-pub fn set_upload_version(headers: &mut HeaderMap, done: &WriteResult) {
-    if done.version.as_deref() != Some(crate::metadata::versioning::NULL_VERSION) {
-        set_version(headers, done);
+pub fn set_upload_version(headers: &mut HeaderMap, result: &WriteResult) {
+    if result.version.as_deref() != Some(crate::metadata::versioning::NULL_VERSION) {
+        set_version(headers, result);
     }
 }
 
 /// Sets the headers for the version that a write created or deleted.
-pub fn set_version(headers: &mut HeaderMap, done: &WriteResult) {
-    if let Some(version) = &done.version {
+pub fn set_version(headers: &mut HeaderMap, result: &WriteResult) {
+    if let Some(version) = &result.version {
         set(headers, "x-amz-version-id", version);
     }
-    if done.delete_marker {
+    if result.delete_marker {
         set(headers, "x-amz-delete-marker", "true");
     }
 }
@@ -270,7 +270,8 @@ fn requested_range(call: &S3Request, head: &ObjectMeta) -> S3Result<Option<(u64,
         let sizes = head.piece_sizes();
         let part = number.and_then(|number| sizes.get(number - 1).map(|size| (number, size)));
         let Some((number, size)) = part else {
-            let message = format!("The object has {} parts.", head.pieces.len());
+            let message =
+                format!("Invalid part number: the object has {} parts.", head.pieces.len());
             let status = StatusCode::RANGE_NOT_SATISFIABLE;
             return Err(S3Error::new(status, "InvalidPartNumber", message));
         };
@@ -278,9 +279,9 @@ fn requested_range(call: &S3Request, head: &ObjectMeta) -> S3Result<Option<(u64,
         return Ok(Some((from, from + size)));
     }
     // If `If-Range` does not match, return the whole object.
-    let same = |tag: &str| tag.trim_matches('"') == head.etag;
+    let matches_etag = |tag: &str| tag.trim_matches('"') == head.etag;
     match (call.header("range"), call.header("if-range")) {
-        (Some(text), tag) if tag.is_none_or(same) => parse_range(text, head.size),
+        (Some(text), tag) if tag.is_none_or(matches_etag) => parse_range(text, head.size),
         _ => Ok(None),
     }
 }
@@ -290,11 +291,11 @@ pub async fn get(call: &S3Request, with_body: bool) -> S3Result<Response<Body>> 
     encryption::reject_on_read(call)?;
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
     let head = require_version(&call.ctx, &call.bucket, &call.key, call.version()).await?.head;
-    let key = encryption::unlock(call, head.encryption.as_ref(), CUSTOMER)?;
+    let key = encryption::unlock(call, head.encryption.as_ref(), CUSTOMER_KEY_PREFIX)?;
     let mut response = Response::new(Body::empty());
     let headers = response.headers_mut();
     encryption::set_headers(call, head.encryption.as_ref(), headers);
-    if bucket.versions.is_some() {
+    if bucket.versioning.is_some() {
         set(headers, "x-amz-version-id", head.version());
     }
     set(headers, ETAG, &format!("\"{}\"", head.etag));
@@ -308,8 +309,8 @@ pub async fn get(call: &S3Request, with_body: bool) -> S3Result<Response<Body>> 
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         return Ok(response);
     }
-    let part = requested_range(call, &head)?;
-    let (from, to) = part.unwrap_or((0, head.size));
+    let range = requested_range(call, &head)?;
+    let (from, to) = range.unwrap_or((0, head.size));
     set(headers, ACCEPT_RANGES, "bytes");
     set(headers, CONTENT_TYPE, "binary/octet-stream");
     for (name, value) in &head.headers {
@@ -323,7 +324,7 @@ pub async fn get(call: &S3Request, with_body: bool) -> S3Result<Response<Body>> 
         }
     }
     if call.header("x-amz-checksum-mode").is_some_and(|mode| mode.eq_ignore_ascii_case("enabled"))
-        && part.is_none()
+        && range.is_none()
     {
         set_checksums(headers, &head);
     }
@@ -339,7 +340,7 @@ pub async fn get(call: &S3Request, with_body: bool) -> S3Result<Response<Body>> 
         set(headers, "x-amz-mp-parts-count", &head.pieces.len().to_string());
     }
     set(headers, CONTENT_LENGTH, &(to - from).to_string());
-    if part.is_some() {
+    if range.is_some() {
         set(headers, CONTENT_RANGE, &format!("bytes {from}-{}/{}", to.max(1) - 1, head.size));
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
     }
@@ -362,9 +363,9 @@ pub async fn delete(call: &S3Request) -> S3Result<Response<Body>> {
     let write = call.version().map(|version| ObjectWrite::DeleteVersion { version, bypass });
     let write = write.unwrap_or(ObjectWrite::Delete);
     let name = (&*call.bucket, &*call.key);
-    let done = commit_write(&call.ctx, name, write, &conditions, &WriteBatch::default()).await?;
+    let result = commit_write(&call.ctx, name, write, &conditions, &WriteBatch::default()).await?;
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
-    set_version(response.headers_mut(), &done);
+    set_version(response.headers_mut(), &result);
     Ok(response)
 }

@@ -51,19 +51,23 @@ pub struct BodyChecksums {
 }
 
 impl Payload {
-    /// Wraps a request body. `wanted` is a checksum to compute even if the client does not send it.
+    /// Wraps a request body. `requested` is a checksum to compute even if the client does not send
+    /// it.
     pub fn new(
         body: Incoming,
         headers: &HeaderMap,
         verified: VerifiedSignature,
-        wanted: Option<ChecksumAlgorithm>,
+        requested: Option<ChecksumAlgorithm>,
     ) -> S3Result<Payload> {
         let encoded = matches!(verified.mode, PayloadMode::Chunked { .. });
-        let length = if encoded { "x-amz-decoded-content-length" } else { CONTENT_LENGTH.as_str() };
-        let remaining = headers.get(length).and_then(|length| length.to_str().ok()?.parse().ok());
+        let length_header =
+            if encoded { "x-amz-decoded-content-length" } else { CONTENT_LENGTH.as_str() };
+        let remaining = headers
+            .get(length_header)
+            .and_then(|length_header| length_header.to_str().ok()?.parse().ok());
         let remaining = remaining.or((!encoded && body.is_end_stream()).then_some(0));
         let remaining = remaining.ok_or_else(|| {
-            let message = format!("The header {length} is missing or not a number.");
+            let message = format!("The header {length_header} is missing or not a number.");
             S3Error::new(StatusCode::LENGTH_REQUIRED, "MissingContentLength", message)
         })?;
         let md5_claimed = match headers.get("content-md5") {
@@ -76,12 +80,12 @@ impl Payload {
                 })?)
             }
         };
-        let claim = checksum::declared(headers)?;
+        let claim = checksum::from_headers(headers)?;
         let claimed = match claim {
             DeclaredChecksum::Absent => None,
             DeclaredChecksum::InHeader(kind, _) | DeclaredChecksum::InTrailer(kind) => Some(kind),
         };
-        let kinds = claimed.into_iter().chain(wanted.filter(|kind| Some(*kind) != claimed));
+        let kinds = claimed.into_iter().chain(requested.filter(|kind| Some(*kind) != claimed));
         let (mut framing, mut sha256) = (Framing::Plain, None);
         match verified.mode {
             PayloadMode::Unsigned => {}
@@ -112,7 +116,7 @@ impl Payload {
         body: Incoming,
         headers: &HeaderMap,
         limit: u64,
-        wanted: Option<ChecksumAlgorithm>,
+        requested: Option<ChecksumAlgorithm>,
     ) -> Payload {
         Payload {
             body,
@@ -122,29 +126,29 @@ impl Payload {
             md5: EtagHasher::new(),
             md5_claimed: None,
             claim: DeclaredChecksum::Absent,
-            hashers: wanted.into_iter().map(ChecksumHasher::new).collect(),
+            hashers: requested.into_iter().map(ChecksumHasher::new).collect(),
             expects_continue: headers.contains_key(EXPECT),
             ended: false,
         }
     }
 
-    /// Wraps a form's file. `headers` come from the form's fields, and `length` is the allowed size
-    /// range.
+    /// Wraps a form's file. `headers` come from the form's fields, and `size_range` is the allowed
+    /// range of file sizes.
     pub fn from_form(
         body: Incoming,
         headers: &HeaderMap,
         file: FormFileDecoder,
-        length: (u64, u64),
+        size_range: (u64, u64),
     ) -> S3Result<Payload> {
-        let claim = checksum::declared(headers)?;
+        let claim = checksum::from_headers(headers)?;
         let claimed = match claim {
             DeclaredChecksum::Absent => None,
             DeclaredChecksum::InHeader(kind, _) | DeclaredChecksum::InTrailer(kind) => Some(kind),
         };
         Ok(Payload {
             body,
-            remaining: length.1,
-            framing: Framing::Form(file, length),
+            remaining: size_range.1,
+            framing: Framing::Form(file, size_range),
             sha256: None,
             md5: EtagHasher::new(),
             md5_claimed: None,
@@ -173,7 +177,7 @@ impl Payload {
                 Framing::Plain | Framing::Unsized => None,
             };
             if let Some(data) = decoded {
-                return self.account(data).await.map(Some);
+                return self.count_and_hash(data).await.map(Some);
             }
             if self.ended {
                 return Ok(None);
@@ -186,7 +190,9 @@ impl Payload {
                 Framing::Chunks(chunks) => chunks.feed(&data)?,
                 Framing::Form(file, _) => file.feed(&data)?,
                 Framing::Plain | Framing::Unsized if data.is_empty() => {}
-                Framing::Plain | Framing::Unsized => return self.account(data).await.map(Some),
+                Framing::Plain | Framing::Unsized => {
+                    return self.count_and_hash(data).await.map(Some);
+                }
             }
         }
     }
@@ -215,7 +221,7 @@ impl Payload {
         }
     }
 
-    async fn account(&mut self, data: Bytes) -> S3Result<Bytes> {
+    async fn count_and_hash(&mut self, data: Bytes) -> S3Result<Bytes> {
         let left = self.remaining.checked_sub(data.len() as u64);
         self.remaining = left.ok_or_else(|| match &self.framing {
             Framing::Form(_, (_, limit)) => S3Error::bad_request(
@@ -315,7 +321,7 @@ impl Payload {
     }
 }
 
-/// Drains the unread body of a rejected request, unless the client `expects_continue` for `100 Continue`.
+/// Drains the unread body of a rejected request, unless the client is waiting for `100 Continue`.
 pub async fn drain_rejected(expects_continue: bool, body: Incoming) {
     if !expects_continue {
         drain_body(body).await;

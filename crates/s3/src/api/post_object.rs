@@ -36,12 +36,12 @@ const FILENAME_VARIABLE: &str = "${filename}";
 /// Returns whether a request is a form upload to a bucket.
 pub fn is_form(head: &Parts) -> bool {
     let kind = head.headers.get(CONTENT_TYPE).map(|kind| kind.as_bytes().to_ascii_lowercase());
-    let bucket_alone =
+    let targets_bucket =
         split_path(head.uri.path()).is_ok_and(|(b, key)| !b.is_empty() && key.is_empty());
     head.method == Method::POST
         && kind.is_some_and(|kind| kind.starts_with(b"multipart/form-data"))
         && head.uri.query().unwrap_or_default().is_empty()
-        && bucket_alone
+        && targets_bucket
 }
 
 fn malformed(reason: &str) -> S3Error {
@@ -82,14 +82,14 @@ fn parse_fields(form: &[u8], boundary: &[u8]) -> S3Result<Option<(FormFields, us
     let (boundary, blank) = (Finder::new(boundary), Finder::new(b"\r\n\r\n"));
     // The first boundary has no leading CRLF.
     let first = &boundary.needle()[2..];
-    let mut at = match form.len() < first.len() {
+    let mut offset = match form.len() < first.len() {
         true => return Ok(None),
         false if form.starts_with(first) => first.len(),
-        false => return Err(malformed("it does not begin with the boundary")),
+        false => return Err(malformed("the body does not begin with the boundary")),
     };
     let mut fields = FormFields::default();
     loop {
-        let rest = &form[at..];
+        let rest = &form[offset..];
         if rest.starts_with(b"--") {
             return Err(S3Error::bad_request("InvalidArgument", "The form has no file."));
         }
@@ -102,20 +102,20 @@ fn parse_fields(form: &[u8], boundary: &[u8]) -> S3Result<Option<(FormFields, us
             disposition.ok_or_else(|| malformed("a part has no Content-Disposition"))?.1;
         let name = header_parameter(disposition, "name")
             .ok_or_else(|| malformed("a field has no name"))?;
-        let value = head + blank.needle().len();
+        let value_start = head + blank.needle().len();
         if name.eq_ignore_ascii_case("file") {
             let filename = header_parameter(disposition, "filename").unwrap_or_default();
             // Some browsers send the whole path.
             fields.filename = filename.rsplit(['/', '\\']).next().unwrap_or_default().to_owned();
-            return Ok(Some((fields, at + value)));
+            return Ok(Some((fields, offset + value_start)));
         }
-        let Some(length) = boundary.find(&rest[value..]) else { return Ok(None) };
-        let text = std::str::from_utf8(&rest[value..value + length]);
+        let Some(length) = boundary.find(&rest[value_start..]) else { return Ok(None) };
+        let text = std::str::from_utf8(&rest[value_start..value_start + length]);
         let text = text.map_err(|_| malformed("a field is not UTF-8"))?.to_owned();
         if fields.values.insert(name.to_ascii_lowercase(), text).is_some() {
             return Err(malformed(&format!("duplicate field {name:?}")));
         }
-        at += value + length + boundary.needle().len();
+        offset += value_start + length + boundary.needle().len();
     }
 }
 
@@ -147,10 +147,10 @@ impl FormFileDecoder {
         }
         self.buffer.extend_from_slice(data);
         // Hold back a tail that may be the start of the boundary.
-        let sure = self.buffer.len().saturating_sub(self.boundary.needle().len() - 1);
+        let safe_len = self.buffer.len().saturating_sub(self.boundary.needle().len() - 1);
         let found = self.boundary.find(&self.buffer);
         self.ended = found.is_some();
-        let file = self.buffer.split_to(found.unwrap_or(sure)).freeze();
+        let file = self.buffer.split_to(found.unwrap_or(safe_len)).freeze();
         if !file.is_empty() {
             self.decoded.push_back(file);
         }
@@ -167,7 +167,7 @@ impl FormFileDecoder {
 
     /// Checks that the file is complete.
     pub fn finish(&self) -> S3Result<()> {
-        if self.ended { Ok(()) } else { Err(malformed("it ends within the file")) }
+        if self.ended { Ok(()) } else { Err(malformed("the body ends in the middle of the file")) }
     }
 }
 
@@ -188,7 +188,7 @@ async fn read_fields(body: &mut Incoming, boundary: &[u8]) -> S3Result<(FormFiel
         let frame = frame
             .map_err(|_| S3Error::bad_request("RequestTimeout", "Timed out reading the form."))?;
         let frame =
-            frame.and_then(Result::ok).ok_or_else(|| malformed("it ends before the file"))?;
+            frame.and_then(Result::ok).ok_or_else(|| malformed("the body ends before the file"))?;
         if let Ok(data) = frame.into_data() {
             buffer.extend_from_slice(&data);
         }
@@ -200,11 +200,13 @@ fn fields_to_headers(fields: &BTreeMap<String, String>) -> S3Result<HeaderMap> {
     let mut headers = HeaderMap::new();
     for (name, value) in fields {
         let name = if name == "acl" { "x-amz-acl" } else { name };
-        let is_signature = ["x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-signature"];
-        let is_plain = ["cache-control", "expires"].contains(&name) || name.starts_with("content-");
-        // A form never copies, so a policy must not take it for a copy.
-        let is_dropped = is_signature.contains(&name) || name.starts_with("x-amz-copy-source");
-        if !is_plain && !name.starts_with("x-amz-") || is_dropped {
+        let signature_fields =
+            ["x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-signature"];
+        let is_standard_header =
+            ["cache-control", "expires"].contains(&name) || name.starts_with("content-");
+        // A form upload is never a copy, so a policy must not mistake it for one.
+        let is_dropped = signature_fields.contains(&name) || name.starts_with("x-amz-copy-source");
+        if !is_standard_header && !name.starts_with("x-amz-") || is_dropped {
             continue;
         }
         let pair =
@@ -222,12 +224,12 @@ async fn authenticate_form(
     bucket: &str,
     fields: &mut FormFields,
 ) -> S3Result<(Requester, (u64, u64))> {
-    let name = std::mem::take(&mut fields.filename);
-    let signed = ["policy", "signature", "x-amz-signature"];
+    let filename = std::mem::take(&mut fields.filename);
+    let verbatim_fields = ["policy", "signature", "x-amz-signature"];
     for (_, value) in
-        fields.values.iter_mut().filter(|(field, _)| !signed.contains(&field.as_str()))
+        fields.values.iter_mut().filter(|(field, _)| !verbatim_fields.contains(&field.as_str()))
     {
-        *value = value.replace(FILENAME_VARIABLE, &name);
+        *value = value.replace(FILENAME_VARIABLE, &filename);
     }
     // A form without a policy is anonymous.
     let Some(policy) = fields.values.get("policy") else {
@@ -237,8 +239,9 @@ async fn authenticate_form(
         ctx.resolve_signer(sigv4::claimed_form_key(&fields.values).as_deref()).await?;
     sigv4::verify_form(&fields.values, policy, &access)?;
     let text = checksum::decode(policy);
-    let text =
-        text.ok_or_else(|| S3Error::bad_request("InvalidPolicyDocument", "It is not Base64."))?;
+    let text = text.ok_or_else(|| {
+        S3Error::bad_request("InvalidPolicyDocument", "The policy is not valid Base64.")
+    })?;
     let policy = PostPolicy::parse(&text, time::now())?;
     // The bucket is in the path, and the policy must name it.
     fields.values.insert("bucket".into(), bucket.to_owned());
@@ -286,13 +289,13 @@ pub async fn post(
         }
     };
     // Bucket policies can have conditions on `Referer` and `User-Agent`.
-    let sent = std::mem::replace(&mut head.headers, headers.clone());
+    let original_headers = std::mem::replace(&mut head.headers, headers.clone());
     for name in [HOST, REFERER, USER_AGENT] {
-        head.headers.extend(sent.get(&name).cloned().map(|value| (name, value)));
+        head.headers.extend(original_headers.get(&name).cloned().map(|value| (name, value)));
     }
     head.method = Method::PUT;
     if requester != Requester::Anonymous {
-        head.extensions.insert(Signing::of_form(&fields));
+        head.extensions.insert(Signing::from_form(&fields));
     }
     let call = S3Request { ctx, head, query: Query::default(), bucket, key, requester };
     let location = format!("{}/{}/{}", call.origin(), call.bucket, encode_path(&call.key));
@@ -326,9 +329,9 @@ fn success_response(
     let next = field("success_action_redirect").or(field("redirect"));
     let next = next.filter(|url| url.starts_with("http://") || url.starts_with("https://"));
     if let Some(url) = next {
-        let mark = if url.contains('?') { '&' } else { '?' };
+        let separator = if url.contains('?') { '&' } else { '?' };
         let (bucket, key) = (encode(&call.bucket), encode(&call.key));
-        let url = format!("{url}{mark}bucket={bucket}&key={key}&etag=%22{etag}%22");
+        let url = format!("{url}{separator}bucket={bucket}&key={key}&etag=%22{etag}%22");
         if let Ok(url) = HeaderValue::from_str(&url) {
             let mut response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::SEE_OTHER;

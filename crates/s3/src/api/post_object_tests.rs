@@ -10,13 +10,13 @@ fn form(fields: &[(&str, &str)], file: Option<&str>) -> String {
     let field = |(name, value): &(&str, &str)| {
         format!("--xYz\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n")
     };
-    let mut all: String = fields.iter().map(field).collect();
+    let mut body: String = fields.iter().map(field).collect();
     if let Some(file) = file {
-        all +=
+        body +=
             "--xYz\r\nContent-Disposition: form-data; name=\"file\"; filename=\"C:\\a;b.txt\"\r\n";
-        all += &format!("Content-Type: text/plain\r\n\r\n{file}\r\n");
+        body += &format!("Content-Type: text/plain\r\n\r\n{file}\r\n");
     }
-    all + "--xYz--\r\n"
+    body + "--xYz--\r\n"
 }
 
 #[test]
@@ -24,7 +24,7 @@ fn form_is_parsed_at_any_chunk_boundary() {
     let file = "one\r\n--xY\r\n--\r\n\r\n--xYtwo";
     let form = form(&[("Key", "a\r\nb"), ("x", "")], Some(file));
     let form = form.as_bytes();
-    let (found, length) = parse_fields(form, MARK).expect("a form").expect("all fields");
+    let (found, length) = parse_fields(form, MARK).unwrap().expect("all fields");
     assert_eq!(
         found.values,
         [("key", "a\r\nb"), ("x", "")].map(|(n, v)| (n.into(), v.into())).into()
@@ -39,16 +39,16 @@ fn form_is_parsed_at_any_chunk_boundary() {
     for step in 1..40 {
         let (mut decoder, mut data) = (FormFileDecoder::new(MARK), Vec::new());
         for piece in form[length..].chunks(step) {
-            decoder.feed(piece).expect("a form");
+            decoder.feed(piece).unwrap();
             while let Some(some) = decoder.next() {
                 data.extend_from_slice(&some);
             }
         }
         assert!(decoder.finish().is_ok() && data == file.as_bytes(), "steps of {step}");
     }
-    let mut cut = FormFileDecoder::new(MARK);
-    cut.feed(&form[length..form.len() - 10]).expect("the partial form is valid");
-    assert!(cut.finish().is_err());
+    let mut truncated = FormFileDecoder::new(MARK);
+    truncated.feed(&form[length..form.len() - 10]).expect("the partial form is valid");
+    assert!(truncated.finish().is_err());
 }
 
 #[test]
@@ -60,25 +60,26 @@ fn malformed_forms_are_rejected() {
     assert_eq!(code("--other\r\n\r\n"), "MalformedPOSTRequest");
     assert_eq!(code("--xYz\r\nContent-Type: a/b\r\n\r\nx\r\n--xYz--"), "MalformedPOSTRequest");
     let mut file = FormFileDecoder::new(MARK);
-    file.feed(b"x\r\n--xYz\r\n").expect("the file");
+    file.feed(b"x\r\n--xYz\r\n").unwrap();
     assert!(file.feed(&vec![b'x'; MAX_TRAILING_BYTES + 1]).is_err());
 }
 
 fn policy(conditions: &str) -> String {
-    let all = format!(
+    let document = format!(
         "{{\"expiration\":\"2100-01-01T00:00:00Z\",\"conditions\":[{{\"bucket\":\"b\"}},{conditions}]}}"
     );
-    BASE64_STANDARD.encode(all)
+    BASE64_STANDARD.encode(document)
 }
 
 /// Returns the fields of a form signed with version 4.
-fn signed(nodes: &TestCluster, conditions: &str) -> Vec<(&'static str, String)> {
+fn signed_fields(nodes: &TestCluster, conditions: &str) -> Vec<(&'static str, String)> {
     let date = time::compact(time::now() / 1_000);
     let scope = format!("{}/us-east-1/s3/aws4_request", &date[..8]);
     let credential = format!("{}/{scope}", nodes.access.access_key);
-    let own = ["x-amz-algorithm", "x-amz-credential", "x-amz-date"];
-    let own = own.map(|name| format!("[\"starts-with\",\"${name}\",\"\"]")).join(",");
-    let policy = policy(&format!("{own},{conditions}"));
+    let auth_conditions = ["x-amz-algorithm", "x-amz-credential", "x-amz-date"];
+    let auth_conditions =
+        auth_conditions.map(|name| format!("[\"starts-with\",\"${name}\",\"\"]")).join(",");
+    let policy = policy(&format!("{auth_conditions},{conditions}"));
     let signature = crate::auth::sigv4::sign_policy(&nodes.access, &date, &scope, &policy);
     vec![
         ("x-amz-algorithm", "AWS4-HMAC-SHA256".into()),
@@ -106,7 +107,7 @@ async fn post_policy_restricts_form_uploads() {
     let nodes = TestCluster::start().await;
     let rules = "[\"starts-with\",\"$key\",\"up/\"],[\"content-length-range\",2,5],\
         {\"success_action_status\":\"201\"},[\"starts-with\",\"$Content-Type\",\"text/\"]";
-    let signed = signed(&nodes, rules);
+    let signed = signed_fields(&nodes, rules);
     let key = ("key", "up/${filename}");
     let status = ("success_action_status", "201");
     let kind = ("Content-Type", "text/x");
@@ -146,16 +147,17 @@ async fn form_uploads_support_sigv2_redirects_and_large_files() {
     let key = ring::hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY;
     let key = ring::hmac::Key::new(key, nodes.access.secret_key.as_bytes());
     let signature = BASE64_STANDARD.encode(ring::hmac::sign(&key, policy.as_bytes()));
-    let own = nodes.access.access_key.clone();
-    let signed = [("AWSAccessKeyId", own), ("policy", policy), ("signature", signature)];
-    let large = "0123456789".repeat(200_000);
+    let access_key = nodes.access.access_key.clone();
+    let signed = [("AWSAccessKeyId", access_key), ("policy", policy), ("signature", signature)];
+    let large_file = "0123456789".repeat(200_000);
     let next = ("success_action_redirect", "http://page/done?x=1");
-    let (code, head, reply) = post(&nodes, &signed, &[("key", "a b"), next], Some(&large)).await;
+    let (code, head, reply) =
+        post(&nodes, &signed, &[("key", "a b"), next], Some(&large_file)).await;
     assert_eq!(code, 303, "{reply}");
-    let place = head["location"].to_str().expect("text");
-    assert!(place.starts_with("http://page/done?x=1&bucket=b&key=a%20b&etag=%22"), "{place}");
+    let location = head["location"].to_str().unwrap();
+    assert!(location.starts_with("http://page/done?x=1&bucket=b&key=a%20b&etag=%22"), "{location}");
     let (_, _, reply) = nodes.request_text("GET", "/b/a%20b", &[], "").await;
-    assert!(reply == large, "{} bytes", reply.len());
+    assert!(reply == large_file, "{} bytes", reply.len());
     // An empty file is valid.
     assert_eq!(post(&nodes, &signed, &[("key", "empty")], Some("")).await.0, 204);
     nodes.assert_responses(&[("GET", "/b/empty", "", 200, "")]).await;

@@ -43,8 +43,8 @@ impl Preconditions {
     pub fn for_delete(headers: &HeaderMap) -> S3Result<Preconditions> {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         let size = text("x-amz-if-match-size");
-        let written = text("x-amz-if-match-last-modified-time");
-        Preconditions::from_headers(headers, "").with_size_and_time(size, written)
+        let modified_at = text("x-amz-if-match-last-modified-time");
+        Preconditions::from_headers(headers, "").with_size_and_time(size, modified_at)
     }
 
     /// Parses the preconditions of one `DeleteObjects` entry.
@@ -57,16 +57,18 @@ impl Preconditions {
     fn with_size_and_time(
         mut self,
         size: Option<&str>,
-        written: Option<&str>,
+        modified_at: Option<&str>,
     ) -> S3Result<Preconditions> {
-        let bad = |text: &str| {
+        let invalid_value = |text: &str| {
             let message = format!("{text:?} is not a valid size or time.");
             S3Error::bad_request("InvalidArgument", message)
         };
-        let second =
+        let parse_seconds =
             |text: &str| time::parse_http(text).or(time::parse_iso(text).map(|ms| ms / 1_000));
-        self.size = size.map(|text| text.parse().map_err(|_| bad(text))).transpose()?;
-        self.modified_at = written.map(|text| second(text).ok_or_else(|| bad(text))).transpose()?;
+        self.size = size.map(|text| text.parse().map_err(|_| invalid_value(text))).transpose()?;
+        self.modified_at = modified_at
+            .map(|text| parse_seconds(text).ok_or_else(|| invalid_value(text)))
+            .transpose()?;
         Ok(self)
     }
 
@@ -146,19 +148,19 @@ pub fn parse_range(text: &str, size: u64) -> S3Result<Option<(u64, u64)>> {
     let number = |text: &str| {
         if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse::<u64>().ok() } else { None }
     };
-    let found = match (number(from), number(to)) {
+    let range = match (number(from), number(to)) {
         (None, Some(last)) if from.is_empty() => (size.saturating_sub(last), size),
         (Some(from), None) if to.is_empty() => (from, size),
         (Some(from), Some(to)) if from <= to => (from, to.saturating_add(1).min(size)),
         _ => return Ok(None),
     };
-    if found.0 >= found.1 {
+    if range.0 >= range.1 {
         let message = format!("The range {text:?} is outside the object's {size} bytes.");
         let status = http::StatusCode::RANGE_NOT_SATISFIABLE;
         let error = S3Error::new(status, "InvalidRange", message);
         return Err(error.with_header("content-range", format!("bytes */{size}")));
     }
-    Ok(Some(found))
+    Ok(Some(range))
 }
 
 #[cfg(test)]
@@ -166,11 +168,8 @@ mod tests {
     use super::*;
 
     fn conditions(name: &'static str, value: &str) -> Preconditions {
-        let value = value.parse().expect("a value");
-        Preconditions::from_headers(
-            &HeaderMap::from_iter([(name.parse().expect("a name"), value)]),
-            "",
-        )
+        let value = value.parse().unwrap();
+        Preconditions::from_headers(&HeaderMap::from_iter([(name.parse().unwrap(), value)]), "")
     }
 
     #[test]

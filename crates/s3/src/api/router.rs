@@ -101,13 +101,13 @@ pub fn is_subresource(name: &str) -> bool {
 /// Returns the parameter that selects the operation, or `""`. On a write, an unknown parameter
 /// counts too, since it may be a newer S3 operation.
 pub fn subresource_of<'q>(method: &Method, query: &'q Query) -> &'q str {
-    let writes = method != Method::GET && method != Method::HEAD;
+    let is_write = method != Method::GET && method != Method::HEAD;
     let is_qualifier = |name: &str| {
         WRITE_QUALIFIERS.contains(&name)
             || name.get(..2).is_some_and(|x| x.eq_ignore_ascii_case("x-"))
     };
     let names = query.0.iter().map(|(name, _)| name.as_str());
-    let operations = names.filter(|n| SUBRESOURCES.contains(n) || writes && !is_qualifier(n));
+    let operations = names.filter(|n| SUBRESOURCES.contains(n) || is_write && !is_qualifier(n));
     operations.min_by_key(|name| (SUBRESOURCES.contains(name), *name)).unwrap_or_default()
 }
 
@@ -149,12 +149,13 @@ pub async fn handle(ctx: Arc<StoreContext>, mut request: Request) -> Response<Bo
     }
     let id = hex(&random::<8>()).to_uppercase();
     let with_body = *request.method() != Method::HEAD;
-    let waits = request.version() == Version::HTTP_11 && request.headers().contains_key(EXPECT);
+    let expects_continue =
+        request.version() == Version::HTTP_11 && request.headers().contains_key(EXPECT);
     let is_empty = request.body().is_end_stream();
     let cors_request =
         cors::CorsRequest::from_request(&request).filter(|_| *request.method() != Method::OPTIONS);
     let is_registry = registry::is_registry_path(&path);
-    let attempt = audit::AuditContext::attach(&mut request);
+    let audit_context = audit::AuditContext::attach(&mut request);
     let result = if is_registry {
         registry::handle(ctx.clone(), request).await
     } else {
@@ -163,7 +164,7 @@ pub async fn handle(ctx: Arc<StoreContext>, mut request: Request) -> Response<Bo
     let mut response = match result {
         Ok(response) => response,
         Err(refused) => {
-            attempt.log_denial(&refused);
+            audit_context.log_denial(&refused);
             if refused.status.is_server_error() && refused.status != StatusCode::NOT_IMPLEMENTED {
                 let (code, error) = (refused.code, &refused.message);
                 tracing::warn!(path, code, error, "S3 request failed");
@@ -177,7 +178,7 @@ pub async fn handle(ctx: Arc<StoreContext>, mut request: Request) -> Response<Bo
     };
     // A client that gets a final response instead of `100 Continue` may have started sending the
     // body. Botocore also hangs on the next response on such a connection.
-    if waits && (is_empty || !response.status().is_success()) {
+    if expects_continue && (is_empty || !response.status().is_success()) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     if let Some(cors_request) = cors_request {
@@ -197,18 +198,18 @@ async fn dispatch(ctx: Arc<StoreContext>, request: Request) -> S3Result<Response
     if post_object::is_form(&head) {
         return post_object::post(ctx, head, body).await;
     }
-    let waits = head.headers.contains_key(EXPECT);
-    let admitted = match authenticate(ctx, head).await {
+    let expects_continue = head.headers.contains_key(EXPECT);
+    let authorized = match authenticate(ctx, head).await {
         Ok((call, checked)) if PropertyDocument::is_expected(&call) => {
             return route_property(call, body, checked).await;
         }
         Ok((call, checked)) => access::authorize(call).await.map(|call| (call, checked)),
         Err(refused) => Err(refused),
     };
-    let (call, checked) = match admitted {
-        Ok(admitted) => admitted,
+    let (call, checked) = match authorized {
+        Ok(authorized) => authorized,
         Err(refused) => {
-            payload::drain_rejected(waits, body).await;
+            payload::drain_rejected(expects_continue, body).await;
             return Err(refused);
         }
     };
@@ -231,9 +232,9 @@ async fn dispatch(ctx: Arc<StoreContext>, request: Request) -> S3Result<Response
 async fn route_property(
     mut call: S3Request,
     body: Incoming,
-    checked: VerifiedSignature,
+    verified: VerifiedSignature,
 ) -> S3Result<Response<Body>> {
-    let document = PropertyDocument::read(&call, body, checked).await;
+    let document = PropertyDocument::read(&call, body, verified).await;
     call.head.extensions.insert(document.clone());
     let call = access::authorize(call).await?;
     let subresource = subresource_of(&call.head.method, &call.query);
@@ -258,7 +259,7 @@ async fn route_service(
         ("POST", "synod-quarantine") => crate::repair::quarantine::handle(call, body).await,
         ("POST", "synod-worker") => crate::workers::commands::handle(call, body).await,
         ("GET" | "POST", "synod-scrub") => scrub::handle(call).await,
-        _ => unsupported(call, "the service", subresource, body).await,
+        _ => reject_unsupported(call, "the service", subresource, body).await,
     }
 }
 
@@ -266,49 +267,49 @@ async fn route_bucket(
     call: &S3Request,
     subresource: &str,
     body: Incoming,
-    checked: VerifiedSignature,
+    verified: VerifiedSignature,
 ) -> S3Result<Response<Body>> {
     match (call.head.method.as_str(), subresource) {
-        ("PUT", "") => buckets::create(call, body, checked).await,
+        ("PUT", "") => buckets::create(call, body, verified).await,
         ("HEAD", "") => buckets::head(call).await,
         ("DELETE", "") => buckets::delete(call).await,
         ("GET", "") => list::list_objects(call).await,
         ("GET", "location") => buckets::location(call).await,
         ("GET", "uploads") => multipart::list_uploads(call).await,
-        ("POST", "delete") => delete_objects::handle(call, body, checked).await,
+        ("POST", "delete") => delete_objects::handle(call, body, verified).await,
         ("GET", "versions") => versions::list_versions(call).await,
         ("GET", "versioning") => versions::get_versioning(call).await,
-        ("PUT", "versioning") => versions::put_versioning(call, body, checked).await,
+        ("PUT", "versioning") => versions::put_versioning(call, body, verified).await,
         ("GET", "tagging") => tagging::get_bucket(call).await,
-        ("PUT", "tagging") => tagging::put_bucket(call, body, checked).await,
+        ("PUT", "tagging") => tagging::put_bucket(call, body, verified).await,
         ("DELETE", "tagging") => tagging::delete_bucket(call).await,
         ("GET", "object-lock") => object_lock::get_config(call).await,
-        ("PUT", "object-lock") => object_lock::put_config(call, body, checked).await,
+        ("PUT", "object-lock") => object_lock::put_config(call, body, verified).await,
         ("GET", "lifecycle") => lifecycle::get(call).await,
-        ("PUT", "lifecycle") => lifecycle::put(call, body, checked).await,
+        ("PUT", "lifecycle") => lifecycle::put(call, body, verified).await,
         ("DELETE", "lifecycle") => lifecycle::delete(call).await,
         ("GET", "encryption") => encryption::get(call).await,
-        ("PUT", "encryption") => encryption::put(call, body, checked).await,
+        ("PUT", "encryption") => encryption::put(call, body, verified).await,
         ("DELETE", "encryption") => encryption::delete(call).await,
         ("GET", "cors") => cors::get(call).await,
-        ("PUT", "cors") => cors::put(call, body, checked).await,
+        ("PUT", "cors") => cors::put(call, body, verified).await,
         ("DELETE", "cors") => cors::delete(call).await,
         ("GET", "acl") => access::get_acl(call).await,
-        ("PUT", "acl") => access::put_acl(call, body, checked).await,
+        ("PUT", "acl") => access::put_acl(call, body, verified).await,
         ("GET", "policy") => access::get_policy(call).await,
-        ("PUT", "policy") => access::put_policy(call, body, checked).await,
+        ("PUT", "policy") => access::put_policy(call, body, verified).await,
         ("DELETE", "policy") => access::delete_policy(call).await,
         ("GET", "policyStatus") => access::get_policy_status(call).await,
         ("GET", "publicAccessBlock") => access::get_public_access_block(call).await,
-        ("PUT", "publicAccessBlock") => access::put_public_access_block(call, body, checked).await,
+        ("PUT", "publicAccessBlock") => access::put_public_access_block(call, body, verified).await,
         ("DELETE", "publicAccessBlock") => access::delete_public_access_block(call).await,
         ("GET", "ownershipControls") => access::get_ownership(call).await,
-        ("PUT", "ownershipControls") => access::put_ownership(call, body, checked).await,
+        ("PUT", "ownershipControls") => access::put_ownership(call, body, verified).await,
         ("DELETE", "ownershipControls") => access::delete_ownership(call).await,
         ("GET", subresource) if unsupported::handles(subresource) => {
             unsupported::get(call, subresource).await
         }
-        _ => unsupported(call, "a bucket", subresource, body).await,
+        _ => reject_unsupported(call, "a bucket", subresource, body).await,
     }
 }
 
@@ -320,7 +321,7 @@ async fn route_copy(
     match (call.head.method.as_str(), subresource) {
         ("PUT", "") => copy::copy_object(call).await,
         ("PUT", "uploadId") => copy::upload_part_copy(call).await,
-        _ => unsupported(call, "the copy of an object", subresource, body).await,
+        _ => reject_unsupported(call, "the copy of an object", subresource, body).await,
     }
 }
 
@@ -328,34 +329,34 @@ async fn route_object(
     call: &S3Request,
     subresource: &str,
     body: Incoming,
-    checked: VerifiedSignature,
+    verified: VerifiedSignature,
 ) -> S3Result<Response<Body>> {
     match (call.head.method.as_str(), subresource) {
         ("GET", "") => objects::get(call, true).await,
         ("HEAD", "") => objects::get(call, false).await,
-        ("PUT", "") => objects::put(call, body, checked).await,
+        ("PUT", "") => objects::put(call, body, verified).await,
         ("DELETE", "") => objects::delete(call).await,
         ("GET", "attributes") => attributes::get(call).await,
         ("GET", "synod-explain") => explain::explain_object(call).await,
         ("GET", "synod-holders") => crate::api::locality::handle(call).await,
         ("POST", "uploads") => multipart::create(call).await,
-        ("PUT", "uploadId") => multipart::upload_part(call, body, checked).await,
+        ("PUT", "uploadId") => multipart::upload_part(call, body, verified).await,
         ("GET", "uploadId") => multipart::list_parts(call).await,
-        ("POST", "uploadId") => multipart::complete(call, body, checked).await,
+        ("POST", "uploadId") => multipart::complete(call, body, verified).await,
         ("DELETE", "uploadId") => multipart::abort(call).await,
         ("GET", "tagging") => tagging::get(call).await,
         ("DELETE", "tagging") => tagging::delete(call).await,
         ("GET", "retention") => object_lock::get_retention(call).await,
         ("GET", "legal-hold") => object_lock::get_legal_hold(call).await,
         ("GET", "acl") => access::get_acl(call).await,
-        ("PUT", "acl") => access::put_acl(call, body, checked).await,
-        _ => unsupported(call, "an object", subresource, body).await,
+        ("PUT", "acl") => access::put_acl(call, body, verified).await,
+        _ => reject_unsupported(call, "an object", subresource, body).await,
     }
 }
 
-async fn unsupported(
+async fn reject_unsupported(
     call: &S3Request,
-    what: &str,
+    resource: &str,
     subresource: &str,
     body: Incoming,
 ) -> S3Result<Response<Body>> {
@@ -363,7 +364,7 @@ async fn unsupported(
     let subresource =
         if subresource.is_empty() { String::new() } else { format!(" with ?{subresource}") };
     let method = &call.head.method;
-    Err(S3Error::not_implemented(&format!("the operation {method} on {what}{subresource}")))
+    Err(S3Error::not_implemented(&format!("the operation {method} on {resource}{subresource}")))
 }
 
 /// Parses and authenticates a request.
@@ -382,11 +383,11 @@ async fn authenticate(
         audit::record_access_key(&head, access_key.as_deref());
         let (access, requester) = ctx.resolve_signer(access_key.as_deref()).await?;
         let checked = sigv4::verify_request(&head, &query, &access, time::now() / 1_000)?;
-        let signing = Signing::of_request(&head, &query);
+        let signing = Signing::from_request(&head, &query);
         head.extensions.insert(signing);
         (requester, checked)
     } else {
-        (Requester::Anonymous, sigv4::unsigned(&head)?)
+        (Requester::Anonymous, sigv4::accept_unsigned(&head)?)
     };
     query_headers::copy_to_headers(&query, &mut head.headers)?;
     if let Some(id) = query.get("versionId").filter(|id| !id.is_empty() && !is_version_id(id)) {
@@ -427,7 +428,7 @@ pub fn check_key(key: &str) -> S3Result<()> {
 /// Builds an XML response.
 pub fn xml_response(xml: XmlWriter) -> Response<Body> {
     let mut response = Response::new(Body::from(xml.finish()));
-    let kind = HeaderValue::from_static("application/xml");
-    response.headers_mut().insert(CONTENT_TYPE, kind);
+    let content_type = HeaderValue::from_static("application/xml");
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
 }

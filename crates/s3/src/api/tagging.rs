@@ -28,7 +28,7 @@ pub const SETTING: &str = "tagging";
 fn validate(pairs: Vec<(String, String)>, limit: usize) -> S3Result<Tags> {
     let invalid = |reason: String| S3Error::bad_request("InvalidTag", reason);
     if pairs.len() > limit {
-        let message = format!("There are {} tags, more than {limit}.", pairs.len());
+        let message = format!("The request has {} tags; the limit is {limit}.", pairs.len());
         return Err(S3Error::bad_request("BadRequest", message));
     }
     let allowed = |c: char| c.is_alphanumeric() || c.is_whitespace() || "+-=._:/@".contains(c);
@@ -50,7 +50,7 @@ fn validate(pairs: Vec<(String, String)>, limit: usize) -> S3Result<Tags> {
             return Err(invalid(format!("The tag {name:?} begins with aws:, which is reserved.")));
         }
         if tags.contains_key(&name) {
-            return Err(invalid(format!("There are two tags {name:?}.")));
+            return Err(invalid(format!("Duplicate tag {name:?}.")));
         }
         tags.insert(name, value);
     }
@@ -62,7 +62,7 @@ pub fn from_headers(headers: &HeaderMap) -> S3Result<Tags> {
     let Some(text) = headers.get("x-amz-tagging") else { return Ok(Tags::new()) };
     let pairs = text.to_str().ok().and_then(|text| Query::parse(text).ok());
     let pairs = pairs.ok_or_else(|| {
-        let message = "x-amz-tagging is not NAME=VALUE&..., encoded as in a URL.";
+        let message = "x-amz-tagging must be URL-encoded in the form NAME=VALUE&...";
         S3Error::bad_request("InvalidArgument", message)
     })?;
     validate(pairs.0, MAX_OBJECT_TAGS)
@@ -78,7 +78,7 @@ pub fn to_header(tags: &Tags) -> HeaderValue {
 /// Parses a `Tagging` document.
 fn from_xml(document: &Element, limit: usize) -> S3Result<Tags> {
     let malformed = |reason: &str| S3Error::bad_request("MalformedXML", reason);
-    let set = document.child("TagSet").ok_or_else(|| malformed("There is no TagSet."))?;
+    let set = document.child("TagSet").ok_or_else(|| malformed("TagSet is missing."))?;
     let pairs = set.children.iter().filter(|child| child.name == "Tag").map(parse_tag);
     let pairs = pairs.collect::<Option<Vec<_>>>();
     validate(pairs.ok_or_else(|| malformed("A tag has no Key or no Value."))?, limit)
@@ -127,11 +127,11 @@ async fn replace_tags(
 
 /// PutObjectTagging.
 pub async fn put(call: &S3Request, request: &Element) -> S3Result<Response<Body>> {
-    replace_tags(call, of_object(request)?, StatusCode::OK).await
+    replace_tags(call, parse_object_tags(request)?, StatusCode::OK).await
 }
 
 /// Parses the body of PutObjectTagging.
-pub fn of_object(request: &Element) -> S3Result<Tags> {
+pub fn parse_object_tags(request: &Element) -> S3Result<Tags> {
     from_xml(request, MAX_OBJECT_TAGS)
 }
 
@@ -176,15 +176,15 @@ mod tests {
         let tag = |(name, value): &(&str, &str)| {
             format!("<Tag><Key>{name}</Key><Value>{value}</Value></Tag>")
         };
-        let all: String = tags.iter().map(tag).collect();
-        format!("<Tagging><TagSet>{all}</TagSet></Tagging>")
+        let elements: String = tags.iter().map(tag).collect();
+        format!("<Tagging><TagSet>{elements}</TagSet></Tagging>")
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn tags_are_stored_and_limits_enforced() {
         let nodes = TestCluster::start().await;
-        let given = [("x-amz-tagging", "a=1&b%20c=%C3%A4")];
-        let (status, _, message) = nodes.request_text("PUT", "/b/x", &given, "data").await;
+        let tag_header = [("x-amz-tagging", "a=1&b%20c=%C3%A4")];
+        let (status, _, message) = nodes.request_text("PUT", "/b/x", &tag_header, "data").await;
         assert_eq!(status, 200, "{message}");
         let (_, head, _) = nodes.request_text("HEAD", "/b/x", &[], "").await;
         assert_eq!(head["x-amz-tagging-count"], "2");
@@ -192,13 +192,14 @@ mod tests {
         assert!(message.contains("<Key>b c</Key><Value>ä</Value>"), "{message}");
 
         let names: Vec<String> = (0..51).map(|n| n.to_string()).collect();
-        let many = |count| document(&names[..count].iter().map(|n| (&**n, "")).collect::<Vec<_>>());
+        let make_tags =
+            |count| document(&names[..count].iter().map(|n| (&**n, "")).collect::<Vec<_>>());
         let (long, longer) = ("n".repeat(128), "n".repeat(129));
         let value = "v".repeat(257);
         nodes
             .assert_responses(&[
-                ("PUT", "/b/x?tagging=", &many(10), 200, ""),
-                ("PUT", "/b/x?tagging=", &many(11), 400, "BadRequest"),
+                ("PUT", "/b/x?tagging=", &make_tags(10), 200, ""),
+                ("PUT", "/b/x?tagging=", &make_tags(11), 400, "BadRequest"),
                 ("PUT", "/b/x?tagging=", &document(&[(&long, "v")]), 200, ""),
                 ("PUT", "/b/x?tagging=", &document(&[(&longer, "v")]), 400, "InvalidTag"),
                 ("PUT", "/b/x?tagging=", &document(&[("n", &value)]), 400, "InvalidTag"),
@@ -206,14 +207,14 @@ mod tests {
                 ("PUT", "/b/x?tagging=", &document(&[("aws:a", "")]), 400, "InvalidTag"),
                 ("PUT", "/b/x?tagging=", &document(&[("a*", "")]), 400, "InvalidTag"),
                 ("PUT", "/b/x?tagging=", "<Tagging/>", 400, "MalformedXML"),
-                ("PUT", "/b/none?tagging=", &many(1), 404, "NoSuchKey"),
+                ("PUT", "/b/none?tagging=", &make_tags(1), 404, "NoSuchKey"),
                 ("GET", "/b/x?tagging=", "", 200, &long),
                 ("DELETE", "/b/x?tagging=", "", 204, ""),
                 ("GET", "/b/x?tagging=", "", 200, "<TagSet></TagSet>"),
                 ("GET", "/b/x", "", 200, "data"),
                 ("GET", "/b?tagging=", "", 404, "NoSuchTagSet"),
-                ("PUT", "/b?tagging=", &many(50), 204, ""),
-                ("PUT", "/b?tagging=", &many(51), 400, "BadRequest"),
+                ("PUT", "/b?tagging=", &make_tags(50), 204, ""),
+                ("PUT", "/b?tagging=", &make_tags(51), 400, "BadRequest"),
                 ("GET", "/b?tagging=", "", 200, "<Key>49</Key>"),
                 ("DELETE", "/b?tagging=", "", 204, ""),
                 ("GET", "/b?tagging=", "", 404, "NoSuchTagSet"),
@@ -251,12 +252,12 @@ mod tests {
         let id = crate::test_nodes::element_text(&message, "UploadId");
         let (_, head, _) =
             nodes.request_text("PUT", &format!("/b/z?partNumber=1&uploadId={id}"), &[], "x").await;
-        let etag = head["etag"].to_str().expect("text").replace('"', "");
+        let etag = head["etag"].to_str().unwrap().replace('"', "");
         let part = format!("<Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part>");
-        let all = format!("<CompleteMultipartUpload>{part}</CompleteMultipartUpload>");
+        let complete_body = format!("<CompleteMultipartUpload>{part}</CompleteMultipartUpload>");
         nodes
             .assert_responses(&[
-                ("POST", &format!("/b/z?uploadId={id}"), &all, 200, "ETag"),
+                ("POST", &format!("/b/z?uploadId={id}"), &complete_body, 200, "ETag"),
                 ("GET", "/b/z?tagging=", "", 200, "<Key>b</Key>"),
             ])
             .await;

@@ -41,7 +41,7 @@ pub async fn put_versioning(
             let message = "Versioning cannot be suspended in a bucket with object lock.";
             return Err(S3Error::new(StatusCode::CONFLICT, "InvalidBucketState", message));
         }
-        bucket.versions = Some(versions);
+        bucket.versioning = Some(versions);
         Ok(())
     };
     update_bucket(call, set).await?;
@@ -52,7 +52,7 @@ pub async fn put_versioning(
 pub async fn get_versioning(call: &S3Request) -> S3Result<Response<Body>> {
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
     let mut xml = XmlWriter::new("VersioningConfiguration");
-    if let Some(versions) = bucket.versions {
+    if let Some(versions) = bucket.versioning {
         xml.text("Status", &format!("{versions:?}"));
     }
     Ok(xml_response(xml))
@@ -131,14 +131,15 @@ fn read_page(
 /// ListObjectVersions.
 pub async fn list_versions(call: &S3Request) -> S3Result<Response<Body>> {
     let get = |name: &str| call.query.get(name).unwrap_or_default();
-    let url = wants_url_encoding(call)?;
-    let encode_key = |text: &str| if url { encode_path(text) } else { text.to_owned() };
+    let url_encode = wants_url_encoding(call)?;
+    let encode_key = |text: &str| if url_encode { encode_path(text) } else { text.to_owned() };
     let (prefix, delimiter) = (get("prefix"), get("delimiter"));
     let limit = call.query.number("max-keys", PAGE_MAX)?;
     require_bucket(&call.ctx, &call.bucket).await?;
     let cursor = start_cursor(call, prefix, delimiter).await?;
-    let of = (prefix.to_owned(), delimiter.to_owned());
-    let read = move |snapshot: &dyn Snapshot| read_page(snapshot, cursor, (&of.0, &of.1), limit);
+    let filter = (prefix.to_owned(), delimiter.to_owned());
+    let read =
+        move |snapshot: &dyn Snapshot| read_page(snapshot, cursor, (&filter.0, &filter.1), limit);
     let (items, truncated) = call.ctx.keys.read(read).await?;
     let mut xml = XmlWriter::new("ListVersionsResult");
     xml.text("Name", &call.bucket).text("Prefix", &encode_key(prefix));
@@ -147,7 +148,7 @@ pub async fn list_versions(call: &S3Request) -> S3Result<Response<Body>> {
     if !delimiter.is_empty() {
         xml.text("Delimiter", &encode_key(delimiter));
     }
-    if url {
+    if url_encode {
         xml.text("EncodingType", "url");
     }
     xml.value("IsTruncated", truncated);
@@ -175,11 +176,11 @@ pub async fn list_versions(call: &S3Request) -> S3Result<Response<Body>> {
     Ok(xml_response(xml))
 }
 
-fn write_version(xml: &mut XmlWriter, key: &str, head: &ObjectMeta, newest: bool) {
-    xml.open(if head.marker { "DeleteMarker" } else { "Version" });
-    xml.text("Key", key).text("VersionId", head.version()).value("IsLatest", newest);
+fn write_version(xml: &mut XmlWriter, key: &str, head: &ObjectMeta, is_latest: bool) {
+    xml.open(if head.is_delete_marker { "DeleteMarker" } else { "Version" });
+    xml.text("Key", key).text("VersionId", head.version()).value("IsLatest", is_latest);
     xml.text("LastModified", &time::iso(head.modified));
-    if !head.marker {
+    if !head.is_delete_marker {
         xml.text("ETag", &format!("\"{}\"", head.etag));
         for (kind, sum) in &head.sums {
             let checksum_type = if sum.contains('-') { "COMPOSITE" } else { "FULL_OBJECT" };

@@ -18,10 +18,10 @@ pub fn original_path(head: &Parts) -> &str {
 /// Extracts the bucket from a host name under `domain`.
 fn bucket_from_host<'h>(host: &'h str, domain: &str) -> Option<&'h str> {
     let host = host.rsplit_once(':').map_or(host, |(host, _)| host);
-    let at = host.len().checked_sub(domain.len() + 1).filter(|at| *at > 0)?;
-    let (bucket, rest) = host.split_at_checked(at)?;
-    let is_below = rest.strip_prefix('.').is_some_and(|rest| rest.eq_ignore_ascii_case(domain));
-    (is_below && !domain.is_empty()).then_some(bucket)
+    let index = host.len().checked_sub(domain.len() + 1).filter(|pos| *pos > 0)?;
+    let (bucket, rest) = host.split_at_checked(index)?;
+    let is_subdomain = rest.strip_prefix('.').is_some_and(|rest| rest.eq_ignore_ascii_case(domain));
+    (is_subdomain && !domain.is_empty()).then_some(bucket)
 }
 
 /// Puts the bucket into the path, if the host names one.
@@ -47,13 +47,13 @@ mod tests {
 
     #[test]
     fn virtual_host_subdomain_names_the_bucket() {
-        let of = |host| bucket_from_host(host, "s3.example.org");
-        assert_eq!(of("photos.s3.example.org:9000"), Some("photos"));
-        assert_eq!(of("a.b.S3.example.org"), Some("a.b"));
+        let bucket_of = |host| bucket_from_host(host, "s3.example.org");
+        assert_eq!(bucket_of("photos.s3.example.org:9000"), Some("photos"));
+        assert_eq!(bucket_of("a.b.S3.example.org"), Some("a.b"));
         for other in
             ["s3.example.org", "s3.example.org:9000", ".s3.example.org", "xs3.example.org", "é", ""]
         {
-            assert_eq!(of(other), None, "{other}");
+            assert_eq!(bucket_of(other), None, "{other}");
         }
         assert_eq!(bucket_from_host("10.0.0.1", ""), None);
     }

@@ -30,8 +30,8 @@ impl XmlWriter {
     }
 
     fn root(root: &'static str, attributes: &str) -> XmlWriter {
-        let declared = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
-        XmlWriter { out: format!("{declared}<{root}{attributes}>"), open: vec![root] }
+        let declaration = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
+        XmlWriter { out: format!("{declaration}<{root}{attributes}>"), open: vec![root] }
     }
 
     /// Opens an element.
@@ -146,23 +146,24 @@ impl Element {
 pub fn parse_document(text: &[u8], root: &str) -> S3Result<Element> {
     let malformed =
         |reason: &str| S3Error::bad_request("MalformedXML", format!("In the request: {reason}."));
-    let text = std::str::from_utf8(text).map_err(|_| malformed("it is not UTF-8"))?;
+    let text =
+        std::str::from_utf8(text).map_err(|_| malformed("the document is not valid UTF-8"))?;
     let element =
         parse(text.trim_start_matches('\u{feff}')).map_err(|reason| malformed(&reason))?;
     if element.name != root {
-        return Err(malformed(&format!("<{root}> is expected, not <{}>", element.name)));
+        return Err(malformed(&format!("expected <{root}>, got <{}>", element.name)));
     }
     Ok(element)
 }
 
 fn parse(mut rest: &str) -> Result<Element, String> {
     if rest.matches('<').nth(TAGS_MAX).is_some() {
-        return Err(format!("there are more than {TAGS_MAX} tags"));
+        return Err(format!("more than {TAGS_MAX} tags"));
     }
     // The bottom of the stack is a placeholder that receives the root.
     let mut open = vec![Element::default()];
-    while let Some(at) = rest.find('<') {
-        let (text, tag) = rest.split_at(at);
+    while let Some(pos) = rest.find('<') {
+        let (text, tag) = rest.split_at(pos);
         let top = open.last_mut().ok_or("too many closing tags")?;
         unescape(text, &mut top.text)?;
         if let Some(comment) = tag.strip_prefix("<!--") {
@@ -178,11 +179,11 @@ fn parse(mut rest: &str) -> Result<Element, String> {
             return Err("declarations and CDATA are not supported".into());
         }
         if let Some(name) = tag.strip_prefix('/') {
-            let done = open.pop().ok_or("too many closing tags")?;
-            if open.is_empty() || done.name != local_name(name) {
+            let closed = open.pop().ok_or("too many closing tags")?;
+            if open.is_empty() || closed.name != local_name(name) {
                 return Err(format!("unexpected closing tag </{name}>"));
             }
-            open.last_mut().ok_or("no root")?.children.push(done);
+            open.last_mut().ok_or("no root")?.children.push(closed);
             continue;
         }
         let (tag, empty) = tag.strip_suffix('/').map_or((tag, false), |tag| (tag, true));
@@ -190,7 +191,7 @@ fn parse(mut rest: &str) -> Result<Element, String> {
         if empty {
             top.children.push(element);
         } else if open.len() > DEPTH_MAX {
-            return Err(format!("elements are more than {DEPTH_MAX} deep"));
+            return Err(format!("elements are nested more than {DEPTH_MAX} levels deep"));
         } else {
             open.push(element);
         }
@@ -200,9 +201,9 @@ fn parse(mut rest: &str) -> Result<Element, String> {
         _ => return Err("unclosed element".into()),
     };
     if document.children.len() != 1 || !document.text.trim().is_empty() || !rest.trim().is_empty() {
-        return Err("there must be exactly one root element".into());
+        return Err("expected exactly one root element".into());
     }
-    document.children.pop().ok_or_else(|| "there is no element".into())
+    document.children.pop().ok_or_else(|| "the document has no elements".into())
 }
 
 /// Returns a tag's name without attributes or namespace prefix.
@@ -244,7 +245,7 @@ mod tests {
             xml.open("Object").text("Key", key).close();
         }
         xml.value("Quiet", true);
-        let read = parse_document(xml.finish().as_bytes(), "Delete").expect("XML");
+        let read = parse_document(xml.finish().as_bytes(), "Delete").unwrap();
         let keys: Vec<_> = read.children.iter().filter_map(|o| o.get_untrimmed("Key")).collect();
         assert_eq!(keys, ["a&b<c>\"'d\r\n\u{1}", " ä ", ""]);
         assert_eq!(read.get("Quiet"), Some("true"));
@@ -252,7 +253,7 @@ mod tests {
 
     #[test]
     fn malformed_xml_is_rejected() {
-        let deep = "<a>".repeat(20) + &"</a>".repeat(20);
+        let nested = "<a>".repeat(20) + &"</a>".repeat(20);
         for bad in [
             "",
             "x",
@@ -267,7 +268,7 @@ mod tests {
             "<!DOCTYPE a><a/>",
             "<a><!-- </a>",
             "<a>&#xD800;</a>",
-            &deep,
+            &nested,
         ] {
             assert_eq!(parse_document(bad.as_bytes(), "a").expect_err(bad).code, "MalformedXML");
         }

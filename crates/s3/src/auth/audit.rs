@@ -26,15 +26,15 @@ pub struct AuditContext {
 impl AuditContext {
     /// Captures a request's details and attaches them as an extension.
     pub fn attach(request: &mut Request) -> Arc<AuditContext> {
-        let attempt = Arc::new(AuditContext {
+        let context = Arc::new(AuditContext {
             method: request.method().clone(),
             uri: request.uri().clone(),
             address: request.extensions().get::<Caller>().map(|caller| caller.address.ip()),
             authorization: request.headers().get(AUTHORIZATION).cloned(),
             access_key: OnceLock::new(),
         });
-        request.extensions_mut().insert(attempt.clone());
-        attempt
+        request.extensions_mut().insert(context.clone());
+        context
     }
 
     /// Logs the error if it is an authentication or authorization failure.
@@ -44,15 +44,16 @@ impl AuditContext {
 
     fn log_denial_at(&self, key: &str, error: &S3Error) {
         // Registry clients always try without credentials first.
-        let is_login = error.status == StatusCode::UNAUTHORIZED && self.authorization.is_some();
-        if error.status != StatusCode::FORBIDDEN && !is_login {
+        let is_failed_login =
+            error.status == StatusCode::UNAUTHORIZED && self.authorization.is_some();
+        if error.status != StatusCode::FORBIDDEN && !is_failed_login {
             return;
         }
         let user = self.access_key.get().cloned().or_else(|| self.basic_user());
         let user = user.and_then(|key| identity::user_of_key(&key));
         let (address, method) = (self.address, self.operation());
         Entry { user: user.as_deref(), address, method: &method, key: Some(key), code: error.code }
-            .refused(Some(&error.message));
+            .log_refusal(Some(&error.message));
     }
 
     /// Returns an operation name such as `S3/PUT?acl`. Omits the rest of the query, which may hold
@@ -94,5 +95,5 @@ pub fn log_object_denial(call: &S3Request, key: &str, error: &S3Error) {
 pub fn log_rotation(call: &S3Request) {
     let address = audit_context(&call.head).and_then(|attempt| attempt.address);
     let user = call.requester.name();
-    Entry { user, address, method: "ObjectKeyRotate", key: None, code: "OK" }.changed();
+    Entry { user, address, method: "ObjectKeyRotate", key: None, code: "OK" }.log_change();
 }

@@ -40,24 +40,25 @@ pub enum Requester {
     Anonymous,
 }
 
-/// A caller, as owners, grants and policies are matched against them.
+/// A caller's identity, for matching against owners, grants and policies.
 #[derive(Clone, Copy)]
 pub struct Identity<'a> {
     pub requester: &'a Requester,
-    /// The revision of users just before this user was added, if that was recorded.
+    /// The revision of the user store just before this user was added, if it was recorded.
     pub added_after: Option<u64>,
 }
 
 impl Identity<'_> {
-    /// Returns whether a record that names a user means this caller. `number` is the user number in
-    /// the record. A new password raises the user number, so it is compared with `added_after`, not
-    /// with the caller's current number.
+    /// Returns whether a record that names a user refers to this caller. `number` is the user
+    /// number in the record. A password change raises the user number, so `number` is compared with
+    /// `added_after`, not with the caller's current number.
     pub fn is_user(&self, name: &str, number: u64) -> bool {
         self.requester.name() == Some(name) && self.added_after.is_none_or(|added| number > added)
     }
 }
 
-/// An object's record at the revision on which a permission depends; 0: there was none.
+/// The revision of an object's record on which a permission depends, or 0 if the record did not
+/// exist.
 pub struct RevisionPin {
     pub key: Vec<u8>,
     pub revision: i64,
@@ -68,7 +69,8 @@ pub fn user_of_key(access_key: &str) -> Option<String> {
     decode(access_key.strip_prefix(USER_KEY_PREFIX)?).ok()
 }
 
-/// Derives a user's pair from the stored value of the secret. `None`: the value is damaged.
+/// Derives a user's key pair from the stored cluster secret. Returns `None` if the stored value is
+/// corrupt.
 pub fn user_key_pair(secret: &[u8], user: &str, number: u64) -> Option<KeyPair> {
     Some(derive_key_pair(&serde_json::from_slice(secret).ok()?, user, number))
 }
@@ -89,14 +91,14 @@ fn roles_allow(
     users: &AuthStore,
     principal: &Principal,
     bucket: &str,
-    right: KeyPermission,
+    permission: KeyPermission,
 ) -> bool {
     // Permissions on the store's metadata keys must not apply to a bucket of the same name.
     if bucket.is_empty() || keys::RECORD_KINDS.contains(&bucket) {
         return check_roles(users, principal, AuthAction::Call(RequiredAccess::Root)).is_ok();
     }
     let range = prefix_range(keys::bucket_grant_prefix(bucket).as_bytes());
-    check_roles(users, principal, AuthAction::Keys(&range, right)).is_ok()
+    check_roles(users, principal, AuthAction::Keys(&range, permission)).is_ok()
 }
 
 /// Returns whether a user's roles allow writing a bucket. This is the check for [`WriteBatch::author`].
@@ -133,11 +135,14 @@ impl StoreContext {
 
     /// Looks up the data that distinguishes the caller from earlier users of the same name.
     pub async fn identity<'a>(&self, requester: &'a Requester) -> S3Result<Identity<'a>> {
-        let mark = match requester.name() {
+        let record = match requester.name() {
             Some(name) => self.keys.get(format!("{S3_USERS}{name}").into_bytes()).await?,
             None => None,
         };
-        Ok(Identity { requester, added_after: mark.map(|mark| keys::decode(&mark)).transpose()? })
+        Ok(Identity {
+            requester,
+            added_after: record.map(|record| keys::decode(&record)).transpose()?,
+        })
     }
 
     /// Looks up a user by name.
@@ -164,7 +169,7 @@ impl Requester {
         }
     }
 
-    /// Returns the user's number, or 0 if this is no user.
+    /// Returns the user's number, or 0 if the caller is not a user.
     pub fn number(&self) -> u64 {
         match self {
             Requester::User(_, number) => *number,
@@ -185,33 +190,34 @@ impl Requester {
         }
     }
 
-    fn has(&self, ctx: &StoreContext, bucket: &str, right: KeyPermission) -> bool {
+    fn has_permission(&self, ctx: &StoreContext, bucket: &str, permission: KeyPermission) -> bool {
         let users = ctx.keys.users();
-        roles_allow(&users, &self.principal(&users), bucket, right)
+        roles_allow(&users, &self.principal(&users), bucket, permission)
     }
 
     /// Returns whether the caller has full access.
     pub fn is_root(&self, ctx: &StoreContext) -> bool {
-        self.has(ctx, "", KeyPermission::Write)
+        self.has_permission(ctx, "", KeyPermission::Write)
     }
 
     /// Rejects a caller without full access.
-    pub fn require_root(&self, ctx: &StoreContext, what: &str) -> S3Result<()> {
+    pub fn require_root(&self, ctx: &StoreContext, operation: &str) -> S3Result<()> {
         if self.is_root(ctx) {
             return Ok(());
         }
         let message =
-            format!("Only the cluster's key pair, or a user with the role root, can {what}.");
+            format!("Only the cluster's key pair, or a user with the role root, can {operation}.");
         Err(S3Error::denied("AccessDenied", message))
     }
 
     /// Returns whether a bucket is visible to the caller.
     pub fn can_see(&self, ctx: &StoreContext, bucket: &str) -> bool {
-        self.has(ctx, bucket, KeyPermission::Read) || self.has(ctx, bucket, KeyPermission::Write)
+        self.has_permission(ctx, bucket, KeyPermission::Read)
+            || self.has_permission(ctx, bucket, KeyPermission::Write)
     }
 
     /// Checks that a role allows reading or writing the bucket, and describes the permission.
-    pub fn check_role(&self, ctx: &StoreContext, bucket: &str, writes: bool) -> S3Result<String> {
+    pub fn check_role(&self, ctx: &StoreContext, bucket: &str, is_write: bool) -> S3Result<String> {
         let Requester::User(user, _) = self else {
             return match self {
                 Requester::Cluster => Ok("the cluster's key pair has full access".into()),
@@ -221,10 +227,13 @@ impl Requester {
                 }
             };
         };
-        let allowed =
-            self.has(ctx, bucket, if writes { KeyPermission::Write } else { KeyPermission::Read });
+        let allowed = self.has_permission(
+            ctx,
+            bucket,
+            if is_write { KeyPermission::Write } else { KeyPermission::Read },
+        );
         let (right, keys) =
-            (if writes { "WRITE" } else { "READ" }, keys::bucket_grant_prefix(bucket));
+            (if is_write { "WRITE" } else { "READ" }, keys::bucket_grant_prefix(bucket));
         if allowed {
             return Ok(format!("a role of {user:?} has {right} on the keys {keys}"));
         }
@@ -232,15 +241,15 @@ impl Requester {
         Err(S3Error::denied("AccessDenied", message))
     }
 
-    /// Returns a hub whose commits are authorized as this caller: by roles, or by the bucket's
-    /// rules if they are still at revision `rules`.
+    /// Returns a context whose commits are authorized as this caller: by roles, or by the bucket's
+    /// rules if they are still at `rules_revision`.
     pub fn restrict(
         &self,
         ctx: Arc<StoreContext>,
         bucket: &str,
-        rules: Option<i64>,
+        rules_revision: Option<i64>,
     ) -> Arc<StoreContext> {
-        self.restrict_pinned(ctx, bucket, rules, Vec::new())
+        self.restrict_pinned(ctx, bucket, rules_revision, Vec::new())
     }
 
     /// Like [`Self::restrict`], but pinned objects can be written only while they are unchanged.
@@ -256,8 +265,8 @@ impl Requester {
             Requester::User(..) | Requester::Anonymous => {
                 let shared_ctx = ctx.clone();
                 let (requester, bucket) = (self.clone(), bucket.to_owned());
-                let limited = AuthorizedKeyspace { ctx, requester, bucket, rules_revision, pins };
-                Arc::new(shared_ctx.with_keys(Arc::new(limited)))
+                let keyspace = AuthorizedKeyspace { ctx, requester, bucket, rules_revision, pins };
+                Arc::new(shared_ctx.with_keys(Arc::new(keyspace)))
             }
         }
     }
@@ -299,7 +308,7 @@ impl Keyspace for AuthorizedKeyspace {
     }
 
     fn commit(&self, mut change: WriteBatch) -> KeyspaceFuture<'_, bool> {
-        if self.requester.has(&self.ctx, &self.bucket, KeyPermission::Write) {
+        if self.requester.has_permission(&self.ctx, &self.bucket, KeyPermission::Write) {
             if let Requester::User(user, _) = &self.requester {
                 change.author = Some((user.clone(), self.bucket.clone()));
             }
@@ -313,15 +322,18 @@ impl Keyspace for AuthorizedKeyspace {
                 || change.deletes.iter().any(|range| range.key == pin.key)
         };
         let pins = self.pins.iter().filter(touched).map(|pin| (pin.key.clone(), pin.revision));
-        let premises: Vec<_> = pins.chain([(access::rules_key(&self.bucket), revision)]).collect();
-        change
-            .conditions
-            .extend(premises.iter().map(|(key, at)| mod_revision_eq(key.clone(), *at)));
+        let expected_revisions: Vec<_> =
+            pins.chain([(access::rules_key(&self.bucket), revision)]).collect();
+        change.conditions.extend(
+            expected_revisions
+                .iter()
+                .map(|(key, mod_revision)| mod_revision_eq(key.clone(), *mod_revision)),
+        );
         Box::pin(async move {
             if self.ctx.keys.commit(change).await? {
                 return Ok(true);
             }
-            for (key, revision) in premises {
+            for (key, revision) in expected_revisions {
                 if self.ctx.keys.get(key).await?.map_or(0, |pair| pair.revision) != revision {
                     let reason = "the bucket's policy or ACL, or the object, was changed";
                     return Err(KeyspaceError::Unavailable(reason.into()));
@@ -341,7 +353,7 @@ impl Keyspace for AuthorizedKeyspace {
 }
 
 pub fn no_such_user(name: &str) -> S3Error {
-    let message = format!("The cluster has no user {name:?}.");
+    let message = format!("The user {name:?} does not exist.");
     S3Error::new(StatusCode::NOT_FOUND, "NoSuchEntity", message)
 }
 
@@ -354,7 +366,7 @@ mod tests {
         let path = format!("/?synod-key={}", encode(user));
         let (status, _, message) = nodes.request_text("GET", &path, &[], "").await;
         assert_eq!(status, 200, "{message}");
-        serde_json::from_str(&message).expect("a pair")
+        serde_json::from_str(&message).unwrap()
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -368,10 +380,10 @@ mod tests {
             .await;
         nodes.assert_responses(&[("GET", "/?synod-key=ann", "", 404, "NoSuchEntity")]).await;
         let read = Rights { number: 5, read: true, ..Rights::default() };
-        let both = Rights { write: true, ..read };
+        let read_write = Rights { write: true, ..read };
         let user = "ann ä";
         nodes.keys.allow(user, "b", Some(read));
-        nodes.keys.allow(user, "object", Some(both));
+        nodes.keys.allow(user, "object", Some(read_write));
         let cluster = nodes.access.clone();
         let ann = pair_of(&nodes, user).await;
         nodes.access = ann.clone();
@@ -395,8 +407,8 @@ mod tests {
         let (_, _, message) = nodes.request_text("GET", "/", &[], "").await;
         assert!(!message.contains("other"), "{message}");
 
-        nodes.keys.allow(user, "b", Some(both));
-        nodes.keys.allow(user, "new", Some(both));
+        nodes.keys.allow(user, "b", Some(read_write));
+        nodes.keys.allow(user, "new", Some(read_write));
         nodes
             .assert_responses(&[("PUT", "/b/x", "new", 200, ""), ("PUT", "/new", "", 200, "")])
             .await;
@@ -407,7 +419,7 @@ mod tests {
             assert_eq!(found, status, "{source}");
         }
         // A new password, or a new user with the same name, gets a different key pair.
-        nodes.keys.allow(user, "b", Some(Rights { number: 6, ..both }));
+        nodes.keys.allow(user, "b", Some(Rights { number: 6, ..read_write }));
         nodes.keys.allow(user, "", Some(Rights { number: 6, ..Rights::default() }));
         nodes.assert_responses(&[("GET", "/b/x", "", 403, "SignatureDoesNotMatch")]).await;
         nodes.access = cluster.clone();
@@ -424,10 +436,10 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn commit_fails_after_permission_is_revoked() {
         let nodes = TestCluster::start().await;
-        let both = Rights { number: 5, read: true, write: true };
-        nodes.keys.allow("ann", "b", Some(both));
-        let dir = tempfile::tempdir().expect("a directory");
-        let store = crate::disk::store::BlobStore::open(dir.path()).expect("a store");
+        let read_write = Rights { number: 5, read: true, write: true };
+        nodes.keys.allow("ann", "b", Some(read_write));
+        let dir = tempfile::tempdir().unwrap();
+        let store = crate::disk::store::BlobStore::open(dir.path()).unwrap();
         let (ctx, _damaged) = StoreContext::new(
             "d",
             nodes.keys.clone(),
@@ -438,7 +450,7 @@ mod tests {
         let mut change = WriteBatch::default();
         change.put(keys::object("b", "x"), &());
         assert_eq!(ctx.keys.commit(change.clone()).await, Ok(true));
-        nodes.keys.allow("ann", "b", Some(Rights { write: false, ..both }));
+        nodes.keys.allow("ann", "b", Some(Rights { write: false, ..read_write }));
         assert_eq!(ctx.keys.commit(change).await, Err(KeyspaceError::Forbidden));
     }
 }

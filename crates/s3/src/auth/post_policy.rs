@@ -95,15 +95,15 @@ impl PostPolicy {
                 return Err(S3Error::denied("AccessDenied", message));
             }
         }
-        let named = |field: &str| {
+        let has_condition = |field: &str| {
             self.rules.iter().any(|rule| match rule {
                 FieldCondition::Equals(name, _) | FieldCondition::StartsWith(name, _) => {
                     name == field
                 }
             })
         };
-        let free = |name: &str| EXEMPT_FIELDS.contains(&name) || name.starts_with("x-ignore-");
-        match fields.keys().find(|name| !free(name) && !named(name)) {
+        let is_exempt = |name: &str| EXEMPT_FIELDS.contains(&name) || name.starts_with("x-ignore-");
+        match fields.keys().find(|name| !is_exempt(name) && !has_condition(name)) {
             None => Ok(()),
             Some(name) => {
                 let message = format!("The form's policy does not allow the field {name:?}.");
@@ -117,14 +117,14 @@ impl PostPolicy {
 mod tests {
     use super::*;
 
-    fn with(expiration: &str, conditions: &str) -> S3Result<PostPolicy> {
+    fn parse_policy(expiration: &str, conditions: &str) -> S3Result<PostPolicy> {
         let text = format!("{{\"expiration\":\"{expiration}\",\"conditions\":[{conditions}]}}");
         PostPolicy::parse(text.as_bytes(), 1_000_000)
     }
 
-    fn checked(conditions: &str, fields: &[(&str, &str)]) -> &'static str {
+    fn check_fields(conditions: &str, fields: &[(&str, &str)]) -> &'static str {
         let fields = fields.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect();
-        let policy = with("2030-01-01T00:00:00Z", conditions).expect("a policy");
+        let policy = parse_policy("2030-01-01T00:00:00Z", conditions).unwrap();
         policy.check(&fields).err().map_or("", |error| error.code)
     }
 
@@ -133,26 +133,26 @@ mod tests {
         let rules =
             "{\"Bucket\":\"b\"},[\"starts-with\",\"$key\",\"a/\"],[\"eq\",\"$acl\",\"private\"]";
         let right = [("bucket", "b"), ("key", "a/x"), ("acl", "private"), ("policy", "...")];
-        assert_eq!(checked(rules, &right), "");
-        assert_eq!(checked(rules, &[&right[..], &[("x-ignore-me", "1")]].concat()), "");
+        assert_eq!(check_fields(rules, &right), "");
+        assert_eq!(check_fields(rules, &[&right[..], &[("x-ignore-me", "1")]].concat()), "");
         assert_eq!(
-            checked(rules, &[&right[..], &[("content-type", "x")]].concat()),
+            check_fields(rules, &[&right[..], &[("content-type", "x")]].concat()),
             "AccessDenied"
         );
-        assert_eq!(checked(rules, &right[..2]), "AccessDenied");
+        assert_eq!(check_fields(rules, &right[..2]), "AccessDenied");
         let other = [("bucket", "b"), ("key", "b/x"), ("acl", "private")];
-        assert_eq!(checked(rules, &other), "AccessDenied");
+        assert_eq!(check_fields(rules, &other), "AccessDenied");
     }
 
     #[test]
     fn invalid_post_policies_are_rejected() {
-        let good = "[\"content-length-range\",1,10],[\"content-length-range\",\"0\",\"5\"]";
-        let policy = with("2030-01-01T00:00:00.000Z", good).expect("a policy");
+        let valid_ranges = "[\"content-length-range\",1,10],[\"content-length-range\",\"0\",\"5\"]";
+        let policy = parse_policy("2030-01-01T00:00:00.000Z", valid_ranges).unwrap();
         assert_eq!(policy.size_range, (1, 5));
-        let code = |until, conditions| with(until, conditions).err().map_or("", |e| e.code);
-        assert_eq!(code("1970-01-01T00:00:00Z", good), "AccessDenied");
+        let code = |until, conditions| parse_policy(until, conditions).err().map_or("", |e| e.code);
+        assert_eq!(code("1970-01-01T00:00:00Z", valid_ranges), "AccessDenied");
         for (until, conditions) in [
-            ("tomorrow", good),
+            ("tomorrow", valid_ranges),
             ("2030-01-01T00:00:00Z", ""),
             ("2030-01-01T00:00:00Z", "{}"),
             ("2030-01-01T00:00:00Z", "[\"content-length-range\",1]"),

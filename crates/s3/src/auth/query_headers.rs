@@ -19,7 +19,8 @@ const NON_HEADER_PARAMS: [&str; 9] = [
     "x-amz-signature",
     "x-amz-signedheaders",
 ];
-/// The JavaScript SDK adds the checksum of an empty body to a URL for a body that it has not seen.
+/// The checksum of an empty body, which the JavaScript SDK adds to a presigned URL because it has
+/// not seen the real body.
 const EMPTY_BODY_CHECKSUM: (&str, &str) = ("x-amz-checksum-crc32", "AAAAAA==");
 
 /// Returns whether a query parameter represents a header.
@@ -28,7 +29,8 @@ pub fn is_header(name: &str) -> bool {
     name.starts_with("x-amz-") && !NON_HEADER_PARAMS.contains(&name.as_str())
 }
 
-/// Adds the headers in the query. A name with two different values is refused.
+/// Copies the headers carried in the query into `headers`. Rejects a name with two different
+/// values.
 pub fn copy_to_headers(query: &Query, headers: &mut HeaderMap) -> S3Result<()> {
     for (name, value) in &query.0 {
         if !is_header(name) || (name.as_str(), value.as_str()) == EMPTY_BODY_CHECKSUM {

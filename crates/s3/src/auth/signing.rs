@@ -9,15 +9,15 @@ use std::collections::BTreeMap;
 const VERSION_2: &str = "AWS";
 const VERSION_4: &str = "AWS4-HMAC-SHA256";
 
-/// The facts of a verified signature. It is an extension of the request.
+/// The properties of a verified signature, stored in the request's `extensions`.
 #[derive(Clone, Copy)]
 pub struct Signing {
     /// The value of `s3:signatureversion`.
     pub version: &'static str,
     /// The value of `s3:authType`.
     pub auth_type: &'static str,
-    /// When it was made, in Unix ms. Version 2 does not say for URLs and forms, which then count as
-    /// made in 1970, so that no limit on their age admits them.
+    /// The signing time, in Unix ms. Version 2 URLs and forms do not include one and get 0, so that
+    /// they fail any limit on signature age.
     pub signed_ms: u64,
 }
 
@@ -28,7 +28,7 @@ fn version_4(auth_type: &'static str, date: Option<&str>) -> Signing {
 
 impl Signing {
     /// Describes the signature that [`super::sigv4::verify_request`] has accepted.
-    pub fn of_request(head: &Parts, query: &Query) -> Signing {
+    pub fn from_request(head: &Parts, query: &Query) -> Signing {
         let header = |name: &str| head.headers.get(name)?.to_str().ok();
         if sigv2::is_presigned(query) {
             Signing { version: VERSION_2, auth_type: "REST-QUERY-STRING", signed_ms: 0 }
@@ -44,7 +44,7 @@ impl Signing {
     }
 
     /// Describes the signature that [`super::sigv4::verify_form`] has accepted.
-    pub fn of_form(fields: &BTreeMap<String, String>) -> Signing {
+    pub fn from_form(fields: &BTreeMap<String, String>) -> Signing {
         if fields.contains_key("awsaccesskeyid") {
             Signing { version: VERSION_2, auth_type: "POST", signed_ms: 0 }
         } else {

@@ -67,15 +67,15 @@ pub fn verify_header(head: &Parts, query: &Query, key_pair: &KeyPair, now: u64) 
     if key != key_pair.access_key {
         return Err(unknown_key(key));
     }
-    let own_date = head.headers.get("x-amz-date").and_then(|date| date.to_str().ok());
+    let amz_date = head.headers.get("x-amz-date").and_then(|date| date.to_str().ok());
     let date = head.headers.get(DATE).and_then(|date| date.to_str().ok()).unwrap_or_default();
-    let at = own_date.unwrap_or(date);
-    let second = time::parse_http(at).or_else(|| time::parse_compact(at));
-    let second =
-        second.ok_or_else(|| S3Error::denied("AccessDenied", "The request has no date."))?;
-    if second.abs_diff(now) > MAX_SKEW_SECS {
+    let date_text = amz_date.unwrap_or(date);
+    let signed_at = time::parse_http(date_text).or_else(|| time::parse_compact(date_text));
+    let signed_at =
+        signed_at.ok_or_else(|| S3Error::denied("AccessDenied", "The request has no date."))?;
+    if signed_at.abs_diff(now) > MAX_SKEW_SECS {
         let message = format!(
-            "The request's time {at} is too far from the server's: synchronize the clocks."
+            "The request's time {date_text} is too far from the server's: synchronize the clocks."
         );
         return Err(S3Error::denied("RequestTimeTooSkewed", message));
     }
@@ -84,7 +84,7 @@ pub fn verify_header(head: &Parts, query: &Query, key_pair: &KeyPair, now: u64) 
     if let Some((name, _)) = others.into_iter().find(|(name, _)| is_subresource(name)) {
         return Err(unsigned_param(name));
     }
-    let date = if own_date.is_some() { "" } else { date };
+    let date = if amz_date.is_some() { "" } else { date };
     // Some clients sign a trailing slash after the bucket name.
     let path = head.uri.path();
     let valid = [path.to_owned(), format!("{path}/")]
@@ -130,13 +130,13 @@ pub fn verify_presigned(head: &Parts, query: &Query, key_pair: &KeyPair, now: u6
     }
     // Parameters that represent headers are signed as headers.
     let is_other = |name: &str| !AUTH_PARAMS.contains(&name) && !query_headers::is_header(name);
-    let others: Vec<_> = query.0.iter().filter(|(name, _)| is_other(name)).collect();
-    if let Some((name, _)) = others.iter().find(|(name, _)| !is_signed(name)) {
+    let other_params: Vec<_> = query.0.iter().filter(|(name, _)| is_other(name)).collect();
+    if let Some((name, _)) = other_params.iter().find(|(name, _)| !is_signed(name)) {
         return Err(unsigned_param(name));
     }
     if verify_signature(
         key_pair,
-        &string_to_sign(head, head.uri.path(), &others, get("Expires")),
+        &string_to_sign(head, head.uri.path(), &other_params, get("Expires")),
         get("Signature"),
     ) {
         Ok(())
@@ -157,8 +157,8 @@ fn string_to_sign(head: &Parts, path: &str, signed: &[&(String, String)], date: 
     };
     let signed: BTreeMap<String, String> = signed.iter().map(|header| pair(header)).collect();
     let signed: Vec<String> = signed.into_values().collect();
-    let mark = if signed.is_empty() { "" } else { "?" };
-    let resource = format!("{path}{mark}{}", signed.join("&"));
+    let separator = if signed.is_empty() { "" } else { "?" };
+    let resource = format!("{path}{separator}{}", signed.join("&"));
     let text = |name: &str| {
         let values = head.headers.get_all(name).iter();
         let values = values.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
@@ -176,8 +176,8 @@ fn string_to_sign(head: &Parts, path: &str, signed: &[&(String, String)], date: 
 /// Verifies a version 2 signature over `text`.
 pub fn verify_signature(key_pair: &KeyPair, text: &str, signature: &str) -> bool {
     let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, key_pair.secret_key.as_bytes());
-    let given = checksum::decode(signature).unwrap_or_default();
-    hmac::verify(&key, text.as_bytes(), &given).is_ok()
+    let provided = checksum::decode(signature).unwrap_or_default();
+    hmac::verify(&key, text.as_bytes(), &provided).is_ok()
 }
 
 #[cfg(test)]
@@ -187,7 +187,12 @@ mod tests {
 
     const NOW: u64 = 1_175_139_000;
 
-    fn checked(method: &str, url: &str, header: Option<(&str, &str)>, now: u64) -> &'static str {
+    fn verify_code(
+        method: &str,
+        url: &str,
+        header: Option<(&str, &str)>,
+        now: u64,
+    ) -> &'static str {
         let key_pair = KeyPair {
             access_key: "AKIAIOSFODNN7EXAMPLE".into(),
             secret_key: "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".into(),
@@ -196,8 +201,8 @@ mod tests {
         if let Some((name, value)) = header {
             request = request.header(name, value);
         }
-        let head = request.body(()).expect("a request").into_parts().0;
-        let query = Query::parse(head.uri.query().unwrap_or_default()).expect("a query");
+        let head = request.body(()).unwrap().into_parts().0;
+        let query = Query::parse(head.uri.query().unwrap_or_default()).unwrap();
         assert!(is_presigned(&query));
         verify_presigned(&head, &query, &key_pair, now).err().map_or("", |error| error.code)
     }
@@ -210,10 +215,11 @@ mod tests {
             secret_key: "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".into(),
         };
         let verified = |path: &str, date: &str, signature: &str, now: u64| {
-            let shown = format!("AWS AKIAIOSFODNN7EXAMPLE:{signature}");
-            let request = Request::get(path).header("date", date).header("authorization", shown);
-            let head = request.body(()).expect("a request").into_parts().0;
-            let query = Query::parse(head.uri.query().unwrap_or_default()).expect("a query");
+            let authorization = format!("AWS AKIAIOSFODNN7EXAMPLE:{signature}");
+            let request =
+                Request::get(path).header("date", date).header("authorization", authorization);
+            let head = request.body(()).unwrap().into_parts().0;
+            let query = Query::parse(head.uri.query().unwrap_or_default()).unwrap();
             verify_header(&head, &query, &key_pair, now).err().map_or("", |error| error.code)
         };
         let (date, now) = ("Tue, 27 Mar 2007 19:36:42 +0000", 1_175_024_202);
@@ -241,20 +247,23 @@ mod tests {
         let photo = format!(
             "/johnsmith/photos/puppy.jpg?{key}&Signature=NpgCjnDzrM%2BWFzoENXmpNDUsSn8%3D&Expires=1175139620"
         );
-        assert_eq!(checked("GET", &photo, None, NOW), "");
-        assert_eq!(checked("GET", &photo, None, 1_175_139_621), "AccessDenied");
-        assert_eq!(checked("PUT", &photo, None, NOW), "SignatureDoesNotMatch");
-        assert_eq!(checked("GET", &format!("{photo}&synod-explain"), None, NOW), "AccessDenied");
-        assert_eq!(checked("GET", &format!("{photo}&acl"), None, NOW), "SignatureDoesNotMatch");
+        assert_eq!(verify_code("GET", &photo, None, NOW), "");
+        assert_eq!(verify_code("GET", &photo, None, 1_175_139_621), "AccessDenied");
+        assert_eq!(verify_code("PUT", &photo, None, NOW), "SignatureDoesNotMatch");
+        assert_eq!(
+            verify_code("GET", &format!("{photo}&synod-explain"), None, NOW),
+            "AccessDenied"
+        );
+        assert_eq!(verify_code("GET", &format!("{photo}&acl"), None, NOW), "SignatureDoesNotMatch");
         let get = format!(
             "/test/a%20b/c?response-content-type=x%2Fy&{key}&Signature=oE3WwgMh6QrsKbJ1FygH8YfwDgI%3D&Expires=1369353660"
         );
-        assert_eq!(checked("GET", &get, None, NOW), "");
+        assert_eq!(verify_code("GET", &get, None, NOW), "");
         let put = format!(
             "/test/a%20b/c?{key}&Signature=GxKfn1cwV%2FAMXKWR45O9xcxFnE0%3D&Expires=1369353660"
         );
-        assert_eq!(checked("PUT", &put, None, NOW), "");
+        assert_eq!(verify_code("PUT", &put, None, NOW), "");
         let copy = Some(("x-amz-copy-source", "secret/x"));
-        assert_eq!(checked("PUT", &put, copy, NOW), "SignatureDoesNotMatch");
+        assert_eq!(verify_code("PUT", &put, copy, NOW), "SignatureDoesNotMatch");
     }
 }

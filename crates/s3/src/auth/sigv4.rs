@@ -92,36 +92,36 @@ impl SigningKey {
 
     fn verify(&self, text: &str, signature: &str) -> bool {
         // Compared in constant time.
-        let given = (0..signature.len()).step_by(2).map(|at| {
-            signature.get(at..at + 2).and_then(|digits| u8::from_str_radix(digits, 16).ok())
+        let provided = (0..signature.len()).step_by(2).map(|pos| {
+            signature.get(pos..pos + 2).and_then(|digits| u8::from_str_radix(digits, 16).ok())
         });
-        let given = given.collect::<Option<Vec<u8>>>().unwrap_or_default();
-        hmac::verify(&self.key, text.as_bytes(), &given).is_ok()
+        let provided = provided.collect::<Option<Vec<u8>>>().unwrap_or_default();
+        hmac::verify(&self.key, text.as_bytes(), &provided).is_ok()
     }
 }
 
 /// A verifier of chunk signatures, each of which covers the previous one.
 pub struct ChunkVerifier {
     signing: SigningKey,
-    last: String,
+    previous_signature: String,
 }
 
 impl ChunkVerifier {
     /// Verifies the next chunk's signature, given the chunk's SHA-256.
     pub fn verify_chunk(&mut self, sha256_of_chunk: &str, signature: &str) -> bool {
-        let rest = format!("{}\n{}\n{sha256_of_chunk}", self.last, sha256(b""));
+        let rest = format!("{}\n{}\n{sha256_of_chunk}", self.previous_signature, sha256(b""));
         self.verify_next("AWS4-HMAC-SHA256-PAYLOAD", &rest, signature)
     }
 
     /// Verifies the signature of the trailers.
     pub fn verify_trailer(&mut self, lines: &str, signature: &str) -> bool {
-        let rest = format!("{}\n{}", self.last, sha256(lines.as_bytes()));
+        let rest = format!("{}\n{}", self.previous_signature, sha256(lines.as_bytes()));
         self.verify_next("AWS4-HMAC-SHA256-TRAILER", &rest, signature)
     }
 
     fn verify_next(&mut self, algorithm: &str, rest: &str, signature: &str) -> bool {
         let valid = self.signing.verify(&self.signing.string_to_sign(algorithm, rest), signature);
-        self.last = signature.to_owned();
+        self.previous_signature = signature.to_owned();
         valid
     }
 }
@@ -174,7 +174,7 @@ pub fn claimed_form_key(fields: &BTreeMap<String, String>) -> Option<String> {
 }
 
 /// Determines the body encoding of an unsigned request.
-pub fn unsigned(head: &Parts) -> S3Result<VerifiedSignature> {
+pub fn accept_unsigned(head: &Parts) -> S3Result<VerifiedSignature> {
     let mode =
         PayloadMode::parse(header(head, "x-amz-content-sha256").unwrap_or(UNSIGNED_PAYLOAD))?;
     match mode {
@@ -198,7 +198,7 @@ pub fn verify_request(
     }
     if sigv2::parse_header(head).is_some() {
         sigv2::verify_header(head, query, key_pair, now)?;
-        return unsigned(head);
+        return accept_unsigned(head);
     }
     let in_url = query.has("X-Amz-Signature");
     let claimed =
@@ -221,9 +221,9 @@ pub fn verify_request(
     }
     require_signed_headers(head, &claimed.headers, in_url)?;
     let signing = SigningKey::new(&key_pair.secret_key, &claimed.date, &claimed.scope);
-    let sent = original_path(head);
+    let sent_path = original_path(head);
     // Accept the path as sent or in S3's canonical encoding, since a proxy may have re-encoded it.
-    let paths = [sent.to_owned(), encode_path(&decode(sent)?)];
+    let paths = [sent_path.to_owned(), encode_path(&decode(sent_path)?)];
     let valid = paths.iter().any(|path| {
         let canonical = canonical_request(head, path, query, &claimed.headers, &claimed.payload);
         let text = signing.string_to_sign(ALGORITHM, &sha256(&canonical));
@@ -239,7 +239,8 @@ pub fn verify_request(
     }
     let mode = PayloadMode::parse(&claimed.payload)?;
     let signed = mode == PayloadMode::Chunked { signed: true };
-    let verifier = signed.then_some(ChunkVerifier { signing, last: claimed.signature });
+    let verifier =
+        signed.then_some(ChunkVerifier { signing, previous_signature: claimed.signature });
     Ok(VerifiedSignature { mode, verifier })
 }
 
@@ -250,7 +251,7 @@ pub fn verify_form(
     key_pair: &KeyPair,
 ) -> S3Result<()> {
     let field = |name: &str| {
-        let message = format!("The form has a policy and no field {name:?}.");
+        let message = format!("The form has a policy, but the field {name:?} is missing.");
         let value = fields.get(name).map(String::as_str);
         value.ok_or_else(|| S3Error::bad_request("InvalidArgument", message))
     };
@@ -280,8 +281,8 @@ pub fn verify_form(
 
 /// Requires `host` and all `x-amz-` headers to be signed. Otherwise the holder of a presigned URL
 /// could turn it into another request, such as a copy of any object.
-fn require_signed_headers(head: &Parts, signed: &str, in_url: bool) -> S3Result<()> {
-    let is_signed = |name: &str| signed.split(';').any(|known| known == name);
+fn require_signed_headers(head: &Parts, signed_headers: &str, in_url: bool) -> S3Result<()> {
+    let is_signed = |name: &str| signed_headers.split(';').any(|known| known == name);
     let mut needed =
         head.headers.keys().map(http::HeaderName::as_str).filter(|name| {
             name.starts_with("x-amz-") && !(in_url && *name == "x-amz-content-sha256")
@@ -329,9 +330,9 @@ fn parse_header_auth(head: &Parts, now: u64) -> S3Result<SignatureFields> {
             time::compact(date.ok_or_else(|| malformed("The header x-amz-date is missing."))?)
         }
     };
-    let at =
+    let signed_at =
         time::parse_compact(&date).ok_or_else(|| malformed("x-amz-date is not a valid date."))?;
-    if at.abs_diff(now) > MAX_SKEW_SECS {
+    if signed_at.abs_diff(now) > MAX_SKEW_SECS {
         let message = format!(
             "The request was signed at {date}, but the server's time is {}: synchronize the clocks.",
             time::compact(now)
@@ -352,28 +353,29 @@ fn parse_header_auth(head: &Parts, now: u64) -> S3Result<SignatureFields> {
 }
 
 fn parse_query_auth(head: &Parts, query: &Query, now: u64) -> S3Result<SignatureFields> {
-    let wrong =
+    let invalid_query =
         |message: String| S3Error::bad_request("AuthorizationQueryParametersError", message);
     let field = |name: &str| {
         let value = query.get(name).map(str::to_owned);
-        value.ok_or_else(|| wrong(format!("The URL has no {name}.")))
+        value.ok_or_else(|| invalid_query(format!("The URL has no {name}.")))
     };
     if field("X-Amz-Algorithm")? != ALGORITHM {
-        return Err(wrong(format!("X-Amz-Algorithm is not {ALGORITHM}.")));
+        return Err(invalid_query(format!("X-Amz-Algorithm is not {ALGORITHM}.")));
     }
     let (access_key, scope) = split_credential(&field("X-Amz-Credential")?)?;
     let date = field("X-Amz-Date")?;
-    let at = time::parse_compact(&date)
-        .ok_or_else(|| wrong("X-Amz-Date is not a valid date.".into()))?;
+    let signed_at = time::parse_compact(&date)
+        .ok_or_else(|| invalid_query("X-Amz-Date is not a valid date.".into()))?;
     let expires = field("X-Amz-Expires")?.parse::<u64>().ok().filter(|s| *s <= EXPIRES_MAX);
-    let expires = expires
-        .ok_or_else(|| wrong(format!("X-Amz-Expires is not from 0 to {EXPIRES_MAX} seconds.")))?;
-    if at > now + MAX_SKEW_SECS {
+    let expires = expires.ok_or_else(|| {
+        invalid_query(format!("X-Amz-Expires must be from 0 to {EXPIRES_MAX} seconds."))
+    })?;
+    if signed_at > now + MAX_SKEW_SECS {
         let message = format!("The URL is not valid before {date}.");
         return Err(S3Error::denied("AccessDenied", message));
     }
-    if now >= at + expires {
-        let message = format!("The URL expired at {}.", time::compact(at + expires));
+    if now >= signed_at + expires {
+        let message = format!("The URL expired at {}.", time::compact(signed_at + expires));
         return Err(S3Error::denied("AccessDenied", message));
     }
     let payload = header(head, "x-amz-content-sha256").or(query.get("X-Amz-Content-Sha256"));
@@ -389,9 +391,10 @@ fn parse_query_auth(head: &Parts, query: &Query, now: u64) -> S3Result<Signature
 
 /// Splits `KEY/20130524/us-east-1/s3/aws4_request` into key and scope. The key may contain slashes.
 fn split_credential(credential: &str) -> S3Result<(String, String)> {
-    let at = credential.rmatch_indices('/').nth(3).map(|(at, _)| at);
-    let at = at.ok_or_else(|| malformed(format!("The credential {credential:?} has no scope.")))?;
-    Ok((credential[..at].to_owned(), credential[at + 1..].to_owned()))
+    let index = credential.rmatch_indices('/').nth(3).map(|(pos, _)| pos);
+    let index =
+        index.ok_or_else(|| malformed(format!("The credential {credential:?} has no scope.")))?;
+    Ok((credential[..index].to_owned(), credential[index + 1..].to_owned()))
 }
 
 fn sha256(bytes: &[u8]) -> String {
@@ -403,7 +406,7 @@ fn canonical_request(
     head: &Parts,
     path: &str,
     query: &Query,
-    signed: &str,
+    signed_headers: &str,
     payload: &str,
 ) -> Vec<u8> {
     let pairs = query.0.iter().filter(|(name, _)| name != "X-Amz-Signature");
@@ -411,7 +414,7 @@ fn canonical_request(
     pairs.sort();
     let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let mut out = format!("{}\n{path}\n{}\n", head.method, pairs.join("&")).into_bytes();
-    for name in signed.split(';') {
+    for name in signed_headers.split(';') {
         out.extend_from_slice(name.as_bytes());
         out.push(b':');
         let values = head.headers.get_all(name);
@@ -429,7 +432,7 @@ fn canonical_request(
         }
         out.push(b'\n');
     }
-    out.extend_from_slice(format!("\n{signed}\n{payload}").as_bytes());
+    out.extend_from_slice(format!("\n{signed_headers}\n{payload}").as_bytes());
     out
 }
 

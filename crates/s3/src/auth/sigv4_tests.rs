@@ -20,25 +20,25 @@ fn head(
     payload: &str,
     signature: &str,
 ) -> Parts {
-    let mut all =
+    let mut all_headers =
         vec![("host", "examplebucket.s3.amazonaws.com"), ("x-amz-date", "20130524T000000Z")];
-    all.push(("x-amz-content-sha256", payload));
-    all.extend(headers);
-    all.sort();
-    let names: Vec<&str> = all.iter().map(|(name, _)| *name).collect();
+    all_headers.push(("x-amz-content-sha256", payload));
+    all_headers.extend(headers);
+    all_headers.sort();
+    let names: Vec<&str> = all_headers.iter().map(|(name, _)| *name).collect();
     let authorization = format!(
         "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request,\
          SignedHeaders={},Signature={signature}",
         names.join(";")
     );
     let mut request = Request::builder().method(method).uri(uri);
-    for (name, value) in all {
+    for (name, value) in all_headers {
         request = request.header(name, value);
     }
-    request.header(AUTHORIZATION, authorization).body(()).expect("a request").into_parts().0
+    request.header(AUTHORIZATION, authorization).body(()).unwrap().into_parts().0
 }
 
-fn checked(head: &Parts, now: u64) -> S3Result<VerifiedSignature> {
+fn verify(head: &Parts, now: u64) -> S3Result<VerifiedSignature> {
     verify_request(head, &Query::parse(head.uri.query().unwrap_or_default())?, &example(), now)
 }
 
@@ -86,18 +86,18 @@ fn verifies_aws_example_requests() {
         ),
     ] {
         let right = head(method, uri, headers, payload, signature);
-        let form = checked(&right, NOW).map(|checked| checked.mode);
+        let form = verify(&right, NOW).map(|checked| checked.mode);
         assert_eq!(form, Ok(PayloadMode::Hashed(payload.into())), "{uri}");
         assert_eq!(refusal(&right, NOW + MAX_SKEW_SECS + 1), "RequestTimeTooSkewed");
         let other = head("DELETE", uri, headers, payload, signature);
         assert_eq!(refusal(&other, NOW), "SignatureDoesNotMatch");
-        let none = head(method, uri, headers, payload, "");
-        assert_eq!(refusal(&none, NOW), "SignatureDoesNotMatch");
+        let empty_signature = head(method, uri, headers, payload, "");
+        assert_eq!(refusal(&empty_signature, NOW), "SignatureDoesNotMatch");
     }
 }
 
 fn refusal(head: &Parts, now: u64) -> &'static str {
-    checked(head, now).err().map_or("", |refused| refused.code)
+    verify(head, now).err().map_or("", |refused| refused.code)
 }
 
 #[test]
@@ -107,11 +107,11 @@ fn presigned_url_matches_the_aws_example() {
                X-Amz-SignedHeaders=host&X-Amz-Signature=\
                aeeed9bbccd4d02ee5c0109b86d86835f995330da4c265957d157751f604d404";
     let host = "examplebucket.s3.amazonaws.com";
-    let made = presign(&example(), &Method::GET, host, "/test.txt", &[], NOW, 86_400);
-    assert_eq!(made, url);
-    let request = Request::get(url).header(HOST, host).body(()).expect("a request");
+    let presigned = presign(&example(), &Method::GET, host, "/test.txt", &[], NOW, 86_400);
+    assert_eq!(presigned, url);
+    let request = Request::get(url).header(HOST, host).body(()).unwrap();
     let head = request.into_parts().0;
-    assert_eq!(checked(&head, NOW + 86_399).map(|checked| checked.mode), Ok(PayloadMode::Unsigned));
+    assert_eq!(verify(&head, NOW + 86_399).map(|checked| checked.mode), Ok(PayloadMode::Unsigned));
     assert_eq!(refusal(&head, NOW + 86_400), "AccessDenied");
 }
 
@@ -128,8 +128,8 @@ fn verifies_aws_example_chunk_signatures() {
     let head = head("PUT", "/examplebucket/chunkObject.txt", &headers, payload, seed);
     let mut head = head;
     head.headers.insert(HOST, http::HeaderValue::from_static("s3.amazonaws.com"));
-    let checked = checked(&head, NOW).map_err(|refused| refused.code);
-    let mut chain = checked.expect("the right signature").verifier.expect("signed chunks");
+    let checked = verify(&head, NOW).map_err(|refused| refused.code);
+    let mut chain = checked.unwrap().verifier.expect("signed chunks");
     for (length, signature) in [
         (65_536, "ad80c730a21e5b8d04586a2213dd63b9a0e99e0e2307b0ade35a65485a288648"),
         (1_024, "0055627c9e194cb4542bae2aa5492e3c1575bbb81b612b7d234b86a503ef5497"),
@@ -142,8 +142,8 @@ fn verifies_aws_example_chunk_signatures() {
 
 #[test]
 fn bad_authorization_gets_a_specific_error_code() {
-    let none = Request::get("/").body(()).expect("a request").into_parts().0;
-    assert_eq!(refusal(&none, NOW), "AccessDenied");
+    let anonymous = Request::get("/").body(()).unwrap().into_parts().0;
+    assert_eq!(refusal(&anonymous, NOW), "AccessDenied");
     let mut other = head("GET", "/", &[], EMPTY, "00");
     for (value, code) in [
         ("AWS x:y", "InvalidAccessKeyId"),
@@ -158,7 +158,7 @@ fn bad_authorization_gets_a_specific_error_code() {
             "InvalidAccessKeyId",
         ),
     ] {
-        let value = http::HeaderValue::from_bytes(value.as_bytes()).expect("a value");
+        let value = http::HeaderValue::from_bytes(value.as_bytes()).unwrap();
         other.headers.insert(AUTHORIZATION, value);
         assert_eq!(refusal(&other, NOW), code);
     }
@@ -168,10 +168,10 @@ fn bad_authorization_gets_a_specific_error_code() {
 fn client_signature_matches_the_aws_example() {
     let request = Request::get("https://examplebucket.s3.amazonaws.com/test.txt");
     let request = request.header("host", "examplebucket.s3.amazonaws.com");
-    let request = request.header("range", "bytes=0-9").body(()).expect("a request");
+    let request = request.header("range", "bytes=0-9").body(()).unwrap();
     let mut head = request.into_parts().0;
     sign_outgoing(&mut head, &example(), "us-east-1", b"", NOW).expect("the request is signed");
-    let shown = head.headers[AUTHORIZATION].to_str().expect("text");
+    let authorization = head.headers[AUTHORIZATION].to_str().unwrap();
     let signature = "f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41";
-    assert!(shown.ends_with(signature), "{shown}");
+    assert!(authorization.ends_with(signature), "{authorization}");
 }

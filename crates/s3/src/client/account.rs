@@ -52,8 +52,8 @@ impl S3Account {
         let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
         let endpoint = endpoint.trim_end_matches('/').to_owned();
         let valid_uri = endpoint.parse::<Uri>().ok().filter(|uri| {
-            let is_web = matches!(uri.scheme_str(), Some("http" | "https"));
-            is_web && uri.authority().is_some() && ["", "/"].contains(&uri.path())
+            let is_http = matches!(uri.scheme_str(), Some("http" | "https"));
+            is_http && uri.authority().is_some() && ["", "/"].contains(&uri.path())
         });
         if valid_uri.is_none() {
             return Err(format!(
@@ -74,7 +74,7 @@ impl S3Account {
 mod tests {
     use super::*;
 
-    fn of(variables: &[(&str, &str)]) -> Result<S3Account, String> {
+    fn account_from(variables: &[(&str, &str)]) -> Result<S3Account, String> {
         S3Account::from_env(|name| {
             variables.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned())
         })
@@ -83,17 +83,21 @@ mod tests {
     #[test]
     fn reads_standard_aws_environment_variables() {
         let pair = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b ")];
-        let with = |more: &[(&'static str, &'static str)]| of(&[&pair[..], more].concat());
-        let usual = with(&[("AWS_REGION", "eu-west-1"), ("AWS_ENDPOINT_URL", "")]);
-        let usual = usual.expect("an account");
-        assert_eq!(usual.endpoint, "https://s3.eu-west-1.amazonaws.com");
-        assert_eq!((&*usual.credentials.secret_key, &usual.token), ("b", &None));
-        let own = with(&[("AWS_ENDPOINT_URL", "http://127.0.0.1:9000/")]).expect("an account");
-        assert_eq!((&*own.endpoint, &*own.region), ("http://127.0.0.1:9000", "us-east-1"));
-        assert!(of(&pair[..1]).is_err_and(|reason| reason.contains("synod object key")));
+        let with_vars =
+            |more: &[(&'static str, &'static str)]| account_from(&[&pair[..], more].concat());
+        let aws_account = with_vars(&[("AWS_REGION", "eu-west-1"), ("AWS_ENDPOINT_URL", "")]);
+        let aws_account = aws_account.unwrap();
+        assert_eq!(aws_account.endpoint, "https://s3.eu-west-1.amazonaws.com");
+        assert_eq!((&*aws_account.credentials.secret_key, &aws_account.token), ("b", &None));
+        let custom_account = with_vars(&[("AWS_ENDPOINT_URL", "http://127.0.0.1:9000/")]).unwrap();
+        assert_eq!(
+            (&*custom_account.endpoint, &*custom_account.region),
+            ("http://127.0.0.1:9000", "us-east-1")
+        );
+        assert!(account_from(&pair[..1]).is_err_and(|reason| reason.contains("synod object key")));
         for bad in ["127.0.0.1:9000", "ftp://x", "http://x/y", "http://"] {
             assert!(
-                with(&[("AWS_ENDPOINT_URL", bad)]).is_err_and(|reason| reason.contains(bad)),
+                with_vars(&[("AWS_ENDPOINT_URL", bad)]).is_err_and(|reason| reason.contains(bad)),
                 "{bad}"
             );
         }

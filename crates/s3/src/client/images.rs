@@ -17,11 +17,11 @@ use synod_oci::{Descriptor, Digest, Manifest};
 
 /// A request to copy an image. Names, tags and digests must be valid.
 pub struct ImageCopy<'a> {
-    /// The source registry's `HOST` or `HOST:PORT`. Only a loopback address is spoken to without TLS.
+    /// The source registry's `HOST` or `HOST:PORT`. TLS is used unless it is a loopback address.
     pub host: &'a str,
-    /// The repository there.
+    /// The source repository.
     pub repository: &'a str,
-    /// The tag or digest there.
+    /// The source tag or digest.
     pub reference: &'a str,
     /// The repository of the copy.
     pub copy_repository: &'a str,
@@ -63,7 +63,8 @@ impl ImageCopy<'_> {
                 copy_blobs(&mut source, &destination, &image.manifest, on_blob).await?;
                 destination.put_manifest(digest, &image.media_type, image.text).await?;
             }
-            // The cluster's registry accepts an index only if it has everything in it.
+            // The cluster's registry accepts an index only if it has every manifest that the index
+            // lists.
             if chosen.len() < entries.len() {
                 top.text = keep_entries(&top.text, &chosen)?;
             }
@@ -117,7 +118,7 @@ fn select_platforms(
     chosen.sort_unstable();
     chosen.dedup();
     if chosen.is_empty() {
-        Err(format!("it has no image for Linux on {}", architectures.join(" or ")))
+        Err(format!("no image found for Linux on {}", architectures.join(" or ")))
     } else {
         Ok(chosen)
     }
@@ -126,7 +127,8 @@ fn select_platforms(
 /// Returns an index with only the entries at these positions.
 fn keep_entries(index: &[u8], chosen: &[usize]) -> Result<Bytes, String> {
     let mut index: Value = serde_json::from_slice(index).map_err(|e| e.to_string())?;
-    let kept: Value = chosen.iter().map(|position| index["manifests"][*position].clone()).collect();
-    *index.get_mut("manifests").ok_or("the index has no manifests")? = kept;
+    let manifests: Value =
+        chosen.iter().map(|position| index["manifests"][*position].clone()).collect();
+    *index.get_mut("manifests").ok_or("the index has no manifests")? = manifests;
     Ok(index.to_string().into())
 }

@@ -18,20 +18,21 @@ fn parse_response<T: DeserializeOwned>(pending: &PendingResponse) -> Option<T> {
 }
 
 impl S3Client {
-    fn query_holders(&self, url: &S3Url, what: &str) -> PendingResponse {
+    fn query_holders(&self, url: &S3Url, value: &str) -> PendingResponse {
         // Other stores return the object, so request only one byte.
         self.spawn_request(
             ClientRequest::new(Method::GET, url)
-                .query(HOLDERS_PARAM, what)
+                .query(HOLDERS_PARAM, value)
                 .header("range", "bytes=0-0"),
         )
     }
 
-    /// Returns the node addresses by name, or `None` if the store does not report them. `place` is
-    /// any key in a readable bucket. If the endpoint uses TLS, plaintext addresses are blanked.
-    pub fn nodes(&self, place: &S3Url) -> Option<BTreeMap<String, String>> {
+    /// Returns the node addresses by name, or `None` if the store does not report them.
+    /// `object_url` is any key in a readable bucket. If the endpoint uses TLS, plaintext addresses
+    /// are blanked.
+    pub fn nodes(&self, object_url: &S3Url) -> Option<BTreeMap<String, String>> {
         let mut nodes: BTreeMap<String, String> =
-            parse_response(&self.query_holders(place, NODES))?;
+            parse_response(&self.query_holders(object_url, NODES))?;
         if self.account().endpoint.starts_with("https://") {
             nodes.values_mut().filter(|url| !url.starts_with("https://")).for_each(String::clear);
         }

@@ -32,12 +32,12 @@ pub struct Listing {
 }
 
 pub(super) fn parse_xml(text: &[u8], root: &str, url: &S3Url) -> io::Result<Element> {
-    let failed = |e| io::Error::other(format!("{url}: the store's answer cannot be read: {e}"));
+    let failed = |e| io::Error::other(format!("{url}: cannot read the store's response: {e}"));
     xml::parse_document(text, root).map_err(failed)
 }
 
 /// Decodes a key from a listing. Some stores ignore the requested URL encoding.
-fn key(element: &Element, name: &str, encoded: bool) -> String {
+fn decode_key(element: &Element, name: &str, encoded: bool) -> String {
     let text = element.get_untrimmed(name).unwrap_or_default();
     let decoded = encoded.then(|| decode(&text.replace('+', " ")).ok()).flatten();
     decoded.unwrap_or_else(|| text.to_owned())
@@ -65,11 +65,13 @@ impl S3Client {
             for element in &page.children {
                 match &*element.name {
                     "Contents" => listing.objects.push(ObjectInfo {
-                        key: key(element, "Key", encoded),
+                        key: decode_key(element, "Key", encoded),
                         size: element.get("Size").and_then(|size| size.parse().ok()).unwrap_or(0),
                         etag: element.get("ETag").unwrap_or_default().to_owned(),
                     }),
-                    "CommonPrefixes" => listing.prefixes.push(key(element, "Prefix", encoded)),
+                    "CommonPrefixes" => {
+                        listing.prefixes.push(decode_key(element, "Prefix", encoded))
+                    }
                     _ => {}
                 }
             }
@@ -88,7 +90,9 @@ impl S3Client {
         };
         let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
         let size = header("content-length").and_then(|length| length.parse().ok());
-        let size = size.ok_or_else(|| io::Error::other(format!("{url}: it has no length")))?;
+        let size = size.ok_or_else(|| {
+            io::Error::other(format!("{url}: the response has no valid Content-Length"))
+        })?;
         let etag = header("etag").unwrap_or_default().to_owned();
         Ok(Some(ObjectInfo { key: url.key.clone(), size, etag }))
     }

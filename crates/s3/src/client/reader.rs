@@ -85,12 +85,12 @@ impl ObjectReader {
             }
             response => response?,
         };
-        let broken = |reason: &str| io::Error::other(format!("{}: {reason}", self.url));
+        let read_error = |reason: &str| io::Error::other(format!("{}: {reason}", self.url));
         let size = object_size(&response)
-            .ok_or_else(|| broken("the store does not support range requests"))?;
+            .ok_or_else(|| read_error("the store does not support range requests"))?;
         let chunk = response.into_body();
         if chunk.is_empty() || from + chunk.len() as u64 != to.min(size) {
-            return Err(broken("the store returned fewer bytes than requested"));
+            return Err(read_error("the store returned fewer bytes than requested"));
         }
         self.size = Some(size);
         if self.next < self.prefetch_end {

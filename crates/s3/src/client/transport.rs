@@ -107,11 +107,12 @@ fn tls_config(ca_bundle: Option<&Path>) -> Result<ClientConfig, String> {
             Err(_) => config.with_root_certificates(RootCertStore::empty()),
         },
         Some(path) => {
-            let at = |e: &dyn std::fmt::Display| format!("AWS_CA_BUNDLE {}: {e}", path.display());
+            let bundle_error =
+                |e: &dyn std::fmt::Display| format!("AWS_CA_BUNDLE {}: {e}", path.display());
             let mut roots = RootCertStore::empty();
-            for certificate in CertificateDer::pem_file_iter(path).map_err(|e| at(&e))? {
-                let added = roots.add(certificate.map_err(|e| at(&e))?);
-                added.map_err(|e| at(&e))?;
+            for certificate in CertificateDer::pem_file_iter(path).map_err(|e| bundle_error(&e))? {
+                let added = roots.add(certificate.map_err(|e| bundle_error(&e))?);
+                added.map_err(|e| bundle_error(&e))?;
             }
             config.with_root_certificates(roots)
         }
@@ -132,7 +133,7 @@ pub(super) fn connector(ca_bundle: Option<&Path>) -> Result<HttpsConnector<HttpC
         .wrap_connector(tcp))
 }
 
-/// Formats an error with its source chain, whose end has the root cause.
+/// Formats an error with its source chain, root cause last.
 pub(super) fn error_chain(e: &dyn std::error::Error) -> String {
     let mut text = e.to_string();
     let mut inner = e.source();
@@ -225,14 +226,17 @@ impl Shared {
         for last in (0..MAX_ATTEMPTS).rev() {
             let host = self.addresses()[0].clone();
             let response = tokio::time::timeout(REQUEST_TIMEOUT, self.send_once(spec, &host)).await;
-            let unreached = |reason: String| {
+            let on_unreachable = |reason: String| {
                 let reason = if reason.contains("UnknownIssuer") {
-                    format!("{reason}; set AWS_CA_BUNDLE to its CA certificate")
+                    format!("{reason}; set AWS_CA_BUNDLE to the store's CA certificate")
                 } else {
                     reason
                 };
                 self.fail_over(&host);
-                (true, io::Error::other(format!("{}: {host} does not answer: {reason}", spec.url)))
+                (
+                    true,
+                    io::Error::other(format!("{}: {host} is not responding: {reason}", spec.url)),
+                )
             };
             let (retry, error) = match response {
                 Ok(Ok(response)) if response.status().is_success() => return Ok(response),
@@ -240,19 +244,21 @@ impl Shared {
                     let status = response.status();
                     let retry = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;
                     // S3 responds this way when a body arrives too slowly.
-                    let slow = status == StatusCode::BAD_REQUEST
+                    let is_request_timeout = status == StatusCode::BAD_REQUEST
                         && xml::parse_document(response.body(), "Error")
                             .is_ok_and(|document| document.get("Code") == Some("RequestTimeout"));
-                    let busy = status == StatusCode::TOO_MANY_REQUESTS || slow;
-                    // Only the account's endpoint is known to be reachable from here, so retry only
-                    // there.
+                    let busy = status == StatusCode::TOO_MANY_REQUESTS || is_request_timeout;
+                    // Only the account's endpoint is known to be reachable from here, so a server
+                    // error from any other address causes a failover.
                     if retry && host != self.account.endpoint {
                         self.fail_over(&host);
                     }
                     (retry || busy, response_error(spec, &response))
                 }
-                Ok(Err(reason)) => unreached(reason),
-                Err(_) => unreached(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs())),
+                Ok(Err(reason)) => on_unreachable(reason),
+                Err(_) => {
+                    on_unreachable(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs()))
+                }
             };
             if !retry || last == 0 {
                 return Err(error);
@@ -271,20 +277,20 @@ impl Shared {
         let account = &self.account;
         let pairs = spec.query.iter().map(|(name, value)| format!("{name}={}", encode(value)));
         let query = pairs.collect::<Vec<_>>().join("&");
-        let mark = if query.is_empty() { "" } else { "?" };
+        let separator = if query.is_empty() { "" } else { "?" };
         let path = encode_path(&format!("/{}/{}", spec.url.bucket, spec.url.key));
         let path = if spec.url.key.is_empty() { path.trim_end_matches('/') } else { &path };
         let request = Request::builder()
             .method(spec.method.clone())
-            .uri(format!("{address}{path}{mark}{query}"))
+            .uri(format!("{address}{path}{separator}{query}"))
             .body(());
         let mut head = request.map_err(|e| e.to_string())?.into_parts().0;
         let token = account.token.iter().map(|token| ("x-amz-security-token", token));
         let host = address.split_once("://").map_or(address, |(_, host)| host);
         let host_header = [(HOST.as_str(), host)].into_iter();
-        let given = spec.headers.iter().map(|(name, value)| (*name, value));
+        let extra_headers = spec.headers.iter().map(|(name, value)| (*name, value));
         for (name, value) in
-            host_header.chain(token.chain(given).map(|(name, v)| (name, v.as_str())))
+            host_header.chain(token.chain(extra_headers).map(|(name, v)| (name, v.as_str())))
         {
             let value = HeaderValue::from_str(value).map_err(|e| format!("{name}: {e}"))?;
             head.headers.insert(HeaderName::from_static(name), value);
@@ -315,9 +321,9 @@ pub(super) fn response_error(spec: &ClientRequest, response: &Response<Bytes>) -
         _ => ErrorKind::Other,
     };
     let reason = match (status, message) {
-        (StatusCode::PRECONDITION_FAILED, _) => "it was modified concurrently".to_owned(),
-        (StatusCode::NOT_FOUND, "") => "it is not there".to_owned(),
-        (_, "") => format!("the store answers with status {}", status.as_u16()),
+        (StatusCode::PRECONDITION_FAILED, _) => "the object was modified concurrently".to_owned(),
+        (StatusCode::NOT_FOUND, "") => "not found".to_owned(),
+        (_, "") => format!("the store returned status {}", status.as_u16()),
         _ => format!("{} ({code})", message.trim_end_matches('.')),
     };
     let region =

@@ -42,12 +42,12 @@ impl S3Client {
     fn upload_parts(&self, url: &S3Url, id: &str, file: &Path) -> io::Result<Vec<String>> {
         let mut file = File::open(file)?;
         let size = file.metadata()?.len();
-        let length = PART_BYTES.max(size.div_ceil(MAX_PARTS));
+        let part_size = PART_BYTES.max(size.div_ceil(MAX_PARTS));
         let mut etags = Vec::new();
         // Send one empty part for an empty file, since completion needs at least one.
-        for number in 1..=size.div_ceil(length).max(1) {
+        for number in 1..=size.div_ceil(part_size).max(1) {
             let mut part = Vec::new();
-            (&mut file).take(length).read_to_end(&mut part)?;
+            (&mut file).take(part_size).read_to_end(&mut part)?;
             let request = ClientRequest::new(Method::PUT, url)
                 .query("partNumber", number)
                 .query("uploadId", id);

@@ -39,13 +39,13 @@ mod tests {
     #[test]
     fn parses_and_joins_s3_urls() {
         let read = |text| S3Url::parse(text).map(|place| (place.bucket, place.key));
-        let is = |bucket: &str, key: &str| Some((bucket.to_owned(), key.to_owned()));
-        assert_eq!(read("s3://b/a/c d"), is("b", "a/c d"));
-        assert_eq!(read("s3://b"), is("b", ""));
-        assert_eq!(read("s3://b/"), is("b", ""));
+        let parts = |bucket: &str, key: &str| Some((bucket.to_owned(), key.to_owned()));
+        assert_eq!(read("s3://b/a/c d"), parts("b", "a/c d"));
+        assert_eq!(read("s3://b"), parts("b", ""));
+        assert_eq!(read("s3://b/"), parts("b", ""));
         assert_eq!((read("s3:///a"), read("b/a"), read("/s3://b")), (None, None, None));
-        let place = S3Url::parse("s3://b").expect("a place").join("x");
-        assert_eq!(place.join("y").to_string(), "s3://b/x/y");
-        assert_eq!(S3Url::parse("s3://b/x/").expect("a place").join("y").key, "x/y");
+        let url = S3Url::parse("s3://b").unwrap().join("x");
+        assert_eq!(url.join("y").to_string(), "s3://b/x/y");
+        assert_eq!(S3Url::parse("s3://b/x/").unwrap().join("y").key, "x/y");
     }
 }

@@ -68,8 +68,8 @@ impl Serialize for BlobId {
 }
 
 impl<'de> Deserialize<'de> for BlobId {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<BlobId, D::Error> {
-        let text = String::deserialize(from)?;
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<BlobId, D::Error> {
+        let text = String::deserialize(deserializer)?;
         text.parse().map_err(serde::de::Error::custom)
     }
 }

@@ -92,10 +92,10 @@ pub fn encode_header(label: &BlobLabel) -> Bytes {
 }
 
 /// Returns the header length, given its first [`HEADER_PREFIX_BYTES`] bytes.
-pub fn header_length(begin: &[u8]) -> Result<usize, String> {
-    let length = begin.get(8..HEADER_PREFIX_BYTES).and_then(|four| four.try_into().ok());
+pub fn header_length(prefix: &[u8]) -> Result<usize, String> {
+    let length = prefix.get(8..HEADER_PREFIX_BYTES).and_then(|four| four.try_into().ok());
     let length = length.map_or(usize::MAX, |four| u32::from_le_bytes(four) as usize);
-    if begin.starts_with(MAGIC) && length <= LABEL_MAX {
+    if prefix.starts_with(MAGIC) && length <= LABEL_MAX {
         Ok(HEADER_PREFIX_BYTES + length + CHECKSUM_BYTES)
     } else {
         Err("invalid blob header".into())
@@ -103,8 +103,8 @@ pub fn header_length(begin: &[u8]) -> Result<usize, String> {
 }
 
 /// Verifies a header and returns its label.
-pub fn parse_header(head: &[u8]) -> Result<BlobLabel, String> {
-    let (data, sum) = head.split_at(head.len().saturating_sub(CHECKSUM_BYTES));
+pub fn parse_header(header: &[u8]) -> Result<BlobLabel, String> {
+    let (data, sum) = header.split_at(header.len().saturating_sub(CHECKSUM_BYTES));
     if crc32c_concat(&[data]).to_le_bytes() != sum {
         return Err("header checksum mismatch".into());
     }
@@ -122,7 +122,7 @@ pub fn check_frame(blob: BlobId, index: u64, frame: &[u8]) -> Result<(), String>
 }
 
 fn checksum_error(frame: u64) -> String {
-    format!("the checksum at byte {} of the data is wrong", frame * FRAME_DATA_BYTES as u64)
+    format!("checksum mismatch at byte {} of the data", frame * FRAME_DATA_BYTES as u64)
 }
 
 fn footer_checksum(blob: BlobId, size: u64) -> u32 {
@@ -138,12 +138,12 @@ fn encode_footer(blob: BlobId, size: u64) -> Bytes {
 }
 
 /// Verifies a footer and returns the data length.
-pub fn size(blob: BlobId, footer: &[u8]) -> Result<u64, String> {
+pub fn parse_footer(blob: BlobId, footer: &[u8]) -> Result<u64, String> {
     let size = footer.get(..8).and_then(|eight| eight.try_into().ok()).map(u64::from_le_bytes);
-    let right = |size: &u64| {
+    let is_valid = |size: &u64| {
         footer[8..12] == footer_checksum(blob, *size).to_le_bytes() && footer[12..] == *FOOTER_MAGIC
     };
-    let valid_size = size.filter(|size| footer.len() == FOOTER_BYTES && right(size));
+    let valid_size = size.filter(|size| footer.len() == FOOTER_BYTES && is_valid(size));
     valid_size.ok_or_else(|| "invalid blob footer: the file is truncated or incomplete".into())
 }
 
@@ -215,7 +215,7 @@ pub struct BlobVerifier {
     /// The incomplete header, and later the trailing bytes that may be the footer.
     pending: Vec<u8>,
     in_header: bool,
-    /// The number of frame bytes seen. `sum` covers the current frame.
+    /// The number of frame bytes seen. `crc` covers the current frame.
     frame_bytes: u64,
     crc: Digest,
 }
@@ -229,13 +229,13 @@ impl BlobVerifier {
     /// Verifies the next chunk.
     pub fn feed(&mut self, mut data: &[u8]) -> Result<(), String> {
         while self.in_header && !data.is_empty() {
-            let started = self.pending.len() >= HEADER_PREFIX_BYTES;
+            let has_prefix = self.pending.len() >= HEADER_PREFIX_BYTES;
             let needed_len =
-                if started { header_length(&self.pending)? } else { HEADER_PREFIX_BYTES };
+                if has_prefix { header_length(&self.pending)? } else { HEADER_PREFIX_BYTES };
             let (chunk, rest) = data.split_at(data.len().min(needed_len - self.pending.len()));
             self.pending.extend_from_slice(chunk);
             data = rest;
-            if started && self.pending.len() == needed_len {
+            if has_prefix && self.pending.len() == needed_len {
                 if parse_header(&std::mem::take(&mut self.pending))?.blob != self.blob {
                     return Err("the file holds a different blob".into());
                 }
@@ -245,11 +245,12 @@ impl BlobVerifier {
         if self.in_header {
             return Ok(());
         }
-        let of_frames = (self.pending.len() + data.len()).saturating_sub(FOOTER_BYTES);
-        let earlier: Vec<u8> = self.pending.drain(..of_frames.min(self.pending.len())).collect();
-        let (frame_data, last) = data.split_at(of_frames - earlier.len());
+        let frame_data_len = (self.pending.len() + data.len()).saturating_sub(FOOTER_BYTES);
+        let held_back: Vec<u8> =
+            self.pending.drain(..frame_data_len.min(self.pending.len())).collect();
+        let (frame_data, last) = data.split_at(frame_data_len - held_back.len());
         self.pending.extend_from_slice(last);
-        self.verify_frames(&earlier)?;
+        self.verify_frames(&held_back)?;
         self.verify_frames(frame_data)
     }
 
@@ -274,8 +275,8 @@ impl BlobVerifier {
     }
 
     fn end_frame(&self) -> Result<(), String> {
-        let is_right = self.frame_bytes == 0 || self.crc.finalize() == CRC_RESIDUE;
-        if is_right {
+        let is_valid = self.frame_bytes == 0 || self.crc.finalize() == CRC_RESIDUE;
+        if is_valid {
             Ok(())
         } else {
             Err(checksum_error((self.frame_bytes - 1) / FRAME_BYTES as u64))
@@ -285,11 +286,11 @@ impl BlobVerifier {
     /// Checks that the file is complete, and returns the data length.
     pub fn finish(self) -> Result<u64, String> {
         if self.in_header || self.pending.len() < FOOTER_BYTES {
-            return Err("it ends too early".into());
+            return Err("unexpected end of file".into());
         }
-        let size = size(self.blob, &self.pending)?;
+        let size = parse_footer(self.blob, &self.pending)?;
         if self.frame_bytes.checked_sub(CHECKSUM_BYTES as u64 * frames(size)) != Some(size) {
-            return Err(format!("it should have {size} bytes of data"));
+            return Err(format!("length mismatch: expected {size} bytes of data"));
         }
         self.end_frame().map(|()| size)
     }
@@ -314,7 +315,7 @@ pub mod tests {
         (out, data)
     }
 
-    fn checked(blob: BlobId, image: &[u8], step: usize) -> Result<u64, String> {
+    fn verify_image(blob: BlobId, image: &[u8], step: usize) -> Result<u64, String> {
         let mut checker = BlobVerifier::new(blob);
         image.chunks(step).try_for_each(|piece| checker.feed(piece))?;
         checker.finish()
@@ -335,9 +336,9 @@ pub mod tests {
         ] {
             let (image, _) = image(blob, size);
             for step in [7, 1_000, FRAME_BYTES, image.len()] {
-                assert_eq!(checked(blob, &image, step), Ok(size as u64));
+                assert_eq!(verify_image(blob, &image, step), Ok(size as u64));
             }
-            assert!(checked(BlobId::new(2), &image, 5_000).is_err());
+            assert!(verify_image(BlobId::new(2), &image, 5_000).is_err());
         }
     }
 
@@ -345,19 +346,19 @@ pub mod tests {
     fn corruption_and_truncation_are_detected() {
         let blob = BlobId::new(1);
         let (image, _) = image(blob, 2 * FRAME_DATA_BYTES + 100);
-        for at in (0..200)
+        for pos in (0..200)
             .chain((200..image.len() - 200).step_by(997))
             .chain(image.len() - 200..image.len())
         {
-            let mut bad = image.clone();
-            bad[at] ^= 1;
-            assert!(checked(blob, &bad, 100_000).is_err(), "flipped {at}");
-            assert!(checked(blob, &image[..at], 100_000).is_err(), "cut at {at}");
+            let mut corrupt = image.clone();
+            corrupt[pos] ^= 1;
+            assert!(verify_image(blob, &corrupt, 100_000).is_err(), "flipped {pos}");
+            assert!(verify_image(blob, &image[..pos], 100_000).is_err(), "cut at {pos}");
         }
         // Swap two frames.
         let mut swapped = image.clone();
         let from = image.len() - FOOTER_BYTES - 104 - 2 * FRAME_BYTES;
         swapped[from..from + 2 * FRAME_BYTES].rotate_left(FRAME_BYTES);
-        assert!(checked(blob, &swapped, 100_000).is_err());
+        assert!(verify_image(blob, &swapped, 100_000).is_err());
     }
 }

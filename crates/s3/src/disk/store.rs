@@ -51,13 +51,13 @@ impl DirUsage {
         let mut dir_usage = self.0[usize::from(dir)].lock().unwrap_or_else(PoisonError::into_inner);
         let length = || std::fs::metadata(path).ok().map(|file| file.len());
         let before = dir_usage.and_then(|_| length());
-        let done = change();
+        let result = change();
         if let Some((files, bytes)) = &mut *dir_usage {
             let after = length();
             *files = *files + u64::from(after.is_some()) - u64::from(before.is_some());
             *bytes = *bytes + after.unwrap_or(0) - before.unwrap_or(0);
         }
-        done
+        result
     }
 }
 
@@ -160,9 +160,10 @@ impl BlobStore {
         let file = File::open(&path)?;
         let (label, head) = read_label(&path, &file, blob)?;
         let (length, mut footer) = (file.metadata()?.len(), [0; FOOTER_BYTES]);
-        let foot_at = length.saturating_sub(FOOTER_BYTES as u64);
-        file.read_exact_at(&mut footer, foot_at).map_err(|e| map_truncated(&path, e))?;
-        let size = format::size(blob, &footer).map_err(|reason| corrupt_error(&path, reason))?;
+        let footer_offset = length.saturating_sub(FOOTER_BYTES as u64);
+        file.read_exact_at(&mut footer, footer_offset).map_err(|e| map_truncated(&path, e))?;
+        let size =
+            format::parse_footer(blob, &footer).map_err(|reason| corrupt_error(&path, reason))?;
         let frames = format::frames(size);
         if length != (head + FOOTER_BYTES) as u64 + size + 4 * frames {
             return Err(corrupt_error(
@@ -227,10 +228,10 @@ fn map_truncated(path: &Path, e: io::Error) -> io::Error {
 
 /// Returns the label and the offset of the data.
 fn read_label(path: &Path, file: &File, blob: BlobId) -> io::Result<(BlobLabel, usize)> {
-    let mut begin = [0; HEADER_PREFIX_BYTES];
-    file.read_exact_at(&mut begin, 0).map_err(|e| map_truncated(path, e))?;
+    let mut prefix = [0; HEADER_PREFIX_BYTES];
+    file.read_exact_at(&mut prefix, 0).map_err(|e| map_truncated(path, e))?;
     let mut head =
-        vec![0; format::header_length(&begin).map_err(|reason| corrupt_error(path, reason))?];
+        vec![0; format::header_length(&prefix).map_err(|reason| corrupt_error(path, reason))?];
     file.read_exact_at(&mut head, 0).map_err(|e| map_truncated(path, e))?;
     let label = format::parse_header(&head).map_err(|reason| corrupt_error(path, reason))?;
     if label.blob == blob {
@@ -269,10 +270,10 @@ impl BlobFileWriter {
     fn write_block(&mut self, is_full: bool) -> io::Result<()> {
         let mut file = self.file.as_ref().ok_or(ErrorKind::NotFound)?;
         self.unsynced += self.block.bytes().len();
-        let syncs = !is_full || self.unsynced >= SYNC_INTERVAL_BYTES;
-        let syncing = &self.store.sync_lock;
-        let _guard = (syncs && self.unsynced > SMALL_SYNC_BYTES)
-            .then(|| syncing.lock().unwrap_or_else(PoisonError::into_inner));
+        let should_sync = !is_full || self.unsynced >= SYNC_INTERVAL_BYTES;
+        let sync_lock = &self.store.sync_lock;
+        let _guard = (should_sync && self.unsynced > SMALL_SYNC_BYTES)
+            .then(|| sync_lock.lock().unwrap_or_else(PoisonError::into_inner));
         let _claim = self.store.reserve(self.block.bytes().len())?;
         if is_full && !self.is_direct {
             // Some file systems do not support direct I/O.
@@ -292,7 +293,7 @@ impl BlobFileWriter {
         }
         file.write_all(bytes)?;
         self.block.clear();
-        if syncs {
+        if should_sync {
             self.unsynced = 0;
             file.sync_data()?;
         }
@@ -315,7 +316,7 @@ impl BlobFileWriter {
             File::open(&*self.store.dir)?.sync_all()?;
         }
         let path = self.store.path(self.blob);
-        let named = || {
+        let rename_file = || {
             // A node has one file per blob, and the existing one may be the only copy of its shard.
             if let Ok(old) = self.store.label(self.blob)
                 && old.part != read_label(&self.path, &File::open(&self.path)?, self.blob)?.0.part
@@ -325,7 +326,7 @@ impl BlobFileWriter {
             }
             std::fs::rename(&self.path, &path)
         };
-        self.store.usage.track(&path, self.blob.0[15], named)?;
+        self.store.usage.track(&path, self.blob.0[15], rename_file)?;
         File::open(dir)?.sync_all()
     }
 }
@@ -371,8 +372,9 @@ impl BlobFileReader {
         if count > 0 && from < format::frames(self.size) {
             let mut frame = FrameBuffer::new(format::frame_length(self.size, from));
             let frame_len = frame.len();
-            let batch = &mut [IoSliceMut::new(&mut frame)];
-            let read = preadv2(&self.file, batch, self.frame_offset(from), ReadWriteFlags::NOWAIT);
+            let buffers = &mut [IoSliceMut::new(&mut frame)];
+            let read =
+                preadv2(&self.file, buffers, self.frame_offset(from), ReadWriteFlags::NOWAIT);
             if read == Ok(frame_len) {
                 return self.verify_frame(from, frame).map(|frame| vec![frame]);
             }
@@ -425,35 +427,35 @@ mod tests {
     use super::*;
     use crate::disk::format::FRAME_DATA_BYTES;
 
-    async fn stored(store: &BlobStore, size: usize) -> (BlobId, Vec<u8>) {
+    async fn store_blob(store: &BlobStore, size: usize) -> (BlobId, Vec<u8>) {
         let blob = BlobId::new(1);
         let (image, data) = format::tests::image(blob, size);
-        let writer = store.create(blob).expect("a file");
-        let writer = writer.write(&[image.into()]).await.expect("room");
-        writer.finish().expect("durable");
+        let writer = store.create(blob).unwrap();
+        let writer = writer.write(&[image.into()]).await.unwrap();
+        writer.finish().unwrap();
         (blob, data)
     }
 
     #[tokio::test]
     async fn finished_writes_are_readable_and_unfinished_ones_removed() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let store = BlobStore::open(dir.path()).expect("a store");
-        let (blob, data) = stored(&store, 5 * FRAME_DATA_BYTES + 7).await;
-        let reader = store.read(blob).expect("the path exists");
-        let frames = reader.frames(4, 10).expect("the last two");
+        let dir = tempfile::tempdir().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        let (blob, data) = store_blob(&store, 5 * FRAME_DATA_BYTES + 7).await;
+        let reader = store.read(blob).unwrap();
+        let frames = reader.frames(4, 10).unwrap();
         let read: Vec<u8> = frames.iter().flat_map(|f| f[..f.len() - 4].to_vec()).collect();
         assert_eq!(read, data[4 * FRAME_DATA_BYTES..]);
-        assert_eq!(store.verify(blob, None).expect("whole"), data.len() as u64);
-        assert_eq!(store.list(blob.0[15]).expect("a directory"), [blob]);
+        assert_eq!(store.verify(blob, None).unwrap(), data.len() as u64);
+        assert_eq!(store.list(blob.0[15]).unwrap(), [blob]);
 
-        let left = store.create(BlobId::new(2)).expect("a file");
-        drop(left.write(&[Bytes::from_static(b"x")]).await.expect("room"));
-        assert_eq!(std::fs::read_dir(store.temp_dir()).expect("the path exists").count(), 0);
-        store.remove(blob).expect("removed");
+        let left = store.create(BlobId::new(2)).unwrap();
+        drop(left.write(&[Bytes::from_static(b"x")]).await.unwrap());
+        assert_eq!(std::fs::read_dir(store.temp_dir()).unwrap().count(), 0);
+        store.remove(blob).unwrap();
         assert_eq!(store.usage(), (0, 0), "nothing was counted");
-        store.scan_usage().expect("counted");
+        store.scan_usage().unwrap();
         store.remove(blob).expect("removing a missing blob is not an error");
-        let (_, data) = stored(&store, 1_000).await;
+        let (_, data) = store_blob(&store, 1_000).await;
         let (files, bytes) = store.usage();
         assert!(files == 1 && bytes > data.len() as u64);
         assert_eq!(reader.frames(0, 1).expect("an open reader survives the removal").len(), 1);
@@ -462,36 +464,38 @@ mod tests {
 
     #[tokio::test]
     async fn multi_block_files_verify_with_any_block_size() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let store = BlobStore::open(dir.path()).expect("a store");
+        let dir = tempfile::tempdir().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
         for size in [LARGE_BLOCK_BYTES - 300, 2 * LARGE_BLOCK_BYTES + 1] {
             for taken in [0, MAX_LARGE_BLOCKS as u32] {
                 let _others =
                     store.large_blocks.try_acquire_many(taken).expect("all permits are returned");
-                let (blob, _) = stored(&store, size).await;
-                assert_eq!(store.verify(blob, None).expect("whole"), size as u64);
+                let (blob, _) = store_blob(&store, size).await;
+                assert_eq!(store.verify(blob, None).unwrap(), size as u64);
             }
         }
     }
 
     #[tokio::test]
     async fn corruption_and_truncation_are_detected() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let store = BlobStore::open(dir.path()).expect("a store");
-        let (blob, _) = stored(&store, FRAME_DATA_BYTES + 100).await;
-        let whole = std::fs::read(store.path(blob)).expect("the file");
-        for at in [0, 9, 20, 100, 40_000, whole.len() - 30, whole.len() - 16, whole.len() - 1] {
-            let mut bad = whole.clone();
-            bad[at] ^= 0x40;
-            for bad in [&bad[..], &whole[..at]] {
-                std::fs::write(store.path(blob), bad).expect("damage");
+        let dir = tempfile::tempdir().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        let (blob, _) = store_blob(&store, FRAME_DATA_BYTES + 100).await;
+        let original = std::fs::read(store.path(blob)).unwrap();
+        for pos in
+            [0, 9, 20, 100, 40_000, original.len() - 30, original.len() - 16, original.len() - 1]
+        {
+            let mut corrupt = original.clone();
+            corrupt[pos] ^= 0x40;
+            for corrupt in [&corrupt[..], &original[..pos]] {
+                std::fs::write(store.path(blob), corrupt).unwrap();
                 let found = store.verify(blob, None).expect_err("damage");
-                assert!(is_lost(&found), "{at}: {found}");
+                assert!(is_lost(&found), "{pos}: {found}");
             }
         }
-        std::fs::write(store.path(blob), [&whole[..], b"more"].concat()).expect("damage");
+        std::fs::write(store.path(blob), [&original[..], b"more"].concat()).unwrap();
         assert!(store.verify(blob, None).is_err());
-        std::fs::write(store.path(blob), &whole).expect("repaired");
+        std::fs::write(store.path(blob), &original).unwrap();
         assert!(store.verify(blob, None).is_ok());
     }
 }

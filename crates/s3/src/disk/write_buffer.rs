@@ -37,17 +37,18 @@ impl WriteBuffer {
         WriteBuffer { memory, start, capacity, large_permit }
     }
 
-    /// Appends as much as fits and returns the rest. The block grows if `large` has a free permit.
-    pub fn append<'d>(&mut self, data: &'d [u8], large: &Arc<Semaphore>) -> &'d [u8] {
+    /// Appends as much as fits and returns the rest. The block grows if `large_blocks` has a free
+    /// permit.
+    pub fn append<'d>(&mut self, data: &'d [u8], large_blocks: &Arc<Semaphore>) -> &'d [u8] {
         if self.large_permit.is_none()
             && self.bytes().len() + data.len() > self.capacity
-            && let Ok(permit) = large.clone().try_acquire_owned()
+            && let Ok(permit) = large_blocks.clone().try_acquire_owned()
         {
-            let small = std::mem::replace(
+            let old_buffer = std::mem::replace(
                 self,
                 WriteBuffer::with_capacity(LARGE_BLOCK_BYTES, Some(permit)),
             );
-            self.memory.extend_from_slice(small.bytes());
+            self.memory.extend_from_slice(old_buffer.bytes());
         }
         let (chunk, rest) = data.split_at(data.len().min(self.capacity - self.bytes().len()));
         self.memory.extend_from_slice(chunk);

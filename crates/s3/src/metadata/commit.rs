@@ -86,14 +86,14 @@ pub async fn prepare(
 ) -> S3Result<WriteResult> {
     let (record, revision) = find_bucket(ctx, bucket).await?;
     change.conditions.push(mod_revision_eq(keys::bucket(bucket), revision));
-    if record.versions.is_some() {
+    if record.versioning.is_some() {
         return versioning::prepare(ctx, (bucket, key), &record, write, conditions, change).await;
     }
     let old = find_object(ctx, bucket, key).await?;
     conditions.check_write(key, old.as_ref().map(|(old, _)| old))?;
-    let name = keys::object(bucket, key);
+    let object_key = keys::object(bucket, key);
     match write {
-        ObjectWrite::Put(head) => change.put(name.clone(), head),
+        ObjectWrite::Put(head) => change.put(object_key.clone(), head),
         ObjectWrite::DeleteVersion { version, .. } if version != NULL_VERSION => {
             return Ok(WriteResult::default());
         }
@@ -101,11 +101,11 @@ pub async fn prepare(
             return Ok(WriteResult::default());
         }
         ObjectWrite::Delete | ObjectWrite::DeleteVersion { .. } => {
-            change.deletes.push(single_key(name.clone()))
+            change.deletes.push(single_key(object_key.clone()))
         }
     }
     let revision = old.as_ref().map_or(0, |(_, revision)| *revision);
-    change.conditions.push(mod_revision_eq(name, revision));
+    change.conditions.push(mod_revision_eq(object_key, revision));
     if let Some((old, _)) = old {
         trash_object(change, &old);
     }
@@ -125,9 +125,9 @@ pub async fn commit_write(
             ctx.keys.barrier().await?;
         }
         let mut change = extra.clone();
-        let done = prepare(ctx, (bucket, key), write, conditions, &mut change).await?;
+        let result = prepare(ctx, (bucket, key), write, conditions, &mut change).await?;
         if change.is_empty() || ctx.keys.commit(change).await? {
-            return Ok(done);
+            return Ok(result);
         }
         // The conditions of `extra` may no longer hold.
         for condition in &extra.conditions {

@@ -95,7 +95,7 @@ pub struct WriteBatch {
 }
 
 impl WriteBatch {
-    /// Returns whether the change has no puts or deletes.
+    /// Returns whether the batch has no puts or deletes.
     pub fn is_empty(&self) -> bool {
         self.puts.is_empty() && self.deletes.is_empty()
     }
@@ -106,7 +106,7 @@ impl WriteBatch {
         self.puts.push((key, serde_json::to_vec(record).unwrap_or_default()));
     }
 
-    /// Converts the change into a transaction for the cell.
+    /// Converts the batch into a transaction for the cell.
     pub fn into_txn(self) -> TxnRequest {
         let puts = self.puts.into_iter().map(|(key, value)| put(key, value, 0));
         change_if(self.conditions, self.deletes.into_iter().map(delete).chain(puts).collect())
@@ -330,7 +330,7 @@ pub struct NodeRecord {
 }
 
 impl NodeRecord {
-    /// Returns whether the node hands its data to others.
+    /// Returns whether the node is moving its data to other nodes.
     pub fn is_draining(&self) -> bool {
         self.worker.as_ref().is_some_and(|worker| worker.draining)
     }
@@ -352,7 +352,7 @@ pub struct Location {
 pub struct WorkerState {
     /// The user that the worker connects as. Empty in a cluster without users.
     pub user: String,
-    /// Whether the worker hands its data to others.
+    /// Whether the worker is moving its data to other nodes.
     pub draining: bool,
 }
 
@@ -365,7 +365,8 @@ pub struct BucketRecord {
     pub location: String,
     /// The versioning state, or `None` if versioning was never configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub versions: Option<VersioningState>,
+    #[serde(rename = "versions")]
+    pub versioning: Option<VersioningState>,
     /// The Object Lock configuration, if enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock: Option<ObjectLockConfig>,
@@ -443,8 +444,9 @@ pub struct ObjectMeta {
     /// The sort position among the key's versions, which is also the version ID unless `null` is
     /// set. Empty if the bucket was unversioned at the time of the write.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub place: String,
-    /// Whether the version ID is `null` even though `place` is set.
+    #[serde(rename = "place")]
+    pub position: String,
+    /// Whether the version ID is `null` even though `position` is set.
     #[serde(default, skip_serializing_if = "is_default")]
     pub null: bool,
     /// Tag values by name.
@@ -455,7 +457,8 @@ pub struct ObjectMeta {
     pub lock: LockState,
     /// Whether this is a delete marker.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub marker: bool,
+    #[serde(rename = "marker")]
+    pub is_delete_marker: bool,
     /// The user who wrote the object. `None` means the cluster, which also owns the bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Owner,
@@ -488,7 +491,8 @@ pub struct UploadRecord {
     pub headers: BTreeMap<String, String>,
     /// The checksum algorithm, and whether it covers the full object rather than the parts'
     /// checksums.
-    pub sum: Option<(ChecksumAlgorithm, bool)>,
+    #[serde(rename = "sum")]
+    pub checksum: Option<(ChecksumAlgorithm, bool)>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -533,7 +537,8 @@ pub struct BlobRecord {
     pub nodes: Vec<String>,
     /// The number of data shards; the rest are parity. 1 means plain replication.
     #[serde(default = "one", skip_serializing_if = "is_one")]
-    pub data: usize,
+    #[serde(rename = "data")]
+    pub data_shards: usize,
     /// The object's bucket and key, if they differ from those that the blob was written for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object: Option<(String, String)>,
@@ -563,13 +568,13 @@ mod tests {
     #[test]
     fn oldest_record_format_round_trips() {
         let bucket = "{\"created\":1766224800123}";
-        let read: BucketRecord = serde_json::from_str(bucket).expect("a bucket");
-        assert!(read.versions.is_none() && read.lock.is_none());
-        assert_eq!(serde_json::to_string(&read).expect("JSON"), bucket);
+        let read: BucketRecord = serde_json::from_str(bucket).unwrap();
+        assert!(read.versioning.is_none() && read.lock.is_none());
+        assert_eq!(serde_json::to_string(&read).unwrap(), bucket);
         let head = "{\"size\":4,\"etag\":\"e\",\"modified\":5,\"headers\":{\"content-type\":\"a/b\"},\
             \"sums\":{\"crc32\":\"y/Q5Jg==\"},\"pieces\":[[\"019b3a1c2f7b00000000000000000000\",4]]}";
-        let read: ObjectMeta = serde_json::from_str(head).expect("a head");
-        assert!(read.version() == "null" && !read.marker && read.pieces.len() == 1);
-        assert_eq!(serde_json::to_string(&read).expect("JSON"), head);
+        let read: ObjectMeta = serde_json::from_str(head).unwrap();
+        assert!(read.version() == "null" && !read.is_delete_marker && read.pieces.len() == 1);
+        assert_eq!(serde_json::to_string(&read).unwrap(), head);
     }
 }

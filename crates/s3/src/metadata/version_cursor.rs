@@ -26,7 +26,7 @@ pub struct VersionCursor {
     /// The remaining half-open key range of noncurrent versions and delete markers.
     noncurrent: (Vec<u8>, Vec<u8>),
     /// The object key of the last version returned.
-    last: String,
+    last_key: String,
 }
 
 impl VersionCursor {
@@ -38,14 +38,14 @@ impl VersionCursor {
             bucket: bucket.to_owned(),
             objects: (objects, objects_end),
             noncurrent: (others, others_end),
-            last: String::new(),
+            last_key: String::new(),
         }
     }
 
-    fn advance_to(&mut self, objects: Vec<u8>, others: Vec<u8>) {
+    fn advance_to(&mut self, objects: Vec<u8>, noncurrent: Vec<u8>) {
         // Never move backwards or before the prefix.
         self.objects.0 = std::mem::take(&mut self.objects.0).max(objects);
-        self.noncurrent.0 = std::mem::take(&mut self.noncurrent.0).max(others);
+        self.noncurrent.0 = std::mem::take(&mut self.noncurrent.0).max(noncurrent);
     }
 
     /// Skips all keys with this prefix.
@@ -64,7 +64,7 @@ impl VersionCursor {
     pub fn skip_version(&mut self, key: &str, position: &str) {
         let objects = successor(&keys::object(&self.bucket, key));
         self.advance_to(objects, successor(&keys::version(&self.bucket, key, position)));
-        key.clone_into(&mut self.last);
+        key.clone_into(&mut self.last_key);
     }
 
     /// Runs [`Self::next`] against a current snapshot.
@@ -87,31 +87,34 @@ impl VersionCursor {
         limit: usize,
     ) -> Result<Vec<VersionEntry>, KeyspaceError> {
         let objects = snapshot.page(&self.objects.0, &self.objects.1, limit)?;
-        let others = snapshot.page(&self.noncurrent.0, &self.noncurrent.1, limit)?;
-        let before = (keys::object(&self.bucket, "").len(), keys::versions(&self.bucket, "").len());
-        let key_of = |key: &[u8], before| String::from_utf8_lossy(&key[before..]).into_owned();
-        let (mut object, mut other) = (objects.iter().peekable(), others.iter().peekable());
+        let noncurrent = snapshot.page(&self.noncurrent.0, &self.noncurrent.1, limit)?;
+        let prefix_lens =
+            (keys::object(&self.bucket, "").len(), keys::versions(&self.bucket, "").len());
+        let key_of =
+            |key: &[u8], prefix_lens| String::from_utf8_lossy(&key[prefix_lens..]).into_owned();
+        let (mut object, mut other) = (objects.iter().peekable(), noncurrent.iter().peekable());
         let mut entries = Vec::new();
         while entries.len() < limit {
             // Stop when either page runs out: its next page may sort before the other's remaining
             // entries.
-            let next_object = object.peek().map(|pair| key_of(&pair.key, before.0));
-            let next_other = other.peek().map(|pair| {
-                let key = key_of(&pair.key, before.1);
+            let next_object = object.peek().map(|pair| key_of(&pair.key, prefix_lens.0));
+            let next_noncurrent = other.peek().map(|pair| {
+                let key = key_of(&pair.key, prefix_lens.1);
                 key.split_once('\0').map_or(key.clone(), |(key, _)| key.to_owned())
             });
-            let takes_object = match (&next_object, &next_other) {
+            let takes_object = match (&next_object, &next_noncurrent) {
                 (Some(object), Some(other)) => object <= other,
-                (Some(_), None) if others.is_empty() => true,
+                (Some(_), None) if noncurrent.is_empty() => true,
                 (None, Some(_)) if objects.is_empty() => false,
                 _ => break,
             };
             let pair = if takes_object { object.next() } else { other.next() };
-            let Some((pair, key)) = pair.zip(if takes_object { next_object } else { next_other })
+            let Some((pair, key)) =
+                pair.zip(if takes_object { next_object } else { next_noncurrent })
             else {
                 break;
             };
-            let is_latest = takes_object || self.last != key;
+            let is_latest = takes_object || self.last_key != key;
             let head: ObjectMeta = keys::decode(pair)?;
             // Versions written from now on are newer, so the cursor skips them.
             self.skip_version(&key, &head.position());

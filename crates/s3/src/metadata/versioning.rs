@@ -40,16 +40,16 @@ const MAX_ATTEMPTS: usize = 20;
 impl ObjectMeta {
     /// Returns the version ID.
     pub fn version(&self) -> &str {
-        if self.null || self.place.is_empty() { NULL_VERSION } else { &self.place }
+        if self.null || self.position.is_empty() { NULL_VERSION } else { &self.position }
     }
 
     /// Returns the sort position among the key's versions. A version that predates versioning sorts
     /// by modification time.
     pub fn position(&self) -> String {
-        if self.place.is_empty() {
+        if self.position.is_empty() {
             format_position(MAX_TIME_MS.saturating_sub(self.modified), [0; RANDOM_BYTES])
         } else {
-            self.place.clone()
+            self.position.clone()
         }
     }
 }
@@ -127,9 +127,9 @@ pub async fn find_version(
             NULL_VERSION => null_position(ctx, bucket, key).await?.0,
             id => Some(id.to_owned()),
         };
-        let other = keys::version(bucket, key, position.as_deref().unwrap_or(NULL_VERSION));
-        let end = successor(&other);
-        let (object, noncurrent) = read_versions(ctx, (bucket, key), (other, end), 1).await?;
+        let version_key = keys::version(bucket, key, position.as_deref().unwrap_or(NULL_VERSION));
+        let end = successor(&version_key);
+        let (object, noncurrent) = read_versions(ctx, (bucket, key), (version_key, end), 1).await?;
         let mut candidates = object.into_iter().chain(noncurrent);
         let found = candidates.find(|found| found.head.version() == id);
         if found.is_some() || id != NULL_VERSION {
@@ -152,7 +152,7 @@ pub async fn require_version(
             None => S3Error::no_such_key(key),
         });
     };
-    if !found.head.marker {
+    if !found.head.is_delete_marker {
         return Ok(found);
     }
     let error = match id {
@@ -171,17 +171,17 @@ pub async fn require_version(
 /// Updates a version's metadata without changing its data. The response carries the version ID.
 pub async fn update_version(
     call: &S3Request,
-    set: impl Fn(&mut ObjectMeta) -> S3Result<()>,
+    update: impl Fn(&mut ObjectMeta) -> S3Result<()>,
 ) -> S3Result<Response<Body>> {
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
     for _ in 0..MAX_ATTEMPTS {
         let found = require_version(&call.ctx, &call.bucket, &call.key, call.version()).await?;
         let (mut head, mut change) = (found.head, WriteBatch::default());
-        set(&mut head)?;
+        update(&mut head)?;
         change.conditions.push(mod_revision_eq(found.key.clone(), found.revision));
         change.put(found.key, &head);
         if call.ctx.keys.commit(change).await? {
-            let version = bucket.versions.map(|_| head.version().to_owned());
+            let version = bucket.versioning.map(|_| head.version().to_owned());
             let mut response = Response::new(Body::empty());
             set_version(response.headers_mut(), &WriteResult { version, delete_marker: false });
             return Ok(response);
@@ -224,14 +224,18 @@ pub async fn prepare(
     match write {
         ObjectWrite::Put(head) => {
             let mut new = head.clone();
-            let default = record.lock.and_then(|lock| lock.default_retention(time::now()));
-            new.lock.retention = new.lock.retention.or(default);
-            history.add(new, record.versions, change).await
+            let default_retention =
+                record.lock.and_then(|lock| lock.default_retention(time::now()));
+            new.lock.retention = new.lock.retention.or(default_retention);
+            history.add(new, record.versioning, change).await
         }
         ObjectWrite::Delete => {
-            let marker =
-                ObjectMeta { modified: time::now(), marker: true, ..ObjectMeta::default() };
-            history.add(marker, record.versions, change).await
+            let marker = ObjectMeta {
+                modified: time::now(),
+                is_delete_marker: true,
+                ..ObjectMeta::default()
+            };
+            history.add(marker, record.versioning, change).await
         }
         ObjectWrite::DeleteVersion { version, bypass } => {
             history.remove((version, bypass), conditions, change).await
@@ -245,7 +249,7 @@ struct VersionHistory<'a> {
     bucket: &'a str,
     key: &'a str,
     object: Option<VersionRecord>,
-    /// The newest two of the other versions.
+    /// The two newest noncurrent versions or delete markers.
     noncurrent: Vec<VersionRecord>,
 }
 
@@ -262,12 +266,12 @@ impl VersionHistory<'_> {
     async fn add(
         self,
         mut new: ObjectMeta,
-        versions: Option<VersioningState>,
+        versioning: Option<VersioningState>,
         change: &mut WriteBatch,
     ) -> S3Result<WriteResult> {
         let newest = self.object.as_ref().or(self.noncurrent.first());
-        new.place = position_before(newest.map(|found| &found.head), time::now());
-        new.null = versions != Some(VersioningState::Enabled);
+        new.position = position_before(newest.map(|found| &found.head), time::now());
+        new.null = versioning != Some(VersioningState::Enabled);
         let object = keys::object(self.bucket, self.key);
         let revision = self.object.as_ref().map_or(0, |found| found.revision);
         change.conditions.push(mod_revision_eq(object.clone(), revision));
@@ -286,31 +290,34 @@ impl VersionHistory<'_> {
                 trash_object(change, &old.head);
             } else {
                 let position = old.head.position();
-                let kept =
-                    ObjectMeta { place: position.clone(), null: is_null, ..old.head.clone() };
-                change.put(self.version_key(&position), &kept);
+                let archived =
+                    ObjectMeta { position: position.clone(), null: is_null, ..old.head.clone() };
+                change.put(self.version_key(&position), &archived);
                 if is_null {
                     change.put(self.null_key(), &position);
                 }
             }
         }
-        if new.marker {
-            change.put(self.version_key(&new.place), &new);
+        if new.is_delete_marker {
+            change.put(self.version_key(&new.position), &new);
             if self.object.is_some() {
                 change.deletes.push(single_key(object));
             }
         } else {
             change.put(object, &new)
         }
-        Ok(WriteResult { version: Some(new.version().to_owned()), delete_marker: new.marker })
+        Ok(WriteResult {
+            version: Some(new.version().to_owned()),
+            delete_marker: new.is_delete_marker,
+        })
     }
 
     /// Removes the noncurrent `null` version that `new` replaces, since a key has only one.
     async fn replace_null(&self, new: &ObjectMeta, change: &mut WriteBatch) -> S3Result<()> {
         let (old, revision) = null_position(self.ctx, self.bucket, self.key).await?;
         change.conditions.push(mod_revision_eq(self.null_key(), revision));
-        if new.marker {
-            change.put(self.null_key(), &new.place);
+        if new.is_delete_marker {
+            change.put(self.null_key(), &new.position);
         } else if old.is_some() {
             change.deletes.push(single_key(self.null_key()));
         }
@@ -331,7 +338,8 @@ impl VersionHistory<'_> {
         conditions: &Preconditions,
         change: &mut WriteBatch,
     ) -> S3Result<WriteResult> {
-        let done = |delete_marker| WriteResult { version: Some(id.to_owned()), delete_marker };
+        let write_result =
+            |delete_marker| WriteResult { version: Some(id.to_owned()), delete_marker };
         if let Some(object) = self.object.as_ref().filter(|found| found.head.version() == id) {
             conditions.check_write(self.key, Some(&object.head))?;
             object_lock::check_deletable(&object.head, bypass, time::now())?;
@@ -340,11 +348,11 @@ impl VersionHistory<'_> {
             if !self.promote(self.noncurrent.first(), change) {
                 change.deletes.push(single_key(object.key.clone()));
             }
-            return Ok(done(false));
+            return Ok(write_result(false));
         }
         let found = find_version(self.ctx, self.bucket, self.key, Some(id)).await?;
         conditions.check_write(self.key, found.as_ref().map(|found| &found.head))?;
-        let Some(found) = found else { return Ok(done(false)) };
+        let Some(found) = found else { return Ok(write_result(false)) };
         object_lock::check_deletable(&found.head, bypass, time::now())?;
         change.conditions.push(mod_revision_eq(found.key.clone(), found.revision));
         change.deletes.push(single_key(found.key.clone()));
@@ -366,7 +374,7 @@ impl VersionHistory<'_> {
                 self.promote(self.noncurrent.get(1), change);
             }
         }
-        Ok(done(found.head.marker))
+        Ok(write_result(found.head.is_delete_marker))
     }
 
     /// Promotes `next` after the latest version was deleted. Returns whether it is an object rather
@@ -374,7 +382,7 @@ impl VersionHistory<'_> {
     fn promote(&self, next: Option<&VersionRecord>, change: &mut WriteBatch) -> bool {
         let Some(next) = next else { return false };
         change.conditions.push(mod_revision_eq(next.key.clone(), next.revision));
-        if next.head.marker {
+        if next.head.is_delete_marker {
             return false;
         }
         change.put(keys::object(self.bucket, self.key), &next.head);

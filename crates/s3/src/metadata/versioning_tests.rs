@@ -15,20 +15,21 @@ const OFF: &str = "<VersioningConfiguration><Status>Suspended</Status></Versioni
 
 /// Creates a node without a listener, over a keyspace with the bucket `b`.
 fn hub(keys: &Arc<MemoryKeyspace>, dir: &std::path::Path) -> Arc<StoreContext> {
-    let store = BlobStore::open(dir).expect("a store");
+    let store = BlobStore::open(dir).unwrap();
     Arc::new(StoreContext::new("a", keys.clone(), PeerConnector(None), store).0)
 }
 
 fn keep(keys: &MemoryKeyspace, versions: Option<VersioningState>) {
     let mut change = WriteBatch::default();
-    change.put(keys::bucket("b"), &BucketRecord { versions, ..BucketRecord::default() });
+    change
+        .put(keys::bucket("b"), &BucketRecord { versioning: versions, ..BucketRecord::default() });
     assert!(keys.apply(change));
 }
 
-async fn all(hub: &StoreContext, page: usize) -> Vec<VersionEntry> {
+async fn list_versions(hub: &StoreContext, page: usize) -> Vec<VersionEntry> {
     let (mut walk, mut all) = (VersionCursor::new("b", ""), Vec::new());
     loop {
-        let some = walk.next_page(hub, page).await.expect("a page");
+        let some = walk.next_page(hub, page).await.unwrap();
         if some.is_empty() {
             return all;
         }
@@ -43,19 +44,19 @@ async fn write(hub: &StoreContext, key: &str, write: ObjectWrite<'_>) -> WriteRe
     done.expect("the object is written")
 }
 
-async fn below(hub: &StoreContext, prefix: Vec<u8>) -> Vec<KvPair> {
+async fn pairs_under(hub: &StoreContext, prefix: Vec<u8>) -> Vec<KvPair> {
     let end = prefix_end(&prefix);
-    hub.keys.page(prefix, end, 1_000).await.expect("a page")
+    hub.keys.page(prefix, end, 1_000).await.unwrap()
 }
 
 /// Checks that every written blob is either in a version or in the trash, but not both.
 async fn nothing_is_lost(hub: &StoreContext, mut written: Vec<BlobId>) {
     let mut found = Vec::new();
-    for entry in all(hub, 1_000).await {
+    for entry in list_versions(hub, 1_000).await {
         found.extend(entry.head.pieces.iter().map(|(blob, _)| *blob));
     }
-    for entry in below(hub, keys::trash_prefix()).await {
-        found.extend(keys::decode::<Vec<BlobId>>(&entry).expect("blobs"));
+    for entry in pairs_under(hub, keys::trash_prefix()).await {
+        found.extend(keys::decode::<Vec<BlobId>>(&entry).unwrap());
     }
     found.sort();
     written.sort();
@@ -67,7 +68,7 @@ type Known = (String, String, bool);
 
 #[tokio::test]
 async fn random_operations_match_a_naive_versioning_model() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     for seed in 0..40 {
         let (mut rng, keys) = (Rng::new(seed), Arc::new(MemoryKeyspace::default()));
         let hub = hub(&keys, dir.path());
@@ -112,59 +113,61 @@ async fn random_operations_match_a_naive_versioning_model() {
                 let (id, ..) = known.remove(rng.below(known.len() as u64) as usize);
                 write(&hub, key, ObjectWrite::DeleteVersion { version: &id, bypass: false }).await;
             }
-            let found = all(&hub, 1 + rng.below(5) as usize).await;
-            let shown = |entry: &VersionEntry| {
+            let found = list_versions(&hub, 1 + rng.below(5) as usize).await;
+            let summarize = |entry: &VersionEntry| {
                 let (id, content) = (entry.head.version().to_owned(), entry.head.etag.clone());
-                (entry.key.clone(), entry.is_latest, (id, content, entry.head.marker))
+                (entry.key.clone(), entry.is_latest, (id, content, entry.head.is_delete_marker))
             };
-            let wanted: Vec<_> = model
+            let expected: Vec<_> = model
                 .iter()
                 .flat_map(|(key, all)| {
-                    let each = all.iter().enumerate();
-                    each.map(|(at, one)| ((*key).to_owned(), at == 0, one.clone()))
+                    let indexed = all.iter().enumerate();
+                    indexed.map(|(index, one)| ((*key).to_owned(), index == 0, one.clone()))
                 })
                 .collect();
-            let found: Vec<_> = found.iter().map(shown).collect();
-            assert_eq!(found, wanted, "seed {seed}, step {step}");
+            let found: Vec<_> = found.iter().map(summarize).collect();
+            assert_eq!(found, expected, "seed {seed}, step {step}");
             for (key, all) in &model {
-                let object = find_object(&hub, "b", key)
-                    .await
-                    .expect("an answer")
-                    .map(|(head, _)| head.etag);
+                let object = find_object(&hub, "b", key).await.unwrap().map(|(head, _)| head.etag);
                 let newest = all.first().filter(|(.., marker)| !marker);
                 assert_eq!(object, newest.map(|(_, content, _)| content.clone()));
                 for (id, content, marker) in all {
-                    let found = find_version(&hub, "b", key, Some(id)).await.expect("an answer");
-                    let found = found.expect("the object exists").head;
-                    assert_eq!((&found.etag, found.marker), (content, *marker));
+                    let found = find_version(&hub, "b", key, Some(id)).await.unwrap();
+                    let found = found.unwrap().head;
+                    assert_eq!((&found.etag, found.is_delete_marker), (content, *marker));
                 }
             }
         }
         nothing_is_lost(&hub, written).await;
         let nulls = model.iter().flat_map(|(_, all)| all.iter().enumerate());
         let nulls =
-            nulls.filter(|(at, (id, _, marker))| id == NULL_VERSION && (*at > 0 || *marker));
-        assert_eq!(below(&hub, keys::null("b", "")).await.len(), nulls.count(), "seed {seed}");
+            nulls.filter(|(index, (id, _, marker))| id == NULL_VERSION && (*index > 0 || *marker));
+        assert_eq!(
+            pairs_under(&hub, keys::null("b", "")).await.len(),
+            nulls.count(),
+            "seed {seed}"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_writers_lose_no_versions() {
-    let (dir, keys) =
-        (tempfile::tempdir().expect("a directory"), Arc::new(MemoryKeyspace::default()));
+    let (dir, keys) = (tempfile::tempdir().unwrap(), Arc::new(MemoryKeyspace::default()));
     let hub = hub(&keys, dir.path());
     keep(&keys, Some(VersioningState::Enabled));
     let tasks = (0..6_u64).map(|seed| {
         let hub = hub.clone();
         tokio::spawn(async move {
-            let (mut rng, mut own) = (Rng::new(seed), Vec::new());
+            let (mut rng, mut own_versions) = (Rng::new(seed), Vec::new());
             for step in 0..200 {
                 let head = ObjectMeta { etag: format!("{seed}-{step}"), ..ObjectMeta::default() };
                 match rng.below(3) {
-                    0 => own.extend(write(&hub, "k", ObjectWrite::Put(&head)).await.version),
-                    1 => own.extend(write(&hub, "k", ObjectWrite::Delete).await.version),
-                    _ if !own.is_empty() => {
-                        let id = own.remove(rng.below(own.len() as u64) as usize);
+                    0 => {
+                        own_versions.extend(write(&hub, "k", ObjectWrite::Put(&head)).await.version)
+                    }
+                    1 => own_versions.extend(write(&hub, "k", ObjectWrite::Delete).await.version),
+                    _ if !own_versions.is_empty() => {
+                        let id = own_versions.remove(rng.below(own_versions.len() as u64) as usize);
                         write(
                             &hub,
                             "k",
@@ -176,28 +179,29 @@ async fn concurrent_writers_lose_no_versions() {
                 }
                 tokio::task::yield_now().await;
             }
-            own
+            own_versions
         })
     });
     let mut left = Vec::new();
     for task in tasks.collect::<Vec<_>>() {
         left.extend(task.await.expect("the lock is not poisoned"));
     }
-    let all = all(&hub, 1_000).await;
-    let mut found: Vec<String> = all.iter().map(|entry| entry.head.version().to_owned()).collect();
+    let entries = list_versions(&hub, 1_000).await;
+    let mut found: Vec<String> =
+        entries.iter().map(|entry| entry.head.version().to_owned()).collect();
     assert!(found.is_sorted(), "the newest comes first");
     found.sort();
     left.sort();
     assert_eq!(found, left);
-    let object = find_object(&hub, "b", "k").await.expect("an answer");
-    assert_eq!(object.is_some(), all.first().is_some_and(|entry| !entry.head.marker));
+    let object = find_object(&hub, "b", "k").await.unwrap();
+    assert_eq!(object.is_some(), entries.first().is_some_and(|entry| !entry.head.is_delete_marker));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn api_exposes_versions_and_delete_markers() {
     let nodes = TestCluster::start().await;
     let version = |head: &http::HeaderMap| {
-        let id = head.get("x-amz-version-id").map(|id| id.to_str().expect("text").to_owned());
+        let id = head.get("x-amz-version-id").map(|id| id.to_str().unwrap().to_owned());
         id.unwrap_or_default()
     };
     // An object that predates versioning has the version `null`.
@@ -331,7 +335,7 @@ async fn version_listings_support_prefixes_and_markers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incomplete_uploads_do_not_block_bucket_deletion() {
     let nodes = TestCluster::start().await;
-    let begin = [
+    let setup = [
         ("PUT", "/gone", "", 200, ""),
         ("POST", "/gone/a/b?uploads=", "", 200, ""),
         ("POST", "/gone/c?uploads=", "", 200, ""),
@@ -342,5 +346,5 @@ async fn incomplete_uploads_do_not_block_bucket_deletion() {
         ("DELETE", "/gone", "", 204, ""),
         ("GET", "/gone", "", 404, "NoSuchBucket"),
     ];
-    nodes.assert_responses(&begin).await;
+    nodes.assert_responses(&setup).await;
 }

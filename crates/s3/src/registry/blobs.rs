@@ -23,7 +23,11 @@ use synod_oci::Digest;
 
 /// Returns the error for a blob that is missing, or that the caller may not know of.
 pub fn no_blob(digest: &Digest) -> S3Error {
-    S3Error::new(StatusCode::NOT_FOUND, "BLOB_UNKNOWN", format!("There is no blob {digest}."))
+    S3Error::new(
+        StatusCode::NOT_FOUND,
+        "BLOB_UNKNOWN",
+        format!("The blob {digest} does not exist."),
+    )
 }
 
 /// Serves a blob or a range of it.
@@ -41,8 +45,8 @@ pub async fn get(
         return Err(no_blob(digest));
     }
     let response = objects::get(&call, with_body).await;
-    let absent = |error| map_not_found(error, "BLOB_UNKNOWN", || no_blob(digest).message);
-    let mut response = response.map_err(absent)?;
+    let to_blob_unknown = |error| map_not_found(error, "BLOB_UNKNOWN", || no_blob(digest).message);
+    let mut response = response.map_err(to_blob_unknown)?;
     set(response.headers_mut(), "docker-content-digest", digest.as_str());
     Ok(response)
 }

@@ -1,8 +1,8 @@
 //! Mark-and-sweep garbage collection of the registry. Runs on one node at a time.
 //!
 //! **Invariants**
-//! - Manifests referenced by a tag, or by digest in a job's keys, are kept with everything they
-//!   reference, and with the manifests that have them as their subject.
+//! - A manifest is kept if a tag references it or a job's keys contain its digest. Everything it
+//!   references is also kept, as are its referrers (manifests that name it as `subject`).
 //! - Anything written or untagged within the last day is kept, since a push may be about to
 //!   reference it.
 //! - If any of these cannot be read, nothing is deleted.
@@ -33,12 +33,12 @@ const BLOBS: &str = "blobs/sha256/";
 /// A cache of each manifest's references. Manifests are immutable.
 type ReferenceCache = BTreeMap<Digest, Vec<Digest>>;
 
-/// Collects garbage periodically until dropped. `jobs` is the key prefix of job records.
-pub async fn run(ctx: Arc<StoreContext>, jobs: String) {
+/// Collects garbage periodically until dropped. `jobs_prefix` is the key prefix of job records.
+pub async fn run(ctx: Arc<StoreContext>, jobs_prefix: String) {
     let mut cache = ReferenceCache::new();
     loop {
         tokio::time::sleep(GC_INTERVAL).await;
-        match collect_garbage(&ctx, &jobs, &mut cache, time::now()).await {
+        match collect_garbage(&ctx, &jobs_prefix, &mut cache, time::now()).await {
             Ok(0) => {}
             Ok(count) => tracing::info!(count, "deleted unused layers and manifests"),
             Err(e) => tracing::debug!(error = %e, "cannot delete unused layers; will retry"),
@@ -80,7 +80,7 @@ fn for_each_pair(
 /// Finds all digests in arbitrary text.
 fn find_digests(text: &[u8]) -> impl Iterator<Item = Digest> {
     let digest =
-        |at: usize| std::str::from_utf8(text.get(at..at + Digest::LENGTH)?).ok()?.parse().ok();
+        |pos: usize| std::str::from_utf8(text.get(pos..pos + Digest::LENGTH)?).ok()?.parse().ok();
     memchr::memmem::find_iter(text, "sha256:").filter_map(digest)
 }
 
@@ -91,42 +91,42 @@ fn manifest_type(head: &ObjectMeta) -> Option<&str> {
 
 fn scan_registry(
     snapshot: &dyn Snapshot,
-    jobs: &str,
-    before: u64,
+    jobs_prefix: &str,
+    cutoff_ms: u64,
 ) -> Result<RegistryScan, KeyspaceError> {
-    let mut found = RegistryScan::default();
+    let mut scan = RegistryScan::default();
     for_each_pair(snapshot, &keys::object(BUCKET, BLOBS), |hex, pair| {
         let Ok(digest) = format!("sha256:{hex}").parse::<Digest>() else { return Ok(()) };
         let head: ObjectMeta = keys::decode(pair)?;
-        if head.modified >= before {
-            found.roots.extend(manifest_type(&head).map(|_| digest));
+        if head.modified >= cutoff_ms {
+            scan.roots.extend(manifest_type(&head).map(|_| digest));
         } else {
-            found.candidates.push((digest, pair.revision));
+            scan.candidates.push((digest, pair.revision));
         }
         Ok(())
     })?;
-    if found.candidates.is_empty() {
-        return Ok(found);
+    if scan.candidates.is_empty() {
+        return Ok(scan);
     }
     for_each_pair(snapshot, &keys::object(BUCKET, TAGS), |name, _| {
-        found.tags.push(format!("{TAGS}{name}"));
+        scan.tags.push(format!("{TAGS}{name}"));
         Ok(())
     })?;
     for prefix in [links::MANIFESTS, links::REFERRERS, links::UPLOADED] {
         for_each_pair(snapshot, &keys::object(BUCKET, prefix), |name, pair| {
             let Some((blob, subject)) = links::parse_key(&name) else { return Ok(()) };
             if let Some(subject) = subject {
-                found.referrers.entry(subject).or_default().push(blob.clone());
+                scan.referrers.entry(subject).or_default().push(blob.clone());
             }
-            found.links.entry(blob).or_default().push((format!("{prefix}{name}"), pair.revision));
+            scan.links.entry(blob).or_default().push((format!("{prefix}{name}"), pair.revision));
             Ok(())
         })?;
     }
-    for_each_pair(snapshot, jobs.as_bytes(), |_, pair| {
-        found.roots.extend(find_digests(&pair.value));
+    for_each_pair(snapshot, jobs_prefix.as_bytes(), |_, pair| {
+        scan.roots.extend(find_digests(&pair.value));
         Ok(())
     })?;
-    Ok(found)
+    Ok(scan)
 }
 
 /// Runs one collection, and returns the number of blobs deleted.
@@ -138,8 +138,8 @@ async fn collect_garbage(
 ) -> S3Result<u64> {
     ctx.keys.barrier().await?;
     let (jobs, before) = (jobs.to_owned(), now.saturating_sub(DAY_MS));
-    let found = ctx.keys.read(move |now| scan_registry(now, &jobs, before)).await?;
-    if found.candidates.is_empty() {
+    let scan = ctx.keys.read(move |snapshot| scan_registry(snapshot, &jobs, before)).await?;
+    if scan.candidates.is_empty() {
         return Ok(0);
     }
     let nodes = ctx.statuses(false).await.map_err(S3Error::unavailable)?;
@@ -147,30 +147,30 @@ async fn collect_garbage(
         tracing::info!("keeping unused layers while files of the registry are quarantined");
         return Ok(0);
     }
-    let mut left = found.roots;
-    for tag in &found.tags {
+    let mut pending = scan.roots;
+    for tag in &scan.tags {
         let text =
             none_if_missing(blobs::read(ctx, tag, Digest::LENGTH).await)?.unwrap_or_default();
-        left.extend(find_digests(&text));
+        pending.extend(find_digests(&text));
     }
     let mut needed = BTreeSet::new();
-    while let Some(digest) = left.pop() {
+    while let Some(digest) = pending.pop() {
         if needed.insert(digest.clone()) {
             if !cache.contains_key(&digest)
-                && let Some(named) = manifest_references(ctx, &digest).await?
+                && let Some(references) = manifest_references(ctx, &digest).await?
             {
-                cache.insert(digest.clone(), named);
+                cache.insert(digest.clone(), references);
             }
-            left.extend(cache.get(&digest).into_iter().flatten().cloned());
-            left.extend(found.referrers.get(&digest).into_iter().flatten().cloned());
+            pending.extend(cache.get(&digest).into_iter().flatten().cloned());
+            pending.extend(scan.referrers.get(&digest).into_iter().flatten().cloned());
         }
     }
     cache.retain(|digest, _| needed.contains(digest));
     let mut removed = 0;
-    for (digest, revision) in garbage(&found.candidates, &needed) {
+    for (digest, revision) in garbage(&scan.candidates, &needed) {
         if delete_unchanged(ctx, &super::blob_key(digest), *revision).await? {
             removed += 1;
-            for (key, revision) in found.links.get(digest).into_iter().flatten() {
+            for (key, revision) in scan.links.get(digest).into_iter().flatten() {
                 delete_unchanged(ctx, key, *revision).await?;
             }
         }
@@ -189,8 +189,11 @@ async fn delete_unchanged(ctx: &Arc<StoreContext>, key: &str, revision: i64) -> 
 
 /// Returns one round's deletions. The limit applies after the reachability check, so that
 /// referenced blobs cannot hide unreferenced ones.
-fn garbage<'a>(old: &'a [(Digest, i64)], needed: &BTreeSet<Digest>) -> Vec<&'a (Digest, i64)> {
-    old.iter().filter(|(digest, _)| !needed.contains(digest)).take(MAX_CANDIDATES).collect()
+fn garbage<'a>(
+    candidates: &'a [(Digest, i64)],
+    needed: &BTreeSet<Digest>,
+) -> Vec<&'a (Digest, i64)> {
+    candidates.iter().filter(|(digest, _)| !needed.contains(digest)).take(MAX_CANDIDATES).collect()
 }
 
 fn none_if_missing<T>(found: S3Result<T>) -> S3Result<Option<T>> {

@@ -8,11 +8,11 @@ use serde_json::json;
 
 /// Runs a collection `hours` in the future, and returns the number of blobs deleted.
 async fn after(docker: &Docker, hours: u64) -> u64 {
-    let dir = tempfile::tempdir().expect("a directory");
-    let store = BlobStore::open(dir.path()).expect("a store");
+    let dir = tempfile::tempdir().unwrap();
+    let store = BlobStore::open(dir.path()).unwrap();
     let (hub, _damaged) = StoreContext::new("d", docker.0.keys.clone(), PeerConnector(None), store);
     let (now, mut known) = (time::now() + hours * 3_600_000, ReferenceCache::new());
-    collect_garbage(&Arc::new(hub), "jobs/", &mut known, now).await.expect("a round")
+    collect_garbage(&Arc::new(hub), "jobs/", &mut known, now).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -26,7 +26,7 @@ async fn unreferenced_blobs_are_collected_after_a_day() {
         );
         let text = manifest(&config, &[layer]);
         let put =
-            docker.ask("PUT", &format!("/v2/{name}/manifests/1"), MEDIA_TYPES[0], &text).await;
+            docker.request("PUT", &format!("/v2/{name}/manifests/1"), MEDIA_TYPES[0], &text).await;
         assert_eq!(put.0, 201, "{}", put.2);
         texts.push(text);
     }
@@ -37,19 +37,22 @@ async fn unreferenced_blobs_are_collected_after_a_day() {
     let digest = |text: &String| super::super::tests::digest(text);
     let entry = json!({ "mediaType": MEDIA_TYPES[0], "digest": digest(&texts[0]), "size": 1 });
     let list = json!({ "schemaVersion": 2, "manifests": [entry] }).to_string();
-    assert_eq!(docker.ask("PUT", "/v2/all/manifests/1", MEDIA_TYPES[2], &list).await.0, 201);
+    assert_eq!(docker.request("PUT", "/v2/all/manifests/1", MEDIA_TYPES[2], &list).await.0, 201);
     let mut job = WriteBatch::default();
     job.put(b"jobs/x".into(), &json!({ "image": { "digest": digest(&texts[1]) } }));
     assert!(docker.0.keys.apply(job));
     for name in ["a", "b", "c"] {
-        assert_eq!(docker.ask("DELETE", &format!("/v2/{name}/manifests/1"), "", "").await.0, 202);
+        assert_eq!(
+            docker.request("DELETE", &format!("/v2/{name}/manifests/1"), "", "").await.0,
+            202
+        );
     }
     assert_eq!(after(&docker, 23).await, 0);
     assert_eq!(after(&docker, 25).await, 3);
     assert_eq!(after(&docker, 1_000).await, 0);
     for (text, (name, status)) in texts.iter().zip([("a", 200), ("b", 200), ("c", 404)]) {
         let path = format!("/v2/{name}/manifests/{}", digest(text));
-        assert_eq!(docker.ask("GET", &path, "", "").await.0, status);
+        assert_eq!(docker.request("GET", &path, "", "").await.0, status);
     }
     assert_eq!(docker.0.count(&keys::object(BUCKET, "manifests/c/")), 0);
     let links = |name: &str| docker.0.count(&keys::object(BUCKET, &format!("uploaded/{name}/")));
@@ -62,25 +65,25 @@ async fn a_referrer_lives_as_long_as_its_subject() {
     let config = docker.push("a", "{}").await;
     let image = manifest(&config, &[]);
     let subject = super::super::tests::digest(&image);
-    let mut signature: serde_json::Value = serde_json::from_str(&image).expect("JSON");
+    let mut signature: serde_json::Value = serde_json::from_str(&image).unwrap();
     signature["subject"] = json!({ "digest": subject, "size": image.len() });
     let signature = signature.to_string();
     let signed = super::super::tests::digest(&signature).to_string();
     for (reference, text) in [("1", &image), (signed.as_str(), &signature)] {
         let path = format!("/v2/a/manifests/{reference}");
-        assert_eq!(docker.ask("PUT", &path, MEDIA_TYPES[1], text).await.0, 201);
+        assert_eq!(docker.request("PUT", &path, MEDIA_TYPES[1], text).await.0, 201);
     }
     let referrers = format!("/v2/a/referrers/{subject}");
     assert_eq!(after(&docker, 25).await, 0);
-    assert!(docker.ask("GET", &referrers, "", "").await.2.contains(&signed));
-    assert_eq!(docker.ask("DELETE", "/v2/a/manifests/1", "", "").await.0, 202);
+    assert!(docker.request("GET", &referrers, "", "").await.2.contains(&signed));
+    assert_eq!(docker.request("DELETE", "/v2/a/manifests/1", "", "").await.0, 202);
     assert_eq!(after(&docker, 25).await, 3);
-    assert!(!docker.ask("GET", &referrers, "", "").await.2.contains(&signed));
+    assert!(!docker.request("GET", &referrers, "", "").await.2.contains(&signed));
 }
 
 #[test]
 fn referenced_blobs_do_not_count_against_the_limit_of_a_round() {
-    let blob = |n: usize| (format!("sha256:{n:064x}").parse::<Digest>().expect("a digest"), 1);
+    let blob = |n: usize| (format!("sha256:{n:064x}").parse::<Digest>().unwrap(), 1);
     let old: Vec<(Digest, i64)> = (0..=MAX_CANDIDATES).map(blob).collect();
     let needed: BTreeSet<Digest> =
         old[..MAX_CANDIDATES].iter().map(|(digest, _)| digest.clone()).collect();

@@ -1,4 +1,4 @@
-//! Which repositories have a manifest or a blob, and which manifests refer to another.
+//! Links from repositories to their manifests and blobs, and from subjects to their referrers.
 //!
 //! All repositories share their blobs, so empty objects record these relations. Manifests from
 //! releases without links lack the header [`LINKED`]. For a caller who may read the whole bucket,
@@ -30,7 +30,7 @@ pub const MANIFESTS: &str = "manifests/";
 pub const UPLOADED: &str = "uploaded/";
 /// The prefix of `referrers/NAME/@SUBJECT_HEX/HEX`. No repository's name contains `@`.
 pub const REFERRERS: &str = "referrers/";
-/// The header of a manifest whose repositories have links to it.
+/// The header that marks a manifest whose repositories are recorded as links.
 const LINKED: &str = "x-amz-meta-linked";
 /// Maximum number of referrers in one response.
 const PAGE_MAX: usize = 200;
@@ -51,7 +51,7 @@ pub fn from_hex(hex: &str) -> Option<Digest> {
     format!("sha256:{hex}").parse().ok()
 }
 
-/// Returns the blob that a link's key names, and its subject if the link is a referrer's.
+/// Parses a link's key into the blob's digest and, for a referrer link, the subject's digest.
 pub fn parse_key(key: &str) -> Option<(Digest, Option<Digest>)> {
     let (rest, manifest) = key.rsplit_once('/')?;
     let subject = rest.rsplit_once("/@").and_then(|(_, subject)| from_hex(subject));
@@ -76,7 +76,8 @@ async fn mark_linked(call: &mut S3Request, digest: &Digest) -> S3Result<()> {
     update_version(call, mark).await.map(drop)
 }
 
-/// Adds a blob to a repository. The caller must have shown its content, or may read it already.
+/// Adds a blob to a repository. The caller must have uploaded its content or already have read
+/// access to it.
 pub async fn add_blob(ctx: &StoreContext, name: &str, digest: &Digest) -> S3Result<()> {
     write_link(ctx, &blob_link(name, digest)).await
 }
@@ -124,14 +125,14 @@ async fn referrer(ctx: &Arc<StoreContext>, digest: &Digest) -> S3Result<Option<R
 }
 
 /// Returns whether a repository serves a manifest to this caller.
-pub async fn serves(call: &S3Request, name: &str, digest: &Digest) -> S3Result<bool> {
+pub async fn serves_manifest(call: &S3Request, name: &str, digest: &Digest) -> S3Result<bool> {
     let Some((head, _)) = find_object(&call.ctx, BUCKET, &blob_key(digest)).await? else {
         return Ok(false);
     };
-    if !head.headers.contains_key(LINKED) && ownership::reads_all(call) {
+    if !head.headers.contains_key(LINKED) && ownership::may_read_bucket(call) {
         return Ok(true);
     }
-    ownership::has(&call.ctx, name, Role::Manifest, digest).await
+    ownership::has_blob(&call.ctx, name, Role::Manifest, digest).await
 }
 
 /// Serves the index of a repository's manifests that have this subject.

@@ -94,7 +94,7 @@ pub async fn tags(call: &S3Request, name: &str) -> S3Result<Response<Body>> {
     call.ctx.keys.barrier().await?;
     let tags = all_tags(&call.ctx, name).await?;
     if tags.is_empty() && children(&call.ctx, format!("{MANIFESTS}{name}/")).await?.is_empty() {
-        let message = format!("There is no image {name}.");
+        let message = format!("The image {name} does not exist.");
         return Err(S3Error::new(StatusCode::NOT_FOUND, "NAME_UNKNOWN", message));
     }
     paginate(call, tags, |tags| json!({ "name": name, "tags": tags }))

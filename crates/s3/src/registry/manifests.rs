@@ -15,7 +15,7 @@ use synod_http::Body;
 use synod_oci::{Digest, MANIFEST_MAX, MEDIA_TYPES, Manifest, Referrer};
 
 fn no_manifest(name: &str, digest: &Digest) -> S3Error {
-    let message = format!("There is no manifest {name}@{digest}.");
+    let message = format!("The manifest {name}@{digest} does not exist.");
     S3Error::new(StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN", message)
 }
 
@@ -34,15 +34,17 @@ pub async fn get(
         return Err(S3Error::new(StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN", message));
     }
     let digest = resolve(&call.ctx, name, reference).await?;
-    if matches!(reference, Reference::Digest(_)) && !links::serves(&call, name, &digest).await? {
+    if matches!(reference, Reference::Digest(_))
+        && !links::serves_manifest(&call, name, &digest).await?
+    {
         return Err(no_manifest(name, &digest));
     }
     let response = blobs::get(call, &digest, with_body).await;
-    let absent = |error: S3Error| match error.status {
+    let to_manifest_unknown = |error: S3Error| match error.status {
         StatusCode::NOT_FOUND => no_manifest(name, &digest),
         _ => error,
     };
-    let response = response.map_err(absent)?;
+    let response = response.map_err(to_manifest_unknown)?;
     let media_type =
         response.headers().get(CONTENT_TYPE).and_then(|media_type| media_type.to_str().ok());
     if media_type.is_some_and(|media_type| MEDIA_TYPES.contains(&media_type)) {
@@ -75,12 +77,13 @@ pub async fn put(
     let manifest = manifest
         .map_err(|reason| S3Error::bad_request("MANIFEST_INVALID", format!("{reason}.")))?;
     ensure_bucket(&call.ctx).await?;
-    let role = Role::of_parts(&manifest);
+    let role = Role::of_references(&manifest);
     for needed in manifest.required_blobs() {
         if !ownership::may_use(&call, name, role, &needed.digest).await?
             || !blobs::touch(&mut call, &needed.digest).await?
         {
-            let message = format!("The manifest names {}, which was not pushed.", needed.digest);
+            let message =
+                format!("The manifest refers to {}, which was not pushed.", needed.digest);
             return Err(S3Error::bad_request("MANIFEST_BLOB_UNKNOWN", message));
         }
         if blobs::is_lost(&call.ctx, &blob_key(&needed.digest)).await? {
@@ -119,7 +122,7 @@ pub async fn delete(
     call.ctx.keys.barrier().await?;
     let digest = resolve(&call.ctx, name, reference).await?;
     let by_digest = matches!(reference, Reference::Digest(_));
-    if by_digest && !links::serves(&call, name, &digest).await? {
+    if by_digest && !links::serves_manifest(&call, name, &digest).await? {
         return Err(no_manifest(name, &digest));
     }
     blobs::touch(&mut call, &digest).await?;
@@ -128,8 +131,11 @@ pub async fn delete(
         Reference::Digest(_) => super::lists::all_tags(&call.ctx, name).await?,
     };
     for tag in tags {
-        let named = Reference::Tag(tag.clone());
-        if resolve(&call.ctx, name, &named).await.is_ok_and(|named| named == digest) {
+        let tag_reference = Reference::Tag(tag.clone());
+        if resolve(&call.ctx, name, &tag_reference)
+            .await
+            .is_ok_and(|tag_reference| tag_reference == digest)
+        {
             blobs::remove(&call.ctx, &tag_key(name, &tag)).await?;
         }
     }

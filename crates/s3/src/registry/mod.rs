@@ -85,9 +85,9 @@ pub fn is_registry_path(path: &str) -> bool {
     path == "/v2" || path.starts_with("/v2/")
 }
 
-/// Returns the part of the bucket on which a request needs a permission: its repository, or all.
-fn permission_scope(path: &Route) -> String {
-    match path {
+/// Returns the scope that a request needs permission for: its repository, or the whole bucket.
+fn permission_scope(route: &Route) -> String {
+    match route {
         Route::Tags(name)
         | Route::Manifest(name, _)
         | Route::Blob(name, _)
@@ -134,19 +134,19 @@ pub async fn handle(ctx: Arc<StoreContext>, request: Request) -> S3Result<Respon
     Ok(response)
 }
 
-async fn dispatch(call: S3Request, path: Route, body: Incoming) -> S3Result<Response<Body>> {
+async fn dispatch(call: S3Request, route: Route, body: Incoming) -> S3Result<Response<Body>> {
     let method = call.head.method.clone();
     let (with_body, asks_owner) = (method != Method::HEAD, call.query.has(OWN_PARAM));
-    match (method.as_str(), path) {
+    match (method.as_str(), route) {
         ("GET" | "HEAD", Route::Base) => Ok(json_response(&json!({}))),
         ("GET", Route::Catalog) => lists::catalog(&call).await,
         ("GET", Route::Tags(name)) => lists::tags(&call, &name).await,
         ("GET", Route::Referrers(name, subject)) => links::referrers(&call, &name, &subject).await,
         ("HEAD", Route::Blob(name, digest)) if asks_owner => {
-            ownership::answer(&call, &name, Role::Blob, &digest).await
+            ownership::handle_ownership_query(&call, &name, Role::Blob, &digest).await
         }
         ("HEAD", Route::Manifest(name, Reference::Digest(digest))) if asks_owner => {
-            ownership::answer(&call, &name, Role::Manifest, &digest).await
+            ownership::handle_ownership_query(&call, &name, Role::Manifest, &digest).await
         }
         ("GET" | "HEAD", Route::Blob(name, digest)) => {
             if !ownership::may_use(&call, &name, Role::Blob, &digest).await? {
@@ -154,7 +154,7 @@ async fn dispatch(call: S3Request, path: Route, body: Incoming) -> S3Result<Resp
             }
             blobs::get(call, &digest, with_body).await
         }
-        ("POST", Route::Uploads(name)) => uploads::begin(call, &name, body).await,
+        ("POST", Route::Uploads(name)) => uploads::start_upload(call, &name, body).await,
         ("PATCH", Route::Upload(name, id)) => uploads::append_chunk(call, &name, &id, body).await,
         ("PUT", Route::Upload(name, id)) => uploads::finish(call, &name, &id, body).await,
         ("GET", Route::Upload(name, id)) => uploads::status(call, &name, &id).await,
@@ -170,7 +170,8 @@ async fn dispatch(call: S3Request, path: Route, body: Incoming) -> S3Result<Resp
         }
         (method, _) => {
             payload::drain_rejected(call.head.headers.contains_key(EXPECT), body).await;
-            let message = format!("This registry has no {method} of {}.", call.head.uri.path());
+            let message =
+                format!("This registry does not support {method} on {}.", call.head.uri.path());
             Err(S3Error::new(StatusCode::METHOD_NOT_ALLOWED, "UNSUPPORTED", message))
         }
     }
@@ -205,9 +206,9 @@ async fn authenticate(ctx: &StoreContext, head: &Parts) -> S3Result<Requester> {
 }
 
 /// Converts an error into the registry's JSON error response.
-pub fn error_response(refused: &S3Error, with_body: bool) -> Response<Body> {
-    let code = match refused.status {
-        _ if ERROR_CODES.contains(&refused.code) => refused.code,
+pub fn error_response(s3_error: &S3Error, with_body: bool) -> Response<Body> {
+    let code = match s3_error.status {
+        _ if ERROR_CODES.contains(&s3_error.code) => s3_error.code,
         StatusCode::PAYLOAD_TOO_LARGE => "SIZE_INVALID",
         StatusCode::UNAUTHORIZED => "UNAUTHORIZED",
         StatusCode::FORBIDDEN => "DENIED",
@@ -216,14 +217,14 @@ pub fn error_response(refused: &S3Error, with_body: bool) -> Response<Body> {
         status if status.is_server_error() => "UNKNOWN",
         _ => "UNSUPPORTED",
     };
-    let error = json!({ "code": code, "message": refused.message, "detail": null });
+    let error = json!({ "code": code, "message": s3_error.message, "detail": null });
     let mut response = if with_body {
         json_response(&json!({ "errors": [error] }))
     } else {
         Response::new(Body::empty())
     };
-    *response.status_mut() = refused.status;
-    for (name, value) in &refused.headers {
+    *response.status_mut() = s3_error.status;
+    for (name, value) in &s3_error.headers {
         if let Ok(value) = HeaderValue::from_str(value) {
             response.headers_mut().insert(*name, value);
         }
@@ -282,7 +283,7 @@ async fn resolve(ctx: &Arc<StoreContext>, name: &str, reference: &Reference) -> 
         Reference::Digest(digest) => return Ok(digest.clone()),
         Reference::Tag(tag) => tag,
     };
-    let no_tag = || format!("There is no image {name}:{tag}.");
+    let no_tag = || format!("The image {name}:{tag} does not exist.");
     let text = blobs::read(ctx, &tag_key(name, tag), Digest::LENGTH).await;
     let text = text.map_err(|error| map_not_found(error, "MANIFEST_UNKNOWN", no_tag))?;
     path::parse_digest(&String::from_utf8_lossy(&text))

@@ -18,19 +18,19 @@ use std::sync::Arc;
 use synod_http::Body;
 use synod_oci::{Digest, Manifest};
 
-/// The use that is made of a blob.
+/// The role in which a blob is used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
     /// Plain bytes.
     Blob,
-    /// A manifest, which gives access to all that it names. A blob that merely contains a
-    /// manifest's text is none, because nobody has checked its references.
+    /// A manifest, which gives access to everything it references. A blob that merely contains a
+    /// manifest's text does not count, because its references have not been checked.
     Manifest,
 }
 
 impl Role {
-    /// Returns the role of the blobs that a manifest names.
-    pub fn of_parts(manifest: &Manifest) -> Role {
+    /// Returns the role of the blobs that a manifest references.
+    pub fn of_references(manifest: &Manifest) -> Role {
         match manifest {
             Manifest::Image { .. } => Role::Blob,
             Manifest::Index(_) => Role::Manifest,
@@ -39,31 +39,31 @@ impl Role {
 }
 
 /// Returns whether the caller may read the bucket, and so every blob.
-pub fn reads_all(call: &S3Request) -> bool {
+pub fn may_read_bucket(call: &S3Request) -> bool {
     call.requester.check_role(&call.ctx, BUCKET, false).is_ok()
 }
 
 /// Returns whether the caller may use a blob through a repository. It may still be missing.
 pub async fn may_use(call: &S3Request, name: &str, role: Role, digest: &Digest) -> S3Result<bool> {
-    Ok(reads_all(call) || has(&call.ctx, name, role, digest).await?)
+    Ok(may_read_bucket(call) || has_blob(&call.ctx, name, role, digest).await?)
 }
 
 /// Returns whether the caller may mount a blob from the repository `from`.
 pub async fn may_mount(call: &S3Request, from: &str, digest: &Digest) -> S3Result<bool> {
     let may_read = synod_oci::validate_name(from).is_ok()
         && call.requester.check_role(&call.ctx, &format!("{BUCKET}/{from}"), false).is_ok();
-    Ok(reads_all(call) || may_read && has(&call.ctx, from, Role::Blob, digest).await?)
+    Ok(may_read_bucket(call) || may_read && has_blob(&call.ctx, from, Role::Blob, digest).await?)
 }
 
 /// Answers a request with [`super::OWN_PARAM`].
-pub async fn answer(
+pub async fn handle_ownership_query(
     call: &S3Request,
     name: &str,
     role: Role,
     digest: &Digest,
 ) -> S3Result<Response<Body>> {
     call.ctx.keys.barrier().await?;
-    if has(&call.ctx, name, role, digest).await? {
+    if has_blob(&call.ctx, name, role, digest).await? {
         Ok(no_content())
     } else {
         Err(blobs::no_blob(digest))
@@ -71,7 +71,7 @@ pub async fn answer(
 }
 
 /// Returns whether a blob exists and belongs to a repository. Call it after a read barrier.
-pub async fn has(
+pub async fn has_blob(
     ctx: &Arc<StoreContext>,
     name: &str,
     role: Role,
@@ -85,25 +85,25 @@ pub async fn has(
         Role::Manifest => links::manifest_link(name, digest),
     };
     Ok(find_object(ctx, BUCKET, &link).await?.is_some()
-        || leads_to(ctx, name, role, digest).await?)
+        || is_reachable_from_manifests(ctx, name, role, digest).await?)
 }
 
-/// Searches a repository's manifests for a blob without a link. Older releases wrote none, and an
-/// index may list another repository's image. What cannot be read proves nothing.
-async fn leads_to(
+/// Searches a repository's manifests for a blob without a link. Older releases wrote no links, and
+/// an index may list another repository's image. Unreadable tags and manifests are skipped.
+async fn is_reachable_from_manifests(
     ctx: &Arc<StoreContext>,
     name: &str,
     role: Role,
-    wanted: &Digest,
+    target: &Digest,
 ) -> S3Result<bool> {
     let linked = lists::children(ctx, format!("{}{name}/", links::MANIFESTS)).await?;
-    let mut left: Vec<Digest> = linked.iter().filter_map(|hex| links::from_hex(hex)).collect();
+    let mut pending: Vec<Digest> = linked.iter().filter_map(|hex| links::from_hex(hex)).collect();
     for tag in lists::all_tags(ctx, name).await? {
-        left.extend(resolve(ctx, name, &Reference::Tag(tag)).await.ok());
+        pending.extend(resolve(ctx, name, &Reference::Tag(tag)).await.ok());
     }
     let mut seen = BTreeSet::new();
-    while let Some(digest) = left.pop() {
-        if digest == *wanted {
+    while let Some(digest) = pending.pop() {
+        if digest == *target {
             return Ok(true);
         }
         if !seen.insert(digest.clone()) {
@@ -112,9 +112,9 @@ async fn leads_to(
         let Ok(Some((media_type, text))) = links::read(ctx, &digest).await else { continue };
         let Ok(manifest) = Manifest::parse(&media_type, &text) else { continue };
         let mut parts = manifest.required_blobs().into_iter().map(|part| &part.digest);
-        if Role::of_parts(&manifest) == Role::Manifest {
-            left.extend(parts.cloned());
-        } else if role == Role::Blob && parts.any(|part| part == wanted) {
+        if Role::of_references(&manifest) == Role::Manifest {
+            pending.extend(parts.cloned());
+        } else if role == Role::Blob && parts.any(|part| part == target) {
             return Ok(true);
         }
     }

@@ -19,17 +19,17 @@ struct Image {
 }
 
 async fn status(docker: &Docker, method: &str, path: &str) -> u16 {
-    docker.ask(method, &format!("/v2/{path}"), "", "").await.0
+    docker.request(method, &format!("/v2/{path}"), "", "").await.0
 }
 
 async fn put_image(docker: &Docker, name: &str, text: &str) -> u16 {
-    docker.ask("PUT", &format!("/v2/{name}/manifests/1"), MEDIA_TYPES[1], text).await.0
+    docker.request("PUT", &format!("/v2/{name}/manifests/1"), MEDIA_TYPES[1], text).await.0
 }
 
 async fn put_index(docker: &Docker, name: &str, entry: &Digest) -> u16 {
     let index = json!({ "schemaVersion": 2, "manifests": [{ "digest": entry, "size": 1 }] });
     docker
-        .ask("PUT", &format!("/v2/{name}/manifests/all"), MEDIA_TYPES[3], &index.to_string())
+        .request("PUT", &format!("/v2/{name}/manifests/all"), MEDIA_TYPES[3], &index.to_string())
         .await
         .0
 }
@@ -50,9 +50,8 @@ fn remove_links(docker: &Docker) {
     }
     let (snapshot, blobs) =
         (keys::Keyspace::snapshot(&*docker.0.keys), keys::object(BUCKET, "blobs/"));
-    for pair in Snapshot::page(&*snapshot, &blobs, &keys::prefix_end(&blobs), 100).expect("a page")
-    {
-        let mut head: ObjectMeta = keys::decode(&pair).expect("a record");
+    for pair in Snapshot::page(&*snapshot, &blobs, &keys::prefix_end(&blobs), 100).unwrap() {
+        let mut head: ObjectMeta = keys::decode(&pair).unwrap();
         head.headers.retain(|name, _| name == "content-type");
         change.put(pair.key.to_vec(), &head);
     }
@@ -82,23 +81,25 @@ async fn assert_out_of_reach(docker: &Docker, Image { layer, text, digest }: &Im
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_digest_gives_no_access_to_another_repository() {
     let mut docker = Docker::start().await;
-    let foreign = push_image(&docker, "blog").await;
+    let foreign_image = push_image(&docker, "blog").await;
     docker.log_in("ann", &[("shop", WRITE)]).await;
-    let own = push_image(&docker, "shop").await;
-    assert_out_of_reach(&docker, &foreign).await;
-    assert_eq!(put_index(&docker, "shop", &own.digest).await, 201);
+    let own_image = push_image(&docker, "shop").await;
+    assert_out_of_reach(&docker, &foreign_image).await;
+    assert_eq!(put_index(&docker, "shop", &own_image.digest).await, 201);
 
     // The text of a manifest, uploaded as a blob, is not a manifest of the repository.
-    docker.push("shop", &foreign.text).await;
-    let as_layer = manifest(&own.layer, std::slice::from_ref(&foreign.digest));
+    docker.push("shop", &foreign_image.text).await;
+    let as_layer = manifest(&own_image.layer, std::slice::from_ref(&foreign_image.digest));
     assert_eq!(put_image(&docker, "shop", &as_layer).await, 201);
-    assert_eq!(put_index(&docker, "shop", &foreign.digest).await, 400);
-    for path in [format!("manifests/{}", foreign.digest), format!("blobs/{}", foreign.layer)] {
+    assert_eq!(put_index(&docker, "shop", &foreign_image.digest).await, 400);
+    for path in
+        [format!("manifests/{}", foreign_image.digest), format!("blobs/{}", foreign_image.layer)]
+    {
         assert_eq!(status(&docker, "GET", &format!("shop/{path}")).await, 404, "{path}");
     }
 
     // A user who has the content may upload it even if it is already stored.
-    assert_eq!(docker.push("shop", "layer of blog").await, foreign.layer);
+    assert_eq!(docker.push("shop", "layer of blog").await, foreign_image.layer);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

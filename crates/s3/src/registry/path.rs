@@ -59,7 +59,7 @@ pub fn parse(path: &str) -> S3Result<Route> {
             Route::Manifest(name(name_parts)?, parse_reference(which)?)
         }
         _ => {
-            let message = format!("This registry has no {path:?}.");
+            let message = format!("Unknown registry path {path:?}.");
             return Err(S3Error::new(StatusCode::NOT_FOUND, "UNSUPPORTED", message));
         }
     })
@@ -74,7 +74,7 @@ fn check_id(id: &str) -> S3Result<String> {
 }
 
 pub fn unknown_upload(id: &str) -> S3Error {
-    let message = format!("There is no upload {id:?}: it was finished or cancelled.");
+    let message = format!("The upload {id:?} does not exist: it was finished or cancelled.");
     S3Error::new(StatusCode::NOT_FOUND, "BLOB_UPLOAD_UNKNOWN", message)
 }
 
@@ -99,24 +99,24 @@ mod tests {
     #[test]
     fn parses_paths_with_slashes_in_repository_names() {
         let digest = Digest::from_sha256(&[10; 32]);
-        let of = |path: &str| parse(path).map_err(|error| error.code);
+        let route = |path: &str| parse(path).map_err(|error| error.code);
         let name = || "team/shop".to_owned();
         for base in ["/v2", "/v2/"] {
-            assert_eq!(of(base), Ok(Route::Base));
+            assert_eq!(route(base), Ok(Route::Base));
         }
-        assert_eq!(of("/v2/_catalog"), Ok(Route::Catalog));
-        assert_eq!(of("/v2/team/shop/tags/list"), Ok(Route::Tags(name())));
+        assert_eq!(route("/v2/_catalog"), Ok(Route::Catalog));
+        assert_eq!(route("/v2/team/shop/tags/list"), Ok(Route::Tags(name())));
         let tag = Reference::Tag("1.8".into());
-        assert_eq!(of("/v2/team/shop/manifests/1.8"), Ok(Route::Manifest(name(), tag)));
+        assert_eq!(route("/v2/team/shop/manifests/1.8"), Ok(Route::Manifest(name(), tag)));
         let manifest = Route::Manifest(name(), Reference::Digest(digest.clone()));
         let encoded = digest.as_str().replace(':', "%3A");
-        assert_eq!(of(&format!("/v2/team/shop/manifests/{encoded}")), Ok(manifest));
+        assert_eq!(route(&format!("/v2/team/shop/manifests/{encoded}")), Ok(manifest));
         let blob = Route::Blob(name(), digest.clone());
-        assert_eq!(of(&format!("/v2/team/shop/blobs/{digest}")), Ok(blob));
-        assert_eq!(of("/v2/team/shop/blobs/uploads/"), Ok(Route::Uploads(name())));
+        assert_eq!(route(&format!("/v2/team/shop/blobs/{digest}")), Ok(blob));
+        assert_eq!(route("/v2/team/shop/blobs/uploads/"), Ok(Route::Uploads(name())));
         let id = "0".repeat(32);
         let upload = Route::Upload(name(), id.clone());
-        assert_eq!(of(&format!("/v2/team/shop/blobs/uploads/{id}")), Ok(upload));
+        assert_eq!(route(&format!("/v2/team/shop/blobs/uploads/{id}")), Ok(upload));
         for (path, code) in [
             ("/v2/Shop/tags/list", "NAME_INVALID"),
             ("/v2/../tags/list", "NAME_INVALID"),
@@ -129,7 +129,7 @@ mod tests {
             ("/v2/shop/blobs/uploads/x", "BLOB_UPLOAD_UNKNOWN"),
             ("/v2/shop", "UNSUPPORTED"),
         ] {
-            assert_eq!(of(path), Err(code), "{path}");
+            assert_eq!(route(path), Err(code), "{path}");
         }
     }
 }

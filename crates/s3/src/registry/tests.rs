@@ -29,12 +29,12 @@ impl Docker {
         }
         let (_, _, pair) =
             self.0.request_text("GET", &format!("/?synod-key={user}"), &[], "").await;
-        let pair: crate::KeyPair = serde_json::from_str(&pair).expect("a pair");
+        let pair: crate::KeyPair = serde_json::from_str(&pair).unwrap();
         self.1 = basic(&pair.access_key, &pair.secret_key);
     }
 
     /// Sends a request, and returns the status, location and body.
-    pub async fn ask(
+    pub async fn request(
         &self,
         method: &str,
         path: &str,
@@ -44,14 +44,14 @@ impl Docker {
         let headers = [("authorization", &*self.1), ("content-type", kind)];
         let (status, headers, reply) =
             self.0.request_unsigned(method, path, &headers, body.as_bytes()).await;
-        let place = headers.get("location").and_then(|place| place.to_str().ok());
-        (status, place.unwrap_or_default().to_owned(), reply)
+        let location = headers.get("location").and_then(|place| place.to_str().ok());
+        (status, location.unwrap_or_default().to_owned(), reply)
     }
 
     /// Sends a body with chunked transfer encoding, as Docker does.
     async fn patch(&self, path: &str, chunks: &[&str]) -> String {
         let mut stream =
-            tokio::net::TcpStream::connect(self.0.serving[0].addresses[0]).await.expect("a node");
+            tokio::net::TcpStream::connect(self.0.serving[0].addresses[0]).await.unwrap();
         let chunks: String = chunks.iter().map(|c| format!("{:x}\r\n{c}\r\n", c.len())).collect();
         let request = format!(
             "PATCH {path} HTTP/1.1\r\nhost: synod\r\nauthorization: {}\r\nconnection: close\r\n\
@@ -60,7 +60,7 @@ impl Docker {
         );
         stream.write_all(request.as_bytes()).await.expect("the request is sent");
         let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.expect("an answer");
+        stream.read_to_string(&mut answer).await.unwrap();
         answer
     }
 
@@ -68,21 +68,21 @@ impl Docker {
     pub async fn push(&self, name: &str, content: &str) -> Digest {
         let digest = digest(content);
         let blob = format!("/v2/{name}/blobs/{digest}");
-        assert_eq!(self.ask("HEAD", &blob, "", "").await.0, 404);
-        let begun = self.ask("POST", &format!("/v2/{name}/blobs/uploads/"), "", "").await;
-        assert_eq!(begun.0, 202, "{}", begun.2);
+        assert_eq!(self.request("HEAD", &blob, "", "").await.0, 404);
+        let started = self.request("POST", &format!("/v2/{name}/blobs/uploads/"), "", "").await;
+        assert_eq!(started.0, 202, "{}", started.2);
         let (first, second) = content.split_at(content.len() / 2);
-        let answer = self.patch(&begun.1, &[first, second]).await;
+        let answer = self.patch(&started.1, &[first, second]).await;
         let came = format!("range: 0-{}\r\n", content.len() - 1);
         assert!(answer.starts_with("HTTP/1.1 202") && answer.contains(&came), "{answer}");
-        let done = self.ask("PUT", &format!("{}?digest={digest}", begun.1), "", "").await;
+        let done = self.request("PUT", &format!("{}?digest={digest}", started.1), "", "").await;
         assert_eq!((done.0, &*done.1), (201, &*blob), "{}", done.2);
-        assert_eq!(self.ask("HEAD", &blob, "", "").await.0, 200);
+        assert_eq!(self.request("HEAD", &blob, "", "").await.0, 200);
         digest
     }
 
     async fn code(&self, method: &str, path: &str, kind: &str, body: &str) -> (u16, String) {
-        let (status, _, reply) = self.ask(method, path, kind, body).await;
+        let (status, _, reply) = self.request(method, path, kind, body).await;
         let reply: Value = serde_json::from_str(&reply).unwrap_or_default();
         (status, reply["errors"][0]["code"].as_str().unwrap_or_default().to_owned())
     }
@@ -97,17 +97,17 @@ pub fn manifest(config: &Digest, layers: &[Digest]) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn image_is_pushed_and_pulled() {
     let docker = Docker::start().await;
-    assert_eq!(docker.ask("GET", "/v2/", "", "").await.0, 200);
+    assert_eq!(docker.request("GET", "/v2/", "", "").await.0, 200);
     let (layer, config) = (docker.push("team/shop", "the layer").await, digest("{}"));
     let text = manifest(&config, std::slice::from_ref(&layer));
     let tagged = "/v2/team/shop/manifests/1.8";
-    let early = docker.code("PUT", tagged, MEDIA_TYPES[0], &text).await;
-    assert_eq!(early, (400, "MANIFEST_BLOB_UNKNOWN".into()));
+    let premature = docker.code("PUT", tagged, MEDIA_TYPES[0], &text).await;
+    assert_eq!(premature, (400, "MANIFEST_BLOB_UNKNOWN".into()));
     docker.push("team/shop", "{}").await;
-    let put = docker.ask("PUT", tagged, MEDIA_TYPES[0], &text).await;
-    let named = format!("/v2/team/shop/manifests/{}", digest(&text));
-    assert_eq!((put.0, &*put.1), (201, &*named), "{}", put.2);
-    for path in [tagged, &named] {
+    let put = docker.request("PUT", tagged, MEDIA_TYPES[0], &text).await;
+    let digest_path = format!("/v2/team/shop/manifests/{}", digest(&text));
+    assert_eq!((put.0, &*put.1), (201, &*digest_path), "{}", put.2);
+    for path in [tagged, &digest_path] {
         let headers = [("authorization", &*docker.1)];
         let (status, headers, reply) = docker.0.request_unsigned("GET", path, &headers, b"").await;
         assert_eq!((status, &reply), (200, &text));
@@ -121,9 +121,9 @@ async fn image_is_pushed_and_pulled() {
 
     // Another tag and another repository reuse the existing blobs.
     let mount = format!("/v2/shop/blobs/uploads/?mount={layer}&from=team/shop");
-    assert_eq!(docker.ask("POST", &mount, "", "").await.0, 201);
+    assert_eq!(docker.request("POST", &mount, "", "").await.0, 201);
     for path in ["/v2/team/shop/manifests/latest", "/v2/team/manifests/1", "/v2/shop/manifests/1"] {
-        assert_eq!(docker.ask("PUT", path, MEDIA_TYPES[0], &text).await.0, 201);
+        assert_eq!(docker.request("PUT", path, MEDIA_TYPES[0], &text).await.0, 201);
     }
     for (path, fragment) in [
         ("/v2/team/shop/tags/list", json!({ "name": "team/shop", "tags": ["1.8", "latest"] })),
@@ -131,26 +131,26 @@ async fn image_is_pushed_and_pulled() {
         ("/v2/_catalog", json!({ "repositories": ["shop", "team", "team/shop"] })),
         ("/v2/_catalog?n=1&last=shop", json!({ "repositories": ["team"] })),
     ] {
-        let (status, _, reply) = docker.ask("GET", path, "", "").await;
+        let (status, _, reply) = docker.request("GET", path, "", "").await;
         assert_eq!((status, serde_json::from_str(&reply).ok()), (200, Some(fragment)), "{path}");
     }
     // An index references manifests.
     let entry = json!({ "mediaType": MEDIA_TYPES[0], "digest": digest(&text), "size": text.len() });
     let list = json!({ "schemaVersion": 2, "manifests": [entry] }).to_string();
-    assert_eq!(docker.ask("PUT", "/v2/shop/manifests/all", MEDIA_TYPES[3], &list).await.0, 201);
+    assert_eq!(docker.request("PUT", "/v2/shop/manifests/all", MEDIA_TYPES[3], &list).await.0, 201);
 
     // Deleting a manifest deletes its tags in this repository only.
-    assert_eq!(docker.ask("DELETE", tagged, "", "").await.0, 202);
+    assert_eq!(docker.request("DELETE", tagged, "", "").await.0, 202);
     assert_eq!(docker.code("GET", tagged, "", "").await, (404, "MANIFEST_UNKNOWN".into()));
-    assert_eq!(docker.ask("DELETE", &named, "", "").await.0, 202);
-    assert_eq!(docker.ask("GET", "/v2/shop/manifests/1", "", "").await.0, 200);
+    assert_eq!(docker.request("DELETE", &digest_path, "", "").await.0, 202);
+    assert_eq!(docker.request("GET", "/v2/shop/manifests/1", "", "").await.0, 200);
     for (name, status) in [("team/shop", 404), ("other", 404), ("shop", 200)] {
         let path = format!("/v2/{name}/manifests/{}", digest(&text));
-        assert_eq!(docker.ask("GET", &path, "", "").await.0, status, "{name}");
+        assert_eq!(docker.request("GET", &path, "", "").await.0, status, "{name}");
     }
-    assert_eq!(docker.ask("GET", "/v2/shop/manifests/.invalid", "", "").await.0, 404);
-    let gone = docker.code("GET", "/v2/team/shop/tags/list", "", "").await;
-    assert_eq!(gone, (404, "NAME_UNKNOWN".into()));
+    assert_eq!(docker.request("GET", "/v2/shop/manifests/.invalid", "", "").await.0, 404);
+    let after_delete = docker.code("GET", "/v2/team/shop/tags/list", "", "").await;
+    assert_eq!(after_delete, (404, "NAME_UNKNOWN".into()));
     // S3 clients see the same blobs.
     let fragment = hex(&ChecksumAlgorithm::Sha256.compute(b"the layer"));
     docker
@@ -165,41 +165,50 @@ async fn monolithic_and_chunked_uploads_are_accepted_and_validated() {
     let uploads = "/v2/shop/blobs/uploads/";
     // A monolithic upload.
     let path = format!("{uploads}?digest={}", digest("at once"));
-    assert_eq!(docker.ask("POST", &path, "", "at once").await.0, 201);
+    assert_eq!(docker.request("POST", &path, "", "at once").await.0, 201);
     // A chunked upload, whose final request carries the last chunk.
-    let begun = docker.ask("POST", uploads, "", "").await.1;
-    docker.patch(&begun, &["one ", "two "]).await;
-    docker.patch(&begun, &["three "]).await;
+    let location = docker.request("POST", uploads, "", "").await.1;
+    docker.patch(&location, &["one ", "two "]).await;
+    docker.patch(&location, &["three "]).await;
     let headers = [("authorization", &*docker.1), ("content-range", "3-7")];
-    assert_eq!(docker.0.request_unsigned("PATCH", &begun, &headers, b"four").await.0, 416);
-    assert_eq!(docker.ask("GET", &begun, "", "").await.0, 204);
-    let all = digest("one two three four");
-    let finish = format!("{begun}?digest={all}");
-    assert_eq!(docker.ask("PUT", &finish, "", "four").await.0, 201);
-    let blob = docker.ask("GET", &format!("/v2/shop/blobs/{all}"), "", "").await;
+    assert_eq!(docker.0.request_unsigned("PATCH", &location, &headers, b"four").await.0, 416);
+    assert_eq!(docker.request("GET", &location, "", "").await.0, 204);
+    let full_digest = digest("one two three four");
+    let finish = format!("{location}?digest={full_digest}");
+    assert_eq!(docker.request("PUT", &finish, "", "four").await.0, 201);
+    let blob = docker.request("GET", &format!("/v2/shop/blobs/{full_digest}"), "", "").await;
     assert_eq!((blob.0, &*blob.2), (200, "one two three four"));
     assert_eq!(docker.code("PUT", &finish, "", "").await, (404, "BLOB_UPLOAD_UNKNOWN".into()));
 
-    let wrong = format!("{uploads}?digest={all}");
-    assert_eq!(docker.code("POST", &wrong, "", "other").await, (400, "DIGEST_INVALID".into()));
+    let mismatched_url = format!("{uploads}?digest={full_digest}");
+    assert_eq!(
+        docker.code("POST", &mismatched_url, "", "other").await,
+        (400, "DIGEST_INVALID".into())
+    );
     assert_eq!(docker.0.count(b"synod/s3/upload/"), 0, "it is gone with its bytes");
-    let cancelled = docker.ask("POST", uploads, "", "").await.1;
-    assert_eq!(docker.ask("DELETE", &cancelled, "", "").await.0, 204);
+    let cancelled = docker.request("POST", uploads, "", "").await.1;
+    assert_eq!(docker.request("DELETE", &cancelled, "", "").await.0, 204);
     assert_eq!(docker.code("PATCH", &cancelled, "", "x").await.1, "BLOB_UPLOAD_UNKNOWN");
 
-    let manifest = manifest(&all, &[]);
-    let large = " ".repeat(synod_oci::MANIFEST_MAX + 1);
+    let manifest = manifest(&full_digest, &[]);
+    let oversized = " ".repeat(synod_oci::MANIFEST_MAX + 1);
     for (path, kind, body, status, code) in [
-        (format!("/v2/shop/manifests/{all}"), MEDIA_TYPES[1], &*manifest, 400, "DIGEST_INVALID"),
+        (
+            format!("/v2/shop/manifests/{full_digest}"),
+            MEDIA_TYPES[1],
+            &*manifest,
+            400,
+            "DIGEST_INVALID",
+        ),
         ("/v2/shop/manifests/1".into(), "text/plain", &manifest, 400, "MANIFEST_INVALID"),
         ("/v2/shop/manifests/1".into(), MEDIA_TYPES[1], "{}", 400, "MANIFEST_INVALID"),
-        ("/v2/shop/manifests/1".into(), MEDIA_TYPES[1], &large, 413, "SIZE_INVALID"),
+        ("/v2/shop/manifests/1".into(), MEDIA_TYPES[1], &oversized, 413, "SIZE_INVALID"),
         ("/v2/Shop/manifests/1".into(), MEDIA_TYPES[1], &manifest, 400, "NAME_INVALID"),
     ] {
         assert_eq!(docker.code("PUT", &path, kind, body).await, (status, code.into()), "{path}");
     }
     // A layer is not a manifest.
-    let layer = format!("/v2/shop/manifests/{all}");
+    let layer = format!("/v2/shop/manifests/{full_digest}");
     assert_eq!(docker.code("GET", &layer, "", "").await, (404, "MANIFEST_UNKNOWN".into()));
     assert_eq!(docker.code("POST", "/v2/", "", "").await, (405, "UNSUPPORTED".into()));
 }
@@ -218,7 +227,7 @@ async fn push_and_pull_require_bucket_permissions() {
     for user in ["ann", "bob"] {
         let (_, _, pair) =
             docker.0.request_text("GET", &format!("/?synod-key={user}"), &[], "").await;
-        let pair: crate::KeyPair = serde_json::from_str(&pair).expect("a pair");
+        let pair: crate::KeyPair = serde_json::from_str(&pair).unwrap();
         ways.push(basic(&pair.access_key, &pair.secret_key));
     }
     for (way, base, get, post) in [
@@ -229,8 +238,8 @@ async fn push_and_pull_require_bucket_permissions() {
         ("Bearer x".into(), 401, 401, 401),
     ] {
         docker.1 = way;
-        assert_eq!(docker.ask("GET", "/v2/", "", "").await.0, base);
-        assert_eq!(docker.ask("GET", &blob, "", "").await.0, get);
-        assert_eq!(docker.ask("POST", "/v2/shop/blobs/uploads/", "", "").await.0, post);
+        assert_eq!(docker.request("GET", "/v2/", "", "").await.0, base);
+        assert_eq!(docker.request("GET", &blob, "", "").await.0, get);
+        assert_eq!(docker.request("POST", "/v2/shop/blobs/uploads/", "", "").await.0, post);
     }
 }

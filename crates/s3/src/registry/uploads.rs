@@ -129,17 +129,17 @@ impl BlobPush {
 }
 
 async fn sha256_of(ctx: &Arc<StoreContext>, head: &ObjectMeta) -> S3Result<Vec<u8>> {
-    let mut sum = ChecksumHasher::new(ChecksumAlgorithm::Sha256);
+    let mut hasher = ChecksumHasher::new(ChecksumAlgorithm::Sha256);
     let mut pieces =
         reader::read_range(ctx, head.pieces.clone(), 0, head.size, ctx.acquire_transfer()?);
     while let Some(piece) = pieces.next().await {
-        sum.update(&piece?);
+        hasher.update(&piece?);
     }
-    Ok(sum.finish())
+    Ok(hasher.finish())
 }
 
 /// Starts a push, and completes it immediately if the request has a digest.
-pub async fn begin(call: S3Request, name: &str, body: Incoming) -> S3Result<Response<Body>> {
+pub async fn start_upload(call: S3Request, name: &str, body: Incoming) -> S3Result<Response<Body>> {
     ensure_bucket(&call.ctx).await?;
     if let Some(digest) = call.query.get("mount") {
         let digest = parse_digest(digest)?;
@@ -161,7 +161,7 @@ pub async fn begin(call: S3Request, name: &str, body: Incoming) -> S3Result<Resp
     let upload = UploadRecord {
         started,
         headers: BTreeMap::new(),
-        sum: Some((ChecksumAlgorithm::Sha256, false)),
+        checksum: Some((ChecksumAlgorithm::Sha256, false)),
         tags: BTreeMap::new(),
         lock: keys::LockState::default(),
         owner: None,
@@ -257,10 +257,10 @@ pub async fn finish(
     let created =
         location_response(StatusCode::CREATED, &blob_location(name, &digest), Some(&digest));
     let (parts, key, upload) = (push.parts(), blob_key(&digest), upload_key(name));
-    let old = find_object(&ctx, BUCKET, &key).await?.map(|(old, _)| old);
+    let existing = find_object(&ctx, BUCKET, &key).await?.map(|(old, _)| old);
     // Discard a duplicate upload only if the stored data is verified to be readable.
-    if let Some(old) = &old
-        && ctx.object_readability(old, ProbeDepth::Content).await? == Readability::Readable
+    if let Some(existing) = &existing
+        && ctx.object_readability(existing, ProbeDepth::Content).await? == Readability::Readable
         && blobs::touch(&mut push.call, &digest).await?
     {
         abort_upload(&ctx, (BUCKET, &upload), id).await?;
@@ -274,7 +274,7 @@ pub async fn finish(
     let headers = [(CONTENT_TYPE.as_str().to_owned(), kind)].into();
     let head = ObjectMeta {
         // Keep the content type, since the blob may be a manifest.
-        headers: old.map_or(headers, |old| old.headers),
+        headers: existing.map_or(headers, |existing| existing.headers),
         upload: id.to_owned(),
         ..meta_from_parts(&parts)
     };

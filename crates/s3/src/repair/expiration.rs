@@ -29,16 +29,16 @@ const RETRY_DELAY: Duration = Duration::from_secs(15);
 /// Runs lifecycle scans until dropped. The next leader starts over.
 pub async fn run(ctx: Arc<StoreContext>) {
     let mut scan = LifecycleScan::default();
-    let mut next = Instant::now() + RETRY_DELAY;
+    let mut next_scan = Instant::now() + RETRY_DELAY;
     loop {
-        tokio::time::sleep(BATCH_INTERVAL.max(next.saturating_duration_since(Instant::now())))
+        tokio::time::sleep(BATCH_INTERVAL.max(next_scan.saturating_duration_since(Instant::now())))
             .await;
         match scan.step(&ctx, time::now()).await {
             Ok(true) => continue,
-            Ok(false) => next = Instant::now() + SCAN_INTERVAL,
+            Ok(false) => next_scan = Instant::now() + SCAN_INTERVAL,
             Err(e) => {
                 tracing::debug!(error = %e, "cannot apply lifecycle rules; will retry");
-                next = Instant::now() + RETRY_DELAY;
+                next_scan = Instant::now() + RETRY_DELAY;
             }
         }
         if scan.removed > 0 {
@@ -53,7 +53,7 @@ pub async fn run(ctx: Arc<StoreContext>) {
 #[derive(Default)]
 struct LifecycleScan {
     /// The key from which to resume listing buckets.
-    from: Vec<u8>,
+    bucket_cursor: Vec<u8>,
     bucket: Option<BucketScan>,
     removed: u64,
 }
@@ -65,7 +65,7 @@ struct BucketScan {
     /// The version cursor, or `None` once all versions are done.
     versions: Option<VersionCursor>,
     /// The key from which to resume listing uploads.
-    uploads: Vec<u8>,
+    upload_cursor: Vec<u8>,
     /// The number of noncurrent versions seen for the current key. `previous_modified` is the previous
     /// entry's modification time.
     noncurrent: u32,
@@ -81,7 +81,7 @@ impl BucketScan {
             bucket,
             rules,
             versions: Some(versions),
-            uploads,
+            upload_cursor: uploads,
             noncurrent: 0,
             previous_modified: 0,
         }
@@ -113,8 +113,8 @@ fn common_prefix(rules: &[LifecycleRule]) -> &str {
     let mut prefixes = rules.iter().map(LifecycleRule::prefix);
     let first = prefixes.next().unwrap_or_default();
     prefixes.fold(first, |common, next| {
-        let same = common.chars().zip(next.chars()).take_while(|(a, b)| a == b);
-        &common[..same.map(|(c, _)| c.len_utf8()).sum()]
+        let shared_chars = common.chars().zip(next.chars()).take_while(|(a, b)| a == b);
+        &common[..shared_chars.map(|(c, _)| c.len_utf8()).sum()]
     })
 }
 
@@ -137,12 +137,12 @@ impl LifecycleScan {
             return Ok(true);
         }
         let end = keys::prefix_end(&keys::uploads(&work.bucket, common_prefix(&work.rules)));
-        let uploads = ctx.keys.page(work.uploads.clone(), end, BATCH_SIZE).await?;
+        let uploads = ctx.keys.page(work.upload_cursor.clone(), end, BATCH_SIZE).await?;
         let Some(last) = uploads.last() else { return Ok(true) };
-        work.uploads = keys::successor(&last.key);
-        let root = keys::uploads(&work.bucket, "").len();
+        work.upload_cursor = keys::successor(&last.key);
+        let prefix_len = keys::uploads(&work.bucket, "").len();
         for pair in &uploads {
-            let name = String::from_utf8_lossy(&pair.key[root..]).into_owned();
+            let name = String::from_utf8_lossy(&pair.key[prefix_len..]).into_owned();
             let Some((key, id)) = name.split_once('\0') else { continue };
             let upload: UploadRecord = keys::decode(pair)?;
             if work.rules.iter().any(|rule| rule.expires_upload(key, upload.started, now)) {
@@ -156,10 +156,10 @@ impl LifecycleScan {
     /// Searches the next batch of buckets for one with enabled rules.
     async fn next_bucket(&mut self, ctx: &StoreContext) -> S3Result<bool> {
         let prefix = keys::bucket("");
-        let from = prefix.clone().max(std::mem::take(&mut self.from));
+        let from = prefix.clone().max(std::mem::take(&mut self.bucket_cursor));
         let buckets = ctx.keys.page(from, keys::prefix_end(&prefix), BATCH_SIZE).await?;
         for pair in &buckets {
-            self.from = keys::successor(&pair.key);
+            self.bucket_cursor = keys::successor(&pair.key);
             let bucket = String::from_utf8_lossy(&pair.key[prefix.len()..]).into_owned();
             let mut rules = load_rules(ctx, &bucket).await?;
             rules.retain(LifecycleRule::is_enabled);
@@ -181,7 +181,7 @@ async fn expire_version(
 ) -> S3Result<bool> {
     let mut change = WriteBatch::default();
     change.conditions.push(mod_revision_eq(entry.record_key.clone(), entry.revision));
-    if entry.is_latest && entry.head.marker {
+    if entry.is_latest && entry.head.is_delete_marker {
         // Keep a delete marker while older versions exist.
         let end = keys::prefix_end(&keys::version(bucket, &entry.key, ""));
         change.conditions.push(range_is_empty(between(keys::successor(&entry.record_key), end)));

@@ -8,30 +8,30 @@ use crate::time::DAY_MS;
 
 async fn rules(nodes: &TestCluster, rules: &[&str]) {
     let rule = |inner: &&str| format!("<Rule><Status>Enabled</Status>{inner}</Rule>");
-    let all: String = rules.iter().map(rule).collect();
-    let all = format!("<LifecycleConfiguration>{all}</LifecycleConfiguration>");
-    nodes.assert_responses(&[("PUT", "/b?lifecycle=", &all, 200, "")]).await;
+    let config: String = rules.iter().map(rule).collect();
+    let config = format!("<LifecycleConfiguration>{config}</LifecycleConfiguration>");
+    nodes.assert_responses(&[("PUT", "/b?lifecycle=", &config, 200, "")]).await;
 }
 
 /// Runs a lifecycle scan `days` in the future, and returns the number of removals.
 async fn after(nodes: &TestCluster, days: u64) -> u64 {
-    let dir = tempfile::tempdir().expect("a directory");
-    let store = BlobStore::open(dir.path()).expect("a store");
+    let dir = tempfile::tempdir().unwrap();
+    let store = BlobStore::open(dir.path()).unwrap();
     let (hub, _damaged) = StoreContext::new("d", nodes.keys.clone(), PeerConnector(None), store);
     let (mut round, now) = (LifecycleScan::default(), time::now() + days * DAY_MS);
-    while round.step(&hub, now).await.expect("a turn") {}
+    while round.step(&hub, now).await.unwrap() {}
     round.removed
 }
 
 async fn versions(nodes: &TestCluster) -> Vec<String> {
     let (_, _, reply) = nodes.request_text("GET", "/b?versions=", &[], "").await;
-    let all = reply.split("<Version>").skip(1).flat_map(|rest| {
+    let entries = reply.split("<Version>").skip(1).flat_map(|rest| {
         let (version, rest) = rest.split_once("</Version>").unwrap_or((rest, ""));
         let markers = rest.matches("<DeleteMarker>").count();
         std::iter::once(element_text(version, "Key").to_owned())
             .chain((0..markers).map(|_| "marker".into()))
     });
-    all.collect()
+    entries.collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -75,12 +75,13 @@ async fn objects_and_uploads_expire_when_due() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn noncurrent_versions_expire_unless_locked() {
     let nodes = TestCluster::start().await;
-    let on = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    let enable_versioning =
+        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let lock = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>\
         </ObjectLockConfiguration>";
     nodes
         .assert_responses(&[
-            ("PUT", "/b?versioning=", on, 200, ""),
+            ("PUT", "/b?versioning=", enable_versioning, 200, ""),
             ("PUT", "/b?object-lock=", lock, 200, ""),
         ])
         .await;

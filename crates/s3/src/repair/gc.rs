@@ -67,7 +67,7 @@ impl StoreContext {
         blob.created_ms() < self.state_created_ms.max(time::now().saturating_sub(SETTLE_AGE_MS))
     }
 
-    /// Has these nodes delete blobs that the caller knows to be dead.
+    /// Tells `nodes` to delete blobs that the caller knows to be dead.
     pub async fn delete_blobs(
         &self,
         blobs: &[BlobId],
@@ -76,12 +76,12 @@ impl StoreContext {
         let mut change = WriteBatch::default();
         for candidate in self.peers.candidates(nodes) {
             let node = candidate.node;
-            let done = match candidate.reachable {
+            let deleted = match candidate.reachable {
                 _ if node == self.name => self.delete_dead_files(blobs).await.is_ok(),
                 true => self.peers.remove(node, blobs).await.is_ok(),
                 false => false,
             };
-            if !done {
+            if !deleted {
                 let unique = BlobId::new(time::now()).to_string();
                 change.put([tombstone_prefix(node), unique.into_bytes()].concat(), &blobs);
             }
@@ -123,7 +123,7 @@ impl StoreContext {
         Ok(())
     }
 
-    /// Deletes the data of objects that were deleted or replaced before this time, unless a
+    /// Deletes the data of objects that were deleted or replaced earlier than `before`, unless a
     /// running backup may need it.
     pub async fn empty_trash(&self, before: u64) -> Result<(), KeyspaceError> {
         let before = self.limit_by_holds(before).await?;
@@ -150,12 +150,12 @@ impl StoreContext {
         self.keys.barrier().await?;
         let (mut totals, mut adopted, mut decided) = (QuarantineTotals::default(), 0_u64, true);
         // On workers, a single scan avoids one RPC per file.
-        let held =
+        let held_blobs =
             if self.is_worker() { self.held_blobs(&self.name).await? } else { BTreeSet::new() };
         for dir in 0..=u8::MAX {
             let store = self.store.clone();
             for blob in run_blocking(move || store.list(dir)).await.map_err(unavailable)? {
-                if held.contains(&blob) {
+                if held_blobs.contains(&blob) {
                     continue;
                 }
                 match self.blob_record(blob).await? {
@@ -203,7 +203,8 @@ impl StoreContext {
         self.resolve_stray_after(blob, SURPLUS_GRACE).await
     }
 
-    /// Makes room for a shard that moves to this node, which may still have another one of the blob.
+    /// Prepares for a shard that is moving to this node, which may still hold a different shard of
+    /// the same blob.
     pub async fn clear_stray_shard(&self, blob: BlobId) -> Result<(), KeyspaceError> {
         let store = self.store.clone();
         if run_blocking(move || store.label(blob)).await.is_ok_and(|label| label.part.is_some()) {
@@ -248,7 +249,7 @@ impl StoreContext {
                 }
                 let store = self.store.clone();
                 run_blocking(move || store.remove(blob)).await.map_err(unavailable)?;
-                tracing::debug!(%blob, "deleted a surplus copy: its holders have verified theirs");
+                tracing::debug!(%blob, "deleted a surplus copy: the assigned nodes have verified their copies");
                 Ok(StrayOutcome::Removed)
             }
         }
@@ -261,13 +262,14 @@ impl StoreContext {
     ) -> Result<Option<(BlobRecord, i64)>, KeyspaceError> {
         Ok(self.blob_record(file.blob).await?.filter(|(record, _)| {
             let position = record.nodes.iter().position(|node| *node == file.node);
-            let is_listed = position.is_some() && (record.data == 1 || position == file.shard());
-            !is_listed && (record.data > 1) == file.shard().is_some()
+            let is_listed =
+                position.is_some() && (record.data_shards == 1 || position == file.shard());
+            !is_listed && (record.data_shards > 1) == file.shard().is_some()
         }))
     }
 
-    /// Lists a storage worker's stray file in its blob's record if this node finds that it is needed.
-    /// Returns whether it did.
+    /// Adds a storage worker to a blob's record if this node finds that the worker's stray file is
+    /// needed. Returns whether the record was updated.
     pub async fn adopt_for(&self, worker: &str, blob: BlobId) -> Result<bool, KeyspaceError> {
         let file = self.probe(worker, blob, ProbeDepth::Header).await;
         let Some(file) = file.ok().filter(|file| file.blob == blob && file.size.is_some()) else {
@@ -308,17 +310,17 @@ impl StoreContext {
 
     async fn classify_stray(
         &self,
-        local_file: &FileReport,
+        file: &FileReport,
         record: &BlobRecord,
         depth: ProbeDepth,
     ) -> Result<StrayAction, KeyspaceError> {
-        if let Some(shard) = local_file.shard() {
-            let state = self.holder_state((local_file.blob, record), shard, depth).await;
-            return Ok(classify_stray_shard(&local_file.node, &record.nodes, shard, state));
+        if let Some(shard) = file.shard() {
+            let state = self.holder_state((file.blob, record), shard, depth).await;
+            return Ok(classify_stray_shard(&file.node, &record.nodes, shard, state));
         }
         let mut states = Vec::new();
         for position in 0..record.nodes.len() {
-            states.push(self.holder_state((local_file.blob, record), position, depth).await);
+            states.push(self.holder_state((file.blob, record), position, depth).await);
         }
         let replicas = |nodes| Redundancy::default_for(nodes, None).total_shards();
         let mut target_count = replicas(usize::MAX);
@@ -326,7 +328,7 @@ impl StoreContext {
         if record.nodes.len() < target_count {
             target_count = replicas(self.peers.nodes().await?.len());
         }
-        Ok(classify_stray_replica(&local_file.node, &record.nodes, &states, target_count))
+        Ok(classify_stray_replica(&file.node, &record.nodes, &states, target_count))
     }
 }
 

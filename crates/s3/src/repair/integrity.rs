@@ -41,13 +41,13 @@ fn find_suspects(
     let page = snapshot.page(from, to, PAGE_SIZE)?;
     let (last, mut found) = (page.last().map(|pair| pair.key.to_vec()), Vec::new());
     for pair in page {
-        let all = match kind {
+        let blobs = match kind {
             "part" => keys::decode::<PartRecord>(&pair)
                 .map(|part| part.blob.map(|blob| (blob, part.size)).into_iter().collect()),
             _ => keys::decode::<ObjectMeta>(&pair).map(|head| head.pieces),
         };
         let mut pieces = Vec::new();
-        for (blob, size) in all.unwrap_or_default() {
+        for (blob, size) in blobs.unwrap_or_default() {
             let key = keys::blob(blob);
             if repair.failing_for(blob).is_some()
                 || snapshot.page(&key, &keys::successor(&key), 1)?.is_empty()
@@ -114,8 +114,8 @@ impl StoreContext {
             audit.unreadable += 1;
             audit.unrecorded += u64::from(unrecorded);
             let name = name.unwrap_or("a part of an unfinished upload");
-            let room = audit.names.len() < MAX_REPORTED_NAMES;
-            audit.names.extend(room.then(|| name.chars().take(NAME_CHARS_MAX).collect()));
+            let below_limit = audit.names.len() < MAX_REPORTED_NAMES;
+            audit.names.extend(below_limit.then(|| name.chars().take(NAME_CHARS_MAX).collect()));
         }
         Ok(())
     }
@@ -139,16 +139,16 @@ impl StoreContext {
             }
         }
         let Some((node, label)) = found else { return Ok(false) };
-        let [own, data, parity] = label.part.unwrap_or([0, 1, 0]);
+        let [own_shard, data, parity] = label.part.unwrap_or([0, 1, 0]);
         // The other holders add themselves when they adopt their files.
-        let holder = |position| if position == own { node.clone() } else { String::new() };
+        let holder = |position| if position == own_shard { node.clone() } else { String::new() };
         let nodes = (0..data + parity).map(holder).collect();
         let object = name.and_then(|name| name.split_once('/'));
         let object = object.map(|(bucket, key)| (bucket.to_owned(), key.to_owned()));
         let mut change = WriteBatch::default();
         change.conditions.push(mod_revision_eq(referrer.key.to_vec(), referrer.revision));
         change.conditions.push(mod_revision_eq(keys::blob(blob), 0));
-        change.put(keys::blob(blob), &BlobRecord { size, nodes, data, object });
+        change.put(keys::blob(blob), &BlobRecord { size, nodes, data_shards: data, object });
         if self.keys.commit(change).await? {
             tracing::warn!(%blob, "recreated the missing record of an object's data");
         }

@@ -61,8 +61,8 @@ pub async fn watch(ctx: Arc<StoreContext>, lost_after: Duration) {
 /// Fetches a node's status, and returns whether the node is reachable.
 async fn check_node(ctx: &StoreContext, name: String, node: NodeRecord) -> (NodeStatus, bool) {
     let result = ctx.peers.status_at(&name, &node, false).await;
-    // An older member rejects the status request, but still counts as reachable. A worker that rejects
-    // it has no current keys, unless this node could not sign the request.
+    // An older member rejects the status request, but still counts as reachable. A rejection from a
+    // worker means that its keys are outdated, unless this node could not sign the request.
     let may_reject = node.worker.is_none() || ctx.peers.secret().await.is_err();
     let reachable = result.is_ok() || may_reject && !ctx.peers.unreachable().contains(&name);
     (NodeStatus::new(name, node, result), reachable)
@@ -75,7 +75,7 @@ async fn check_nodes(
     removed: &mut ConditionTimers,
 ) -> Result<(), KeyspaceError> {
     let mut checks = Vec::new();
-    for (name, node) in ctx.peers.registered().await? {
+    for (name, node) in ctx.peers.registered_nodes().await? {
         if name != ctx.name {
             checks.push(check_node(ctx, name, node));
         }
@@ -106,14 +106,17 @@ async fn check_nodes(
             state.draining = true;
             change.put(key, &node_record);
             if ctx.keys.commit(change).await? {
-                let reason = "its user may no longer store objects";
+                let reason = "the worker's user is no longer allowed to store objects";
                 tracing::warn!(node = name, reason, "draining a storage worker");
             }
             continue;
         }
         if !change.is_empty() && ctx.keys.commit(change).await? {
-            let reason =
-                if is_removed { "it was removed from the cluster" } else { "it does not respond" };
+            let reason = if is_removed {
+                "the node was removed from the cluster"
+            } else {
+                "the node does not respond"
+            };
             tracing::warn!(
                 node = name,
                 reason,

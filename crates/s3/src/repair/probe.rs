@@ -15,9 +15,9 @@ use synod_s3_placement::{BlobHealth, ReplicaState, assess_health};
 /// The thoroughness of a file check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProbeDepth {
-    /// Its header, footer and length.
+    /// Check the header, footer and length.
     Header,
-    /// Every byte.
+    /// Check every byte.
     Content,
 }
 
@@ -43,7 +43,7 @@ impl FileReport {
 
     /// Returns whether the file is what the record expects of the holder at `position`.
     pub fn matches(&self, record: &BlobRecord, position: usize) -> bool {
-        let expected = match record.data {
+        let expected = match record.data_shards {
             1 => (None, Some(record.size)),
             data => (Some(position), Some(shard_size(record.size, data, position))),
         };
@@ -55,14 +55,14 @@ impl StoreContext {
     /// Reports on this node's file.
     pub async fn inspect_file(&self, blob: BlobId, depth: ProbeDepth) -> io::Result<FileReport> {
         // A file whose repair failed may still have a valid header and footer.
-        let deep = depth == ProbeDepth::Content || self.repair.failing_for(blob).is_some();
+        let check_content = depth == ProbeDepth::Content || self.repair.failing_for(blob).is_some();
         let store = self.store.clone();
         let node = self.name.clone();
         let settled = self.is_settled(blob);
         run_blocking(move || {
             let label = none_if_lost(store.label(blob))?;
             let shard = label.as_ref().and_then(|label| label.part).map(|[shard, ..]| shard);
-            let size = if deep {
+            let size = if check_content {
                 store.verify(blob, shard)
             } else {
                 store.read(blob).map(|reader| reader.size)
@@ -83,17 +83,17 @@ impl StoreContext {
             return self.inspect_file(blob, depth).await.map_err(|e| e.to_string());
         }
         if !self.peers.candidates(&[node.to_owned()])[0].reachable {
-            return Err("it does not answer".into());
+            return Err("the node is not responding".into());
         }
         let report = self.peers.report(node, blob, depth).await?;
         if report.node == node {
             Ok(report)
         } else {
-            Err(format!("the node {:?} answers at its address", report.node))
+            Err(format!("a different node, {:?}, responds at this node's address", report.node))
         }
     }
 
-    /// Returns the state of the file of the record's holder at `position`.
+    /// Returns the state of the file on the holder at `position` in the record.
     pub async fn holder_state(
         &self,
         (blob, record): (BlobId, &BlobRecord),
@@ -123,14 +123,14 @@ impl StoreContext {
     /// Returns the blobs whose records list a node.
     pub async fn held_blobs(&self, node: &str) -> Result<BTreeSet<BlobId>, KeyspaceError> {
         let (mut from, end) = (keys::blobs(), keys::prefix_end(&keys::blobs()));
-        let mut held = BTreeSet::new();
+        let mut blob_ids = BTreeSet::new();
         loop {
             let page = self.keys.page(from, end.clone(), PAGE_SIZE).await?;
-            let Some(last) = page.last() else { return Ok(held) };
+            let Some(last) = page.last() else { return Ok(blob_ids) };
             from = keys::successor(&last.key);
             for pair in &page {
                 let Some((blob, record)) = read_record(pair)? else { continue };
-                held.extend(record.nodes.iter().any(|holder| holder == node).then_some(blob));
+                blob_ids.extend(record.nodes.iter().any(|holder| holder == node).then_some(blob));
             }
         }
     }
@@ -148,13 +148,13 @@ impl StoreContext {
         for position in positions {
             states.push(self.holder_state((blob, &record), position, depth).await);
             if matches!(
-                assess_health(&states, record.data),
+                assess_health(&states, record.data_shards),
                 BlobHealth::Healthy | BlobHealth::Degraded(_)
             ) {
                 return Ok(Readability::Readable);
             }
         }
-        Ok(match assess_health(&states, record.data) {
+        Ok(match assess_health(&states, record.data_shards) {
             BlobHealth::Lost => Readability::Lost,
             _ => Readability::Unknown,
         })

@@ -41,7 +41,8 @@ pub enum QuarantineRequest {
         /// The object's pieces, in order.
         blobs: Vec<BlobId>,
         /// An existing bucket to use instead of the one in the headers.
-        into: Option<String>,
+        #[serde(rename = "into")]
+        bucket: Option<String>,
         /// Whether an object with the same key is replaced.
         replace: bool,
     },
@@ -79,7 +80,8 @@ pub struct QuarantinePage {
     /// Where the next page begins; `None` after the last one.
     pub next: Option<u8>,
     /// The unreachable nodes, each with its error.
-    pub silent: BTreeMap<String, String>,
+    #[serde(rename = "silent")]
+    pub unreachable: BTreeMap<String, String>,
 }
 
 /// One page of a node's quarantined files.
@@ -101,11 +103,11 @@ pub async fn handle(call: &S3Request, body: Incoming) -> S3Result<Response<Body>
     ctx.keys.barrier().await?;
     let json = match serde_json::from_slice(&body).map_err(|e| invalid(e.to_string()))? {
         QuarantineRequest::List { from } => serde_json::to_string(&list(ctx, from).await?),
-        QuarantineRequest::Recover { blobs, into, replace } => {
+        QuarantineRequest::Recover { blobs, bucket: into, replace } => {
             serde_json::to_string(&recover::recover(ctx, &blobs, into, replace).await?)
         }
         QuarantineRequest::Discard { blobs } if blobs.len() > MAX_DISCARD_BLOBS => {
-            return Err(invalid(format!("it names more than {MAX_DISCARD_BLOBS} blobs")));
+            return Err(invalid(format!("the request lists more than {MAX_DISCARD_BLOBS} blobs")));
         }
         QuarantineRequest::Discard { blobs } => serde_json::to_string(&discard(ctx, &blobs).await?),
     };
@@ -120,14 +122,14 @@ async fn list(ctx: &StoreContext, from: u8) -> S3Result<QuarantinePage> {
         let listed = if node == ctx.name {
             ctx.list_quarantined(from).await.map_err(|e| format!("{e:?}"))
         } else {
-            ctx.peers.quarantined(&node, from).await
+            ctx.peers.fetch_quarantine(&node, from).await
         };
         match listed {
             Ok(listed) => {
                 page.next = page.next.into_iter().chain(listed.next).min();
                 listed.files.into_iter().for_each(|f| files.entry(f.blob).or_default().push(f));
             }
-            Err(reason) => drop(page.silent.insert(node, reason)),
+            Err(reason) => drop(page.unreachable.insert(node, reason)),
         }
     }
     ctx.keys.barrier().await?;
@@ -171,7 +173,10 @@ async fn discard(ctx: &StoreContext, blobs: &[BlobId]) -> S3Result<u64> {
     if failures.is_empty() {
         Ok(count)
     } else {
-        Err(S3Error::unavailable(format!("Files remain on {}.", failures.join("; "))))
+        Err(S3Error::unavailable(format!(
+            "Could not discard the quarantined files on {}.",
+            failures.join("; ")
+        )))
     }
 }
 

@@ -47,7 +47,7 @@ pub fn record_from_files(files: &[FileReport]) -> Option<BlobRecord> {
     let label = first.label.as_ref()?;
     let Some([_, data, parity]) = label.part else {
         let nodes = intact.iter().map(|file| file.node.clone()).collect();
-        return Some(BlobRecord { size: first.size?, nodes, data: 1, object: None });
+        return Some(BlobRecord { size: first.size?, nodes, data_shards: 1, object: None });
     };
     let file_of = |shard| intact.iter().find(|file| file.shard() == Some(shard));
     // Older headers have no size, which is then known only if all data shards exist.
@@ -55,7 +55,7 @@ pub fn record_from_files(files: &[FileReport]) -> Option<BlobRecord> {
     let holder = |shard| file_of(shard).map(|file| file.node.clone()).unwrap_or_default();
     let nodes: Vec<String> = (0..data + parity).map(holder).collect();
     let found = nodes.iter().filter(|node| !node.is_empty()).count();
-    (found >= data).then_some(BlobRecord { size, nodes, data, object: None })
+    (found >= data).then_some(BlobRecord { size, nodes, data_shards: data, object: None })
 }
 
 /// Queries all nodes for a quarantined blob. Returns its record and label.
@@ -91,7 +91,7 @@ async fn locate(
 pub async fn recover(
     ctx: &Arc<StoreContext>,
     blobs: &[BlobId],
-    into: Option<String>,
+    target_bucket: Option<String>,
     replace: bool,
 ) -> S3Result<RecoveredObject> {
     let invalid = |reason: String| S3Error::bad_request("InvalidRequest", reason);
@@ -100,7 +100,7 @@ pub async fn recover(
     let mut head = ObjectMeta::default();
     let mut name = None;
     if blobs.len() > PARTS_MAX as usize {
-        return Err(invalid(format!("An object has at most {PARTS_MAX} parts.")));
+        return Err(invalid(format!("An object can have at most {PARTS_MAX} parts.")));
     }
     for blob in blobs.iter().copied() {
         let (record, label) = locate(ctx, &nodes, blob).await?;
@@ -120,8 +120,8 @@ pub async fn recover(
         }
     }
     let (origin, key, encryption) =
-        name.ok_or_else(|| invalid("Name at least one blob.".into()))?;
-    let bucket = into.clone().unwrap_or_else(|| origin.clone());
+        name.ok_or_else(|| invalid("Specify at least one blob.".into()))?;
+    let bucket = target_bucket.clone().unwrap_or_else(|| origin.clone());
     let content = verify(ctx, &head, &records, origin == registry::BUCKET).await?;
     let (key, kind) = content.identify(&origin, key);
     head.etag = content.etag;
@@ -138,7 +138,7 @@ pub async fn recover(
         }
         headers.insert(IF_NONE_MATCH, HeaderValue::from_static("*"));
     }
-    if into.is_none() {
+    if target_bucket.is_none() {
         create_bucket(ctx, &bucket).await?;
     }
     let mut change = WriteBatch::default();
@@ -179,7 +179,7 @@ struct VerifiedContent {
     etag: String,
     /// The SHA-256, only for the registry.
     digest: Option<Digest>,
-    /// The data, if it may be a manifest of the registry.
+    /// The data, if it may be a registry manifest.
     text: Vec<u8>,
 }
 

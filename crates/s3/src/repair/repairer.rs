@@ -32,8 +32,8 @@ const TRASH_RETENTION_MS: u64 = 3_600_000;
 pub const MAX_UNCOMMITTED_MS: u64 = 12 * 3_600_000;
 /// The repair rate limit, which leaves disk bandwidth for clients and the journal.
 const REPAIR_BYTES_PER_SEC: u64 = 100 << 20;
-/// The time after which a move is given up, so that a node that hangs does not stop the round. It
-/// grows with the file's size, at the lowest expected rate.
+/// The base timeout for a move, so that a hung node does not block the round. The file's transfer
+/// time at `MOVE_BYTES_PER_SEC_MIN` is added to it.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 const MOVE_BYTES_PER_SEC_MIN: u64 = 256 << 10;
 /// The background scrub period: every file is read once in 30 days.
@@ -45,8 +45,8 @@ const AUDIT_PAUSE_FACTOR: u32 = 10;
 /// The number of failed repairs rechecked per loop iteration.
 const RECHECK_BATCH_SIZE: usize = 20;
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// A repair that has failed for this long is retried only in full rounds, since its source nodes
-/// are not merely starting.
+/// A repair that has been failing for this long is retried only in full rounds, since the cause is
+/// no longer that its source nodes are starting.
 const LOST_AFTER: Duration = Duration::from_secs(600);
 
 /// Runs the repair loop for the lifetime of the node.
@@ -62,7 +62,8 @@ pub async fn run(ctx: Arc<StoreContext>, mut corrupt: mpsc::Receiver<BlobId>) {
         if let Ok(room) = run_blocking(move || store.disk_space()).await {
             repairer.ctx.repair.set_disk_space(room);
         }
-        // Rebalance when a node joins or is lost. Workers get their part through their queues.
+        // Rebalance when a node joins or is lost. Workers receive their share of the work through
+        // their repair queues.
         let nodes = repairer.rebalanced_nodes().await.unwrap_or_else(|_| known.clone());
         if nodes != known {
             (known, next_round) = (nodes, Instant::now());
@@ -159,7 +160,7 @@ impl Repairer {
         }
     }
 
-    /// Returns the nodes among which this node rebalances, which on a storage worker are none.
+    /// Returns the nodes that this node rebalances across. Empty on a storage worker.
     async fn rebalanced_nodes(&self) -> Result<Vec<(String, NodeRecord)>, KeyspaceError> {
         if self.ctx.is_worker() { Ok(Vec::new()) } else { self.ctx.peers.nodes().await }
     }
@@ -177,7 +178,8 @@ impl Repairer {
         true
     }
 
-    /// Forgets a batch of failed repairs whose objects were deleted or overwritten.
+    /// Rechecks a batch of failed repairs, and drops those whose objects were deleted or
+    /// overwritten.
     async fn prune_failures(&mut self) -> Result<(), KeyspaceError> {
         for blob in self.ctx.repair.failed_after(self.recheck_cursor, RECHECK_BATCH_SIZE) {
             self.recheck_cursor = blob;
@@ -239,10 +241,10 @@ impl Repairer {
         let (mut copies, mut bytes, mut failed) = (0_u64, 0, 0_u64);
         // Rounds are more than an hour apart, so cover every hour since the last one.
         let hours = (self.scrubbed_until + 1, time::now() / HOUR_MS);
-        let scrub = self.ctx.repair.scrub().is_running();
-        if scrub {
+        let is_scrubbing = self.ctx.repair.scrub().is_running();
+        if is_scrubbing {
             self.ctx.repair.scrub().reset();
-            self.ctx.record_unrecorded(&audit);
+            self.ctx.count_missing_records(&audit);
         }
         loop {
             let page = self.ctx.keys.page(from, end.clone(), PAGE_SIZE).await?;
@@ -255,16 +257,17 @@ impl Repairer {
                 decided &= !awaits_new_holder(&record, &nodes);
                 let is_holder = record.nodes.contains(&self.ctx.name);
                 let was_lost = self.ctx.repair.failing_for(blob).is_some();
-                let deep = is_holder && (scrub || was_lost || is_scrub_due(blob, hours));
-                if deep {
+                let check_content =
+                    is_holder && (is_scrubbing || was_lost || is_scrub_due(blob, hours));
+                if check_content {
                     self.limiter.throttle(usize::try_from(record.size).unwrap_or(usize::MAX)).await;
                 }
-                let outcome = self.repair_blob(blob, Some(record.clone()), deep).await;
-                if scrub && is_holder {
-                    let made = outcome
+                let outcome = self.repair_blob(blob, Some(record.clone()), check_content).await;
+                if is_scrubbing && is_holder {
+                    let rebuilt = outcome
                         .as_ref()
                         .map(|outcome| matches!(outcome, RepairOutcome::Rebuilt(_)));
-                    self.ctx.record_scrubbed(blob, &record, made).await;
+                    self.ctx.record_scrubbed(blob, &record, rebuilt).await;
                 }
                 match outcome {
                     Ok(RepairOutcome::Intact) => {}
@@ -294,8 +297,8 @@ impl Repairer {
             );
         }
         self.scrubbed_until = hours.1;
-        if scrub {
-            self.ctx.repair.scrub().ended = time::now();
+        if is_scrubbing {
+            self.ctx.repair.scrub().ended_ms = time::now();
         }
         Ok(failed == 0 && decided)
     }
@@ -308,10 +311,11 @@ impl Repairer {
         mut record: BlobRecord,
         mut revision: i64,
     ) -> Result<BlobRecord, KeyspaceError> {
-        let copies =
-            (record.data == 1).then(|| Redundancy::default_for(nodes.len(), None).total_shards());
+        let replica_count = (record.data_shards == 1)
+            .then(|| Redundancy::default_for(nodes.len(), None).total_shards());
         let live = || nodes.iter().filter(|(_, node)| !node.lost);
-        // Only one member rebalances: the first reachable holder, or else the first of all.
+        // Only one member rebalances: the first reachable holder, or else the first member in read
+        // order.
         let members =
             self.ctx.peers.placement_candidates(live().filter(|entry| entry.1.worker.is_none()));
         let order = read_order(&blob.0, "", &members);
@@ -322,24 +326,26 @@ impl Repairer {
         let candidates = self.ctx.peers.placement_candidates(live());
         // Each holder moves at most once, unless other nodes change the record meanwhile.
         for _ in 0..=record.nodes.len() {
-            let Some(step) = plan_rebalance(&blob.0, &record.nodes, copies, &candidates) else {
-                // A node that is unreachable now may have to give or take data when it is back.
+            let Some(step) = plan_rebalance(&blob.0, &record.nodes, replica_count, &candidates)
+            else {
+                // A node that is unreachable now may have to send or receive data when it returns.
                 if !self.is_rebalancing && candidates.iter().any(|entry| !entry.reachable) {
-                    let back: Vec<Candidate<'_>> = candidates
+                    let all_reachable: Vec<Candidate<'_>> = candidates
                         .iter()
                         .map(|entry| Candidate { reachable: true, ..*entry })
                         .collect();
                     self.is_rebalancing =
-                        plan_rebalance(&blob.0, &record.nodes, copies, &back).is_some();
+                        plan_rebalance(&blob.0, &record.nodes, replica_count, &all_reachable)
+                            .is_some();
                 }
                 return Ok(record);
             };
             let is_move = matches!(step, RebalanceStep::Move(..));
-            let is_done = self.apply_step(blob, (&record, revision), step).await?;
+            let applied = self.apply_step(blob, (&record, revision), step).await?;
             let Some(now) = self.ctx.blob_record(blob).await? else { break };
             (record, revision) = now;
             // New holders must rebuild their data before it can move on.
-            if !is_done || !is_move {
+            if !applied || !is_move {
                 break;
             }
         }
@@ -364,16 +370,16 @@ impl Repairer {
                     change.put(keys::repair(node, blob), &());
                 }
             }
-            RebalanceStep::Move(at, to) => {
-                let size = record.size / record.data as u64;
+            RebalanceStep::Move(slot, to) => {
+                let size = record.size / record.data_shards as u64;
                 self.limiter.throttle(usize::try_from(size).unwrap_or(usize::MAX)).await;
                 let timeout = MOVE_TIMEOUT + Duration::from_secs(size / MOVE_BYTES_PER_SEC_MIN);
-                let copied = self.ctx.peers.copy_from(to, blob, &record.nodes[at], timeout).await;
+                let copied = self.ctx.peers.copy_from(to, blob, &record.nodes[slot], timeout).await;
                 if let Err(e) = copied {
                     tracing::debug!(%blob, node = to, error = e, "cannot move a replica; will retry");
                     return Ok(false);
                 }
-                to.clone_into(&mut next.nodes[at]);
+                to.clone_into(&mut next.nodes[slot]);
                 self.ctx.repair.record_moved();
             }
         }
@@ -413,14 +419,15 @@ impl Repairer {
         record: &BlobRecord,
         deep: bool,
     ) -> Result<RepairOutcome, String> {
-        let Some(own) = record.nodes.iter().position(|node| *node == self.ctx.name) else {
+        let Some(own_shard) = record.nodes.iter().position(|node| *node == self.ctx.name) else {
             return Ok(RepairOutcome::Intact);
         };
-        let expected_size = match record.data {
+        let expected_size = match record.data_shards {
             1 => record.size,
-            data => shard_size(record.size, data, own),
+            data => shard_size(record.size, data, own_shard),
         };
-        let (store, shard) = (self.ctx.store.clone(), (record.data > 1).then_some(own));
+        let (store, shard) =
+            (self.ctx.store.clone(), (record.data_shards > 1).then_some(own_shard));
         let found = run_blocking(move || {
             if deep {
                 store.verify(blob, shard)
@@ -433,7 +440,7 @@ impl Repairer {
             Err(e) if !is_lost(&e) => return Err(e.to_string()),
             _ => {}
         }
-        if record.data > 1 {
+        if record.data_shards > 1 {
             // A restore may have put a different shard here.
             match self.ctx.resolve_stray(blob).await.map_err(|e| format!("{e:?}"))? {
                 StrayOutcome::Adopted => return Ok(RepairOutcome::Intact),
@@ -442,14 +449,14 @@ impl Repairer {
                 }
                 StrayOutcome::Removed | StrayOutcome::Kept => {}
             }
-            let size = rebuild_shard(&self.ctx, blob, record, own, &mut self.limiter).await?;
+            let size = rebuild_shard(&self.ctx, blob, record, own_shard, &mut self.limiter).await?;
             self.ctx.repair.record_rebuilt(size);
             return Ok(RepairOutcome::Rebuilt(size));
         }
-        let others: Vec<String> =
+        let other_nodes: Vec<String> =
             record.nodes.iter().filter(|node| **node != self.ctx.name).cloned().collect();
         let mut errors = Vec::new();
-        let candidates = self.ctx.peers.candidates(&others);
+        let candidates = self.ctx.peers.candidates(&other_nodes);
         for node in read_order(&blob.0, &self.ctx.name, &candidates) {
             let copied = match self.ctx.peers.fetch_file(node, blob).await {
                 Ok(mut image) => receive_file(&self.ctx, blob, &mut image, Some(&mut self.limiter))
@@ -471,14 +478,14 @@ impl Repairer {
 
 /// Returns whether the blob is due for scrubbing in the hours `first..=last`.
 fn is_scrub_due(blob: BlobId, (first, last): (u64, u64)) -> bool {
-    let number = u64::from(u16::from_be_bytes([blob.0[14], blob.0[15]])) % SCRUB_PERIOD_HOURS;
+    let scrub_hour = u64::from(u16::from_be_bytes([blob.0[14], blob.0[15]])) % SCRUB_PERIOD_HOURS;
     // Hours from `first` until the blob's next turn.
-    let wait = (number + SCRUB_PERIOD_HOURS - first % SCRUB_PERIOD_HOURS) % SCRUB_PERIOD_HOURS;
+    let wait = (scrub_hour + SCRUB_PERIOD_HOURS - first % SCRUB_PERIOD_HOURS) % SCRUB_PERIOD_HOURS;
     first + wait <= last
 }
 
 /// Returns whether a blob lists a lost holder although another node could replace it. The
-/// replacement may have been silent, or another change of the record may have won.
+/// replacement may have been unreachable, or a concurrent update of the record may have won.
 fn awaits_new_holder(record: &BlobRecord, nodes: &[(String, NodeRecord)]) -> bool {
     let live = || nodes.iter().filter(|(_, node)| !node.lost).map(|(name, _)| name);
     record.nodes.iter().any(|holder| !live().any(|name| name == holder))

@@ -26,16 +26,17 @@ pub fn copies(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Waits until each node reports `wanted` failed repairs.
-async fn until_lost(nodes: &TestCluster, wanted: u64) {
-    let begun = Instant::now();
+async fn until_lost(nodes: &TestCluster, expected: u64) {
+    let started = Instant::now();
     loop {
         let (_, _, reply) = nodes.request_text("GET", "/?synod-scrub=", &[], "").await;
-        let all: Vec<NodeStatus> = serde_json::from_str(&reply).expect("node statuses as JSON");
-        let mut lost = all.iter().map(|node| node.status.as_ref().map(|status| status.lost));
-        if lost.all(|lost| lost == Some(wanted)) {
+        let statuses: Vec<NodeStatus> =
+            serde_json::from_str(&reply).expect("node statuses as JSON");
+        let mut lost = statuses.iter().map(|node| node.status.as_ref().map(|status| status.lost));
+        if lost.all(|lost| lost == Some(expected)) {
             return;
         }
-        assert!(begun.elapsed() < Duration::from_secs(20), "not {wanted}: {reply}");
+        assert!(started.elapsed() < Duration::from_secs(20), "not {expected}: {reply}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -48,21 +49,21 @@ async fn corrupt_and_missing_replicas_are_repaired() {
     nodes.put("/b/none", b"").await;
     wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 1))
         .await;
-    let whole = std::fs::read(&copies(&nodes.node_dir("a"))[0]).expect("a copy");
+    let original = std::fs::read(&copies(&nodes.node_dir("a"))[0]).unwrap();
 
     // One replica is corrupt in the middle, and one is missing.
     let (damaged, gone) =
         (copies(&nodes.node_dir("a"))[0].clone(), copies(&nodes.node_dir("b"))[0].clone());
-    let mut bad = whole.clone();
-    bad[700_000] ^= 1;
-    std::fs::write(&damaged, &bad).expect("damage");
-    std::fs::remove_file(&gone).expect("removed");
+    let mut corrupt = original.clone();
+    corrupt[700_000] ^= 1;
+    std::fs::write(&damaged, &corrupt).unwrap();
+    std::fs::remove_file(&gone).unwrap();
     for node in 0..3 {
         let (status, read) = nodes.request(node, Method::GET, "/b/large", &[], b"").await;
         assert!(status == StatusCode::OK && read == data, "{node}: {status}");
     }
-    wait_until("repair", || std::fs::read(&damaged).is_ok_and(|now| now == whole)).await;
-    wait_until("repair", || std::fs::read(&gone).is_ok_and(|now| now == whole)).await;
+    wait_until("repair", || std::fs::read(&damaged).is_ok_and(|now| now == original)).await;
+    wait_until("repair", || std::fs::read(&gone).is_ok_and(|now| now == original)).await;
 
     let range = [("range", "bytes=65530-700000")];
     let (status, read) = nodes.request(2, Method::GET, "/b/large", &range, b"").await;
@@ -74,7 +75,7 @@ async fn corrupt_and_missing_replicas_are_repaired() {
 
     // Without an intact replica, reads fail rather than return short or wrong data.
     for node in ["a", "b", "c"] {
-        std::fs::write(&copies(&nodes.node_dir(node))[0], &bad[..800_000]).expect("damage");
+        std::fs::write(&copies(&nodes.node_dir(node))[0], &corrupt[..800_000]).unwrap();
     }
     let (status, reply) = nodes.request(0, Method::GET, "/b/large", &[], b"").await;
     let reply = String::from_utf8_lossy(&reply).into_owned();
@@ -101,17 +102,15 @@ async fn erasure_coded_object_survives_two_lost_shards() {
     nodes.put("/b/large", &data).await;
     let parts = || names.iter().flat_map(|n| copies(&nodes.node_dir(n))).collect::<Vec<_>>();
     wait_until("parts", || parts().len() == 6).await;
-    let whole: Vec<(PathBuf, Vec<u8>)> = parts()
-        .into_iter()
-        .map(|part| (part.clone(), std::fs::read(part).expect("the file exists")))
-        .collect();
-    assert!(whole.iter().all(|(_, part)| part.len() < data.len() / 3), "a quarter each");
+    let originals: Vec<(PathBuf, Vec<u8>)> =
+        parts().into_iter().map(|part| (part.clone(), std::fs::read(part).unwrap())).collect();
+    assert!(originals.iter().all(|(_, part)| part.len() < data.len() / 3), "a quarter each");
 
     // One shard is corrupt in the middle, and one is missing.
-    let mut bad = whole[0].1.clone();
-    bad[300_000] ^= 1;
-    std::fs::write(&whole[0].0, &bad).expect("damage");
-    std::fs::remove_file(&whole[3].0).expect("removed");
+    let mut corrupt = originals[0].1.clone();
+    corrupt[300_000] ^= 1;
+    std::fs::write(&originals[0].0, &corrupt).unwrap();
+    std::fs::remove_file(&originals[3].0).unwrap();
     for node in 0..names.len() {
         let (status, read) = nodes.request(node, Method::GET, "/b/large", &[], b"").await;
         assert!(status == StatusCode::OK && read == data, "{node}: {status}");
@@ -121,23 +120,23 @@ async fn erasure_coded_object_survives_two_lost_shards() {
     assert!(status == StatusCode::PARTIAL_CONTENT && read == data[65_530..=700_000]);
 
     // The holders rebuild identical shards.
-    for (path, part) in &whole {
+    for (path, part) in &originals {
         if !std::fs::read(path).is_ok_and(|now| now == *part) {
-            let blob = path.file_name().and_then(|name| name.to_str()).expect("a name");
-            let node = path.ancestors().nth(2).and_then(|dir| dir.file_name()).expect("a node");
+            let blob = path.file_name().and_then(|name| name.to_str()).unwrap();
+            let node = path.ancestors().nth(2).and_then(|dir| dir.file_name()).unwrap();
             let mut change = WriteBatch::default();
-            let node = node.to_str().expect("text");
-            change.put(keys::repair(node, blob.parse().expect("a blob")), &());
+            let node = node.to_str().unwrap();
+            change.put(keys::repair(node, blob.parse().unwrap()), &());
             assert!(nodes.keys.apply(change));
         }
     }
     let is_whole =
         |(path, part): &(PathBuf, Vec<u8>)| std::fs::read(path).is_ok_and(|now| now == *part);
-    wait_until("repair", || whole.iter().all(is_whole)).await;
+    wait_until("repair", || originals.iter().all(is_whole)).await;
 
     // Three lost shards are too many: reads fail rather than return short or wrong data.
-    for (path, _) in &whole[..3] {
-        std::fs::write(path, &bad[..200_000]).expect("damage");
+    for (path, _) in &originals[..3] {
+        std::fs::write(path, &corrupt[..200_000]).unwrap();
     }
     let (status, reply) = nodes.request(0, Method::GET, "/b/large", &[], b"").await;
     let reply = String::from_utf8_lossy(&reply).into_owned();
@@ -159,7 +158,7 @@ async fn deleted_and_replaced_data_is_removed_and_nothing_else() {
         .await;
 
     // An extra node empties the trash now, instead of waiting for the background task.
-    let store = BlobStore::open(&nodes.node_dir("d")).expect("a store");
+    let store = BlobStore::open(&nodes.node_dir("d")).unwrap();
     let (hub, _damaged) = StoreContext::new(
         "d",
         nodes.keys.clone(),
@@ -170,7 +169,7 @@ async fn deleted_and_replaced_data_is_removed_and_nothing_else() {
         .await
         .expect("emptying the trash works with no old blobs");
     assert_eq!(nodes.count(&keys::trash_prefix()), 2);
-    hub.empty_trash(time::now() + 1).await.expect("emptied");
+    hub.empty_trash(time::now() + 1).await.unwrap();
     assert_eq!((nodes.count(&keys::trash_prefix()), nodes.count(&keys::blobs())), (0, 2));
     assert!(["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 2));
     assert_eq!(nodes.request(1, Method::GET, "/b/old", &[], b"").await.1, "two");
@@ -182,18 +181,21 @@ async fn exactly_one_concurrent_conditional_create_succeeds() {
     let tasks = (0..64).map(|n: usize| {
         let nodes = nodes.clone();
         tokio::spawn(async move {
-            let none = [("if-none-match", "*")];
-            nodes.request(n % 3, Method::PUT, "/b/lock", &none, n.to_string().as_bytes()).await.0
+            let if_absent = [("if-none-match", "*")];
+            nodes
+                .request(n % 3, Method::PUT, "/b/lock", &if_absent, n.to_string().as_bytes())
+                .await
+                .0
         })
     });
-    let mut made = 0;
+    let mut created = 0;
     for task in tasks.collect::<Vec<_>>() {
         match task.await.expect("the lock is not poisoned") {
-            StatusCode::OK => made += 1,
+            StatusCode::OK => created += 1,
             other => assert_eq!(other, StatusCode::PRECONDITION_FAILED),
         }
     }
-    assert_eq!(made, 1);
+    assert_eq!(created, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -201,15 +203,15 @@ async fn write_needs_two_nodes_and_the_third_catches_up() {
     let mut nodes = TestCluster::start().await;
     nodes.serving[2].close();
     // The node is registered but unreachable.
-    let closed_port = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let url = format!("http://{}", closed_port.local_addr().expect("an address"));
+    let closed_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", closed_port.local_addr().unwrap());
     drop(closed_port);
     let mut change = WriteBatch::default();
     change.put(keys::node("c"), &keys::NodeRecord { url: url.clone(), ..Default::default() });
     nodes.keys.apply(change);
-    let begun = Instant::now();
+    let started = Instant::now();
     nodes.put("/b/x", b"data").await;
-    assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
     wait_until("the third copy", || copies(&nodes.node_dir("c")).len() == 1).await;
 
     let mut change = WriteBatch::default();
@@ -223,13 +225,14 @@ async fn write_needs_two_nodes_and_the_third_catches_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_closes_when_100_continue_is_never_sent() {
     let nodes = TestCluster::start().await;
-    let waits = [("expect", "100-continue")];
+    let expect_header = [("expect", "100-continue")];
     for (path, body, status, closes) in [
         ("/b/empty", "", StatusCode::OK, true),
         ("/b/full", "body", StatusCode::OK, false),
         ("/none/full", "body", StatusCode::NOT_FOUND, true),
     ] {
-        let answer = nodes.request_streaming(0, Method::PUT, path, &waits, body.as_bytes()).await;
+        let answer =
+            nodes.request_streaming(0, Method::PUT, path, &expect_header, body.as_bytes()).await;
         let found = answer.headers().get("connection").is_some_and(|value| value == "close");
         assert_eq!((answer.status(), found), (status, closes), "{path}");
     }
@@ -242,16 +245,16 @@ async fn under_replicated_blob_gains_replicas() {
     wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 1))
         .await;
     // Simulate a blob written by a single-node cluster.
-    let blob = copies(&nodes.node_dir("a"))[0].file_name().expect("a name").to_owned();
-    let blob: BlobId = blob.to_string_lossy().parse().expect("an id");
+    let blob = copies(&nodes.node_dir("a"))[0].file_name().unwrap().to_owned();
+    let blob: BlobId = blob.to_string_lossy().parse().unwrap();
     let mut change = WriteBatch::default();
     change.put(
         keys::blob(blob),
-        &keys::BlobRecord { data: 1, size: 4, nodes: vec!["a".into()], object: None },
+        &keys::BlobRecord { data_shards: 1, size: 4, nodes: vec!["a".into()], object: None },
     );
     nodes.keys.apply(change);
     for node in ["b", "c"] {
-        std::fs::remove_file(&copies(&nodes.node_dir(node))[0]).expect("removed");
+        std::fs::remove_file(&copies(&nodes.node_dir(node))[0]).unwrap();
     }
     nodes.serving.push(nodes.node("d").await);
     wait_until("three copies", || {
@@ -280,12 +283,12 @@ async fn objects_are_rebalanced_when_nodes_join_and_leave() {
 
     nodes.serving[1].close();
     nodes.keys.2.lock().expect("the lock is not poisoned").insert("b".into());
-    let gone = copies(&nodes.node_dir("b")).len();
+    let lost_count = copies(&nodes.node_dir("b")).len();
     let removed =
         WriteBatch { deletes: vec![single_key(keys::node("b"))], ..WriteBatch::default() };
-    assert!(gone > 0 && nodes.keys.apply(removed));
-    let others = ["a", "c", "d", "e", "f", "g"];
-    wait_until("others make them", || sum(&nodes, &others) >= 12 * (6 + 3)).await;
+    assert!(lost_count > 0 && nodes.keys.apply(removed));
+    let survivors = ["a", "c", "d", "e", "f", "g"];
+    wait_until("others make them", || sum(&nodes, &survivors) >= 12 * (6 + 3)).await;
 
     nodes.serving.push(nodes.node("h").await);
     wait_until("the new one gets some", || copies(&nodes.node_dir("h")).len() >= 8).await;
@@ -302,7 +305,7 @@ async fn objects_are_rebalanced_when_nodes_join_and_leave() {
 async fn requests_without_valid_secrets_are_denied() {
     let mut nodes = TestCluster::start().await;
     nodes.put("/b/x", b"data").await;
-    let blob = copies(&nodes.node_dir("a"))[0].file_name().expect("a name").to_owned();
+    let blob = copies(&nodes.node_dir("a"))[0].file_name().unwrap().to_owned();
     let path = format!("/_synod/blob/{}?from=0&to=1", blob.to_string_lossy());
     assert_eq!(nodes.request(0, Method::GET, &path, &[], b"").await.0, StatusCode::FORBIDDEN);
     nodes.access.secret_key = "other".into();

@@ -24,28 +24,32 @@ const VERSION_PAGE_SIZE: usize = 500;
 #[serde(default)]
 pub struct ScrubProgress {
     /// The request time in Unix ms, or 0 if there was none since the node started.
-    pub asked: u64,
+    #[serde(rename = "asked")]
+    pub requested_ms: u64,
     /// The end time in Unix ms, or 0 if the scrub has not ended.
-    pub ended: u64,
+    #[serde(rename = "ended")]
+    pub ended_ms: u64,
     /// The number of replicas and shards checked.
     pub checked: u64,
     /// The number that were missing or corrupt and have been repaired.
-    pub made: u64,
+    #[serde(rename = "made")]
+    pub repaired: u64,
     /// The number that cannot be repaired yet.
     pub failed: u64,
     /// The first failures, each with its object and error.
-    pub why: Vec<String>,
+    #[serde(rename = "why")]
+    pub errors: Vec<String>,
 }
 
 impl ScrubProgress {
     /// Resets the progress to start or restart the scrub.
     pub fn reset(&mut self) {
-        *self = ScrubProgress { asked: self.asked, ..ScrubProgress::default() };
+        *self = ScrubProgress { requested_ms: self.requested_ms, ..ScrubProgress::default() };
     }
 
     /// Returns whether a scrub was requested and has not ended.
     pub fn is_running(&self) -> bool {
-        self.asked > 0 && self.ended == 0
+        self.requested_ms > 0 && self.ended_ms == 0
     }
 }
 
@@ -54,7 +58,7 @@ impl StoreContext {
     pub fn begin_scrub(&self) {
         let mut scrub = self.repair.scrub();
         if !scrub.is_running() {
-            *scrub = ScrubProgress { asked: time::now(), ..ScrubProgress::default() };
+            *scrub = ScrubProgress { requested_ms: time::now(), ..ScrubProgress::default() };
             self.repair.scrub_requested.notify_one();
         }
     }
@@ -66,7 +70,7 @@ impl StoreContext {
         record: &BlobRecord,
         rebuilt: Result<bool, &String>,
     ) {
-        let reported = self.repair.scrub().why.len();
+        let reported = self.repair.scrub().errors.len();
         let reason = match rebuilt {
             Err(reason) if reported < MAX_REPORTED_FAILURES => {
                 Some(format!("{}: {reason}", self.describe_blob(blob, record).await))
@@ -75,19 +79,19 @@ impl StoreContext {
         };
         let mut scrub = self.repair.scrub();
         scrub.checked += 1;
-        scrub.made += u64::from(rebuilt == Ok(true));
+        scrub.repaired += u64::from(rebuilt == Ok(true));
         scrub.failed += u64::from(rebuilt.is_err());
-        scrub.why.extend(reason);
+        scrub.errors.extend(reason);
     }
 
     /// Counts objects with missing blob records as failures, since they have no files to check.
-    pub fn record_unrecorded(&self, audit: &IntegrityAudit) {
+    pub fn count_missing_records(&self, audit: &IntegrityAudit) {
         if audit.unrecorded > 0 {
             let mut scrub = self.repair.scrub();
             scrub.failed += audit.unrecorded;
             let names =
                 audit.names.iter().take(MAX_REPORTED_FAILURES.min(audit.unrecorded as usize));
-            scrub.why.extend(names.map(|name| format!("{name}: its data is lost")));
+            scrub.errors.extend(names.map(|name| format!("{name}: its data is lost")));
         }
     }
 
@@ -156,8 +160,8 @@ pub async fn handle(call: &S3Request) -> S3Result<Response<Body>> {
     let text = serde_json::to_string(&statuses.map_err(S3Error::unavailable)?);
     let mut response =
         Response::new(Body::from(text.map_err(|e| S3Error::internal(e.to_string()))?));
-    let kind = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(CONTENT_TYPE, kind);
+    let content_type = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
     Ok(response)
 }
 

@@ -10,16 +10,17 @@ use std::time::{Duration, Instant};
 use synod_base::Rng;
 
 /// Runs a scrub to completion.
-async fn scrubbed(nodes: &TestCluster) -> Vec<NodeStatus> {
+async fn run_scrub(nodes: &TestCluster) -> Vec<NodeStatus> {
     let (mut method, begun) = ("POST", Instant::now());
     loop {
         let (status, _, reply) = nodes.request_text(method, "/?synod-scrub=", &[], "").await;
         assert_eq!(status, 200, "{reply}");
-        let all: Vec<NodeStatus> = serde_json::from_str(&reply).expect("node statuses as JSON");
+        let statuses: Vec<NodeStatus> =
+            serde_json::from_str(&reply).expect("node statuses as JSON");
         let scrub =
             |node: &NodeStatus| node.status.clone().expect("the node reports its status").scrub;
-        if all.iter().all(|node| scrub(node).asked > 0 && !scrub(node).is_running()) {
-            return all;
+        if statuses.iter().all(|node| scrub(node).requested_ms > 0 && !scrub(node).is_running()) {
+            return statuses;
         }
         assert!(begun.elapsed() < Duration::from_secs(60), "it goes on: {reply}");
         method = "GET";
@@ -34,43 +35,50 @@ async fn scrub_repairs_all_recoverable_damage() {
         let (nodes, mut rng) = (TestCluster::named(names).await, Rng::new(names.len() as u64));
         let sizes = [1, 5_000, 70_000, 1 << 20, 3_000_000];
         for (number, size) in sizes.into_iter().enumerate() {
-            let data: Vec<u8> = (0..size).map(|at: usize| (at * 31 + number) as u8).collect();
+            let data: Vec<u8> = (0..size).map(|i: usize| (i * 31 + number) as u8).collect();
             nodes.put(&format!("/b/{number}"), &data).await;
         }
         let files = || names.iter().flat_map(|n| copies(&nodes.node_dir(n))).collect::<Vec<_>>();
-        let large = if names.len() < 7 { 3 } else { 6 };
-        wait_until("copies", || files().len() == 3 * 3 + 2 * large).await;
-        let read = |file: PathBuf| (file.clone(), std::fs::read(file).expect("the file exists"));
-        let whole: Vec<(PathBuf, Vec<u8>)> = files().into_iter().map(read).collect();
+        let large_shards = if names.len() < 7 { 3 } else { 6 };
+        wait_until("copies", || files().len() == 3 * 3 + 2 * large_shards).await;
+        let read = |file: PathBuf| (file.clone(), std::fs::read(file).unwrap());
+        let originals: Vec<(PathBuf, Vec<u8>)> = files().into_iter().map(read).collect();
         for _ in 0..5 {
             let mut hit = BTreeMap::new();
-            for (file, bytes) in &whole {
+            for (file, bytes) in &originals {
                 // Each blob tolerates two losses.
                 let hits: &mut u32 = hit.entry(file.file_name()).or_default();
                 if *hits == 2 || rng.below(3) == 0 {
                     continue;
                 }
                 *hits += 1;
-                let at = rng.below(bytes.len() as u64) as usize;
-                let mut bad = bytes.clone();
+                let offset = rng.below(bytes.len() as u64) as usize;
+                let mut corrupt = bytes.clone();
                 match rng.below(4) {
-                    0 => bad.truncate(at),
-                    1 => bad.push(0),
-                    _ => bad[at] ^= 1 << rng.below(8),
+                    0 => corrupt.truncate(offset),
+                    1 => corrupt.push(0),
+                    _ => corrupt[offset] ^= 1 << rng.below(8),
                 }
-                std::fs::write(file, bad).expect("damage");
+                std::fs::write(file, corrupt).unwrap();
                 if rng.below(5) == 0 {
-                    std::fs::remove_file(file).expect("removed");
+                    std::fs::remove_file(file).unwrap();
                 }
             }
-            let all = scrubbed(&nodes).await;
-            let sum = |of: fn(ScrubProgress) -> u64| -> u64 {
-                all.iter()
-                    .map(|node| of(node.status.clone().expect("the node reports its status").scrub))
+            let statuses = run_scrub(&nodes).await;
+            let sum = |metric: fn(ScrubProgress) -> u64| -> u64 {
+                statuses
+                    .iter()
+                    .map(|node| {
+                        metric(node.status.clone().expect("the node reports its status").scrub)
+                    })
                     .sum()
             };
-            assert_eq!((sum(|s| s.checked), sum(|s| s.failed)), (whole.len() as u64, 0), "{all:?}");
-            for (file, bytes) in &whole {
+            assert_eq!(
+                (sum(|s| s.checked), sum(|s| s.failed)),
+                (originals.len() as u64, 0),
+                "{statuses:?}"
+            );
+            for (file, bytes) in &originals {
                 assert!(std::fs::read(file).is_ok_and(|now| now == *bytes), "{}", file.display());
             }
         }
@@ -88,20 +96,24 @@ async fn scrub_reports_lost_objects_and_repairs_the_rest() {
     wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 2))
         .await;
     for file in &lost {
-        let mut bad = std::fs::read(file).expect("the file exists");
+        let mut corrupt = std::fs::read(file).unwrap();
         // Corrupt the data, not the label.
-        let at = bad.windows(6).position(|some| some == b"nobody").expect("the data");
-        bad[at] ^= 1;
-        std::fs::write(file, bad).expect("damage");
+        let offset = corrupt.windows(6).position(|some| some == b"nobody").unwrap();
+        corrupt[offset] ^= 1;
+        std::fs::write(file, corrupt).unwrap();
     }
-    let kept = copies(&nodes.node_dir("b")).into_iter().find(|file| !lost.contains(file));
-    std::fs::remove_file(kept.as_ref().expect("another")).expect("removed");
-    let all = scrubbed(&nodes).await;
-    for node in &all {
-        let ScrubProgress { checked, made, failed, why, .. } =
-            node.status.clone().expect("a status").scrub;
-        assert_eq!((checked, made, failed), (2, u64::from(node.name == "b"), 1), "{all:?}");
-        assert!(why[0].starts_with("b/lost ä: "), "{why:?}");
+    let intact = copies(&nodes.node_dir("b")).into_iter().find(|file| !lost.contains(file));
+    std::fs::remove_file(intact.as_ref().unwrap()).unwrap();
+    let statuses = run_scrub(&nodes).await;
+    for node in &statuses {
+        let ScrubProgress { checked, repaired, failed, errors, .. } =
+            node.status.clone().unwrap().scrub;
+        assert_eq!(
+            (checked, repaired, failed),
+            (2, u64::from(node.name == "b"), 1),
+            "{statuses:?}"
+        );
+        assert!(errors[0].starts_with("b/lost ä: "), "{errors:?}");
     }
-    assert!(kept.expect("another").exists());
+    assert!(intact.unwrap().exists());
 }

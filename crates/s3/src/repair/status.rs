@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 /// The maximum number of failed repairs tracked. Further ones count only as missing.
 const LOST_MAX: usize = 100_000;
-/// The age at which the leader's view of the storage workers is outdated.
+/// The age at which the leader's cached status of the storage workers expires.
 const WORKER_STATUS_TTL: Duration = Duration::from_secs(30);
 
 /// A node's repair counters and state since startup.
@@ -24,7 +24,7 @@ const WORKER_STATUS_TTL: Duration = Duration::from_secs(30);
 pub struct RepairState {
     /// The number of files rebuilt.
     rebuilt: AtomicU64,
-    bytes: AtomicU64,
+    rebuilt_bytes: AtomicU64,
     /// The number of queued repairs.
     missing: AtomicU64,
     /// The number of files that the node should hold while it is catching up, otherwise 0.
@@ -32,47 +32,47 @@ pub struct RepairState {
     /// The number of files moved to other nodes by rebalancing.
     moved: AtomicU64,
     /// The bytes available to objects.
-    free: AtomicU64,
-    disk: AtomicU64,
+    free_bytes: AtomicU64,
+    disk_bytes: AtomicU64,
     scrub: Mutex<ScrubProgress>,
     /// Failed repairs, with the time of the first failure.
     lost: Mutex<BTreeMap<BlobId, Instant>>,
-    /// The results of the last survey and the last audit.
+    /// The results of the last file reconciliation and the last audit.
     quarantine: Mutex<QuarantineTotals>,
     audit: Mutex<IntegrityAudit>,
     round_requested: AtomicBool,
-    /// The storage workers at the last check, which only the leader makes.
+    /// The storage workers' status at the last check, which only the leader runs.
     workers: Mutex<Option<(Instant, Vec<NodeStatus>)>>,
     /// Signals a scrub request.
     pub scrub_requested: Notify,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl RepairState {
     pub fn scrub(&self) -> MutexGuard<'_, ScrubProgress> {
-        locked(&self.scrub)
+        lock(&self.scrub)
     }
 
     fn lost(&self) -> MutexGuard<'_, BTreeMap<BlobId, Instant>> {
-        locked(&self.lost)
+        lock(&self.lost)
     }
 
-    /// Stores the result of a survey, and returns the previous one.
+    /// Stores the totals from a file reconciliation, and returns the previous totals.
     pub fn set_quarantine(&self, totals: QuarantineTotals) -> QuarantineTotals {
-        std::mem::replace(&mut *locked(&self.quarantine), totals)
+        std::mem::replace(&mut *lock(&self.quarantine), totals)
     }
 
     /// Stores the result of an audit, and returns the previous one.
     pub fn set_audit(&self, audit: IntegrityAudit) -> IntegrityAudit {
-        std::mem::replace(&mut *locked(&self.audit), audit)
+        std::mem::replace(&mut *lock(&self.audit), audit)
     }
 
     /// Returns whether any data is known or suspected to be lost.
     pub fn suspects_loss(&self) -> bool {
-        locked(&self.audit).unreadable > 0 || !self.lost().is_empty()
+        lock(&self.audit).unreadable > 0 || !self.lost().is_empty()
     }
 
     /// Requests an early repair round.
@@ -108,16 +108,16 @@ impl RepairState {
 
     pub fn record_rebuilt(&self, bytes: u64) {
         self.rebuilt.fetch_add(1, Relaxed);
-        self.bytes.fetch_add(bytes, Relaxed);
+        self.rebuilt_bytes.fetch_add(bytes, Relaxed);
     }
 
     pub fn set_worker_statuses(&self, workers: Vec<NodeStatus>) {
-        *locked(&self.workers) = Some((Instant::now(), workers));
+        *lock(&self.workers) = Some((Instant::now(), workers));
     }
 
     pub fn worker_statuses(&self) -> Vec<NodeStatus> {
         let recent =
-            locked(&self.workers).clone().filter(|(at, _)| at.elapsed() < WORKER_STATUS_TTL);
+            lock(&self.workers).clone().filter(|(time, _)| time.elapsed() < WORKER_STATUS_TTL);
         recent.map(|(_, workers)| workers).unwrap_or_default()
     }
 
@@ -126,8 +126,8 @@ impl RepairState {
     }
 
     pub fn set_disk_space(&self, (free, disk): (u64, u64)) {
-        self.free.store(free, Relaxed);
-        self.disk.store(disk, Relaxed);
+        self.free_bytes.store(free, Relaxed);
+        self.disk_bytes.store(disk, Relaxed);
     }
 
     pub fn set_missing(&self, count: usize) {
@@ -156,9 +156,11 @@ pub struct StorageStatus {
     /// The number of missing files whose repair has failed so far.
     pub lost: u64,
     /// The number of late, lost or corrupt files rebuilt since startup.
-    pub made: u64,
+    #[serde(rename = "made")]
+    pub rebuilt: u64,
     /// The bytes rebuilt since startup.
-    pub made_bytes: u64,
+    #[serde(rename = "made_bytes")]
+    pub rebuilt_bytes: u64,
     /// The number of files that this node has rebalanced since startup.
     pub moved: u64,
     /// The last on-demand scrub.
@@ -190,14 +192,15 @@ pub struct NodeStatus {
     /// `None` if the node is unreachable.
     pub status: Option<StorageStatus>,
     /// The error if `status` is `None`.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub error: String,
     /// The node's zone, or empty.
     pub zone: String,
     /// The node's rack, or empty.
     pub rack: String,
     /// Whether the node is a storage worker, not a member.
     pub worker: bool,
-    /// Whether the node hands its data to others.
+    /// Whether the node's data is being moved to other nodes.
     pub draining: bool,
 }
 
@@ -209,8 +212,8 @@ impl NodeStatus {
     ) -> NodeStatus {
         let (worker, draining) = (node.worker.is_some(), node.is_draining());
         let NodeRecord { url, lost, location: Location { zone, rack }, .. } = node;
-        let why = result.as_ref().err().cloned().unwrap_or_default();
-        NodeStatus { name, url, lost, status: result.ok(), why, zone, rack, worker, draining }
+        let error = result.as_ref().err().cloned().unwrap_or_default();
+        NodeStatus { name, url, lost, status: result.ok(), error, zone, rack, worker, draining }
     }
 }
 
@@ -218,20 +221,20 @@ impl StoreContext {
     /// Returns this node's status.
     pub fn status(&self) -> StorageStatus {
         let (files, bytes) = self.store.usage();
-        let (of, work) = (|count: &AtomicU64| count.load(Relaxed), &self.repair);
-        let (quarantine, audit) = (*locked(&work.quarantine), locked(&work.audit).clone());
+        let (load, work) = (|count: &AtomicU64| count.load(Relaxed), &self.repair);
+        let (quarantine, audit) = (*lock(&work.quarantine), lock(&work.audit).clone());
         let lost = work.lost().len() as u64 + audit.unrecorded;
-        let missing = of(&work.missing).max(of(&work.expected).saturating_sub(files));
+        let missing = load(&work.missing).max(load(&work.expected).saturating_sub(files));
         StorageStatus {
             copies: files,
             bytes,
-            disk: of(&work.disk),
-            free: of(&work.free),
+            disk: load(&work.disk_bytes),
+            free: load(&work.free_bytes),
             missing: missing.max(lost),
             lost,
-            made: of(&work.rebuilt),
-            made_bytes: of(&work.bytes),
-            moved: of(&work.moved),
+            rebuilt: load(&work.rebuilt),
+            rebuilt_bytes: load(&work.rebuilt_bytes),
+            moved: load(&work.moved),
             scrub: work.scrub().clone(),
             quarantined: quarantine.files,
             quarantined_bytes: quarantine.bytes,

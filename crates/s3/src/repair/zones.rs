@@ -1,4 +1,4 @@
-//! Estimates from the records what the loss of each zone would do to the objects.
+//! Estimates from the records how the loss of each zone would affect the objects.
 
 use crate::context::StoreContext;
 use crate::disk::blob_id::BlobId;
@@ -24,13 +24,13 @@ pub struct ObjectLoss {
 pub struct ObjectsByZone {
     /// The number of objects and older versions that were examined.
     pub examined: u64,
-    /// Whether the cluster has more of them.
+    /// Whether the scan stopped at its limit.
     pub is_partial: bool,
     /// The costs, by zone.
     pub zones: BTreeMap<String, ObjectLoss>,
 }
 
-/// The zone of each storage node that is not lost, which is empty if the node has none.
+/// The zone of each storage node that is not lost. Empty for a node without a zone.
 type NodeZones = BTreeMap<String, String>;
 
 impl StoreContext {
@@ -76,39 +76,40 @@ fn scan(
 
 fn examine(snapshot: &dyn Snapshot, nodes: &NodeZones) -> Result<ObjectsByZone, KeyspaceError> {
     let mut queued = BTreeSet::new();
-    let mut found = ObjectsByZone::default();
-    found.is_partial |= scan(snapshot, "repair", EXAMINED_MAX, |pair| {
+    let mut report = ObjectsByZone::default();
+    report.is_partial |= scan(snapshot, "repair", EXAMINED_MAX, |pair| {
         queued.insert(pair.key.to_vec());
         Ok(())
     })?;
-    let named = nodes.values().filter(|zone| !zone.is_empty());
-    found.zones.extend(named.map(|zone| (zone.clone(), ObjectLoss::default())));
+    let zones = nodes.values().filter(|zone| !zone.is_empty());
+    report.zones.extend(zones.map(|zone| (zone.clone(), ObjectLoss::default())));
     for kind in ["object", "version"] {
-        let limit = EXAMINED_MAX - found.examined as usize;
+        let limit = EXAMINED_MAX - report.examined as usize;
         let has_more = scan(snapshot, kind, limit, |pair| {
             let mut is_readable = BTreeMap::<&str, bool>::new();
             for (blob, _) in keys::decode::<ObjectMeta>(pair)?.pieces {
                 let Some(record) = read_blob(snapshot, blob)? else { continue };
                 let intact =
                     record.nodes.iter().filter(|node| !queued.contains(&keys::repair(node, blob)));
-                let held: Vec<&String> = intact.filter_map(|node| nodes.get(node)).collect();
-                for zone in held.iter().copied() {
-                    let left = held.iter().filter(|other| **other != zone).count();
-                    *is_readable.entry(zone).or_insert(true) &= left >= record.data;
+                let intact_zones: Vec<&String> =
+                    intact.filter_map(|node| nodes.get(node)).collect();
+                for zone in intact_zones.iter().copied() {
+                    let survivors = intact_zones.iter().filter(|other| **other != zone).count();
+                    *is_readable.entry(zone).or_insert(true) &= survivors >= record.data_shards;
                 }
             }
             for (zone, is_readable) in is_readable {
-                if let Some(loss) = found.zones.get_mut(zone) {
+                if let Some(loss) = report.zones.get_mut(zone) {
                     loss.degraded += u64::from(is_readable);
                     loss.unreadable += u64::from(!is_readable);
                 }
             }
-            found.examined += 1;
+            report.examined += 1;
             Ok(())
         })?;
-        found.is_partial |= has_more;
+        report.is_partial |= has_more;
     }
-    Ok(found)
+    Ok(report)
 }
 
 fn read_blob(snapshot: &dyn Snapshot, blob: BlobId) -> Result<Option<BlobRecord>, KeyspaceError> {
@@ -134,7 +135,10 @@ mod tests {
         for ((name, data, holders), number) in objects.into_iter().zip(0..) {
             let (blob, nodes) =
                 (BlobId([number; 16]), holders.split(' ').map(String::from).collect());
-            change.put(keys::blob(blob), &BlobRecord { size: 1, nodes, data, object: None });
+            change.put(
+                keys::blob(blob),
+                &BlobRecord { size: 1, nodes, data_shards: data, object: None },
+            );
             let meta = ObjectMeta { pieces: vec![(blob, 1)], ..ObjectMeta::default() };
             change.put(keys::object("b", name), &meta);
         }

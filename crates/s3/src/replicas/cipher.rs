@@ -21,8 +21,8 @@ const TAG_BYTES: u64 = 16;
 const CHUNK_BYTES: u64 = STORED_CHUNK_BYTES - TAG_BYTES;
 
 /// Returns the length of the blob that holds this much plaintext.
-pub fn stored_size(data: u64) -> u64 {
-    data + data.div_ceil(CHUNK_BYTES) * TAG_BYTES
+pub fn stored_size(plaintext_size: u64) -> u64 {
+    plaintext_size + plaintext_size.div_ceil(CHUNK_BYTES) * TAG_BYTES
 }
 
 /// Returns the length of the data in a blob.
@@ -45,7 +45,7 @@ impl ObjectKey {
         hmac::sign(&self.0, &[purpose.as_bytes(), b"\0", input].concat())
     }
 
-    fn of_blob(&self, blob: BlobId) -> S3Result<LessSafeKey> {
+    fn blob_key(&self, blob: BlobId) -> S3Result<LessSafeKey> {
         let key = UnboundKey::new(&AES_256_GCM, self.derive("blob", &blob.0).as_ref());
         key.map(LessSafeKey::new).map_err(|_| S3Error::internal("A blob's key has a wrong length."))
     }
@@ -66,14 +66,14 @@ pub struct Encryptor {
 
 impl Encryptor {
     pub fn new(key: &ObjectKey, blob: BlobId) -> S3Result<Encryptor> {
-        Ok(Encryptor { key: key.of_blob(blob)?, pending: Vec::new(), chunk: 0 })
+        Ok(Encryptor { key: key.blob_key(blob)?, pending: Vec::new(), chunk: 0 })
     }
 
     /// Takes bytes from the front of `data`, and returns a chunk if they complete one.
     pub fn feed(&mut self, data: &mut Bytes) -> S3Result<Bytes> {
-        let room = CHUNK_BYTES as usize - self.pending.len();
-        self.pending.reserve(room + TAG_BYTES as usize);
-        self.pending.extend_from_slice(&data.split_to(room.min(data.len())));
+        let remaining = CHUNK_BYTES as usize - self.pending.len();
+        self.pending.reserve(remaining + TAG_BYTES as usize);
+        self.pending.extend_from_slice(&data.split_to(remaining.min(data.len())));
         if self.pending.len() < CHUNK_BYTES as usize { Ok(Bytes::new()) } else { self.flush() }
     }
 
@@ -94,10 +94,10 @@ impl Encryptor {
 struct Chunk {
     blob: BlobId,
     number: u64,
-    /// Its place in the object's blobs, laid end to end.
+    /// The chunk's byte range in the concatenation of the object's blobs.
     stored: std::ops::Range<u64>,
-    /// The part of its data that is wanted.
-    wanted: std::ops::Range<usize>,
+    /// The requested range of the chunk's plaintext.
+    data_range: std::ops::Range<usize>,
 }
 
 /// Lists the chunks that hold the object's bytes `from..to`.
@@ -107,8 +107,8 @@ fn chunks(pieces: Vec<(BlobId, u64)>, from: u64, to: u64) -> impl Iterator<Item 
         let (data_start, stored_start) = (next_data, next_stored);
         next_data += data_size(size, true);
         next_stored += size;
-        let within = |byte: u64| byte.clamp(data_start, next_data) - data_start;
-        let (first, last) = (within(from), within(to));
+        let to_offset = |byte: u64| byte.clamp(data_start, next_data) - data_start;
+        let (first, last) = (to_offset(from), to_offset(to));
         let end = if first < last { last.div_ceil(CHUNK_BYTES) } else { 0 };
         (first / CHUNK_BYTES..end).map(move |number| {
             let (data, stored) = (number * CHUNK_BYTES, number * STORED_CHUNK_BYTES);
@@ -116,7 +116,7 @@ fn chunks(pieces: Vec<(BlobId, u64)>, from: u64, to: u64) -> impl Iterator<Item 
                 blob,
                 number,
                 stored: stored_start + stored..stored_start + size.min(stored + STORED_CHUNK_BYTES),
-                wanted: first.saturating_sub(data) as usize
+                data_range: first.saturating_sub(data) as usize
                     ..(last - data).min(CHUNK_BYTES) as usize,
             }
         })
@@ -164,14 +164,17 @@ async fn decrypt_next(
         buffer.extend_from_slice(&next_bytes?);
     }
     let mut data = buffer.split_to(length);
-    if key.of_blob(chunk.blob)?.open_in_place(nonce(chunk.number), Aad::empty(), &mut data).is_err()
+    if key
+        .blob_key(chunk.blob)?
+        .open_in_place(nonce(chunk.number), Aad::empty(), &mut data)
+        .is_err()
     {
         tracing::error!(blob = %chunk.blob, "an object's data fails authentication");
         return Err(S3Error::internal(
             "The object's data failed its integrity check: it was altered.",
         ));
     }
-    Ok(data.freeze().slice(chunk.wanted))
+    Ok(data.freeze().slice(chunk.data_range))
 }
 
 #[cfg(test)]
@@ -184,12 +187,12 @@ mod tests {
         assert_eq!(sizes.map(|size| data_size(stored_size(size), true)), sizes);
         let pieces: Vec<_> = sizes.map(|size| (BlobId([0; 16]), stored_size(size))).into();
         let edges = [0, 1, CHUNK_BYTES, CHUNK_BYTES + 1, 2 * CHUNK_BYTES + 1, 3 * CHUNK_BYTES + 6];
-        for (at, from) in edges.into_iter().enumerate() {
-            for to in edges.into_iter().skip(at + 1) {
-                let all: Vec<Chunk> = chunks(pieces.clone(), from, to).collect();
-                let length: usize = all.iter().map(|chunk| chunk.wanted.len()).sum();
+        for (index, from) in edges.into_iter().enumerate() {
+            for to in edges.into_iter().skip(index + 1) {
+                let planned: Vec<Chunk> = chunks(pieces.clone(), from, to).collect();
+                let length: usize = planned.iter().map(|chunk| chunk.data_range.len()).sum();
                 assert_eq!(length as u64, to - from, "{from}..{to}");
-                assert!(all.windows(2).all(|pair| pair[0].stored.end == pair[1].stored.start));
+                assert!(planned.windows(2).all(|pair| pair[0].stored.end == pair[1].stored.start));
             }
         }
     }

@@ -26,16 +26,17 @@ impl PeerConnector {
     async fn dial(self, to: Uri) -> io::Result<PeerConnection> {
         let secure = to.scheme_str() == Some("https");
         let host = to.host().unwrap_or_default();
-        let bare = host.trim_start_matches('[').trim_end_matches(']');
+        let bare_host = host.trim_start_matches('[').trim_end_matches(']');
         let port = to.port_u16().unwrap_or(if secure { 443 } else { 80 });
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((bare, port)));
+        let connected =
+            tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((bare_host, port)));
         let stream = connected.await??;
         stream.set_nodelay(true)?;
         let stream = match (secure, &self.0) {
             (false, _) => Stream::Plain(stream),
             (true, Some(tls)) => tls.connect(host, stream).await?,
             (true, None) => {
-                let reason = "it requires TLS, but this node has no CA for its peers";
+                let reason = "the peer requires TLS, but this node has no CA for its peers";
                 return Err(io::Error::other(reason));
             }
         };
@@ -43,7 +44,7 @@ impl PeerConnector {
     }
 }
 
-/// A member's or a storage worker's way to connect.
+/// The connection method of a member or a storage worker.
 #[derive(Clone)]
 pub enum Dialer {
     Member(PeerConnector),

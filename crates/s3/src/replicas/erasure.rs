@@ -15,14 +15,14 @@ use synod_s3_placement::Redundancy;
 pub type Stripe = Vec<Option<Bytes>>;
 
 /// Returns the data length of one shard of a `size`-byte blob.
-pub fn shard_size(size: u64, data: usize, shard: usize) -> u64 {
+pub fn shard_size(size: u64, data_shards: usize, shard: usize) -> u64 {
     // A parity frame is as long as its stripe's first frame, which is the longest.
-    let (total_frames, of) = (frames(size), data as u64);
-    let shard = if shard < data { shard as u64 } else { 0 };
-    let shard_frames = (total_frames + of - 1).saturating_sub(shard) / of;
-    let has_last = total_frames > 0 && (total_frames - 1) % of == shard;
-    let short = if has_last { total_frames * FRAME_DATA_BYTES as u64 - size } else { 0 };
-    shard_frames * FRAME_DATA_BYTES as u64 - short
+    let (total_frames, stripe_width) = (frames(size), data_shards as u64);
+    let shard = if shard < data_shards { shard as u64 } else { 0 };
+    let shard_frames = (total_frames + stripe_width - 1).saturating_sub(shard) / stripe_width;
+    let has_last = total_frames > 0 && (total_frames - 1) % stripe_width == shard;
+    let shortfall = if has_last { total_frames * FRAME_DATA_BYTES as u64 - size } else { 0 };
+    shard_frames * FRAME_DATA_BYTES as u64 - shortfall
 }
 
 fn codec(scheme: Redundancy) -> Result<ReedSolomon, String> {
@@ -69,16 +69,16 @@ impl StripeEncoder {
 
     /// Adds a frame to the stripe, and computes parity once the stripe is full.
     fn add(&mut self, frame: Bytes) -> Result<Vec<ShardChunk>, String> {
-        let mut pieces = vec![(Some(self.stripe.len()), frame.clone())];
+        let mut chunks = vec![(Some(self.stripe.len()), frame.clone())];
         self.stripe.push(frame);
         if self.stripe.len() == self.scheme.data {
-            self.close_stripe(&mut pieces)?;
+            self.close_stripe(&mut chunks)?;
         }
-        Ok(pieces)
+        Ok(chunks)
     }
 
     /// Computes the current stripe's parity. The last stripe may be short.
-    fn close_stripe(&mut self, pieces: &mut Vec<ShardChunk>) -> Result<(), String> {
+    fn close_stripe(&mut self, chunks: &mut Vec<ShardChunk>) -> Result<(), String> {
         let frames = std::mem::take(&mut self.stripe);
         let (Some(codec), Some(first)) = (&self.codec, frames.first()) else { return Ok(()) };
         let longest = data_length(first);
@@ -94,7 +94,7 @@ impl StripeEncoder {
             (0..self.scheme.parity).map(|_| FrameBuffer::new(longest)).collect();
         codec.encode_sep(&data, &mut parity).map_err(|e| e.to_string())?;
         for (shard, parity) in (self.scheme.data..).zip(parity) {
-            pieces.push((Some(shard), self.shards[shard].encode_frame(parity)));
+            chunks.push((Some(shard), self.shards[shard].encode_frame(parity)));
         }
         Ok(())
     }
@@ -118,15 +118,15 @@ impl StripeEncoder {
 }
 
 /// Reconstructs the missing frames of stripe `number` of a `size`-byte blob. Parity frames are
-/// rebuilt only if `all` is set.
+/// rebuilt only if `with_parity` is set.
 pub fn reconstruct_stripe(
     scheme: Redundancy,
     size: u64,
     number: u64,
     stripe: Stripe,
-    all: bool,
+    with_parity: bool,
 ) -> Result<Stripe, String> {
-    let needed_shards = if all { scheme.total_shards() } else { scheme.data };
+    let needed_shards = if with_parity { scheme.total_shards() } else { scheme.data };
     let length = |shard: usize| frame_length(size, scheme.data, shard, number);
     if stripe
         .iter()
@@ -148,19 +148,23 @@ pub fn reconstruct_stripe(
         }
     }
     let codec = codec(scheme)?;
-    let done =
-        if all { codec.reconstruct(&mut stripe) } else { codec.reconstruct_data(&mut stripe) };
-    done.map_err(|e| e.to_string())?;
-    let cut = |(shard, frame): (usize, Option<Vec<u8>>)| {
+    let result = if with_parity {
+        codec.reconstruct(&mut stripe)
+    } else {
+        codec.reconstruct_data(&mut stripe)
+    };
+    result.map_err(|e| e.to_string())?;
+    let trim_frame = |(shard, frame): (usize, Option<Vec<u8>>)| {
         frame.map(|frame| Bytes::from(frame).slice(..length(shard)))
     };
-    Ok(stripe.into_iter().enumerate().map(cut).collect())
+    Ok(stripe.into_iter().enumerate().map(trim_frame).collect())
 }
 
 /// Returns the length of a shard's frame in a stripe.
-pub fn frame_length(size: u64, data: usize, shard: usize, stripe: u64) -> usize {
-    let left = shard_size(size, data, shard).saturating_sub(stripe * FRAME_DATA_BYTES as u64);
-    usize::try_from(left).unwrap_or(usize::MAX).min(FRAME_DATA_BYTES)
+pub fn frame_length(size: u64, data_shards: usize, shard: usize, stripe: u64) -> usize {
+    let remaining =
+        shard_size(size, data_shards, shard).saturating_sub(stripe * FRAME_DATA_BYTES as u64);
+    usize::try_from(remaining).unwrap_or(usize::MAX).min(FRAME_DATA_BYTES)
 }
 
 #[cfg(test)]
@@ -176,47 +180,53 @@ mod tests {
     ];
 
     /// Erasure-codes the data, and returns the frames of each shard.
-    fn parts(of: Redundancy, data: &[u8]) -> Vec<Vec<Vec<u8>>> {
+    fn parts(scheme: Redundancy, data: &[u8]) -> Vec<Vec<Vec<u8>>> {
         let blob = BlobId::new(7);
         let label = BlobLabel::new(blob, "b", "k");
-        let mut striper = StripeEncoder::new(blob, of).expect("a codec");
-        let mut images = vec![encode_header(&label).to_vec(); of.total_shards()];
+        let mut striper = StripeEncoder::new(blob, scheme).unwrap();
+        let mut shard_files = vec![encode_header(&label).to_vec(); scheme.total_shards()];
         let mut keep = |pieces: Vec<ShardChunk>| {
             for (shard, piece) in pieces {
-                images[shard.expect("of one part")].extend_from_slice(&piece);
+                shard_files[shard.expect("erasure-coded chunk has no shard index")]
+                    .extend_from_slice(&piece);
             }
         };
         for piece in data.chunks(100_000) {
             let mut piece = Bytes::copy_from_slice(piece);
             while !piece.is_empty() {
-                keep(striper.feed(&mut piece).expect("the stripe is encoded"));
+                keep(striper.feed(&mut piece).expect("failed to encode a stripe"));
             }
         }
         assert_eq!(striper.size(), data.len() as u64);
-        keep(striper.finish().expect("the stripe is encoded"));
+        keep(striper.finish().expect("failed to encode the last stripe"));
         let frames = |(shard, image): (usize, &Vec<u8>)| {
             let mut checker = BlobVerifier::new(blob);
-            checker.feed(image).expect("right");
-            let size = checker.finish().expect("whole");
-            assert_eq!(size, shard_size(data.len() as u64, of.data, shard), "{of:?} {shard}");
+            checker.feed(image).unwrap();
+            let size = checker.finish().unwrap();
+            assert_eq!(
+                size,
+                shard_size(data.len() as u64, scheme.data, shard),
+                "{scheme:?} {shard}"
+            );
             let inner =
                 image[encode_header(&label).len()..image.len() - FOOTER_BYTES].chunks(FRAME_BYTES);
             inner.map(|frame| frame[..frame.len() - 4].to_vec()).collect()
         };
-        images.iter().enumerate().map(frames).collect()
+        shard_files.iter().enumerate().map(frames).collect()
     }
 
     #[test]
     fn data_is_restored_after_tolerated_shard_losses() {
-        for of in LAYOUTS {
-            let stripe = of.data * FRAME_DATA_BYTES;
+        for scheme in LAYOUTS {
+            let stripe = scheme.data * FRAME_DATA_BYTES;
             for size in [1, FRAME_DATA_BYTES, stripe - 1, stripe, stripe + 1, 2 * stripe + 70_000] {
                 let data: Vec<u8> = (0..size).map(|n| (n * 31 + n / 253) as u8).collect();
-                let shards = parts(of, &data);
+                let shards = parts(scheme, &data);
                 // Lose each shard in turn, together with its neighbors.
-                for lost in 0..of.total_shards() {
+                for lost in 0..scheme.total_shards() {
                     let is_lost = |shard: usize| {
-                        (shard + of.total_shards() - lost) % of.total_shards() < of.parity
+                        (shard + scheme.total_shards() - lost) % scheme.total_shards()
+                            < scheme.parity
                     };
                     let mut found = Vec::new();
                     for number in 0..(size.div_ceil(stripe)) {
@@ -225,15 +235,20 @@ mod tests {
                             Some(Bytes::copy_from_slice(frame))
                         };
                         let batch: Stripe = shards.iter().enumerate().map(frame).collect();
-                        let all = reconstruct_stripe(of, size as u64, number as u64, batch, true)
-                            .expect("enough");
-                        for (shard, frame) in all.iter().enumerate() {
-                            let wanted = shards[shard].get(number).cloned().unwrap_or_default();
-                            assert_eq!(frame.clone().unwrap_or_default(), wanted, "{of:?} {shard}");
+                        let rebuilt =
+                            reconstruct_stripe(scheme, size as u64, number as u64, batch, true)
+                                .unwrap();
+                        for (shard, frame) in rebuilt.iter().enumerate() {
+                            let expected = shards[shard].get(number).cloned().unwrap_or_default();
+                            assert_eq!(
+                                frame.clone().unwrap_or_default(),
+                                expected,
+                                "{scheme:?} {shard}"
+                            );
                         }
-                        found.extend(all.into_iter().take(of.data).flatten().flatten());
+                        found.extend(rebuilt.into_iter().take(scheme.data).flatten().flatten());
                     }
-                    assert!(found == data, "{of:?}, {size} bytes, lost from {lost} on");
+                    assert!(found == data, "{scheme:?}, {size} bytes, lost from {lost} on");
                 }
             }
         }
@@ -244,8 +259,8 @@ mod tests {
     fn parity_bytes_are_stable_across_releases() {
         let data: Vec<u8> = (0..4 * FRAME_DATA_BYTES).map(|n| (n % 251) as u8).collect();
         let shards = parts(Redundancy { data: 4, parity: 2 }, &data);
-        let begin = |shard: usize| shards[shard][0][..8].to_vec();
-        assert_eq!((begin(4), begin(5)), (PARITY[0].to_vec(), PARITY[1].to_vec()));
+        let shard_prefix = |shard: usize| shards[shard][0][..8].to_vec();
+        assert_eq!((shard_prefix(4), shard_prefix(5)), (PARITY[0].to_vec(), PARITY[1].to_vec()));
     }
 
     const PARITY: [[u8; 8]; 2] =

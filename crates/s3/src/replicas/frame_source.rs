@@ -31,7 +31,7 @@ pub struct FrameSource {
     /// Bytes of data in the file.
     size: u64,
     next: u64,
-    to: u64,
+    end_frame: u64,
     origin: Origin,
 }
 
@@ -52,18 +52,21 @@ impl FrameSource {
         let to = to.min(frames(size));
         let origin = if node == ctx.name {
             let reader = open_local(ctx, blob, shard).await.map_err(|e| match e.kind() {
-                ErrorKind::NotFound => ReadError::Missing("there is no file".into()),
+                ErrorKind::NotFound => ReadError::Missing("file not found".into()),
                 _ => ReadError::Failed(e.to_string()),
             })?;
             if reader.size != size {
-                return Err(ReadError::Failed(format!("it has {} bytes, not {size}", reader.size)));
+                return Err(ReadError::Failed(format!(
+                    "the file has {} bytes, expected {size}",
+                    reader.size
+                )));
             }
             Origin::Local(reader, VecDeque::new())
         } else {
             let response = ctx.peers.frames(node, blob, shard, (next, to)).await;
             Origin::Remote(response.map_err(ReadError::Failed)?, BytesMut::new())
         };
-        Ok(FrameSource { blob, node: node.to_owned(), size, next, to, origin })
+        Ok(FrameSource { blob, node: node.to_owned(), size, next, end_frame: to, origin })
     }
 
     /// Returns the verified data of the next frame.
@@ -71,7 +74,7 @@ impl FrameSource {
         let frame = match &mut self.origin {
             Origin::Local(reader, read) => {
                 if read.is_empty() {
-                    let (from, count) = (self.next, READ_FRAMES.min(self.to - self.next));
+                    let (from, count) = (self.next, READ_FRAMES.min(self.end_frame - self.next));
                     let batch = reader.read_frames(from, count).await;
                     if batch.as_ref().is_err_and(is_lost) {
                         ctx.report_corrupt(self.blob);
@@ -88,8 +91,8 @@ impl FrameSource {
                         ctx.peers.mark_unreachable(&self.node);
                         return Err(ReadError::Failed("the transfer stalled".into()));
                     };
-                    let next_frame =
-                        next_frame.ok_or_else(|| ReadError::Failed("it ended too early".into()))?;
+                    let next_frame = next_frame
+                        .ok_or_else(|| ReadError::Failed("the data ended too early".into()))?;
                     let next_frame = next_frame.map_err(|e| ReadError::Failed(e.to_string()))?;
                     if let Ok(data) = next_frame.into_data() {
                         buffer.extend_from_slice(&data);
@@ -100,7 +103,7 @@ impl FrameSource {
                 Some(frame)
             }
         };
-        let frame = frame.ok_or_else(|| ReadError::Failed("it ended too early".into()))?;
+        let frame = frame.ok_or_else(|| ReadError::Failed("the data ended too early".into()))?;
         self.next += 1;
         Ok(frame.slice(..format::data_length(&frame)))
     }

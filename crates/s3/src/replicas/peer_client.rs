@@ -58,16 +58,17 @@ pub fn sign_request(secret: &ClusterSecret, method: &Method, path: &str, seconds
 }
 
 /// Returns whether a proof is valid and recent.
-pub fn verify_proof(secret: &ClusterSecret, method: &Method, path: &str, given: &str) -> bool {
-    let made = given.split_once('.').and_then(|(seconds, _)| seconds.parse::<u64>().ok());
-    let Some(made) = made.filter(|made| made.abs_diff(time::now() / 1_000) <= MAX_PROOF_AGE_SECS)
+pub fn verify_proof(secret: &ClusterSecret, method: &Method, path: &str, proof: &str) -> bool {
+    let signed_at = proof.split_once('.').and_then(|(seconds, _)| seconds.parse::<u64>().ok());
+    let Some(signed_at) =
+        signed_at.filter(|signed_at| signed_at.abs_diff(time::now() / 1_000) <= MAX_PROOF_AGE_SECS)
     else {
         return false;
     };
     // Compare HMACs of both values, so that timing reveals nothing.
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.secret.as_bytes());
-    let expected_tag = hmac::sign(&key, sign_request(secret, method, path, made).as_bytes());
-    hmac::verify(&key, given.as_bytes(), expected_tag.as_ref()).is_ok()
+    let expected_tag = hmac::sign(&key, sign_request(secret, method, path, signed_at).as_bytes());
+    hmac::verify(&key, proof.as_bytes(), expected_tag.as_ref()).is_ok()
 }
 
 /// A client for the other storage nodes.
@@ -88,14 +89,14 @@ impl PeerClient {
 
     /// Returns all storage nodes: the members and then the workers, each sorted by name.
     pub async fn nodes(&self) -> Result<Vec<(String, NodeRecord)>, KeyspaceError> {
-        let mut nodes = self.registered().await?;
+        let mut nodes = self.registered_nodes().await?;
         nodes.retain(|(name, node)| self.keys.is_member(name) == node.worker.is_none());
         Ok(nodes)
     }
 
     /// Returns all registered nodes, including removed ones and those from a restored snapshot's
     /// cluster.
-    pub async fn registered(&self) -> Result<Vec<(String, NodeRecord)>, KeyspaceError> {
+    pub async fn registered_nodes(&self) -> Result<Vec<(String, NodeRecord)>, KeyspaceError> {
         let mut nodes = self.records(keys::node("")).await?;
         nodes.extend(self.records(keys::worker("")).await?);
         Ok(nodes)
@@ -103,7 +104,7 @@ impl PeerClient {
 
     /// Returns whether any node is a worker or has a location.
     pub async fn uses_workers_or_zones(&self) -> Result<bool, KeyspaceError> {
-        let nodes = self.registered().await?;
+        let nodes = self.registered_nodes().await?;
         Ok(nodes.iter().any(|(_, node)| node.worker.is_some() || !keys::is_default(&node.location)))
     }
 
@@ -166,7 +167,7 @@ impl PeerClient {
         keys::decode(&pair).map_err(|e| format!("{e:?}"))
     }
 
-    /// Reads the cluster secret, which only members can.
+    /// Reads the cluster secret. Only members can read it.
     pub async fn secret(&self) -> Result<ClusterSecret, String> {
         self.read_record(keys::SECRET_KEY.into()).await
     }
@@ -181,12 +182,12 @@ impl PeerClient {
     }
 
     /// Returns the key that signs this node's requests to another.
-    async fn signing_key(&self, node: &str, to: &NodeRecord) -> Result<ClusterSecret, String> {
+    async fn signing_key(&self, node: &str, record: &NodeRecord) -> Result<ClusterSecret, String> {
         if let Some(remote) = self.keys.as_remote() {
             return Ok(remote.welcome().read_key.clone());
         }
         let secret = self.secret().await?;
-        Ok(match &to.worker {
+        Ok(match &record.worker {
             Some(worker) => secret.worker_key(node, &worker.user),
             None => secret,
         })
@@ -201,8 +202,8 @@ impl PeerClient {
         body: Body,
         timeout: Option<Duration>,
     ) -> Result<Response<Incoming>, String> {
-        let to = self.node_record(node).await?;
-        self.request_at((node, &to), method, path, body, timeout).await
+        let record = self.node_record(node).await?;
+        self.request_at((node, &record), method, path, body, timeout).await
     }
 
     async fn request_at(
@@ -227,7 +228,7 @@ impl PeerClient {
             None => response.await,
             Some(timeout) => tokio::time::timeout(timeout, response).await.map_err(|_| {
                 self.mark_unreachable(node);
-                format!("{} did not answer within {} s", to.url, timeout.as_secs())
+                format!("{} did not respond within {} s", to.url, timeout.as_secs())
             })?,
         };
         let response = response.map_err(|e| {
@@ -300,12 +301,12 @@ impl PeerClient {
     pub async fn status_at(
         &self,
         node: &str,
-        to: &NodeRecord,
+        record: &NodeRecord,
         scrub: bool,
     ) -> Result<StorageStatus, String> {
         let method = if scrub { Method::POST } else { Method::GET };
         let response = self
-            .request_at((node, to), method, "status", Body::empty(), Some(STATUS_TIMEOUT))
+            .request_at((node, record), method, "status", Body::empty(), Some(STATUS_TIMEOUT))
             .await?;
         let text = http_body_util::Limited::new(response.into_body(), MAX_STATUS_BYTES).collect();
         let text = tokio::time::timeout(STATUS_TIMEOUT, text).await.map_err(|e| e.to_string())?;
@@ -366,7 +367,11 @@ impl PeerClient {
     }
 
     /// Fetches a page of a node's quarantined files.
-    pub async fn quarantined(&self, node: &str, from: u8) -> Result<NodeQuarantinePage, String> {
+    pub async fn fetch_quarantine(
+        &self,
+        node: &str,
+        from: u8,
+    ) -> Result<NodeQuarantinePage, String> {
         let path = format!("quarantine?from={from}");
         self.request_json(node, (Method::GET, &path), Body::empty(), SCAN_TIMEOUT).await
     }
@@ -409,13 +414,13 @@ mod tests {
         let (secret, other) =
             (ClusterSecret { secret: "a".into() }, ClusterSecret { secret: "b".into() });
         let (now, path) = (time::now() / 1_000, "/_synod/blob/1");
-        let good = sign_request(&secret, &Method::GET, path, now);
-        assert!(verify_proof(&secret, &Method::GET, path, &good));
-        assert!(!verify_proof(&secret, &Method::PUT, path, &good));
-        assert!(!verify_proof(&secret, &Method::GET, "/_synod/blob/2", &good));
-        assert!(!verify_proof(&other, &Method::GET, path, &good));
+        let proof = sign_request(&secret, &Method::GET, path, now);
+        assert!(verify_proof(&secret, &Method::GET, path, &proof));
+        assert!(!verify_proof(&secret, &Method::PUT, path, &proof));
+        assert!(!verify_proof(&secret, &Method::GET, "/_synod/blob/2", &proof));
+        assert!(!verify_proof(&other, &Method::GET, path, &proof));
         let old = sign_request(&secret, &Method::GET, path, now - MAX_PROOF_AGE_SECS - 1);
-        for bad in ["", ".", "x.y", &good[..good.len() - 1], &old] {
+        for bad in ["", ".", "x.y", &proof[..proof.len() - 1], &old] {
             assert!(!verify_proof(&secret, &Method::GET, path, bad), "{bad}");
         }
     }

@@ -78,8 +78,8 @@ async fn is_peer(ctx: &StoreContext, method: &Method, path: &str, proof: Option<
             && verify_proof(&read_key.unwrap_or_else(|| own_key.read_key()), method, path, proof)
 }
 
-fn invalid_input(what: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, what.into())
+fn invalid_input(message: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, message.into())
 }
 
 fn json_response(value: &impl serde::Serialize) -> io::Result<Response<Body>> {
@@ -93,21 +93,21 @@ async fn handle_node_request(
     query: &Query,
     body: Incoming,
 ) -> io::Result<Response<Body>> {
-    let fault = |fault: KeyspaceError| io::Error::other(format!("{fault:?}"));
+    let to_io_error = |fault: KeyspaceError| io::Error::other(format!("{fault:?}"));
     let body =
         synod_http::read_body(body, LIST_MAX).await.map_err(|e| invalid_input(e.to_string()))?;
     let blobs =
         || serde_json::from_slice::<Vec<BlobId>>(&body).map_err(|e| invalid_input(e.to_string()));
     match (method, path) {
-        (&Method::POST, "remove") => ctx.delete_dead_files(&blobs()?).await.map_err(fault)?,
+        (&Method::POST, "remove") => ctx.delete_dead_files(&blobs()?).await.map_err(to_io_error)?,
         (&Method::POST, "round") => ctx.repair.request_round(),
         (&Method::POST, "discard") => {
-            return json_response(&ctx.discard_quarantined(&blobs()?).await.map_err(fault)?);
+            return json_response(&ctx.discard_quarantined(&blobs()?).await.map_err(to_io_error)?);
         }
         (&Method::GET, "quarantine") => {
             let from = query.get("from").and_then(|from| from.parse().ok());
             let from = from.ok_or_else(|| invalid_input("no directory"))?;
-            return json_response(&ctx.list_quarantined(from).await.map_err(fault)?);
+            return json_response(&ctx.list_quarantined(from).await.map_err(to_io_error)?);
         }
         (_, "status") => {
             if method == Method::POST {
@@ -125,13 +125,13 @@ async fn dispatch(ctx: &Arc<StoreContext>, request: Request) -> io::Result<Respo
     let path = head.uri.path().strip_prefix(PEER_PATH_PREFIX).unwrap_or_default();
     let query =
         Query::parse(head.uri.query().unwrap_or_default()).map_err(|e| invalid_input(e.message))?;
-    let Some((what, blob)) = path.split_once('/') else {
+    let Some((resource, blob)) = path.split_once('/') else {
         return handle_node_request(ctx, (&head.method, path), &query, body).await;
     };
     let blob: BlobId = blob.parse().map_err(invalid_input)?;
     let number = |name| query.get(name).and_then(|text| text.parse::<u64>().ok());
     let shard = number("part").map(|shard| shard as usize);
-    match (&head.method, what) {
+    match (&head.method, resource) {
         (&Method::POST, "take") => {
             let from = synod_http::read_body(body, NAME_MAX)
                 .await
@@ -146,7 +146,8 @@ async fn dispatch(ctx: &Arc<StoreContext>, request: Request) -> io::Result<Respo
         (&Method::PUT, "blob") => {
             let mut body = body;
             if let Err(error) = receive_file(ctx, blob, &mut body, None).await {
-                // If the connection closed now, the sender would take a full disk for a dead node.
+                // If the connection closed now, the sender would mistake a full disk for a dead
+                // node.
                 synod_http::drain_body(body).await;
                 return Err(error);
             }
@@ -161,23 +162,23 @@ async fn dispatch(ctx: &Arc<StoreContext>, request: Request) -> io::Result<Respo
             };
             let to = to.min(format::frames(reader.size));
             let reader = Arc::new(reader);
-            Ok(stream(ctx, blob, from, to, move |at| {
+            Ok(stream(ctx, blob, from, to, move |pos| {
                 let reader = reader.clone();
                 async move {
-                    let frames = reader.read_frames(at, READ_FRAMES.min(to - at)).await?;
-                    Ok((at + frames.len() as u64, frames))
+                    let frames = reader.read_frames(pos, READ_FRAMES.min(to - pos)).await?;
+                    Ok((pos + frames.len() as u64, frames))
                 }
             }))
         }
         (&Method::GET, "image") => {
             let reader = open_any(ctx, blob).await?;
             let length = reader.length;
-            Ok(stream(ctx, blob, 0, length, move |at| {
+            Ok(stream(ctx, blob, 0, length, move |pos| {
                 let reader = reader.clone();
                 run_blocking(move || {
                     reader
-                        .read_raw(at, READ_CHUNK_BYTES)
-                        .map(|raw| (at + raw.len() as u64, vec![raw]))
+                        .read_raw(pos, READ_CHUNK_BYTES)
+                        .map(|raw| (pos + raw.len() as u64, vec![raw]))
                 })
             }))
         }
@@ -235,7 +236,7 @@ pub async fn verify_local(
     match run_blocking(move || store.verify(blob, shard)).await {
         Ok(_) => (ReplicaState::Whole, String::new()),
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            (ReplicaState::Missing, "there is no file".into())
+            (ReplicaState::Missing, "file not found".into())
         }
         Err(e) if is_lost(&e) => (ReplicaState::Damaged, e.to_string()),
         Err(e) => (ReplicaState::Unknown, e.to_string()),
@@ -252,11 +253,11 @@ fn stream<R: Future<Output = io::Result<(u64, Vec<Bytes>)>> + Send>(
 ) -> Response<Body> {
     let ctx = ctx.clone();
     let pieces = StreamBody::from_producer(None, |sender| async move {
-        let mut at = from;
-        while at < to {
-            match read(at).await {
-                Ok((next, pieces)) if next > at => {
-                    at = next;
+        let mut position = from;
+        while position < to {
+            match read(position).await {
+                Ok((next, pieces)) if next > position => {
+                    position = next;
                     for piece in pieces {
                         if sender.send(Ok(piece)).await.is_err() {
                             return;

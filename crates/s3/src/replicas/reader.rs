@@ -17,7 +17,7 @@ use std::sync::Arc;
 use synod_s3_placement::read_order;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-/// Streams bytes `from..to` of an object. Releases the transfer permit `permit` at the end.
+/// Streams bytes `from..to` of an object. Releases the transfer permit at the end.
 pub fn read_range(
     ctx: &Arc<StoreContext>,
     pieces: Vec<(BlobId, u64)>,
@@ -39,11 +39,11 @@ pub fn read_range_with(
     let ctx = ctx.clone();
     StreamBody::from_producer(Some(to - from), |out| async move {
         let _permit = permit;
-        let mut begin = 0;
+        let mut start = 0;
         for (blob, size) in pieces {
             let (first, last) =
-                (from.max(begin) - begin, to.min(begin + size).saturating_sub(begin));
-            begin += size;
+                (from.max(start) - start, to.min(start + size).saturating_sub(start));
+            start += size;
             if first < last {
                 let next = first / FRAME_DATA_BYTES as u64;
                 let mut part = BlobRead { ctx: &ctx, blob, size, first, last, next, out: &out };
@@ -54,9 +54,9 @@ pub fn read_range_with(
                         tracing::error!(%blob, error = error, "no copy of an object's data can be read");
                         // The text after the colon names nodes and files, which clients must not
                         // see.
-                        let what =
+                        let summary =
                             error.split(':').next().unwrap_or_default().trim_end_matches('.');
-                        let message = format!("{what}; see the node's log.");
+                        let message = format!("{summary}; see the node's log.");
                         let _ = out.send(Err(S3Error::internal(message))).await;
                         return;
                     }
@@ -86,7 +86,7 @@ impl BlobRead<'_> {
         if let Some((record, _)) = self.ctx.blob_record(self.blob).await.map_err(failed)? {
             return Ok(record);
         }
-        // The next repair round determines which case applies.
+        // The next repair round determines whether the object was deleted or its record is lost.
         self.ctx.repair.request_round();
         let error = "The object was deleted while it was read, or the record of its data is lost.";
         Err(ReadError::Failed(error.into()))
@@ -97,17 +97,17 @@ impl BlobRead<'_> {
             Some(record) => record,
             None => self.record().await?,
         };
-        if record.data > 1 {
+        if record.data_shards > 1 {
             return self.read_shards(&record).await;
         }
-        let mut error = Vec::new();
+        let mut errors = Vec::new();
         let candidates = self.ctx.peers.candidates(&record.nodes);
         for node in read_order(&self.blob.0, &self.ctx.name, &candidates) {
             match self.read_replica(node).await {
-                Err(ReadError::Missing(e)) => error.push(format!("{node}: {e}")),
+                Err(ReadError::Missing(e)) => errors.push(format!("{node}: {e}")),
                 Err(ReadError::Failed(e)) => {
                     tracing::warn!(blob = %self.blob, node, error = e, "cannot read a replica; trying another");
-                    error.push(format!("{node}: {e}"));
+                    errors.push(format!("{node}: {e}"));
                 }
                 done => return done,
             }
@@ -115,7 +115,7 @@ impl BlobRead<'_> {
         Err(ReadError::Failed(format!(
             "None of the {} copies can be read: {}.",
             record.nodes.len(),
-            error.join("; ")
+            errors.join("; ")
         )))
     }
 
@@ -125,9 +125,10 @@ impl BlobRead<'_> {
 
     /// Sends the requested part of a frame.
     async fn send_frame(&mut self, frame: &Bytes) -> Result<(), ReadError> {
-        let begin = self.next * FRAME_DATA_BYTES as u64;
-        let within = |byte: u64| byte.saturating_sub(begin).min(frame.len() as u64) as usize;
-        let payload = frame.slice(within(self.first)..within(self.last));
+        let frame_start = self.next * FRAME_DATA_BYTES as u64;
+        let to_offset =
+            |byte: u64| byte.saturating_sub(frame_start).min(frame.len() as u64) as usize;
+        let payload = frame.slice(to_offset(self.first)..to_offset(self.last));
         self.next += 1;
         self.out.send(Ok(payload)).await.map_err(|_| ReadError::Cancelled)
     }
@@ -144,12 +145,14 @@ impl BlobRead<'_> {
     }
 
     async fn read_shards(&mut self, record: &BlobRecord) -> Result<(), ReadError> {
-        let data = record.data as u64;
-        let (from, to) = (self.next / data, self.end_frame().div_ceil(data));
+        let data_shards = record.data_shards as u64;
+        let (from, to) = (self.next / data_shards, self.end_frame().div_ceil(data_shards));
         let mut shards = ShardReader::new(self.ctx, self.blob, record, (from, to), None);
         for number in from..to {
             let stripe = shards.next(false).await?;
-            for (frame, index) in stripe.into_iter().take(record.data).zip(number * data..) {
+            for (frame, index) in
+                stripe.into_iter().take(record.data_shards).zip(number * data_shards..)
+            {
                 if index == self.next && index < self.end_frame() {
                     self.send_frame(&frame.unwrap_or_default()).await?;
                 }

@@ -18,7 +18,7 @@ pub struct ShardReader<'a> {
     record: &'a BlobRecord,
     scheme: Redundancy,
     next: u64,
-    to: u64,
+    end_stripe: u64,
     open: BTreeMap<usize, FrameSource>,
     /// Untried shards, best first.
     untried: VecDeque<usize>,
@@ -26,7 +26,8 @@ pub struct ShardReader<'a> {
 }
 
 impl<'a> ShardReader<'a> {
-    /// Creates a reader of stripes `next..to`. `excluded` excludes a shard that is being rebuilt.
+    /// Creates a reader of stripes `next..to`. `excluded` is a shard to skip because it is being
+    /// rebuilt.
     pub fn new(
         ctx: &'a StoreContext,
         blob: BlobId,
@@ -34,18 +35,32 @@ impl<'a> ShardReader<'a> {
         (next, to): (u64, u64),
         excluded: Option<usize>,
     ) -> ShardReader<'a> {
-        let scheme = Redundancy { data: record.data, parity: record.nodes.len() - record.data };
+        let scheme = Redundancy {
+            data: record.data_shards,
+            parity: record.nodes.len() - record.data_shards,
+        };
         let candidates = ctx.peers.candidates(&record.nodes);
-        let mut spare: Vec<usize> =
+        let mut shard_order: Vec<usize> =
             (0..record.nodes.len()).filter(|shard| Some(*shard) != excluded).collect();
         // Prefer data shards, which need no decoding.
-        spare.sort_by_key(|shard| (!candidates[*shard].reachable, *shard >= scheme.data, *shard));
+        shard_order
+            .sort_by_key(|shard| (!candidates[*shard].reachable, *shard >= scheme.data, *shard));
         let (open, errors) = (BTreeMap::new(), Vec::new());
-        ShardReader { ctx, blob, record, scheme, next, to, open, untried: spare.into(), errors }
+        ShardReader {
+            ctx,
+            blob,
+            record,
+            scheme,
+            next,
+            end_stripe: to,
+            open,
+            untried: shard_order.into(),
+            errors,
+        }
     }
 
-    /// Returns the next stripe's data frames, and its parity frames if `all` is set.
-    pub async fn next(&mut self, all: bool) -> Result<Stripe, ReadError> {
+    /// Returns the next stripe's data frames, and its parity frames if `with_parity` is set.
+    pub async fn next(&mut self, with_parity: bool) -> Result<Stripe, ReadError> {
         let mut stripe: Stripe = vec![None; self.scheme.total_shards()];
         let (size, data, number) = (self.record.size, self.scheme.data, self.next);
         let length = move |shard: usize| frame_length(size, data, shard, number);
@@ -74,7 +89,7 @@ impl<'a> ShardReader<'a> {
                 }
             }
         }
-        let stripe = reconstruct_stripe(self.scheme, size, self.next, stripe, all)
+        let stripe = reconstruct_stripe(self.scheme, size, self.next, stripe, with_parity)
             .map_err(ReadError::Failed)?;
         self.next += 1;
         Ok(stripe)
@@ -89,7 +104,7 @@ impl<'a> ShardReader<'a> {
             return Err(ReadError::Failed(text));
         };
         let size = shard_size(self.record.size, self.scheme.data, shard);
-        let range = (self.next, self.to);
+        let range = (self.next, self.end_stripe);
         let file = (self.blob, Some(shard));
         match FrameSource::open(self.ctx, &self.record.nodes[shard], file, size, range).await {
             Ok(source) => drop(self.open.insert(shard, source)),
@@ -113,15 +128,15 @@ pub async fn rebuild_shard(
     ctx: &StoreContext,
     blob: BlobId,
     record: &BlobRecord,
-    own: usize,
+    own_shard: usize,
     limiter: &mut RateLimiter,
 ) -> Result<u64, String> {
-    let stripes = record.size.div_ceil((record.data * FRAME_DATA_BYTES) as u64);
-    let mut shards = ShardReader::new(ctx, blob, record, (0, stripes), Some(own));
+    let stripes = record.size.div_ceil((record.data_shards * FRAME_DATA_BYTES) as u64);
+    let mut shards = ShardReader::new(ctx, blob, record, (0, stripes), Some(own_shard));
     let store = ctx.store.clone();
-    let text = |e: std::io::Error| e.to_string();
-    let mut writer = run_blocking(move || store.create(blob)).await.map_err(text)?;
-    let shard = Some([own, record.data, record.nodes.len() - record.data]);
+    let error_text = |e: std::io::Error| e.to_string();
+    let mut writer = run_blocking(move || store.create(blob)).await.map_err(error_text)?;
+    let shard = Some([own_shard, record.data_shards, record.nodes.len() - record.data_shards]);
     let mut label =
         BlobLabel { part: shard, size: Some(record.size), ..BlobLabel::new(blob, "", "") };
     for node in record.nodes.iter().filter(|node| **node != ctx.name) {
@@ -132,19 +147,19 @@ pub async fn rebuild_shard(
     }
     let (mut encoder, mut pieces) = (FrameEncoder::new(blob), vec![encode_header(&label)]);
     for _ in 0..stripes {
-        limiter.throttle(record.data * FRAME_DATA_BYTES).await;
+        limiter.throttle(record.data_shards * FRAME_DATA_BYTES).await;
         let mut stripe = shards.next(true).await.map_err(|stop| match stop {
             ReadError::Cancelled => "the read was cancelled".into(),
             ReadError::Missing(error) | ReadError::Failed(error) => error,
         })?;
-        let mut frame = stripe[own].take().unwrap_or_default();
+        let mut frame = stripe[own_shard].take().unwrap_or_default();
         if !frame.is_empty() {
             pieces.extend(encoder.feed(&mut frame));
         }
-        writer = writer.write(&std::mem::take(&mut pieces)).await.map_err(text)?;
+        writer = writer.write(&std::mem::take(&mut pieces)).await.map_err(error_text)?;
     }
     let size = encoder.size();
-    let writer = writer.write(&encoder.finish()).await.map_err(text)?;
-    run_blocking(move || writer.finish()).await.map_err(text)?;
+    let writer = writer.write(&encoder.finish()).await.map_err(error_text)?;
+    run_blocking(move || writer.finish()).await.map_err(error_text)?;
     Ok(size)
 }

@@ -45,7 +45,7 @@ pub struct BlobWriter {
     /// The index, name and channel of each active holder.
     active: Vec<(usize, String, mpsc::Sender<S3Result<Bytes>>)>,
     tasks: JoinSet<(String, Result<(), String>)>,
-    failed: Vec<String>,
+    errors: Vec<String>,
 }
 
 /// A durable blob that no object references yet.
@@ -70,7 +70,7 @@ impl WrittenBlob {
             return Err(S3Error::bad_request("RequestTimeout", message));
         }
         let (size, nodes, data) = (self.size, self.nodes.clone(), self.data_shards);
-        let record = BlobRecord { size, nodes, data, object: None };
+        let record = BlobRecord { size, nodes, data_shards: data, object: None };
         change.put(keys::blob(self.blob), &record);
         for node in &self.missing {
             change.put(keys::repair(node, self.blob), &());
@@ -134,36 +134,45 @@ impl BlobWriter {
             let (sender, receiver) = mpsc::channel(MAX_QUEUED_FRAMES);
             let (ctx, name) = (ctx.clone(), node.clone());
             tasks.spawn(async move {
-                let done = if name == ctx.name {
+                let result = if name == ctx.name {
                     write_local(&ctx, blob, receiver).await.map_err(|e| e.to_string())
                 } else {
                     ctx.peers.send(&name, blob, StreamBody::from_channel(receiver)).await
                 };
-                (name, done)
+                (name, result)
             });
             active.push((shard, node.clone(), sender));
         }
         let encoder = StripeEncoder::new(blob, scheme).map_err(S3Error::internal)?;
         let (ctx, failed) = (ctx.clone(), Vec::new());
-        let mut writer =
-            BlobWriter { ctx, blob, encryptor, encoder, scheme, nodes, active, tasks, failed };
+        let mut writer = BlobWriter {
+            ctx,
+            blob,
+            encryptor,
+            encoder,
+            scheme,
+            nodes,
+            active,
+            tasks,
+            errors: failed,
+        };
         let label = BlobLabel {
             upload: writer.ctx.upload.clone(),
             encryption: encryption.map(|sse| sse.record.for_label()),
             ..BlobLabel::new(blob, bucket, key)
         };
-        let of_part = |shard| BlobLabel {
+        let shard_label = |shard| BlobLabel {
             part: Some([shard, scheme.data, scheme.parity]),
             size,
             ..label.clone()
         };
-        let heads: Vec<ShardChunk> = match scheme.data {
+        let headers: Vec<ShardChunk> = match scheme.data {
             1 => vec![(None, format::encode_header(&label))],
             _ => (0..scheme.total_shards())
-                .map(|shard| (Some(shard), format::encode_header(&of_part(shard))))
+                .map(|shard| (Some(shard), format::encode_header(&shard_label(shard))))
                 .collect(),
         };
-        writer.send(heads).await?;
+        writer.send(headers).await?;
         Ok(writer)
     }
 
@@ -200,7 +209,7 @@ impl BlobWriter {
                     Err(_) => {
                         self.ctx.peers.mark_unreachable(node);
                         let seconds = STALL_TIMEOUT.as_secs();
-                        self.failed.push(format!("{node} accepted no data for {seconds} s"));
+                        self.errors.push(format!("{node} accepted no data for {seconds} s"));
                         dropped.push(*shard);
                     }
                 }
@@ -211,13 +220,13 @@ impl BlobWriter {
             return Ok(());
         }
         while let Ok(Some(done)) = timeout(STRAGGLER_WAIT, self.tasks.join_next()).await {
-            self.failed.extend(done.ok().and_then(|(node, done)| failure_message(&node, done)));
+            self.errors.extend(done.ok().and_then(|(node, done)| failure_message(&node, done)));
         }
         Err(self.quorum_error())
     }
 
     fn quorum_error(&self) -> S3Error {
-        let (quorum, reason) = (self.scheme.write_quorum(), self.failed.join("; "));
+        let (quorum, reason) = (self.scheme.write_quorum(), self.errors.join("; "));
         tracing::warn!(
             error = reason,
             count = quorum,
@@ -236,20 +245,20 @@ impl BlobWriter {
         let quorum = self.scheme.write_quorum();
         let empty_encoder =
             StripeEncoder::new(self.blob, self.scheme).map_err(S3Error::internal)?;
-        let striper = std::mem::replace(&mut self.encoder, empty_encoder);
-        let size = striper.size();
-        self.send(striper.finish().map_err(S3Error::internal)?).await?;
+        let encoder = std::mem::replace(&mut self.encoder, empty_encoder);
+        let size = encoder.size();
+        self.send(encoder.finish().map_err(S3Error::internal)?).await?;
         self.active.clear();
         let mut durable = Vec::new();
-        let mut until = Instant::now() + SYNC_TIMEOUT;
-        while let Ok(Some(done)) = timeout_at(until, self.tasks.join_next()).await {
+        let mut deadline = Instant::now() + SYNC_TIMEOUT;
+        while let Ok(Some(done)) = timeout_at(deadline, self.tasks.join_next()).await {
             match done {
                 Ok((node, Ok(()))) => durable.push(node),
-                Ok((node, done)) => self.failed.extend(failure_message(&node, done)),
-                Err(e) => self.failed.push(e.to_string()),
+                Ok((node, done)) => self.errors.extend(failure_message(&node, done)),
+                Err(e) => self.errors.push(e.to_string()),
             }
             if durable.len() == quorum {
-                until = until.min(Instant::now() + STRAGGLER_WAIT);
+                deadline = deadline.min(Instant::now() + STRAGGLER_WAIT);
             }
         }
         if durable.len() < quorum {
@@ -270,8 +279,8 @@ impl BlobWriter {
     }
 }
 
-fn failure_message(node: &str, done: Result<(), String>) -> Option<String> {
-    done.err().map(|reason| format!("{node}: {reason}"))
+fn failure_message(node: &str, result: Result<(), String>) -> Option<String> {
+    result.err().map(|reason| format!("{node}: {reason}"))
 }
 
 /// Writes the local replica or shard.
@@ -291,6 +300,6 @@ async fn write_local(
         writer = writer.write(&chunks).await?;
     }
     // A missing footer means that the client aborted.
-    format::size(blob, &last).map_err(std::io::Error::other)?;
+    format::parse_footer(blob, &last).map_err(std::io::Error::other)?;
     run_blocking(move || writer.finish()).await
 }

@@ -21,9 +21,9 @@ const REQUEST_BYTES_MAX: usize = 1 << 10;
 pub enum WorkerCommand {
     /// Starts moving the worker's data to other nodes.
     Drain,
-    /// Lets the worker take data again.
+    /// Lets the worker accept new data again.
     CancelDrain,
-    /// Has the members try the remaining moves of a drain again.
+    /// Makes the members retry the remaining moves of a drain.
     Progress,
     /// Removes a stopped or revoked worker. Other nodes rebuild what it still holds.
     Forget,
@@ -37,7 +37,8 @@ pub struct WorkerProgress {
     /// Whether it is being drained.
     pub draining: bool,
     /// The number of replicas and shards that the records list on it.
-    pub held: u64,
+    #[serde(rename = "held")]
+    pub blob_count: u64,
 }
 
 fn conflict(message: String) -> S3Error {
@@ -62,7 +63,7 @@ pub async fn handle(call: &S3Request, body: Incoming) -> S3Result<Response<Body>
 async fn run(ctx: &StoreContext, worker: &str, command: WorkerCommand) -> S3Result<WorkerProgress> {
     ctx.keys.barrier().await?;
     let Some((record, revision)) = ctx.worker_record(worker).await? else {
-        let message = format!("No storage worker is named {worker:?}: see `synod object status`.");
+        let message = format!("Storage worker {worker:?} not found: see `synod object status`.");
         return Err(S3Error::new(StatusCode::NOT_FOUND, "NoSuchEntity", message));
     };
     let mut state = record.worker.clone().unwrap_or_default();
@@ -78,7 +79,9 @@ async fn run(ctx: &StoreContext, worker: &str, command: WorkerCommand) -> S3Resu
             if !state.is_revoked(&ctx.keys.users())
                 && ctx.peers.status_at(worker, &record, false).await.is_ok()
             {
-                return Err(conflict(format!("{worker} is running: drain it, and then stop it.")));
+                return Err(conflict(format!(
+                    "Cannot forget {worker} while it is running: drain and stop it first."
+                )));
             }
             change.deletes.push(single_key(keys::worker(worker)));
             change.deletes.push(prefix_range(&keys::repairs(worker)));
@@ -86,15 +89,17 @@ async fn run(ctx: &StoreContext, worker: &str, command: WorkerCommand) -> S3Resu
     }
     if !change.is_empty() {
         if !ctx.keys.commit(change).await? {
-            return Err(S3Error::unavailable(format!("The record of {worker} has just changed.")));
+            return Err(S3Error::unavailable(format!(
+                "The record of {worker} was modified concurrently."
+            )));
         }
         tracing::info!(node = worker, reason = ?command, "an operator changed a storage worker");
     }
-    let held = ctx.held_blobs(worker).await?.len() as u64;
-    Ok(WorkerProgress { worker: worker.to_owned(), draining: state.draining, held })
+    let blob_count = ctx.held_blobs(worker).await?.len() as u64;
+    Ok(WorkerProgress { worker: worker.to_owned(), draining: state.draining, blob_count })
 }
 
-/// Has the members look at all records again, which finds the uploads that began before a drain.
+/// Requests a repair round on every member, to catch uploads that began before a drain.
 async fn request_rounds(ctx: &StoreContext) -> Result<(), KeyspaceError> {
     ctx.repair.request_round();
     for (name, node) in ctx.peers.records(keys::node("")).await? {

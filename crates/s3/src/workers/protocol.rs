@@ -1,4 +1,4 @@
-//! The calls that a storage worker makes to a member, and the keys that it gets.
+//! A storage worker's calls to a member, and the signing keys that it receives.
 
 use crate::disk::blob_id::{BlobId, hex};
 use crate::metadata::keyspace::{ClusterSecret, KvPair, Location};
@@ -6,7 +6,7 @@ use ring::hmac;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The body of a worker's request. Every call may be repeated.
+/// The body of a worker's request. Every call is safe to retry.
 #[derive(Serialize, Deserialize)]
 pub struct WorkerRequest {
     pub worker: String,
@@ -26,7 +26,8 @@ pub enum WorkerCall {
     Page { from: String, to: String, limit: usize },
     /// Deletes an entry of the worker's repair queue, or one of its tombstones.
     Acknowledge { key: String },
-    /// Lists the worker as a holder of a blob whose listed holder lacks the data. Returns whether it did.
+    /// Records the worker as a holder of a blob whose listed holder lacks the data. Returns whether
+    /// the record was updated.
     Adopt { blob: BlobId },
 }
 
@@ -42,7 +43,7 @@ pub struct Welcome {
     pub state_created_ms: u64,
 }
 
-/// A [`KvPair`] of the records that workers read, which are all text.
+/// A [`KvPair`] as text. All records that workers read are text.
 #[derive(Serialize, Deserialize)]
 pub struct TextPair(String, String, i64);
 
@@ -60,7 +61,8 @@ impl From<TextPair> for KvPair {
 }
 
 impl ClusterSecret {
-    /// Derives a key in two steps, so that no text that the secret signs elsewhere yields it.
+    /// Derives a key in two steps, so that it cannot equal a signature that the secret makes
+    /// elsewhere.
     fn derive(&self, purpose: &str) -> ClusterSecret {
         let sign = |key: &[u8], text: &str| {
             hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes())
@@ -74,8 +76,9 @@ impl ClusterSecret {
         self.derive("read")
     }
 
-    /// Returns the key of requests to a worker. It depends on the user, who could otherwise fetch the
-    /// key of a name before another user's worker takes that name.
+    /// Returns the key that signs requests to a worker. The key depends on the user, because
+    /// otherwise one user could fetch the key for a name before another user's worker takes that
+    /// name.
     pub fn worker_key(&self, worker: &str, user: &str) -> ClusterSecret {
         self.derive(&format!("worker\n{worker}\n{user}"))
     }

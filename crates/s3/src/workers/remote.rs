@@ -15,7 +15,7 @@ use synod_kv_state::AuthStore;
 use synod_tls::Stream;
 use tokio::runtime::Handle;
 
-/// The timeout of a call, including its attempts at other members.
+/// The timeout of a call, including retries on other members.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A boxed future for an operation of a [`ClusterLink`].
@@ -23,13 +23,14 @@ pub type LinkFuture<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send +
 
 /// A storage worker's connection to its cluster.
 pub trait ClusterLink: Send + Sync + 'static {
-    /// Has any member pass `request` to [`crate::ObjectStore::serve_worker`], and returns the result.
+    /// Sends `request` to [`crate::ObjectStore::serve_worker`] on any member, and returns the
+    /// result.
     fn call(&self, request: String) -> LinkFuture<'_, Bytes>;
     /// Connects to another node's storage address for HTTP/1.1.
     fn dial(&self, url: String) -> LinkFuture<'_, Stream>;
 }
 
-/// The keyspace of a storage worker. It holds only the records that say where data is.
+/// The keyspace of a storage worker. It exposes only the records of data placement.
 #[derive(Clone)]
 pub struct RemoteKeyspace {
     caller: MemberCaller,
@@ -60,8 +61,8 @@ impl MemberCaller {
 }
 
 impl Snapshot for MemberCaller {
-    /// Blocks, so it must run on a blocking thread. Of the blob records, a member returns only those
-    /// that list this worker, and the last one that it has read.
+    /// Blocks, so it must run on a blocking thread. A member omits the blob records that do not
+    /// list this worker, except for the last record of the page.
     fn page(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<KvPair>, KeyspaceError> {
         let call = WorkerCall::Page { from: text(from), to: text(to), limit };
         let pairs: Vec<TextPair> = self.runtime.block_on(self.call(call))?;
@@ -106,7 +107,7 @@ impl RemoteKeyspace {
 }
 
 impl Keyspace for RemoteKeyspace {
-    /// Renews the keys and the list of members, which is all that is cached.
+    /// Refreshes the signing keys and the member list. Nothing else is cached.
     fn barrier(&self) -> KeyspaceFuture<'_, ()> {
         Box::pin(async {
             let welcome: Welcome = self.caller.call(WorkerCall::Join).await?;

@@ -66,19 +66,19 @@ pub async fn start_worker(
     let bound = serving.addresses.first().map(|address| format!("{scheme}://{address}"));
     let url = url.or(bound).ok_or("the storage has no listen address")?;
     tokio::spawn(async move {
-        let keys = until_accepted(|| RemoteKeyspace::join(&name, link.clone())).await;
+        let keys = retry_until_ok(|| RemoteKeyspace::join(&name, link.clone())).await;
         let state_created_ms = keys.welcome().state_created_ms;
         let (mut ctx, corrupt) =
             StoreContext::new(&name, Arc::new(keys.clone()), PeerConnector(None), store);
         ctx.state_created_ms = state_created_ms;
         let ctx = slot.get_or_init(|| Arc::new(ctx)).clone();
-        until_accepted(|| keys.register(&url, &location)).await;
+        retry_until_ok(|| keys.register(&url, &location)).await;
         tracing::info!(url, "ready to store objects");
         let reregister = async {
             loop {
                 tokio::time::sleep(REGISTER_INTERVAL).await;
-                // A worker that was taken for lost may have the only copy of some data.
-                if until_accepted(|| keys.register(&url, &location)).await {
+                // A worker that was marked as lost may have the only copy of some data.
+                if retry_until_ok(|| keys.register(&url, &location)).await {
                     ctx.repair.request_round();
                 }
             }
@@ -88,20 +88,20 @@ pub async fn start_worker(
     Ok(serving)
 }
 
-/// Repeats a call until it succeeds, and logs each new reason for a failure.
-async fn until_accepted<T, F>(call: impl Fn() -> F) -> T
+/// Retries a call until it succeeds, and logs the error whenever it changes.
+async fn retry_until_ok<T, F>(call: impl Fn() -> F) -> T
 where
     F: Future<Output = Result<T, KeyspaceError>>,
 {
-    let mut logged = String::new();
+    let mut last_logged = String::new();
     loop {
         let error = match call().await {
             Ok(done) => return done,
             Err(e) => e.to_string(),
         };
-        if error != logged {
+        if error != last_logged {
             tracing::warn!(error, "cannot register as a storage worker; retrying");
-            logged = error;
+            last_logged = error;
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -1,4 +1,4 @@
-//! A member's side of the calls of storage workers.
+//! Handles storage workers' calls on a member.
 
 use crate::context::StoreContext;
 use crate::metadata::keyspace::{
@@ -16,7 +16,7 @@ use synod_kv_state::AuthStore;
 pub const WORKER_REQUEST_BYTES_MAX: usize = 4 << 10;
 const NAME_BYTES_MAX: usize = 128;
 
-/// The reason that a member does not fulfil a worker's call.
+/// The reason that a worker's call failed.
 #[derive(Debug, PartialEq, Eq)]
 pub enum WorkerCallError {
     /// Every member would refuse the call.
@@ -48,7 +48,7 @@ pub fn check_worker_name(name: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the name of a storage worker has 1 to {NAME_BYTES_MAX} letters, digits, dots, dashes and underscores"
+        "the name of a storage worker must have 1 to {NAME_BYTES_MAX} letters, digits, dots, dashes and underscores"
     ))
 }
 
@@ -76,7 +76,7 @@ pub async fn handle(ctx: &StoreContext, user: &str, request: &[u8]) -> CallResul
     check_worker_name(&worker).map_err(WorkerCallError::Refused)?;
     if user.starts_with(&worker_user("")) && user != worker_user(&worker) {
         return refuse(format!(
-            "the user {user:?} stores objects only under the name it joined with"
+            "the user {user:?} can store objects only under the name it joined with"
         ));
     }
     ctx.keys.barrier().await?;
@@ -119,12 +119,13 @@ pub async fn handle(ctx: &StoreContext, user: &str, request: &[u8]) -> CallResul
         }
         WorkerCall::Adopt { blob } => to_json(ctx.adopt_for(&worker, blob).await?),
         WorkerCall::Get { .. } | WorkerCall::Page { .. } | WorkerCall::Acknowledge { .. } => {
-            refuse("a storage worker has no right to these keys".into())
+            refuse("a storage worker is not allowed to access these keys".into())
         }
     }
 }
 
-/// Drops the records of blobs that the worker does not hold, except the last, where it continues.
+/// Drops the records of blobs that the worker does not hold. Keeps the last record, which is the
+/// cursor for the next page.
 fn without_foreign_blobs(worker: &str, mut pairs: Vec<KvPair>) -> Vec<TextPair> {
     let (last, blobs) = (pairs.pop(), keys::blobs());
     let is_foreign = |record: BlobRecord| record.nodes.iter().all(|node| node != worker);
@@ -149,10 +150,10 @@ async fn welcome(ctx: &StoreContext, worker: &str, user: &str) -> CallResult<Wel
 async fn register(
     ctx: &StoreContext,
     worker: &str,
-    known: Option<(NodeRecord, i64)>,
+    existing: Option<(NodeRecord, i64)>,
     record: NodeRecord,
 ) -> CallResult<bool> {
-    let (old, revision) = known.unzip();
+    let (old, revision) = existing.unzip();
     if old.as_ref() == Some(&record) {
         return Ok(false);
     }
@@ -165,7 +166,7 @@ async fn register(
     }
     ctx.check_support_for_workers().await?;
     if old.is_none() && ctx.peers.records(keys::worker("")).await?.len() >= NODES_MAX {
-        return refuse(format!("a cluster has at most {NODES_MAX} storage workers"));
+        return refuse(format!("a cluster can have at most {NODES_MAX} storage workers"));
     }
     let status = ctx.peers.status_at(worker, &record, false).await.map_err(|e| {
         WorkerCallError::Unavailable(format!("{} cannot reach the storage address: {e}", ctx.name))
@@ -180,7 +181,9 @@ async fn register(
     change.conditions.push(mod_revision_eq(keys::worker(worker), revision.unwrap_or(0)));
     change.put(keys::worker(worker), &record);
     if !ctx.keys.commit(change).await? {
-        return Err(WorkerCallError::Unavailable("the worker's record has just changed".into()));
+        return Err(WorkerCallError::Unavailable(
+            "the worker's record was modified concurrently".into(),
+        ));
     }
     tracing::info!(node = worker, url = record.url, "a storage worker has registered");
     Ok(true)
@@ -196,8 +199,8 @@ impl StoreContext {
         pair.map(|pair| Ok((keys::decode(&pair)?, pair.revision))).transpose()
     }
 
-    /// Fails while a member may not support workers and zones. Such a member could not read from a
-    /// worker, and would move data back to where it expects it.
+    /// Fails while any member might lack support for workers and zones. An older member could not
+    /// read from a worker, and would move data back to its old placement.
     pub async fn check_support_for_workers(&self) -> Result<(), KeyspaceError> {
         if self.peers.uses_workers_or_zones().await? {
             return Ok(());

@@ -62,7 +62,7 @@ async fn start_named(
     };
     let worker = start_worker(config, Arc::new(DirectLink(member.clone()))).await;
     wait_until("registration", || nodes.count(&keys::worker(name)) == 1).await;
-    worker.expect("the worker starts")
+    worker.unwrap()
 }
 
 impl Fixture {
@@ -90,7 +90,7 @@ impl Fixture {
 
     fn holders(&self) -> Vec<String> {
         let end = keys::prefix_end(&keys::blobs());
-        let page = self.nodes.keys.snapshot().page(&keys::blobs(), &end, 1).expect("a page");
+        let page = self.nodes.keys.snapshot().page(&keys::blobs(), &end, 1).unwrap();
         keys::decode::<BlobRecord>(&page[0]).expect("the record is valid").nodes
     }
 }
@@ -102,10 +102,10 @@ async fn status(to: SocketAddr, key: &keys::ClusterSecret, method: Method, path:
     let head = format!(
         "{method} {path} HTTP/1.1\r\nhost: x\r\n{PROOF_HEADER}: {proof}\r\nconnection: close\r\n\r\n"
     );
-    let mut stream = TcpStream::connect(to).await.expect("the node listens");
+    let mut stream = TcpStream::connect(to).await.unwrap();
     stream.write_all(head.as_bytes()).await.expect("the request is sent");
     let mut line = [0; 12];
-    stream.read_exact(&mut line).await.expect("the node responds");
+    stream.read_exact(&mut line).await.unwrap();
     String::from_utf8_lossy(&line[9..]).into_owned()
 }
 
@@ -113,7 +113,7 @@ async fn status(to: SocketAddr, key: &keys::ClusterSecret, method: Method, path:
 async fn keys_of_a_worker_only_read_from_other_nodes() {
     let cluster = Fixture::start().await;
     cluster.nodes.keys.2.lock().expect("the lock is not poisoned").insert("other".into());
-    let (own, other) = (cluster.welcome("w").await, cluster.welcome("other").await);
+    let (welcome, other) = (cluster.welcome("w").await, cluster.welcome("other").await);
     let (member, worker) = (cluster.nodes.serving[0].addresses[0], cluster.worker.addresses[0]);
     let (read, write) = (format!("image/{}", cluster.blob), format!("blob/{}", cluster.blob));
     let take = format!("take/{}", cluster.blob);
@@ -127,8 +127,8 @@ async fn keys_of_a_worker_only_read_from_other_nodes() {
             }
         }
     }
-    assert_eq!(status(worker, &own.own_key, Method::GET, "status").await, "200");
-    assert_eq!(status(member, &own.own_key, Method::GET, "status").await, "403");
+    assert_eq!(status(worker, &welcome.own_key, Method::GET, "status").await, "200");
+    assert_eq!(status(member, &welcome.own_key, Method::GET, "status").await, "403");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -155,8 +155,8 @@ async fn worker_reaches_only_the_records_of_placement() {
         assert!(matches!(result, Err(WorkerCallError::Refused(_))), "{call}: {result:?}");
     }
     // A member's address does not accept the worker's key, so it cannot be registered.
-    let elsewhere = format!("http://{}", cluster.nodes.serving[0].addresses[0]);
-    assert!(cluster.call("", "w", register(&elsewhere)).await.is_err());
+    let node_url = format!("http://{}", cluster.nodes.serving[0].addresses[0]);
+    assert!(cluster.call("", "w", register(&node_url)).await.is_err());
     // A file that the listed holders have intact is not adopted.
     let adopt = json!({"adopt": {"blob": cluster.blob}});
     assert_eq!(cluster.call("", "w", adopt).await.as_deref(), Ok("false"));
@@ -165,16 +165,17 @@ async fn worker_reaches_only_the_records_of_placement() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_copy_on_a_renamed_worker_is_adopted() {
     let cluster = Fixture::start().await;
-    let (nodes, blob) = (&cluster.nodes, cluster.blob.parse().expect("a blob ID"));
+    let (nodes, blob) = (&cluster.nodes, cluster.blob.parse().unwrap());
     // The disk of `w` is copied to a new worker, and all listed holders lose the file.
     let original = copies(&nodes.node_dir("w")).remove(0);
     let relative = original.strip_prefix(nodes.node_dir("w")).expect("a path below the directory");
     let copy = nodes.node_dir("disk").join(relative);
-    std::fs::create_dir_all(copy.parent().expect("a parent")).expect("a directory");
+    std::fs::create_dir_all(copy.parent().unwrap()).unwrap();
     std::fs::copy(&original, &copy).expect("the file is copied");
     let mut change = WriteBatch::default();
     let lost = vec![String::new(); 3];
-    change.put(keys::blob(blob), &BlobRecord { size: 4, nodes: lost, data: 1, object: None });
+    change
+        .put(keys::blob(blob), &BlobRecord { size: 4, nodes: lost, data_shards: 1, object: None });
     for node in ["a", "m", "w"] {
         std::fs::remove_file(&copies(&nodes.node_dir(node))[0]).expect("the file is removed");
     }
@@ -188,10 +189,10 @@ async fn only_copy_on_a_renamed_worker_is_adopted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_deletes_a_file_only_when_its_record_is_gone() {
     let cluster = Fixture::start().await;
-    let (nodes, blob) = (&cluster.nodes, cluster.blob.parse().expect("a blob ID"));
-    let store = BlobStore::open(&nodes.node_dir("d")).expect("a store");
+    let (nodes, blob) = (&cluster.nodes, cluster.blob.parse().unwrap());
+    let store = BlobStore::open(&nodes.node_dir("d")).unwrap();
     let (leader, _) = StoreContext::new("d", nodes.keys.clone(), PeerConnector(None), store);
-    leader.peers.remove("w", &[blob]).await.expect("the worker responds");
+    leader.peers.remove("w", &[blob]).await.unwrap();
     assert_eq!(copies(&nodes.node_dir("w")).len(), 1);
     nodes.request(0, Method::DELETE, "/b/x", &[], b"").await;
     leader.empty_trash(time::now() + 1).await.expect("the trash is emptied");

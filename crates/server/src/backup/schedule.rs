@@ -1,12 +1,12 @@
 //! Runs `synod backup create`, `prune` and `verify` on the schedule in this node's settings.
 //!
-//! The target and the key file are settings, not keys, so nobody can redirect backups through the API,
-//! and a restored copy of the cluster does not write to the original's target. The nodes that have the
-//! settings take turns through a key that is bound to a session. Each step is a child process, which
-//! keeps its memory and its failures away from the node.
+//! The target and the key file are settings, not keys, so nobody can redirect backups through the
+//! API, and a restored copy of the cluster does not write to the original's target. The nodes that
+//! have the settings use a session-bound key as a lock. Each step runs in a child process, which
+//! isolates its memory use and failures from the node.
 
 use super::status::read_key;
-use crate::Outcome;
+use crate::CliResult;
 use crate::security::certificates::own_address;
 use crate::settings::Settings;
 use serde::{Deserialize, Serialize};
@@ -22,16 +22,16 @@ use tokio::process::Command;
 
 /// The key of the [`Runs`].
 pub(super) const RUNS_KEY: &str = "synod/backup/runs";
-/// Exists while a node runs a step, and holds its name.
+/// Exists while a node runs a step, and holds that node's name.
 const RUNNING_KEY: &str = "synod/backup/running";
 /// The directory of the temporary cluster, in the data directory.
 const VERIFY_DIR: &str = "backup-verify";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after the cluster could not be read or written.
 const ERROR_PAUSE: Duration = Duration::from_secs(10);
-/// A failed backup is repeated after this long, unless the next one is due earlier, ms.
+/// The delay in ms before a failed backup is retried, unless the next one is due earlier.
 const RETRY_DELAY_MS: u64 = 15 * 60_000;
-/// The node at which a step failed gives the others this head start, ms.
+/// The extra delay in ms on the node where a step last failed, so that other nodes try first.
 const HEAD_START_MS: u64 = 5_000;
 /// The niceness of a step's process.
 const NICENESS: i32 = 10;
@@ -55,15 +55,16 @@ impl Step {
         }
     }
 
-    /// Returns the steps that a node runs, in the order of their priority.
-    pub fn configured(settings: &Settings) -> Vec<Step> {
+    /// Returns the steps that a node runs, in priority order.
+    pub fn configured_steps(settings: &Settings) -> Vec<Step> {
         let steps = [
             (Step::Prune, settings.backup_keep.value().is_some()),
             (Step::Verify, settings.backup_verify_schedule.value().is_some()),
             (Step::Create, true),
         ];
-        let set = steps.into_iter().filter(|(_, is_set)| *is_set && !settings.backup_to.is_empty());
-        set.map(|(step, _)| step).collect()
+        let enabled =
+            steps.into_iter().filter(|(_, is_set)| *is_set && !settings.backup_to.is_empty());
+        enabled.map(|(step, _)| step).collect()
     }
 }
 
@@ -79,11 +80,12 @@ pub(super) struct Run {
     pub failed: bool,
 }
 
-/// The last runs by the names of their steps.
+/// The last run of each step, by step name.
 pub(super) type Runs = BTreeMap<String, Run>;
 
-/// Returns when a step is due at this node, if ever. A step that has never run is due at once, so
-/// that wrong settings show when they are made. Times that pass during a run are skipped.
+/// Returns when a step is due on this node, if ever. A step that has never run is due immediately,
+/// so that misconfiguration shows up right away. Scheduled times that pass during a run are
+/// skipped.
 fn due_ms(step: Step, runs: &Runs, settings: &Settings) -> Option<u64> {
     let backup = runs.get(Step::Create.name());
     let Some(last) = runs.get(step.name()) else {
@@ -108,8 +110,8 @@ fn due_ms(step: Step, runs: &Runs, settings: &Settings) -> Option<u64> {
     due.map(|due| due.saturating_add(if has_failed_here { HEAD_START_MS } else { 0 }))
 }
 
-/// Checks that the settings for backups fit together.
-pub(crate) fn validate(settings: &Settings) -> Outcome {
+/// Checks that the backup settings are consistent.
+pub(crate) fn validate(settings: &Settings) -> CliResult {
     let has_key = !settings.backup_key_file.as_os_str().is_empty();
     let has_schedule = settings.backup_schedule.value().is_some();
     let has_other =
@@ -140,7 +142,7 @@ pub(crate) fn start(
     handle: &MemberHandle,
     listening: &[ListenConfig],
     in_process: InProcess,
-) -> Outcome {
+) -> CliResult {
     if settings.backup_to.is_empty() {
         return Ok(());
     }
@@ -150,7 +152,8 @@ pub(crate) fn start(
         settings: settings.clone(),
         handle: handle.clone(),
         access: Access::default().with_inside(move || in_process.connect()),
-        program: std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?,
+        program: std::env::current_exe()
+            .map_err(|e| format!("cannot find the current executable: {e}"))?,
         endpoint: own_address(settings, listener),
     };
     tokio::spawn(async move {
@@ -168,12 +171,12 @@ pub(crate) fn start(
 }
 
 impl Scheduler {
-    async fn run_due_step(&self) -> Outcome {
+    async fn run_due_step(&self) -> CliResult {
         let stored = read_key(&self.handle, RUNS_KEY).unwrap_or_default();
         let mut runs: Runs = serde_json::from_slice(&stored.value).unwrap_or_default();
         let is_due =
             |step: &Step| due_ms(*step, &runs, &self.settings).is_some_and(|due| due <= now_ms());
-        let Some(step) = Step::configured(&self.settings).into_iter().find(is_due) else {
+        let Some(step) = Step::configured_steps(&self.settings).into_iter().find(is_due) else {
             return Ok(());
         };
         if self.handle.leader().is_none() || read_key(&self.handle, RUNNING_KEY).is_some() {
@@ -200,11 +203,11 @@ impl Scheduler {
     async fn run(&self, step: Step) -> Run {
         let (name, began_ms) = (step.name(), now_ms());
         tracing::info!(step = name, "running a scheduled backup step");
-        let done = self.execute(step).await;
+        let result = self.execute(step).await;
         self.remove_verify_dir().await;
         let ended_ms = now_ms();
         let took_ms = ended_ms.saturating_sub(began_ms);
-        match &done {
+        match &result {
             Ok(output) => {
                 tracing::info!(step = name, took_ms, output, "a scheduled backup step succeeded");
             }
@@ -212,7 +215,7 @@ impl Scheduler {
                 tracing::error!(step = name, took_ms, error, "a scheduled backup step failed");
             }
         }
-        Run { node: self.settings.name.clone(), began_ms, ended_ms, failed: done.is_err() }
+        Run { node: self.settings.name.clone(), began_ms, ended_ms, failed: result.is_err() }
     }
 
     fn command(&self, step: Step) -> Command {
@@ -238,7 +241,7 @@ impl Scheduler {
     }
 
     /// Runs a step's command, and returns what it printed.
-    async fn execute(&self, step: Step) -> Outcome<String> {
+    async fn execute(&self, step: Step) -> CliResult<String> {
         let mut command = self.command(step);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let child = command.kill_on_drop(true).spawn();
@@ -275,9 +278,9 @@ mod tests {
             name: "a".into(),
             backup_to: "/backups".into(),
             backup_key_file: "key".into(),
-            backup_schedule: "0 3 * * *".parse().expect("a schedule"),
-            backup_keep: "last=1".parse().expect("a rule"),
-            backup_verify_schedule: "0 5 * * *".parse().expect("a schedule"),
+            backup_schedule: "0 3 * * *".parse().unwrap(),
+            backup_keep: "last=1".parse().unwrap(),
+            backup_verify_schedule: "0 5 * * *".parse().unwrap(),
             ..Settings::default()
         }
     }

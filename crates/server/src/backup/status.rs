@@ -47,7 +47,8 @@ fn read_record<T: DeserializeOwned>(handle: &MemberHandle, key: &'static str) ->
 pub(crate) struct BackupStatus {
     handle: MemberHandle,
     max_age_s: u64,
-    /// The steps that this node runs. The records of others may be left from an earlier schedule.
+    /// The steps that this node runs. Records of other steps may be left over from an earlier
+    /// schedule.
     steps: Vec<Step>,
     /// When this member was created, in Unix ms. A new cluster is not expected to have a backup.
     created_ms: u64,
@@ -61,7 +62,7 @@ impl BackupStatus {
         BackupStatus {
             handle: handle.clone(),
             max_age_s: settings.backup_max_age_s,
-            steps: Step::configured(settings),
+            steps: Step::configured_steps(settings),
             created_ms: created.map_or_else(now_ms, |since| since.as_millis() as u64),
         }
     }

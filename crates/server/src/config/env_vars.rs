@@ -49,12 +49,12 @@ fn unknown(
 /// `SYNOD_SERVICE_HOST`, `SYNOD_SERVICE_PORT_HTTP`, `SYNOD_PORT`, `SYNOD_PORT_2379_TCP_ADDR`.
 fn is_kubernetes_variable(name: &str) -> bool {
     let segments: Vec<&str> = name.split('_').skip(1).collect();
-    let number = |word: &str| word.parse::<u16>().is_ok();
-    let protocol = |word: &str| ["TCP", "UDP", "SCTP"].contains(&word);
-    (0..segments.len()).any(|at| match &segments[at..] {
+    let is_port = |word: &str| word.parse::<u16>().is_ok();
+    let is_protocol = |word: &str| ["TCP", "UDP", "SCTP"].contains(&word);
+    (0..segments.len()).any(|start| match &segments[start..] {
         ["SERVICE", "HOST"] | ["SERVICE", "PORT", ..] | ["PORT"] => true,
-        ["PORT", port, kind] => number(port) && protocol(kind),
-        ["PORT", port, kind, "PROTO" | "PORT" | "ADDR"] => number(port) && protocol(kind),
+        ["PORT", port, kind] => is_port(port) && is_protocol(kind),
+        ["PORT", port, kind, "PROTO" | "PORT" | "ADDR"] => is_port(port) && is_protocol(kind),
         _ => false,
     })
 }
@@ -71,8 +71,9 @@ mod tests {
         let commands = Command::new("synod")
             .subcommand(ServerArgs::augment_args(Command::new("server")))
             .subcommand(WorkerArgs::augment_args(Command::new("worker")));
-        let given = ["SYNOD_NAME", "SYNOD_CONFIG", "SYNOD_ENDPOINTS", "SYNOD_TOKEN", "SYNOD_NMAE"];
-        let names = given.into_iter().chain(["PATH", "ETCD_X"]).map(str::to_owned);
+        let variables =
+            ["SYNOD_NAME", "SYNOD_CONFIG", "SYNOD_ENDPOINTS", "SYNOD_TOKEN", "SYNOD_NMAE"];
+        let names = variables.into_iter().chain(["PATH", "ETCD_X"]).map(str::to_owned);
         let found: Vec<_> =
             unknown("SYNOD_", &known_variables(&commands), names).into_iter().collect();
         assert_eq!(found, ["SYNOD_NMAE"]);
@@ -80,7 +81,7 @@ mod tests {
 
     #[test]
     fn kubernetes_service_variables_are_recognized() {
-        let theirs = [
+        let kubernetes_vars = [
             "SYNOD_SERVICE_HOST",
             "SYNOD_SERVICE_PORT",
             "SYNOD_SERVICE_PORT_CLIENT",
@@ -89,8 +90,8 @@ mod tests {
             "SYNOD_PORT_2379_TCP_ADDR",
             "SYNOD_NODES_PORT_7070_TCP_PROTO",
         ];
-        assert!(theirs.iter().all(|name| is_kubernetes_variable(name)));
-        let others = ["SYNOD_PORTS", "SYNOD_PORT_WEB", "SYNOD_HOST", "SYNOD_PORT_2379"];
-        assert!(!others.iter().any(|name| is_kubernetes_variable(name)));
+        assert!(kubernetes_vars.iter().all(|name| is_kubernetes_variable(name)));
+        let other_vars = ["SYNOD_PORTS", "SYNOD_PORT_WEB", "SYNOD_HOST", "SYNOD_PORT_2379"];
+        assert!(!other_vars.iter().any(|name| is_kubernetes_variable(name)));
     }
 }

@@ -1,6 +1,6 @@
 //! etcd's configuration file: YAML keyed by flag names, some of them nested in sections.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::etcd_command::find_flag;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -26,14 +26,14 @@ pub(crate) struct EtcdFile {
 
 impl EtcdFile {
     /// Reads and parses the file.
-    pub fn read(path: &Path) -> Outcome<EtcdFile> {
-        let wrong = |reason: String| format!("--config-file {}: {reason}", path.display());
-        let bytes = std::fs::read(path).map_err(|e| wrong(e.to_string()))?;
-        let text = decode_text(&bytes).map_err(|e| wrong(e.to_string()))?;
-        EtcdFile::parse(&text).map_err(wrong)
+    pub fn read(path: &Path) -> CliResult<EtcdFile> {
+        let file_error = |reason: String| format!("--config-file {}: {reason}", path.display());
+        let bytes = std::fs::read(path).map_err(|e| file_error(e.to_string()))?;
+        let text = decode_text(&bytes).map_err(|e| file_error(e.to_string()))?;
+        EtcdFile::parse(&text).map_err(file_error)
     }
 
-    fn parse(text: &str) -> Outcome<EtcdFile> {
+    fn parse(text: &str) -> CliResult<EtcdFile> {
         let entries: Option<BTreeMap<String, Value>> =
             synod_monitor_rules::yaml(text).map_err(|e| e.to_string())?;
         let mut file = EtcdFile::default();
@@ -51,7 +51,7 @@ impl EtcdFile {
                         }
                     }
                 }
-                (Some(_), _) => return Err(format!("{name} does not take nested keys")),
+                (Some(_), _) => return Err(format!("{name} does not accept nested keys")),
                 (None, _) if name == "discovery-config" => {
                     return Err(format!("{name}: not supported; use initial-cluster"));
                 }
@@ -68,7 +68,7 @@ impl EtcdFile {
     /// Records a flag's value. Returns `false` for an unknown flag.
     fn set_flag(&mut self, name: &str, value: &Value) -> bool {
         let Some((name, default, _)) = find_flag(name) else { return false };
-        let words = match value {
+        let flag_value = match value {
             Value::Null => return true,
             Value::String(text) if text.is_empty() => return true,
             Value::String(text) => text.clone(),
@@ -81,7 +81,7 @@ impl EtcdFile {
             Value::Number(number) if is_duration(default) => format!("{number}ns"),
             other => other.to_string(),
         };
-        self.flags.insert(*name, words);
+        self.flags.insert(*name, flag_value);
         true
     }
 }
@@ -103,22 +103,22 @@ mod tests {
             client-transport-security:\r\n\
             peer-transport-security:\r\n  cert-file: a.pem\r\n  client-cert-auth: true\r\n  \
             allowed-cn: [a, b]\r\nsocket-options: {reuse-address: true}\r\nlog-package-levels: x\r\n";
-        let file = EtcdFile::parse(text).expect("flags");
-        let of = |name: &str| file.flags.get(name).map(String::as_str);
+        let file = EtcdFile::parse(text).unwrap();
+        let flag = |name: &str| file.flags.get(name).map(String::as_str);
         assert_eq!(
-            (of("name"), of("data-dir"), of("snapshot-count")),
+            (flag("name"), flag("data-dir"), flag("snapshot-count")),
             (Some("n1"), None, Some("10000"))
         );
         assert_eq!(
-            (of("peer-cert-file"), of("peer-client-cert-auth")),
+            (flag("peer-cert-file"), flag("peer-client-cert-auth")),
             (Some("a.pem"), Some("true"))
         );
         assert_eq!(
-            (of("peer-cert-allowed-cn"), of("socket-reuse-address")),
+            (flag("peer-cert-allowed-cn"), flag("socket-reuse-address")),
             (Some("a,b"), Some("true"))
         );
         assert_eq!(
-            (of("log-outputs"), of("corrupt-check-time")),
+            (flag("log-outputs"), flag("corrupt-check-time")),
             (Some("stderr"), Some("60000000000ns"))
         );
         assert_eq!(file.unknown, ["log-package-levels"]);
@@ -130,13 +130,13 @@ mod tests {
         for (text, wanted) in [
             ("client-transport-security: {client-cert-outh: true}", "unknown key client-cert-outh"),
             ("client-transport-security: {allowed-cn: [a]}", "unknown key allowed-cn"),
-            ("peer-transport-security: yes", "does not take nested keys"),
+            ("peer-transport-security: yes", "does not accept nested keys"),
             ("discovery-config: {endpoints: [a]}", "use initial-cluster"),
             ("- x", "expected a mapping"),
             ("name: [", "invalid YAML"),
         ] {
-            let why = EtcdFile::parse(text).expect_err(text);
-            assert!(why.contains(wanted), "{text}: {why}");
+            let error = EtcdFile::parse(text).expect_err(text);
+            assert!(error.contains(wanted), "{text}: {error}");
         }
     }
 }

@@ -16,7 +16,7 @@ use FlagHandling::{Applied, Ignored, Rejected};
 const NO_V2: &str = "the v2 API and its proxy are not supported";
 const OWN_STORE: &str = "Synod has a different storage engine";
 const DISCOVERY: &str = "discovery services are not supported";
-const ONE_JOURNAL: &str = "the journal is truncated automatically";
+const AUTO_TRUNCATED: &str = "the journal is truncated automatically";
 const LOGS: &str = "logs go to standard error";
 const HEALTH: &str = "health is checked on request";
 
@@ -25,14 +25,14 @@ pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     ("name", "default", Applied("name")),
     ("data-dir", "NAME.etcd", Applied("data-dir")),
     ("wal-dir", "", Ignored("the journal is in the data directory")),
-    ("snapshot-count", "100000", Ignored(ONE_JOURNAL)),
+    ("snapshot-count", "100000", Ignored(AUTO_TRUNCATED)),
     ("heartbeat-interval", "100", Applied("heartbeat-ms")),
     ("election-timeout", "1000", Applied("election-ms")),
     ("initial-election-tick-advance", "true", Ignored("elections do not wait for ticks")),
     ("listen-peer-urls", "http://localhost:2380", Applied("listen-peer-urls")),
     ("listen-client-urls", "http://localhost:2379", Applied("listen-client-urls")),
     ("max-snapshots", "5", Ignored(OWN_STORE)),
-    ("max-wals", "5", Ignored(ONE_JOURNAL)),
+    ("max-wals", "5", Ignored(AUTO_TRUNCATED)),
     ("quota-backend-bytes", "0", Applied("quota-bytes")),
     ("backend-bbolt-freelist-type", "map", Ignored(OWN_STORE)),
     ("backend-batch-interval", "", Ignored(OWN_STORE)),
@@ -40,7 +40,7 @@ pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     ("max-txn-ops", "128", Applied("max-txn-ops")),
     ("max-request-bytes", "1572864", Applied("max-request-bytes")),
     ("max-concurrent-streams", "4294967295", Applied("max-concurrent-streams")),
-    ("grpc-keepalive-min-time", "5s", Ignored("clients may ping as often as they like")),
+    ("grpc-keepalive-min-time", "5s", Ignored("client pings are not rate-limited")),
     ("grpc-keepalive-interval", "2h", Ignored("the server pings every 30 s")),
     ("grpc-keepalive-timeout", "20s", Ignored("the timeout is fixed at 20 s")),
     ("socket-reuse-port", "false", Rejected("two servers on one port would split the clients")),
@@ -95,7 +95,7 @@ pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     ("auth-token", "simple", Applied("auth-token")),
     ("bcrypt-cost", "10", Applied("bcrypt-cost")),
     ("auth-token-ttl", "300", Applied("auth-token-ttl-s")),
-    ("enable-pprof", "false", Ignored("there are no profiling pages")),
+    ("enable-pprof", "false", Ignored("profiling endpoints are not supported")),
     ("metrics", "basic", Ignored("all metrics are always exported")),
     ("listen-metrics-urls", "", Applied("listen-metrics-urls")),
     ("logger", "zap", Ignored(LOGS)),

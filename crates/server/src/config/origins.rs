@@ -1,4 +1,4 @@
-//! Adds to an error where the settings that it is about were written.
+//! Annotates an error with the source of each setting that it mentions.
 
 use crate::settings::PartialSettings;
 use std::path::Path;
@@ -11,7 +11,8 @@ struct Sources<'a> {
     file: Option<(&'a Path, String)>,
 }
 
-/// Appends the variable or line of each setting that `error` names, or whose file it names.
+/// Appends the environment variable or config file line of each setting that `error` mentions, by
+/// name or by file path.
 pub(crate) fn annotate(error: String, file: Option<&Path>) -> String {
     let arguments = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
     let file = file.and_then(|path| Some((path, std::fs::read_to_string(path).ok()?)));
@@ -20,12 +21,13 @@ pub(crate) fn annotate(error: String, file: Option<&Path>) -> String {
 
 impl Sources<'_> {
     fn annotate(&self, mut error: String) -> String {
-        let is_part = |c: char| c.is_alphanumeric() || "-_./".contains(c);
-        let words: Vec<String> = error.split(|c| !is_part(c)).map(str::to_owned).collect();
+        let is_word_char = |c: char| c.is_alphanumeric() || "-_./".contains(c);
+        let words: Vec<String> = error.split(|c| !is_word_char(c)).map(str::to_owned).collect();
         for variable in PartialSettings::VARIABLES {
             let name = variable.trim_start_matches("SYNOD_").to_ascii_lowercase().replace('_', "-");
             let Some((origin, value)) = self.origin(&name, variable) else { continue };
-            // A name of one word may be just a word of the sentence.
+            // A one-word name could be an ordinary word of the message, so it counts only as the
+            // first word.
             let candidates = if name.contains('-') { &words[..] } else { &words[..1] };
             let is_file = name.ends_with("-file") || name.ends_with("-config");
             if candidates.contains(&name) || is_file && words.contains(&value) {
@@ -59,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_name_the_source_that_takes_effect() {
+    fn errors_name_the_effective_source() {
         let text =
             "name = \"n\"\nelection-ms = 1\nheartbeat-ms = 1\nkey-file = \"/a/n.key\" # mine\n";
         let sources = Sources {

@@ -1,14 +1,14 @@
-//! Does everything that a start does with the settings, short of opening the data and the ports.
+//! Processes the settings as at startup, without opening the data directory or any port.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::security::{certificates, sealing};
 use crate::settings::{Settings, parse_initial_cluster};
 use crate::{log_filter, monitor, zookeeper};
 use std::path::Path;
 use synod_kv_runtime::ClusterState;
 
-/// Fails if a node would refuse to start with these settings. Changes no file of the node.
-pub(crate) fn check(settings: &Settings) -> Outcome {
+/// Fails if a node would refuse to start with these settings. Does not modify the node's files.
+pub(crate) fn check(settings: &Settings) -> CliResult {
     log_filter::parse(&settings.log_level)?;
     super::bootstrap::check(settings)?;
     let cluster = parse_initial_cluster(&settings.initial_cluster)?;
@@ -18,7 +18,7 @@ pub(crate) fn check(settings: &Settings) -> Outcome {
         return Err(format!("name is {:?}, but initial-cluster has no such member", settings.name));
     }
     let scratch = tempfile::tempdir().map_err(|e| format!("cannot create a directory: {e}"))?;
-    let settings = writing_to(scratch.path(), settings);
+    let settings = redirect_writes(scratch.path(), settings);
     // Loading TLS files spawns tasks, which never get to run.
     let runtime = tokio::runtime::Builder::new_current_thread().build();
     let runtime = runtime.map_err(|e| format!("cannot start a runtime: {e}"))?;
@@ -35,12 +35,12 @@ pub(crate) fn check(settings: &Settings) -> Outcome {
     monitor::check(&settings)
 }
 
-/// Returns settings under which the files that a node creates for itself go to `scratch`.
-fn writing_to(scratch: &Path, settings: &Settings) -> Settings {
+/// Returns a copy of the settings that redirects the files a node generates to `scratch`.
+fn redirect_writes(scratch: &Path, settings: &Settings) -> Settings {
     let mut copy = settings.clone();
-    let mut moves = vec![(settings.data_dir.join("tls"), scratch.join("tls"))];
+    let mut redirects = vec![(settings.data_dir.join("tls"), scratch.join("tls"))];
     if certificates::creates_cluster_file(settings) {
-        moves.push((settings.cluster_file.clone(), scratch.join("cluster.pem")));
+        redirects.push((settings.cluster_file.clone(), scratch.join("cluster.pem")));
     }
     for path in [
         &mut copy.cluster_file,
@@ -51,7 +51,8 @@ fn writing_to(scratch: &Path, settings: &Settings) -> Settings {
         &mut copy.peer_key_file,
         &mut copy.peer_trusted_ca_file,
     ] {
-        for (from, to) in moves.iter().filter(|_| certificates::creates_certificates(settings)) {
+        for (from, to) in redirects.iter().filter(|_| certificates::creates_certificates(settings))
+        {
             if let Ok(rest) = path.strip_prefix(from) {
                 *path = to.iter().chain(rest).collect();
             }

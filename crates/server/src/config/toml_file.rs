@@ -1,45 +1,46 @@
 //! Parses user-written TOML files, with readable error messages.
 
-use crate::Outcome;
+use crate::CliResult;
 use serde::de::DeserializeOwned;
 use std::path::Path;
 use synod_base::{decode_text, explain_serde_error};
 
 /// Reads and parses a TOML file.
-pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Outcome<T> {
-    let at = path.display();
-    let bytes = std::fs::read(path).map_err(|e| format!("cannot read {at}: {e}"))?;
-    let text = decode_text(&bytes).map_err(|e| format!("{at}: {e}"))?;
-    parse(&text).map_err(|reason| format!("{at}: {reason}"))
+pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> CliResult<T> {
+    let path_text = path.display();
+    let bytes = std::fs::read(path).map_err(|e| format!("cannot read {path_text}: {e}"))?;
+    let text = decode_text(&bytes).map_err(|e| format!("{path_text}: {e}"))?;
+    parse(&text).map_err(|reason| format!("{path_text}: {reason}"))
 }
 
 /// Parses TOML text. Errors give the line and column.
-pub fn parse<T: DeserializeOwned>(text: &str) -> Outcome<T> {
+pub fn parse<T: DeserializeOwned>(text: &str) -> CliResult<T> {
     toml::from_str(text).map_err(|e| {
         let start = e.span().map_or(0, |span| span.start);
         let (before, rest) = text.split_at_checked(start).unwrap_or_default();
         let (number, line) = (before.matches('\n').count(), before.rsplit('\n').next());
         let line = line.unwrap_or_default();
-        let hidden = text
+        let mistake_hint = text
             .lines()
             .nth(number)
             .and_then(synod_monitor_rules::hidden_mistake)
             .map(str::to_owned);
-        let reason = hidden.or_else(|| explain_serde_error(e.message())).unwrap_or_else(|| {
-            if e.message().starts_with("duplicate key") {
-                "this key is set twice".into()
-            } else if e.message().contains("escape") {
-                r"a backslash starts an escape in double quotes: write \\, or use single quotes"
-                    .into()
-            } else if toml::from_str::<toml::Table>(text).is_ok() {
-                // The TOML is valid, so use the message of the type that rejected it.
-                e.message().to_owned()
-            } else if line.contains('=') && rest.starts_with(char::is_alphabetic) {
-                "a string needs quotes around it".into()
-            } else {
-                "invalid TOML: expected NAME = VALUE, with quotes around strings".into()
-            }
-        });
+        let reason =
+            mistake_hint.or_else(|| explain_serde_error(e.message())).unwrap_or_else(|| {
+                if e.message().starts_with("duplicate key") {
+                    "this key is set twice".into()
+                } else if e.message().contains("escape") {
+                    r"a backslash starts an escape in double quotes: write \\, or use single quotes"
+                        .into()
+                } else if toml::from_str::<toml::Table>(text).is_ok() {
+                    // The TOML is valid, so use the message of the type that rejected it.
+                    e.message().to_owned()
+                } else if line.contains('=') && rest.starts_with(char::is_alphabetic) {
+                    "a string needs quotes around it".into()
+                } else {
+                    "invalid TOML: expected NAME = VALUE, with quotes around strings".into()
+                }
+            });
         format!("line {} column {}: {reason}", number + 1, line.chars().count() + 1)
     })
 }
@@ -63,25 +64,25 @@ mod tests {
             ("name = \"n1", "invalid TOML"),
             ("name\u{a0}= \"n1\"", "a no-break space"),
         ] {
-            let why = parse::<PartialSettings>(text).err().expect(text);
-            assert!(why.contains(wanted), "{text}: {why}");
+            let error = parse::<PartialSettings>(text).err().expect(text);
+            assert!(error.contains(wanted), "{text}: {error}");
         }
     }
 
     #[test]
     fn file_with_bom_crlf_or_utf16_is_read() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("synod.toml");
         let text = "name = \"n1\"\r\nheartbeat-ms = 30";
         let utf16: Vec<u8> =
             [0xfeff].into_iter().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect();
         for bytes in [text.as_bytes().to_vec(), format!("\u{feff}{text}\r\n").into_bytes(), utf16] {
-            std::fs::write(&path, bytes).expect("written");
-            let read: PartialSettings = read(&path).expect("settings");
+            std::fs::write(&path, bytes).unwrap();
+            let read: PartialSettings = read(&path).unwrap();
             assert_eq!((read.name.as_deref(), read.heartbeat_ms), (Some("n1"), Some(30)));
         }
-        std::fs::write(&path, b"name = \"\xe4\"").expect("written");
-        let why = read::<PartialSettings>(&path).err().expect("another encoding");
-        assert!(why.contains("synod.toml: line 1 is not UTF-8"), "{why}");
+        std::fs::write(&path, b"name = \"\xe4\"").unwrap();
+        let error = read::<PartialSettings>(&path).err().expect("another encoding");
+        assert!(error.contains("synod.toml: line 1 is not UTF-8"), "{error}");
     }
 }

@@ -1,6 +1,6 @@
 //! Parses and checks the URL lists in settings.
 
-use crate::Outcome;
+use crate::CliResult;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ pub fn split_list(list: &str) -> Vec<String> {
 }
 
 /// Parses an initial cluster into names and URLs.
-pub fn parse_initial_cluster(list: &str) -> Outcome<Vec<(String, String)>> {
+pub fn parse_initial_cluster(list: &str) -> CliResult<Vec<(String, String)>> {
     let pair = |m: String| match m.split_once('=') {
         Some((name, url)) if url.contains("://") => Ok((name.to_owned(), url.to_owned())),
         _ => Err(format!("initial-cluster: {m:?} is not NAME=URL")),
@@ -35,14 +35,14 @@ pub(crate) fn socket_file(url: &str) -> Option<PathBuf> {
 }
 
 /// Resolves a list of URLs to listen addresses.
-pub fn resolve_urls(setting: &str, list: &str) -> Outcome<Vec<SocketAddr>> {
+pub fn resolve_urls(setting: &str, list: &str) -> CliResult<Vec<SocketAddr>> {
     let mut addresses = Vec::new();
     for url in split_list(list) {
-        let plain = url.strip_prefix("http://");
-        let Some(rest) = plain.or_else(|| url.strip_prefix("https://")) else {
+        let http_rest = url.strip_prefix("http://");
+        let Some(rest) = http_rest.or_else(|| url.strip_prefix("https://")) else {
             return Err(format!(
-                "{setting}: {url:?} is neither an http:// nor an https:// URL (only \
-                 listen-client-urls takes unix:// as well)"
+                "{setting}: {url:?} is neither an http:// nor an https:// \
+                 URL (only listen-client-urls also accepts unix://)"
             ));
         };
         let rest = rest.trim_end_matches('/');
@@ -71,9 +71,9 @@ pub(crate) fn without_loopback(list: &str) -> String {
         let found = resolve_urls("", url);
         found.is_ok_and(|found| !found.is_empty() && found.iter().all(|a| a.ip().is_loopback()))
     };
-    let others: Vec<&str> =
+    let external: Vec<&str> =
         urls.iter().filter(|url| !is_loopback(url)).map(String::as_str).collect();
-    if others.is_empty() { list.to_owned() } else { others.join(",") }
+    if external.is_empty() { list.to_owned() } else { external.join(",") }
 }
 
 /// Returns whether `url` appears to reach one of this node's listen addresses.
@@ -81,13 +81,13 @@ pub(crate) fn reaches_listener(url: &str, listening: &[SocketAddr]) -> bool {
     let port = url.trim_end_matches('/').rsplit_once(':').and_then(|(_, port)| port.parse().ok());
     let ips =
         resolve_urls("", url).map(|found| found.iter().map(SocketAddr::ip).collect::<Vec<_>>());
-    listening.iter().any(|own| {
+    listening.iter().any(|listener| {
         let same_host = match &ips {
             // The name may resolve only on other machines.
             Err(_) => true,
-            Ok(ips) => own.ip().is_unspecified() || ips.contains(&own.ip()),
+            Ok(ips) => listener.ip().is_unspecified() || ips.contains(&listener.ip()),
         };
-        port == Some(own.port()) && same_host
+        port == Some(listener.port()) && same_host
     })
 }
 
@@ -97,8 +97,8 @@ mod tests {
 
     #[test]
     fn ipv4_address_is_preferred_over_ipv6() {
-        let both = ["[::1]:2379", "127.0.0.1:2379"].map(|text| text.parse().expect("an address"));
-        assert_eq!(prefer_ipv4(both.into_iter()), Some(both[1]));
-        assert_eq!(prefer_ipv4([both[0]].into_iter()), Some(both[0]));
+        let addresses = ["[::1]:2379", "127.0.0.1:2379"].map(|text| text.parse().unwrap());
+        assert_eq!(prefer_ipv4(addresses.into_iter()), Some(addresses[1]));
+        assert_eq!(prefer_ipv4([addresses[0]].into_iter()), Some(addresses[0]));
     }
 }

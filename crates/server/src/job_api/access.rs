@@ -77,20 +77,20 @@ impl Permissions<'_> {
         check_access(self.users, self.principal, action, ResourcePolicy::Abstains).is_ok()
     }
 
-    fn has(&self, range: &KeyRange, permission: KeyPermission) -> bool {
+    fn has_permission(&self, range: &KeyRange, permission: KeyPermission) -> bool {
         self.allows(AuthAction::Keys(range, permission))
     }
 
     /// Returns whether the caller has a permission on an application's jobs.
     pub fn has_application(&self, application: &str, permission: KeyPermission) -> bool {
         application != DEFAULT_APPLICATION
-            && self.has(&single_key(jobs_key(application)), permission)
+            && self.has_permission(&single_key(jobs_key(application)), permission)
     }
 
     /// Returns whether the caller may route a host's requests to an application.
     pub fn has_host(&self, application: &str, host: &str) -> bool {
         self.has_application(application, KeyPermission::Write)
-            && self.has(&single_key(host_key(application, host)), KeyPermission::Write)
+            && self.has_permission(&single_key(host_key(application, host)), KeyPermission::Write)
     }
 
     /// Calls `work` with the applications that the caller may see. Fails if there are none.
@@ -98,13 +98,13 @@ impl Permissions<'_> {
         &self,
         work: impl FnOnce(Visibility<'_>) -> Result<T, JobError>,
     ) -> Result<T, JobError> {
-        if self.has(&prefix_range(JOBS.as_bytes()), KeyPermission::Read) {
+        if self.has_permission(&prefix_range(JOBS.as_bytes()), KeyPermission::Read) {
             return work(Visibility::All);
         }
         let placeholders = prefix_range(APPLICATIONS.as_bytes());
         if !self.allows(AuthAction::AnyKey(&placeholders, KeyPermission::Read)) {
             let reason = format!(
-                "the user has no role with an application, or with READ on the prefix {JOBS}"
+                "none of the user's roles grants access to an application, or READ on the prefix {JOBS}"
             );
             return Err(JobError::Denied(reason));
         }
@@ -113,19 +113,19 @@ impl Permissions<'_> {
         }))
     }
 
-    /// Returns whether the caller may write the key that a change is about.
-    pub fn writes_directly(&self, change: &JobChange) -> bool {
+    /// Returns whether the caller may write the key that a change affects.
+    pub fn may_write_directly(&self, change: &JobChange) -> bool {
         let key = match change {
             JobChange::RemoveVolume { volume, instance, .. } => {
                 format!("{JOBS}volume/{volume}/{instance}")
             }
             _ => format!("{JOB_RECORDS}{}", change.name()),
         };
-        self.has(&single_key(key), KeyPermission::Write)
+        self.has_permission(&single_key(key), KeyPermission::Write)
     }
 
-    /// Returns the application for which a name is set aside. Among the applications that roles
-    /// have, the longest match wins, so that `shop` cannot take the names of `shop-eu`.
+    /// Returns the application that a name is reserved for. Among the applications granted to
+    /// roles, the longest match wins, so that `shop` cannot take the names of `shop-eu`.
     pub fn owner_of_name(&self, name: &str) -> Option<String> {
         let grants = self.users.roles.values().flatten();
         let keys = grants.filter_map(|grant| std::str::from_utf8(&grant.range.key).ok());
@@ -136,24 +136,24 @@ impl Permissions<'_> {
         matching.max_by_key(|application| application.len()).map(str::to_owned)
     }
 
-    fn check_name(&self, application: &str, what: &str, name: &str) -> Result<(), JobError> {
+    fn check_name(&self, application: &str, kind: &str, name: &str) -> Result<(), JobError> {
         if !is_named_after(application, name) {
-            return deny(format!("{what} {name:?}: the name must start with \"{application}-\""));
+            return deny(format!("{kind} {name:?}: the name must start with \"{application}-\""));
         }
         if self.owner_of_name(name).is_some_and(|owner| owner.len() > application.len()) {
-            return deny(format!("{what} {name:?}: the name belongs to another application"));
+            return deny(format!("{kind} {name:?}: the name belongs to another application"));
         }
         Ok(())
     }
 
-    fn check_owner(&self, what: &str, name: &str, owner: &str) -> Result<(), JobError> {
+    fn check_owner(&self, kind: &str, name: &str, owner: &str) -> Result<(), JobError> {
         if self.has_application(owner, KeyPermission::Write) {
             return Ok(());
         }
-        deny(format!("none of the user's roles may change the application of {what} {name:?}"))
+        deny(format!("none of the user's roles may change the application of {kind} {name:?}"))
     }
 
-    /// Checks that a caller who is limited to applications may make a change. `view` holds
+    /// Checks that a caller who is limited to applications may make a change. `view` must cover
     /// [`scope_to_check`].
     pub fn check_change(&self, view: &JobSnapshot, change: &JobChange) -> Result<(), JobError> {
         let name = change.name();
@@ -207,8 +207,8 @@ impl Permissions<'_> {
         self.check_scheduling(job)?;
         self.check_inputs(job)?;
         let exists = |name: &String| view.volumes.keys().any(|(volume, _)| volume == name);
-        let mut new = job.volumes.iter().filter(|mount| !exists(&mount.name));
-        new.try_for_each(|mount| self.check_name(application, "volume", &mount.name))?;
+        let mut new_volumes = job.volumes.iter().filter(|mount| !exists(&mount.name));
+        new_volumes.try_for_each(|mount| self.check_name(application, "volume", &mount.name))?;
         view.check_volume_owners(job).map_err(JobError::Denied)
     }
 
@@ -218,23 +218,23 @@ impl Permissions<'_> {
             && (job.queue != default.queue || job.priority > default.priority)
         {
             return deny(format!(
-                "application {application:?} may use the queue {:?} up to priority {}, and its own \
-                 queue (--queue {application}) with any priority",
+                "application {application:?} may use only the queue {:?} up to \
+                 priority {}, or its own queue (--queue {application}) with any priority",
                 default.queue, default.priority
             ));
         }
-        // Any other program can read the worker's credentials and its neighbours' data.
+        // A program without isolation can read the worker's credentials and its neighbours' data.
         let unconfined = single_key(unconfined_key(application));
-        if job.isolation.is_none() && !self.has(&unconfined, KeyPermission::Write) {
+        if job.isolation.is_none() && !self.has_permission(&unconfined, KeyPermission::Write) {
             return deny(format!(
-                "application {application:?} may run only isolated containers: use --image, or ask \
-                 for `synod role grant-application --unconfined`"
+                "application {application:?} may run only isolated containers: use --image, \
+                 or ask an administrator to run `synod role grant-application --unconfined`"
             ));
         }
         // On a shared network, a service can call other applications and answer to their names.
         for network in job.isolation.iter().flat_map(|isolation| &isolation.networks) {
             let key = single_key(network_key(application, &network.name));
-            if network.shared && !self.has(&key, KeyPermission::Write) {
+            if network.shared && !self.has_permission(&key, KeyPermission::Write) {
                 return deny(format!(
                     "the shared network {0:?} needs `synod role grant-application --network {0}`",
                     network.name
@@ -247,29 +247,31 @@ impl Permissions<'_> {
     /// Returns whether the caller may read the registry's bucket, and so every image.
     pub fn reads_all_images(&self) -> bool {
         let bucket = format!("synod/s3/{}/", synod_s3::IMAGES);
-        self.has(&prefix_range(bucket.as_bytes()), KeyPermission::Read)
+        self.has_permission(&prefix_range(bucket.as_bytes()), KeyPermission::Read)
     }
 
     /// Returns whether the caller may read an image repository.
-    pub fn reads_repository(&self, name: &str) -> bool {
-        self.has(&prefix_range(image_prefix(name).as_bytes()), KeyPermission::Read)
+    pub fn may_read_repository(&self, name: &str) -> bool {
+        self.has_permission(&prefix_range(image_prefix(name).as_bytes()), KeyPermission::Read)
     }
 
     /// Checks that the caller may read the repository that an image names.
     pub fn check_image(&self, name: &str) -> Result<(), JobError> {
         let reference: ImageReference = name.parse().map_err(JobError::Invalid)?;
-        if self.reads_repository(&reference.name) {
+        if self.may_read_repository(&reference.name) {
             return Ok(());
         }
         deny(format!("image {name:?} needs READ on the prefix {}", image_prefix(&reference.name)))
     }
 
-    /// Checks that the caller may read what the worker reads for the job.
+    /// Checks that the caller may read the files and the image that the worker reads for the job.
     fn check_inputs(&self, job: &Job) -> Result<(), JobError> {
         let mounted = job.isolation.iter().flat_map(|isolation| isolation.container.files());
         for file in job.env_from.values().chain(mounted) {
             let path = file.parse::<FilePath>().ok();
-            if !path.is_some_and(|path| self.has(&key_of_file(&path), KeyPermission::Read)) {
+            if !path
+                .is_some_and(|path| self.has_permission(&key_of_file(&path), KeyPermission::Read))
+            {
                 return deny(format!("none of the user's roles may read the file {file:?}"));
             }
         }
@@ -278,7 +280,7 @@ impl Permissions<'_> {
 }
 
 /// Checks that the caller has a permission on a job: READ to see it and its output, and WRITE to
-/// control it. With a run's fencing token, the run must also be this job's, and not that of an
+/// control it. If a run's fencing token is given, the run must belong to this job, not to an
 /// earlier job of the same name.
 pub(crate) fn check_job_access(
     keyspace: &Keyspace,
@@ -292,7 +294,7 @@ pub(crate) fn check_job_access(
     if permissions.allows(AuthAction::Call(RequiredAccess::Api(JOBS, permission))) {
         return Ok(());
     }
-    let replica = super::replica::Replica::of(keyspace);
+    let replica = super::replica::Replica::from_keyspace(keyspace);
     let view = replica.view(&Scope::Job(name.into()), Visibility::All).unwrap_or_default();
     let is_allowed = view.jobs.get(name).is_some_and(|stored| {
         permissions.has_application(stored.record.job.application_name(), permission)
@@ -319,6 +321,6 @@ pub(crate) fn check_run_access(
 
 /// Writes a refusal to the audit log.
 pub(super) fn log_denied(caller: &Caller, method: &str, name: &str) {
-    let (who, address) = (&caller.identity, Some(caller.address.ip()));
-    audit::log_rejected(who, address, method, name.as_bytes(), "PermissionDenied");
+    let (identity, address) = (&caller.identity, Some(caller.address.ip()));
+    audit::log_rejected(identity, address, method, name.as_bytes(), "PermissionDenied");
 }

@@ -1,4 +1,4 @@
-//! Checks the digests in a spec of a caller who may read only some image repositories.
+//! Checks the digests in a job spec when the caller may read only some image repositories.
 //!
 //! A worker fetches whatever a digest names, with its own permission on the whole registry. So the
 //! content must be in a repository that the caller may read, or in use by the same application.
@@ -11,7 +11,7 @@ use synod_jobs::{Digest, ImageReference, Job, JobError, Registry, Scope};
 /// Content that a spec names by its digest.
 #[derive(PartialEq, Eq)]
 struct Pinned {
-    /// The repository that the spec claims it from.
+    /// The repository that the spec says it is in.
     repository: String,
     digest: Digest,
     /// Whether it is an image. Otherwise it is the archive of a mount.
@@ -33,8 +33,8 @@ fn pinned_by(job: &Job) -> Vec<Pinned> {
 }
 
 impl JobApi {
-    /// Checks that the caller may read all that a valid spec names by a digest. The error is the
-    /// same for content that does not exist.
+    /// Checks that the caller may read everything that a valid spec references by digest. Content
+    /// that does not exist gives the same error.
     pub(super) async fn check_digests(&self, job: &Job, caller: &Caller) -> Result<(), JobError> {
         let users = self.keyspace.users();
         let permissions = Permissions { users: &users, principal: &caller.identity };
@@ -68,7 +68,7 @@ impl JobApi {
         )))
     }
 
-    /// Removes the content that its repository has, if the caller may read that repository.
+    /// Removes each entry that exists in its repository, if the caller may read that repository.
     async fn remove_readable(
         &self,
         pinned: &mut Vec<Pinned>,
@@ -79,7 +79,7 @@ impl JobApi {
         let registry = registry.map_err(JobError::Invalid)?;
         for index in (0..pinned.len()).rev() {
             let Pinned { repository, digest, is_image } = &pinned[index];
-            if !permissions.reads_repository(repository) {
+            if !permissions.may_read_repository(repository) {
                 continue;
             }
             let repository = registry.repository(repository).map_err(JobError::Invalid)?;

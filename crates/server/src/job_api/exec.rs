@@ -32,7 +32,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 pub const EXEC_PATH: &str = "/synod/job/exec";
 /// Maximum size of a request's JSON, in bytes.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
-/// How long a used ticket is remembered. It exceeds a ticket's lifetime, also with clock skew.
+/// How long a used ticket is remembered. It exceeds a ticket's lifetime, even with clock skew.
 const USED_RETENTION: Duration = Duration::from_secs(600);
 
 /// Parses a request, and returns it with its job and task.
@@ -42,8 +42,8 @@ fn parse_request(json: &str) -> Result<(ExecRequest, String, u32), String> {
     }
     let request: ExecRequest =
         serde_json::from_str(json).map_err(|e| format!("invalid request: {e}"))?;
-    let (job, task) = parse_run(&request.run).ok_or("the run must be JOB.NUMBER.TOKEN")?;
-    // The run names a directory.
+    let (job, task) = parse_run(&request.run).ok_or("invalid run ID: expected JOB.NUMBER.TOKEN")?;
+    // The run ID is used as a directory name.
     validate_name("job", job)?;
     let job = job.to_owned();
     if request.command.is_empty() {
@@ -62,7 +62,7 @@ fn authorize(keyspace: &Keyspace, caller: &Caller, job: &str, run: &str) -> Resu
     if check_access(&users, principal, all_jobs, ResourcePolicy::Abstains).is_ok() {
         return Ok(());
     }
-    let view = Replica::of(keyspace).view(&Scope::Job(job.into()), Visibility::All);
+    let view = Replica::from_keyspace(keyspace).view(&Scope::Job(job.into()), Visibility::All);
     let record = view.ok().and_then(|mut view| view.jobs.remove(job)).map(|stored| stored.record);
     let checked = record.ok_or_else(|| "the job no longer exists".to_owned()).and_then(|record| {
         // The instance may still run an earlier version.
@@ -74,15 +74,16 @@ fn authorize(keyspace: &Keyspace, caller: &Caller, job: &str, run: &str) -> Resu
     });
     checked.map_err(|reason| {
         log_denied(caller, "JobExec", job);
-        let reason = format!("permission denied: the user could not deploy this job: {reason}");
+        let reason =
+            format!("permission denied: the user is not allowed to deploy this job: {reason}");
         Rejection(ErrorCode::PermissionDenied, reason)
     })
 }
 
 /// Audits a command and returns its ticket, which is empty in a cluster without users.
 fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Body> {
-    // A change to roles after this ends the ticket.
-    let signer = TicketSigner::of(keyspace).for_commands();
+    // A role change after this point invalidates the ticket.
+    let signer = TicketSigner::from_keyspace(keyspace).for_commands();
     let (request, job, task) = match parse_request(json) {
         Ok(parsed) => parsed,
         Err(reason) => return respond(StatusCode::BAD_REQUEST, "text/plain", reason + "\n"),
@@ -92,7 +93,7 @@ fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Body> {
     }
     let ticket = tickets::issue(&signer, json, now_ms());
     if ticket.is_none() && signer.has_users() {
-        let reason = "this node lacks the key to unseal the secrets\n";
+        let reason = "this node does not have the key to unseal the secrets\n";
         return respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", reason);
     }
     let (user, address) = (caller.identity.user().map(|user| &**user), caller.address.ip());
@@ -131,12 +132,12 @@ pub(crate) fn route_tickets(router: &mut Router, keyspace: &Keyspace) {
     let verifier = keyspace.clone();
     router.route(VERIFY_EXEC_PATH, permission, move |request: Request, _: Caller| {
         let (json, ticket) = (query_param(&request, "task"), query_param(&request, "ticket"));
-        let verdict = TicketSigner::of(&verifier).for_commands().verdict(&json, &ticket);
+        let verdict = TicketSigner::from_keyspace(&verifier).for_commands().verdict(&json, &ticket);
         std::future::ready(respond(StatusCode::OK, "text/plain", verdict))
     });
 }
 
-/// The tickets that have started a command. A ticket that was overheard must not start another.
+/// The tickets that have started a command. An intercepted ticket must not be replayed.
 #[derive(Default)]
 struct UsedTickets(Mutex<BTreeMap<String, Instant>>);
 
@@ -144,7 +145,7 @@ impl UsedTickets {
     /// Returns whether this is the first use. A cluster without users has no tickets.
     fn admit(&self, ticket: &str) -> bool {
         let mut used = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        used.retain(|_, at| at.elapsed() < USED_RETENTION);
+        used.retain(|_, used_at| used_at.elapsed() < USED_RETENTION);
         ticket.is_empty() || used.insert(ticket.to_owned(), Instant::now()).is_none()
     }
 }
@@ -153,7 +154,8 @@ impl UsedTickets {
 /// ticket instead.
 pub(crate) fn route(router: &mut Router, dir: PathBuf, keyspace: Option<Keyspace>) {
     let is_allowed = move |json: &str, ticket: &str| {
-        let signer = keyspace.as_ref().map(|keyspace| TicketSigner::of(keyspace).for_commands());
+        let signer =
+            keyspace.as_ref().map(|keyspace| TicketSigner::from_keyspace(keyspace).for_commands());
         signer.is_none_or(|signer| signer.verdict(json, ticket) != INVALID)
     };
     let used = Arc::new(UsedTickets::default());
@@ -199,7 +201,7 @@ pub(crate) fn route(router: &mut Router, dir: PathBuf, keyspace: Option<Keyspace
     });
 }
 
-/// Connects the two bodies to the shim, which takes the end of its input for a hangup.
+/// Connects the request and response bodies to the shim, which treats EOF on its input as a hangup.
 fn relay(request: Request, shim: tokio::net::UnixStream) -> Response<Body> {
     let (from_shim, mut to_shim) = shim.into_split();
     let mut input = request.into_body();
@@ -224,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_names_one_run_and_its_ticket_works_once() {
+    fn request_is_validated_and_ticket_is_single_use() {
         let json = |run: &str| format!(r#"{{"run":"{run}","command":["sh"]}}"#);
         assert!(
             parse_request(&json("a.b.2.9")).is_ok_and(|(_, job, task)| job == "a.b" && task == 2)

@@ -12,7 +12,7 @@ pub(crate) fn report(view: &JobSnapshot, now_ms: u64, find: &str, state: &str) -
         if !record.job.name.contains(find) {
             return false;
         }
-        let status = JobSnapshot::status_word(record, view.task_counts(record));
+        let status = JobSnapshot::status_name(record, view.task_counts(record));
         *states.entry(status).or_default() += 1;
         state.is_empty() || state == status
     });

@@ -35,11 +35,11 @@ pub const ARCHIVE_PATH: &str = "/synod/job/archive";
 const BUCKET: &str = "synod-logs";
 const CONTENT_TYPE: &str = "application/gzip";
 const DAY_MS: u64 = 86_400_000;
-/// Time between two rounds of deleting and merging.
+/// The interval between rounds of deleting and merging.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum merges in a round.
 const MERGES_MAX: usize = 50;
-/// Maximum searches at once, and maximum compressed bytes that one reads.
+/// The maximum number of concurrent searches, and of compressed bytes that each reads.
 const SEARCHES_MAX: usize = 2;
 const SEARCH_BYTES_MAX: u64 = 256 << 20;
 
@@ -121,7 +121,7 @@ impl Archive {
     }
 
     async fn handle(&self, request: Request, placed_after: i64) -> Result<Response<Body>, Refusal> {
-        let bad = |reason: String| (StatusCode::BAD_REQUEST, reason);
+        let bad_request = |reason: String| (StatusCode::BAD_REQUEST, reason);
         let job = query_param(&request, "job");
         let is_upload = request.method() == Method::POST;
         let filter = LogFilter::from_query(request.uri().query().unwrap_or_default());
@@ -129,19 +129,19 @@ impl Archive {
             Ok(segment) => segment,
             Err(reason) => return Ok(reason.into()),
         };
-        validate_name("job", &job).map_err(bad)?;
+        validate_name("job", &job).map_err(bad_request)?;
         let bucket = self.bucket()?;
         if !is_upload {
             let _permit = self.searches.acquire().await.map_err(unavailable)?;
-            let filter = LogFilter { placed_after, ..filter.map_err(bad)? };
+            let filter = LogFilter { placed_after, ..filter.map_err(bad_request)? };
             let page = search(&bucket, &job, filter).await.map_err(unavailable)?;
             let json = serde_json::to_vec(&page).map_err(unavailable)?;
             return Ok(respond(StatusCode::OK, "application/json", json));
         }
         if !segment.is_empty() {
             let copy = segment.clone();
-            let info = tokio::task::spawn_blocking(move || describe(job, &copy)).await;
-            let info = info.map_err(unavailable)?.map_err(bad)?;
+            let info = tokio::task::spawn_blocking(move || inspect_segment(job, &copy)).await;
+            let info = info.map_err(unavailable)?.map_err(bad_request)?;
             bucket.put(info.key(), segment, CONTENT_TYPE).await.map_err(unavailable)?;
         }
         Ok(respond(StatusCode::NO_CONTENT, "text/plain", Body::empty()))
@@ -185,12 +185,12 @@ impl LeaderJob for Archive {
     }
 }
 
-/// Checks an uploaded segment. Its key depends only on its content, so a retry overwrites it.
-fn describe(job: String, segment: &Bytes) -> Result<SegmentInfo, String> {
+/// Validates an uploaded segment. Its key depends only on its content, so a retry overwrites it.
+fn inspect_segment(job: String, segment: &Bytes) -> Result<SegmentInfo, String> {
     let (mut first_ms, mut last_ms, mut is_own) = (u64::MAX, 0, true);
     let read = read_segment(segment, |line| {
         (first_ms, last_ms) = (first_ms.min(line.time_ms), line.time_ms.max(last_ms));
-        is_own &= parse_run(&line.run).is_some_and(|(of, _)| of == job);
+        is_own &= parse_run(&line.run).is_some_and(|(run_job, _)| run_job == job);
     });
     read.map_err(|e| format!("invalid log segment: {e}"))?;
     if !is_own || first_ms > last_ms {
@@ -222,19 +222,19 @@ async fn merge(bucket: &SystemBucket, group: &[SegmentInfo]) -> io::Result<()> {
     Ok(())
 }
 
-/// Searches a job's segments, newest first, until no older line can get into the result.
+/// Searches a job's segments, newest first, until older lines can no longer affect the result.
 async fn search(bucket: &SystemBucket, job: &str, filter: LogFilter) -> io::Result<LogPage> {
     let mut pending = list(bucket, &format!("{job}/")).await?;
     let mut matches = Matches::new(&filter);
-    let mut read = std::collections::BTreeSet::new();
+    let mut visited = std::collections::BTreeSet::new();
     let (mut bytes, mut is_partial) = (0, false);
     pending.sort_by_key(|segment| segment.last_ms);
     while let Some(segment) = pending.pop() {
-        if !filter.overlaps(segment.first_ms, segment.last_ms) || !read.insert(segment.clone()) {
+        if !filter.overlaps(segment.first_ms, segment.last_ms) || !visited.insert(segment.clone()) {
             continue;
         }
         bytes += segment.bytes;
-        if !matches.has_room_at(segment.last_ms) {
+        if !matches.could_include(segment.last_ms) {
             break;
         } else if bytes > SEARCH_BYTES_MAX {
             is_partial = true;
@@ -246,7 +246,7 @@ async fn search(bucket: &SystemBucket, job: &str, filter: LogFilter) -> io::Resu
                 let found = tokio::task::spawn_blocking(move || search_segment(&data, &filter));
                 matches.merge(found.await?);
             }
-            // It was merged into a segment that the listing did not have.
+            // The segment was merged into one that was not in the listing.
             Err(e) if e.kind() == ErrorKind::NotFound => {
                 pending = list(bucket, &format!("{job}/")).await?;
                 pending.sort_by_key(|segment| segment.last_ms);

@@ -32,7 +32,8 @@ const BYTES_MAX: usize = 4 << 10;
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the settings for reading output: they trust the cluster's authority, and prove nothing.
+/// Returns the client settings for reading output. They trust the cluster's CA and present no
+/// credentials.
 pub(super) fn output_access(settings: &Settings) -> Access {
     let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
     let trusting = |file: &std::path::PathBuf| Access::default().with_tls(file, None).ok();
@@ -45,9 +46,9 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace, settings: &Setting
     let keyspace = keyspace.clone();
     let access = output_access(settings);
     router.route(LOGS_PATH, job_agent::permission, move |request: Request, caller: Caller| {
-        let (replica, access) = (Replica::of(&keyspace), access.clone());
+        let (replica, access) = (Replica::from_keyspace(&keyspace), access.clone());
         let job = requested_job(&request).unwrap_or_default();
-        let signer = tickets::TicketSigner::of(&keyspace);
+        let signer = tickets::TicketSigner::from_keyspace(&keyspace);
         let allowed = check_job_access(&keyspace, &caller, &job, None, KeyPermission::Read);
         let sources = move || {
             let view = replica.view(&Scope::Job(job.clone()), Visibility::All).ok()?;
@@ -61,12 +62,12 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace, settings: &Setting
                 return rejection.to_response();
             }
             let Ok(Some(sources)) = tokio::task::spawn_blocking(sources).await else {
-                return respond(StatusCode::NOT_FOUND, "text/plain", "there is no such job\n");
+                return respond(StatusCode::NOT_FOUND, "text/plain", "job not found\n");
             };
-            let outputs = sources.iter().map(|(task, (at, run))| {
+            let outputs = sources.iter().map(|(task, (address, run))| {
                 let ticket = tickets::issue(&signer, run, now_ms()).unwrap_or_default();
                 let run: String = form_urlencoded::byte_serialize(run.as_bytes()).collect();
-                task_logs(&access, *task, at, format!("task={run}&ticket={ticket}"))
+                task_logs(&access, *task, address, format!("task={run}&ticket={ticket}"))
             });
             let outputs = Value::Array(join_all(outputs).await).to_string();
             respond(StatusCode::OK, "application/json", outputs)
@@ -74,14 +75,15 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace, settings: &Setting
     });
 }
 
-async fn task_logs(access: &Access, task: u32, at: &str, query: String) -> Value {
-    let last = |stream| tokio::time::timeout(FETCH_TIMEOUT, fetch_tail(access, at, &query, stream));
-    match tokio::join!(last(OutputStream::Stdout), last(OutputStream::Stderr)) {
+async fn task_logs(access: &Access, task: u32, address: &str, query: String) -> Value {
+    let tail =
+        |stream| tokio::time::timeout(FETCH_TIMEOUT, fetch_tail(access, address, &query, stream));
+    match tokio::join!(tail(OutputStream::Stdout), tail(OutputStream::Stderr)) {
         (Ok(Some(stdout)), Ok(Some(stderr))) => {
             json!({"task": task, "stdout": stdout, "stderr": stderr})
         }
         _ => {
-            let node = address_of(at);
+            let node = address_of(address);
             json!({"task": task, "error": format!("{node} did not return the output; try `synod job logs`")})
         }
     }
@@ -89,32 +91,32 @@ async fn task_logs(access: &Access, task: u32, at: &str, query: String) -> Value
 
 async fn fetch_tail(
     access: &Access,
-    at: &str,
+    address: &str,
     query: &str,
     stream: OutputStream,
 ) -> Option<String> {
     let query = format!("{query}&stream={}&last={BYTES_MAX}", stream.name());
-    let (_, bytes) = fetch_output(access, at, &query, RESPONSE_BYTES_MAX).await?;
-    let last = &bytes[bytes.len().saturating_sub(BYTES_MAX)..];
-    Some(String::from_utf8_lossy(last).into_owned())
+    let (_, bytes) = fetch_output(access, address, &query, RESPONSE_BYTES_MAX).await?;
+    let tail = &bytes[bytes.len().saturating_sub(BYTES_MAX)..];
+    Some(String::from_utf8_lossy(tail).into_owned())
 }
 
 /// Fetches a part of a run's output, and returns it with its offset.
 pub(super) async fn fetch_output(
     access: &Access,
-    at: &str,
+    address: &str,
     query: &str,
     bytes_max: u64,
 ) -> Option<(u64, Vec<u8>)> {
     let path = format!("{OUTPUT_PATH}?{query}");
     // In a cluster without tickets, a worker's address contains its key.
     let auth_header = access
-        .header_at(at)
+        .header_at(address)
         .map_or(String::new(), |auth_header| format!("Authorization: {auth_header}\r\n"));
-    let (from, to) = tokio::io::split(access.dial(at, "http/1.1").await.ok()?);
+    let (from, to) = tokio::io::split(access.dial(address, "http/1.1").await.ok()?);
     let bounded = tokio::io::join(from.take(bytes_max), to);
     let (status, head, bytes) =
-        read_page(bounded, address_of(at), &path, &auth_header).await.ok()?;
+        read_page(bounded, address_of(address), &path, &auth_header).await.ok()?;
     let offset = head.lines().find_map(|line| line.strip_prefix(OFFSET_HEADER)?.strip_prefix(':'));
     Some((offset.filter(|_| status == 200)?.trim().parse().ok()?, bytes))
 }

@@ -1,4 +1,4 @@
-//! The job API's methods that read.
+//! The job API's read methods.
 
 use super::logs::fetch_output;
 use super::service::JobApi;
@@ -13,8 +13,8 @@ use synod_jobs::api::{ReadEntry, ReadRequest, ReadResponse, WAIT_MS_MAX};
 use synod_jobs::{Entries, Job, JobError, JobSnapshot, PAGE_JOBS_MAX, Scope, Visibility, now_ms};
 use tokio::time::Instant;
 
-/// The least time between two looks at a scope while other keys change.
-const LOOK_INTERVAL: Duration = Duration::from_millis(25);
+/// The minimum interval between checks of a scope while other keys change.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// Limits on fetching a part of a task's output from its node.
 const OUTPUT_BYTES_MAX: u64 = 8 << 20;
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -78,8 +78,8 @@ impl JobApi {
             if current.await? != *seen {
                 return Ok(true);
             }
-            // A large scope is looked at less often.
-            tokio::time::sleep(LOOK_INTERVAL.max(started.elapsed())).await;
+            // A large scope is checked less often.
+            tokio::time::sleep(RECHECK_INTERVAL.max(started.elapsed())).await;
             let changed = tokio::time::timeout_at(deadline, changes.changed()).await;
             if !matches!(changed, Ok(Ok(()))) || Instant::now() >= deadline {
                 return Ok(false);
@@ -99,7 +99,7 @@ impl JobApi {
             permissions.with_visibility(|visibility| {
                 let entries = replica.select(&scope, visibility)?;
                 let obstacles = if explain && !has_changed {
-                    replica.obstacles(&JobSnapshot::from_entries(&entries), visibility)?
+                    replica.blocked_reasons(&JobSnapshot::from_entries(&entries), visibility)?
                 } else {
                     Default::default()
                 };
@@ -114,7 +114,7 @@ impl JobApi {
         read.await
     }
 
-    /// Returns a job's status. With a fingerprint, first waits until that is out of date.
+    /// Returns a job's status. If the request has a fingerprint, first waits for it to change.
     pub(super) async fn get(
         &self,
         request: GetRequest,
@@ -127,10 +127,10 @@ impl JobApi {
             permissions.with_visibility(|visibility| {
                 let entries = replica.select(&scope, visibility)?;
                 let mut view = JobSnapshot::from_entries(&entries);
-                view.obstacles = Some(if has_changed {
+                view.blocked_reasons = Some(if has_changed {
                     Default::default()
                 } else {
-                    replica.obstacles(&view, visibility)?
+                    replica.blocked_reasons(&view, visibility)?
                 });
                 let stored =
                     view.jobs.get(&name).ok_or_else(|| JobError::NotFound(name.clone()))?;
@@ -158,7 +158,7 @@ impl JobApi {
         let list = self.with_state(caller, move |replica, permissions| {
             permissions.with_visibility(|visibility| {
                 let mut view = replica.view(&scope, visibility)?;
-                view.obstacles = Some(replica.obstacles(&view, visibility)?);
+                view.blocked_reasons = Some(replica.blocked_reasons(&view, visibility)?);
                 let jobs: Vec<Value> =
                     view.jobs.values().map(|job| view.status_json(job, now_ms())).collect();
                 Ok(json!({ "jobs": jobs, "next": view.jobs.keys().nth(PAGE_JOBS_MAX - 1) }))
@@ -182,7 +182,7 @@ impl JobApi {
             Ok(view.output_location(&name, task))
         });
         let Some((address, run)) = location.await? else { return Ok(json!({ "run": null })) };
-        let ticket = tickets::issue(&TicketSigner::of(&self.keyspace), &run, now_ms());
+        let ticket = tickets::issue(&TicketSigner::from_keyspace(&self.keyspace), &run, now_ms());
         let (ticket, stream) =
             (ticket.unwrap_or_default(), if stderr { "stderr" } else { "stdout" });
         let encoded: String = form_urlencoded::byte_serialize(run.as_bytes()).collect();

@@ -1,8 +1,8 @@
 //! Serves the secret from which agents derive the keys of isolated containers' relays.
 //!
-//! It is derived from the secret that signs tokens, so it is stored nowhere, and it is sealed and
-//! rotated with that one. Workers get it, and so does whoever may write jobs, since they can already
-//! run a container in any application.
+//! The relay secret is derived from the token signing secret, so it is never stored, and is sealed
+//! and rotated along with the signing secret. Workers get it, and so does anyone who may write
+//! jobs, since they can already run a container in any application.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use http::StatusCode;
@@ -19,7 +19,7 @@ fn permission(request: &Request) -> RequiredAccess {
     }
 }
 
-async fn current(keyspace: &Keyspace) -> synod_kv_services::Result<String> {
+async fn current_secret(keyspace: &Keyspace) -> synod_kv_services::Result<String> {
     // A node that lags would hand out the secret from before a rotation.
     keyspace.barrier().await?;
     let signing = keyspace.sealer().signing_secret(&keyspace.users())?;
@@ -32,7 +32,7 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace) {
     router.route(RELAY_SECRET_PATH, permission, move |_: Request, _: Caller| {
         let keyspace = keyspace.clone();
         async move {
-            match current(&keyspace).await {
+            match current_secret(&keyspace).await {
                 Ok(secret) => respond(StatusCode::OK, "text/plain", secret),
                 Err(e) => respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", format!("{e}\n")),
             }

@@ -9,7 +9,8 @@ use synod_kv_coordination::txn::between;
 use synod_kv_services::Keyspace;
 use synod_kv_state::{KeyValue, RangeRequest};
 
-/// Maximum jobs per response whose obstacles are found. Each takes a pass over all tasks.
+/// The maximum number of jobs per response for which blocked reasons are computed. Each takes a
+/// pass over all tasks.
 const EXPLAINED_MAX: usize = 20;
 
 type ReadRange = dyn Fn(Bytes, Bytes, usize) -> Result<Entries, JobError> + Send + Sync;
@@ -23,7 +24,7 @@ pub(crate) struct Replica {
 
 impl Replica {
     /// Takes the latest state that this node has applied.
-    pub fn of(keyspace: &Keyspace) -> Replica {
+    pub fn from_keyspace(keyspace: &Keyspace) -> Replica {
         let state = keyspace.handle().published();
         let revision = state.revision();
         let read = move |from: Bytes, to: Bytes, limit: usize| -> Result<Entries, JobError> {
@@ -51,8 +52,9 @@ impl Replica {
         Ok(JobSnapshot::from_entries(&self.select(scope, visibility)?))
     }
 
-    /// Finds the obstacles of the jobs in `view`. Reads all jobs only if one of them may have any.
-    pub fn obstacles(
+    /// Computes why the jobs in `view` are blocked. Reads all jobs only if one in `view` may be
+    /// blocked.
+    pub fn blocked_reasons(
         &self,
         view: &JobSnapshot,
         visibility: Visibility<'_>,
@@ -63,13 +65,14 @@ impl Replica {
             return Ok(BTreeMap::new());
         }
         let full_view = self.view(&Scope::All, Visibility::All)?;
-        let explain =
-            |name: &String| (name.clone(), full_view.obstacles_of(name, visibility, now_ms()));
+        let explain = |name: &String| {
+            (name.clone(), full_view.blocked_reasons_of(name, visibility, now_ms()))
+        };
         Ok(names.into_iter().map(explain).collect())
     }
 }
 
-/// Creates the error after which a client tries another node.
+/// Creates an error that makes the client try another node.
 pub(super) fn unavailable(reason: String) -> JobError {
     JobError::Cluster(synod_client::Error::Unavailable(reason))
 }

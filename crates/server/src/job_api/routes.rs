@@ -26,8 +26,8 @@ fn service_of(route: &KeyValue) -> Option<String> {
     serde_json::from_slice::<RouteTarget>(&route.value).ok().map(|target| target.service)
 }
 
-/// Checks that the caller may send a host's requests to a service, and take them away from it.
-/// `owner` is the application of the job of that name, if there is one.
+/// Checks that the caller may add or remove a route from a host to a service. `owner` is the
+/// application of the job with the service's name, if there is one.
 fn check_target(
     permissions: Permissions<'_>,
     host: &str,
@@ -39,8 +39,8 @@ fn check_target(
         return Ok(());
     }
     Err(JobError::Denied(format!(
-        "the host {host:?}, its present route and its new service must all belong to the user's \
-         application; see `synod role grant-application --host`"
+        "the host {host:?}, its current route and its new service must all belong \
+         to the user's application; see `synod role grant-application --host`"
     )))
 }
 
@@ -106,7 +106,7 @@ impl JobApi {
                 txn::put(key.clone(), Bytes::from(json!(target).to_string()), 0)
             }
             None if current.is_some() => txn::delete(txn::single_key(key.clone())),
-            None => return Err(JobError::Invalid(format!("there is no route for {route}"))),
+            None => return Err(JobError::Invalid(format!("route {route} not found"))),
         };
         let owners = self.owners(services, caller).await?;
         let check = |permissions: Permissions<'_>| {

@@ -59,18 +59,18 @@ fn is_blank(value: &Value) -> bool {
     }
 }
 
-/// Gives the spec of a request its defaults. A field that this node would drop is an error.
+/// Fills in the defaults of a request's spec. A field that this node would drop is an error.
 fn complete_spec(spec: &mut Value) -> Result<(), JobError> {
-    let given: Map<String, Value> = parse(spec.take())?;
+    let overrides: Map<String, Value> = parse(spec.take())?;
     let mut fields: Map<String, Value> = parse(json!(Job::default()))?;
-    fields.extend(given.clone());
+    fields.extend(overrides.clone());
     let job: Job = parse(Value::Object(fields))?;
     *spec = json!(job);
     let is_dropped =
         |(name, value): &(&String, &Value)| spec.get(name.as_str()).is_none() && !is_blank(value);
-    match given.iter().find(is_dropped) {
+    match overrides.iter().find(is_dropped) {
         Some((name, _)) => Err(JobError::Invalid(format!(
-            "this node does not know the job field {name:?}; check its spelling, or upgrade the node"
+            "this node does not recognize the job field {name:?}; check its spelling, or upgrade the node"
         ))),
         None => Ok(()),
     }
@@ -120,7 +120,9 @@ impl JobApi {
             Err(e) => return e.into(),
         };
         if head.method != Method::POST {
-            return error_response(&JobError::Invalid("the job API takes POST requests".into()));
+            return error_response(&JobError::Invalid(
+                "the job API accepts only POST requests".into(),
+            ));
         }
         let request = if body.is_empty() { Ok(json!({})) } else { serde_json::from_slice(&body) };
         let request: Value = match request {
@@ -188,7 +190,10 @@ impl JobApi {
         let (keyspace, principal) = (self.keyspace.clone(), caller.identity.clone());
         let work = move || {
             let users = keyspace.users();
-            work(&Replica::of(&keyspace), Permissions { users: &users, principal: &principal })
+            work(
+                &Replica::from_keyspace(&keyspace),
+                Permissions { users: &users, principal: &principal },
+            )
         };
         self.keyspace.run_blocking(work).await.map_err(job_error)?
     }
@@ -201,7 +206,7 @@ mod tests {
     #[test]
     fn spec_gets_defaults_and_unknown_fields_are_refused() {
         let mut spec = json!({ "name": "a", "command": ["true"], "env": {}, "image": null });
-        complete_spec(&mut spec).expect("a valid spec");
+        complete_spec(&mut spec).unwrap();
         assert_eq!((spec["count"].as_u64(), spec["queue"].as_str()), (Some(1), Some("default")));
         let error = complete_spec(&mut json!({ "name": "a", "replicas": 3 })).expect_err("a typo");
         assert!(error.to_string().contains("\"replicas\""), "{error}");

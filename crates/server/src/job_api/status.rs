@@ -39,7 +39,7 @@ pub const METRICS: &[Family] = &[
     gauge("synod_job_hopeless_tasks", "On a leader: pending tasks that no node can run."),
     gauge(
         "synod_job_delayed_tasks",
-        "On a leader: lost instances whose replacement waits because many workers were lost at once.",
+        "On a leader: lost instances whose replacement is delayed because many workers were lost at once.",
     ),
     gauge(
         "synod_job_capacity",
@@ -88,26 +88,26 @@ pub(crate) fn read_snapshot(handle: &MemberHandle) -> Option<(JobSnapshot, bool)
     let request = RangeRequest { range, ..RangeRequest::default() };
     let found = handle.published().range(&request).ok()?.ok()?;
     let lock_prefix = format!("{JOB_LEADER_LOCK}/");
-    let placed = found.kvs.iter().any(|kv| kv.key.starts_with(lock_prefix.as_bytes()));
+    let has_scheduler = found.kvs.iter().any(|kv| kv.key.starts_with(lock_prefix.as_bytes()));
     let entry = |kv: KeyValue| {
         let (created, modified, session) = (kv.create_revision, kv.mod_revision, kv.lease);
         (kv.key, Entry { value: kv.value, created, modified, session })
     };
     let entries: BTreeMap<Bytes, Entry> = found.kvs.into_iter().map(entry).collect();
-    Some((JobSnapshot::from_entries(&entries), placed))
+    Some((JobSnapshot::from_entries(&entries), has_scheduler))
 }
 
 impl JobScanner {
     /// Starts scanning. Must be called within a Tokio runtime.
     pub fn watch(handle: MemberHandle) -> JobScanner {
         let last_scan = Arc::<Mutex<Scan>>::default();
-        let watched = Arc::downgrade(&last_scan);
+        let weak_scan = Arc::downgrade(&last_scan);
         let in_process = Arc::<OnceLock<InProcess>>::default();
         let connection = in_process.clone();
         tokio::spawn(async move {
             let mut due_ms: Option<u64> = None;
             let (mut seen, mut is_degraded) = (None, false);
-            while let Some(last_scan) = watched.upgrade() {
+            while let Some(last_scan) = weak_scan.upgrade() {
                 // There may be many finished jobs, so skip the scan if nothing was written. But
                 // keep scanning while an instance is unhealthy, since time alone turns that into a
                 // fault.
@@ -120,17 +120,17 @@ impl JobScanner {
                         let (totals, nodes) = (view.totals(now_ms()), view.node_statuses(now_ms()));
                         Some((Scan { totals, has_scheduler, nodes }, view.node_upkeep(now_ms())))
                     };
-                    let now = match revision {
+                    let scanned = match revision {
                         Some(_) => tokio::task::spawn_blocking(scan).await.ok().flatten(),
                         None => None,
                     };
-                    let (now, upkeep): (Scan, NodeUpkeep) = now.unwrap_or_default();
-                    is_degraded = now
+                    let (scanned, upkeep): (Scan, NodeUpkeep) = scanned.unwrap_or_default();
+                    is_degraded = scanned
                         .totals
                         .services
                         .iter()
                         .any(|service| service.healthy < service.desired as usize);
-                    *last_scan.lock().unwrap_or_else(PoisonError::into_inner) = now;
+                    *last_scan.lock().unwrap_or_else(PoisonError::into_inner) = scanned;
                     due_ms = upkeep.due_ms;
                     if let Some(in_process) = connection.get().filter(|_| !upkeep.is_empty()) {
                         tokio::spawn(workers::maintain(in_process.clone(), upkeep));
@@ -224,13 +224,13 @@ impl JobScanner {
             [(row("wanted"), service.desired as usize), (row("well"), service.healthy)]
         });
         page.samples("synod_service_instances", instances);
-        let open = totals.services.iter().filter_map(|service| {
+        let in_flight = totals.services.iter().filter_map(|service| {
             Some((
                 format!("service={}", synod_promql::quoted(&service.service)),
                 service.in_flight?,
             ))
         });
-        page.samples("synod_service_open_requests", open);
+        page.samples("synod_service_open_requests", in_flight);
         let schedules = || {
             let entries = totals.schedules.iter();
             entries.map(|schedule| {
@@ -251,8 +251,8 @@ impl JobScanner {
     }
 }
 
-fn pending_s(load: &JobTotals) -> u64 {
-    load.since_ms.map_or(0, |since| now_ms().saturating_sub(since) / 1_000)
+fn pending_s(totals: &JobTotals) -> u64 {
+    totals.since_ms.map_or(0, |since| now_ms().saturating_sub(since) / 1_000)
 }
 
 /// Returns the job named in a request, or `None` for all jobs.
@@ -276,7 +276,7 @@ pub(crate) fn route(router: &mut Router, handle: MemberHandle) {
         async move {
             match tokio::task::spawn_blocking(report).await.ok().flatten() {
                 Some(Ok(text)) => respond(StatusCode::OK, "application/json", text),
-                _ => respond(StatusCode::NOT_FOUND, "text/plain", "there is no such job\n"),
+                _ => respond(StatusCode::NOT_FOUND, "text/plain", "job not found\n"),
             }
         }
     });

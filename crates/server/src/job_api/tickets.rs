@@ -1,8 +1,8 @@
 //! Short-lived tickets for reading a task's output from a worker.
 //!
-//! A worker knows no users, and must not see their passwords. A node issues a ticket to a user who may
-//! read the job, and the worker has any node verify it. A ticket covers one run of one task, and ends after
-//! 30 seconds or with the next change to users or roles.
+//! A worker knows no users, and must not see their passwords. A node issues a ticket to a user who
+//! may read the job, and the worker asks any node to verify it. A ticket covers one run of one
+//! task, and expires after 30 seconds or with the next change to users or roles.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use bytes::Bytes;
@@ -42,14 +42,14 @@ pub(crate) struct TicketSigner {
 }
 
 impl TicketSigner {
-    pub(crate) fn of(keyspace: &Keyspace) -> TicketSigner {
+    pub(crate) fn from_keyspace(keyspace: &Keyspace) -> TicketSigner {
         let users = keyspace.users();
         let secret = keyspace.sealer().signing_secret(&users).unwrap_or_default();
         TicketSigner { has_users: users.enabled, revision: users.revision, secret }
     }
 
-    /// Returns the signer of tickets for commands. It has a secret of its own, because a reader can
-    /// have any text signed as the name of a run.
+    /// Returns the signer of tickets for commands. It uses a separate secret, because a user with
+    /// read access can get arbitrary text signed as a run's name.
     pub(crate) fn for_commands(self) -> TicketSigner {
         let derived = signing_key(&self).map(|key| hmac::sign(&key, b"commands"));
         let secret = derived.map(|tag| Bytes::copy_from_slice(tag.as_ref())).unwrap_or_default();
@@ -73,7 +73,7 @@ impl TicketSigner {
     }
 }
 
-/// Derived from the secret of login tokens, so that neither kind can pass for the other.
+/// Derives the key from the login token secret, so that tickets and tokens are not interchangeable.
 fn signing_key(signer: &TicketSigner) -> Option<hmac::Key> {
     (signer.has_users && !signer.secret.is_empty()).then(|| {
         let secret = hmac::Key::new(hmac::HMAC_SHA256, &signer.secret);
@@ -113,8 +113,8 @@ fn permission(request: &Request) -> RequiredAccess {
 pub(crate) fn route(router: &mut Router, keyspace: &Keyspace) {
     let issuer = keyspace.clone();
     router.route(ISSUE_PATH, permission, move |request: Request, caller: Caller| {
-        // A change to roles after this ends the ticket.
-        let (signer, run) = (TicketSigner::of(&issuer), query_param(&request, "task"));
+        // A role change after this point invalidates the ticket.
+        let (signer, run) = (TicketSigner::from_keyspace(&issuer), query_param(&request, "task"));
         if let Err(rejection) = super::access::check_run_access(&issuer, &caller, &run) {
             return std::future::ready(rejection.to_response());
         }
@@ -122,7 +122,7 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace) {
         std::future::ready(match ticket {
             Some(ticket) => respond(StatusCode::OK, "text/plain", ticket),
             None if signer.has_users => {
-                let reason = "this node lacks the key to unseal the secrets\n";
+                let reason = "this node does not have the key to unseal the secrets\n";
                 respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", reason)
             }
             None => respond(StatusCode::CONFLICT, "text/plain", "this cluster has no users\n"),
@@ -130,7 +130,7 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace) {
     });
     let verifier = keyspace.clone();
     router.route(VERIFY_PATH, permission, move |request: Request, _: Caller| {
-        let signer = TicketSigner::of(&verifier);
+        let signer = TicketSigner::from_keyspace(&verifier);
         let (run, ticket) = (query_param(&request, "task"), query_param(&request, "ticket"));
         let verdict = signer.verdict(&run, &ticket);
         std::future::ready(respond(StatusCode::OK, "text/plain", verdict))
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn ticket_covers_one_run_until_expiry_or_user_change() {
         let current = signer("secret", 7);
-        let ticket = issue(&current, "a.0.1", 0).expect("a ticket");
+        let ticket = issue(&current, "a.0.1", 0).unwrap();
         assert!(is_valid(&current, "a.0.1", &ticket, LIFETIME_MS - 1));
         assert!(is_valid(&signer("secret", 6), "a.0.1", &ticket, 0), "a node that lags");
         assert!(!is_valid(&current, "a.0.1", &ticket, LIFETIME_MS));

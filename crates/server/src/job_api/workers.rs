@@ -1,4 +1,4 @@
-//! The leader's part in tracking workers: it maintains their records and reports their faults.
+//! Worker tracking on the leader, which maintains the workers' records and reports their faults.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -12,7 +12,7 @@ const NAMED_MAX: usize = 50;
 /// Timeout for writing records. The next scan tries again.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Records lost workers and forgets old ones.
+/// Records lost workers and removes old records.
 pub(super) async fn maintain(in_process: InProcess, upkeep: NodeUpkeep) {
     match tokio::time::timeout(WRITE_TIMEOUT, write(in_process, &upkeep)).await {
         Ok(Ok(())) => {}
@@ -33,10 +33,10 @@ pub(super) fn faulty(nodes: &[NodeStatus], state: NodeState, now_ms: u64) -> Fau
     let mut faulty: Vec<&NodeStatus> = nodes.iter().filter(|node| node.state == state).collect();
     let since_ms = |node: &NodeStatus| node.since_ms.unwrap_or(now_ms);
     faulty.sort_by_key(|node| Reverse(since_ms(node)));
-    let named = faulty.iter().take(NAMED_MAX);
-    let named =
-        named.map(|node| (node.node.clone(), now_ms.saturating_sub(since_ms(node)) / 1_000));
-    FaultyWorkers { count: faulty.len() as u64, named: named.collect() }
+    let listed = faulty.iter().take(NAMED_MAX);
+    let listed =
+        listed.map(|node| (node.node.clone(), now_ms.saturating_sub(since_ms(node)) / 1_000));
+    FaultyWorkers { count: faulty.len() as u64, recent: listed.collect() }
 }
 
 #[cfg(test)]
@@ -50,9 +50,9 @@ mod tests {
             state: if number < 70 { NodeState::Lost } else { NodeState::Stopped },
             since_ms: Some(number * 1_000),
         };
-        let all: Vec<NodeStatus> = (0..80).map(status).collect();
-        let lost = faulty(&all, NodeState::Lost, 100_000);
-        assert_eq!((lost.count, lost.named.len()), (70, NAMED_MAX));
-        assert_eq!(lost.named[0], ("w69".to_owned(), 31));
+        let statuses: Vec<NodeStatus> = (0..80).map(status).collect();
+        let lost = faulty(&statuses, NodeState::Lost, 100_000);
+        assert_eq!((lost.count, lost.recent.len()), (70, NAMED_MAX));
+        assert_eq!(lost.recent[0], ("w69".to_owned(), 31));
     }
 }

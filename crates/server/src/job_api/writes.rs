@@ -37,7 +37,7 @@ fn transaction(write: &JobWrite) -> TxnRequest {
     txn::change_if(conditions, write.changes.iter().map(operation).collect())
 }
 
-/// Checks a change of a caller who is limited to applications, and the spec that it would store.
+/// Checks a change, and the spec that it would store, for a caller who is limited to applications.
 fn check_write(
     permissions: Permissions<'_>,
     view: &JobSnapshot,
@@ -85,7 +85,7 @@ impl JobApi {
     ) -> Result<ChangeResponse, JobError> {
         let users = self.keyspace.users();
         let is_direct =
-            Permissions { users: &users, principal: &caller.identity }.writes_directly(&change);
+            Permissions { users: &users, principal: &caller.identity }.may_write_directly(&change);
         if let Some(job) = change.job_mut() {
             job.validate().map_err(JobError::Invalid)?;
             *job = job.clone().with_zone_rules().map_err(JobError::Invalid)?;
@@ -104,7 +104,7 @@ impl JobApi {
             let prepared = self.with_state(caller, move |replica, permissions| {
                 let scope = if is_direct { requested.scope() } else { scope_to_check(&requested) };
                 let view = replica.view(&scope, Visibility::All)?;
-                // This comes first, because the other errors describe the job.
+                // Check permissions first, because the other errors reveal details of the job.
                 if !is_direct {
                     permissions.check_change(&view, &requested)?;
                 }
@@ -139,9 +139,9 @@ impl JobApi {
         Ok(matches!(outcome, Outcome::Txn(result) if result.succeeded))
     }
 
-    /// Commits a transaction on the caller's behalf if `check` passes, which runs again if users or
-    /// roles change meanwhile. Returns whether its conditions held. `audited` is the method and the
-    /// name for the audit log.
+    /// Commits a transaction on the caller's behalf if `check` passes. The check runs again if
+    /// users or roles change meanwhile. Returns whether the transaction's conditions held.
+    /// `audited` is the method and the name for the audit log.
     pub(super) async fn commit_for(
         &self,
         caller: &Caller,

@@ -1,4 +1,4 @@
-//! Limits the attempts to join with a bad token.
+//! Rate-limits attempts to join with a bad token.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,12 +21,13 @@ impl Attempts {
         if now_ms.abs_diff(self.started_ms) >= WINDOW_MS {
             *self = Attempts { started_ms: now_ms, failures: BTreeMap::new() };
         }
-        let fits = self.failures.len() < ADDRESSES_MAX || self.failures.contains_key(&Some(from));
-        fits.then_some(from)
+        let has_own_slot =
+            self.failures.len() < ADDRESSES_MAX || self.failures.contains_key(&Some(from));
+        has_own_slot.then_some(from)
     }
 
     /// Returns whether an address has used up its attempts.
-    pub fn is_paused(&mut self, from: IpAddr, now_ms: u64) -> bool {
+    pub fn is_rate_limited(&mut self, from: IpAddr, now_ms: u64) -> bool {
         let slot = self.slot(from, now_ms);
         self.failures.get(&slot).is_some_and(|count| *count >= FAILURES_MAX)
     }
@@ -43,15 +44,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_pause_only_their_address_until_the_window_ends() {
+    fn rate_limit_is_per_address_and_resets_with_the_window() {
         let (mut attempts, address) = (Attempts::default(), |n: u32| IpAddr::from(n.to_be_bytes()));
         for _ in 0..FAILURES_MAX {
-            assert!(!attempts.is_paused(address(0), 1));
+            assert!(!attempts.is_rate_limited(address(0), 1));
             attempts.record_failure(address(0), 1);
         }
-        assert!(attempts.is_paused(address(0), 2) && !attempts.is_paused(address(1), 2));
+        assert!(
+            attempts.is_rate_limited(address(0), 2) && !attempts.is_rate_limited(address(1), 2)
+        );
         (1..10_000).for_each(|n| attempts.record_failure(address(n), 3));
         assert_eq!(attempts.failures.len(), ADDRESSES_MAX + 1);
-        assert!(!attempts.is_paused(address(0), WINDOW_MS));
+        assert!(!attempts.is_rate_limited(address(0), WINDOW_MS));
     }
 }

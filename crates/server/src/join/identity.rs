@@ -1,11 +1,11 @@
-//! A worker's part in joining: it gets its certificate, keeps it for restarts and renews it.
+//! The worker side of joining: obtains a certificate, stores it for restarts and renews it.
 
 use super::messages::{
     CLUSTER_PATH, ClusterInfo, ENROLL_PATH, Enrollment, JoinRequest, RENEW_PATH,
 };
 use super::service::CERTIFICATE_LIFETIME;
 use super::token::JoinToken;
-use crate::Outcome;
+use crate::CliResult;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -26,17 +26,17 @@ const CERT_FILE: &str = "worker.pem";
 const KEY_FILE: &str = "worker.key";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for which a worker tries to join a cluster that is unavailable, and the pause between tries.
+/// How long a worker keeps trying to join an unavailable cluster, and the delay between attempts.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often a worker asks whether it is revoked, and whether the CAs have changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The age at which a certificate is renewed.
 const RENEWAL_AGE: Duration = Duration::from_secs(30 * 86_400);
-/// The advice to a worker whose certificate is of no use.
+/// The hint shown when a worker's certificate is unusable.
 const JOIN_AGAIN: &str = "start it with a new token: `synod worker --join TOKEN`";
 
-/// The reason for which a call to a node failed.
+/// The reason that a call to a node failed.
 enum CallError {
     /// Another node or a later try may succeed.
     Unavailable(String),
@@ -62,7 +62,7 @@ async fn call<T: DeserializeOwned>(
 ) -> Result<T, CallError> {
     let address = address_of(endpoint);
     let url = format!("https://{address}");
-    let at = |reason: &str| format!("{address}: {}", printable(reason.trim()));
+    let format_error = |reason: &str| format!("{address}: {}", printable(reason.trim()));
     let request = async {
         match body {
             Some(body) => access.post(&url, path, body.as_bytes()).await,
@@ -70,34 +70,41 @@ async fn call<T: DeserializeOwned>(
         }
     };
     let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
-    let response = response.map_err(|_| CallError::Unavailable(at("no answer in time")))?;
-    let (status, _, body) = response.map_err(|e| CallError::Unavailable(at(&e.to_string())))?;
+    let response =
+        response.map_err(|_| CallError::Unavailable(format_error("request timed out")))?;
+    let (status, _, body) =
+        response.map_err(|e| CallError::Unavailable(format_error(&e.to_string())))?;
     match status {
-        200 => serde_json::from_slice(&body).map_err(|e| CallError::Refused(at(&e.to_string()))),
+        200 => serde_json::from_slice(&body)
+            .map_err(|e| CallError::Refused(format_error(&e.to_string()))),
         410 => Err(CallError::Revoked),
-        401 | 403 | 404 => Err(CallError::Unavailable(at("it denies the call; it may be too old"))),
-        500.. => Err(CallError::Unavailable(at(&String::from_utf8_lossy(&body)))),
-        _ => Err(CallError::Refused(at(&String::from_utf8_lossy(&body)))),
+        401 | 403 | 404 => Err(CallError::Unavailable(format_error(
+            "the node denied the request; its release may be too old",
+        ))),
+        500.. => Err(CallError::Unavailable(format_error(&String::from_utf8_lossy(&body)))),
+        _ => Err(CallError::Refused(format_error(&String::from_utf8_lossy(&body)))),
     }
 }
 
-/// Fetches a node's CAs, and returns an access that trusts only the one that the token names.
+/// Fetches a node's CAs, and returns an `Access` that trusts only the CA pinned by the token.
 async fn verify_cluster(token: &JoinToken, endpoint: &str) -> Result<Access, CallError> {
-    let access = |tls: Outcome<ClientTls>| {
+    let access = |tls: CliResult<ClientTls>| {
         tls.map(|tls| Access::default().with_client_tls(tls)).map_err(CallError::Refused)
     };
     let unverified = access(ClientTls::unverified())?;
     let ClusterInfo { ca, .. } = call(&unverified, endpoint, CLUSTER_PATH, None).await?;
-    let named = fingerprints(&ca).into_iter().find(|(hash, _)| *hash == token.ca_hash);
-    let (_, pem) = named.ok_or_else(|| {
+    let pinned = fingerprints(&ca).into_iter().find(|(hash, _)| *hash == token.ca_hash);
+    let (_, pem) = pinned.ok_or_else(|| {
         let address = address_of(endpoint);
-        CallError::Refused(format!("{address} is not the token's cluster: it has another CA"))
+        CallError::Refused(format!(
+            "{address} does not belong to the token's cluster: it has a different CA"
+        ))
     })?;
     access(ClientTls::trusting(pem.to_owned()))
 }
 
 /// Tries the endpoints until one admits or refuses the worker.
-async fn enroll(token: &JoinToken, endpoints: &[String], request: &str) -> Outcome<Enrollment> {
+async fn enroll(token: &JoinToken, endpoints: &[String], request: &str) -> CliResult<Enrollment> {
     let started = Instant::now();
     for (endpoint, tries) in endpoints.iter().cycle().zip(1..) {
         let attempt = async {
@@ -118,19 +125,19 @@ async fn enroll(token: &JoinToken, endpoints: &[String], request: &str) -> Outco
 }
 
 /// Replaces a file durably. Only its owner can read it.
-fn save(dir: &Path, file: &str, text: &str) -> Outcome {
+fn save(dir: &Path, file: &str, text: &str) -> CliResult {
     let write = || -> std::io::Result<()> {
         std::fs::create_dir_all(dir)?;
-        let mut new = tempfile::NamedTempFile::new_in(dir)?;
-        new.write_all(text.as_bytes())?;
-        new.as_file().sync_all()?;
-        new.persist(dir.join(file))?;
+        let mut temp_file = tempfile::NamedTempFile::new_in(dir)?;
+        temp_file.write_all(text.as_bytes())?;
+        temp_file.as_file().sync_all()?;
+        temp_file.persist(dir.join(file))?;
         std::fs::File::open(dir)?.sync_all()
     };
     write().map_err(|e| format!("cannot write {}: {e}", dir.join(file).display()))
 }
 
-fn load(dir: &Path, file: &str) -> Outcome<Option<String>> {
+fn load(dir: &Path, file: &str) -> CliResult<Option<String>> {
     match std::fs::read_to_string(dir.join(file)) {
         Ok(text) => Ok(Some(text)),
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
@@ -142,9 +149,9 @@ fn load(dir: &Path, file: &str) -> Outcome<Option<String>> {
 pub(crate) struct JoinOptions<'a> {
     pub data_dir: &'a Path,
     pub token: Option<&'a str>,
-    /// The name, if it has to join.
+    /// The name to use if the worker has to join.
     pub name: &'a str,
-    /// The host at which it wants to be reached, if one is set.
+    /// The host that the worker advertises, if one is set.
     pub host: Option<String>,
     /// The endpoints, if they are set.
     pub endpoints: Option<&'a [String]>,
@@ -156,11 +163,11 @@ pub(crate) struct Identity {
     #[serde(skip)]
     dir: PathBuf,
     pub name: String,
-    /// The host for which its certificate is valid.
+    /// The host that the worker's certificate is valid for.
     pub host: String,
-    /// The members, as last heard.
+    /// The members' last known endpoints.
     pub endpoints: Vec<String>,
-    /// The ID of the token with which it joined.
+    /// The ID of the token that the worker joined with.
     token: String,
     is_revoked: bool,
 }
@@ -168,7 +175,7 @@ pub(crate) struct Identity {
 impl Identity {
     /// Returns the stored identity, or joins if there is no usable one. Returns `None` for a worker
     /// that has never had a token.
-    pub async fn open(options: JoinOptions<'_>) -> Outcome<Option<Identity>> {
+    pub async fn open(options: JoinOptions<'_>) -> CliResult<Option<Identity>> {
         let dir = options.data_dir.join(DIR);
         let token = options.token.map(str::parse::<JoinToken>).transpose()?;
         let Some(text) = load(&dir, RECORD_FILE)? else {
@@ -181,7 +188,7 @@ impl Identity {
         if let Some(token) = token.filter(|token| token.id != stored.token) {
             let endpoints = options.endpoints.unwrap_or(&token.endpoints);
             if stored.is_replaceable(&token, endpoints).await? {
-                // The key goes first: it may be the reason for the revocation.
+                // Delete the old key first: it may be the reason for the revocation.
                 for file in [KEY_FILE, RECORD_FILE] {
                     let _ = std::fs::remove_file(dir.join(file));
                 }
@@ -205,14 +212,14 @@ impl Identity {
     }
 
     /// Returns whether a new token should replace this identity.
-    async fn is_replaceable(&mut self, token: &JoinToken, endpoints: &[String]) -> Outcome<bool> {
+    async fn is_replaceable(&mut self, token: &JoinToken, endpoints: &[String]) -> CliResult<bool> {
         if self.is_revoked || self.time_left().is_zero() {
             return Ok(true);
         }
         let ca = load(&self.dir, CA_FILE)?.unwrap_or_default();
         if !fingerprints(&ca).iter().any(|(hash, _)| *hash == token.ca_hash) {
             return Err(format!(
-                "this worker has joined another cluster than the token's: remove --join, or delete {}",
+                "this worker has already joined a different cluster than the token's: remove --join, or delete {}",
                 self.dir.display()
             ));
         }
@@ -222,7 +229,11 @@ impl Identity {
         Ok(matches!(self.check(&access, endpoints).await, Err(CallError::Revoked)))
     }
 
-    async fn join(dir: PathBuf, token: &JoinToken, options: JoinOptions<'_>) -> Outcome<Identity> {
+    async fn join(
+        dir: PathBuf,
+        token: &JoinToken,
+        options: JoinOptions<'_>,
+    ) -> CliResult<Identity> {
         // The key is stored first, so that a start after a crash repeats the same request.
         let key = load(&dir, KEY_FILE)?.map_or_else(generate_key, Ok)?;
         save(&dir, KEY_FILE, &key)?;
@@ -230,7 +241,7 @@ impl Identity {
             id: token.id.clone(),
             secret: token.secret_text(),
             name: options.name.to_owned(),
-            public_key: BASE64_STANDARD.encode(PublicKey::of(&key)?.as_bytes()),
+            public_key: BASE64_STANDARD.encode(PublicKey::from_private_key(&key)?.as_bytes()),
             host: options.host,
         });
         let endpoints = options.endpoints.unwrap_or(&token.endpoints);
@@ -255,21 +266,22 @@ impl Identity {
     }
 
     fn time_left(&self) -> Duration {
-        let end_s = expires(&self.dir.join(CERT_FILE)).unwrap_or(0).max(0) as u64;
-        Duration::from_secs(end_s.saturating_sub(now_ms() / 1_000))
+        let expiry_s = expires(&self.dir.join(CERT_FILE)).unwrap_or(0).max(0) as u64;
+        Duration::from_secs(expiry_s.saturating_sub(now_ms() / 1_000))
     }
 
-    fn save_record(&self) -> Outcome {
+    fn save_record(&self) -> CliResult {
         save(&self.dir, RECORD_FILE, &json!(self).to_string())
     }
 
-    /// Stores the CAs last, because a difference in them causes another renewal.
-    fn save_certificate(&self, enrollment: &Enrollment) -> Outcome {
+    /// Stores the certificate and then the CAs. If this is interrupted, the CA mismatch triggers
+    /// another renewal.
+    fn save_certificate(&self, enrollment: &Enrollment) -> CliResult {
         save(&self.dir, CERT_FILE, &enrollment.certificate)?;
         save(&self.dir, CA_FILE, &enrollment.cluster.ca)
     }
 
-    /// Asks one node after the other, until one answers.
+    /// Tries each node in turn until one responds.
     async fn check(&mut self, access: &Access, endpoints: &[String]) -> Result<(), CallError> {
         let mut result = Ok(());
         for endpoint in endpoints {
@@ -312,9 +324,10 @@ impl Identity {
                     }
                 }
             }
-            // A node that is cut off knows of no revocation, so each check starts at another.
-            let first = endpoints.len().min(1);
-            endpoints.rotate_left(first);
+            // A partitioned node may not know of a revocation, so each check starts at a different
+            // node.
+            let shift = endpoints.len().min(1);
+            endpoints.rotate_left(shift);
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
         self.is_revoked = true;

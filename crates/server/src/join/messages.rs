@@ -1,4 +1,4 @@
-//! The paths and JSON messages of joining.
+//! The paths and JSON messages of the join protocol.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +13,7 @@ pub const TOKENS_PATH: &str = "/synod/join/tokens";
 /// `POST` takes a [`Revocation`].
 pub const REVOKE_PATH: &str = "/synod/join/revoke";
 
-/// The facts that a worker needs to reach the cluster.
+/// The information that a worker needs to reach the cluster.
 #[derive(Serialize, Deserialize)]
 pub struct ClusterInfo {
     /// The certificates of the trusted CAs, as PEM.
@@ -51,7 +51,7 @@ pub struct Enrollment {
 /// A request for a token.
 #[derive(Serialize, Deserialize)]
 pub struct TokenRequest {
-    /// The time for which it is valid, in seconds.
+    /// The token's lifetime in seconds.
     pub ttl_s: u64,
     /// The number of workers that may join with it.
     pub uses: u32,
@@ -70,7 +70,7 @@ pub struct TokenInfo {
     pub id: String,
     /// The user who created it.
     pub created_by: String,
-    /// Its end, Unix time, ms.
+    /// The expiry time in Unix ms.
     pub expires_ms: u64,
     /// The number of workers that may join with it.
     pub uses: u32,
@@ -84,7 +84,7 @@ pub struct TokenInfo {
 }
 
 impl TokenInfo {
-    /// Returns why the token admits no further worker, if that is so.
+    /// Returns why the token can no longer be used, or `None` if it is valid.
     pub fn problem(&self, now_ms: u64) -> Option<&'static str> {
         if now_ms >= self.expires_ms {
             Some("expired")

@@ -7,7 +7,8 @@
 //! **Invariants**
 //! - The secret is sent only to a verified node, and only its hash is stored.
 //! - A certificate names one host: the caller's address, or one that the token allows.
-//! - All certificates of a worker count as issued when it joined, so deleting its user ends them all.
+//! - All certificates of a worker count as issued when it joined, so deleting its user revokes them
+//!   all.
 
 mod attempts;
 pub(crate) mod identity;

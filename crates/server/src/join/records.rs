@@ -28,12 +28,13 @@ pub(super) struct TokenRecord {
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct WorkerRecord {
-    /// The ID of the token with which it joined.
+    /// The ID of the token that the worker joined with.
     pub token: String,
     /// Its public key, in Base64.
     pub public_key: String,
     pub host: String,
-    /// Unix time, ms. It is later than any deletion of an earlier worker of this name.
+    /// The join time in Unix ms. Always later than any deletion of an earlier worker with this
+    /// name.
     pub joined_ms: u64,
 }
 

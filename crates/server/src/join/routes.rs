@@ -1,4 +1,4 @@
-//! The HTTP routes of joining: who may call them, their rate limit and their audit log.
+//! The HTTP routes of the join protocol, with their authorization, rate limit and audit log.
 
 use super::attempts::Attempts;
 use super::messages::{
@@ -24,8 +24,8 @@ use synod_metrics::{Counter, Family, counter};
 use synod_tls::audit::Entry;
 
 const REQUEST_BYTES_MAX: usize = 32 << 10;
-/// The time for which a revoked worker stays connected, so that it can learn why it is refused.
-const EXPULSION_DELAY: Duration = Duration::from_secs(1);
+/// How long a revoked worker stays connected, so that it can learn why it is refused.
+const DISCONNECT_DELAY: Duration = Duration::from_secs(1);
 /// Maximum characters of a caller's text in the audit log.
 const AUDITED_CHARS_MAX: usize = 200;
 
@@ -39,8 +39,8 @@ const RESULTS: [&str; 4] = ["joined", "bad_token", "paused", "failed"];
 struct Routes {
     service: JoinService,
     attempts: Mutex<Attempts>,
-    /// Admits one worker at a time, since those with the same token would fail each other's writes.
-    turn: tokio::sync::Mutex<()>,
+    /// Serializes enrollments, since writes for workers with the same token would conflict.
+    enroll_lock: tokio::sync::Mutex<()>,
     results: [Counter; RESULTS.len()],
 }
 
@@ -56,16 +56,16 @@ fn permission(request: &Request) -> RequiredAccess {
 pub(crate) fn route(router: &mut Router, keyspace: &Keyspace, settings: &Settings) {
     keyspace.set_worker_scope(super::scope::is_in_scope);
     let file = &settings.cluster_file;
-    let signs = !file.as_os_str().is_empty()
+    let can_sign = !file.as_os_str().is_empty()
         && settings.trusted_ca_file == *file
         && settings.client_cert_users;
     let routes = Arc::new(Routes {
         service: JoinService {
             keyspace: keyspace.clone(),
-            cluster_file: signs.then(|| file.clone()),
+            cluster_file: can_sign.then(|| file.clone()),
         },
         attempts: Mutex::default(),
-        turn: tokio::sync::Mutex::default(),
+        enroll_lock: tokio::sync::Mutex::default(),
         results: Default::default(),
     });
     let counted = routes.clone();
@@ -84,7 +84,7 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace, settings: &Setting
     });
 }
 
-/// Returns a future that ends once this certificate is revoked, if it is a worker's.
+/// For a worker's certificate, returns a future that resolves once it is revoked.
 pub(crate) fn revocation(
     keyspace: &Keyspace,
     certificate: &Arc<ClientCertificate>,
@@ -98,7 +98,7 @@ pub(crate) fn revocation(
                 return std::future::pending().await;
             }
         }
-        tokio::time::sleep(EXPULSION_DELAY).await;
+        tokio::time::sleep(DISCONNECT_DELAY).await;
     }))
 }
 
@@ -121,8 +121,8 @@ fn describe(refusal: &Refusal) -> (StatusCode, &str) {
     }
 }
 
-fn to_response(done: Result<Value, Refusal>) -> Response<Body> {
-    let mut response = match done {
+fn to_response(result: Result<Value, Refusal>) -> Response<Body> {
+    let mut response = match result {
         Ok(value) => respond(StatusCode::OK, "application/json", value.to_string()),
         Err(refusal) => {
             let (status, reason) = describe(&refusal);
@@ -140,15 +140,15 @@ async fn parse<T: DeserializeOwned>(request: Request) -> Result<T, Refusal> {
     serde_json::from_slice(&body).map_err(|e| Refusal::Invalid(format!("invalid request: {e}")))
 }
 
-fn audit<T>(caller: &Caller, method: &str, key: &str, done: &Result<T, Refusal>) {
-    let short = |text: &str| text.escape_debug().take(AUDITED_CHARS_MAX).collect::<String>();
+fn audit<T>(caller: &Caller, method: &str, key: &str, result: &Result<T, Refusal>) {
+    let truncate = |text: &str| text.escape_debug().take(AUDITED_CHARS_MAX).collect::<String>();
     let (user, address) = (caller.identity.user().map(|user| &**user), Some(caller.address.ip()));
-    let key = short(key);
+    let key = truncate(key);
     let entry = Entry { user, address, method, key: Some(&key), code: "OK" };
-    match done.as_ref().map_err(describe) {
-        Ok(_) => entry.changed(),
+    match result.as_ref().map_err(describe) {
+        Ok(_) => entry.log_change(),
         Err((status, reason)) => {
-            Entry { code: status.as_str(), ..entry }.refused(Some(&short(reason)))
+            Entry { code: status.as_str(), ..entry }.log_refusal(Some(&truncate(reason)))
         }
     }
 }
@@ -171,10 +171,10 @@ impl Routes {
             (TOKENS_PATH, Method::GET) => Ok(json!(self.service.tokens().await?)),
             (TOKENS_PATH, Method::POST) => {
                 let user = caller.identity.user().map_or("", |user| &**user);
-                let done = self.service.create_token(parse(request).await?, user).await;
-                let id = done.as_ref().map_or("", |new| new.info.id.as_str());
-                audit(caller, "JoinTokenCreate", id, &done);
-                Ok(json!(done?))
+                let result = self.service.create_token(parse(request).await?, user).await;
+                let id = result.as_ref().map_or("", |new| new.info.id.as_str());
+                audit(caller, "JoinTokenCreate", id, &result);
+                Ok(json!(result?))
             }
             (REVOKE_PATH, Method::POST) => {
                 let revocation: Revocation = parse(request).await?;
@@ -189,7 +189,7 @@ impl Routes {
                 audit(caller, method, key, &done);
                 done.map(|()| json!({}))
             }
-            _ => Err(Refusal::Invalid("there is no such call".into())),
+            _ => Err(Refusal::Invalid("unknown method".into())),
         }
     }
 
@@ -209,15 +209,15 @@ impl Routes {
 
     async fn enroll(&self, request: JoinRequest, caller: &Caller) -> Result<Enrollment, Refusal> {
         let from = caller.address.ip().to_canonical();
-        let _turn = self.turn.lock().await;
-        let is_paused = self.attempts().is_paused(from, now_ms());
-        let done = if is_paused {
+        let _guard = self.enroll_lock.lock().await;
+        let is_rate_limited = self.attempts().is_rate_limited(from, now_ms());
+        let result = if is_rate_limited {
             Err(Refusal::Paused)
         } else {
             self.service.enroll(&request, from).await
         };
         let [joined, bad_token, paused, failed] = &self.results;
-        match &done {
+        match &result {
             Ok(_) => joined.inc(),
             Err(Refusal::BadToken(_)) => {
                 self.attempts().record_failure(from, now_ms());
@@ -226,7 +226,7 @@ impl Routes {
             Err(Refusal::Paused) => paused.inc(),
             Err(_) => failed.inc(),
         }
-        audit(caller, "WorkerJoin", &format!("{} {}", request.name, request.id), &done);
-        done
+        audit(caller, "WorkerJoin", &format!("{} {}", request.name, request.id), &result);
+        result
     }
 }

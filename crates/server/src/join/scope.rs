@@ -49,7 +49,8 @@ pub(crate) fn is_in_scope(
         KeyPermission::Read => {
             let record = read::<JobRecord>(keyspace, &single_key(format!("{JOB_RECORDS}{name}")));
             record.is_some_and(|JobRecord { job, rollout, .. }| {
-                // The previous version still starts until the new one's release step has succeeded.
+                // Tasks still start with the previous version until the new version's release step
+                // succeeds.
                 reads_file(&job, range)
                     || rollout.previous.is_some_and(|old| reads_file(&old.job, range))
             })

@@ -1,4 +1,4 @@
-//! A node's part in joining: it keeps the tokens, signs the workers' keys and manages their users.
+//! The node side of joining: stores the tokens, signs the workers' keys and manages their users.
 
 use super::messages::{ClusterInfo, Enrollment, JoinRequest, NewToken, TokenInfo, TokenRequest};
 use super::records::{TokenRecord, WorkerRecord, hash_secret, revoked_ms, token_key, worker_key};
@@ -20,7 +20,7 @@ use synod_kv_services::{Error, Keyspace, users};
 use synod_kv_state::{AuthChange, Command, KeyRange, KeyValue, Outcome, RangeGrant, TxnRequest};
 use synod_tls::{ClusterCa, PublicKey, fingerprints};
 
-/// The second role of workers that may hold objects.
+/// The additional role of workers that may store objects.
 const STORAGE_ROLE: &str = "synod:storage-worker";
 const DAY_S: u64 = 86_400;
 /// Maximum lifetime of a token.
@@ -36,7 +36,7 @@ const TOKEN_ENDPOINTS_MAX: usize = 5;
 /// The lifetime of a worker's certificate.
 pub(super) const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(90 * DAY_S);
 
-/// The reason for which a request fails.
+/// The reason that a request failed.
 pub(super) enum Refusal {
     /// The token is unknown, expired or used up.
     BadToken(String),
@@ -58,10 +58,11 @@ impl From<Error> for Refusal {
     }
 }
 
-/// The calls of joining. They run as the member, so the routes must check the caller.
+/// The join operations. They run with the member's permissions, so the routes must authorize the
+/// caller.
 pub(super) struct JoinService {
     pub keyspace: Keyspace,
-    /// The cluster file, if this node takes users' names from the certificates that it signs.
+    /// The cluster file, if this node identifies users by the certificates that it signs.
     pub cluster_file: Option<PathBuf>,
 }
 
@@ -80,21 +81,26 @@ fn check_token_request(request: &TokenRequest) -> Result<(), Refusal> {
     } else if !(1..=USES_MAX).contains(&request.uses) {
         format!("--uses must be between 1 and {USES_MAX}")
     } else if request.hosts.len() > HOSTS_MAX || !request.hosts.iter().all(is_host) {
-        format!("--hosts takes at most {HOSTS_MAX} host names or IP addresses, without ports")
+        format!("--hosts accepts at most {HOSTS_MAX} host names or IP addresses, without ports")
     } else {
         return Ok(());
     };
     Err(Refusal::Invalid(reason))
 }
 
-/// Returns the host of a worker's certificate. With any other, a worker could pose as a member.
-fn choose_host(wanted: Option<&str>, from: IpAddr, token: &TokenInfo) -> Result<String, Refusal> {
-    match wanted.filter(|host| host.parse::<IpAddr>().ok() != Some(from)) {
+/// Returns the host for a worker's certificate: its source address, or a host that the token
+/// allows. With an arbitrary host, a worker could impersonate a member.
+fn choose_host(
+    requested: Option<&str>,
+    from: IpAddr,
+    token: &TokenInfo,
+) -> Result<String, Refusal> {
+    match requested.filter(|host| host.parse::<IpAddr>().ok() != Some(from)) {
         None => Ok(from.to_string()),
         Some(host) if token.hosts.iter().any(|known| known == host) => Ok(host.to_owned()),
         Some(host) => Err(Refusal::Invalid(format!(
-            "the worker wants to be reached at {host:?}, but connects from {from}: change --listen \
-             or --advertise-url, or create a token with --hosts"
+            "the worker advertises {host:?}, but connects from {from}: change \
+             --listen or --advertise-url, or create a token with --hosts"
         ))),
     }
 }
@@ -136,11 +142,11 @@ impl JoinService {
     async fn commit(&self, txn: TxnRequest) -> Result<(), Refusal> {
         match self.keyspace.commit(&Command::Txn(txn)).await?.0 {
             Outcome::Txn(result) if result.succeeded => Ok(()),
-            _ => Err(Refusal::Unavailable("another request came first; try again".into())),
+            _ => Err(Refusal::Unavailable("conflict with a concurrent request; try again".into())),
         }
     }
 
-    /// Lists the tokens, by their end.
+    /// Lists the tokens, sorted by expiry.
     pub async fn tokens(&self) -> Result<Vec<TokenInfo>, Refusal> {
         self.keyspace.barrier().await?;
         let pairs = self.page(&prefix_range(token_key("").as_bytes()))?;
@@ -162,15 +168,17 @@ impl JoinService {
         let (expired, live) =
             known.split_at(known.partition_point(|existing| existing.expires_ms <= now_ms));
         if live.iter().filter(|existing| existing.problem(now_ms).is_none()).count() >= TOKENS_MAX {
-            let reason = format!("there are {TOKENS_MAX} valid tokens: revoke some, or use --uses");
+            let reason = format!(
+                "the limit of {TOKENS_MAX} valid tokens is reached: revoke some, or use --uses"
+            );
             return Err(Refusal::Conflict(reason));
         }
-        self.create_role(WORKER_ROLE, worker_role_grants()).await?;
+        self.ensure_role(WORKER_ROLE, worker_role_grants()).await?;
         if let (true, RequiredAccess::Api(key, _)) =
             (request.storage, RequiredAccess::STORE_OBJECTS)
         {
             let grant = RangeGrant { range: single_key(key), read: false, write: true };
-            self.create_role(STORAGE_ROLE, vec![grant]).await?;
+            self.ensure_role(STORAGE_ROLE, vec![grant]).await?;
         }
         // The first CA of a cluster file is the one that signs.
         let ca_hash = fingerprints(&ca).into_iter().next().map(|(hash, _)| hash);
@@ -189,17 +197,18 @@ impl JoinService {
         };
         let record = TokenRecord { hash: hash_secret(&token.secret_text()), info: info.clone() };
         let key = token_key(&token.id);
-        let old = expired
+        let deletions = expired
             .iter()
             .take(TOKENS_MAX)
             .map(|existing| delete(single_key(token_key(&existing.id))));
-        let changes = old.chain([put(key.clone(), json!(record).to_string(), 0)]).collect();
+        let changes = deletions.chain([put(key.clone(), json!(record).to_string(), 0)]).collect();
         self.commit(change_if(vec![mod_revision_eq(key, 0)], changes)).await?;
         Ok(NewToken { token: token.to_text(), info })
     }
 
-    /// Gives a role what it lacks. Permissions that an operator has added stay.
-    async fn create_role(&self, role: &str, grants: Vec<RangeGrant>) -> Result<(), Refusal> {
+    /// Creates a role if necessary, and adds any missing grants. Permissions that an operator has
+    /// added are kept.
+    async fn ensure_role(&self, role: &str, grants: Vec<RangeGrant>) -> Result<(), Refusal> {
         let existing_grants = self.keyspace.users().roles.get(role).cloned();
         if existing_grants.is_none() {
             users::change(&self.keyspace, AuthChange::AddRole(role.into())).await?;
@@ -216,13 +225,13 @@ impl JoinService {
     /// Deletes a token. The workers that joined with it stay.
     pub async fn revoke_token(&self, id: &str) -> Result<(), Refusal> {
         if !self.tokens().await?.iter().any(|token| token.id == id) {
-            let reason = format!("there is no token {id:?}; `synod join-token list` shows the IDs");
+            let reason = format!("token {id:?} not found; `synod join-token list` shows the IDs");
             return Err(Refusal::Invalid(reason));
         }
         self.commit(change_if(Vec::new(), vec![delete(single_key(token_key(id)))])).await
     }
 
-    /// Deletes a worker's user, which ends all of its certificates, and frees its name.
+    /// Deletes a worker's user, which revokes all of its certificates, and frees its name.
     pub async fn revoke_worker(&self, name: &str) -> Result<(), Refusal> {
         self.keyspace.barrier().await?;
         let (key, user) = (worker_key(name), worker_user(name));
@@ -250,7 +259,8 @@ impl JoinService {
             || !self.page(&single_key(format!("{JOBS}offer/{name}")))?.is_empty())
     }
 
-    /// Admits a worker. A request that is repeated, because its response was lost, uses the token once.
+    /// Admits a worker. A request that is retried after a lost response counts as one use of the
+    /// token.
     pub async fn enroll(&self, request: &JoinRequest, from: IpAddr) -> Result<Enrollment, Refusal> {
         let JoinRequest { id, secret, name, public_key, host } = request;
         self.keyspace.barrier().await?;
@@ -300,13 +310,14 @@ impl JoinService {
         self.certify(name)
     }
 
-    async fn create_user(&self, name: &str, stores: bool) -> Result<(), Refusal> {
+    async fn create_user(&self, name: &str, with_storage: bool) -> Result<(), Refusal> {
         let user = worker_user(name);
         let existing_roles = self.keyspace.users().users.get(&user).map(|user| user.roles.clone());
         if existing_roles.is_none() {
             users::change(&self.keyspace, AuthChange::AddUser(user.clone(), String::new())).await?;
         }
-        let roles: &[&str] = if stores { &[WORKER_ROLE, STORAGE_ROLE] } else { &[WORKER_ROLE] };
+        let roles: &[&str] =
+            if with_storage { &[WORKER_ROLE, STORAGE_ROLE] } else { &[WORKER_ROLE] };
         for role in roles {
             if !existing_roles.as_ref().is_some_and(|granted| granted.contains(*role)) {
                 let change = AuthChange::GrantRole(user.clone(), (*role).to_owned());

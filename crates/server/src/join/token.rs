@@ -33,7 +33,8 @@ impl JoinToken {
         BASE64_URL_SAFE_NO_PAD.encode(self.secret)
     }
 
-    /// Returns the text. Its checksum tells a bad copy from a token of another cluster.
+    /// Encodes the token as text. A checksum distinguishes a miscopied token from another
+    /// cluster's.
     pub fn to_text(&self) -> String {
         let endpoints = self.endpoints.join(",");
         let data = [&self.secret[..], &self.ca_hash[..], endpoints.as_bytes()].concat();
@@ -62,7 +63,7 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<JoinToken, String> {
         JoinToken::parse(text).ok_or_else(|| {
-            "--join: this is not a whole join token; `synod join-token create` prints one".into()
+            "--join: invalid or incomplete join token; `synod join-token create` prints one".into()
         })
     }
 }
@@ -72,9 +73,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn token_survives_its_text_and_a_cut_one_is_refused() {
+    fn token_round_trips_and_truncated_text_is_rejected() {
         let endpoints = vec!["10.0.0.1:2379".to_owned(), "[::1]:2379".to_owned()];
-        let token = JoinToken::generate(vec![7; PART_BYTES], endpoints).expect("entropy");
+        let token = JoinToken::generate(vec![7; PART_BYTES], endpoints).unwrap();
         let text = token.to_text();
         assert!(JoinToken::parse(&format!("{text}\n")) == Some(token));
         assert!((0..text.len()).all(|end| JoinToken::parse(&text[..end]).is_none()));

@@ -1,7 +1,7 @@
 //! The options of `synod worker` that depend on whether it has joined with a token.
 
 use super::identity::{Identity, JoinOptions};
-use crate::Outcome;
+use crate::CliResult;
 use clap::Args;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -55,10 +55,10 @@ fn host_of(url: &str) -> String {
 
 impl JoinArgs {
     /// Joins, or loads the identity from an earlier start, and makes `members` use it.
-    pub async fn resolve(self, members: &mut MembersArgs, data_dir: &Path) -> Outcome<Presence> {
+    pub async fn resolve(self, members: &mut MembersArgs, data_dir: &Path) -> CliResult<Presence> {
         let JoinArgs { join, name, listen: Listen(listen), advertise_url } = self;
-        let machine = || rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let new_name = name.clone().unwrap_or_else(machine);
+        let host_name = || rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let new_name = name.clone().unwrap_or_else(host_name);
         let own_ip = listen.map(|listen| listen.ip()).filter(|ip| !ip.is_unspecified());
         let options = JoinOptions {
             data_dir,
@@ -70,7 +70,9 @@ impl JoinArgs {
         let identity = match (members.access.has_credentials(), &join) {
             (false, _) => Identity::open(options).await?,
             (true, None) => None,
-            (true, Some(_)) => return Err("--join replaces --cert, --key and --user".into()),
+            (true, Some(_)) => {
+                return Err("--join cannot be used with --cert, --key or --user".into());
+            }
         };
         let Some(identity) = identity else {
             let listen = listen.unwrap_or((Ipv4Addr::LOCALHOST, DEFAULT_PORT).into());
@@ -79,7 +81,7 @@ impl JoinArgs {
         if let Some(other) = name.filter(|name| *name != identity.name) {
             let joined_name = &identity.name;
             return Err(format!(
-                "this worker has joined as {joined_name:?}, and cannot become {other:?}"
+                "this worker has joined as {joined_name:?}, and cannot be renamed to {other:?}"
             ));
         }
         members.access.use_certificate(identity.files())?;

@@ -2,7 +2,7 @@
 //! with which each node issues its own certificates. A new cluster has one user, root, who
 //! authenticates with a certificate from that CA.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::settings::{Settings, parse_initial_cluster, split_list};
 use clap::Args;
 use std::collections::BTreeSet;
@@ -49,7 +49,7 @@ pub struct CertificateArgs {
 }
 
 /// Writes a file that only its owner can read.
-fn write_new(path: &Path, text: &str, mut options: std::fs::OpenOptions) -> Outcome {
+fn write_private_file(path: &Path, text: &str, mut options: std::fs::OpenOptions) -> CliResult {
     let written = options
         .write(true)
         .mode(0o600)
@@ -68,14 +68,14 @@ fn overwrite() -> std::fs::OpenOptions {
 
 impl ClusterFileArgs {
     /// Creates the cluster file.
-    pub fn run(&self) -> Outcome {
-        write_new(&self.file, &ClusterCa::generate()?, create_new())
+    pub fn run(&self) -> CliResult {
+        write_private_file(&self.file, &ClusterCa::generate()?, create_new())
     }
 }
 
 impl CertificateArgs {
     /// Writes the certificate, its key and the CA certificate to the current directory.
-    pub fn run(&self) -> Outcome {
+    pub fn run(&self) -> CliResult {
         let user = &self.user;
         if user.is_empty() || user.contains('/') || user == MEMBER_COMMON_NAME {
             return Err(format!("the user name {user:?} cannot be used as a file name"));
@@ -85,9 +85,9 @@ impl CertificateArgs {
         let files = [(format!("{user}.pem"), cert), (format!("{user}.key"), key)];
         for (file, text) in &files {
             // Overwriting does not revoke an earlier certificate.
-            write_new(Path::new(file), text, overwrite())?;
+            write_private_file(Path::new(file), text, overwrite())?;
         }
-        write_new(Path::new("ca.pem"), &authority.pem(), overwrite())?;
+        write_private_file(Path::new("ca.pem"), &authority.pem(), overwrite())?;
         synod_supervisor::note(&format!("wrote {user}.pem, {user}.key and ca.pem"));
         Ok(())
     }
@@ -170,32 +170,32 @@ fn hosts(s: &Settings) -> Vec<String> {
     let buckets =
         if domain.is_empty() { Vec::new() } else { vec![domain.to_owned(), format!("*.{domain}")] };
     let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let always = ["localhost".to_owned(), "127.0.0.1".into(), "::1".into(), machine];
+    let default_hosts = ["localhost".to_owned(), "127.0.0.1".into(), "::1".into(), machine];
     let hosts: BTreeSet<String> = lists
         .into_iter()
         .flat_map(|list| split_list(list))
         .map(host)
-        .chain(always)
+        .chain(default_hosts)
         .chain(buckets)
         .collect();
-    let names_one = |host: &String| {
+    let is_specific_host = |host: &String| {
         !host.is_empty() && host.parse::<IpAddr>().map_or(true, |ip| !ip.is_unspecified())
     };
-    hosts.into_iter().filter(names_one).collect()
+    hosts.into_iter().filter(is_specific_host).collect()
 }
 
-fn issue_from_ca(s: &Settings) -> Outcome {
+fn issue_from_ca(s: &Settings) -> CliResult {
     let dir = s.data_dir.join("tls");
     std::fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
     let CertPair { cert, key } =
         ClusterCa::open(&s.cluster_file)?.issue(MEMBER_COMMON_NAME, hosts(s), CERT_LIFETIME)?;
-    write_new(&dir.join("node.key"), &key, overwrite())?;
-    write_new(&dir.join("node.pem"), &cert, overwrite())
+    write_private_file(&dir.join("node.key"), &key, overwrite())?;
+    write_private_file(&dir.join("node.pem"), &cert, overwrite())
 }
 
 /// Creates self-signed certificates only if they are missing or expire soon, since others may have
 /// pinned them.
-fn issue_self_signed(s: &Settings) -> Outcome {
+fn issue_self_signed(s: &Settings) -> CliResult {
     let dir = s.data_dir.join("tls");
     let lifetime = 365 * DAY * s.self_signed_cert_validity;
     for (wanted, (cert_file, key_file)) in
@@ -209,8 +209,8 @@ fn issue_self_signed(s: &Settings) -> Outcome {
         if wanted && !is_valid {
             std::fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
             let CertPair { cert, key } = self_signed(hosts(s), lifetime)?;
-            write_new(&key_file, &key, overwrite())?;
-            write_new(&cert_file, &cert, overwrite())?;
+            write_private_file(&key_file, &key, overwrite())?;
+            write_private_file(&cert_file, &cert, overwrite())?;
         }
     }
     Ok(())
@@ -230,22 +230,22 @@ pub(crate) fn creates_cluster_file(settings: &Settings) -> bool {
 
 /// Issues this node's certificates and renews them while it runs. A single-node cluster also
 /// creates the cluster file.
-pub fn prepare(settings: &Settings) -> Outcome {
+pub fn prepare(settings: &Settings) -> CliResult {
     let file = &settings.cluster_file;
     if !creates_certificates(settings) {
         return Ok(());
     }
-    let certify = if is_set(file) { issue_from_ca } else { issue_self_signed };
+    let issue_certificates = if is_set(file) { issue_from_ca } else { issue_self_signed };
     if creates_cluster_file(settings) {
-        write_new(file, &ClusterCa::generate()?, create_new())?;
+        write_private_file(file, &ClusterCa::generate()?, create_new())?;
         tracing::info!(file = %file.display(), "created the cluster file; keep a copy elsewhere");
     }
-    certify(settings)?;
+    issue_certificates(settings)?;
     let settings = settings.clone();
     tokio::spawn(async move {
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;
-            if let Err(error) = certify(&settings) {
+            if let Err(error) = issue_certificates(&settings) {
                 tracing::warn!(error, "cannot renew this node's certificate");
             }
         }
@@ -253,16 +253,15 @@ pub fn prepare(settings: &Settings) -> Outcome {
     Ok(())
 }
 
-/// Waits until a new cluster has enabled authentication and sealing, as far as the settings call
-/// for them.
-pub async fn bootstrap(settings: &Settings, handle: &MemberHandle) -> Outcome {
+/// Waits until a new cluster has enabled authentication and sealing, if the settings require them.
+pub async fn bootstrap(settings: &Settings, handle: &MemberHandle) -> CliResult {
     let sealer = Sealer::new(handle.clone(), crate::security::sealing::master_keys(settings)?);
     // Users come first, because a cluster with a keyring no longer counts as new.
     bootstrap_users(settings, handle).await?;
     sealer.seal_new_cluster().await.map_err(|e| e.to_string())
 }
 
-async fn bootstrap_users(settings: &Settings, handle: &MemberHandle) -> Outcome {
+async fn bootstrap_users(settings: &Settings, handle: &MemberHandle) -> CliResult {
     synod_kv_services::users::ensure_token_secret(handle).await.map_err(|e| e.to_string())?;
     if !is_set(&settings.cluster_file) {
         return Ok(());
@@ -278,12 +277,12 @@ async fn bootstrap_users(settings: &Settings, handle: &MemberHandle) -> Outcome 
 }
 
 /// Returns the URL at which local programs, including jobs, reach this node.
-pub fn own_address(settings: &Settings, own: &ListenConfig) -> String {
-    if own.tls.is_some() {
+pub fn own_address(settings: &Settings, listen: &ListenConfig) -> String {
+    if listen.tls.is_some() {
         // The certificate is issued for the advertised address.
         return split_list(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
     }
-    let mut address = own.address;
+    let mut address = listen.address;
     if address.ip().is_unspecified() {
         address.set_ip(IpAddr::from([127, 0, 0, 1]));
     }
@@ -306,8 +305,8 @@ mod tests {
         assert_eq!(s.initial_cluster, "default=https://127.0.0.1:2380");
         assert_eq!(s.peer_cert_allowed_cn.text(), MEMBER_COMMON_NAME);
         let hosts = hosts(&s);
-        let named = |host: &str| hosts.iter().any(|named| named == host);
-        assert!(named("n1.test") && named("::1") && named("*.s3.test"), "{hosts:?}");
+        let has_host = |host: &str| hosts.iter().any(|listed| listed == host);
+        assert!(has_host("n1.test") && has_host("::1") && has_host("*.s3.test"), "{hosts:?}");
         assert!(!hosts.contains(&"0.0.0.0".to_owned()), "{hosts:?}");
         // An explicitly configured certificate for the client API is kept.
         let mut s = Settings { cluster_file: "c.pem".into(), ..Settings::default() };

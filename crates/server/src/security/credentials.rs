@@ -46,19 +46,19 @@ mod tests {
 
     #[test]
     fn credentials_are_parsed_from_headers() {
-        let of = |name: &'static str, value: &'static str| {
+        let parse_header = |name: &'static str, value: &'static str| {
             parse_credentials(&HeaderMap::from_iter([(
                 http::HeaderName::from_static(name),
                 http::HeaderValue::from_static(value),
             )]))
         };
-        assert!(of("token", "t.1") == Credentials::Token("t.1".into()));
-        assert!(of("authorization", "t.1") == Credentials::Token("t.1".into()));
-        assert!(of("authorization", "Bearer t.1") == Credentials::Token("t.1".into()));
+        assert!(parse_header("token", "t.1") == Credentials::Token("t.1".into()));
+        assert!(parse_header("authorization", "t.1") == Credentials::Token("t.1".into()));
+        assert!(parse_header("authorization", "Bearer t.1") == Credentials::Token("t.1".into()));
         assert!(
-            of("authorization", "Basic YW5uOmE6Yg==")
+            parse_header("authorization", "Basic YW5uOmE6Yg==")
                 == Credentials::Password("ann".into(), "a:b".into())
         );
-        assert!(of("x", "y") == Credentials::None);
+        assert!(parse_header("x", "y") == Credentials::None);
     }
 }

@@ -16,8 +16,8 @@ const SECRET: &str = "hush-hush";
 /// `ann` and the secret in Base64, as in a Basic authentication header.
 const BASIC: &str = "YW5uOmh1c2gtaHVzaA==";
 
-fn assert_redacted(what: &dyn Debug) {
-    let text = format!("{what:?}");
+fn assert_redacted(value: &dyn Debug) {
+    let text = format!("{value:?}");
     assert!(!text.contains("hush") && !text.contains(BASIC), "{text}");
     // Also check for the secret as a byte array.
     let bytes = format!("{:?}", SECRET.as_bytes());
@@ -48,16 +48,16 @@ fn passwords_and_tokens_are_not_printed() {
         ..Settings::default()
     });
 
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("secret");
-    std::fs::write(&file, SECRET).expect("a file");
-    let signer = JwtSigner::open("HS256", None, Some(&file)).expect("a signer");
+    std::fs::write(&file, SECRET).unwrap();
+    let signer = JwtSigner::open("HS256", None, Some(&file)).unwrap();
     assert_redacted(&Jwt::new(signer, Duration::from_secs(1)));
 }
 
 #[test]
 fn what_prometheus_keeps_to_itself_is_not_printed() {
-    let each = [
+    let auth_configs = [
         "basic_auth: {username: ann, password: hush-hush}",
         "authorization: {credentials: hush-hush}",
         "bearer_token: hush-hush",
@@ -65,7 +65,7 @@ fn what_prometheus_keeps_to_itself_is_not_printed() {
         "http_headers: {x: {secrets: [hush-hush]}}",
         "proxy_url: 'http://ann:hush-hush@h:1'",
     ];
-    for how in each {
+    for how in auth_configs {
         let text = format!(
             "scrape_configs: [{{job_name: a, {how}}}]\n\
              remote_write: [{{url: 'http://ann:hush-hush@h/', {how}}}]\n\
@@ -78,17 +78,17 @@ fn what_prometheus_keeps_to_itself_is_not_printed() {
 
 #[tokio::test]
 async fn private_keys_are_not_printed() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let [file, cert_file, key_file] = ["c.pem", "n.pem", "n.key"].map(|name| dir.path().join(name));
-    let text = ClusterCa::generate().expect("an authority");
-    std::fs::write(&file, &text).expect("a file");
+    let text = ClusterCa::generate().unwrap();
+    std::fs::write(&file, &text).unwrap();
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600))
         .expect("the file mode is set");
     let authority = ClusterCa::open(&file).expect("the CA file is valid");
     let CertPair { cert, key } =
-        authority.issue(MEMBER_COMMON_NAME, Vec::new(), Duration::from_secs(60)).expect("a pair");
-    std::fs::write(&cert_file, cert).expect("a file");
-    std::fs::write(&key_file, &key).expect("a file");
+        authority.issue(MEMBER_COMMON_NAME, Vec::new(), Duration::from_secs(60)).unwrap();
+    std::fs::write(&cert_file, cert).unwrap();
+    std::fs::write(&key_file, &key).unwrap();
     let options = TlsOptions {
         cert: cert_file.clone(),
         key: key_file.clone(),
@@ -96,18 +96,16 @@ async fn private_keys_are_not_printed() {
         ..Default::default()
     };
     let tls = Tls::open(options).expect("the CA file is valid");
-    let access = Access::default()
-        .with_tls(&file, Some((&cert_file, &key_file)))
-        .expect("with_tls succeeds");
-    let caller = ClusterCa::client_tls(&file, "ann").expect("a caller");
-    let shown = format!("{authority:?}{tls:?}{access:?}{caller:?}");
+    let access = Access::default().with_tls(&file, Some((&cert_file, &key_file))).unwrap();
+    let caller = ClusterCa::client_tls(&file, "ann").unwrap();
+    let debug_text = format!("{authority:?}{tls:?}{access:?}{caller:?}");
     for pem in [text, key] {
-        let (_, secret) = pem.split_once("PRIVATE KEY-----\n").expect("a key");
-        let line = secret.lines().next().expect("a line");
+        let (_, secret) = pem.split_once("PRIVATE KEY-----\n").unwrap();
+        let line = secret.lines().next().unwrap();
         // Check for both the Base64 text and the raw bytes.
-        let bytes = BASE64_STANDARD.decode(line).expect("base64");
+        let bytes = BASE64_STANDARD.decode(line).unwrap();
         let numbers = format!("{:?}", &bytes[bytes.len() - 8..]);
-        assert!(!shown.contains(line), "{shown}");
-        assert!(!shown.contains(numbers.trim_matches(['[', ']'])), "{shown}");
+        assert!(!debug_text.contains(line), "{debug_text}");
+        assert!(!debug_text.contains(numbers.trim_matches(['[', ']'])), "{debug_text}");
     }
 }

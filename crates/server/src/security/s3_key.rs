@@ -1,7 +1,7 @@
 //! `GET /synod/objects/key?user=NAME`: gives a user their own S3 key pair.
 //!
-//! The S3 listener knows a caller only by a key pair, so the first pair has to come from a listener
-//! that checks passwords and certificates.
+//! The S3 listener authenticates callers only by key pair, so the first pair has to come from a
+//! listener that checks passwords and certificates.
 
 use http::header::{CACHE_CONTROL, HeaderValue};
 use http::{Response, StatusCode};
@@ -21,9 +21,9 @@ pub fn route(router: &mut Router, keyspace: &Keyspace) {
     router.route(KEY_PATH, permission, move |request: Request, caller: Caller| {
         let keyspace = keyspace.clone();
         let query = request.uri().query().unwrap_or_default().as_bytes();
-        let named = form_urlencoded::parse(query).find(|(name, _)| name == "user");
-        let named = named.map(|(_, user)| user.into_owned());
-        async move { to_response(caller_key_pair(&keyspace, &caller, named.as_deref()).await) }
+        let requested_user = form_urlencoded::parse(query).find(|(name, _)| name == "user");
+        let requested_user = requested_user.map(|(_, user)| user.into_owned());
+        async move { to_response(caller_key_pair(&keyspace, &caller, requested_user.as_deref()).await) }
     });
 }
 
@@ -36,11 +36,11 @@ fn to_response(pair: Result<String, (StatusCode, String)>) -> Response<Body> {
     response
 }
 
-/// Returns the caller's pair as JSON. `named` must be the caller, if it is given.
+/// Returns the caller's key pair as JSON. If given, `requested_user` must be the caller.
 async fn caller_key_pair(
     keyspace: &Keyspace,
     caller: &Caller,
-    named: Option<&str>,
+    requested_user: Option<&str>,
 ) -> Result<String, (StatusCode, String)> {
     let unavailable = |reason: String| (StatusCode::SERVICE_UNAVAILABLE, reason);
     let Some(user) = caller.identity.user() else {
@@ -55,17 +55,17 @@ async fn caller_key_pair(
             &caller.identity,
             from,
             KEY_PATH,
-            named.unwrap_or_default().as_bytes(),
+            requested_user.unwrap_or_default().as_bytes(),
             &code,
         );
         (StatusCode::FORBIDDEN, reason)
     };
-    if let Some(other) = named.filter(|named| *named != &**user) {
+    if let Some(other) = requested_user.filter(|requested_user| *requested_user != &**user) {
         return Err(deny(format!("user {user:?} may not read the key pair of {other:?}")));
     }
     // Read before the barrier: a password that changes meanwhile must not yield the new pair.
     let number = keyspace.users().users.get(&**user).map(|user| user.number);
-    let number = number.ok_or_else(|| deny(format!("the cluster has no user {user:?}")))?;
+    let number = number.ok_or_else(|| deny(format!("user {user:?} not found")))?;
     keyspace.barrier().await.map_err(|e| unavailable(e.to_string()))?;
     let found = keyspace.handle().published().page(&single_key(S3_SECRET), 1, usize::MAX);
     let record = found.map_err(|e| unavailable(e.to_string()))?.pop().ok_or_else(|| {

@@ -3,7 +3,7 @@
 //! `GET` returns one word, which is [`SEALED`] if the secrets are sealed and this node can open
 //! them. `POST` rotates them; with `?lost-key`, even if this node cannot open them.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::settings::Settings;
 use http::{Method, Response, StatusCode};
 use std::os::unix::fs::PermissionsExt;
@@ -22,16 +22,16 @@ pub const SECRETS_PATH: &str = "/synod/secrets";
 pub const SEALED: &str = "sealed";
 /// A rotation needs this header, which a form on another site cannot send.
 pub const CONFIRM_HEADER: &str = "synod-action";
-/// The query of a rotation that gives up a lost key.
+/// The query string that forces a rotation when the old key is lost.
 pub const LOST_KEY: &str = "lost-key";
 /// Minimum length of a line in a key file, in characters.
 const KEY_CHARS_MIN: usize = 32;
 
-pub(crate) fn read_private(path: &Path) -> Outcome<String> {
-    let at = path.display();
-    let failed = |e: std::io::Error| format!("cannot read {at}: {e}");
+pub(crate) fn read_private(path: &Path) -> CliResult<String> {
+    let path_text = path.display();
+    let failed = |e: std::io::Error| format!("cannot read {path_text}: {e}");
     if std::fs::metadata(path).map_err(failed)?.permissions().mode() & 0o007 != 0 {
-        return Err(format!("{at} is world-readable: run `chmod 600 {at}`"));
+        return Err(format!("{path_text} is world-readable: run `chmod 600 {path_text}`"));
     }
     let bytes = std::fs::read(path).map_err(failed)?;
     Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
@@ -47,7 +47,7 @@ fn private_keys(pem: &str) -> Vec<String> {
     pem.split("-----BEGIN ").filter_map(body).collect()
 }
 
-fn key_lines(text: &str) -> Outcome<Vec<&str>> {
+fn key_lines(text: &str) -> CliResult<Vec<&str>> {
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let is_key = |line: &&str| line.len() >= KEY_CHARS_MIN && !line.contains(char::is_whitespace);
     if lines.is_empty() || !lines.iter().all(is_key) {
@@ -59,8 +59,8 @@ fn key_lines(text: &str) -> Outcome<Vec<&str>> {
     Ok(lines)
 }
 
-/// Reads the master keys: one for each authority in the cluster file, and each line of the key file.
-pub(crate) fn master_keys(settings: &Settings) -> Outcome<MasterKeys> {
+/// Reads the master keys: one per CA in the cluster file, and one per line of the key file.
+pub(crate) fn master_keys(settings: &Settings) -> CliResult<MasterKeys> {
     let mut keys = MasterKeys::default();
     if !settings.cluster_file.as_os_str().is_empty() {
         for key in private_keys(&read_private(&settings.cluster_file)?) {
@@ -92,9 +92,9 @@ async fn check_keys(sealer: Sealer) {
     }
     if sealer.state() == SealState::WrongKey {
         tracing::error!(
-            "this node lacks the key to unseal the secrets, so objects, secret files and login \
-             tokens fail here: start it with the cluster-file or sealing-key-file that they were \
-             sealed with"
+            "this node does not have the key to unseal the secrets, so \
+             objects, secret files and login tokens fail here: start it with \
+             the cluster-file or sealing-key-file that they were sealed with"
         );
     }
 }
@@ -110,17 +110,17 @@ pub(crate) fn start(router: &mut Router, keyspace: &Keyspace) {
     };
     router.route(SECRETS_PATH, permission, move |request: Request, caller: Caller| {
         let keyspace = keyspace.clone();
-        let reads = is_read_only(request.method());
-        let rotates =
+        let is_read = is_read_only(request.method());
+        let is_rotation =
             request.method() == Method::POST && request.headers().contains_key(CONFIRM_HEADER);
         let key_is_lost = request.uri().query() == Some(LOST_KEY);
         let context = CallerContext::new(caller.identity, Some(caller.address.ip()));
         run_as_caller(context, async move {
-            if reads {
+            if is_read {
                 to_response(
                     keyspace.barrier().await.map(|()| state_name(keyspace.sealer().state())),
                 )
-            } else if rotates {
+            } else if is_rotation {
                 let secrets = synod_s3::new_secrets();
                 to_response(rotate(&keyspace, &secrets, key_is_lost).await.map(|()| SEALED))
             } else {
@@ -140,8 +140,8 @@ fn state_name(state: SealState) -> &'static str {
     }
 }
 
-fn to_response(done: synod_kv_services::Result<&str>) -> Response<Body> {
-    match done {
+fn to_response(result: synod_kv_services::Result<&str>) -> Response<Body> {
+    match result {
         Ok(message) => text_response(StatusCode::OK, message),
         Err(e) => {
             let status = match e.kind() {
@@ -165,11 +165,11 @@ mod tests {
 
     #[test]
     fn each_ca_yields_one_key_regardless_of_line_endings() {
-        let [old, new] = [(); 2].map(|()| ClusterCa::generate().expect("an authority"));
-        let both = private_keys(&format!("{old}{new}"));
-        assert_eq!(both.len(), 2);
-        assert_ne!(both[0], both[1]);
-        assert_eq!(private_keys(&new.replace('\n', "\r\n")), both[1..]);
+        let [old, new] = [(); 2].map(|()| ClusterCa::generate().unwrap());
+        let keys = private_keys(&format!("{old}{new}"));
+        assert_eq!(keys.len(), 2);
+        assert_ne!(keys[0], keys[1]);
+        assert_eq!(private_keys(&new.replace('\n', "\r\n")), keys[1..]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Authorizes reads of a worker's task output, and commands in its tasks.
+//! Authorizes requests to read a worker's task output or to run commands in its tasks.
 //!
 //! A cluster with users requires a [ticket](crate::job_api::tickets). The worker's key is accepted only
 //! while the cluster issues no tickets, because it has no users or its nodes are too old. If no
@@ -53,7 +53,7 @@ impl Verifier {
     }
 
     async fn verify_at(&self, endpoint: &str, subject: &str, ticket: &str) -> Verdict {
-        // Any user who may read jobs knows the key, so it never replaces a command's ticket.
+        // Any user who may read jobs knows the key, so exec requests never fall back to it.
         let allows_fallback = endpoint == VERIFY_PATH;
         let path = format!("{endpoint}?task={}&ticket={}", url_encode(subject), url_encode(ticket));
         let (first, count) = (self.preferred.load(Relaxed), self.endpoints.len());
@@ -127,7 +127,9 @@ impl Guard for OutputGuard {
 fn rejection(verdict: Verdict) -> Rejection {
     let reason = match verdict {
         Verdict::Unreachable => "the worker cannot reach a node to verify the request",
-        _ => "use `synod job logs` from this release, as a user with read access to the job",
+        _ => {
+            "the request is not authorized: use `synod job logs` from this release, as a user with read access to the job"
+        }
     };
     Rejection(ErrorCode::Unauthenticated, reason.into())
 }
@@ -139,14 +141,14 @@ mod tests {
 
     /// A node that gives these responses, one for each connection, and then stops listening.
     fn node(responses: &'static [(u16, &'static str)]) -> String {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("an address").to_string();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
         std::thread::spawn(move || {
             for (status, body) in responses {
-                let (mut stream, _) = listener.accept().expect("a connection");
+                let (mut stream, _) = listener.accept().unwrap();
                 let mut head = BufReader::new(&stream).lines().map_while(Result::ok);
                 assert!(head.any(|line| line.is_empty()));
-                write!(stream, "HTTP/1.1 {status} X\r\n\r\n{body}").expect("sent");
+                write!(stream, "HTTP/1.1 {status} X\r\n\r\n{body}").unwrap();
             }
         });
         address

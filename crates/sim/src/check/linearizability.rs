@@ -31,22 +31,22 @@ pub enum KeyAction {
 pub fn is_linearizable(history: &[Op]) -> bool {
     // An unanswered read carries no information, and an unanswered write that nobody read can
     // always be ordered last.
-    let met = |key: usize, v: u64| {
+    let is_observed = |key: usize, v: u64| {
         history.iter().any(|o| {
             let read = o.end.is_some() && o.parts.contains(&(key, KeyAction::Read(v)));
-            let from =
+            let swaps_from =
                 |p: &(usize, KeyAction)| matches!(*p, (k, KeyAction::Swap(f, _)) if (k, f) == (key, v));
-            read || o.parts.iter().any(from)
+            read || o.parts.iter().any(swaps_from)
         })
     };
-    let counts = |o: &&Op| {
-        let written = |p: &(usize, KeyAction)| match *p {
-            (key, KeyAction::Write(v) | KeyAction::Swap(_, v)) => met(key, v),
+    let is_relevant = |o: &&Op| {
+        let is_observed_write = |p: &(usize, KeyAction)| match *p {
+            (key, KeyAction::Write(v) | KeyAction::Swap(_, v)) => is_observed(key, v),
             (_, KeyAction::Read(_)) => false,
         };
-        o.end.is_some() || o.parts.iter().any(written)
+        o.end.is_some() || o.parts.iter().any(is_observed_write)
     };
-    let mut ops: Vec<&Op> = history.iter().filter(counts).collect();
+    let mut ops: Vec<&Op> = history.iter().filter(is_relevant).collect();
     ops.sort_by_key(|o| o.start);
     let keys = ops.iter().flat_map(|o| &o.parts).map(|(key, _)| key + 1).max().unwrap_or(0);
     let mut done = vec![false; ops.len()];
@@ -101,7 +101,7 @@ fn search(
 }
 
 #[test]
-fn the_checker_tells_good_from_bad() {
+fn accepts_only_linearizable_single_key_histories() {
     let op = |start, end, kind| Op { start, end: Some(end), parts: vec![(0, kind)] };
     let unknown = |kind| Op { start: 1, end: None, parts: vec![(0, kind)] };
     let w = KeyAction::Write;
@@ -130,27 +130,28 @@ fn the_checker_tells_good_from_bad() {
 
 /// Each of the two keys would be linearizable alone in all of these histories.
 #[test]
-fn the_checker_tells_good_transactions_from_bad() {
+fn accepts_only_linearizable_transactions() {
     use KeyAction::{Read, Swap, Write};
     let txn = |start, end, a, b| Op { start, end: Some(end), parts: vec![(0, a), (1, b)] };
     let a = |start, end, kind| Op { start, end: Some(end), parts: vec![(0, kind)] };
     let b = |start, end, kind| Op { start, end: Some(end), parts: vec![(1, kind)] };
-    let one = txn(1, 9, Write(1), Write(1));
-    assert!(is_linearizable(&[one.clone(), a(2, 3, Read(0)), b(4, 5, Read(1))]));
-    assert!(is_linearizable(&[one.clone(), txn(2, 3, Read(1), Read(1)), b(4, 5, Read(1))]));
+    let write_one = txn(1, 9, Write(1), Write(1));
+    assert!(is_linearizable(&[write_one.clone(), a(2, 3, Read(0)), b(4, 5, Read(1))]));
+    assert!(is_linearizable(&[write_one.clone(), txn(2, 3, Read(1), Read(1)), b(4, 5, Read(1))]));
     // Half of the transaction is visible, to two reads or to one.
-    assert!(!is_linearizable(&[one.clone(), a(2, 3, Read(1)), b(4, 5, Read(0))]));
-    assert!(!is_linearizable(&[one.clone(), txn(2, 3, Read(1), Read(0))]));
+    assert!(!is_linearizable(&[write_one.clone(), a(2, 3, Read(1)), b(4, 5, Read(0))]));
+    assert!(!is_linearizable(&[write_one.clone(), txn(2, 3, Read(1), Read(0))]));
     // Concurrent transactions have the same order on both keys.
-    let two = txn(1, 9, Write(2), Write(2));
-    let after = |x, y| [one.clone(), two.clone(), a(10, 11, Read(x)), b(12, 13, Read(y))];
+    let write_two = txn(1, 9, Write(2), Write(2));
+    let after =
+        |x, y| [write_one.clone(), write_two.clone(), a(10, 11, Read(x)), b(12, 13, Read(y))];
     assert!(is_linearizable(&after(1, 1)) && is_linearizable(&after(2, 2)));
     assert!(!is_linearizable(&after(1, 2)));
     // Write skew: each overwrites what the other read, but one must have come first.
     assert!(is_linearizable(&[txn(1, 9, Read(0), Write(1)), txn(1, 9, Write(1), Read(1))]));
     assert!(!is_linearizable(&[txn(1, 9, Read(0), Write(1)), txn(1, 9, Write(1), Read(0))]));
     // An indeterminate transaction took effect entirely or not at all.
-    let unknown = Op { end: None, ..one };
+    let unknown = Op { end: None, ..write_one };
     assert!(is_linearizable(&[unknown.clone(), b(2, 3, Read(0)), a(4, 5, Read(1))]));
     assert!(!is_linearizable(&[unknown, a(2, 3, Read(1)), b(4, 5, Read(0))]));
     let refused = Op { end: None, ..txn(1, 9, Swap(7, 1), Write(1)) };

@@ -33,15 +33,15 @@ pub fn check(txns: &[Txn], lists: &BTreeMap<Key, Vec<u64>>) -> Result<(), String
             return Err(format!("only {applied} of what it appended is there: {txn:?}"));
         }
     }
-    let mut after: Vec<Vec<usize>> = vec![Vec::new(); txns.len()];
+    let mut successors: Vec<Vec<usize>> = vec![Vec::new(); txns.len()];
     for (key, values) in lists {
-        let by = |value: &u64| {
+        let writer_of = |value: &u64| {
             let writer = writers.get(&(*key, *value)).copied();
             writer.ok_or_else(|| format!("nobody appended {value} to list {key}"))
         };
-        let order = values.iter().map(by).collect::<Result<Vec<usize>, _>>()?;
+        let order = values.iter().map(writer_of).collect::<Result<Vec<usize>, _>>()?;
         for pair in order.windows(2) {
-            after[pair[0]].push(pair[1]);
+            successors[pair[0]].push(pair[1]);
         }
         for (reader, txn) in txns.iter().enumerate() {
             for (_, seen) in txn.reads.iter().filter(|(read, _)| read == key) {
@@ -49,15 +49,15 @@ pub fn check(txns: &[Txn], lists: &BTreeMap<Key, Vec<u64>>) -> Result<(), String
                     return Err(format!("list {key} became {values:?}, and this saw {txn:?}"));
                 }
                 if let Some(last) = seen.len().checked_sub(1) {
-                    after[order[last]].push(reader);
+                    successors[order[last]].push(reader);
                 }
                 let next = order.get(seen.len()).filter(|next| **next != reader);
-                after[reader].extend(next);
+                successors[reader].extend(next);
             }
         }
     }
-    add_real_time_edges(txns, &mut after);
-    match find_cycle(&after) {
+    add_real_time_edges(txns, &mut successors);
+    match find_cycle(&successors) {
         None => Ok(()),
         Some(cycle) => {
             let involved: Vec<_> = cycle.iter().filter_map(|number| txns.get(*number)).collect();
@@ -70,34 +70,34 @@ pub fn check(txns: &[Txn], lists: &BTreeMap<Key, Vec<u64>>) -> Result<(), String
 
 /// Adds real-time edges: a completed transaction precedes all that start later. The edges pass
 /// through a chain of time nodes, because one edge per pair would be too many.
-fn add_real_time_edges(txns: &[Txn], after: &mut Vec<Vec<usize>>) {
-    let mut ends: Vec<(u64, usize)> =
+fn add_real_time_edges(txns: &[Txn], successors: &mut Vec<Vec<usize>>) {
+    let mut end_times: Vec<(u64, usize)> =
         txns.iter().enumerate().filter_map(|(number, txn)| Some((txn.end?, number))).collect();
-    ends.sort_unstable();
-    let first = after.len();
-    for (place, (_, number)) in ends.iter().enumerate() {
-        after[*number].push(first + place);
-        let next = first + place + 1;
-        after.push(if place + 1 < ends.len() { vec![next] } else { Vec::new() });
+    end_times.sort_unstable();
+    let first_time_node = successors.len();
+    for (place, (_, number)) in end_times.iter().enumerate() {
+        successors[*number].push(first_time_node + place);
+        let next = first_time_node + place + 1;
+        successors.push(if place + 1 < end_times.len() { vec![next] } else { Vec::new() });
     }
     for (number, txn) in txns.iter().enumerate() {
-        let before = ends.partition_point(|(end, _)| *end < txn.start);
+        let before = end_times.partition_point(|(end, _)| *end < txn.start);
         if before > 0 {
-            after[first + before - 1].push(number);
+            successors[first_time_node + before - 1].push(number);
         }
     }
 }
 
 /// Returns the nodes of a cycle, if there is one.
-fn find_cycle(after: &[Vec<usize>]) -> Option<Vec<usize>> {
+fn find_cycle(successors: &[Vec<usize>]) -> Option<Vec<usize>> {
     #[derive(Clone, Copy, PartialEq)]
     enum VisitState {
         New,
         Open,
         Done,
     }
-    let mut states = vec![VisitState::New; after.len()];
-    for start in 0..after.len() {
+    let mut states = vec![VisitState::New; successors.len()];
+    for start in 0..successors.len() {
         if states[start] != VisitState::New {
             continue;
         }
@@ -105,7 +105,7 @@ fn find_cycle(after: &[Vec<usize>]) -> Option<Vec<usize>> {
         // Each node is paired with its next edge to visit.
         let mut path = vec![(start, 0)];
         while let Some((place, edge)) = path.last_mut() {
-            let Some(&next) = after[*place].get(*edge) else {
+            let Some(&next) = successors[*place].get(*edge) else {
                 states[*place] = VisitState::Done;
                 path.pop();
                 continue;
@@ -118,8 +118,8 @@ fn find_cycle(after: &[Vec<usize>]) -> Option<Vec<usize>> {
                     path.push((next, 0));
                 }
                 VisitState::Open => {
-                    let begin = path.iter().position(|(place, _)| *place == next)?;
-                    return Some(path[begin..].iter().map(|(place, _)| *place).collect());
+                    let cycle_start = path.iter().position(|(place, _)| *place == next)?;
+                    return Some(path[cycle_start..].iter().map(|(place, _)| *place).collect());
                 }
             }
         }
@@ -140,8 +140,8 @@ mod tests {
         }
     }
 
-    fn lists(all: &[(Key, &[u64])]) -> BTreeMap<Key, Vec<u64>> {
-        all.iter().map(|(key, values)| (*key, values.to_vec())).collect()
+    fn lists(entries: &[(Key, &[u64])]) -> BTreeMap<Key, Vec<u64>> {
+        entries.iter().map(|(key, values)| (*key, values.to_vec())).collect()
     }
 
     #[test]
@@ -159,16 +159,16 @@ mod tests {
 
     #[test]
     fn non_serializable_histories_are_rejected() {
-        let both = txn((0, 10), &[(1, &[]), (2, &[])], &[(1, 7), (2, 7)]);
+        let two_key_txn = txn((0, 10), &[(1, &[]), (2, &[])], &[(1, 7), (2, 7)]);
         let end = lists(&[(1, &[7]), (2, &[7])]);
-        for (what, more) in [
+        for (label, more) in [
             ("one half is read", txn((5, 15), &[(1, &[7]), (2, &[])], &[])),
             ("an old state is read after the answer", txn((11, 15), &[(1, &[]), (2, &[])], &[])),
             ("what is not in the list is read", txn((5, 15), &[(1, &[8])], &[])),
             ("an answered append is lost", txn((5, 15), &[], &[(1, 9)])),
             ("half of an append is there", txn((5, 0), &[], &[(1, 7), (2, 9)])),
         ] {
-            assert!(check(&[both.clone(), more], &end).is_err(), "{what}");
+            assert!(check(&[two_key_txn.clone(), more], &end).is_err(), "{label}");
         }
         assert!(check(&[], &end).is_err(), "nobody wrote it");
         // Write skew: each reads a key before the other writes it.

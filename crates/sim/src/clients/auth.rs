@@ -55,22 +55,22 @@ impl World {
             return;
         }
         let node = self.random_machine();
-        let Some(up) = &self.machines[node].up else { return };
+        let Some(up) = &self.machines[node].process else { return };
         let users = up.cell.published().users().clone();
-        self.tickets += 1;
+        self.last_ticket += 1;
         let (command, may) = if self.is_administrator(number) {
             (Command::Users(self.random_auth_change(&users)), users.is_root(ROOT))
         } else {
             let name = name_of(number);
             let key_range = own_key(&name);
-            let may = users.is_permitted(&name, &key_range, KeyPermission::Write);
-            (Command::Put(put(key_range.key, self.tickets, 0, 0)), may)
+            let is_permitted = users.is_permitted(&name, &key_range, KeyPermission::Write);
+            (Command::Put(put(key_range.key, self.last_ticket, 0, 0)), is_permitted)
         };
         if !may {
             return;
         }
         let command = Command::Checked { revision: users.revision, command: Box::new(command) };
-        let ticket = (self.machines[node].id, self.tickets);
+        let ticket = (self.machines[node].id, self.last_ticket);
         let (frontier, deadline) = (self.oracle.frontier, now + REQUEST_TIMEOUT_US);
         self.writers[number].pending = Some(PendingRequest { ticket, frontier, deadline });
         self.waiting.insert(ticket.1, Waiter::Writer(number));
@@ -117,7 +117,7 @@ impl World {
 
     /// Encodes a command, authorized as `root` at member `node` if access control is enabled.
     pub(crate) fn encode_as_root(&self, node: usize, command: Command) -> Bytes {
-        match &self.machines[node].up {
+        match &self.machines[node].process {
             Some(up) => up.cell.published().authorize_internal(command).encode(),
             None => command.encode(),
         }

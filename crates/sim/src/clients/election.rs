@@ -14,7 +14,7 @@ use synod_kv_coordination::{
     AcquireKind, Acquisition, Candidate, CandidateRecord, Contender, InstanceAction,
     InstanceRecord, InstanceRole, LockClaim, Mode, QueueEntry, ServiceMode, candidate_key,
     candidates_prefix, instance_key, prefix_range, queue_prefix, read_candidates, read_queue,
-    register, without_idle_guards,
+    register, remove_idle_guards,
 };
 use synod_kv_state::{
     Command, KeyValue, MemView, PublishedState, PutRequest, RangeRequest, TxnRequest,
@@ -66,8 +66,8 @@ pub struct ActiveChecker {
 
 impl ActiveChecker {
     /// Shortens all deadlines after a forward clock jump.
-    pub fn jump(&mut self, by: u64) {
-        self.until.values_mut().for_each(|until| *until = until.saturating_sub(by));
+    pub fn jump(&mut self, delta_us: u64) {
+        self.until.values_mut().for_each(|until| *until = until.saturating_sub(delta_us));
     }
 
     /// Records that a client is no longer active.
@@ -92,9 +92,9 @@ impl ActiveChecker {
 /// Checks that a leader elected in the latest revision was the best candidate.
 pub fn check_best_elected(model: &Model) -> Result<(), RuleViolation> {
     let revision = model.revision();
-    let Some(made) = model.at(revision) else { return Ok(()) };
+    let Some(changes) = model.changes_at(revision) else { return Ok(()) };
     let queue = queue_prefix(ELECTION);
-    let elected = made.events.iter().find(|e| {
+    let elected = changes.events.iter().find(|e| {
         let new = !e.deleted && e.kv.create_revision == revision;
         new && e.kv.key.starts_with(&queue) && e.kv.value == ELECTED
     });
@@ -127,8 +127,8 @@ pub fn check_best_elected(model: &Model) -> Result<(), RuleViolation> {
 pub fn check_instances(model: &Model) -> Result<(), RuleViolation> {
     let range = prefix_range(instance_key(SERVICE, "").as_bytes());
     let revision = model.revision();
-    let made = model.at(revision).map_or(&[][..], |made| &made.events);
-    if !made.iter().any(|e| !e.deleted && e.kv.key.starts_with(&range.key)) {
+    let events = model.changes_at(revision).map_or(&[][..], |changes| &changes.events);
+    if !events.iter().any(|e| !e.deleted && e.kv.key.starts_with(&range.key)) {
         return Ok(());
     }
     let (mut modes, mut sessions) = (BTreeSet::new(), BTreeSet::new());
@@ -172,7 +172,7 @@ impl World {
         let (stands, priority) = (self.rng.one_in(2), self.rng.below(4) as i64);
         let (failing, registers) = (self.rng.one_in(4), self.rng.one_in(4));
         let now = self.now;
-        let holder = &mut self.clients[number].holder;
+        let holder = &mut self.clients[number].lock_client;
         holder.lease.as_ref()?;
         if let Some(taken) = &holder.acquisition {
             // A leader that must not serve resigns.
@@ -199,7 +199,7 @@ impl World {
         priority: i64,
         failing: bool,
     ) -> Option<Command> {
-        let holder = &mut self.clients[number].holder;
+        let holder = &mut self.clients[number].lock_client;
         let session = holder.lease.as_ref()?.id;
         holder.election.healthy = !failing;
         let (owner, healthy) = (format!("c{number}"), !failing);
@@ -214,10 +214,10 @@ impl World {
         node: usize,
         name: &[u8],
     ) -> Result<Option<ElectionView>, RuleViolation> {
-        let Some(up) = &self.machines[node].up else { return Ok(None) };
+        let Some(up) = &self.machines[node].process else { return Ok(None) };
         let published = up.cell.reader().published();
         let mut queue = read_queue(name, with_prefix(&published, &queue_prefix(name))?);
-        without_idle_guards(&mut queue, |session| matches!(published.lease(session), Ok(Some(_))));
+        remove_idle_guards(&mut queue, |session| matches!(published.lease(session), Ok(Some(_))));
         let candidates = read_candidates(name, with_prefix(&published, &candidates_prefix(name))?);
         Ok(Some((queue, candidates, published.revision())))
     }
@@ -225,9 +225,9 @@ impl World {
     /// Prepares a service registration. Another client may use the same name or a different mode.
     fn prepare_registration(&mut self, number: usize, node: usize) -> Result<(), RuleViolation> {
         let (other, name) = (self.rng.one_in(4), self.rng.below(6));
-        let Some(up) = &self.machines[node].up else { return Ok(()) };
+        let Some(up) = &self.machines[node].process else { return Ok(()) };
         let published = up.cell.reader().published();
-        let holder = &mut self.clients[number].holder;
+        let holder = &mut self.clients[number].lock_client;
         let Some(session) = holder.lease.as_ref().map(|l| l.id) else { return Ok(()) };
         let mode = if other { ServiceMode::ActiveActive } else { ServiceMode::ActivePassive };
         let record = InstanceRecord { mode, ..InstanceRecord::default() };
@@ -250,28 +250,28 @@ impl World {
         self.serve(number)?;
         self.prepare_registration(number, node)?;
         let Some((queue, candidates, seen)) = self.queue_at(node, ELECTION)? else { return Ok(()) };
-        let holder = &mut self.clients[number].holder;
+        let holder = &mut self.clients[number].lock_client;
         let Some((session, guard)) = holder.lease.as_ref().map(|l| (l.id, l.guard)) else {
             return Ok(());
         };
         let claim = LockClaim::new(Mode::Exclusive, &format!("c{number}"), 1);
         let (name, value) = (ELECTION.to_vec(), Some(ELECTED.into()));
-        let place = QueueEntry { name, session, guard, claim, value };
-        let mut chance = Acquisition::new(place, AcquireKind::Election);
-        chance.on_queue_read(&queue, &candidates, seen, 1);
-        holder.election.pending_acquisition =
-            Some(chance).filter(|c| matches!(c.step, synod_kv_coordination::AcquireStep::Run(_)));
+        let entry = QueueEntry { name, session, guard, claim, value };
+        let mut acquisition = Acquisition::new(entry, AcquireKind::Election);
+        acquisition.on_queue_read(&queue, &candidates, seen, 1);
+        holder.election.pending_acquisition = Some(acquisition)
+            .filter(|c| matches!(c.step, synod_kv_coordination::AcquireStep::Run(_)));
         Ok(())
     }
 
     fn serve(&mut self, number: usize) -> Result<(), RuleViolation> {
         let (now, fails) = (self.now, self.rng.one_in(40));
-        let holder = &mut self.clients[number].holder;
+        let holder = &mut self.clients[number].lock_client;
         let is_leader = holder.is_leader(now);
-        let official = &mut holder.election;
-        official.healthy &= !(is_leader && fails);
-        official.role.set_holds_lock(is_leader);
-        official.role.set_healthy(official.healthy);
+        let election = &mut holder.election;
+        election.healthy &= !(is_leader && fails);
+        election.role.set_holds_lock(is_leader);
+        election.role.set_healthy(election.healthy);
         let until = holder.lease.as_ref().map_or(0, |l| l.until);
         if holder.election.role.action(now / 1_000) != InstanceAction::Serve {
             self.oracle.active.on_inactive(number);

@@ -40,7 +40,7 @@ struct PendingRequest {
     start: u64,
     frontier: u64,
     /// Total clock jump when the request began.
-    jumped: u64,
+    total_jump_us: u64,
     deadline: u64,
     /// A delayed response and its arrival time.
     response: Option<(u64, Outcome, i64)>,
@@ -62,7 +62,7 @@ pub struct FileClient {
     /// The write in progress and its deadline.
     writing: Option<(FileWriter, u64)>,
     /// Number of cache hits.
-    pub cached: u64,
+    pub cache_hits: u64,
     /// Number of completed reads and writes.
     pub answered: u64,
     /// Number of completed writes, to check that none waits forever.
@@ -140,7 +140,7 @@ impl World {
             self.waiting.remove(&ticket);
             self.abandon_request(number);
         }
-        if self.machines[node].up.is_some() {
+        if self.machines[node].process.is_some() {
             self.advance_file_client(number, node)?;
         }
         Ok(())
@@ -168,8 +168,8 @@ impl World {
     /// Sends a request to any member without waiting for the response.
     fn send_and_forget(&mut self, command: Command) {
         let node = self.random_machine();
-        self.tickets += 1;
-        let ticket = self.tickets;
+        self.last_ticket += 1;
+        let ticket = self.last_ticket;
         self.waiting.insert(ticket, Waiter::Nobody);
         let work = WriteRequest::Command(self.encode_as_root(node, command));
         self.input(node, CellInput::Propose { ticket, work });
@@ -208,12 +208,12 @@ impl World {
         let client = &mut self.file_clients[number];
         let safe = client.is_safe(now);
         let Some(seen) = client.cache.get(&object, safe) else { return Ok(()) };
-        client.cached += 1;
+        client.cache_hits += 1;
         check_cached(&object, seen, &self.oracle.model)
     }
 
     fn read_at(&self, node: usize, request: &RangeRequest) -> Result<Vec<KeyValue>, RuleViolation> {
-        let Some(up) = &self.machines[node].up else { return Ok(Vec::new()) };
+        let Some(up) = &self.machines[node].process else { return Ok(Vec::new()) };
         let found = up.cell.reader().published().range(request);
         let found = found.map_err(|e| ("store", e.to_string()))?;
         Ok(found.map(|r| r.kvs).unwrap_or_default())
@@ -237,7 +237,7 @@ impl World {
     }
 
     fn advance_file_client(&mut self, number: usize, node: usize) -> Result<(), RuleViolation> {
-        let (now, unique) = (self.now, self.tickets as i64 + 1);
+        let (now, unique) = (self.now, self.last_ticket as i64 + 1);
         let client = &self.file_clients[number];
         if client.stopped {
             return Ok(());
@@ -272,30 +272,30 @@ impl World {
     }
 
     fn begin_write(&mut self, number: usize) {
-        let at = path(PATHS[self.rng.below(PATHS.len() as u64) as usize]);
+        let file_path = path(PATHS[self.rng.below(PATHS.len() as u64) as usize]);
         let change = if self.rng.one_in(3) {
             FileChange::Delete
         } else {
-            FileChange::Set(format!("{}", self.tickets).into())
+            FileChange::Set(format!("{}", self.last_ticket).into())
         };
         let expect = if self.rng.one_in(6) { Expect::Absent } else { Expect::Anything };
         let lease = self.file_clients[number].lease().unwrap_or(0);
         let session = if self.rng.one_in(5) { lease } else { 0 };
-        let parent = CacheKey::children(at.parent().unwrap_or_default());
-        for object in [CacheKey::contents(at.clone()), parent] {
+        let parent = CacheKey::children(file_path.parent().unwrap_or_default());
+        for object in [CacheKey::contents(file_path.clone()), parent] {
             let own_registration = self.file_clients[number].cache.forget(&object);
             self.release(number, lease, own_registration.into_iter().collect());
         }
-        let write = FileWrite { path: at, change, expect, session, sequencer: None };
+        let write = FileWrite { path: file_path, change, expect, session, sequencer: None };
         let guess = self.rng.one_in(2);
         let until = self.now + WAIT_US;
         self.file_clients[number].writing = Some((FileWriter::new(write, guess), until));
     }
 
     fn advance_write(&mut self, number: usize, node: usize) -> Result<(), RuleViolation> {
-        let unique = self.tickets as i64 + 1;
+        let unique = self.last_ticket as i64 + 1;
         let Some((writer, until)) = &self.file_clients[number].writing else { return Ok(()) };
-        let late = self.now >= *until;
+        let is_overdue = self.now >= *until;
         match writer.next_step() {
             WriteStep::Run(txn) => {
                 self.send_file_request(number, node, FileOp::Write, Command::Txn(txn))
@@ -304,7 +304,7 @@ impl World {
                 let command = Command::LeaseGrant { id: unique, ttl: MARKS_TTL_S, clock: 0 };
                 self.send_file_request(number, node, FileOp::MarksLease { lease: unique }, command);
             }
-            WriteStep::AwaitRelease(_) if late => self.end_write(number),
+            WriteStep::AwaitRelease(_) if is_overdue => self.end_write(number),
             WriteStep::AwaitRelease(objects) => {
                 for object in objects {
                     let range = object.registrations();
@@ -327,14 +327,14 @@ impl World {
     }
 
     fn send_file_request(&mut self, number: usize, node: usize, op: FileOp, command: Command) {
-        self.tickets += 1;
-        let ticket = self.tickets;
+        self.last_ticket += 1;
+        let ticket = self.last_ticket;
         self.file_clients[number].pending = Some(PendingRequest {
             ticket: (self.machines[node].id, ticket),
             op,
             start: self.now,
             frontier: self.oracle.frontier,
-            jumped: self.oracle.jumped,
+            total_jump_us: self.oracle.total_jump_us,
             deadline: self.now + REQUEST_TIMEOUT_US,
             response: None,
         });
@@ -384,9 +384,9 @@ impl World {
     /// Processes the delayed response if it has arrived.
     fn deliver_response(&mut self, number: usize) -> Result<(), RuleViolation> {
         let now = self.now;
-        let stored =
+        let has_arrived =
             |b: &mut PendingRequest| b.response.as_ref().is_some_and(|(when, ..)| *when <= now);
-        match self.file_clients[number].pending.take_if(stored) {
+        match self.file_clients[number].pending.take_if(has_arrived) {
             Some(pending) => self.apply_file_response(number, pending),
             None => Ok(()),
         }
@@ -400,25 +400,25 @@ impl World {
         let now = self.now;
         let client = &mut self.file_clients[number];
         let Some((_, outcome, revision)) = pending.response else { return Ok(()) };
-        let (sent, holds) = (ms(pending.start), pending.jumped == self.oracle.jumped);
+        let (sent, holds) = (ms(pending.start), pending.total_jump_us == self.oracle.total_jump_us);
         match (pending.op, &outcome) {
             (FileOp::Open { lease }, Outcome::LeaseGranted(ttl)) if holds => {
                 client.reset_session();
                 let clock = SessionClock::new(sent, *ttl as u64 * 1_000, GRACE_MS);
-                self.oracle.promise(lease, clock.deadline_ms() * 1_000);
+                self.oracle.record_lease_guarantee(lease, clock.deadline_ms() * 1_000);
                 client.session = Some(Session { lease, clock });
             }
             (FileOp::Renew { lease }, Outcome::LeaseRenewed(list)) => {
-                let lives = list.iter().any(|(id, ttl)| *id == lease && *ttl > 0);
+                let is_alive = list.iter().any(|(id, ttl)| *id == lease && *ttl > 0);
                 let Some(session) = client.session.as_mut().filter(|s| s.lease == lease) else {
                     return Ok(());
                 };
-                if !lives || !holds {
+                if !is_alive || !holds {
                     client.reset_session();
                     return Ok(());
                 }
                 session.clock.on_renewed(sent, ms(now));
-                self.oracle.promise(lease, session.clock.deadline_ms() * 1_000);
+                self.oracle.record_lease_guarantee(lease, session.clock.deadline_ms() * 1_000);
             }
             (FileOp::Fill { lease, fill, object }, Outcome::Txn(result)) => {
                 let detail = || ("files", "unexpected response to a cache registration".into());

@@ -4,8 +4,9 @@
 //!
 //! **Checked here**, by an independent implementation of the rules: a client abandons its session
 //! exactly when the grace period ends, unless the cell reports earlier that it has ended; and a
-//! client that recovers from jeopardy keeps its position in the lock queue. [`crate::locks`] and
-//! the lease guarantees check that no client relies on a session for too long.
+//! client that recovers from jeopardy keeps its position in the lock queue.
+//! [`crate::invariants::locks`] and the lease guarantees check that no client relies on a session
+//! for too long.
 
 use crate::clients::lock::Lease;
 use crate::invariants::oracle::RuleViolation;
@@ -14,8 +15,8 @@ use synod_kv_coordination::{SessionClock, SessionState};
 
 /// Longer than a leader election plus the timeout for a lost response.
 const GRACE_US: u64 = 5_000_000;
-/// Times are rounded to ms.
-const ROUNDED_US: u64 = 1_000;
+/// Tolerance for the rounding of times to ms.
+const ROUNDING_TOLERANCE_US: u64 = 1_000;
 
 /// A session's clock, with the data needed to verify it.
 pub(crate) struct GraceClock {
@@ -57,15 +58,21 @@ impl World {
     }
 
     /// Returns the clock for a session requested at `start`, or `None` if it has no grace period.
-    pub(crate) fn grace_clock(&self, start: u64, jumped: u64, ttl: i64) -> Option<GraceClock> {
+    pub(crate) fn grace_clock(
+        &self,
+        start: u64,
+        jump_at_start_us: u64,
+        ttl: i64,
+    ) -> Option<GraceClock> {
         // A measurement across a clock jump is meaningless.
-        (self.has_grace() && jumped == self.oracle.jumped).then(|| GraceClock::new(start, ttl))
+        (self.has_grace() && jump_at_start_us == self.oracle.total_jump_us)
+            .then(|| GraceClock::new(start, ttl))
     }
 
     /// Advances a client's session clock and checks when it expires.
     pub(crate) fn tick_session(&mut self, number: usize) -> Result<(), RuleViolation> {
         let now = self.now;
-        let lease = self.clients[number].holder.lease.as_mut();
+        let lease = self.clients[number].lock_client.lease.as_mut();
         let Some((id, grace_state)) = lease.and_then(|l| Some((l.id, l.grace_state.as_mut()?)))
         else {
             return Ok(());
@@ -73,15 +80,15 @@ impl World {
         grace_state.clock.tick(now / 1_000);
         let (over, due) =
             (grace_state.clock.state() == SessionState::Expired, grace_state.abandon_at());
-        if over && now + ROUNDED_US < due {
-            let early = (due - now) / 1_000;
-            return Err(("grace", format!("session {id} is given up {early} ms early")));
+        if over && now + ROUNDING_TOLERANCE_US < due {
+            let early_ms = (due - now) / 1_000;
+            return Err(("grace", format!("session {id} is given up {early_ms} ms early")));
         }
-        if !over && now > due + ROUNDED_US {
-            let late = (now - due) / 1_000;
+        if !over && now > due + ROUNDING_TOLERANCE_US {
+            let late_ms = (now - due) / 1_000;
             return Err((
                 "grace",
-                format!("session {id} is not given up {late} ms after its grace"),
+                format!("session {id} is not given up {late_ms} ms after its grace"),
             ));
         }
         if over {
@@ -96,10 +103,10 @@ impl World {
         &mut self,
         number: usize,
         start: u64,
-        jumped: u64,
+        jump_at_start_us: u64,
     ) -> Option<u64> {
-        let (now, same) = (self.now, jumped == self.oracle.jumped);
-        let lease = self.clients[number].holder.lease.as_mut()?;
+        let (now, same) = (self.now, jump_at_start_us == self.oracle.total_jump_us);
+        let lease = self.clients[number].lock_client.lease.as_mut()?;
         if !same {
             lease.grace_state = None;
         }
@@ -112,7 +119,7 @@ impl World {
     /// Checks that a client recovering from jeopardy still holds its lock.
     pub(crate) fn check_lock_survived(&mut self, number: usize) -> Result<(), RuleViolation> {
         self.jeopardy_recoveries += 1;
-        let Some(taken) = self.clients[number].holder.held() else {
+        let Some(taken) = self.clients[number].lock_client.held_lock() else {
             return Ok(());
         };
         let stored = self.oracle.model.get(&taken.entry.key(), i64::MAX);

@@ -37,11 +37,11 @@ pub(crate) enum ClientOp {
     Delete { key: u64 },
     Swap { key: u64, from: u64, to: u64 },
     Get { key: u64 },
-    All,
+    GetAll,
     Grant { lease: i64, ttl: i64 },
     Renew { lease: i64, guard: i64 },
     Revoke { lease: i64 },
-    Bind { lease: i64 },
+    PutWithLease { lease: i64 },
     Lock(lock::LockStep),
     Compact,
 }
@@ -53,7 +53,7 @@ pub(crate) struct PendingRequest {
     /// The highest index that any client had observed when the request began.
     frontier: u64,
     /// Total clock jump when the request began.
-    pub jumped: u64,
+    pub total_jump_us: u64,
     deadline: u64,
 }
 
@@ -61,7 +61,7 @@ pub struct Client {
     number: u64,
     pub(crate) pending: Option<PendingRequest>,
     /// Its session and lock state.
-    pub holder: LockClient,
+    pub lock_client: LockClient,
     /// The last value that it saw for each key.
     last_seen: Vec<u64>,
     /// Number of answered requests.
@@ -77,7 +77,7 @@ impl Client {
         Client {
             number,
             pending: None,
-            holder: LockClient::default(),
+            lock_client: LockClient::default(),
             last_seen: vec![0; (KEYS + TWINS) as usize],
             answered: 0,
             stopped: false,
@@ -86,8 +86,8 @@ impl Client {
     }
 
     /// Shortens the client's guarantees after a server's clock jumps.
-    pub fn jump(&mut self, by: u64) {
-        self.holder.jump(by);
+    pub fn jump(&mut self, delta_us: u64) {
+        self.lock_client.jump(delta_us);
     }
 
     pub fn is_waiting(&self) -> bool {
@@ -140,7 +140,7 @@ impl World {
             return Ok(());
         }
         let node = self.random_machine();
-        if self.machines[node].up.is_none() {
+        if self.machines[node].process.is_none() {
             return Ok(());
         }
         if self.rng.one_in(12) {
@@ -158,7 +158,7 @@ impl World {
 
     /// Performs a stale read, which must match the model at its revision.
     fn stale_read(&mut self, node: usize) -> Result<(), RuleViolation> {
-        let Some(up) = &self.machines[node].up else { return Ok(()) };
+        let Some(up) = &self.machines[node].process else { return Ok(()) };
         let published = up.cell.reader().published();
         self.check_against_model(&published)
     }
@@ -181,29 +181,29 @@ impl World {
     }
 
     fn move_watch(&mut self, node: usize) {
-        let which = self.rng.below(self.watchers.len() as u64) as usize;
-        self.watch_at(which, node);
+        let index = self.rng.below(self.watchers.len() as u64) as usize;
+        self.watch_at(index, node);
     }
 
     fn choose_op(&mut self, number: usize) -> ClientOp {
-        self.tickets += 1;
-        let unique = self.tickets;
+        self.last_ticket += 1;
+        let unique = self.last_ticket;
         let key = self.rng.below(if self.scenario.is_short() { KEYS + TWINS } else { KEYS });
         let now = self.now;
         let client = &self.clients[number];
-        if let Some(lease) = client.holder.lease.as_ref().filter(|l| l.in_jeopardy(now)) {
+        if let Some(lease) = client.lock_client.lease.as_ref().filter(|l| l.in_jeopardy(now)) {
             return ClientOp::Renew { lease: lease.id, guard: lease.guard };
         }
-        let lease = client.holder.live_lease(now).map(|l| (l.id, l.guard));
+        let lease = client.lock_client.live_lease(now).map(|l| (l.id, l.guard));
         match (self.rng.below(20), lease) {
             (0..=4, _) => ClientOp::Put { key, value: unique },
             (5, _) => ClientOp::Delete { key },
             (6 | 7, _) => ClientOp::Swap { key, from: client.last_seen[key as usize], to: unique },
             (8 | 9, _) => ClientOp::Get { key },
-            (10, _) => ClientOp::All,
+            (10, _) => ClientOp::GetAll,
             (11, _) if self.rng.one_in(4) => ClientOp::Compact,
             // A paused process resumes, unaware that its session has expired.
-            (12..=14, None) if client.holder.has_sequencer() => {
+            (12..=14, None) if client.lock_client.has_sequencer() => {
                 ClientOp::Lock(lock::LockStep::LateWrite)
             }
             (_, None) => {
@@ -211,7 +211,7 @@ impl World {
                 ClientOp::Grant { lease: unique as i64, ttl }
             }
             (12, Some((lease, _))) if self.rng.one_in(3) => ClientOp::Revoke { lease },
-            (13, Some((lease, _))) => ClientOp::Bind { lease },
+            (13, Some((lease, _))) => ClientOp::PutWithLease { lease },
             (12..=16, Some((lease, guard))) => match self.next_step(number) {
                 Some(step) => ClientOp::Lock(step),
                 None => ClientOp::Renew { lease, guard },
@@ -224,7 +224,7 @@ impl World {
         let pad = self.rng.below(60);
         let me = self.clients[number].number;
         Some(match *op {
-            ClientOp::Get { .. } | ClientOp::All => return None,
+            ClientOp::Get { .. } | ClientOp::GetAll => return None,
             ClientOp::Put { key: k, value } => {
                 let write = |key| put(key, value, pad, 0);
                 match twin(k) {
@@ -267,7 +267,7 @@ impl World {
                 Command::LeaseRenew { ids, clock: 0 }
             }
             ClientOp::Revoke { lease } => Command::LeaseRevoke { id: lease },
-            ClientOp::Bind { lease } => {
+            ClientOp::PutWithLease { lease } => {
                 Command::Put(put(format!("session-{me}").into(), me, pad, lease))
             }
             ClientOp::Lock(step) => self.step_command(number, step),
@@ -276,8 +276,8 @@ impl World {
     }
 
     fn send_request(&mut self, number: usize, node: usize, op: ClientOp) {
-        self.tickets += 1;
-        let ticket = self.tickets;
+        self.last_ticket += 1;
+        let ticket = self.last_ticket;
         let input = match self.command(number, &op) {
             Some(command) => {
                 let work = WriteRequest::Command(self.encode_as_root(node, command));
@@ -296,7 +296,7 @@ impl World {
             op,
             start: self.now,
             frontier: self.oracle.frontier,
-            jumped: self.oracle.jumped,
+            total_jump_us: self.oracle.total_jump_us,
             deadline: self.now + REQUEST_TIMEOUT_US,
         });
         self.waiting.insert(ticket, Waiter::Client(number));
@@ -335,7 +335,7 @@ impl World {
             }
             Ok(CellReply::Done) => Ok(()),
             Err(RequestFailure::Rejected(_) | RequestFailure::TimedOut) => {
-                let read = matches!(pending.op, ClientOp::Get { .. } | ClientOp::All);
+                let read = matches!(pending.op, ClientOp::Get { .. } | ClientOp::GetAll);
                 self.clients[number].pending = None;
                 if read { Ok(()) } else { self.oracle.check_rejected(id) }
             }
@@ -423,9 +423,14 @@ impl World {
             (ClientOp::Grant { lease, ttl }, Outcome::LeaseGranted(granted)) => {
                 self.drop_lease(number);
                 let until = self.lease_deadline(&pending, (*granted).max(ttl));
-                let grace_state = self.grace_clock(pending.start, pending.jumped, *granted);
-                self.clients[number].holder.opened(lease, *granted, until, grace_state);
-                self.oracle.promise(lease, until);
+                let grace_state = self.grace_clock(pending.start, pending.total_jump_us, *granted);
+                self.clients[number].lock_client.on_session_opened(
+                    lease,
+                    *granted,
+                    until,
+                    grace_state,
+                );
+                self.oracle.record_lease_guarantee(lease, until);
             }
             (ClientOp::Renew { lease, .. }, Outcome::LeaseRenewed(list)) => {
                 return self.on_renewed(number, &pending, lease, list);
@@ -445,7 +450,7 @@ impl World {
         node: usize,
         frontier: u64,
     ) -> Result<(), RuleViolation> {
-        let Some(up) = &self.machines[node].up else { return Ok(()) };
+        let Some(up) = &self.machines[node].process else { return Ok(()) };
         let published = up.cell.reader().published();
         self.oracle.check_read(published.applied(), frontier)?;
         let op = self.clients[number].pending.as_ref().map(|p| p.op.clone());

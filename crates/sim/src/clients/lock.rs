@@ -64,13 +64,13 @@ pub struct LockClient {
 
 impl LockClient {
     /// Returns the lock that the client believes it holds.
-    pub(crate) fn held(&self) -> Option<&Acquisition> {
+    pub(crate) fn held_lock(&self) -> Option<&Acquisition> {
         self.acquisition.as_ref().filter(|acquisition| acquisition.step == coord::AcquireStep::Held)
     }
 
     /// Returns whether the client believes it is the elected leader.
     pub(crate) fn is_leader(&self, now: u64) -> bool {
-        self.held().is_some_and(|t| t.entry.name == ELECTION) && self.live_lease(now).is_some()
+        self.held_lock().is_some_and(|t| t.entry.name == ELECTION) && self.live_lease(now).is_some()
     }
 
     /// Returns the session if the client can rely on it.
@@ -80,7 +80,7 @@ impl LockClient {
 
     /// Returns whether the client holds a lock or remembers a lost one.
     pub(crate) fn has_sequencer(&self) -> bool {
-        self.lost.is_some() || self.held().is_some()
+        self.lost.is_some() || self.held_lock().is_some()
     }
 
     /// Notes that a queue may now refer to the session.
@@ -90,7 +90,7 @@ impl LockClient {
         }
     }
 
-    pub(crate) fn opened(
+    pub(crate) fn on_session_opened(
         &mut self,
         id: i64,
         ttl: i64,
@@ -102,10 +102,10 @@ impl LockClient {
             Some(Lease { id, ttl, until, guard, guard_ttl, guard_until, used, grace_state });
     }
 
-    pub(crate) fn jump(&mut self, by: u64) {
+    pub(crate) fn jump(&mut self, delta_us: u64) {
         if let Some(lease) = &mut self.lease {
-            lease.until = lease.until.saturating_sub(by);
-            lease.guard_until = lease.guard_until.saturating_sub(by);
+            lease.until = lease.until.saturating_sub(delta_us);
+            lease.guard_until = lease.guard_until.saturating_sub(delta_us);
             // A client does not know how far the server's clock jumped.
             lease.grace_state = None;
         }
@@ -113,7 +113,7 @@ impl LockClient {
 
     /// The sequencer of a late write.
     fn late_sequencer(&self) -> Option<Sequencer> {
-        self.lost.clone().or_else(|| self.held().map(Acquisition::sequencer))
+        self.lost.clone().or_else(|| self.held_lock().map(Acquisition::sequencer))
     }
 }
 
@@ -122,23 +122,23 @@ impl World {
     /// clock drift.
     pub(crate) fn lease_deadline(&self, pending: &PendingRequest, ttl: i64) -> u64 {
         let until = pending.start + ttl as u64 * 950_000;
-        until.saturating_sub(self.oracle.jumped - pending.jumped)
+        until.saturating_sub(self.oracle.total_jump_us - pending.total_jump_us)
     }
 
     /// Picks the next lock operation, or `None` to wait.
     pub(crate) fn next_step(&mut self, number: usize) -> Option<LockStep> {
-        let unique = self.tickets as i64;
+        let unique = self.last_ticket as i64;
         let (lock, shared) = (self.rng.below(LOCKS), self.rng.one_in(3));
         let (guards, leaves) = (self.rng.one_in(3), self.rng.one_in(3));
-        let more = self.rng.between(1, 2) as i64;
+        let extra_ttl = self.rng.between(1, 2) as i64;
         if let Some(step) = self.election_step(number) {
             return Some(step);
         }
-        let holder = &self.clients[number].holder;
+        let holder = &self.clients[number].lock_client;
         let lease = holder.lease.as_ref()?;
         match holder.acquisition.as_ref().map(|acquisition| &acquisition.step) {
             None if guards && !lease.used && lease.guard == 0 => {
-                Some(LockStep::Guard { guard: unique, ttl: lease.ttl + more })
+                Some(LockStep::Guard { guard: unique, ttl: lease.ttl + extra_ttl })
             }
             None => {
                 let mode = if shared { Mode::Shared } else { Mode::Exclusive };
@@ -155,32 +155,32 @@ impl World {
     }
 
     pub(crate) fn step_command(&mut self, number: usize, step: LockStep) -> Command {
-        let nothing = || Command::LeaseRenew { ids: Vec::new(), clock: 0 };
+        let noop = || Command::LeaseRenew { ids: Vec::new(), clock: 0 };
         if let LockStep::Campaign { priority, failing } = step {
-            return self.campaign(number, priority, failing).unwrap_or_else(nothing);
+            return self.campaign(number, priority, failing).unwrap_or_else(noop);
         }
         if let LockStep::Register = step {
-            let registers = self.clients[number].holder.election.registration.take();
-            return registers.map_or_else(nothing, Command::Txn);
+            let registration = self.clients[number].lock_client.election.registration.take();
+            return registration.map_or_else(noop, Command::Txn);
         }
-        let attempt = self.tickets;
-        let holder = &mut self.clients[number].holder;
+        let attempt = self.last_ticket;
+        let holder = &mut self.clients[number].lock_client;
         if let LockStep::Guard { guard, ttl } = step {
             return Command::LeaseGrant { id: guard, ttl, clock: 0 };
         }
         if let LockStep::LateWrite = step {
-            let Some(sequencer) = holder.late_sequencer() else { return nothing() };
+            let Some(sequencer) = holder.late_sequencer() else { return noop() };
             return Command::Txn(fenced_write(&sequencer));
         }
         if let LockStep::Enter { lock, mode } = step {
-            let Some(lease) = &mut holder.lease else { return nothing() };
+            let Some(lease) = &mut holder.lease else { return noop() };
             lease.used = true;
             let claim = LockClaim::new(mode, &format!("c{number}"), 1).attempt(attempt);
             let (name, session) = (format!("lock-{lock}").into_bytes(), lease.id);
-            let place = QueueEntry { name, session, guard: lease.guard, claim, value: None };
-            holder.acquisition = Some(Acquisition::new(place, AcquireKind::Lock));
+            let entry = QueueEntry { name, session, guard: lease.guard, claim, value: None };
+            holder.acquisition = Some(Acquisition::new(entry, AcquireKind::Lock));
         }
-        let Some(acquisition) = &holder.acquisition else { return nothing() };
+        let Some(acquisition) = &holder.acquisition else { return noop() };
         Command::Txn(match (step, &acquisition.step) {
             (LockStep::Write, _) => fenced_write(&acquisition.sequencer()),
             (LockStep::Leave, coord::AcquireStep::Held) if acquisition.entry.value.is_some() => {
@@ -190,16 +190,16 @@ impl World {
                 leave(&acquisition.entry, acquisition.token)
             }
             (LockStep::Leave, _) => {
-                return acquisition.withdraw_txn().map_or_else(nothing, Command::Txn);
+                return acquisition.withdraw_txn().map_or_else(noop, Command::Txn);
             }
             (_, coord::AcquireStep::Run(txn)) => txn.clone(),
-            _ => return nothing(),
+            _ => return noop(),
         })
     }
 
     /// Records that a client is about to release its lock or leave the queue.
     pub(crate) fn on_leave(&mut self, number: usize) {
-        if let Some(acquisition) = self.clients[number].holder.acquisition.take() {
+        if let Some(acquisition) = self.clients[number].lock_client.acquisition.take() {
             self.oracle.locks.on_release(&acquisition.entry.name, number as u64, false);
             self.oracle.active.on_inactive(number);
         }
@@ -207,10 +207,10 @@ impl World {
 
     /// Ends the session on the client's side. Any lock that it held is lost.
     pub(crate) fn drop_lease(&mut self, number: usize) {
-        let holder = &mut self.clients[number].holder;
+        let holder = &mut self.clients[number].lock_client;
         holder.lease = None;
         self.oracle.active.on_inactive(number);
-        if let Some(sequencer) = holder.held().map(Acquisition::sequencer) {
+        if let Some(sequencer) = holder.held_lock().map(Acquisition::sequencer) {
             self.oracle.locks.on_release(&sequencer.name, number as u64, true);
             holder.lost = Some(sequencer);
         }
@@ -219,7 +219,7 @@ impl World {
 
     /// Polls any member to see whether a waiter's turn has come.
     pub(crate) fn poll_queue(&mut self, number: usize, node: usize) -> Result<(), RuleViolation> {
-        let Some(mut acquisition) = self.clients[number].holder.acquisition.clone() else {
+        let Some(mut acquisition) = self.clients[number].lock_client.acquisition.clone() else {
             return Ok(());
         };
         if !matches!(acquisition.step, coord::AcquireStep::Read(_) | coord::AcquireStep::Wait(..)) {
@@ -244,14 +244,14 @@ impl World {
     ) -> Result<(), RuleViolation> {
         let (holds, over) =
             (acquisition.step == coord::AcquireStep::Held, acquisition.has_failed());
-        self.clients[number].holder.acquisition = (!over).then_some(acquisition);
+        self.clients[number].lock_client.acquisition = (!over).then_some(acquisition);
         if holds { self.on_granted(number) } else { Ok(()) }
     }
 
     /// Records that a client now holds its lock.
     fn on_granted(&mut self, number: usize) -> Result<(), RuleViolation> {
         let now = self.now;
-        let holder = &mut self.clients[number].holder;
+        let holder = &mut self.clients[number].lock_client;
         let Some(acquisition) = &mut holder.acquisition else { return Ok(()) };
         let Some(lease) = holder.lease.as_ref().filter(|l| l.until > now) else {
             // The client must renew its session before relying on the lock.
@@ -259,8 +259,8 @@ impl World {
             return Ok(());
         };
         let sequencer = acquisition.sequencer();
-        let ends = (lease.until, lease.guard_until);
-        self.oracle.locks.on_hold(&sequencer, number as u64, now, ends)
+        let deadlines = (lease.until, lease.guard_until);
+        self.oracle.locks.on_hold(&sequencer, number as u64, now, deadlines)
     }
 
     /// Handles the response to a renewal.
@@ -271,39 +271,42 @@ impl World {
         lease: i64,
         list: &[(i64, i64)],
     ) -> Result<(), RuleViolation> {
-        let lives = |id: i64| list.iter().any(|(i, ttl)| *i == id && *ttl > 0);
-        if !lives(lease) {
-            if self.clients[number].holder.lease.as_ref().is_some_and(|l| l.id == lease) {
+        let is_alive = |id: i64| list.iter().any(|(i, ttl)| *i == id && *ttl > 0);
+        if !is_alive(lease) {
+            if self.clients[number].lock_client.lease.as_ref().is_some_and(|l| l.id == lease) {
                 self.drop_lease(number);
             }
             return Ok(());
         }
         let now = self.now;
-        let Some(held) = &self.clients[number].holder.lease else { return Ok(()) };
-        let (own, ttl) = (held.id == lease, held.ttl);
-        let by_clock =
-            if own { self.on_grace_renewal(number, pending.start, pending.jumped) } else { None };
-        let until = by_clock.unwrap_or_else(|| self.lease_deadline(pending, ttl));
-        let Some(held) = &self.clients[number].holder.lease else { return Ok(()) };
+        let Some(held) = &self.clients[number].lock_client.lease else { return Ok(()) };
+        let (is_own, ttl) = (held.id == lease, held.ttl);
+        let grace_deadline = if is_own {
+            self.on_grace_renewal(number, pending.start, pending.total_jump_us)
+        } else {
+            None
+        };
+        let until = grace_deadline.unwrap_or_else(|| self.lease_deadline(pending, ttl));
+        let Some(held) = &self.clients[number].lock_client.lease else { return Ok(()) };
         let guard_until =
-            if lives(held.guard) { self.lease_deadline(pending, held.guard_ttl) } else { 0 };
+            if is_alive(held.guard) { self.lease_deadline(pending, held.guard_ttl) } else { 0 };
         let guard = held.guard;
-        let holder = &mut self.clients[number].holder;
+        let holder = &mut self.clients[number].lock_client;
         let Some(held) = holder.lease.as_mut().filter(|l| l.id == lease) else { return Ok(()) };
         let relied_until = held.until;
         held.until = held.until.max(until);
         held.guard_until = held.guard_until.max(guard_until);
-        self.oracle.promise(lease, held.until);
+        self.oracle.record_lease_guarantee(lease, held.until);
         if guard != 0 {
-            self.oracle.promise(guard, held.guard_until);
+            self.oracle.record_lease_guarantee(guard, held.guard_until);
         }
-        let continues = relied_until <= now && by_clock.is_some();
-        if continues && held.until > now {
+        let recovers_from_jeopardy = relied_until <= now && grace_deadline.is_some();
+        if recovers_from_jeopardy && held.until > now {
             self.check_lock_survived(number)?;
         }
-        let holder = &mut self.clients[number].holder;
-        match holder.held().map(Acquisition::sequencer) {
-            Some(_) if continues => self.on_granted(number),
+        let holder = &mut self.clients[number].lock_client;
+        match holder.held_lock().map(Acquisition::sequencer) {
+            Some(_) if recovers_from_jeopardy => self.on_granted(number),
             // The client had already considered the lock lost.
             Some(sequencer) if relied_until <= now => {
                 self.oracle.locks.on_release(&sequencer.name, number as u64, true);
@@ -327,36 +330,36 @@ impl World {
         match (step, outcome) {
             (LockStep::Guard { guard, ttl }, Outcome::LeaseGranted(granted)) => {
                 let guard_until = self.lease_deadline(pending, (*granted).max(ttl));
-                self.oracle.promise(guard, guard_until);
-                if let Some(lease) = &mut self.clients[number].holder.lease {
+                self.oracle.record_lease_guarantee(guard, guard_until);
+                if let Some(lease) = &mut self.clients[number].lock_client.lease {
                     (lease.guard, lease.guard_ttl) = (guard, *granted);
                     lease.guard_until = guard_until;
                 }
                 Ok(())
             }
             (LockStep::Enter { .. } | LockStep::Run, Outcome::Txn(result)) => {
-                let acquisition = self.clients[number].holder.acquisition.clone();
+                let acquisition = self.clients[number].lock_client.acquisition.clone();
                 let Some(mut acquisition) = acquisition else { return Ok(()) };
                 acquisition.on_txn_result(result.clone(), revision);
                 self.update_acquisition(number, acquisition)
             }
             (LockStep::Write, Outcome::Txn(result)) => {
                 let now = self.now;
-                let holder = &self.clients[number].holder;
+                let holder = &self.clients[number].lock_client;
                 let Some(acquisition) = &holder.acquisition else { return Ok(()) };
                 let sequencer = acquisition.sequencer();
                 if result.succeeded {
                     return self.oracle.locks.on_write(&sequencer, revision);
                 }
-                if holder.live_lease(now).is_some() && holder.held().is_some() {
+                if holder.live_lease(now).is_some() && holder.held_lock().is_some() {
                     return Err(("fence", format!("{sequencer} is refused, and it holds")));
                 }
                 Ok(())
             }
             (LockStep::LateWrite, Outcome::Txn(result)) => {
-                let late = self.clients[number].holder.late_sequencer();
-                self.clients[number].holder.lost = None;
-                match late {
+                let late_sequencer = self.clients[number].lock_client.late_sequencer();
+                self.clients[number].lock_client.lost = None;
+                match late_sequencer {
                     Some(sequencer) if result.succeeded => {
                         self.oracle.locks.on_write(&sequencer, revision)
                     }

@@ -51,13 +51,13 @@ impl WatchSink<()> for Queues {
         watch: WatchKey,
         _: &SyncedWatcher<()>,
         r: &Revision,
-        wanted: &[usize],
+        indexes: &[usize],
     ) -> bool {
         let queue = self.0.entry(watch).or_default();
         if queue.len() >= QUEUE_MAX {
             return false;
         }
-        let events = wanted.iter().map(|i| r.events.at(*i).into_owned()).collect();
+        let events = indexes.iter().map(|i| r.events.event_at(*i).into_owned()).collect();
         queue.push_back(WatchItem::Events { revision: r.revision, events });
         true
     }
@@ -96,16 +96,25 @@ pub struct Watcher {
     /// Its ID at that machine, new for each stream.
     key: WatchKey,
     /// The next revision that it needs while reading history.
-    behind: Option<i64>,
+    catch_up_from: Option<i64>,
     /// Whether a read of its queue is scheduled.
-    reading: bool,
+    read_scheduled: bool,
     pub received: u64,
 }
 
 impl Watcher {
     pub fn new(key: WatchKey, range: KeyRange, no_delete: bool) -> Watcher {
         let (machine, behind) = (None, None);
-        Watcher { range, no_delete, next: 2, machine, key, behind, reading: false, received: 0 }
+        Watcher {
+            range,
+            no_delete,
+            next: 2,
+            machine,
+            key,
+            catch_up_from: behind,
+            read_scheduled: false,
+            received: 0,
+        }
     }
 
     fn wants(&self, change: &Change) -> bool {
@@ -113,24 +122,24 @@ impl Watcher {
         in_range && !(self.no_delete && change.deleted)
     }
 
-    /// Checks the events of one revision. `past` means that they came from history.
+    /// Checks the events of one revision.
     pub(crate) fn check_events(
         &mut self,
         revision: i64,
         got: &[Change],
-        past: bool,
+        from_history: bool,
         model: &Model,
     ) -> Result<(), RuleViolation> {
         if revision < self.next {
             return Err(("watch", format!("revision {revision} came again")));
         }
         self.check_progress(revision, model)?;
-        let Some(made) = model.at(revision) else {
+        let Some(changes) = model.changes_at(revision) else {
             return Err(("watch", format!("revision {revision} was never made")));
         };
-        let mut events = made.events.clone();
+        let mut events = changes.events.clone();
         events.retain(|e| self.wants(e));
-        for e in events.iter_mut().filter(|_| past) {
+        for e in events.iter_mut().filter(|_| from_history) {
             // The previous value may have been compacted.
             let in_range = e.prev.as_ref().is_some_and(|p| p.mod_revision >= model.compacted());
             if !in_range && got.iter().any(|g| g.kv == e.kv && g.prev.is_none()) {
@@ -149,7 +158,7 @@ impl Watcher {
     /// Checks that all matching events below `next` have arrived.
     pub(crate) fn check_progress(&mut self, next: i64, model: &Model) -> Result<(), RuleViolation> {
         for number in self.next..next {
-            if model.at(number).is_some_and(|r| r.events.iter().any(|e| self.wants(e))) {
+            if model.changes_at(number).is_some_and(|r| r.events.iter().any(|e| self.wants(e))) {
                 return Err(("watch", format!("a watch missed revision {number}")));
             }
         }
@@ -164,7 +173,7 @@ impl Watcher {
                 WatchItem::Events { revision, events } => {
                     self.check_events(revision, &events, false, model)?
                 }
-                WatchItem::Behind { next } => self.behind = Some(next),
+                WatchItem::Behind { next } => self.catch_up_from = Some(next),
                 WatchItem::Progress { revision } => self.check_progress(revision + 1, model)?,
             }
         }
@@ -178,7 +187,7 @@ impl Watcher {
         published: &PublishedState<MemView>,
         model: &Model,
     ) -> Result<(), RuleViolation> {
-        let Some(next) = self.behind else { return Ok(()) };
+        let Some(next) = self.catch_up_from else { return Ok(()) };
         if next >= published.compacted() {
             let (range, no_delete) = (self.range.clone(), self.no_delete);
             let follower =
@@ -186,14 +195,15 @@ impl Watcher {
             let WatchHub { recent, watches, queues, .. } = hub;
             watches.skip_to(recent.newest());
             let joined = watches.join(self.key, follower, |from| recent.since(from), queues);
-            self.behind = joined.err().map(|follower| follower.next);
+            self.catch_up_from = joined.err().map(|follower| follower.next);
             self.read(hub, model)?;
         }
-        let Some(next) = self.behind else { return Ok(()) };
-        let broken = |e: &dyn std::fmt::Display| ("store", format!("history cannot be read: {e}"));
+        let Some(next) = self.catch_up_from else { return Ok(()) };
+        let store_error =
+            |e: &dyn std::fmt::Display| ("store", format!("history cannot be read: {e}"));
         let to = published.revision();
         let history = published.history(next, to, &self.range, HISTORY_BYTES, true);
-        match history.map_err(|e| broken(&e))? {
+        match history.map_err(|e| store_error(&e))? {
             Ok(history) => {
                 for revision in history.revisions {
                     let mut events = revision.events;
@@ -203,7 +213,7 @@ impl Watcher {
                     }
                 }
                 self.check_progress(history.next_revision, model)?;
-                self.behind = Some(history.next_revision);
+                self.catch_up_from = Some(history.next_revision);
             }
             Err(Error::Compacted) => {
                 // Like a real client, resume from the compacted revision.
@@ -211,7 +221,7 @@ impl Watcher {
                     return Err(("watch", format!("{next} is said to be compacted")));
                 }
                 self.next = published.compacted().max(self.next);
-                self.behind = Some(self.next);
+                self.catch_up_from = Some(self.next);
             }
             Err(e) => return Err(("watch", format!("history refuses {next}: {e:?}"))),
         }
@@ -221,29 +231,30 @@ impl Watcher {
 
 impl World {
     /// Ends a client's stream and opens a new one at this member.
-    pub fn watch_at(&mut self, which: usize, node: usize) {
+    pub fn watch_at(&mut self, index: usize, node: usize) {
         let streams = self.watchers.len() as WatchKey;
-        let watcher = &mut self.watchers[which];
+        let watcher = &mut self.watchers[index];
         // The new key differs from all keys that any watch has used.
         let key = watcher.key + streams;
-        if let Some(up) = watcher.machine.and_then(|at| self.machines[at].up.as_mut()) {
+        if let Some(up) = watcher.machine.and_then(|host| self.machines[host].process.as_mut()) {
             up.hub.leave(watcher.key);
         }
-        (watcher.machine, watcher.key, watcher.behind) = (Some(node), key, Some(watcher.next));
-        self.schedule_read(which);
+        (watcher.machine, watcher.key, watcher.catch_up_from) =
+            (Some(node), key, Some(watcher.next));
+        self.schedule_read(index);
     }
 
-    fn schedule_read(&mut self, which: usize) {
-        let watcher = &mut self.watchers[which];
-        if !std::mem::replace(&mut watcher.reading, true) {
-            self.schedule_in(READ_US[which], Event::Watch { which });
+    fn schedule_read(&mut self, index: usize) {
+        let watcher = &mut self.watchers[index];
+        if !std::mem::replace(&mut watcher.read_scheduled, true) {
+            self.schedule_in(READ_US[index], Event::Watch { which: index });
         }
     }
 
     /// Records a member's new revisions and schedules their dispatch.
     pub fn on_revisions(&mut self, node: usize, revisions: Vec<Revision>) {
         let incarnation = self.machines[node].incarnation;
-        let Some(up) = &mut self.machines[node].up else { return };
+        let Some(up) = &mut self.machines[node].process else { return };
         up.hub.recent.push(revisions);
         if !std::mem::replace(&mut up.hub.dispatch_scheduled, true) {
             self.schedule_in(DISPATCH_US, Event::DispatchWatches { node, incarnation });
@@ -252,14 +263,14 @@ impl World {
 
     /// Resets a member's recent revisions after its state was replaced.
     pub fn reset_hub(&mut self, node: usize) {
-        let Some(up) = &mut self.machines[node].up else { return };
+        let Some(up) = &mut self.machines[node].process else { return };
         up.hub.recent.reset(up.cell.published().revision());
         self.on_revisions(node, Vec::new());
     }
 
     /// Dispatches a member's new revisions to its watches.
     pub fn dispatch_watches(&mut self, node: usize) {
-        let Some(up) = &mut self.machines[node].up else { return };
+        let Some(up) = &mut self.machines[node].process else { return };
         up.hub.dispatch_scheduled = false;
         up.hub.dispatch();
         for which in 0..self.watchers.len() {
@@ -270,14 +281,14 @@ impl World {
     }
 
     /// Lets a client read its queue and part of any history that it missed.
-    pub fn step_watch(&mut self, which: usize) -> Result<(), RuleViolation> {
-        let watcher = &mut self.watchers[which];
-        watcher.reading = false;
-        let Some(up) = watcher.machine.and_then(|at| self.machines[at].up.as_mut()) else {
+    pub fn step_watch(&mut self, index: usize) -> Result<(), RuleViolation> {
+        let watcher = &mut self.watchers[index];
+        watcher.read_scheduled = false;
+        let Some(up) = watcher.machine.and_then(|host| self.machines[host].process.as_mut()) else {
             return Ok(());
         };
         if up.paused {
-            self.schedule_read(which);
+            self.schedule_read(index);
             return Ok(());
         }
         let (model, published) = (&self.oracle.model, up.cell.reader().published());
@@ -288,8 +299,8 @@ impl World {
             let queue = up.hub.queues.0.entry(watcher.key).or_default();
             queue.push_back(WatchItem::Progress { revision });
         }
-        if watcher.behind.is_some() {
-            self.schedule_read(which);
+        if watcher.catch_up_from.is_some() {
+            self.schedule_read(index);
         }
         Ok(())
     }

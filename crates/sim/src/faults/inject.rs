@@ -18,23 +18,23 @@ impl World {
             return;
         }
         self.faults_injected += 1;
-        let act = self.schedule[number].1.clone();
+        let action = self.schedule[number].1.clone();
         let end_after = |duration_us: u64| (duration_us, Event::EndFault { act: number });
-        self.trace_fault(number, &act);
-        let (wait, follow_up) = match act {
+        self.trace_fault(number, &action);
+        let (wait, follow_up) = match action {
             FaultAction::Storm { .. }
             | FaultAction::SlowLink { .. }
             | FaultAction::Isolate { .. }
             | FaultAction::Cut { .. }
             | FaultAction::Close { .. }
             | FaultAction::Star { .. }
-            | FaultAction::Chain { .. } => match self.inject_network_fault(&act) {
+            | FaultAction::Chain { .. } => match self.inject_network_fault(&action) {
                 Some(duration_us) => end_after(duration_us),
                 None => return,
             },
             FaultAction::Crash { node, down } => {
-                let power = self.rng.one_in(2);
-                self.kill(node, power);
+                let power_loss = self.rng.one_in(2);
+                self.kill(node, power_loss);
                 (down, Event::Start { node })
             }
             FaultAction::CrashOnDecision { odds, duration_us } => {
@@ -50,15 +50,15 @@ impl World {
                 return;
             }
             FaultAction::Pause { node, duration_us } => {
-                if let Some(up) = &mut self.machines[node].up {
+                if let Some(up) = &mut self.machines[node].process {
                     up.paused = true;
                 }
                 end_after(duration_us)
             }
-            FaultAction::Jump { node, by } => {
-                self.machines[node].clock.jump(by);
-                self.oracle.jump(by);
-                self.clients.iter_mut().for_each(|c| c.jump(by));
+            FaultAction::Jump { node, delta_us } => {
+                self.machines[node].clock.jump(delta_us);
+                self.oracle.jump(delta_us);
+                self.clients.iter_mut().for_each(|c| c.jump(delta_us));
                 self.file_clients.iter_mut().for_each(FileClient::jump);
                 return;
             }
@@ -68,8 +68,8 @@ impl World {
             }
             FaultAction::BadDisk { node } => {
                 // Choose by fault number instead of drawing, to keep existing seeds reproducible.
-                let what = if number.is_multiple_of(2) { FailingOp::Sync } else { FailingOp::Any };
-                return self.machines[node].disk.fail_next(what);
+                let op = if number.is_multiple_of(2) { FailingOp::Sync } else { FailingOp::Any };
+                return self.machines[node].disk.fail_next(op);
             }
             FaultAction::FullDisk { node, duration_us } => {
                 self.machines[node].disk.set_full(true);
@@ -81,21 +81,21 @@ impl World {
             | FaultAction::Upgrade { .. }
             | FaultAction::OldCopy { .. }
             | FaultAction::Retire { .. }
-            | FaultAction::Replace { .. } => return self.inject_disk_fault(act),
+            | FaultAction::Replace { .. } => return self.inject_disk_fault(action),
             FaultAction::Transfer { to } => return self.transfer(to),
         };
         self.schedule_in(wait, follow_up);
     }
 
     /// Injects a network fault. Returns its duration, if it has one.
-    fn inject_network_fault(&mut self, act: &FaultAction) -> Option<u64> {
-        match *act {
-            FaultAction::Storm { loss, duplicate, late, duration_us } => {
-                self.network.storm(Some((loss, duplicate, late)));
+    fn inject_network_fault(&mut self, action: &FaultAction) -> Option<u64> {
+        match *action {
+            FaultAction::Storm { loss, duplicate, max_delay_us: late, duration_us } => {
+                self.network.set_storm(Some((loss, duplicate, late)));
                 Some(duration_us)
             }
             FaultAction::SlowLink { from, to, delay, duration_us } => {
-                self.network.slow(from, to, delay);
+                self.network.set_delay(from, to, delay);
                 Some(duration_us)
             }
             FaultAction::Isolate { node, duration_us } => {
@@ -131,26 +131,24 @@ impl World {
     }
 
     /// Logs a fault and draws it on the lanes of the affected machines.
-    fn trace_fault(&mut self, number: usize, act: &FaultAction) {
+    fn trace_fault(&mut self, number: usize, action: &FaultAction) {
         let nodes: Vec<usize> = (0..self.machines.len()).collect();
-        let lanes = act.affected_machines().unwrap_or(nodes);
-        let text = act.describe(|node| crate::trace::name(self.machines[node].id));
+        let lanes = action.affected_machines().unwrap_or(nodes);
+        let text = action.describe(|node| crate::trace::name(self.machines[node].id));
         self.tracer.fault(self.now, number, lanes, text);
-        if act.is_instantaneous() {
-            self.tracer.fault_ends(self.now, number);
+        if action.is_instantaneous() {
+            self.tracer.end_fault(self.now, number);
         }
     }
 
     /// Injects a fault that affects disks or the processes that write them.
-    fn inject_disk_fault(&mut self, act: FaultAction) {
-        match act {
-            FaultAction::Rot { node, place: position, down } => {
-                self.corrupt_journal(node, position, down)
-            }
+    fn inject_disk_fault(&mut self, action: FaultAction) {
+        match action {
+            FaultAction::Rot { node, position, down } => self.corrupt_journal(node, position, down),
             FaultAction::StateRot { node, odds, salt } if self.may_lose_disk(node) => {
                 self.machines[node].rot.set(odds, salt);
             }
-            FaultAction::MisdirectedWrite { node, place: position, uptime_us, down }
+            FaultAction::MisdirectedWrite { node, position, uptime_us, down }
                 if self.may_lose_disk(node) =>
             {
                 self.machines[node].journal_corrupted = true;
@@ -175,9 +173,9 @@ impl World {
     }
 
     pub fn end_fault(&mut self, number: usize) {
-        self.tracer.fault_ends(self.now, number);
+        self.tracer.end_fault(self.now, number);
         match self.schedule[number].1 {
-            FaultAction::Storm { .. } => self.network.storm(None),
+            FaultAction::Storm { .. } => self.network.set_storm(None),
             FaultAction::SlowLink { from, to, .. } => self.network.clear_delay(from, to),
             FaultAction::Isolate { node, .. } => {
                 for other in 0..self.machines.len() {
@@ -220,10 +218,10 @@ impl World {
 
     fn resume(&mut self, node: usize) {
         let incarnation = self.machines[node].incarnation;
-        let Some(up) = &mut self.machines[node].up else { return };
+        let Some(up) = &mut self.machines[node].process else { return };
         up.paused = false;
-        if !up.woken {
-            up.woken = true;
+        if !up.turn_scheduled {
+            up.turn_scheduled = true;
             self.schedule_in(1, Event::Turn { node, incarnation });
         }
     }
@@ -233,7 +231,8 @@ impl World {
     pub fn heal_all_but_one(&mut self) -> bool {
         let mut rng = Rng::new(self.scenario.seed ^ 0x57a7);
         let faults = &self.scenario.faults;
-        let (partial, minority) = (faults.has(Fault::Partial), faults.has(Fault::Minority));
+        let (partial, minority) =
+            (faults.contains(Fault::Partial), faults.contains(Fault::Minority));
         if self.machines.len() < 3 || !(partial || minority) {
             return false;
         }
@@ -242,10 +241,11 @@ impl World {
         };
         let first = rng.below(self.machines.len() as u64) as usize;
         let order = (0..self.machines.len()).map(|n| (first + n) % self.machines.len());
-        let is_intact: Vec<usize> = order.filter(|w| is_intact(&self.machines[*w])).collect();
+        let intact_nodes: Vec<usize> = order.filter(|w| is_intact(&self.machines[*w])).collect();
         self.heal_all();
         if partial && (!minority || rng.one_in(2)) {
-            let Some(hub) = is_intact.into_iter().find(|w| self.machines[*w].up.is_some()) else {
+            let Some(hub) = intact_nodes.into_iter().find(|w| self.machines[*w].process.is_some())
+            else {
                 return false;
             };
             self.log(hub, || "is the only one that the others reach".into());
@@ -257,7 +257,9 @@ impl World {
         // Machines that are lost, or may turn out to be, count toward the minority.
         let member_count = self.expected_members().count();
         let max_down = (member_count - 1) / 2;
-        for node in is_intact.iter().take(max_down.saturating_sub(member_count - is_intact.len())) {
+        for node in
+            intact_nodes.iter().take(max_down.saturating_sub(member_count - intact_nodes.len()))
+        {
             self.kill(*node, false);
             self.machines[*node].held_down = true;
         }
@@ -268,7 +270,7 @@ impl World {
     /// Returns false during a membership change, which also needs a majority of the old voters, one
     /// of which may already be lost.
     fn is_settled_voter(&self, machine: &Machine) -> bool {
-        let running: Vec<_> = self.machines.iter().filter_map(|m| m.up.as_ref()).collect();
+        let running: Vec<_> = self.machines.iter().filter_map(|m| m.process.as_ref()).collect();
         let settled = |m: &Membership| !m.is_joint() && m.voters.contains(&machine.id);
         !machine.wiped
             && running.len() > self.expected_members().count() / 2
@@ -280,7 +282,7 @@ impl World {
         self.faults_stopped = true;
         self.pinned_machine = None;
         self.machines.iter_mut().for_each(|m| m.held_down = false);
-        self.tracer.faults_end(self.now);
+        self.tracer.end_all_faults(self.now);
         self.crash_odds = 0;
         self.network.heal();
         for node in 0..self.machines.len() {
@@ -303,21 +305,21 @@ impl World {
         count >= 3
             && self.expected_members().all(is_intact)
             && self.leader().is_some_and(|l| {
-                let Some(up) = &self.machines[l].up else { return false };
+                let Some(up) = &self.machines[l].process else { return false };
                 let (members, status) = (up.cell.membership(), up.cell.consensus_status());
                 // The end of a membership change must be committed, not just logged. The remaining
                 // members must also know of it, or they still need the old voters.
-                let knows = |m: &&crate::machine::Machine| {
-                    m.up.as_ref().is_some_and(|up| up.cell.membership() == members)
+                let knows_membership = |m: &&crate::machine::Machine| {
+                    m.process.as_ref().is_some_and(|up| up.cell.membership() == members)
                 };
-                let left = self.expected_members().filter(|m| m.number != node);
+                let remaining = self.expected_members().filter(|m| m.number != node);
                 !members.is_joint()
                     && status.commit == status.last
-                    && left.filter(knows).count() > count / 2
+                    && remaining.filter(knows_membership).count() > count / 2
                     && self.expected_members().all(|m| members.voters.contains(&m.id))
                     && members.all().len() == count
             })
-            && self.machines[node].up.is_some()
+            && self.machines[node].process.is_some()
     }
 
     fn corrupt_journal(&mut self, node: usize, position: u64, down: u64) {
@@ -325,9 +327,9 @@ impl World {
             return;
         }
         self.kill(node, false);
-        if let Some(what) = self.machines[node].disk.damage(position) {
+        if let Some(description) = self.machines[node].disk.damage(position) {
             self.machines[node].journal_corrupted = true;
-            self.log(node, || what);
+            self.log(node, || description);
         }
         self.schedule_in(down, Event::Start { node });
     }
@@ -337,8 +339,8 @@ impl World {
         if self.faults_stopped {
             return;
         }
-        let power = !upgrade && self.rng.one_in(2);
-        self.kill(node, power);
+        let power_loss = !upgrade && self.rng.one_in(2);
+        self.kill(node, power_loss);
         if upgrade {
             self.machines[node].change_version();
             self.log(node, || "is of another release".into());
@@ -347,11 +349,11 @@ impl World {
     }
 
     /// Handles unreadable state: the process stops and an operator rebuilds the node.
-    pub fn store_failed(&mut self, what: String) -> Result<(), RuleViolation> {
+    pub fn store_failed(&mut self, error: String) -> Result<(), RuleViolation> {
         let Some(node) = self.machines.iter().position(|m| m.is_corrupt(self.now)) else {
-            return Err(("store", what));
+            return Err(("store", error));
         };
-        self.log(node, || format!("stops: {what}; it is rebuilt"));
+        self.log(node, || format!("stops: {error}; it is rebuilt"));
         self.replace(node, 10_000);
         Ok(())
     }
@@ -359,8 +361,8 @@ impl World {
     fn transfer(&mut self, to: usize) {
         let Some(leader) = self.leader() else { return };
         let to = self.machines[to].id;
-        self.tickets += 1;
-        let ticket = self.tickets;
+        self.last_ticket += 1;
+        let ticket = self.last_ticket;
         self.waiting.insert(ticket, Waiter::Nobody);
         self.input(leader, CellInput::Transfer { ticket, to: Some(to) });
     }
@@ -368,8 +370,8 @@ impl World {
     /// Replaces a machine that is lost along with its disk.
     pub fn replace(&mut self, node: usize, down: u64) {
         self.kill(node, false);
-        self.ids += 1;
-        let id = NodeId(self.ids);
+        self.last_node_id += 1;
+        let id = NodeId(self.last_node_id);
         self.log(node, || format!("is lost; {id} will take its place"));
         self.machines[node].wipe(id);
         self.schedule_in(down, Event::Rejoin { node });
@@ -381,14 +383,14 @@ impl World {
             return Ok(());
         }
         self.schedule_in(700_000, Event::Rejoin { node });
-        let running = self.machines.iter().filter(|m| m.up.is_some());
+        let running = self.machines.iter().filter(|m| m.process.is_some());
         let running: Vec<usize> = running.map(|m| m.number).collect();
         if running.is_empty() {
             return Ok(());
         }
         let via = running[self.rng.below(running.len() as u64) as usize];
         let id = self.machines[node].id;
-        let Some(up) = &self.machines[via].up else { return Ok(()) };
+        let Some(up) = &self.machines[via].process else { return Ok(()) };
         let membership = up.cell.membership();
         // Check the applied state, because an uncommitted log entry may be truncated.
         let published = up.cell.published();
@@ -396,17 +398,19 @@ impl World {
             return self.on_joined(node);
         }
         let url = crate::machine::peer_url(node);
-        let twins = published.members().values().filter(|m| m.peer_urls == url);
-        let stale: std::collections::BTreeSet<NodeId> =
-            twins.map(|m| m.id).filter(|t| *t != id && membership.learners.contains(t)).collect();
+        let same_url_members = published.members().values().filter(|m| m.peer_urls == url);
+        let stale: std::collections::BTreeSet<NodeId> = same_url_members
+            .map(|m| m.id)
+            .filter(|t| *t != id && membership.learners.contains(t))
+            .collect();
         let info =
             MemberInfo { id, name: format!("m{node}"), peer_urls: url, client_urls: Vec::new() };
         let mut commands = vec![Command::MemberSet(info).encode()];
         commands.extend(stale.iter().map(|id| Command::MemberRemove(*id).encode()));
         let change =
             Change { add_learners: [id].into(), remove_learners: stale, ..Change::default() };
-        self.tickets += 1;
-        let ticket = self.tickets;
+        self.last_ticket += 1;
+        let ticket = self.last_ticket;
         self.waiting.insert(ticket, Waiter::Joiner(node));
         self.input(
             via,

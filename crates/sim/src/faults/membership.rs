@@ -22,13 +22,16 @@ impl World {
     /// Schedules the non-founding machines to join late and leave again.
     pub fn schedule_joins(&mut self) {
         for node in self.scenario.founders() as usize..self.machines.len() {
-            self.ids += 1;
-            self.machines[node].wipe(NodeId(self.ids));
+            self.last_node_id += 1;
+            self.machines[node].wipe(NodeId(self.last_node_id));
             (self.machines[node].temporary, self.machines[node].joining) = (true, true);
             let wait = self.rng.between(600_000, 1_000_000);
             let lifetime_us = self.rng.below(self.scenario.ms * 1_000 / 3);
             self.schedule_at(wait, Event::Rejoin { node });
-            self.schedule_at(wait + RETRY_US, Event::Promote { node, id: NodeId(self.ids) });
+            self.schedule_at(
+                wait + RETRY_US,
+                Event::Promote { node, id: NodeId(self.last_node_id) },
+            );
             self.schedule_at(wait + RETRY_US + lifetime_us, Event::Leave { node });
         }
     }
@@ -55,17 +58,17 @@ impl World {
     }
 
     /// Retries the removal until it succeeds. The machine then rejoins as a new member, unless it
-    /// is a guest.
+    /// is temporary.
     pub fn retry_removal(&mut self, node: usize) -> Result<(), RuleViolation> {
         let id = self.machines[node].id;
         // A partitioned node may lack the member only because it never learned of it.
-        let lacks = |m: &&Machine| {
-            let state = m.up.as_ref().map(|up| up.cell.published());
+        let lacks_member = |m: &&Machine| {
+            let state = m.process.as_ref().map(|up| up.cell.published());
             m.number != node && state.is_some_and(|s| !s.members().contains_key(&id))
         };
-        let gone = self.expected_members().filter(lacks).count()
+        let is_removed = self.expected_members().filter(lacks_member).count()
             > (self.expected_members().count() - 1) / 2;
-        if gone {
+        if is_removed {
             self.machines[node].retiring = false;
             if self.machines[node].temporary {
                 self.log(node, || "has left".into());
@@ -93,16 +96,16 @@ impl World {
         if machine.id != id || machine.removed || machine.retiring {
             return;
         }
-        let away = machine.wiped;
-        let votes = |m: &&Machine| {
-            let members = m.up.as_ref().map(|up| up.cell.membership());
+        let is_wiped = machine.wiped;
+        let sees_as_voter = |m: &&Machine| {
+            let members = m.process.as_ref().map(|up| up.cell.membership());
             members
                 .is_some_and(|membership| membership.voters.contains(&id) && !membership.is_joint())
         };
-        let joining =
-            self.expected_members().filter(votes).count() <= self.expected_members().count() / 2;
+        let joining = self.expected_members().filter(sees_as_voter).count()
+            <= self.expected_members().count() / 2;
         self.machines[node].joining = joining;
-        if joining && !away {
+        if joining && !is_wiped {
             let change = Change { promote: BTreeSet::from([id]), ..Change::default() };
             self.propose_change(change, Vec::new());
         }
@@ -111,14 +114,14 @@ impl World {
 
     /// Proposes a change at any running member without waiting for the response.
     fn propose_change(&mut self, change: Change, commands: Vec<bytes::Bytes>) {
-        let running = self.machines.iter().filter(|m| m.up.is_some() && !m.wiped);
+        let running = self.machines.iter().filter(|m| m.process.is_some() && !m.wiped);
         let running: Vec<(usize, NodeId)> = running.map(|m| (m.number, m.id)).collect();
         if running.is_empty() {
             return;
         }
         let (via, _) = running[self.rng.below(running.len() as u64) as usize];
-        self.tickets += 1;
-        let ticket = self.tickets;
+        self.last_ticket += 1;
+        let ticket = self.last_ticket;
         self.waiting.insert(ticket, Waiter::Nobody);
         self.input(
             via,

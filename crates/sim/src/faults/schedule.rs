@@ -7,8 +7,9 @@ use synod_base::Rng;
 /// A scheduled fault. Machines are given by number, and times in µs.
 #[derive(Clone, Debug)]
 pub enum FaultAction {
-    /// Lose one message in `loss`, repeat one in `duplicate`, delay up to `late`.
-    Storm { loss: u64, duplicate: u64, late: u64, duration_us: u64 },
+    /// Drop one message in `loss`, duplicate one in `duplicate`, and delay messages by up to
+    /// `max_delay_us`.
+    Storm { loss: u64, duplicate: u64, max_delay_us: u64, duration_us: u64 },
     /// Delay messages in one direction of a link.
     SlowLink { from: usize, to: usize, delay: u64, duration_us: u64 },
     /// Cut a machine off.
@@ -24,7 +25,7 @@ pub enum FaultAction {
     /// Stop a process for a while.
     Pause { node: usize, duration_us: u64 },
     /// A clock jumps forward.
-    Jump { node: usize, by: u64 },
+    Jump { node: usize, delta_us: u64 },
     /// Each sync of a machine takes an extra `each`.
     SlowDisk { node: usize, each: u64, duration_us: u64 },
     /// The next write or sync fails.
@@ -32,11 +33,11 @@ pub enum FaultAction {
     /// Creating files fails.
     FullDisk { node: usize, duration_us: u64 },
     /// A bit of the journal flips while the machine is down.
-    Rot { node: usize, place: u64, down: u64 },
+    Rot { node: usize, position: u64, down: u64 },
     /// One in `odds` key-value pairs of the state becomes unreadable.
     StateRot { node: usize, odds: u64, salt: u64 },
     /// Misdirect a machine's next journal write, and kill the machine after `uptime_us`.
-    MisdirectedWrite { node: usize, place: u64, uptime_us: u64, down: u64 },
+    MisdirectedWrite { node: usize, position: u64, uptime_us: u64, down: u64 },
     /// Restart the machines one by one with the other journal version.
     Upgrade { gap: u64, down: u64 },
     /// A machine loses its disk and comes back as a new member.
@@ -110,7 +111,7 @@ impl FaultAction {
             _ => format!("{} ms", us / 1_000),
         };
         match self {
-            FaultAction::Storm { loss, duplicate, late, duration_us } => {
+            FaultAction::Storm { loss, duplicate, max_delay_us: late, duration_us } => {
                 let (duration_us, late) = (ms(duration_us), ms(late));
                 format!(
                     "storm for {duration_us}: loses 1 in {loss}, repeats 1 in {duplicate}, \
@@ -138,8 +139,8 @@ impl FaultAction {
             FaultAction::Pause { node, duration_us } => {
                 format!("{} is paused for {}", name(*node), ms(duration_us))
             }
-            FaultAction::Jump { node, by } => {
-                format!("clock of {} jumps by {}", name(*node), ms(by))
+            FaultAction::Jump { node, delta_us } => {
+                format!("clock of {} jumps by {}", name(*node), ms(delta_us))
             }
             FaultAction::SlowDisk { node, each, duration_us } => {
                 format!(
@@ -188,33 +189,33 @@ const FIRST_FAULT_US: u64 = 600_000;
 /// Returns a scenario's faults in time order.
 pub fn draw(scenario: &Scenario) -> Vec<(u64, FaultAction)> {
     let mut rng = Rng::new(scenario.seed ^ 0x5eed_fa17);
-    let strikes = |f: &Fault| !matches!(f, Fault::Clock | Fault::Minority | Fault::Drift);
-    let kinds: Vec<Fault> = scenario.faults.0.iter().copied().filter(strikes).collect();
-    let jumps = scenario.faults.has(Fault::Clock);
-    let mut acts = Vec::new();
+    let is_scheduled_kind = |f: &Fault| !matches!(f, Fault::Clock | Fault::Minority | Fault::Drift);
+    let kinds: Vec<Fault> = scenario.faults.0.iter().copied().filter(is_scheduled_kind).collect();
+    let jumps = scenario.faults.contains(Fault::Clock);
+    let mut actions = Vec::new();
     if kinds.is_empty() && !jumps {
-        return acts;
+        return actions;
     }
     // The fault rate varies between runs.
     let gap = [120_000, 300_000, 900_000][rng.below(3) as usize];
-    let mut at = FIRST_FAULT_US;
-    while at < scenario.ms * 1_000 {
+    let mut time_us = FIRST_FAULT_US;
+    while time_us < scenario.ms * 1_000 {
         let pick = rng.below((kinds.len() + usize::from(jumps)) as u64) as usize;
-        let act = match kinds.get(pick) {
+        let action = match kinds.get(pick) {
             Some(kind) => draw_fault(*kind, scenario.nodes, &mut rng),
             None => FaultAction::Jump {
                 node: rng.below(scenario.nodes) as usize,
-                by: duration_us(&mut rng),
+                delta_us: draw_duration_us(&mut rng),
             },
         };
-        acts.push((at, act));
-        at += rng.between(gap / 10, gap * 2);
+        actions.push((time_us, action));
+        time_us += rng.between(gap / 10, gap * 2);
     }
-    acts
+    actions
 }
 
 /// Draws a duration, ranging from below a timeout to well above one.
-fn duration_us(rng: &mut Rng) -> u64 {
+fn draw_duration_us(rng: &mut Rng) -> u64 {
     match rng.below(3) {
         0 => rng.between(5_000, 100_000),
         1 => rng.between(100_000, 600_000),
@@ -229,35 +230,39 @@ fn draw_fault(kind: Fault, nodes: u64, rng: &mut Rng) -> FaultAction {
         Fault::Storm => FaultAction::Storm {
             loss: rng.between(3, 40),
             duplicate: rng.between(3, 40),
-            late: rng.between(1_000, 300_000),
-            duration_us: duration_us(rng),
+            max_delay_us: rng.between(1_000, 300_000),
+            duration_us: draw_duration_us(rng),
         },
         Fault::SlowLink => FaultAction::SlowLink {
             from: node,
             to,
             delay: rng.between(1_000, 120_000),
-            duration_us: duration_us(rng),
+            duration_us: draw_duration_us(rng),
         },
-        Fault::Isolate => FaultAction::Isolate { node, duration_us: duration_us(rng) },
-        Fault::Cut => {
-            FaultAction::Cut { from: node, to, both: rng.one_in(2), duration_us: duration_us(rng) }
-        }
-        Fault::Crash => FaultAction::Crash { node, down: duration_us(rng) },
-        Fault::CrashOnDecision => {
-            FaultAction::CrashOnDecision { odds: rng.between(1, 6), duration_us: duration_us(rng) }
-        }
+        Fault::Isolate => FaultAction::Isolate { node, duration_us: draw_duration_us(rng) },
+        Fault::Cut => FaultAction::Cut {
+            from: node,
+            to,
+            both: rng.one_in(2),
+            duration_us: draw_duration_us(rng),
+        },
+        Fault::Crash => FaultAction::Crash { node, down: draw_duration_us(rng) },
+        Fault::CrashOnDecision => FaultAction::CrashOnDecision {
+            odds: rng.between(1, 6),
+            duration_us: draw_duration_us(rng),
+        },
         Fault::Blackout => FaultAction::Blackout { down: rng.between(10_000, 500_000) },
-        Fault::Pause => FaultAction::Pause { node, duration_us: duration_us(rng) },
-        Fault::Clock => FaultAction::Jump { node, by: duration_us(rng) },
+        Fault::Pause => FaultAction::Pause { node, duration_us: draw_duration_us(rng) },
+        Fault::Clock => FaultAction::Jump { node, delta_us: draw_duration_us(rng) },
         Fault::SlowDisk => FaultAction::SlowDisk {
             node,
             each: rng.between(5_000, 1_500_000),
-            duration_us: duration_us(rng),
+            duration_us: draw_duration_us(rng),
         },
         Fault::BadDisk => FaultAction::BadDisk { node },
-        Fault::FullDisk => FaultAction::FullDisk { node, duration_us: duration_us(rng) },
+        Fault::FullDisk => FaultAction::FullDisk { node, duration_us: draw_duration_us(rng) },
         Fault::Rot => {
-            FaultAction::Rot { node, place: rng.next_u64(), down: rng.between(10_000, 300_000) }
+            FaultAction::Rot { node, position: rng.next_u64(), down: rng.between(10_000, 300_000) }
         }
         Fault::StateRot => FaultAction::StateRot {
             node,
@@ -266,7 +271,7 @@ fn draw_fault(kind: Fault, nodes: u64, rng: &mut Rng) -> FaultAction {
         },
         Fault::MisdirectedWrite => FaultAction::MisdirectedWrite {
             node,
-            place: rng.next_u64(),
+            position: rng.next_u64(),
             uptime_us: rng.between(500, 300_000),
             down: rng.between(10_000, 300_000),
         },
@@ -274,13 +279,13 @@ fn draw_fault(kind: Fault, nodes: u64, rng: &mut Rng) -> FaultAction {
             gap: rng.between(100_000, 900_000),
             down: rng.between(1_000, 200_000),
         },
-        Fault::Replace => FaultAction::Replace { node, down: duration_us(rng) },
+        Fault::Replace => FaultAction::Replace { node, down: draw_duration_us(rng) },
         Fault::Transfer => FaultAction::Transfer { to },
         Fault::Close => FaultAction::Close { from: node, to },
         Fault::Partial if rng.one_in(2) => {
-            FaultAction::Star { hub: node, duration_us: duration_us(rng) }
+            FaultAction::Star { hub: node, duration_us: draw_duration_us(rng) }
         }
-        Fault::Partial => FaultAction::Chain { first: node, duration_us: duration_us(rng) },
+        Fault::Partial => FaultAction::Chain { first: node, duration_us: draw_duration_us(rng) },
         Fault::Members => FaultAction::Retire { node, leader: rng.one_in(2) },
         Fault::OldCopy => FaultAction::OldCopy {
             node,

@@ -21,28 +21,29 @@ pub struct DataCopy {
 
 impl World {
     /// Briefly stops a process, copies its data and schedules the restore.
-    pub fn copy_data(&mut self, node: usize, uptime_us: u64, down: u64) {
+    pub fn copy_data(&mut self, node: usize, uptime_us: u64, down_us: u64) {
         self.kill(node, false);
-        let others = self.machines.iter().map(|m| m.incarnation).collect();
-        self.machines[node].copy_data(others);
+        let incarnations = self.machines.iter().map(|m| m.incarnation).collect();
+        self.machines[node].copy_data(incarnations);
         self.schedule_in(1_000, Event::Start { node });
-        self.schedule_in(1_000 + uptime_us, Event::RestoreCopy { node, down });
+        self.schedule_in(1_000 + uptime_us, Event::RestoreCopy { node, down: down_us });
     }
 
-    /// Stops the process for `down` µs and then restores the copy. With 0, restores it now.
-    pub fn restore_copy(&mut self, node: usize, down: u64) -> Result<(), RuleViolation> {
+    /// Stops the process for `down_us` and then restores the copy. With 0, restores it now.
+    pub fn restore_copy(&mut self, node: usize, down_us: u64) -> Result<(), RuleViolation> {
         if self.faults_stopped || self.machines[node].copy.is_none() {
             return Ok(());
         }
-        if down > 0 {
+        if down_us > 0 {
             self.kill(node, false);
-            self.schedule_in(down, Event::RestoreCopy { node, down: 0 });
+            self.schedule_in(down_us, Event::RestoreCopy { node, down: 0 });
             return Ok(());
         }
         let Some(copy) = self.machines[node].copy.take() else { return Ok(()) };
         let machine = &self.machines[node];
-        let same = machine.up.is_none() && machine.id == copy.id && !machine.held_down;
-        if same && self.peers_remember(node, &copy) {
+        let is_restorable =
+            machine.process.is_none() && machine.id == copy.id && !machine.held_down;
+        if is_restorable && self.peers_remember(node, &copy) {
             self.log(node, || "has an old copy of its data".into());
             for other in 0..self.machines.len() {
                 // Its in-flight messages must arrive before the peers are consulted, or never.
@@ -57,14 +58,14 @@ impl World {
     /// Returns whether all peers are reachable and healthy and have not restarted since the copy.
     fn peers_remember(&self, node: usize, copy: &DataCopy) -> bool {
         let is_intact = |m: &&Machine| {
-            let runs = m.up.as_ref().is_some_and(|up| !up.paused)
+            let is_same_process_running = m.process.as_ref().is_some_and(|up| !up.paused)
                 && m.incarnation == copy.incarnations[m.number];
             let is_healthy =
                 !m.wiped && !m.retiring && !m.joining && !m.journal_corrupted && !m.rot.is_set();
-            runs && is_healthy && self.can_reach(node, m.number)
+            is_same_process_running && is_healthy && self.can_reach(node, m.number)
         };
-        let mut others = self.expected_members().filter(|m| m.number != node);
-        others.all(|m| is_intact(&m))
+        let mut peers = self.expected_members().filter(|m| m.number != node);
+        peers.all(|m| is_intact(&m))
     }
 
     fn can_reach(&self, a: usize, b: usize) -> bool {
@@ -74,18 +75,18 @@ impl World {
     /// Returns whether a member that just started has forgotten promises that its peers remember.
     pub fn has_lost_promises(&self, node: usize) -> Result<bool, RuleViolation> {
         let machine = &self.machines[node];
-        let Some(up) = &machine.up else { return Ok(false) };
-        let local_pledge = up.cell.pledge();
-        let others =
+        let Some(up) = &machine.process else { return Ok(false) };
+        let local_state = up.cell.durable_state();
+        let reachable =
             self.machines.iter().filter(|m| m.number != node && self.can_reach(node, m.number));
-        let peers = others.filter_map(|m| m.up.as_ref().filter(|up| !up.paused));
-        let known = peers.filter_map(|up| up.cell.pledge_of(machine.id));
-        let Some(newer) = known.into_iter().find(|known| local_pledge.is_behind(known)) else {
+        let peers = reachable.filter_map(|m| m.process.as_ref().filter(|up| !up.paused));
+        let known = peers.filter_map(|up| up.cell.observed_state(machine.id));
+        let Some(newer) = known.into_iter().find(|known| local_state.is_behind(known)) else {
             return Ok(false);
         };
         if !machine.is_copy {
             let detail =
-                format!("{} holds {local_pledge:?}, and others know of {newer:?}", machine.id);
+                format!("{} holds {local_state:?}, and others know of {newer:?}", machine.id);
             return Err(("an intact member is never suspected of data loss", detail));
         }
         Ok(true)

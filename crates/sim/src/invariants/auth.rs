@@ -13,7 +13,7 @@ pub struct AuthModel {
     /// The auth revision, incremented by every change.
     revision: u64,
     /// Users that have their role.
-    members: BTreeSet<String>,
+    users_with_role: BTreeSet<String>,
     /// Roles that have their permission.
     permitted_roles: BTreeSet<String>,
 }
@@ -55,7 +55,8 @@ pub fn initial_changes(writers: u64) -> Vec<AuthChange> {
 impl AuthModel {
     pub fn new(writers: u64) -> AuthModel {
         let (members, permitted_roles) = (BTreeSet::new(), BTreeSet::new());
-        let mut model = AuthModel { enabled: false, revision: 1, members, permitted_roles };
+        let mut model =
+            AuthModel { enabled: false, revision: 1, users_with_role: members, permitted_roles };
         for change in initial_changes(writers) {
             // None of them can fail.
             let _ = model.change(&change);
@@ -73,9 +74,9 @@ impl AuthModel {
                 return Err(AuthError::PermissionNotGranted);
             }
             AuthChange::GrantRole(user, _) => {
-                self.members.insert(user.clone());
+                self.users_with_role.insert(user.clone());
             }
-            AuthChange::RevokeRole(user, _) if !self.members.remove(user) => {
+            AuthChange::RevokeRole(user, _) if !self.users_with_role.remove(user) => {
                 return Err(AuthError::RoleNotGranted);
             }
             _ => {}
@@ -87,7 +88,7 @@ impl AuthModel {
     /// Checks whether a command authorized at auth revision `allowed_at` may run. `None` means that
     /// it carries no authorization.
     pub fn admit(&self, command: &Command, allowed_at: Option<u64>) -> Result<(), AuthError> {
-        let is_asked_for = matches!(
+        let needs_authorization = matches!(
             command,
             Command::Put(_)
                 | Command::Delete(_)
@@ -98,7 +99,7 @@ impl AuthModel {
         );
         let admitted = match allowed_at {
             Some(revision) => revision == self.revision,
-            None => !self.enabled || !is_asked_for,
+            None => !self.enabled || !needs_authorization,
         };
         if admitted { Ok(()) } else { Err(AuthError::Stale) }
     }
@@ -111,7 +112,8 @@ impl AuthModel {
             _ => return None,
         };
         let name = std::str::from_utf8(&put.key).ok()?.strip_prefix("own-")?;
-        let may = self.members.contains(name) && self.permitted_roles.contains(name);
-        (!may).then_some(&put.value)
+        let is_permitted =
+            self.users_with_role.contains(name) && self.permitted_roles.contains(name);
+        (!is_permitted).then_some(&put.value)
     }
 }

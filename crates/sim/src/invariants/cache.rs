@@ -17,12 +17,13 @@ pub fn check_cached(
 ) -> Result<(), RuleViolation> {
     let kvs = model.range(&read_request(object).range, i64::MAX);
     let found = RangeResult { count: kvs.len() as i64, more: false, kvs };
-    let now = parse_read(object, &found).map_err(|e| ("cache coherence", e.to_string()))?;
-    if *cached == now {
+    let current = parse_read(object, &found).map_err(|e| ("cache coherence", e.to_string()))?;
+    if *cached == current {
         return Ok(());
     }
-    let at = model.revision();
-    let detail =
-        format!("a cache returns {cached:?} of {object:?}, at revision {at} it is {now:?}");
+    let revision = model.revision();
+    let detail = format!(
+        "a cache returns {cached:?} of {object:?}, at revision {revision} it is {current:?}"
+    );
     Err(("cache coherence", detail))
 }

@@ -33,10 +33,10 @@ fn conflicts(a: Mode, b: Mode) -> bool {
 
 impl LockChecker {
     /// Shortens all guarantees after a forward clock jump.
-    pub fn jump(&mut self, by: u64) {
+    pub fn jump(&mut self, delta_us: u64) {
         for holder in self.holders.values_mut() {
-            holder.until = holder.until.saturating_sub(by);
-            holder.delay_until = holder.delay_until.saturating_sub(by);
+            holder.until = holder.until.saturating_sub(delta_us);
+            holder.delay_until = holder.delay_until.saturating_sub(delta_us);
         }
     }
 
@@ -92,13 +92,13 @@ impl LockChecker {
     /// Records a fenced write at a revision and checks the token order.
     pub fn on_write(&mut self, s: &Sequencer, revision: i64) -> Result<(), RuleViolation> {
         let (from, to) = ((s.name.clone(), 0), (s.name.clone(), i64::MAX));
-        for ((_, at), (token, mode)) in self.writes.range(from..=to) {
-            let in_order = match at.cmp(&revision) {
+        for ((_, write_revision), (token, mode)) in self.writes.range(from..=to) {
+            let in_order = match write_revision.cmp(&revision) {
                 std::cmp::Ordering::Less => *token <= s.token,
                 _ => *token >= s.token,
             };
             if !in_order && conflicts(*mode, s.mode) {
-                let detail = format!("{s} wrote at {revision}, token {token} at {at}");
+                let detail = format!("{s} wrote at {revision}, token {token} at {write_revision}");
                 return Err(("fence", detail));
             }
         }

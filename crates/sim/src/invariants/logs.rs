@@ -26,7 +26,7 @@ struct WrittenEntry {
 struct ChosenEntry {
     term: u64,
     /// It was committed in this ballot or earlier.
-    by: u64,
+    commit_term: u64,
 }
 
 /// The log checker.
@@ -37,16 +37,18 @@ pub struct LogChecker {
     /// From [`FIRST_INDEX`] on.
     chosen: Vec<ChosenEntry>,
     /// Ballots of the entries in each member's log, by index; 0 if unknown.
-    held: BTreeMap<NodeId, Vec<u64>>,
+    terms: BTreeMap<NodeId, Vec<u64>>,
 }
 
 impl LogChecker {
-    /// Records that a member in ballot `by` applied an entry, which was thus committed by then.
-    pub fn on_commit(&mut self, index: u64, term: u64, by: u64) {
+    /// Records that a member in ballot `commit_term` applied an entry, which was thus committed by
+    /// then.
+    pub fn on_commit(&mut self, index: u64, term: u64, commit_term: u64) {
         if index == FIRST_INDEX + self.chosen.len() as u64 {
             // The member that applied the previous entry may have been in a later ballot.
-            let by = self.chosen.last().map_or(by, |last| last.by.max(by));
-            self.chosen.push(ChosenEntry { term, by });
+            let commit_term =
+                self.chosen.last().map_or(commit_term, |last| last.commit_term.max(commit_term));
+            self.chosen.push(ChosenEntry { term, commit_term });
         }
     }
 
@@ -57,28 +59,28 @@ impl LogChecker {
         applied: u64,
         records: &[Bytes],
     ) -> Result<(), RuleViolation> {
-        self.held.remove(&node);
+        self.terms.remove(&node);
         for record in records {
             let record = RecordView::decode(record.clone());
             let record = record.map_err(|e| ("codec", format!("a record of {node}: {e}")))?;
             self.on_write(node, &record)?;
         }
         // The state may come from a snapshot that the journal does not reflect.
-        let held = self.held.entry(node).or_default();
-        held.iter_mut().take(applied as usize + 1).for_each(|ballot| *ballot = 0);
+        let terms = self.terms.entry(node).or_default();
+        terms.iter_mut().take(applied as usize + 1).for_each(|ballot| *ballot = 0);
         Ok(())
     }
 
     /// Checks a record that a member writes.
     pub fn on_write(&mut self, node: NodeId, record: &RecordView) -> Result<(), RuleViolation> {
-        let held = self.held.entry(node).or_default();
-        held.truncate(record.void_from.map_or(usize::MAX, |from| from as usize));
+        let terms = self.terms.entry(node).or_default();
+        terms.truncate(record.void_from.map_or(usize::MAX, |from| from as usize));
         for (ballot, entry) in &record.entries {
-            let mut before = 0;
+            let mut prev_ballot = 0;
             if record.protocol != Protocol::Paxos {
-                held.resize(entry.index as usize, 0);
-                before = held.last().copied().unwrap_or(0);
-                held.push(entry.term);
+                terms.resize(entry.index as usize, 0);
+                prev_ballot = terms.last().copied().unwrap_or(0);
+                terms.push(entry.term);
             }
             self.written.resize_with(self.written.len().max(entry.index as usize + 1), Vec::new);
             check_log_matching(
@@ -86,15 +88,16 @@ impl LogChecker {
                 node,
                 *ballot,
                 entry,
-                before,
+                prev_ballot,
             )?;
-            let other = |c: &&ChosenEntry| c.by < *ballot && c.term != entry.term;
-            if let Some(ChosenEntry { term, by }) =
-                chosen_entry_at(&self.chosen, entry.index).filter(other)
+            let conflicts = |c: &&ChosenEntry| c.commit_term < *ballot && c.term != entry.term;
+            if let Some(ChosenEntry { term, commit_term }) =
+                chosen_entry_at(&self.chosen, entry.index).filter(conflicts)
             {
                 let position = (entry.index, entry.term);
-                let detail =
-                    format!("{node} has {position:?} of ballot {ballot}, {by} agreed on {term}");
+                let detail = format!(
+                    "{node} has {position:?} of ballot {ballot}, {commit_term} agreed on {term}"
+                );
                 return Err(("leader completeness", detail));
             }
         }
@@ -109,19 +112,21 @@ impl LogChecker {
         first: u64,
         applied: u64,
     ) -> Result<(), RuleViolation> {
-        let earlier = self.chosen.partition_point(|c| c.by < term) as u64 + FIRST_INDEX;
-        if first < earlier {
+        let committed_end =
+            self.chosen.partition_point(|c| c.commit_term < term) as u64 + FIRST_INDEX;
+        if first < committed_end {
             let detail =
-                format!("{node} leads {term} from {first} on, {} is agreed on", earlier - 1);
+                format!("{node} leads {term} from {first} on, {} is agreed on", committed_end - 1);
             return Err(("leader completeness", detail));
         }
-        let held = self.held.get(&node).map_or(&[][..], |held| held);
-        for index in applied + 1..earlier {
-            let held_entry = held.get(index as usize).filter(|held_entry| **held_entry != 0);
-            let agreed = chosen_entry_at(&self.chosen, index).map(|c| &c.term);
-            if held_entry.is_some() && held_entry != agreed {
-                let detail =
-                    format!("{node} leads {term} with {held_entry:?} at {index}, not {agreed:?}");
+        let terms = self.terms.get(&node).map_or(&[][..], |held| held);
+        for index in applied + 1..committed_end {
+            let held_term = terms.get(index as usize).filter(|held_entry| **held_entry != 0);
+            let chosen_term = chosen_entry_at(&self.chosen, index).map(|c| &c.term);
+            if held_term.is_some() && held_term != chosen_term {
+                let detail = format!(
+                    "{node} leads {term} with {held_term:?} at {index}, not {chosen_term:?}"
+                );
                 return Err(("leader completeness", detail));
             }
         }

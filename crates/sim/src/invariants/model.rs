@@ -80,7 +80,7 @@ impl Model {
     }
 
     /// Returns a revision's changes, or `None` if it is out of range.
-    pub fn at(&self, revision: i64) -> Option<&ListedRevision> {
+    pub fn changes_at(&self, revision: i64) -> Option<&ListedRevision> {
         self.revisions.get(usize::try_from(revision - 2).ok()?)
     }
 
@@ -98,17 +98,18 @@ impl Model {
     pub fn apply(&mut self, command: &Command) -> Result<Outcome, Error> {
         self.expired.clear();
         let mut events = Vec::new();
-        let done = self.run(command, &mut events);
+        let result = self.run(command, &mut events);
         self.publish(events);
-        done
+        result
     }
 
     fn publish(&mut self, mut events: Vec<Event>) {
         if !events.is_empty() {
             // `prev` is the value before the whole revision, if the key predates it.
             for event in &mut events {
-                let old = event.deleted || event.kv.create_revision <= self.revision;
-                event.prev = self.get(&event.kv.key, self.revision).cloned().filter(|_| old);
+                let existed_before = event.deleted || event.kv.create_revision <= self.revision;
+                event.prev =
+                    self.get(&event.kv.key, self.revision).cloned().filter(|_| existed_before);
             }
             self.revision += 1;
             self.revisions.push(Revision { revision: self.revision, events });
@@ -208,8 +209,8 @@ impl Model {
 
     fn drop_keys_of(&mut self, lease: i64, events: &mut Vec<Event>) {
         let now = self.revision;
-        let bound = |k: &&Bytes| self.get(k, now).is_some_and(|kv| kv.lease == lease);
-        let keys: BTreeSet<Bytes> = self.keys.keys().filter(bound).cloned().collect();
+        let is_attached = |k: &&Bytes| self.get(k, now).is_some_and(|kv| kv.lease == lease);
+        let keys: BTreeSet<Bytes> = self.keys.keys().filter(is_attached).cloned().collect();
         for key in keys {
             self.remove(&key, events);
         }
@@ -270,7 +271,7 @@ impl Model {
         (removed.len() as i64, if req.prev_kv { removed } else { Vec::new() })
     }
 
-    fn holds(&self, c: &Compare) -> bool {
+    fn evaluate_compare(&self, c: &Compare) -> bool {
         let pairs = self.range(&c.range, i64::MAX);
         if pairs.is_empty() {
             return !matches!(c.target, CompareTarget::Value(_))
@@ -282,7 +283,7 @@ impl Model {
     /// Runs a transaction. In the simulated clients' nested transactions, no condition depends on
     /// an earlier write of the same transaction.
     fn txn(&mut self, txn: &TxnRequest, events: &mut Vec<Event>) -> Result<TxnResult, Error> {
-        let succeeded = txn.compare.iter().all(|c| self.holds(c));
+        let succeeded = txn.compare.iter().all(|c| self.evaluate_compare(c));
         let ops = if succeeded { &txn.success } else { &txn.failure };
         for op in ops {
             if let Op::Put(req) = op {

@@ -4,8 +4,9 @@
 //! **Checked here**: all members apply the same entries; each request takes effect at most once,
 //! and never after it was refused; responses and every member's revisions match the model; no
 //! request takes effect before one that had completed when it began; nothing is written with a
-//! revoked permission; leases do not expire early. [`crate::invariants::logs`] checks logs, [`crate::locks`]
-//! checks locks, and [`crate::clients::election`] checks elections and services.
+//! revoked permission; leases do not expire early. [`crate::invariants::logs`] checks logs,
+//! [`crate::invariants::locks`] checks locks, and [`crate::clients::election`] checks elections and
+//! services.
 
 use crate::clients::election::{ActiveChecker, check_best_elected, check_instances};
 use crate::invariants::locks::LockChecker;
@@ -59,7 +60,7 @@ pub struct Oracle {
     /// The HashKV result and its first reporter, by revision and compacted revision.
     hashes: BTreeMap<(i64, i64), (u32, NodeId)>,
     /// Total of all clock jumps, in µs.
-    pub jumped: u64,
+    pub total_jump_us: u64,
     /// Packed events that members produced.
     pub packed_events: u64,
 }
@@ -86,7 +87,7 @@ impl Oracle {
             leaders: BTreeMap::new(),
             hashes: BTreeMap::new(),
             packed_events: 0,
-            jumped: 0,
+            total_jump_us: 0,
         }
     }
 
@@ -112,33 +113,33 @@ impl Oracle {
     /// Checks an entry that a member applied.
     pub fn check_applied(
         &mut self,
-        at: NodeId,
+        node: NodeId,
         entry: ObservedEntry,
         now: u64,
     ) -> Result<(), RuleViolation> {
         let position = (entry.index - FIRST_INDEX) as usize;
         if let Some(known) = self.log.get(position) {
             if *known != entry {
-                let detail = format!("{at} applied {entry:?}, others applied {known:?}");
+                let detail = format!("{node} applied {entry:?}, others applied {known:?}");
                 return Err(("state machine safety", detail));
             }
             return Ok(());
         }
         if position != self.log.len() {
             let detail =
-                format!("{at} applied {} first, {} is next", entry.index, self.committed() + 1);
+                format!("{node} applied {} first, {} is next", entry.index, self.committed() + 1);
             return Err(("state machine safety", detail));
         }
         if self.log.last().is_some_and(|last| last.term > entry.term) {
             let detail = format!("ballots go back at index {}: {entry:?}", entry.index);
             return Err(("ballots in order", detail));
         }
-        let result = self.take_effect(&entry, now);
+        let result = self.apply_to_model(&entry, now);
         self.log.push(entry);
         result
     }
 
-    fn take_effect(&mut self, entry: &ObservedEntry, now: u64) -> Result<(), RuleViolation> {
+    fn apply_to_model(&mut self, entry: &ObservedEntry, now: u64) -> Result<(), RuleViolation> {
         let mut result = Ok(Outcome::Done);
         for bytes in &entry.commands {
             let command = Command::decode(bytes.clone())
@@ -155,8 +156,8 @@ impl Oracle {
             for lease in std::mem::take(&mut self.model.expired) {
                 let promised = self.promises.remove(&lease).unwrap_or(0);
                 if now < promised {
-                    let early = (promised - now) / 1_000;
-                    return Err(("lease", format!("lease {lease} ended {early} ms early")));
+                    let early_ms = (promised - now) / 1_000;
+                    return Err(("lease", format!("lease {lease} ended {early_ms} ms early")));
                 }
             }
         }
@@ -209,11 +210,11 @@ impl Oracle {
             Err(e) => Err(*e),
         };
         // A renewal's response may carry the revision from before a long command.
-        let same = match (renewal, &expected) {
+        let is_expected = match (renewal, &expected) {
             (Some(outcome), Ok((expected, _))) => outcome == expected,
             _ => *result == expected,
         };
-        if !same {
+        if !is_expected {
             let detail = format!("{ticket:?} was answered {result:?}, expected {expected:?}");
             let rule = if is_stale_auth(&effect.result) { "rights" } else { "answers" };
             return Err((rule, detail));
@@ -250,31 +251,35 @@ impl Oracle {
         Ok(())
     }
 
-    /// Lists a revision's events. The previous pairs that packed events lack come from the model;
-    /// watchers check those in history.
-    pub fn list_events(&mut self, made: &Revision) -> ListedRevision {
-        let expected = self.model.at(made.revision).filter(|_| self.cross_cell_revisions.is_none());
-        let mut events: Vec<Event> = made.events.iter().map(|event| event.into_owned()).collect();
+    /// Lists a revision's events. Packed events lack the previous key-value pair, so it is filled
+    /// in from the model; watchers verify those pairs when they read history.
+    pub fn list_events(&mut self, revision: &Revision) -> ListedRevision {
+        let expected = self
+            .model
+            .changes_at(revision.revision)
+            .filter(|_| self.cross_cell_revisions.is_none());
+        let mut events: Vec<Event> =
+            revision.events.iter().map(|event| event.into_owned()).collect();
         for (index, event) in events.iter_mut().enumerate() {
-            if made.events.lacks_prev(index) {
+            if revision.events.lacks_prev(index) {
                 self.packed_events += 1;
                 event.prev = expected.and_then(|r| r.events.get(index)?.prev.clone());
             }
         }
-        Revision { revision: made.revision, events }
+        Revision { revision: revision.revision, events }
     }
 
     /// Checks the revisions that a member produced.
     pub fn check_revisions(
         &mut self,
-        at: NodeId,
+        node: NodeId,
         revisions: &[ListedRevision],
     ) -> Result<(), RuleViolation> {
-        if let Some(made) = &mut self.cross_cell_revisions {
+        if let Some(first_seen) = &mut self.cross_cell_revisions {
             for revision in revisions {
-                let first = made.entry(revision.revision).or_insert_with(|| revision.clone());
+                let first = first_seen.entry(revision.revision).or_insert_with(|| revision.clone());
                 if first != revision {
-                    let detail = format!("{at} made {revision:?}, others made {first:?}");
+                    let detail = format!("{node} made {revision:?}, others made {first:?}");
                     return Err(("revisions", detail));
                 }
             }
@@ -284,43 +289,43 @@ impl Oracle {
             let is_unauthorized = |event: &&Event| self.unauthorized.contains(&event.kv.value);
             if let Some(event) = revision.events.iter().find(is_unauthorized) {
                 let detail =
-                    format!("{at} wrote {:?}, and the right to it was withdrawn", event.kv);
+                    format!("{node} wrote {:?}, and the right to it was withdrawn", event.kv);
                 return Err(("rights", detail));
             }
-            let expected = self.model.at(revision.revision);
+            let expected = self.model.changes_at(revision.revision);
             if expected != Some(revision) {
-                let detail = format!("{at} made {revision:?}, expected {expected:?}");
-                let late = self.stale_auth && expected.is_none();
-                return Err((if late { "rights" } else { "revisions" }, detail));
+                let detail = format!("{node} made {revision:?}, expected {expected:?}");
+                let is_stale_auth = self.stale_auth && expected.is_none();
+                return Err((if is_stale_auth { "rights" } else { "revisions" }, detail));
             }
         }
         Ok(())
     }
 
     /// Checks that a member's HashKV matches the others' at the same revisions.
-    pub fn check_hash(&mut self, at: NodeId, hash: HashKv) -> Result<(), RuleViolation> {
+    pub fn check_hash(&mut self, node: NodeId, hash: HashKv) -> Result<(), RuleViolation> {
         let position = (hash.hash_revision, hash.compact_revision);
-        let (known, first) = *self.hashes.entry(position).or_insert((hash.hash, at));
+        let (known, first) = *self.hashes.entry(position).or_insert((hash.hash, node));
         if known != hash.hash {
-            let detail = format!("{at} has {hash:?}, {first} has {known}");
+            let detail = format!("{node} has {hash:?}, {first} has {known}");
             return Err(("equal hashes", detail));
         }
         Ok(())
     }
 
     /// Records that a client may rely on a lease until `until`.
-    pub fn promise(&mut self, lease: i64, until: u64) {
+    pub fn record_lease_guarantee(&mut self, lease: i64, until: u64) {
         let promised = self.promises.entry(lease).or_default();
         *promised = until.max(*promised);
     }
 
     /// Shortens all guarantees after a forward clock jump.
-    pub fn jump(&mut self, by: u64) {
-        self.jumped += by;
+    pub fn jump(&mut self, delta_us: u64) {
+        self.total_jump_us += delta_us;
         for until in self.promises.values_mut() {
-            *until = until.saturating_sub(by);
+            *until = until.saturating_sub(delta_us);
         }
-        self.locks.jump(by);
-        self.active.jump(by);
+        self.locks.jump(delta_us);
+        self.active.jump(delta_us);
     }
 }

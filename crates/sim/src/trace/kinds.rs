@@ -29,12 +29,12 @@ impl MessageKind {
         MessageKind::Heartbeat,
     ];
 
-    pub fn of(message: &PeerMessage) -> MessageKind {
+    pub fn from_message(message: &PeerMessage) -> MessageKind {
         match message {
             PeerMessage::Consensus(m) if m.is_heartbeat() => MessageKind::Heartbeat,
-            PeerMessage::Consensus(Message::Raft(m)) => of_raft(&m.body),
-            PeerMessage::Consensus(Message::Paxos(m)) => of_paxos(&m.body),
-            PeerMessage::Consensus(Message::Zab(m)) => of_zab(&m.body),
+            PeerMessage::Consensus(Message::Raft(m)) => raft_kind(&m.body),
+            PeerMessage::Consensus(Message::Paxos(m)) => paxos_kind(&m.body),
+            PeerMessage::Consensus(Message::Zab(m)) => zab_kind(&m.body),
             PeerMessage::Forward { .. } | PeerMessage::ForwardResponse(_) => MessageKind::Request,
             PeerMessage::SnapshotChunk { .. } | PeerMessage::SnapshotAck { .. } => {
                 MessageKind::Snapshot
@@ -72,7 +72,7 @@ impl MessageKind {
     }
 }
 
-fn of_raft(body: &raft::Body) -> MessageKind {
+fn raft_kind(body: &raft::Body) -> MessageKind {
     use raft::Body as B;
     match body {
         B::Append { .. } | B::Lend { .. } => MessageKind::Entries,
@@ -83,7 +83,7 @@ fn of_raft(body: &raft::Body) -> MessageKind {
     }
 }
 
-fn of_paxos(body: &paxos::Body) -> MessageKind {
+fn paxos_kind(body: &paxos::Body) -> MessageKind {
     use paxos::Body as B;
     match body {
         B::Accept { .. } | B::Chosen { .. } => MessageKind::Entries,
@@ -94,7 +94,7 @@ fn of_paxos(body: &paxos::Body) -> MessageKind {
     }
 }
 
-fn of_zab(body: &zab::Body) -> MessageKind {
+fn zab_kind(body: &zab::Body) -> MessageKind {
     use zab::Body as B;
     match body {
         B::Propose { .. } | B::Sync { .. } | B::History { .. } => MessageKind::Entries,

@@ -25,7 +25,7 @@ struct Arrow {
 }
 
 struct Mark {
-    at: u64,
+    time: u64,
     node: usize,
     text: String,
 }
@@ -57,7 +57,7 @@ pub struct Tracer {
     lines: Vec<String>,
     arrows: Vec<Arrow>,
     /// Some arrows were left out.
-    too_many: bool,
+    arrows_truncated: bool,
     marks: Vec<Mark>,
     spans: Vec<Span>,
     /// (time, machine, applied index)
@@ -89,7 +89,7 @@ impl Tracer {
             to: to.min(2 * END_OF_TIME_US).max(from + 1_000),
             lines: Vec::new(),
             arrows: Vec::new(),
-            too_many: false,
+            arrows_truncated: false,
             marks: Vec::new(),
             spans: Vec::new(),
             commits: Vec::new(),
@@ -98,7 +98,7 @@ impl Tracer {
     }
 
     /// Returns whether `time_us` is in the drawn interval.
-    fn shows(&self, time_us: u64) -> bool {
+    fn is_in_interval(&self, time_us: u64) -> bool {
         self.enabled && (self.from..=self.to).contains(&time_us)
     }
 
@@ -106,19 +106,19 @@ impl Tracer {
         if self.enabled {
             let text = text();
             self.lines.push(format!("{}  {:<4} {text}", stamp(now), name(id)));
-            if self.shows(now) {
-                self.marks.push(Mark { at: now, node, text });
+            if self.is_in_interval(now) {
+                self.marks.push(Mark { time: now, node, text });
             }
         }
     }
 
-    fn begin(&mut self, now: u64, kind: SpanKind, lanes: Vec<usize>) {
+    fn begin_span(&mut self, now: u64, kind: SpanKind, lanes: Vec<usize>) {
         if self.enabled {
             self.spans.push(Span { kind, lanes, from: now, until: None });
         }
     }
 
-    fn end(&mut self, now: u64, ends: impl Fn(&Span) -> bool) {
+    fn end_span(&mut self, now: u64, ends: impl Fn(&Span) -> bool) {
         for stretch in self.spans.iter_mut().filter(|s| s.until.is_none() && ends(s)) {
             stretch.until = Some(now);
         }
@@ -128,50 +128,50 @@ impl Tracer {
     pub fn fault(&mut self, now: u64, number: usize, lanes: Vec<usize>, text: String) {
         if self.enabled {
             self.lines.push(format!("{}       fault {number}: {text}", stamp(now)));
-            self.begin(now, SpanKind::Fault(number, text), lanes);
+            self.begin_span(now, SpanKind::Fault(number, text), lanes);
         }
     }
 
     /// Records the end of a fault.
-    pub fn fault_ends(&mut self, now: u64, number: usize) {
-        self.end(now, |s| matches!(s.kind, SpanKind::Fault(n, _) if n == number));
+    pub fn end_fault(&mut self, now: u64, number: usize) {
+        self.end_span(now, |s| matches!(s.kind, SpanKind::Fault(n, _) if n == number));
     }
 
     /// Records the end of all faults.
-    pub fn faults_end(&mut self, now: u64) {
+    pub fn end_all_faults(&mut self, now: u64) {
         if self.enabled {
             self.lines.push(format!("{}       all faults are over", stamp(now)));
         }
-        self.end(now, |s| matches!(s.kind, SpanKind::Fault(..)));
+        self.end_span(now, |s| matches!(s.kind, SpanKind::Fault(..)));
     }
 
-    pub fn up(&mut self, now: u64, node: usize, id: NodeId) {
+    pub fn node_started(&mut self, now: u64, node: usize, id: NodeId) {
         if self.enabled {
             if now <= self.to && !self.names.contains(&(node, id)) {
                 self.names.push((node, id));
             }
-            self.begin(now, SpanKind::Running, vec![node]);
+            self.begin_span(now, SpanKind::Running, vec![node]);
         }
     }
 
-    pub fn down(&mut self, now: u64, node: usize) {
-        self.end(now, |s| {
+    pub fn node_stopped(&mut self, now: u64, node: usize) {
+        self.end_span(now, |s| {
             s.lanes == [node] && matches!(s.kind, SpanKind::Running | SpanKind::Leading)
         });
     }
 
-    pub fn leads(&mut self, now: u64, node: usize) {
-        self.steps_down(now, node);
-        self.begin(now, SpanKind::Leading, vec![node]);
+    pub fn became_leader(&mut self, now: u64, node: usize) {
+        self.stepped_down(now, node);
+        self.begin_span(now, SpanKind::Leading, vec![node]);
     }
 
-    pub fn steps_down(&mut self, now: u64, node: usize) {
-        self.end(now, |s| s.lanes == [node] && s.kind == SpanKind::Leading);
+    pub fn stepped_down(&mut self, now: u64, node: usize) {
+        self.end_span(now, |s| s.lanes == [node] && s.kind == SpanKind::Leading);
     }
 
     /// Records that a member has applied, and thus committed, everything up to `index`.
     pub fn committed(&mut self, now: u64, node: usize, index: u64) {
-        if self.shows(now) {
+        if self.is_in_interval(now) {
             self.commits.push((now, node, index));
         }
     }
@@ -184,18 +184,18 @@ impl Tracer {
         arrives: Option<u64>,
         message: &PeerMessage,
     ) {
-        if !self.shows(now) {
+        if !self.is_in_interval(now) {
             return;
         }
         if self.arrows.len() >= ARROWS_MAX {
-            self.too_many = true;
+            self.arrows_truncated = true;
             return;
         }
         let variant = match message {
             PeerMessage::Consensus(m) => format!("{m:?}"),
             other => format!("{other:?}"),
         };
-        let (kind, name) = (MessageKind::of(message), kinds::variant_name(&variant));
+        let (kind, name) = (MessageKind::from_message(message), kinds::variant_name(&variant));
         self.arrows.push(Arrow { from, to, sent: now, arrives, kind, name });
     }
 

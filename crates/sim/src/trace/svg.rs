@@ -15,8 +15,8 @@ const ROW: f64 = 13.0;
 /// Maximum label lengths to the left and right of a lane.
 const FAULT_CHARS: usize = 22;
 const TEXT_CHARS: usize = 44;
-const CHAR: f64 = 5.7;
-const FAULT: &str = "#c0392b";
+const CHAR_WIDTH: f64 = 5.7;
+const FAULT_COLOUR: &str = "#c0392b";
 
 fn escape(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
@@ -39,19 +39,19 @@ fn lane(node: usize) -> f64 {
 /// A column of non-overlapping labels.
 #[derive(Default)]
 struct Column {
-    free: f64,
+    next_free_y: f64,
 }
 
 impl Column {
     /// Reserves and returns the first free position at or below `y`.
-    fn place(&mut self, y: f64) -> f64 {
-        let at = y.max(self.free);
-        self.free = at + ROW;
-        at
+    fn reserve(&mut self, y: f64) -> f64 {
+        let position = y.max(self.next_free_y);
+        self.next_free_y = position + ROW;
+        position
     }
 
     fn is_free(&self, y: f64) -> bool {
-        y >= self.free
+        y >= self.next_free_y
     }
 }
 
@@ -94,9 +94,9 @@ impl Tracer {
         let height = self.height(machines);
         let (width, bottom) = (lane(machines) - 130.0, self.top() + height);
         // The last labels of a full column may extend below the end time.
-        let all = bottom + 20.0 + ROW * 12.0;
+        let total_height = bottom + 20.0 + ROW * 12.0;
         let mut s = format!(
-            "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{all}\" \
+            "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{total_height}\" \
              font-family=\"sans-serif\" font-size=\"11\">\n\
              <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n<defs>"
         );
@@ -118,7 +118,7 @@ impl Tracer {
         self.draw_spans(&mut s, height);
         for node in 0..machines {
             self.commits(&mut s, node, height);
-            self.texts(&mut s, node, height);
+            self.draw_labels(&mut s, node, height);
         }
         s.push_str("</svg>\n");
         s
@@ -136,7 +136,7 @@ impl Tracer {
                 kind.label()
             );
         }
-        let signs = [
+        let symbols = [
             ("stroke=\"#2563a8\" stroke-width=\"3\"", "the node runs"),
             ("stroke=\"#1e8449\" stroke-width=\"7\"", "it leads"),
             (
@@ -148,10 +148,10 @@ impl Tracer {
             ("stroke=\"#c0392b\" stroke-dasharray=\"2 3\"", "a message is lost"),
             ("stroke=\"#1e8449\" stroke-width=\"2\"", "committed and applied, up to this index"),
         ];
-        for (n, (style, caption)) in signs.into_iter().enumerate() {
+        for (n, (style, caption)) in symbols.into_iter().enumerate() {
             let (x, y) = (420.0, 16.0 + ROW * n as f64);
             // A commit is a short tick.
-            let to = if n + 1 == signs.len() { x + 10.0 } else { x + 36.0 };
+            let to = if n + 1 == symbols.len() { x + 10.0 } else { x + 36.0 };
             let _ = writeln!(
                 s,
                 "<line x1=\"{x}\" x2=\"{to}\" y1=\"{y}\" y2=\"{y}\" {style}/>\
@@ -162,7 +162,7 @@ impl Tracer {
         }
         let (from, to) = (self.from / 1_000, self.to / 1_000);
         let mut caption = format!("from {from} to {to} ms; time runs downwards");
-        if self.too_many {
+        if self.arrows_truncated {
             caption += "; there were more messages than are drawn: show a shorter time";
         }
         let y = 24.0 + ROW * MessageKind::ALL.len() as f64;
@@ -233,22 +233,22 @@ impl Tracer {
             let (colour, dash) = a.kind.style();
             let number = MessageKind::ALL.iter().position(|k| *k == a.kind).unwrap_or(0);
             let (x2, y2, style) = match a.arrives {
-                Some(at) if at <= self.to => {
+                Some(time) if time <= self.to => {
                     let style = format!(
                         "stroke=\"{colour}\" stroke-dasharray=\"{dash}\" \
                          marker-end=\"url(#a{number})\""
                     );
-                    (x2, self.y(at, height), style)
+                    (x2, self.y(time, height), style)
                 }
                 // The message is still in flight at the end.
-                Some(at) => {
-                    let part = (self.to - a.sent) as f64 / (at - a.sent).max(1) as f64;
+                Some(time) => {
+                    let part = (self.to - a.sent) as f64 / (time - a.sent).max(1) as f64;
                     let style = format!("stroke=\"{colour}\" stroke-dasharray=\"{dash}\"");
                     (x1 + (x2 - x1) * part, self.y(self.to, height), style)
                 }
                 // A lost message ends halfway.
                 None => {
-                    let style = format!("stroke=\"{FAULT}\" stroke-dasharray=\"2 3\"");
+                    let style = format!("stroke=\"{FAULT_COLOUR}\" stroke-dasharray=\"2 3\"");
                     ((x1 + x2) / 2.0, y1, style)
                 }
             };
@@ -264,8 +264,8 @@ impl Tracer {
     /// Draws a tick for each applied entry, with its index if there is room.
     fn commits(&self, s: &mut String, node: usize, height: f64) {
         let mut column = Column::default();
-        for (at, _, index) in self.commits.iter().filter(|c| c.1 == node) {
-            let (x, y) = (lane(node), self.y(*at, height));
+        for (time, _, index) in self.commits.iter().filter(|c| c.1 == node) {
+            let (x, y) = (lane(node), self.y(*time, height));
             let _ = writeln!(
                 s,
                 "<line x1=\"{}\" x2=\"{}\" y1=\"{y:.1}\" y2=\"{y:.1}\" stroke=\"#1e8449\" \
@@ -274,21 +274,28 @@ impl Tracer {
                 x + 6.0
             );
             if column.is_free(y) {
-                column.place(y);
+                column.reserve(y);
                 let text = index.to_string();
                 text_at(s, (x - 20.0, y), "end", "#1e8449", &text, &text);
             }
         }
     }
 
-    fn texts(&self, s: &mut String, node: usize, height: f64) {
+    fn draw_labels(&self, s: &mut String, node: usize, height: f64) {
         let x = lane(node);
         let mut column = Column::default();
         for (stretch, text) in self.faults().filter(|(f, _)| f.lanes.contains(&node)) {
             let y = self.y(stretch.from, height);
-            let at = column.place(y);
-            leader_line(s, (x - 12.0, y), (x - 52.0, at));
-            text_at(s, (x - 54.0, at), "end", FAULT, &truncate(text, FAULT_CHARS), text);
+            let label_y = column.reserve(y);
+            leader_line(s, (x - 12.0, y), (x - 52.0, label_y));
+            text_at(
+                s,
+                (x - 54.0, label_y),
+                "end",
+                FAULT_COLOUR,
+                &truncate(text, FAULT_CHARS),
+                text,
+            );
         }
         let mut column = Column::default();
         for m in self.marks.iter().filter(|m| m.node == node) {
@@ -298,30 +305,37 @@ impl Tracer {
                     .iter()
                     .any(|word| t.starts_with(word)) =>
                 {
-                    FAULT
+                    FAULT_COLOUR
                 }
                 _ => "#333",
             };
-            let y = self.y(m.at, height);
+            let y = self.y(m.time, height);
             let _ = writeln!(s, "<circle cx=\"{x}\" cy=\"{y:.1}\" r=\"3.5\" fill=\"{colour}\"/>");
-            let at = column.place(y);
-            leader_line(s, (x, y), (x + 10.0, at));
-            text_at(s, (x + 12.0, at), "start", colour, &truncate(&m.text, TEXT_CHARS), &m.text);
+            let label_y = column.reserve(y);
+            leader_line(s, (x, y), (x + 10.0, label_y));
+            text_at(
+                s,
+                (x + 12.0, label_y),
+                "start",
+                colour,
+                &truncate(&m.text, TEXT_CHARS),
+                &m.text,
+            );
         }
     }
 
     fn ruler(&self, s: &mut String, height: f64) {
         let span = self.to - self.from;
-        let pixel = span as f64 / height;
+        let us_per_pixel = span as f64 / height;
         let steps = [100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000];
-        let step = steps.into_iter().find(|d| *d as f64 / pixel >= 40.0);
+        let step = steps.into_iter().find(|d| *d as f64 / us_per_pixel >= 40.0);
         let step = step.unwrap_or_else(|| (span / 50).next_multiple_of(1_000_000));
-        let mut at = self.from.next_multiple_of(step);
-        while at <= self.to {
-            let y = self.y(at, height);
-            let ms = at as f64 / 1_000.0;
+        let mut tick = self.from.next_multiple_of(step);
+        while tick <= self.to {
+            let y = self.y(tick, height);
+            let ms = tick as f64 / 1_000.0;
             let _ = writeln!(s, "<text x=\"8\" y=\"{:.1}\" fill=\"#666\">{ms} ms</text>", y + 4.0);
-            at += step;
+            tick += step;
         }
     }
 }
@@ -335,19 +349,26 @@ fn leader_line(s: &mut String, from: (f64, f64), to: (f64, f64)) {
     );
 }
 
-/// Draws a label on white, so that arrows do not cross it. `all` is its tooltip.
-fn text_at(s: &mut String, at: (f64, f64), anchor: &str, colour: &str, text: &str, all: &str) {
-    let width = text.chars().count() as f64 * CHAR + 4.0;
-    let left = if anchor == "end" { at.0 - width + 2.0 } else { at.0 - 2.0 };
+/// Draws a label on a white background, so that arrows do not cross it.
+fn text_at(
+    s: &mut String,
+    position: (f64, f64),
+    anchor: &str,
+    colour: &str,
+    text: &str,
+    tooltip: &str,
+) {
+    let width = text.chars().count() as f64 * CHAR_WIDTH + 4.0;
+    let left = if anchor == "end" { position.0 - width + 2.0 } else { position.0 - 2.0 };
     let _ = writeln!(
         s,
         "<rect x=\"{left:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"12\" fill=\"white\" \
          fill-opacity=\"0.85\"/><text x=\"{}\" y=\"{:.1}\" text-anchor=\"{anchor}\" \
          fill=\"{colour}\">{}<title>{}</title></text>",
-        at.1 - 6.0,
-        at.0,
-        at.1 + 4.0,
+        position.1 - 6.0,
+        position.0,
+        position.1 + 4.0,
         escape(text),
-        escape(all)
+        escape(tooltip)
     );
 }

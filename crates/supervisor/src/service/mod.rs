@@ -4,7 +4,7 @@
 mod record;
 mod supervisor;
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::health_check::{CheckFlags, CheckResult};
 use crate::heartbeats::{HealthReports, PhiFlags};
 use crate::print;
@@ -48,8 +48,8 @@ pub struct InstanceConfig {
     pub checks: CheckFlags,
     /// Failure detector settings for the instance's reports.
     pub phi: PhiFlags,
-    /// A still valid report that was made to an earlier agent.
-    pub reported: Option<HealthReport>,
+    /// A report that was sent to an earlier agent and is still valid.
+    pub initial_report: Option<HealthReport>,
     /// Hook run by `sh -c` before the instance becomes active.
     pub on_promote: Option<String>,
     /// Hook run by `sh -c` after the instance stops being active.
@@ -90,8 +90,8 @@ struct Inbox {
 
 /// Runs the agent until it is interrupted. If the session is lost, opens a new one and rejoins as a
 /// passive instance.
-pub async fn run(client: Client, config: InstanceConfig) -> Outcome {
-    run_until(client, config, interruptions()?).await
+pub async fn run(client: Client, config: InstanceConfig) -> CliResult {
+    run_until(client, config, listen_for_interrupt()?).await
 }
 
 /// Like `run`, but stops when `interrupt` becomes true or its sender is dropped.
@@ -99,9 +99,9 @@ pub async fn run_until(
     client: Client,
     config: InstanceConfig,
     interrupt: watch::Receiver<bool>,
-) -> Outcome {
+) -> CliResult {
     let reports = HealthReports::watch(&client, &config.service, &config.instance, &config.phi);
-    reports.record(config.reported.clone());
+    reports.record(config.initial_report.clone());
     // Without a command, another process serves the ports.
     let is_running = watch::Sender::new(config.command.is_empty());
     let mut inbox = Inbox {
@@ -159,7 +159,7 @@ pub async fn run_until(
 /// Logs once that the cluster does not respond. Never returns.
 async fn warn_if_unresponsive(config: &InstanceConfig, last_error: &mut String) -> Infallible {
     tokio::time::sleep(WARN_AFTER).await;
-    let reason = "the cluster does not answer; check that it has a quorum";
+    let reason = "the cluster is not responding; check that it has a quorum";
     if reason != last_error {
         config.log(&format!("cannot open a session, retrying: {reason}"));
         reason.clone_into(last_error);
@@ -172,10 +172,10 @@ async fn run_session(
     client: &Client,
     config: &InstanceConfig,
     session: &Session,
-    before: Option<i64>,
+    previous_session: Option<i64>,
     inbox: &mut Inbox,
     health: &mut HealthTracker,
-) -> Outcome<SessionEnd> {
+) -> CliResult<SessionEnd> {
     let record = InstanceRecord {
         address: config.address.clone(),
         weight: config.weight,
@@ -187,7 +187,7 @@ async fn run_session(
         ..InstanceRecord::default()
     };
     let registered = tokio::select! {
-        registered = register(client, config, session, before, &record) => registered?,
+        registered = register(client, config, session, previous_session, &record) => registered?,
         _ = inbox.interrupt.wait_for(|i| *i) => return Ok(SessionEnd::Interrupted),
     };
     match registered {
@@ -198,7 +198,7 @@ async fn run_session(
     }
 }
 
-fn interruptions() -> Outcome<watch::Receiver<bool>> {
+fn listen_for_interrupt() -> CliResult<watch::Receiver<bool>> {
     let mut signals = Signals::listen()?;
     let (tx, rx) = watch::channel(false);
     tokio::spawn(async move {

@@ -2,7 +2,7 @@
 //! change.
 
 use super::{InstanceConfig, RETRY_DELAY};
-use crate::Outcome;
+use crate::CliResult;
 use crate::words;
 use synod_client::{Client, Error, InstanceRecord, Session};
 use tokio::sync::watch;
@@ -16,33 +16,33 @@ pub enum RegisterOutcome {
     Lost,
 }
 
-/// Registers the session as the plan's instance. If the name is taken by a session that is no
+/// Registers the session as the configured instance. If the name is taken by a session that is no
 /// longer renewed (a killed agent's, or this agent's previous one), waits for it to expire. Fails
 /// if that session is alive, or if the service's instances use another mode.
 pub async fn register(
     client: &Client,
     config: &InstanceConfig,
     session: &Session,
-    before: Option<i64>,
+    previous_session: Option<i64>,
     record: &InstanceRecord,
-) -> Outcome<RegisterOutcome> {
+) -> CliResult<RegisterOutcome> {
     let mut rival = RivalSession::default();
     let mut last_message = String::new();
     loop {
-        let done = tokio::select! {
+        let result = tokio::select! {
             done = client.register(&config.service, &config.instance, session.id(), record) => done,
             () = session.over() => return Ok(RegisterOutcome::Lost),
         };
-        match done {
+        match result {
             Ok(()) => return Ok(RegisterOutcome::Done),
             Err(Error::SessionOver) => return Ok(RegisterOutcome::Lost),
             Err(Error::Taken(error)) => {
                 let current = find_rival(client, config).await;
-                let is_unchanged = current.map(|n| n.0) == before;
-                if rival.is_alive(current) && !is_unchanged {
+                let is_previous_session = current.map(|n| n.0) == previous_session;
+                if rival.is_alive(current) && !is_previous_session {
                     return Err(error);
                 }
-                if !is_unchanged {
+                if !is_previous_session {
                     log_once(
                         config,
                         &mut last_message,
@@ -83,7 +83,7 @@ pub fn permanent_error(e: &Error) -> Option<String> {
 #[derive(Default)]
 struct RivalSession {
     /// The session's ID and expiry time.
-    seen: Option<(i64, u64)>,
+    last_seen: Option<(i64, u64)>,
     renewals: u32,
 }
 
@@ -91,14 +91,14 @@ impl RivalSession {
     /// Records an observation, and returns whether the session is provably alive. That takes two
     /// renewals, because one may have been in flight when its agent was killed.
     fn is_alive(&mut self, current: Option<(i64, u64)>) -> bool {
-        match (self.seen, current) {
+        match (self.last_seen, current) {
             (_, None) => return false,
             (Some((before, ends)), Some(n)) if before == n.0 => {
                 self.renewals += u32::from(ends != n.1);
             }
             _ => self.renewals = 0,
         }
-        self.seen = current;
+        self.last_seen = current;
         self.renewals >= 2
     }
 }

@@ -3,7 +3,7 @@
 
 use super::record::publish;
 use super::{Inbox, InstanceConfig, RELEASE_TIMEOUT, RETRY_DELAY, SessionEnd};
-use crate::Outcome;
+use crate::CliResult;
 use crate::guarded::{GuardedCommand, HeldResource};
 use crate::health_check::{CheckPass, CheckResult};
 use crate::shell::{self, Leftovers};
@@ -125,8 +125,10 @@ impl<'a> Supervisor<'a> {
         let mut campaign: Option<Campaign<'a>> = None;
         loop {
             self.retry_if_due(health);
-            let runs = self.config.command.is_empty() || self.child.is_some();
-            inbox.is_running.send_if_modified(|before| std::mem::replace(before, runs) != runs);
+            let is_running = self.config.command.is_empty() || self.child.is_some();
+            inbox
+                .is_running
+                .send_if_modified(|before| std::mem::replace(before, is_running) != is_running);
             let action = self.role.action(self.now_ms());
             if self.active && action != InstanceAction::Serve {
                 self.demote(StopMode::Graceful).await;
@@ -151,7 +153,7 @@ impl<'a> Supervisor<'a> {
                 _ => {}
             }
             let idle_until = self.started + Duration::from_millis(self.role.idle_until_ms());
-            let steady = self.command_started + STABLE_AFTER;
+            let stable_at = self.command_started + STABLE_AFTER;
             tokio::select! {
                 biased;
                 () = self.session.closer_than(self.session.kill_margin()) => {
@@ -184,13 +186,13 @@ impl<'a> Supervisor<'a> {
                     self.role.stop_yielding();
                 }
                 Some(result) = inbox.checks.recv() => self.on_check_result(result, health),
-                Some(why) = inbox.silences.recv() => {
+                Some(reason) = inbox.silences.recv() => {
                     if health.mark_unhealthy() {
-                        self.set_health(false, &why);
+                        self.set_health(false, &reason);
                     }
                 }
                 code = wait_for_exit(&mut self.child, self.session) => self.command_ended(&code).await,
-                () = tokio::time::sleep_until(steady), if self.crashes > 0 && self.child.is_some() => {
+                () = tokio::time::sleep_until(stable_at), if self.crashes > 0 && self.child.is_some() => {
                     self.crashes = 0;
                     self.republish_health(health);
                 }
@@ -260,21 +262,21 @@ impl<'a> Supervisor<'a> {
             None if health.healthy() == Some(false) && !error.is_empty() => {
                 let error = truncate_reason(&error);
                 self.record.send_if_modified(|record| {
-                    let other = record.why != error;
+                    let changed = record.why != error;
                     record.why = error;
-                    other
+                    changed
                 });
             }
             None => {}
         }
         self.record.send_if_modified(|record| {
-            let is_other =
+            let warning_differs =
                 record.why != warning && (record.warning().is_some() || !warning.is_empty());
-            let changes = is_other && record.healthy == Some(true);
-            if changes {
+            let changed = warning_differs && record.healthy == Some(true);
+            if changed {
                 record.why = warning;
             }
-            changes
+            changed
         });
     }
 
@@ -292,8 +294,9 @@ impl<'a> Supervisor<'a> {
 
     /// Handles an operator's failover request.
     fn hand_over(&mut self, to: &str) {
-        let may_follow = to == self.config.instance || (to.is_empty() && self.leadership.is_none());
-        if may_follow {
+        let may_take_over =
+            to == self.config.instance || (to.is_empty() && self.leadership.is_none());
+        if may_take_over {
             // This request supersedes any earlier handover.
             if self.handover_done.take().is_some() {
                 self.role.stop_yielding();
@@ -336,10 +339,10 @@ impl<'a> Supervisor<'a> {
         }
         let token = self.leadership.as_ref().map_or(0, Lock::token);
         self.config.log(&format!("is active, token {token}"));
-        let unknown = self.starting && self.is_fit();
+        let health_unknown = self.starting && self.is_fit();
         self.update_record(|record| {
             (record.active, record.token) = (true, token);
-            if unknown {
+            if health_unknown {
                 record.healthy = None;
             }
         });
@@ -384,8 +387,8 @@ impl<'a> Supervisor<'a> {
         });
     }
 
-    fn step_aside(&mut self, time: Duration) {
-        self.role.yield_until(self.now_ms() + time.as_millis() as u64);
+    fn step_aside(&mut self, duration: Duration) {
+        self.role.yield_until(self.now_ms() + duration.as_millis() as u64);
     }
 
     /// Stops serving, and only then releases leadership.
@@ -419,28 +422,28 @@ impl<'a> Supervisor<'a> {
 
     /// Runs the promote hook under a watchdog, like a held command. Kills the hook and its
     /// descendants unless it succeeds.
-    async fn on_promote(&mut self, hook: &str, mut interrupt: watch::Receiver<bool>) -> Outcome {
+    async fn on_promote(&mut self, hook: &str, mut interrupt: watch::Receiver<bool>) -> CliResult {
         let resource = HeldResource { environment: self.environment(), message: String::new() };
         let args = ["-c".to_owned(), format!("exec </dev/null; {hook}")];
-        let mut held = GuardedCommand::spawn("sh", &args, &resource, Some(self.session))?;
+        let mut guarded = GuardedCommand::spawn("sh", &args, &resource, Some(self.session))?;
         let deadline = Instant::now() + HOOK_TIMEOUT;
         let reason = loop {
             tokio::select! {
-                status = held.program.exited() => match status {
+                status = guarded.program.wait_for_exit() => match status {
                     Ok(status) if status.success() => return Ok(()),
                     Ok(status) => break format!("{hook}: {status}"),
                     Err(e) => break format!("sh: {e}"),
                 },
-                () = held.watchdog.feed(Some(self.session)) => {}
+                () = guarded.watchdog.feed(Some(self.session)) => {}
                 () = self.session.closer_than(self.session.kill_margin()) => {
-                    break "the session is in doubt".to_owned();
+                    break "the session may be about to expire".to_owned();
                 }
-                () = await_pending(&mut self.deposed) => break "it was deposed as leader".to_owned(),
+                () = await_pending(&mut self.deposed) => break "the instance was deposed as leader".to_owned(),
                 _ = interrupt.wait_for(|i| *i) => break "interrupted".to_owned(),
                 () = tokio::time::sleep_until(deadline) => break self.timeout_error(hook),
             }
         };
-        held.kill().await;
+        guarded.kill().await;
         Err(reason)
     }
 
@@ -450,7 +453,7 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Runs the demote hook without a watchdog. Only its timeout interrupts it.
-    async fn on_demote(&self, command: &str) -> Outcome {
+    async fn on_demote(&self, command: &str) -> CliResult {
         let environment = self.environment();
         let run = shell::run(command, &environment, Stdio::inherit(), Leftovers::Keep);
         match tokio::time::timeout(HOOK_TIMEOUT, run).await {
@@ -473,7 +476,7 @@ async fn wait_for_exit(child: &mut Option<GuardedCommand>, session: &Session) ->
     let Some(held) = child else { return std::future::pending().await };
     loop {
         tokio::select! {
-            status = held.program.exited() => {
+            status = held.program.wait_for_exit() => {
                 held.program.kill_remaining();
                 return status.map_or_else(|e| e.to_string(), |s| s.to_string());
             }
@@ -495,6 +498,6 @@ async fn wait_for_successor(client: &Client, config: &InstanceConfig, to: &str) 
 
 /// Truncates a failure message to 200 bytes for the record.
 fn truncate_reason(reason: &str) -> String {
-    let end = (0..=reason.len().min(200)).rev().find(|at| reason.is_char_boundary(*at));
+    let end = (0..=reason.len().min(200)).rev().find(|pos| reason.is_char_boundary(*pos));
     reason[..end.unwrap_or(0)].to_owned()
 }

@@ -38,13 +38,13 @@ fn text(out: &Output) -> String {
 
 /// Collects the metric names in an expression.
 fn names(node: &Node, found: &mut BTreeSet<String>) {
-    let of = |s: &synod_promql::ast::Selector, found: &mut BTreeSet<String>| {
+    let add_name = |s: &synod_promql::ast::Selector, found: &mut BTreeSet<String>| {
         let name = s.matchers.iter().find(|m| m.name == NAME).and_then(|m| m.equal_to());
         found.insert(name.expect("a selector with a name").to_owned());
     };
     match &node.expr {
         Expr::Number(_) | Expr::Text(_) => {}
-        Expr::Vector(selector) | Expr::Matrix { selector, .. } => of(selector, found),
+        Expr::Vector(selector) | Expr::Matrix { selector, .. } => add_name(selector, found),
         Expr::Subquery { inner, .. }
         | Expr::Minus(inner)
         | Expr::Plus(inner)
@@ -64,7 +64,7 @@ fn names(node: &Node, found: &mut BTreeSet<String>) {
 }
 
 fn names_of(file: &Path) -> BTreeSet<String> {
-    let text = std::fs::read_to_string(file).expect("the rules");
+    let text = std::fs::read_to_string(file).unwrap();
     let rules = RuleFile::parse(&text).unwrap_or_else(|e| panic!("{}: {e:?}", file.display()));
     let mut found = BTreeSet::new();
     for rule in rules.groups.iter().flat_map(|g| &g.rules) {
@@ -75,7 +75,7 @@ fn names_of(file: &Path) -> BTreeSet<String> {
 
 fn get(cluster: &Cluster, path: &str) -> Option<Value> {
     let (status, body) = http(&cluster.endpoint(0), "GET", path, "");
-    (status == 200).then(|| serde_json::from_str(&body).expect("JSON"))
+    (status == 200).then(|| serde_json::from_str(&body).unwrap())
 }
 
 fn until<T>(description: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
@@ -93,8 +93,8 @@ fn until<T>(description: &str, mut look: impl FnMut() -> Result<T, String>) -> T
 /// Returns the number of rules if all were evaluated without an error.
 fn healthy(cluster: &Cluster) -> Result<usize, String> {
     let answer = get(cluster, "/api/v1/rules").ok_or("not ready")?;
-    let groups = answer["data"]["groups"].as_array().expect("a list").clone();
-    let rules = groups.iter().flat_map(|g| g["rules"].as_array().expect("a list").clone());
+    let groups = answer["data"]["groups"].as_array().unwrap().clone();
+    let rules = groups.iter().flat_map(|g| g["rules"].as_array().unwrap().clone());
     let rules: Vec<Value> = rules.collect();
     match rules.iter().find(|r| r["health"] != "ok") {
         Some(rule) => Err(format!("{rule}")),
@@ -104,10 +104,10 @@ fn healthy(cluster: &Cluster) -> Result<usize, String> {
 
 #[test]
 fn builtin_and_etcd_alerts_evaluate_and_detect_node_loss() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let quick = "groups: [{name: quick, interval: 500ms, rules: [{alert: Down, expr: node_status == 0, \
                  for: 1s, labels: {severity: page}, annotations: {summary: '{{ $labels.node }} is gone'}}]}]";
-    std::fs::write(dir.path().join("quick.yml"), quick).expect("the rules");
+    std::fs::write(dir.path().join("quick.yml"), quick).unwrap();
     let mixin = root().join("crates/synod/tests/cluster/alerts/etcd_mixin.yml");
     let rules = format!("{},{}", dir.path().join("*.yml").display(), mixin.display());
     // Nothing listens on this port, but configuring it exports the receiver metrics.
@@ -133,14 +133,14 @@ fn builtin_and_etcd_alerts_evaluate_and_detect_node_loss() {
     assert!(deployed.status.success(), "{}", text(&deployed));
     let shipped = root().join("alerts/synod.yml");
     // Only nodes with TLS, objects or backups export these, or nodes that see an incident.
-    let others = [
+    let other_prefixes = [
         "synod_service_incident",
         "synod_backup",
         "synod_certificate",
         "synod_tls",
         "synod_object",
     ];
-    let is_own = |name: &&String| !others.iter().any(|other| name.starts_with(other));
+    let is_own = |name: &&String| !other_prefixes.iter().any(|other| name.starts_with(other));
     for name in names_of(&shipped).union(&names_of(&mixin)).filter(is_own) {
         until("every name is exported", || {
             let path = format!("/api/v1/query?nodes=local&query=count({name})");
@@ -152,24 +152,24 @@ fn builtin_and_etcd_alerts_evaluate_and_detect_node_loss() {
     let count = until("all rules evaluate", || healthy(&cluster));
     assert!(count > 45, "{count} rules");
     let firing = |cluster: &Cluster| -> Vec<String> {
-        let answer = get(cluster, "/api/v1/alerts").expect("ready");
-        let alerts = answer["data"]["alerts"].as_array().expect("a list").clone();
+        let answer = get(cluster, "/api/v1/alerts").unwrap();
+        let alerts = answer["data"]["alerts"].as_array().unwrap().clone();
         let firing = alerts.iter().filter(|a| a["state"] == "firing");
-        firing.map(|a| a["labels"]["alertname"].as_str().expect("a name").to_owned()).collect()
+        firing.map(|a| a["labels"]["alertname"].as_str().unwrap().to_owned()).collect()
     };
     // On a busy machine, a scrape can miss its 200 ms and raise an alert for a moment.
     until("no alert fires in a new cluster", || {
-        let mut wrong = firing(&cluster);
+        let mut unexpected = firing(&cluster);
         // The test machine may really be low on disk or memory.
-        wrong.retain(|n| !["SynodDiskNearlyFull", "SynodMemoryLow"].contains(&n.as_str()));
-        if wrong.is_empty() { Ok(()) } else { Err(format!("{wrong:?}")) }
+        unexpected.retain(|n| !["SynodDiskNearlyFull", "SynodMemoryLow"].contains(&n.as_str()));
+        if unexpected.is_empty() { Ok(()) } else { Err(format!("{unexpected:?}")) }
     });
     let listed = text(&synod(&["rules", "list", "--endpoints", &endpoint]));
     assert!(listed.contains("synod-disk of synod.yml, every 15s"), "{listed}");
     let listed: Vec<String> =
         listed.lines().map(|l| l.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-    let wanted = "ok inactive SynodNodeDown node_status{job=~\".*synod.*\"} == 0 or on (job, instance) up{job=~\".*synod.*\"} == 0".to_owned();
-    assert!(listed.contains(&wanted), "{listed:?}");
+    let expected = "ok inactive SynodNodeDown node_status{job=~\".*synod.*\"} == 0 or on (job, instance) up{job=~\".*synod.*\"} == 0".to_owned();
+    assert!(listed.contains(&expected), "{listed:?}");
     cluster.kill(2);
     let reported = until("the loss is reported", || {
         let reported = text(&synod(&["alerts", "--endpoints", &endpoint]));
@@ -178,13 +178,14 @@ fn builtin_and_etcd_alerts_evaluate_and_detect_node_loss() {
     });
     assert!(reported.contains("n2 is gone"), "{reported}");
     let json = synod(&["alerts", "--output", "json", "--endpoints", &endpoint]);
-    let json: Value = serde_json::from_slice(&json.stdout).expect("JSON");
+    let json: Value = serde_json::from_slice(&json.stdout).unwrap();
     assert!(json["alerts"].to_string().contains("\"alertname\":\"Down\""), "{json}");
     // Two of three nodes are a quorum; one is not.
-    let few = |firing: Vec<String>| firing.iter().any(|name| name == "InsufficientMembers");
-    assert!(!few(firing(&cluster)), "{:?}", firing(&cluster));
+    let lacks_members =
+        |firing: Vec<String>| firing.iter().any(|name| name == "InsufficientMembers");
+    assert!(!lacks_members(firing(&cluster)), "{:?}", firing(&cluster));
     cluster.kill(1);
-    until("the loss of the quorum is reported", || match few(firing(&cluster)) {
+    until("the loss of the quorum is reported", || match lacks_members(firing(&cluster)) {
         true => Ok(()),
         false => Err("not yet".to_owned()),
     });
@@ -193,27 +194,26 @@ fn builtin_and_etcd_alerts_evaluate_and_detect_node_loss() {
 #[test]
 fn builtin_alert_tests_pass_in_synod_and_promtool() {
     let file = root().join("alerts/synod_test.yml");
-    let path = file.to_str().expect("a name");
+    let path = file.to_str().unwrap();
     for out in [synod(&["rules", "test", path]), promtool(&["test", "rules", path])] {
         assert!(out.status.success(), "{}", text(&out));
     }
-    let tests = std::fs::read_to_string(&file).expect("the tests");
+    let tests = std::fs::read_to_string(&file).unwrap();
     let rules = root().join("alerts/synod.yml");
-    let checked = synod(&["rules", "check", "--lint-fatal", rules.to_str().expect("a name")]);
+    let checked = synod(&["rules", "check", "--lint-fatal", rules.to_str().unwrap()]);
     assert!(checked.status.success(), "{}", text(&checked));
-    let rules = std::fs::read_to_string(&rules).expect("the rules");
+    let rules = std::fs::read_to_string(&rules).unwrap();
     assert_eq!(text(&synod(&["rules", "shipped"])), rules, "the built-in rules");
-    for rule in RuleFile::parse(&rules).expect("rules").groups.iter().flat_map(|g| &g.rules) {
+    for rule in RuleFile::parse(&rules).unwrap().groups.iter().flat_map(|g| &g.rules) {
         assert!(tests.contains(rule.name()), "{} has no test", rule.name());
     }
 }
 
 #[test]
 fn rules_check_and_test_match_promtool_exit_codes() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let at = |name: &str| dir.path().join(name).display().to_string();
-    let write =
-        |name: &str, text: &str| std::fs::write(dir.path().join(name), text).expect("written");
+    let dir = tempfile::tempdir().unwrap();
+    let path_of = |name: &str| dir.path().join(name).display().to_string();
+    let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     write(
         "good.yml",
         "groups: [{name: g, rules: [{record: a, expr: up}, {alert: A, expr: a == 0}]}]",
@@ -251,11 +251,11 @@ fn rules_check_and_test_match_promtool_exit_codes() {
         (&["test", "none.yml", "pass.yml"], &["the tests of 1 of 2 files failed"]),
     ];
     for (args, wanted) in cases {
-        let full: Vec<String> = args[1..]
+        let resolved_args: Vec<String> = args[1..]
             .iter()
-            .map(|a| if a.starts_with("--") { (*a).to_owned() } else { at(a) })
+            .map(|a| if a.starts_with("--") { (*a).to_owned() } else { path_of(a) })
             .collect();
-        let rest: Vec<&str> = full.iter().map(String::as_str).collect();
+        let rest: Vec<&str> = resolved_args.iter().map(String::as_str).collect();
         let synod_output = synod(&[&["rules", args[0]], &rest[..]].concat());
         let promtool_output = promtool(&[&[args[0], "rules"], &rest[..]].concat());
         let (our_output, their_output) = (text(&synod_output), text(&promtool_output));

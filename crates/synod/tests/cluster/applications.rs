@@ -61,7 +61,7 @@ impl User<'_> {
         let login = BASE64_STANDARD.encode(format!("{0}:{0}", self.name));
         let headers = format!("Authorization: Basic {login}\r\n");
         let address = self.endpoints.trim_start_matches("http://");
-        try_http(address, method, path, &headers, body.as_bytes()).expect("a response")
+        try_http(address, method, path, &headers, body.as_bytes()).unwrap()
     }
 
     /// Sends a request to the image registry, and returns the status.
@@ -75,7 +75,7 @@ impl User<'_> {
         );
         let address = url(cluster, 0);
         let address = address.trim_start_matches("http://");
-        try_http(address, method, path, &headers, body).expect("a response").0
+        try_http(address, method, path, &headers, body).unwrap().0
     }
 
     /// Pushes an image without layers as `NAME:1`, and returns the status of the last request.
@@ -133,9 +133,9 @@ fn check_jobs_are_apart(ann: &User<'_>, bob: &User<'_>) {
     for command in
         ["status blog-web", "logs blog-web", "logs blog-web --earlier", "restart blog-web"]
     {
-        ann.fails(&format!("job {command}"), "there is no job");
+        ann.fails(&format!("job {command}"), "not found (see `synod job list`)");
     }
-    ann.fails("job run --like blog-web --command env", "there is no service");
+    ann.fails("job run --like blog-web --command env", "not found: create it with `synod deploy`");
     assert!(!ann.ok("job list").contains("blog") && !ann.ok("volume list").contains("blog"));
     let token = &bob.status("blog-web")["tasks"][0]["record"]["state"]["token"];
     for page in ["output?task=blog-web.0.", "ticket?task=blog-web.0.", "logs?job=blog-web&x="] {
@@ -166,7 +166,7 @@ fn check_resources_are_apart(cluster: &Cluster, ann: &User<'_>, bob: &User<'_>) 
     ann.fails(&deploy("--env-from P=blog/password --command env"), "may read the file");
     ann.fails(&deploy("--volume blog-data --command ls"), "belongs to another application");
     ann.fails(&deploy("--volume blog-new --command ls"), "must start with");
-    ann.fails("volume remove blog-data", "there is no volume");
+    ann.fails("volume remove blog-data", "not found; see `synod volume list`");
 
     until("the registry", || bob.push(cluster, "blog/web") == 201);
     assert_eq!((ann.push(cluster, "blog/web"), ann.push(cluster, "shop/web")), (403, 201));
@@ -183,7 +183,7 @@ fn check_resources_are_apart(cluster: &Cluster, ann: &User<'_>, bob: &User<'_>) 
     ann.fails(&deploy("--host blog.example/x --command true"), DENIED);
     ann.fails("route set blog.example shop-web", DENIED);
     ann.fails("route set shop.example blog-web", DENIED);
-    ann.fails("route remove blog.example", "there is no route");
+    ann.fails("route remove blog.example", "route blog.example not found");
     ann.ok("route set shop.example/a shop-web");
     let routes = ann.ok("route list");
     assert!(routes.contains("shop.example/a") && !routes.contains("blog"), "{routes}");
@@ -223,7 +223,7 @@ fn a_team_cannot_read_change_or_evict_another_application() {
     let [root, ann, bob, dan] =
         ["root", "ann", "bob", "dan"].map(|name| User { endpoints: &endpoints, name });
     let program = cluster.dir().join("web.sh");
-    std::fs::write(&program, "echo password=$P; exec sleep 600").expect("a script");
+    std::fs::write(&program, "echo password=$P; exec sleep 600").unwrap();
     for (user, application) in [(&ann, "shop"), (&bob, "blog")] {
         user.ok(&format!("file set {application}/password {application}-secret --parents"));
         user.ok(&format!(
@@ -256,8 +256,7 @@ fn a_team_cannot_read_change_or_evict_another_application() {
         format!("group \"{name}\" {{\n task \"a\" {{\n config {{ command = \"true\" }}\n }}\n}}\n")
     };
     let file = cluster.dir().join("shop.hcl");
-    std::fs::write(&file, format!("job \"shop\" {{\n{}{}}}", group("a"), group("b")))
-        .expect("a file");
+    std::fs::write(&file, format!("job \"shop\" {{\n{}{}}}", group("a"), group("b"))).unwrap();
     assert_eq!(ann.ok(&format!("deploy {} --detach", file.display())), "shop-a\nshop-b\n");
 
     ann.ok("job stop shop-web");
@@ -280,7 +279,7 @@ fn a_confined_team_runs_only_isolated_containers_of_its_images() {
     assert!(job["image"]["digest"].is_string() && job["isolation"]["names"][0] == "db", "{job}");
 
     let file = cluster.dir().join("compose.yaml");
-    std::fs::write(&file, "name: wiki\nservices:\n  web:\n    image: wiki:1\n").expect("a file");
+    std::fs::write(&file, "name: wiki\nservices:\n  web:\n    image: wiki:1\n").unwrap();
     let plan = cy.ok(&format!("deploy {} --dry-run --anyway --output json", file.display()));
     assert!(plan.contains("\"wiki-web\"") && plan.contains("sha256:"), "{plan}");
 
@@ -289,7 +288,7 @@ fn a_confined_team_runs_only_isolated_containers_of_its_images() {
         ("secrets: [key]", "secrets:\n  key:\n    external: true\n    name: blog/key", DENIED),
     ] {
         let yaml = format!("name: wiki\nservices:\n  web:\n    image: wiki:1\n    {service}\n");
-        std::fs::write(&file, yaml + top_level).expect("a file");
+        std::fs::write(&file, yaml + top_level).unwrap();
         cy.fails(&format!("deploy {} --anyway", file.display()), reason);
     }
     let mut job = job.clone();
@@ -324,7 +323,7 @@ fn a_team_gains_nothing_from_a_digest_and_cannot_take_a_fixed_port() {
 
     let (own, foreign) =
         (ann.status("shop-web")["job"].take(), bob.status("blog-web")["job"].take());
-    let foreign = foreign["image"]["digest"].as_str().expect("a pinned image");
+    let foreign_digest = foreign["image"]["digest"].as_str().unwrap();
     let send = |user: &User<'_>, pointer: &str, value: Value| {
         let mut job = own.clone();
         job["isolation"]["container"] = json!({});
@@ -333,13 +332,16 @@ fn a_team_gains_nothing_from_a_digest_and_cannot_take_a_fixed_port() {
         user.request("POST", "/synod/v1/job/deploy", &request)
     };
     let image = |image: Value| send(&ann, "/image", image).0;
-    let by_digest = format!("shop/web@{foreign}");
-    assert_eq!(image(json!({ "name": "shop/web:1", "digest": foreign })), 403);
+    let by_digest = format!("shop/web@{foreign_digest}");
+    assert_eq!(image(json!({ "name": "shop/web:1", "digest": foreign_digest })), 403);
     assert_eq!(image(json!({ "name": by_digest })), 403);
     assert_eq!(image(json!({ "name": format!("shop/web@sha256:{}", "0".repeat(64)) })), 403);
     let lookup = json!({ "name": by_digest }).to_string();
     assert_eq!(ann.request("POST", "/synod/v1/job/image", &lookup).0, 403);
-    assert_eq!(ann.registry(&cluster, "GET", &format!("/v2/shop/web/blobs/{foreign}"), b""), 404);
+    assert_eq!(
+        ann.registry(&cluster, "GET", &format!("/v2/shop/web/blobs/{foreign_digest}"), b""),
+        404
+    );
     // An image of her own, which no job uses yet, may be named by its digest.
     assert_eq!(root.push(&cluster, "shop/tool"), 201);
     let tool = ann.request("POST", "/synod/v1/job/image", r#"{"name": "shop/tool:1"}"#).1;
@@ -375,7 +377,7 @@ fn files_cannot_override_assigned_variables_and_stop_outlasts_its_timeout() {
     wait_for_node(&admin);
     let program = cluster.dir().join("web.sh");
     let script = "trap '' TERM; echo $SYNOD_JOB $OWN $((SYNOD_PORT_WEB == PORT)); exec sleep 600";
-    std::fs::write(&program, script).expect("a script");
+    std::fs::write(&program, script).unwrap();
     admin.ok("file set value 1");
     admin.ok(&format!(
         "deploy web --detach --port web --stop-grace-period 5s --env-from OWN=value \
@@ -389,11 +391,11 @@ fn files_cannot_override_assigned_variables_and_stop_outlasts_its_timeout() {
 
 /// Forwards connections to `target`. Returns its own address, and the bytes that clients have read.
 fn count_bytes(target: &str) -> (String, Arc<AtomicUsize>) {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
     let (target, count) = (target.trim_start_matches("http://").to_owned(), Arc::default());
     let copy = |from: &TcpStream, to: &TcpStream, count: Arc<AtomicUsize>| {
-        let [mut from, mut to] = [from, to].map(|end| end.try_clone().expect("a socket"));
+        let [mut from, mut to] = [from, to].map(|end| end.try_clone().unwrap());
         std::thread::spawn(move || {
             let mut buffer = [0; 16 << 10];
             while let Ok(length @ 1..) = from.read(&mut buffer) {
@@ -427,9 +429,9 @@ fn add_waiting_jobs(cluster: &Cluster, numbers: std::ops::Range<usize>) {
     };
     let changes: Vec<Change> = numbers.map(put).collect();
     block_on(async {
-        let client = Client::connect([cluster.endpoint(0)]).await.expect("a client");
+        let client = Client::connect([cluster.endpoint(0)]).await.unwrap();
         for batch in changes.chunks(125) {
-            client.write_if(Vec::new(), batch.to_vec(), None).await.expect("a write");
+            client.write_if(Vec::new(), batch.to_vec(), None).await.unwrap();
         }
     });
 }
@@ -449,11 +451,16 @@ fn commands_read_no_more_with_5000_other_jobs_than_with_50() {
         })
     };
     add_waiting_jobs(&cluster, 0..50);
-    let few = measure("first");
+    let small_cost = measure("first");
     add_waiting_jobs(&cluster, 50..5_000);
-    let many = measure("later");
-    println!("bytes read by deploy and job status: {few:?} with 50 jobs, {many:?} with 5,000");
-    assert!(many[0] <= 2 * few[0] && many[1] <= 2 * few[1], "{few:?} {many:?}");
+    let large_cost = measure("later");
+    println!(
+        "bytes read by deploy and job status: {small_cost:?} with 50 jobs, {large_cost:?} with 5,000"
+    );
+    assert!(
+        large_cost[0] <= 2 * small_cost[0] && large_cost[1] <= 2 * small_cost[1],
+        "{small_cost:?} {large_cost:?}"
+    );
     assert_eq!(user.ok("job list --timeout 60").lines().count(), 5_002);
 }
 

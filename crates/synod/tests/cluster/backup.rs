@@ -29,7 +29,7 @@ fn synod_with_input(env: Env<'_>, args: &[&str], input: &str) -> Reply {
     command.args(args).envs(env.iter().copied());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("synod runs");
-    child.stdin.take().expect("a pipe").write_all(input.as_bytes()).expect("a write");
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     let output = child.wait_with_output().expect("synod ends");
     match output.status.success() {
         true => Ok(text(&output.stdout)),
@@ -42,7 +42,7 @@ fn synod(env: Env<'_>, args: &[&str]) -> Reply {
 }
 
 fn json(reply: Reply) -> Value {
-    let output = reply.expect("the command succeeds");
+    let output = reply.unwrap();
     serde_json::from_str(&output).unwrap_or_else(|e| panic!("{e}: {output}"))
 }
 
@@ -78,18 +78,17 @@ impl Site {
     }
 
     fn key_pair(&self) -> KeyPair {
-        serde_json::from_value(json(self.run(&[], &["object", "key", "-o", "json"])))
-            .expect("a pair")
+        serde_json::from_value(json(self.run(&[], &["object", "key", "-o", "json"]))).unwrap()
     }
 }
 
 async fn root_client(endpoints: &str) -> Client {
     let access = Access::default().with_user("root", "secret");
-    Client::connect_as(endpoints.split(','), &access).await.expect("endpoints")
+    Client::connect_as(endpoints.split(','), &access).await.unwrap()
 }
 
 fn number(value: Option<&[u8]>) -> i64 {
-    value.map_or(0, |value| text(value).parse().expect("a number"))
+    value.map_or(0, |value| text(value).parse().unwrap())
 }
 
 /// Stops the writers, also when the test panics.
@@ -158,30 +157,30 @@ fn fill(site: &Site, storage: &Storage) -> String {
         &["file", "set", "password", "swordfish", "--secret"],
     ];
     for args in commands {
-        site.run(&[], args).expect("a write");
+        site.run(&[], args).unwrap();
     }
     let mut session = zookeeper::Client::connect(&site.zookeeper, 0, &[0; 16]);
     assert_eq!(session.call(zookeeper::create(1, "/app", 0)).0, 0);
     for (path, body) in [("/docs", ""), ("/busy", ""), ("/busy/overwritten", "busy")] {
-        storage.put(path, body).expect("a write");
+        storage.put(path, body).unwrap();
     }
     let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
-    storage.s3("PUT", "/docs", &[("versioning", "")], versioning).expect("versioning");
+    storage.s3("PUT", "/docs", &[("versioning", "")], versioning).unwrap();
     for (path, body) in [("/docs/a", "first"), ("/docs/a", "second"), ("/docs/empty", "")] {
-        storage.put(path, body).expect("a write");
+        storage.put(path, body).unwrap();
     }
     upload_in_parts(storage, "/docs/large");
-    storage.push("app", b"a layer").expect("a push");
+    storage.push("app", b"a layer").unwrap();
     for user in ["root", "ann"] {
         let env = [("SYNOD_ENDPOINTS", site.endpoints.as_str())];
-        synod_with_input(&env, &["user", "add", user], "secret\n").expect("a user");
+        synod_with_input(&env, &["user", "add", user], "secret\n").unwrap();
     }
-    site.run(&[], &["auth", "enable"]).expect("users");
-    storage.s3("GET", "/docs", &[("versions", "")], "").expect("a listing")
+    site.run(&[], &["auth", "enable"]).unwrap();
+    storage.s3("GET", "/docs", &[("versions", "")], "").unwrap()
 }
 
 fn restore(env: Env<'_>, from: &str, dir: &Path, name: &str, members: &str) -> Reply {
-    let dir = dir.to_str().expect("a path");
+    let dir = dir.to_str().unwrap();
     let member = ["--data-dir", dir, "--name", name, "--initial-cluster", members];
     synod(env, &[&["backup", "restore", "--from", from], &member[..]].concat())
 }
@@ -194,7 +193,7 @@ fn restored_site(env: Env<'_>, from: &str, nodes: usize, settings: &[&str]) -> S
     let member = |i: usize| format!("t{i}={}", cluster.peer_url(i));
     let members = (0..nodes).map(member).collect::<Vec<_>>().join(",");
     for node in &cluster.nodes {
-        restore(env, from, &node.dir, &node.name, &members).expect("a restore");
+        restore(env, from, &node.dir, &node.name, &members).unwrap();
     }
     Site::start(cluster)
 }
@@ -213,8 +212,8 @@ fn check(site: &Site, key_pair: &KeyPair, versions: &str) {
 
     let refused = site.run(&[("SYNOD_USER", "ann:secret")], &["get", "greeting"]);
     assert!(refused.as_ref().is_err_and(|e| e.contains("permission denied")), "{refused:?}");
-    assert!(site.run(&[ROOT], &["get", "greeting"]).expect("a key").contains("hello"));
-    assert!(site.run(&[ROOT], &["file", "get", "password"]).expect("a file").contains("swordfish"));
+    assert!(site.run(&[ROOT], &["get", "greeting"]).unwrap().contains("hello"));
+    assert!(site.run(&[ROOT], &["file", "get", "password"]).unwrap().contains("swordfish"));
 
     let storage = Storage::new(&site.s3, key_pair);
     let read = |path: &str| wait_for(path, WITHIN, || storage.get(path));
@@ -242,16 +241,16 @@ fn check(site: &Site, key_pair: &KeyPair, versions: &str) {
 
 #[test]
 fn busy_cluster_is_restored_from_a_directory_and_from_s3() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let [key, wrong_key, sealing_key, directory] = ["key", "wrong-key", "sealing-key", "backups"]
         .map(|name| dir.path().join(name).display().to_string());
     for file in [&key, &wrong_key, &sealing_key] {
-        synod(&[], &["backup", "key", file]).expect("a key");
+        synod(&[], &["backup", "key", file]).unwrap();
     }
     let settings = ["--sealing-key-file", sealing_key.as_str(), "--bcrypt-cost", "4"];
     let offsite = Site::start(Cluster::prepare(1, &[]));
     let (offsite_pair, offsite_url) = (offsite.key_pair(), format!("http://{}", offsite.s3));
-    Storage::new(&offsite.s3, &offsite_pair).put("/offsite", "").expect("a bucket");
+    Storage::new(&offsite.s3, &offsite_pair).put("/offsite", "").unwrap();
     let env = [
         ("SYNOD_BACKUP_KEY_FILE", key.as_str()),
         ("AWS_ENDPOINT_URL_S3", offsite_url.as_str()),
@@ -279,7 +278,7 @@ fn busy_cluster_is_restored_from_a_directory_and_from_s3() {
     drop(old);
 
     let list = |from: &str| {
-        let lines = synod(&env, &["backup", "list", "--from", from, "-o", "json"]).expect("a list");
+        let lines = synod(&env, &["backup", "list", "--from", from, "-o", "json"]).unwrap();
         lines.lines().map(|line| json(Ok(line.to_owned()))).collect::<Vec<_>>()
     };
     assert_eq!(list(&directory), [first, second]);

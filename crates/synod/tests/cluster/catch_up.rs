@@ -26,8 +26,8 @@ fn write(cluster: &Cluster, node: usize, prefix: &str, mib: usize) -> i64 {
         for n in 0..(mib << 20) / VALUE_BYTES {
             let key = format!("{prefix}/{n}").into();
             let put = pb::PutRequest { key, value: value.clone().into(), ..Default::default() };
-            let answer = kv.put(put).await.expect("the write succeeds").into_inner();
-            revision = answer.header.expect("a header").revision;
+            let answer = kv.put(put).await.unwrap().into_inner();
+            revision = answer.header.unwrap().revision;
         }
         revision
     })
@@ -37,7 +37,7 @@ fn write(cluster: &Cluster, node: usize, prefix: &str, mib: usize) -> i64 {
 fn log_index(cluster: &Cluster, node: usize, end: &str) -> u64 {
     let page = http(&cluster.endpoint(node), "GET", "/metrics", "").1;
     let name = format!("synod_consensus_{end}_index ");
-    page.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).expect("the metric")
+    page.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).unwrap()
 }
 
 /// Waits until the entry after `index` has left the node's memory.
@@ -67,13 +67,13 @@ fn member_catches_up_from_one_snapshot_then_journal() {
     for from in [leader, (leader + 2) % 3] {
         cluster.net().delay(from, member, DELAY);
     }
-    let shown = format!(
+    let expected = format!(
         "{} is sending a snapshot to {}",
         cluster.nodes[leader].name, cluster.nodes[member].name
     );
     wait_until("explain shows the transfer", || {
         let output = shell::run(&cluster.endpoint(leader), &["explain"]);
-        String::from_utf8_lossy(&output.stdout).contains(&shown)
+        String::from_utf8_lossy(&output.stdout).contains(&expected)
     });
 
     let snapshot = log_index(&cluster, leader, "last");

@@ -39,7 +39,7 @@ pub fn learn_members(cluster: &Cluster) {
     for node in 0..cluster.nodes.len() {
         until("each node takes part", || {
             let mut request = tonic::Request::new(pb::StatusRequest {});
-            request.metadata_mut().insert("synod-cell", "orders".parse().expect("a name"));
+            request.metadata_mut().insert("synod-cell", "orders".parse().unwrap());
             let status = block_on(async {
                 MaintenanceClient::new(cluster.channel(node)).status(request).await
             });
@@ -102,25 +102,28 @@ fn cell_serves_full_etcd_api_on_its_own_ports() {
     let ports = ["cell", "change", "orders", "--port-offset", "9000"];
     let changed = run(&cluster.endpoints(), &ports);
     assert!(changed.status.success(), "{}", text(&changed.stderr));
-    let own = format!("127.0.0.1:{}", cluster.nodes[1].client + 9_000);
+    let cell_endpoint = format!("127.0.0.1:{}", cluster.nodes[1].client + 9_000);
     let call = |args: &[&str]| {
-        output(&etcdctl(), &[&["--endpoints", &own, "--command-timeout=20s"], args].concat())
+        output(
+            &etcdctl(),
+            &[&["--endpoints", &cell_endpoint, "--command-timeout=20s"], args].concat(),
+        )
     };
     until("it listens", || call(&["endpoint", "health"]).0);
     // The member list has the cell's URLs, so clients that sync endpoints stay in the cell.
     let members = call(&["member", "list"]).1;
-    assert!(members.contains(&format!("http://{own}")), "{members}");
+    assert!(members.contains(&format!("http://{cell_endpoint}")), "{members}");
     let lock = run(&cluster.endpoints(), &["lock", "/orders/x", "--", "true"]);
     assert!(text(&lock.stderr).contains("locks and elections belong to cell main"), "{lock:?}");
     let (ok, out, err) = call(&["lease", "grant", "600"]);
     assert!(ok, "{err}");
-    let lease = out.split_whitespace().nth(1).expect("an id").to_owned();
+    let lease = out.split_whitespace().nth(1).unwrap().to_owned();
     for key in ["/orders/1", "anything"] {
         let (ok, _, err) = call(&["put", key, "v", "--lease", &lease]);
         assert!(ok, "{key}: {err}");
     }
-    let shown = run(&cluster.endpoints(), &["get", "/orders/1"]);
-    assert_eq!(text(&shown.stdout), "v\n");
+    let get_output = run(&cluster.endpoints(), &["get", "/orders/1"]);
+    assert_eq!(text(&get_output.stdout), "v\n");
     assert!(call(&["lease", "revoke", &lease]).0);
     assert_eq!(text(&run(&cluster.endpoints(), &["get", "/orders/", "--prefix"]).stdout), "");
     let refused = run(&cluster.endpoints(), &["lease", "grant", "600"]);
@@ -147,20 +150,20 @@ fn maintenance_commands_select_cell_by_name() {
     let (ok, _, err) = output(&etcdctl(), &["--endpoints", &endpoints, "get", "b", "--rev=2"]);
     assert!(ok, "main keeps its own revisions: {err}");
     let refused = run(&endpoints, &["compact", "--cell", "other", "3"]);
-    assert!(text(&refused.stderr).contains("there are main, orders"), "{refused:?}");
-    let temp_dir = tempfile::tempdir().expect("a directory");
+    assert!(text(&refused.stderr).contains("cells: main, orders"), "{refused:?}");
+    let temp_dir = tempfile::tempdir().unwrap();
     let file = temp_dir.path().join("orders.snapshot");
-    let file = file.to_str().expect("text");
-    let own = |args: &[&str]| {
+    let file = file.to_str().unwrap();
+    let run_synod = |args: &[&str]| {
         let (ok, out, err) = output(SYNOD.as_ref(), args);
         assert!(ok, "{args:?}: {err}");
         out
     };
-    own(&["snapshot", "save", file, "--cell", "orders", "--endpoints", &endpoints]);
-    let held = own(&["snapshot", "status", file, "--output", "json"]);
-    assert!(held.contains(r#""keys":1"#) && held.contains(r#""revision":4"#), "{held}");
+    run_synod(&["snapshot", "save", file, "--cell", "orders", "--endpoints", &endpoints]);
+    let status = run_synod(&["snapshot", "status", file, "--output", "json"]);
+    assert!(status.contains(r#""keys":1"#) && status.contains(r#""revision":4"#), "{status}");
     let granted = done(&["lease", "grant", "600", "--cell", "orders"]);
-    let lease = granted.split_whitespace().next().expect("an id").to_owned();
+    let lease = granted.split_whitespace().next().unwrap().to_owned();
     done(&["put", "/orders/bound", "1", "--lease", &lease]);
     done(&["lease", "revoke", &lease, "--cell", "orders"]);
     assert!(!run(&endpoints, &["get", "/orders/bound"]).status.success());
@@ -169,12 +172,12 @@ fn maintenance_commands_select_cell_by_name() {
     // The cell has its own quota, which can be raised even while a member is down.
     cluster.kill(2);
     done(&["cell", "change", "orders", "--quota-bytes", "100000"]);
-    let large = "x".repeat(90_000);
-    done(&["put", "/orders/large", &large]);
+    let large_value = "x".repeat(90_000);
+    done(&["put", "/orders/large", &large_value]);
     until("its quota is used up", || {
-        !run(&endpoints, &["put", "/orders/large2", &large]).status.success()
+        !run(&endpoints, &["put", "/orders/large2", &large_value]).status.success()
     });
-    done(&["put", "large", &large]);
+    done(&["put", "large", &large_value]);
     until("the diagnosis reports it", || {
         let reported = text(&run(&endpoints, &["explain"]).stdout);
         reported.contains("The keyspace of cell orders has reached its quota")
@@ -211,8 +214,8 @@ fn get(key: &str) -> pb::RequestOp {
 fn amounts(responses: &[pb::ResponseOp]) -> Vec<(i64, i64)> {
     let read = responses.iter().map(|r| match &r.response {
         Some(pb::response_op::Response::ResponseRange(r)) => {
-            let kv = r.kvs.first().expect("an account");
-            (text(&kv.value).parse().expect("a number"), kv.mod_revision)
+            let kv = r.kvs.first().unwrap();
+            (text(&kv.value).parse().unwrap(), kv.mod_revision)
         }
         other => panic!("{other:?} for a read"),
     });
@@ -240,7 +243,7 @@ struct Seen {
 /// Makes transfers until stopped. Each transfer writes a receipt in both cells.
 async fn transfer(endpoints: &[String], client: u64, end: &AtomicBool, count: &AtomicU64) -> Seen {
     let channel = |address: &String| {
-        let address = Endpoint::from_shared(format!("http://{address}")).expect("an address");
+        let address = Endpoint::from_shared(format!("http://{address}")).unwrap();
         address.connect_timeout(Duration::from_millis(500)).connect_lazy()
     };
     let channels: Vec<Channel> = endpoints.iter().map(channel).collect();
@@ -248,22 +251,30 @@ async fn transfer(endpoints: &[String], client: u64, end: &AtomicBool, count: &A
     while !end.load(Ordering::Relaxed) {
         let channel = &channels[rng.below(channels.len() as u64) as usize];
         let mut run = TransactionClient::new(channel.clone());
-        let all = pb::TxnRequest { success: ACCOUNTS.map(get).into(), ..Default::default() };
-        let Ok(read) = transact(&mut run, all).await else {
+        let read_request =
+            pb::TxnRequest { success: ACCOUNTS.map(get).into(), ..Default::default() };
+        let Ok(read) = transact(&mut run, read_request).await else {
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;
         };
-        let all = amounts(&read.responses);
-        let total: i64 = all.iter().map(|(amount, _)| amount).sum();
-        assert_eq!(total, EACH * ACCOUNTS.len() as i64, "a reader saw a partial transfer: {all:?}");
+        let balances = amounts(&read.responses);
+        let total: i64 = balances.iter().map(|(amount, _)| amount).sum();
+        assert_eq!(
+            total,
+            EACH * ACCOUNTS.len() as i64,
+            "a reader saw a partial transfer: {balances:?}"
+        );
         let (from, to) = (rng.below(3) as usize, 3 + rng.below(3) as usize);
         let moved = rng.between(1, 9) as i64;
         number += 1;
         let txn = pb::TxnRequest {
-            compare: vec![compare(ACCOUNTS[from], all[from].1), compare(ACCOUNTS[to], all[to].1)],
+            compare: vec![
+                compare(ACCOUNTS[from], balances[from].1),
+                compare(ACCOUNTS[to], balances[to].1),
+            ],
             success: vec![
-                put(ACCOUNTS[from], &(all[from].0 - moved).to_string()),
-                put(ACCOUNTS[to], &(all[to].0 + moved).to_string()),
+                put(ACCOUNTS[from], &(balances[from].0 - moved).to_string()),
+                put(ACCOUNTS[to], &(balances[to].0 + moved).to_string()),
                 put(&format!("/stock/receipt/{number}"), ""),
                 put(&format!("/orders/receipt/{number}"), ""),
             ],
@@ -288,10 +299,8 @@ fn receipts(cluster: &Cluster, prefix: &str) -> BTreeSet<u64> {
     let out = run(&cluster.endpoints(), &["get", prefix, "--prefix", "--output", "json"]);
     assert!(out.status.success(), "{}", text(&out.stderr));
     let keys = text(&out.stdout);
-    let keys =
-        keys.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"));
-    let number =
-        |v: serde_json::Value| v["key"].as_str().expect("text")[prefix.len()..].parse().ok();
+    let keys = keys.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
+    let number = |v: serde_json::Value| v["key"].as_str().unwrap()[prefix.len()..].parse().ok();
     keys.filter_map(number).collect()
 }
 
@@ -313,14 +322,14 @@ fn cross_cell_transfers_stay_atomic_under_node_failures() {
             scope.spawn(move || block_on(transfer(endpoints, n, end, count)))
         };
         let clients: Vec<_> = (1..=CLIENTS).map(client).collect();
-        let ends = SetOnDrop(&end);
+        let stop_guard = SetOnDrop(&end);
         // A slow machine needs several rounds for as many transfers.
         for _ in 0..4 {
             if count.load(Ordering::Relaxed) <= transfers_min {
                 inject_faults(&mut cluster, fault_time());
             }
         }
-        drop(ends);
+        drop(stop_guard);
         clients.into_iter().map(|client| client.join().expect("no half transfer")).collect()
     });
     cluster.wait_ready();
@@ -347,7 +356,7 @@ fn cross_cell_transfers_stay_atomic_under_node_failures() {
     assert!(done > transfers_min, "{done} transfers");
     let total = ACCOUNTS.iter().map(|key| {
         let out = run(&cluster.endpoints(), &["get", key]);
-        text(&out.stdout).trim().parse::<i64>().expect("a number")
+        text(&out.stdout).trim().parse::<i64>().unwrap()
     });
     assert_eq!(total.sum::<i64>(), EACH * ACCOUNTS.len() as i64);
 }
@@ -425,8 +434,8 @@ fn idle_cell_wakes_immediately() {
 fn stale_sequencer_rejects_cross_cell_transaction() {
     let cluster = with_orders(1);
     let endpoints = cluster.endpoints();
-    let held = run(&endpoints, &["lock", "x", "--", "sh", "-c", "echo $SYNOD_SEQUENCER"]);
-    let sequencer = text(&held.stdout).trim().to_owned();
+    let lock_output = run(&endpoints, &["lock", "x", "--", "sh", "-c", "echo $SYNOD_SEQUENCER"]);
+    let sequencer = text(&lock_output.stdout).trim().to_owned();
     let stale = ["--then", "put /stock/a stale", "--then", "put /orders/a stale"];
     let refused = run(&endpoints, &[&["txn", "--sequencer", &sequencer][..], &stale].concat());
     assert!(!refused.status.success(), "{refused:?}");
@@ -440,20 +449,20 @@ fn concurrent_cross_cell_transactions_lose_no_updates() {
     let cluster = with_orders(3);
     let keys = ["/stock", "/orders/count"];
     let count = async |endpoint: String| {
-        let client = Client::connect([endpoint]).await.expect("a client");
+        let client = Client::connect([endpoint]).await.unwrap();
         for _ in 0..STEPS {
             let done = client.transact(&keys, |found| {
                 let number = |key: &str| {
                     let text = found.get(key).map(|entry| String::from_utf8_lossy(&entry.value));
-                    text.map_or(0, |text| text.parse::<u64>().expect("a number"))
+                    text.map_or(0, |text| text.parse::<u64>().unwrap())
                 };
                 assert_eq!(number(keys[0]), number(keys[1]), "both or none");
                 keys.map(|key| Change::Put(key.into(), (number(key) + 1).to_string().into(), 0))
                     .into()
             });
-            done.await.expect("the call succeeds");
+            done.await.unwrap();
         }
-        client.get(keys[1]).await.expect("an answer")
+        client.get(keys[1]).await.unwrap()
     };
     let (first, second) =
         block_on(async { tokio::join!(count(cluster.endpoint(0)), count(cluster.endpoint(1))) });
@@ -466,28 +475,29 @@ fn concurrent_cross_cell_transactions_lose_no_updates() {
 fn cell_creation_is_rejected_without_disk_space() {
     let mut cluster = Cluster::prepare(3, &[]);
     let dir = cluster.nodes[1].dir.clone();
-    let small = Mounted::new(&dir, "256m");
+    let small_disk = Mounted::new(&dir, "256m");
     cluster.start_all();
     let free_mib = || {
         let (ok, reported, _) = output(Path::new("df"), &["--output=avail", "-BM", &text_of(&dir)]);
         assert!(ok, "df: {reported}");
-        let last = reported.lines().last().expect("a line").trim().trim_end_matches('M');
-        last.parse::<usize>().expect("a number")
+        let last = reported.lines().last().unwrap().trim().trim_end_matches('M');
+        last.parse::<usize>().unwrap()
     };
     let filler = vec![1; (free_mib() - 20) << 20];
-    std::fs::write(dir.join("filler"), filler).expect("write succeeds");
+    std::fs::write(dir.join("filler"), filler).unwrap();
     let create =
         || run(&cluster.endpoints(), &["cell", "create", "orders", "--prefix", "/orders/"]);
     // Free disk space is sampled about once a second.
     std::thread::sleep(Duration::from_secs(3));
     let refused = create();
     let error = text(&refused.stderr);
-    assert!(!refused.status.success() && error.contains("n1 lacks"), "{error}");
-    small.resize("512m");
+    assert!(!refused.status.success() && error.contains("and n1 is "), "{error}");
+    assert!(error.contains(" MiB short"), "{error}");
+    small_disk.resize("512m");
     until("the cell", || create().status.success());
     cluster.wait_ready();
 }
 
 fn text_of(path: &Path) -> String {
-    path.to_str().expect("text").to_owned()
+    path.to_str().unwrap().to_owned()
 }

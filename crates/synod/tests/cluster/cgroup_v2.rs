@@ -16,7 +16,7 @@ fn cgroup_v2_enforces_task_limits() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR"));
     let linux = source.join("../../target/peers/deb/user-mode-linux/usr/bin/linux.uml");
     require_peer(&linux);
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let script = source.join("tests/cluster/common/guest.sh");
     let peer = |path: &str| source.join("../../target/peers/deb").join(path);
     let set = |name: &str, value: &Path| format!("{name}={}", value.display());
@@ -34,9 +34,9 @@ fn cgroup_v2_enforces_task_limits() {
         .stderr(Stdio::null())
         .process_group(0)
         .spawn()
-        .expect("the guest starts");
+        .unwrap();
     let started = Instant::now();
-    while guest.try_wait().expect("wait").is_none() {
+    while guest.try_wait().unwrap().is_none() {
         if started.elapsed() > scaled(WITHIN) {
             // Kill the whole process group, or the guest's helper processes would remain.
             let _ = Command::new("kill").args(["-9", "--", &format!("-{}", guest.id())]).status();

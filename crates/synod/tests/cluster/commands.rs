@@ -19,8 +19,8 @@ fn run(cluster: &Cluster, args: &[&str]) -> String {
     let endpoints = cluster.endpoints();
     let mut all_args = args.to_vec();
     // Insert before `--`, which starts the child command.
-    let at = all_args.iter().position(|a| *a == "--").unwrap_or(all_args.len());
-    all_args.splice(at..at, ["--endpoints", endpoints.as_str()]);
+    let position = all_args.iter().position(|a| *a == "--").unwrap_or(all_args.len());
+    all_args.splice(position..position, ["--endpoints", endpoints.as_str()]);
     let (ok, out, err) = synod(&all_args);
     assert!(ok, "{args:?}: {out}{err}");
     out
@@ -36,15 +36,15 @@ fn watch_fails_over_to_another_member() {
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
-        .expect("a watch");
+        .unwrap();
     let watches = || http(&cluster.endpoint(0), "GET", "/metrics", "").1;
     while !watches().contains("etcd_debugging_mvcc_watcher_total 1") {
         std::thread::sleep(Duration::from_millis(20));
     }
-    let all = cluster.endpoints();
+    let all_endpoints = cluster.endpoints();
     let put = |n: usize| {
         let started = Instant::now();
-        while !synod(&["put", &format!("k{n:02}"), "v", "--endpoints", &all]).0 {
+        while !synod(&["put", &format!("k{n:02}"), "v", "--endpoints", &all_endpoints]).0 {
             assert!(started.elapsed() < scaled(Duration::from_secs(20)), "no put");
         }
     };
@@ -52,12 +52,12 @@ fn watch_fails_over_to_another_member() {
     // The watch is connected to its first endpoint.
     cluster.kill(0);
     (10..20).for_each(put);
-    let out = watch.wait_with_output().expect("the process exits");
+    let out = watch.wait_with_output().unwrap();
     let printed = String::from_utf8_lossy(&out.stdout).into_owned();
     let keys: Vec<_> =
         printed.lines().filter_map(|l| l.split(' ').nth(2)?.split('\t').next()).collect();
-    let wanted: Vec<_> = (0..20).map(|n| format!("k{n:02}")).collect();
-    assert!(out.status.success() && keys == wanted, "{printed}");
+    let expected: Vec<_> = (0..20).map(|n| format!("k{n:02}")).collect();
+    assert!(out.status.success() && keys == expected, "{printed}");
 }
 
 #[test]
@@ -66,17 +66,17 @@ fn basic_client_commands_work() {
     assert_eq!(run(&cluster, &["put", "greeting", "hello"]).split(' ').next(), Some("revision"));
     assert_eq!(run(&cluster, &["get", "greeting"]), "hello\n");
     let json = run(&cluster, &["get", "greeting", "--output", "json"]);
-    let json: serde_json::Value = serde_json::from_str(&json).expect("JSON");
+    let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!((&json["key"], &json["value"]), (&"greeting".into(), &"hello".into()));
     // Binary values are distinguishable from text in JSON output.
     let post = |body| http(&cluster.endpoint(0), "POST", "/v3/kv/put", body);
     assert_eq!(post(r#"{"key":"AWJpbg==","value":"/wA="}"#).0, 200);
     let json = run(&cluster, &["get", "\u{1}bin", "--output", "json"]);
-    let json: serde_json::Value = serde_json::from_str(&json).expect("JSON");
+    let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     let bytes = serde_json::json!({ "base64": "/wA=" });
     assert_eq!((&json["key"], &json["value"]), (&"\u{1}bin".into(), &bytes));
     let (ok, _, err) = synod(&["get", "nothing", "--endpoints", &cluster.endpoints()]);
-    assert!(!ok && err.contains("there is no key"), "{err}");
+    assert!(!ok && err.contains("key \"nothing\" not found"), "{err}");
     let txn = [
         "txn",
         "--if",
@@ -91,7 +91,7 @@ fn basic_client_commands_work() {
     let watched = run(&cluster, &["watch", "greeting", "--from", "2", "--events", "2"]);
     assert!(watched.contains("put greeting\thello\n") && watched.contains("bye now"), "{watched}");
     let lease = run(&cluster, &["lease", "grant", "100"]);
-    let id = lease.split_whitespace().next().expect("an id").to_owned();
+    let id = lease.split_whitespace().next().unwrap().to_owned();
     run(&cluster, &["put", "leased", "x", "--lease", &id]);
     assert!(run(&cluster, &["lease", "show", &id]).contains("keys: leased"));
     run(&cluster, &["lease", "revoke", &id]);
@@ -112,8 +112,8 @@ fn basic_client_commands_work() {
 #[test]
 fn status_reports_lost_quorum_first() {
     let mut cluster = Cluster::start(3);
-    let at = cluster.endpoints();
-    let (ok, printed, err) = synod(&["status", "--endpoints", &at]);
+    let endpoints = cluster.endpoints();
+    let (ok, printed, err) = synod(&["status", "--endpoints", &endpoints]);
     assert!(
         ok && printed.lines().next().is_some_and(|l| l.contains("3 of 3 nodes answer")),
         "{printed}{err}"
@@ -122,14 +122,15 @@ fn status_reports_lost_quorum_first() {
     cluster.kill(2);
     let started = Instant::now();
     loop {
-        let (ok, printed, err) = synod(&["status", "--endpoints", &at]);
+        let (ok, printed, err) = synod(&["status", "--endpoints", &endpoints]);
         let first = printed.lines().next().unwrap_or_default();
         if !ok && first.contains("The quorum is lost") && err.contains("writes are unavailable") {
             break;
         }
         assert!(started.elapsed() < scaled(Duration::from_secs(30)), "{printed}{err}");
     }
-    let (ok, printed, err) = synod(&["endpoint", "health", "--timeout", "2", "--endpoints", &at]);
+    let (ok, printed, err) =
+        synod(&["endpoint", "health", "--timeout", "2", "--endpoints", &endpoints]);
     assert!(
         !ok && printed.lines().count() == 3 && err.contains("3 of 3 endpoints"),
         "{printed}{err}"
@@ -145,7 +146,7 @@ fn closed_stdout_is_quiet(cluster: &Cluster) {
         .spawn()
         .expect("synod starts");
     drop(child.stdout.take());
-    let output = child.wait_with_output().expect("the process exits");
+    let output = child.wait_with_output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
 }
 
@@ -156,22 +157,22 @@ fn snapshot_restore_never_rewinds_revision() {
         run_quiet(&cluster, &["put", &format!("k/{i}"), "v"]);
     }
     let file = cluster.dir().join("saved");
-    let file = file.to_str().expect("a path").to_owned();
+    let file = file.to_str().unwrap().to_owned();
     run(&cluster, &["snapshot", "save", &file]);
     let (ok, out, err) = synod(&["snapshot", "status", &file]);
     assert!(ok && out.contains("revision 22"), "{out}{err}");
     // This write is not in the snapshot.
     run_quiet(&cluster, &["put", "later", "v"]);
-    let mut damaged = std::fs::read(&file).expect("the file");
+    let mut damaged = std::fs::read(&file).unwrap();
     damaged[100] ^= 1;
-    let bad = format!("{file}.bad");
-    std::fs::write(&bad, damaged).expect("write");
-    let (ok, _, err) = synod(&["snapshot", "status", &bad]);
+    let damaged_file = format!("{file}.bad");
+    std::fs::write(&damaged_file, damaged).unwrap();
+    let (ok, _, err) = synod(&["snapshot", "status", &damaged_file]);
     assert!(!ok && err.contains("SHA-256"), "{err}");
 
     cluster.kill(0);
-    std::fs::remove_dir_all(&cluster.nodes[0].dir).expect("wipe");
-    let dir = cluster.nodes[0].dir.to_str().expect("a path").to_owned();
+    std::fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
+    let dir = cluster.nodes[0].dir.to_str().unwrap().to_owned();
     let initial = format!("n0=http://127.0.0.1:{}", cluster.nodes[0].peer);
     let restore = [
         "snapshot",
@@ -211,7 +212,7 @@ fn journal_can_be_verified_and_dumped() {
     let mut cluster = Cluster::start(1);
     run(&cluster, &["put", "a", "b"]);
     cluster.kill(0);
-    let dir = cluster.nodes[0].dir.to_str().expect("a path").to_owned();
+    let dir = cluster.nodes[0].dir.to_str().unwrap().to_owned();
     let (ok, out, err) = synod(&["journal", "verify", &dir]);
     assert!(ok && out.contains("1 segments"), "{out}{err}");
     let (ok, out, _) = synod(&["journal", "dump", &dir]);
@@ -226,7 +227,7 @@ fn etcd_subcommand_accepts_etcd_flags_and_environment() {
     assert!(ok && out.starts_with("etcd Version: 3."), "{out}");
     let (ok, _, err) = synod(&["etcd", "--discovery", "http://127.0.0.1:1"]);
     assert!(!ok && err.contains("discovery services are not supported"), "{err}");
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let ports = free_ports(2);
     let (client, peer) = (ports[0], ports[1]);
     let mut child = Command::new(SYNOD)
@@ -241,13 +242,12 @@ fn etcd_subcommand_accepts_etcd_flags_and_environment() {
         .stdin(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("start");
-    let mut lines =
-        std::io::BufRead::lines(std::io::BufReader::new(child.stderr.take().expect("log")));
+        .unwrap();
+    let mut lines = std::io::BufRead::lines(std::io::BufReader::new(child.stderr.take().unwrap()));
     let started = Instant::now();
     let mut noted = false;
     loop {
-        let line = lines.next().expect("a line").expect("text");
+        let line = lines.next().unwrap().unwrap();
         noted |= line
             .contains(r#""msg":"ignoring a flag that has no effect in Synod","flag":"max-wals""#);
         if line.contains("ready to serve client requests") {
@@ -257,21 +257,21 @@ fn etcd_subcommand_accepts_etcd_flags_and_environment() {
     }
     assert!(noted);
     // Once the ready line is logged, members can be added immediately.
-    let at = format!("127.0.0.1:{client}");
-    let (ok, out, err) = synod(&["member", "add", "http://127.0.0.1:1", "--endpoints", &at]);
+    let endpoint = format!("127.0.0.1:{client}");
+    let (ok, out, err) = synod(&["member", "add", "http://127.0.0.1:1", "--endpoints", &endpoint]);
     assert!(ok && err.contains("--initial-cluster-state existing"), "{out}{err}");
-    let (ok, out, err) = synod(&["put", "a", "b", "--endpoints", &at]);
+    let (ok, out, err) = synod(&["put", "a", "b", "--endpoints", &endpoint]);
     assert!(ok, "{out}{err}");
-    child.kill().expect("kill");
-    child.wait().expect("wait");
+    child.kill().unwrap();
+    child.wait().unwrap();
 }
 
 #[test]
 fn startup_errors_are_actionable() {
     // The port is taken either way: by this listener or by another process.
     let _taken = std::net::TcpListener::bind("127.0.0.1:2379");
-    let dir = tempfile::tempdir().expect("a directory");
-    let dir = dir.path().to_str().expect("a path");
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().to_str().unwrap();
     let (ok, _, err) = synod(&["up", "--data-dir", dir]);
     assert!(!ok && err.contains("port 2379") && err.contains("is not free"), "{err}");
     let (ok, _, err) = synod(&["server", "--election-ms", "10"]);
@@ -295,11 +295,11 @@ fn connection_errors_name_the_unreachable_endpoint() {
         assert!(!ok && err.contains(&away) && err.contains("refused"), "{args:?}: {err}");
     }
     let register = ["service", "register", "s", "--instance", "i", "--endpoints", &away];
-    let log = tempfile::NamedTempFile::new().expect("a file");
+    let log = tempfile::NamedTempFile::new().unwrap();
     let mut agent = Command::new(SYNOD);
-    agent.args(register).stdout(Stdio::null()).stderr(log.reopen().expect("the file"));
+    agent.args(register).stdout(Stdio::null()).stderr(log.reopen().unwrap());
     let _agent = Process::spawn(&mut agent);
-    let read = || std::fs::read_to_string(log.path()).expect("the file");
+    let read = || std::fs::read_to_string(log.path()).unwrap();
     wait_until("the agent's report", || read().contains("cannot open a session"));
     // The agent retries meanwhile, and must not repeat the message.
     std::thread::sleep(Duration::from_secs(2));
@@ -310,10 +310,10 @@ fn connection_errors_name_the_unreachable_endpoint() {
 
 #[test]
 fn config_check_works_without_a_server() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| {
         let path = dir.path().join(name);
-        std::fs::write(&path, text).expect("written");
+        std::fs::write(&path, text).unwrap();
         path.display().to_string()
     };
     write(
@@ -321,13 +321,13 @@ fn config_check_works_without_a_server() {
         "groups: [{name: g, rules: [{record: a, expr: up}, {record: b, expr: a}]}]\n",
     );
     write("wrong.yml", "groups: [{name: g, rules: [{record: a, expr: up(}]}]\n");
-    let good = write(
+    let valid_config = write(
         "good.yml",
         "rule_files: [rules.yml, 'more/*.yml']\nscrape_configs:\n- job_name: a\n  \
          consul_sd_configs: [{server: 'a:1'}]\n- job_name: b\n  \
          static_configs: [{targets: ['b:1']}]\n",
     );
-    let (ok, out, _) = synod(&["config", "check", &good]);
+    let (ok, out, _) = synod(&["config", "check", &valid_config]);
     assert!(ok && out.contains("SUCCESS: 2 scrape jobs, 1 rule files"), "{out}");
     assert!(out.contains("rules.yml: 2 rules found"), "{out}");
     assert!(out.contains("WARNING: rule_files: no file matches"), "{out}");
@@ -350,7 +350,7 @@ fn config_check_works_without_a_server() {
         ),
     ] {
         let file = write("bad.yml", text);
-        let (ok, out, err) = synod(&["config", "check", &good, &file]);
+        let (ok, out, err) = synod(&["config", "check", &valid_config, &file]);
         assert!(!ok && out.contains("FAILED:") && out.contains(reason), "{text}: {out}");
         assert!(err.contains("1 of 2 files cannot be used"), "{err}");
     }
@@ -381,7 +381,7 @@ fn node_crash_is_not_reported_as_tls_error() {
     let get = get.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("synod runs");
     std::thread::sleep(Duration::from_secs(4));
     cluster.kill(0);
-    let reported = get.wait_with_output().expect("the process exits");
+    let reported = get.wait_with_output().unwrap();
     let error = String::from_utf8_lossy(&reported.stderr);
     assert!(
         !reported.status.success() && error.contains("closed before the node responded"),

@@ -65,8 +65,8 @@ struct Up {
 
 impl Up {
     fn start() -> Up {
-        let runc = images::packaged("runc", "usr/sbin/runc");
-        let runc = runc.parent().expect("a parent").display().to_string();
+        let runc = images::package_file("runc", "usr/sbin/runc");
+        let runc = runc.parent().unwrap().display().to_string();
         let is_free = |offset: &u16| {
             let mut ports =
                 NODE_STEPS.iter().flat_map(|step| PORTS.map(|port| port + step + offset));
@@ -74,11 +74,10 @@ impl Up {
         };
         let offset = (300..1_000).step_by(10).find(is_free).expect("free ports");
         let ports = free_ports(12);
-        let (first, last) =
-            (ports.iter().min().expect("ports"), ports.iter().max().expect("ports"));
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join("compose.yaml"), COMPOSE_FILE).expect("a file");
-        let log = File::create(dir.path().join("up.log")).expect("a log");
+        let (first, last) = (ports.iter().min().unwrap(), ports.iter().max().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("compose.yaml"), COMPOSE_FILE).unwrap();
+        let log = File::create(dir.path().join("up.log")).unwrap();
         let process = Process::spawn(
             foreground_command(SYNOD)
                 .args(["up", "--jobs", "--proxy", "off", "--port-offset", &offset.to_string()])
@@ -86,15 +85,15 @@ impl Up {
                 .env("PATH", format!("{runc}:{}", std::env::var("PATH").unwrap_or_default()))
                 .current_dir(dir.path())
                 .stdin(Stdio::null())
-                .stdout(log.try_clone().expect("a log"))
+                .stdout(log.try_clone().unwrap())
                 .stderr(log),
         );
-        let up = Up { process, offset, dir };
+        let cluster = Up { process, offset, dir };
         wait_for("three nodes that run jobs", TIMEOUT, || {
-            let nodes = up.ask(&["job", "nodes"]).unwrap_or_default();
+            let nodes = cluster.try_run(&["job", "nodes"]).unwrap_or_default();
             ["n1", "n2", "n3"].iter().all(|name| nodes.contains(name)).then_some(()).ok_or(nodes)
         });
-        up
+        cluster
     }
 
     fn address(&self, port: u16) -> String {
@@ -110,7 +109,7 @@ impl Up {
     }
 
     /// Returns a command's output if it succeeds.
-    fn ask(&self, args: &[&str]) -> Option<String> {
+    fn try_run(&self, args: &[&str]) -> Option<String> {
         let output = run(&self.address(PORTS[0]), args);
         output.status.success().then(|| text(&output.stdout))
     }
@@ -121,8 +120,8 @@ impl Up {
         let mut process = Process::spawn(
             synod(&self.address(PORTS[0]), &args)
                 .current_dir(self.dir.path())
-                .stdout(File::create(self.path("stdout")).expect("a file"))
-                .stderr(File::create(self.path("stderr")).expect("a file")),
+                .stdout(File::create(self.path("stdout")).unwrap())
+                .stderr(File::create(self.path("stderr")).unwrap()),
         );
         let status = wait_exit(&mut process, COMMAND_TIMEOUT);
         (status, self.read("stdout"), self.read("stderr"))
@@ -132,8 +131,7 @@ impl Up {
     fn deploy(&self, args: &[&str]) -> (String, Value) {
         let (status, stdout, stderr) = self.try_deploy(&[args, &["--output", "json"]].concat());
         assert!(status.is_some_and(|status| status.success()), "{args:?}: {stdout}{stderr}");
-        let plan: Value =
-            serde_json::from_str(stdout.lines().next().expect("a plan")).expect("JSON");
+        let plan: Value = serde_json::from_str(stdout.lines().next().unwrap()).unwrap();
         let services = plan["services"].as_array().into_iter().flatten();
         let actions = services.map(|step| format!("{}={}", step["service"], step["action"]));
         (actions.collect::<Vec<_>>().join(" ").replace('"', ""), plan)
@@ -142,7 +140,7 @@ impl Up {
     /// Waits until the registry serves, and returns the value of its `Authorization` header.
     fn login(&self) -> String {
         wait_for("the registry", TIMEOUT, || {
-            let pair = self.ask(&["object", "key", "--output", "json"]).unwrap_or_default();
+            let pair = self.try_run(&["object", "key", "--output", "json"]).unwrap_or_default();
             let pair: Value = serde_json::from_str(&pair).unwrap_or_default();
             let pair = ["access_key", "secret_key"].map(|key| pair[key].as_str().unwrap_or(""));
             let login = format!("Basic {}", BASE64_STANDARD.encode(pair.join(":")));
@@ -157,7 +155,7 @@ impl Up {
     fn print_logs(&self) {
         for job in ["shop-db", "shop-cache", "shop-web"] {
             for args in [&["status", job][..], &["logs", job], &["logs", job, "--stderr"]] {
-                let output = self.ask(&[&["job"], args].concat());
+                let output = self.try_run(&[&["job"], args].concat());
                 eprintln!("--- job {args:?}\n{}", output.unwrap_or_default());
             }
         }
@@ -206,8 +204,7 @@ fn deploy_and_update() {
     let (up, port) = (Up::start(), free_ports(1)[0]);
     let (registry, login) = (up.address(PORTS[3]), up.login());
     let set_variables = |extra: &str| {
-        std::fs::write(up.path(".env"), format!("\u{feff}WEB_PORT={port}\r\n{extra}"))
-            .expect("a file");
+        std::fs::write(up.path(".env"), format!("\u{feff}WEB_PORT={port}\r\n{extra}")).unwrap();
     };
     let visit = || {
         let response = try_http(&format!("127.0.0.1:{port}"), "GET", "/cgi-bin/visit", "", b"");
@@ -226,7 +223,7 @@ fn deploy_and_update() {
     assert!(stderr.contains("services.db.logging: not supported"), "{stderr}");
     redis.push(&registry, &login, "redis", "7");
     assert_eq!(up.deploy(&["--dry-run"]).0, "cache=start db=start web=start");
-    assert!(!up.ask(&["job", "list"]).expect("a list").contains("shop-"));
+    assert!(!up.try_run(&["job", "list"]).unwrap().contains("shop-"));
 
     assert_eq!(up.deploy(&[]).0, "cache=start db=start web=start");
     assert_eq!(visit(), "hello rows=1 hits=1");

@@ -43,15 +43,16 @@ pub(crate) fn scenario(cluster: &Cluster, script: &str, args: &[&str]) -> String
 fn application_scenario(script: &str, settings: &[&str], args: &[&str]) {
     let mut ports = free_ports(15);
     let [front, pages, dns] = [(); 3].map(|()| format!("127.0.0.1:{}", ports.remove(0)));
-    let (first, last) = (ports.iter().min().expect("ports"), ports.iter().max().expect("ports"));
+    let (first, last) = (ports.iter().min().unwrap(), ports.iter().max().unwrap());
     let offer = format!("ports={first}-{last}");
     let cluster =
         Cluster::with_settings(1, &[&["--jobs", "--job-offer", &offer][..], settings].concat());
-    let at = cluster.endpoints();
-    let mut proxy = synod(&at, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
+    let endpoints = cluster.endpoints();
+    let mut proxy =
+        synod(&endpoints, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
     let _proxy = Process::spawn(proxy.args(["--policy", "round_robin"]).stdout(Stdio::null()));
-    let flags = tempfile::tempdir().expect("a temporary directory");
-    let flags_dir = flags.path().to_str().expect("a UTF-8 path");
+    let flags = tempfile::tempdir().unwrap();
+    let flags_dir = flags.path().to_str().unwrap();
     println!("{}", scenario(&cluster, script, &[&[front.as_str(), flags_dir][..], args].concat()));
 }
 
@@ -63,7 +64,7 @@ fn browser_shows_the_map_and_the_slow_instance_and_changes_the_service() {
 
 #[test]
 fn verdict_reaches_alerts_and_rollbacks_and_a_recurrence_shows_its_note() {
-    let rules = tempfile::NamedTempFile::new().expect("a temporary file");
+    let rules = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(rules.path(), RULES).expect("the rules are written");
     let port = free_ports(1)[0].to_string();
     let (file, hook) = (rules.path().display().to_string(), format!("http://127.0.0.1:{port}/"));
@@ -86,12 +87,11 @@ fn browser_draws_nine_tenths_of_the_panels_of_public_dashboards() {
         skip("SYNOD_DASHBOARDS does not name a directory of Grafana dashboards")
     };
     let mut totals = BTreeMap::<String, u64>::new();
-    for file in std::fs::read_dir(dir).expect("the directory exists").flatten() {
+    for file in std::fs::read_dir(dir).unwrap().flatten() {
         let path = file.path().display().to_string();
         let printed = scenario(&Cluster::start(1), "dashboards.py", &[&path]);
         println!("{}: {}", file.file_name().display(), printed.trim());
-        for (state, count) in serde_json::from_str::<BTreeMap<String, u64>>(&printed).expect("JSON")
-        {
+        for (state, count) in serde_json::from_str::<BTreeMap<String, u64>>(&printed).unwrap() {
             *totals.entry(state).or_default() += count;
         }
     }
@@ -135,25 +135,25 @@ fn dashboards_are_imported_exported_and_removed_with_key_permissions() {
     let cluster = Cluster::with_settings(1, &["--bcrypt-cost", "4"]);
     let (at, file) = (cluster.endpoints(), scripts().join("panels.json"));
     add_users(&at);
-    let by = |user: &str, args: &[&str]| {
+    let run_as = |user: &str, args: &[&str]| {
         attempt(&at, &[&["dashboard", "--user", &format!("{user}:{user}")][..], args].concat())
     };
     let refused = |user: &str, args: &[&str], why: &str| {
-        let error = by(user, args).expect_err("the command is refused");
+        let error = run_as(user, args).expect_err("the command is refused");
         assert!(error.contains(why), "{args:?}: {error}");
     };
-    let path = file.to_str().expect("a UTF-8 path");
+    let path = file.to_str().unwrap();
     refused("bob", &["import", path], "permission denied");
-    by("ann", &["import", path]).expect("ann may import");
+    run_as("ann", &["import", path]).expect("ann may import");
     refused("ann", &["import", path], "--replace");
-    by("ann", &["import", path, "--replace"]).expect("ann may replace it");
+    run_as("ann", &["import", path, "--replace"]).expect("ann may replace it");
     refused("ann", &["import", path, "--name", "../x"], "invalid dashboard name");
     refused("ann", &["import", "-"], "not valid JSON");
     refused("ann", &["remove", "synod-host"], "built in");
 
-    let parse = |json: &str| serde_json::from_str::<Value>(json).expect("JSON");
-    let exported = by("bob", &["export", "all-panels"]).expect("bob may export");
-    assert_eq!(parse(&exported), parse(&std::fs::read_to_string(&file).expect("the file")));
+    let parse = |json: &str| serde_json::from_str::<Value>(json).unwrap();
+    let exported = run_as("bob", &["export", "all-panels"]).expect("bob may export");
+    assert_eq!(parse(&exported), parse(&std::fs::read_to_string(&file).unwrap()));
     let save = |credentials: &str| {
         let headers = format!("synod-action: 1\r\nAuthorization: Basic {credentials}\r\n");
         let path = "/synod/action/save-panel?name=all-panels&title=Up&query=up";
@@ -161,22 +161,22 @@ fn dashboards_are_imported_exported_and_removed_with_key_permissions() {
     };
     // `bob:bob` and `ann:ann`.
     assert_eq!([save("Ym9iOmJvYg=="), save("YW5uOmFubg==")], [409, 200]);
-    let listed = by("bob", &["list", "--output", "json"]).expect("bob may list");
-    let first = parse(listed.lines().next().expect("a line"));
+    let listed = run_as("bob", &["list", "--output", "json"]).expect("bob may list");
+    let first = parse(listed.lines().next().unwrap());
     assert!(first["name"] == "all-panels" && first["panels"] == 11, "{listed}");
 
     refused("bob", &["remove", "all-panels"], "permission denied");
-    by("ann", &["remove", "all-panels"]).expect("ann may remove it");
-    refused("ann", &["export", "all-panels"], "there is no dashboard");
+    run_as("ann", &["remove", "all-panels"]).expect("ann may remove it");
+    refused("ann", &["export", "all-panels"], "dashboard \"all-panels\" not found");
 }
 
 /// Creates an empty object, and its bucket, with the cluster's key pair.
 fn put_object(cluster: &Cluster, object: &str) {
     let url = crate::objects::url(cluster, 0);
-    let pair = attempt(&cluster.endpoints(), &["object", "key"]).expect("a key pair");
+    let pair = attempt(&cluster.endpoints(), &["object", "key"]).unwrap();
     let values = pair.split_whitespace().filter_map(|word| Some(word.split_once('=')?.1));
     let user = values.collect::<Vec<_>>().join(":");
-    for path in [object.split('/').next().expect("a bucket"), object] {
+    for path in [object.split('/').next().unwrap(), object] {
         until(path, || {
             let mut curl = Command::new("curl");
             curl.args(["-sf", "-X", "PUT", "-u", &user, "--aws-sigv4", "aws:amz:us-east-1:s3"]);
@@ -200,15 +200,15 @@ fn timeline_has_job_starts_and_rare_writes_with_their_author() {
     attempt(&writer, &job).expect("the job is submitted");
     put_object(&cluster, "site/index.html");
     add_users(&cluster.endpoints());
-    let by = |user: &str, args: &[&str]| {
-        attempt(&writer, &[args, &["--user", user][..]].concat()).expect("the write succeeds");
+    let run_as = |user: &str, args: &[&str]| {
+        attempt(&writer, &[args, &["--user", user][..]].concat()).unwrap();
     };
     for count in 0..8 {
-        by("ann:ann", &["put", "app/counter", &count.to_string()]);
+        run_as("ann:ann", &["put", "app/counter", &count.to_string()]);
     }
-    by("ann:ann", &["put", "app/config", "secret-value"]);
-    by("ann:ann", &["del", "app/config"]);
-    by("root:root", &["file", "set", "flags", "on"]);
+    run_as("ann:ann", &["put", "app/config", "secret-value"]);
+    run_as("ann:ann", &["del", "app/config"]);
+    run_as("root:root", &["file", "set", "flags", "on"]);
 
     let changes = |user: &str| attempt(&reader, &["explain", "--changes", "--user", user]);
     for line in [

@@ -23,7 +23,7 @@ impl Patroni {
     fn start(name: &str, api: &Consul) -> Patroni {
         let (program, programs) = (peers().join("patroni-consul/bin/patroni"), programs());
         require_peer(&program);
-        let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(2));
+        let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
         let home = dir.path();
         let [database, rest] = [ports[0], ports[1]].map(|port| format!("127.0.0.1:{port}"));
         let config = json!({
@@ -50,15 +50,15 @@ impl Patroni {
                 "parameters": {"unix_socket_directories": home, "fsync": "off", "shared_buffers": "16MB"},
             },
         });
-        std::fs::write(home.join("patroni.yml"), config.to_string()).expect("a configuration");
-        let log = File::create(home.join("log")).expect("a log");
+        std::fs::write(home.join("patroni.yml"), config.to_string()).unwrap();
+        let log = File::create(home.join("log")).unwrap();
         if rustix::process::getuid().is_root() {
             let owned = Command::new("chown").args(["-R", "postgres"]).arg(home).status();
             assert!(owned.expect("chown runs").success());
         }
         let mut command = as_postgres_user(&program);
         command.arg("patroni.yml").current_dir(home).env("HOME", home).stdin(Stdio::null());
-        command.stdout(log.try_clone().expect("a log")).stderr(log);
+        command.stdout(log.try_clone().unwrap()).stderr(log);
         Patroni { process: Some(Process::spawn(&mut command)), port: ports[0], programs, dir }
     }
 
@@ -164,16 +164,16 @@ fn opentofu_keeps_and_locks_its_state_while_a_node_is_killed() {
     let leader = cluster.leader();
     apis.swap(leader, 2);
     let dir = cluster.dir().join("tofu");
-    std::fs::create_dir(&dir).expect("a directory");
-    std::fs::write(dir.join("main.tf"), TOFU_CONFIG).expect("a configuration");
+    std::fs::create_dir(&dir).unwrap();
+    std::fs::write(dir.join("main.tf"), TOFU_CONFIG).unwrap();
     let run = |node: usize, args: &[&str]| {
         let done = tofu(&dir, &apis[node], args).output().expect("tofu runs");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         if done.status.success() { Ok(text(&done.stdout)) } else { Err(text(&done.stderr)) }
     };
-    let stored = || run(1, &["output", "-raw", "text"]).expect("output");
-    run(0, &["init"]).expect("init");
-    run(2, &["apply", "-auto-approve", "-var=text=one"]).expect("apply");
+    let stored = || run(1, &["output", "-raw", "text"]).unwrap();
+    run(0, &["init"]).unwrap();
+    run(2, &["apply", "-auto-approve", "-var=text=one"]).unwrap();
     assert_eq!(stored(), "one");
 
     // An apply holds the lock while it waits for approval, also when the leader is killed.
@@ -184,15 +184,15 @@ fn opentofu_keeps_and_locks_its_state_while_a_node_is_killed() {
     wait_until("there is a new leader", || apis[1].get("kv/tofu/state/.lockinfo").status == 200);
     let refused = run(1, &["apply", "-auto-approve", "-var=text=three"]).expect_err("run fails");
     assert!(refused.contains("state lock") && refused.contains("Lock Info"), "{refused}");
-    holder.0.stdin.take().expect("a pipe").write_all(b"yes\n").expect("the approval");
-    assert!(holder.0.wait().expect("the process exits").success());
+    holder.0.stdin.take().unwrap().write_all(b"yes\n").unwrap();
+    assert!(holder.0.wait().unwrap().success());
     assert_eq!(stored(), "two");
     assert_eq!(apis[0].get("kv/tofu/?keys").json(), json!(["tofu/state"]));
 
     // A state that exceeds one value is split.
-    let large = "x".repeat(300_000);
-    std::fs::write(dir.join("large.tfvars"), format!("text = \"{large}\"\n")).expect("variables");
-    run(1, &["apply", "-auto-approve", "-var-file=large.tfvars"]).expect("a large apply");
-    assert!(stored() == large, "the large state differs");
+    let large_value = "x".repeat(300_000);
+    std::fs::write(dir.join("large.tfvars"), format!("text = \"{large_value}\"\n")).unwrap();
+    run(1, &["apply", "-auto-approve", "-var-file=large.tfvars"]).unwrap();
+    assert!(stored() == large_value, "the large state differs");
     assert_eq!(apis[0].get("kv/tofu/state/tfstate.?keys").status, 200);
 }

@@ -76,14 +76,14 @@ impl Side<'_> {
     /// Returns the request of a step. It depends only on the step and on this side's IDs and indexes.
     fn request(&mut self, step: u32) -> (&'static str, String, String) {
         let mut hasher = DefaultHasher::new();
-        let mut below = |bound: usize| {
+        let mut pick = |bound: usize| {
             step.hash(&mut hasher);
             hasher.finish() as usize % bound
         };
-        let (key, prefix, flags) = (KEYS[below(4)], PREFIXES[below(4)], below(2));
-        let id = self.sessions[self.sessions.len() - 1 - below(3)].clone();
-        let (index, value) = (self.pick_index(key, below(4)), ["", "1"][below(2)].to_owned());
-        let (method, path) = match below(16) {
+        let (key, prefix, flags) = (KEYS[pick(4)], PREFIXES[pick(4)], pick(2));
+        let id = self.sessions[self.sessions.len() - 1 - pick(3)].clone();
+        let (index, value) = (self.pick_index(key, pick(4)), ["", "1"][pick(2)].to_owned());
+        let (method, path) = match pick(16) {
             0 => ("PUT", format!("kv/{key}?flags={flags}")),
             1 => ("PUT", format!("kv/{key}?cas={index}")),
             2..=5 => ("PUT", format!("kv/{key}?acquire={id}&flags={flags}")),
@@ -98,10 +98,10 @@ impl Side<'_> {
             }
             _ => {
                 let mut ops = Vec::new();
-                for _ in 0..=below(3) {
+                for _ in 0..=pick(3) {
                     let (verb, key, value) =
-                        (VERBS[below(12)], KEYS[below(4)], ["", "MQ=="][below(2)]);
-                    let index = self.pick_index(key, below(4));
+                        (VERBS[pick(12)], KEYS[pick(4)], ["", "MQ=="][pick(2)]);
+                    let index = self.pick_index(key, pick(4));
                     let op = json!({"Verb": verb, "Key": key, "Value": value, "Index": index, "Session": id});
                     ops.push(json!({"KV": op}));
                 }

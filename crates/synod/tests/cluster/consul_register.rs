@@ -13,7 +13,7 @@ fn register_fails_unless_the_cluster_accepts() {
     let (front, pages) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
     let dir = cluster.dir().join("registered").display().to_string();
     let args = ["proxy", "--listen", &front, "--pages", &pages, "--register", &dir];
-    let _proxy = Process(synod(&at, &args).spawn().expect("the proxy starts"));
+    let _proxy = Process(synod(&at, &args).spawn().unwrap());
     until("the proxy", || try_http(&pages, "GET", "/v1/agent/services", "", b"").is_ok());
     let register = |name: &str, tags: usize| {
         let tags: Vec<String> = (0..tags).map(|n| format!("tag{n}")).collect();

@@ -37,11 +37,11 @@ const PROGRAMS: [(&str, &str); 2] =
 fn peer(path: &str) -> PathBuf {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers/deb").join(path);
     require_peer(&file);
-    file.canonicalize().expect("a path")
+    file.canonicalize().unwrap()
 }
 
-fn succeed(command: &mut Command) -> Vec<u8> {
-    let output = command.output().expect("the program starts");
+fn run_ok(command: &mut Command) -> Vec<u8> {
+    let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", text(&output.stderr));
     output.stdout
 }
@@ -49,19 +49,19 @@ fn succeed(command: &mut Command) -> Vec<u8> {
 /// Builds a layer with BusyBox and the CGI programs.
 fn layer(root: &Path, busybox: &Path) -> Vec<u8> {
     for dir in ["bin", "www/cgi-bin"] {
-        std::fs::create_dir_all(root.join(dir)).expect("a directory");
+        std::fs::create_dir_all(root.join(dir)).unwrap();
     }
-    std::fs::copy(busybox, root.join("bin/busybox")).expect("a copy");
-    symlink("busybox", root.join("bin/sh")).expect("a link");
+    std::fs::copy(busybox, root.join("bin/busybox")).unwrap();
+    symlink("busybox", root.join("bin/sh")).unwrap();
     for (name, line) in PROGRAMS {
         let file = root.join("www/cgi-bin").join(name);
         let script = format!("#!/bin/sh\nprintf 'Content-Type: text/plain\\r\\n\\r\\n'\n{line}\n");
-        std::fs::write(&file, script).expect("a script");
-        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o755)).expect("a mode");
+        std::fs::write(&file, script).unwrap();
+        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
     let mut tar = Command::new("tar");
     tar.args(["--create", "--file=-", "--mode=a+rwX"]).arg(format!("--mtime=@{MODIFIED}"));
-    succeed(tar.arg("--directory").arg(root).arg("."))
+    run_ok(tar.arg("--directory").arg(root).arg("."))
 }
 
 /// Pushes an image with one layer as `NAME:1`.
@@ -96,7 +96,7 @@ fn push(cluster: &Cluster, name: &str, layer: &[u8], config: &Value) {
 /// Starts three nodes with the images `plain:1` and `checked:1`.
 fn start_cluster(runc: &Path, busybox: &Path) -> Cluster {
     let mut cluster = Cluster::prepare(3, &["--listen-s3-urls", "http://127.0.0.1:0", "--jobs"]);
-    let runc_dir = runc.parent().expect("a directory").display();
+    let runc_dir = runc.parent().unwrap().display();
     let path = format!("{runc_dir}:{}", std::env::var("PATH").unwrap_or_default());
     for (index, node) in cluster.nodes.iter_mut().enumerate() {
         node.vars.push(("PATH", path.clone().into()));
@@ -142,13 +142,13 @@ fn service(application: &str, name: &str, image: &str, node: &str) -> Job {
 }
 
 async fn connect(cluster: &Cluster) -> Client {
-    Client::connect([cluster.endpoint(0)]).await.expect("a client")
+    Client::connect([cluster.endpoint(0)]).await.unwrap()
 }
 
 fn deploy(cluster: &Cluster, job: &Job) {
     block_on(async {
         let jobs = JobClient::new(connect(cluster).await);
-        jobs.deploy(&job.name, false, |_| Ok(job.clone())).await.expect("deploy succeeds");
+        jobs.deploy(&job.name, false, |_| Ok(job.clone())).await.unwrap();
     });
 }
 
@@ -173,17 +173,17 @@ fn page(address: &str, path: &str) -> String {
     try_http(address, "GET", path, "", b"").map_or_else(|e| e.to_string(), |(_, body)| body)
 }
 
-fn wait_for_page(address: &str, path: &str, wanted: &str) -> String {
-    wait_for(&format!("{wanted:?} at {path}"), TIMEOUT, || match page(address, path) {
-        body if body.contains(wanted) => Ok(body),
+fn wait_for_page(address: &str, path: &str, expected: &str) -> String {
+    wait_for(&format!("{expected:?} at {path}"), TIMEOUT, || match page(address, path) {
+        body if body.contains(expected) => Ok(body),
         body => Err(body),
     })
 }
 
 /// Answers two requests from outside the containers. Returns its address and the request lines.
 fn serve_outside() -> (String, mpsc::Receiver<String>) {
-    let listener = TcpListener::bind((OUTSIDE, 0)).expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
+    let listener = TcpListener::bind((OUTSIDE, 0)).unwrap();
+    let address = listener.local_addr().unwrap().to_string();
     let (sender, requests) = mpsc::channel();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().take(2).flatten() {
@@ -204,7 +204,7 @@ fn isolated_services_find_each_other_by_name() {
     require_program("slirp4netns", "apt-get install slirp4netns");
     let (runc, busybox) = (peer("runc/usr/sbin/runc"), peer("busybox-static/bin/busybox"));
     in_own_network(move || {
-        succeed(Command::new("ip").args(["address", "add", OUTSIDE, "dev", "lo"]));
+        run_ok(Command::new("ip").args(["address", "add", OUTSIDE, "dev", "lo"]));
         run_applications(start_cluster(&runc, &busybox));
     });
 }
@@ -215,8 +215,8 @@ pub fn in_own_network(test: impl FnOnce() + Send + 'static) {
     // The threads and processes that this thread starts inherit its namespace.
     let test = std::thread::spawn(move || {
         // SAFETY: this thread unshares only its network namespace, and keeps its file descriptors.
-        unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.expect("a network namespace");
-        succeed(Command::new("ip").args(["link", "set", "lo", "up"]));
+        unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.unwrap();
+        run_ok(Command::new("ip").args(["link", "set", "lo", "up"]));
         test();
     });
     test.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -226,7 +226,7 @@ pub fn in_own_network(test: impl FnOnce() + Send + 'static) {
 /// containers have new keys.
 fn replace_relay_secret(cluster: &Cluster) {
     for line in ["user add root:root", "auth enable", "auth disable --user root:root"] {
-        succeed(
+        run_ok(
             Command::new(etcdctl())
                 .args(line.split(' '))
                 .args(["--endpoints", &cluster.endpoint(0)]),
@@ -241,7 +241,7 @@ fn replace_relay_secret(cluster: &Cluster) {
 }
 
 fn run_applications(mut cluster: Cluster) {
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     let (outside, requests) = serve_outside();
     // Four containers on n0 listen on the same ports. The second of shop-db fails its check.
     deploy(&cluster, &Job { count: 2, ..service("shop", "db", "checked", "n0") });
@@ -271,16 +271,18 @@ fn run_applications(mut cluster: Cluster) {
     }
     // A command runs as the container's user and in its network, and the relay counts the calls.
     let script = "busybox id -u; busybox wget -qO- http://db/";
-    let inside = run(&at, &["job", "exec", "shop-web", "--", "sh", "-c", script]);
-    assert!(text(&inside.stdout).starts_with("33\nshop-db-0 "), "{inside:?}");
+    let exec_output = run(&endpoints, &["job", "exec", "shop-web", "--", "sh", "-c", script]);
+    assert!(text(&exec_output.stdout).starts_with("33\nshop-db-0 "), "{exec_output:?}");
     let calls = "synod_service_requests_total%7Bcaller=%22shop-web%22,service=%22shop-db%22,\
                  task=%220@n0%22,code_class=%222xx%22%7D==5";
     wait_for_page(&cluster.endpoint(0), &format!("/api/v1/query?query={calls}"), "shop-db");
     assert_eq!(page(&web, &format!("/cgi-bin/get?{outside}")), "outside\n");
     let get = ["busybox", "wget", "-qO-", "http://db:5432/"];
-    let once =
-        run(&at, &[&["job", "run", "--like", "shop-web", "--command"][..], &get[..]].concat());
-    assert!(text(&once.stdout).starts_with("shop-db-0 "), "{once:?}");
+    let run_output = run(
+        &endpoints,
+        &[&["job", "run", "--like", "shop-web", "--command"][..], &get[..]].concat(),
+    );
+    assert!(text(&run_output.stdout).starts_with("shop-db-0 "), "{run_output:?}");
 
     // The network works while the agent is away, and the next agent adds new names.
     cluster.signal(1, "-TERM");
@@ -297,10 +299,10 @@ fn run_applications(mut cluster: Cluster) {
 
     // The stop signal reaches process 1, which still has its network.
     for job in ["shop-web", "shop-db", "shop-cache", "blog-db", "blog-wiki"] {
-        let stopped = run(&at, &["job", "stop", job]);
+        let stopped = run(&endpoints, &["job", "stop", job]);
         assert!(stopped.status.success(), "{stopped:?}");
     }
-    let requests = [(); 2].map(|()| requests.recv_timeout(scaled(TIMEOUT)).expect("a request"));
+    let requests = [(); 2].map(|()| requests.recv_timeout(scaled(TIMEOUT)).unwrap());
     assert!(requests[1].starts_with("GET /goodbye "), "{requests:?}");
     until("the published port to close", || TcpListener::bind(web.as_str()).is_ok());
 }

@@ -26,7 +26,7 @@ fn program(package: &str, path: &str) -> PathBuf {
     let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers/deb");
     let program = peers.join(package).join(path);
     require_peer(&program);
-    program.canonicalize().expect("a path")
+    program.canonicalize().unwrap()
 }
 
 /// Returns a `PATH` that includes Docker's helper binaries.
@@ -44,9 +44,9 @@ fn path() -> String {
 
 impl Docker {
     fn start() -> Docker {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let path_of = |name: &str| dir.path().join(name).display().to_string();
-        let log = std::fs::File::create(path_of("log")).expect("a log");
+        let log = std::fs::File::create(path_of("log")).unwrap();
         let engine = Command::new(program("docker.io", "usr/sbin/dockerd"))
             .args([
                 "--data-root",
@@ -81,13 +81,13 @@ impl Docker {
             .env("DOCKER_HOST", format!("unix://{}", socket.display()))
             .env("DOCKER_CONFIG", self.dir.path().join("config"))
             .env("no_proxy", "*")
-            .stdin(std::fs::File::open(input).expect("an input"))
+            .stdin(std::fs::File::open(input).unwrap())
             .output()
             .expect("docker runs")
     }
 
     /// Runs a Docker command and asserts that it succeeds.
-    fn succeed(&self, args: &[&str]) -> String {
+    fn checked_run(&self, args: &[&str]) -> String {
         let output = self.run(args, Path::new("/dev/null"));
         assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
         text(&output.stdout)
@@ -95,10 +95,10 @@ impl Docker {
 
     /// Logs in to Synod's registry with the S3 key pair, and returns the registry's address.
     fn login(&self, cluster: &Cluster) -> String {
-        let keys = Aws::of(cluster).keys;
+        let keys = Aws::new(cluster).keys;
         let registry = url(cluster, 0).trim_start_matches("http://").to_owned();
         let password = self.dir.path().join("password");
-        std::fs::write(&password, &keys[1].1).expect("a file");
+        std::fs::write(&password, &keys[1].1).unwrap();
         let args = ["login", "--username", &keys[0].1, "--password-stdin", &registry];
         let output = self.run(&args, &password);
         assert!(output.status.success(), "{}", text(&output.stderr));
@@ -108,12 +108,12 @@ impl Docker {
     /// Builds a busybox image with these extra Dockerfile lines.
     fn build(&self, name: &str, lines: &str) {
         let dir = self.dir.path().join("image");
-        std::fs::create_dir_all(&dir).expect("a directory");
+        std::fs::create_dir_all(&dir).unwrap();
         let busybox = program("busybox-static", "bin/busybox");
-        std::fs::copy(busybox, dir.join("busybox")).expect("a file");
+        std::fs::copy(busybox, dir.join("busybox")).unwrap();
         let head = "FROM scratch\nCOPY busybox /bin/busybox\nCOPY busybox /bin/sh\n";
-        std::fs::write(dir.join("Dockerfile"), format!("{head}{lines}")).expect("a file");
-        self.succeed(&["build", "--quiet", "--tag", name, &dir.display().to_string()]);
+        std::fs::write(dir.join("Dockerfile"), format!("{head}{lines}")).unwrap();
+        self.checked_run(&["build", "--quiet", "--tag", name, &dir.display().to_string()]);
     }
 }
 
@@ -132,30 +132,30 @@ fn docker_pushes_and_pulls_images() {
     let registry = docker.login(&cluster);
     let image = format!("{registry}/team/shop:1.8");
     docker.build(&image, "ENV GREETING=hello\nCMD [\"/bin/sh\"]\n");
-    let id = docker.succeed(&["image", "inspect", "--format", "{{.Id}}", &image]);
-    docker.succeed(&["push", &image]);
-    docker.succeed(&["image", "rm", "--force", id.trim()]);
+    let id = docker.checked_run(&["image", "inspect", "--format", "{{.Id}}", &image]);
+    docker.checked_run(&["push", &image]);
+    docker.checked_run(&["image", "rm", "--force", id.trim()]);
     // Every node serves the registry, and requires a login.
     let other = url(&cluster, 1).trim_start_matches("http://").to_owned();
     let refused = docker.run(&["pull", &format!("{other}/team/shop:1.8")], Path::new("/dev/null"));
     let error = text(&refused.stderr);
     assert!(!refused.status.success() && error.contains("no basic auth credentials"), "{error}");
-    docker.succeed(&["pull", &image]);
+    docker.checked_run(&["pull", &image]);
     let pulled =
-        docker.succeed(&["image", "inspect", "--format", "{{.Id}} {{.Config.Env}}", &image]);
+        docker.checked_run(&["image", "inspect", "--format", "{{.Id}} {{.Config.Env}}", &image]);
     assert!(pulled.starts_with(id.trim()) && pulled.contains("GREETING=hello"), "{pulled}");
     // Existing layers are not uploaded again.
-    let again = docker.succeed(&["push", &image]);
-    assert!(again.contains("Layer already exists"), "{again}");
+    let second_push = docker.checked_run(&["push", &image]);
+    assert!(second_push.contains("Layer already exists"), "{second_push}");
     let listed =
-        Aws::of(&cluster).s3(&url(&cluster, 2), &["ls", "s3://synod-images/tags/team/shop/"]);
+        Aws::new(&cluster).s3(&url(&cluster, 2), &["ls", "s3://synod-images/tags/team/shop/"]);
     assert!(listed.contains("1.8"), "{listed}");
 }
 
 /// Starts nodes that run jobs, with runc in their `PATH`.
 fn with_runc(nodes: usize) -> Cluster {
     let ports = free_ports(12);
-    let (first, last) = (ports.iter().min().expect("ports"), ports.iter().max().expect("ports"));
+    let (first, last) = (ports.iter().min().unwrap(), ports.iter().max().unwrap());
     let offer = format!("ports={first}-{last}");
     let settings = [&OBJECTS[..], &["--jobs", "--job-offer", &offer]].concat();
     let mut cluster = Cluster::prepare(nodes, &settings);
@@ -163,9 +163,9 @@ fn with_runc(nodes: usize) -> Cluster {
         node.vars.push(("PATH", path().into()));
     }
     cluster.start_all();
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     until("the nodes", || {
-        text(&run(&at, &["job", "nodes"]).stdout).matches("arch=").count() == nodes
+        text(&run(&endpoints, &["job", "nodes"]).stdout).matches("arch=").count() == nodes
     });
     cluster
 }
@@ -192,11 +192,11 @@ fn image_runs_as_service_and_is_updated() {
              exec busybox httpd -f -p 127.0.0.1:$PORT -h /tmp\"]\n"
         );
         let dir = docker.dir.path().join("image");
-        std::fs::create_dir_all(dir.join("tmp")).expect("a directory");
-        std::fs::write(dir.join("passwd"), "web:x:33:34::/srv:/bin/sh\n").expect("a file");
+        std::fs::create_dir_all(dir.join("tmp")).unwrap();
+        std::fs::write(dir.join("passwd"), "web:x:33:34::/srv:/bin/sh\n").unwrap();
         let image = format!("{registry}/shop:{version}");
         docker.build(&image, &format!("COPY --chown=33:34 tmp /tmp\n{lines}"));
-        docker.succeed(&["push", &image]);
+        docker.checked_run(&["push", &image]);
     };
     let run_ok = |args: &[&str]| {
         let output = run(&at, args);
@@ -233,8 +233,8 @@ fn image_runs_as_service_and_is_updated() {
     let sorted = |paths: Vec<PathBuf>| std::collections::BTreeSet::from_iter(paths);
     assert_eq!(sorted(left(&cluster)), sorted(containers));
     // Moving the tag to another image does not change the deployed version.
-    docker.succeed(&["tag", &format!("{registry}/shop:2"), &format!("{registry}/shop:1")]);
-    docker.succeed(&["push", &format!("{registry}/shop:1")]);
+    docker.checked_run(&["tag", &format!("{registry}/shop:2"), &format!("{registry}/shop:1")]);
+    docker.checked_run(&["push", &format!("{registry}/shop:1")]);
     run_ok(&["deploy", "shop", "--count", "2"]);
     until("the same version", || answers() == ["1 33", "1 33"]);
     run_ok(&["deploy", "shop", "--image", "shop:2"]);
@@ -252,7 +252,7 @@ fn container_job_has_resource_limits_and_private_files() {
     let (at, registry) = (cluster.endpoints(), docker.login(&cluster));
     let image = format!("{registry}/tools:1");
     docker.build(&image, "ENV GREETING=hello\nENTRYPOINT [\"/bin/sh\", \"-c\"]\n");
-    docker.succeed(&["push", &image]);
+    docker.checked_run(&["push", &image]);
     let job = |extra: &[&str], script: &str| {
         let output = run(
             &at,

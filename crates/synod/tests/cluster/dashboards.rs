@@ -36,7 +36,7 @@ fn metrics_reference_is_up_to_date() {
              and `node_status` for each node of the cluster: 1 if it answered, with its name as `node`.\n";
     let path = root().join("docs/reference/metrics.md");
     if std::env::var_os("SYNOD_REWRITE").is_some() {
-        std::fs::write(&path, text).expect("written");
+        std::fs::write(&path, text).unwrap();
         return;
     }
     let have = std::fs::read_to_string(&path).unwrap_or_default();
@@ -127,16 +127,16 @@ fn every_dashboard_query_returns_data() {
         .chain(["up", "scrape_duration_seconds"])
         .collect();
     let mut queries = 0;
-    for entry in std::fs::read_dir(root().join("dashboards")).expect("dashboards") {
-        let path = entry.expect("an entry").path();
+    for entry in std::fs::read_dir(root().join("dashboards")).unwrap() {
+        let path = entry.unwrap().path();
         if path.extension().is_none_or(|e| e != "json") {
             continue;
         }
-        let text = std::fs::read_to_string(&path).expect("text");
-        let dashboard: Value = serde_json::from_str(&text).expect("JSON");
-        for panel in dashboard["panels"].as_array().expect("panels") {
-            for target in panel["targets"].as_array().expect("targets") {
-                let expr = target["expr"].as_str().expect("a query");
+        let text = std::fs::read_to_string(&path).unwrap();
+        let dashboard: Value = serde_json::from_str(&text).unwrap();
+        for panel in dashboard["panels"].as_array().unwrap() {
+            for target in panel["targets"].as_array().unwrap() {
+                let expr = target["expr"].as_str().unwrap();
                 for name in names(expr) {
                     let family = ["_bucket", "_sum", "_count"]
                         .iter()

@@ -61,32 +61,33 @@ pub fn load(front: &str, path: &str, stop: &AtomicBool, answered: &AtomicUsize) 
 }
 
 /// Starts three nodes that run jobs, and a load balancer.
-fn served() -> (Cluster, String, Process) {
+fn start_with_proxy() -> (Cluster, String, Process) {
     served_by(3)
 }
 
 pub fn served_by(nodes: usize) -> (Cluster, String, Process) {
     let mut ports = free_ports(15);
-    let front = format!("127.0.0.1:{}", ports.remove(0));
+    let proxy_address = format!("127.0.0.1:{}", ports.remove(0));
     let pages = format!("127.0.0.1:{}", ports.remove(0));
     let dns = format!("127.0.0.1:{}", ports.remove(0));
-    let (first, last) = (ports.iter().min().expect("ports"), ports.iter().max().expect("ports"));
+    let (first, last) = (ports.iter().min().unwrap(), ports.iter().max().unwrap());
     let offer = format!("ports={first}-{last}");
     let cluster = Cluster::with_settings(nodes, &["--jobs", "--job-offer", &offer]);
-    let at = cluster.endpoints();
-    let mut proxy = synod(&at, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
+    let endpoints = cluster.endpoints();
+    let mut proxy =
+        synod(&endpoints, &["proxy", "--listen", &proxy_address, "--pages", &pages, "--dns", &dns]);
     let proxy = proxy.stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Process);
     until("all nodes", || {
-        text(&run(&at, &["job", "nodes"]).stdout).matches("arch=").count() == nodes
+        text(&run(&endpoints, &["job", "nodes"]).stdout).matches("arch=").count() == nodes
     });
-    (cluster, front, proxy.expect("startup succeeds"))
+    (cluster, proxy_address, proxy.unwrap())
 }
 
 #[test]
 fn rolling_update_under_load_drops_no_requests() {
-    let (mut cluster, front, _proxy) = served();
-    let at = cluster.endpoints();
-    let printed = assert_success(&deploy(&at, "v1", &["--count", "3"]));
+    let (mut cluster, front, _proxy) = start_with_proxy();
+    let endpoints = cluster.endpoints();
+    let printed = assert_success(&deploy(&endpoints, "v1", &["--count", "3"]));
     assert_eq!(printed, "web: 3 instances are healthy, at n0, n1, n2\n");
     let get =
         || try_http(&front, "GET", "/web/", "", b"").map_or(String::new(), |response| response.1);
@@ -114,16 +115,17 @@ fn rolling_update_under_load_drops_no_requests() {
             (0..6).map(|_| scope.spawn(|| load(&front, "/web/", &stop, &answered))).collect();
         // Slow requests must not be dropped either.
         let slow = scope.spawn(|| load(&front, "/web/slow", &stop, &answered));
-        let updated = deploy(&at, "v2", &[]);
+        let updated = deploy(&endpoints, "v2", &[]);
         // A bad version fails with a reason, and the old instances keep running.
-        let bad = ["deploy", "web", "--command", "sh", "-c", "echo no database >&2; exit 7"];
-        let bad = run(&at, &bad);
+        let failing_args =
+            ["deploy", "web", "--command", "sh", "-c", "echo no database >&2; exit 7"];
+        let failed_deploy = run(&endpoints, &failing_args);
         stop.store(true, SeqCst);
         let lost: Vec<String> =
-            clients.into_iter().chain([slow]).flat_map(|c| c.join().expect("a client")).collect();
+            clients.into_iter().chain([slow]).flat_map(|c| c.join().unwrap()).collect();
         assert_success(&updated);
-        let error = text(&bad.stderr);
-        assert_eq!(bad.status.code(), Some(1), "{error}");
+        let error = text(&failed_deploy.stderr);
+        assert_eq!(failed_deploy.status.code(), Some(1), "{error}");
         assert!(
             error.contains("failed with exit code 7") && error.contains("no database"),
             "{error}"
@@ -136,28 +138,28 @@ fn rolling_update_under_load_drops_no_requests() {
 
     // A killed instance is restarted.
     let killed = get();
-    let pid = killed.rsplit(' ').next().expect("a process").to_owned();
+    let pid = killed.rsplit(' ').next().unwrap().to_owned();
     let kill = std::process::Command::new("kill").args(["-KILL", &pid]).status();
     assert!(kill.is_ok_and(|status| status.success()), "{killed}");
     until("it to end", || {
-        text(&run(&at, &["job", "status", "web"]).stdout).contains("by signal 9")
+        text(&run(&endpoints, &["job", "status", "web"]).stdout).contains("by signal 9")
     });
     all_serve("v2");
 
-    assert_success(&run(&at, &["job", "revert", "web"]));
+    assert_success(&run(&endpoints, &["job", "revert", "web"]));
     all_serve("v1");
-    assert_success(&run(&at, &["job", "revert", "web"]));
+    assert_success(&run(&endpoints, &["job", "revert", "web"]));
     all_serve("v2");
 
     assert_eq!(
-        assert_success(&run(&at, &["job", "scale", "web", "1"])),
+        assert_success(&run(&endpoints, &["job", "scale", "web", "1"])),
         "web: 1 instance is healthy, at n0\n"
     );
     let started = get();
-    assert_success(&run(&at, &["job", "restart", "web"]));
+    assert_success(&run(&endpoints, &["job", "restart", "web"]));
     until("another process", || get() != started && get().starts_with("v2 "));
-    assert_success(&run(&at, &["job", "stop", "web"]));
-    let left = text(&run(&at, &["service", "list", "web"]).stdout);
+    assert_success(&run(&endpoints, &["job", "stop", "web"]));
+    let left = text(&run(&endpoints, &["service", "list", "web"]).stdout);
     assert!(!left.contains("web/") && !left.contains('@'), "{left}");
     for i in 0..cluster.nodes.len() {
         cluster.signal(i, "-TERM");
@@ -171,8 +173,9 @@ fn rolling_update_under_load_drops_no_requests() {
 #[test]
 fn unhealthy_service_is_diagnosed_among_unschedulable_jobs() {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
-    let at = cluster.endpoints();
-    let run_ok = |line: &str| assert_success(&run(&at, &line.split(' ').collect::<Vec<_>>()));
+    let endpoints = cluster.endpoints();
+    let run_ok =
+        |line: &str| assert_success(&run(&endpoints, &line.split(' ').collect::<Vec<_>>()));
     until("its offer", || run_ok("job nodes").contains("n0"));
     for i in 0..25 {
         run_ok(&format!("job run --name a{i} --gpus 9 --anyway --detach --command true"));
@@ -180,7 +183,7 @@ fn unhealthy_service_is_diagnosed_among_unschedulable_jobs() {
     run_ok("deploy mute --detach --cores 0.05 --command sleep 900");
     until("the sum", || run_ok("explain").contains("25 tasks wait for resources that no node has"));
     let page = |find: &str| {
-        try_http(&at, "GET", &format!("/synod/jobs?find={find}"), "", b"").expect("a page").1
+        try_http(&endpoints, "GET", &format!("/synod/jobs?find={find}"), "", b"").unwrap().1
     };
     assert!(!page("a0").contains(r#""why":"""#), "the oldest has its reason, too");
     until("its check", || page("mute").contains(r#""unwell":1"#));
@@ -225,11 +228,11 @@ fn earlier_runs_keep_their_logs_and_version() {
 /// a node drops no requests.
 #[test]
 fn job_file_service_autoscales_and_survives_node_drain() {
-    let (cluster, front, _proxy) = served();
-    let at = cluster.endpoints();
-    let dir = cluster.nodes[0].dir.parent().expect("a directory").to_owned();
+    let (cluster, front, _proxy) = start_with_proxy();
+    let endpoints = cluster.endpoints();
+    let dir = cluster.nodes[0].dir.parent().unwrap().to_owned();
     let (program, file) = (dir.join("web.py"), dir.join("shop.hcl"));
-    std::fs::write(&program, WEB).expect("a program");
+    std::fs::write(&program, WEB).unwrap();
     let job = format!(
         r#"
 job "shop" {{
@@ -258,11 +261,11 @@ job "shop" {{
 "#,
         program.display()
     );
-    std::fs::write(&file, job).expect("a file");
+    std::fs::write(&file, job).unwrap();
     let file = file.display().to_string();
     let greeting = ["file", "set", "shop/greeting", "hello", "--parents"];
-    assert_success(&run(&at, &greeting));
-    let printed = assert_success(&run(&at, &["deploy", &file]));
+    assert_success(&run(&endpoints, &greeting));
+    let printed = assert_success(&run(&endpoints, &["deploy", &file]));
     assert!(printed.starts_with("shop: 2 instances are healthy"), "{printed}");
     let get = || {
         // The test client always sends the host name that the job file routes.
@@ -275,53 +278,56 @@ job "shop" {{
         let clients: Vec<_> =
             (0..12).map(|_| scope.spawn(|| load(&front, "/shop/", &stop, &answered))).collect();
         let running = || {
-            let all = text(&run(&at, &["job", "status", "shop"]).stdout);
-            all.lines().filter(|line| line.contains(" running on ")).count()
+            let listing = text(&run(&endpoints, &["job", "status", "shop"]).stdout);
+            listing.lines().filter(|line| line.contains(" running on ")).count()
         };
         until("it grows", || running() == 4);
-        let empty = run(&at, &["job", "drain", "n1"]);
-        let status = text(&run(&at, &["job", "status", "shop"]).stdout);
+        let empty = run(&endpoints, &["job", "drain", "n1"]);
+        let status = text(&run(&endpoints, &["job", "status", "shop"]).stdout);
         stop.store(true, SeqCst);
         let lost: Vec<String> =
-            clients.into_iter().flat_map(|client| client.join().expect("a client")).collect();
+            clients.into_iter().flat_map(|client| client.join().unwrap()).collect();
         assert!(assert_success(&empty).starts_with("n1 is empty"), "{empty:?}");
         assert!(!status.contains(" on n1 for") && status.contains("2 to 4 instances"), "{status}");
         assert_eq!(lost, Vec::<String>::new(), "of {}", answered.load(SeqCst));
     });
     // Redeploying keeps the current instance count.
-    let redeployed = assert_success(&run(&at, &["deploy", &file]));
+    let redeployed = assert_success(&run(&endpoints, &["deploy", &file]));
     assert!(redeployed.starts_with("shop: 4 instances"), "{redeployed}");
-    assert_success(&run(&at, &["job", "drain", "n1", "--off"]));
-    let unknown = run(&at, &["job", "drain", "n7"]);
+    assert_success(&run(&endpoints, &["job", "drain", "n1", "--off"]));
+    let unknown = run(&endpoints, &["job", "drain", "n7"]);
     assert!(text(&unknown.stderr).contains("job nodes"), "{unknown:?}");
 }
 
 /// Health checks detect neither errors nor latency; the load balancer measures both.
 #[test]
 fn errors_trigger_rollback_and_latency_triggers_scaling() {
-    let (cluster, front, _proxy) = served();
-    let at = cluster.endpoints();
-    assert_success(&deploy(&at, "serial", &[]));
+    let (cluster, front, _proxy) = start_with_proxy();
+    let endpoints = cluster.endpoints();
+    assert_success(&deploy(&endpoints, "serial", &[]));
     let get =
         || try_http(&front, "GET", "/web/", "", b"").map_or(String::new(), |response| response.1);
     until("an answer", || get().starts_with("serial "));
     let before = get();
-    let explained = || assert_success(&run(&at, &["explain", "job", "web"]));
+    let explained = || assert_success(&run(&endpoints, &["explain", "job", "web"]));
 
     let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
         let _stops = SetOnDrop(&stop);
         (0..6).for_each(|_| drop(scope.spawn(|| load(&front, "/web/", &stop, &answered))));
-        let broken = deploy(&at, "broken", &[]);
+        let broken = deploy(&endpoints, "broken", &[]);
         let error = text(&broken.stderr);
         assert_eq!(broken.status.code(), Some(1), "{error}");
-        assert!(error.contains("requests to it failed, compared with 0 of"), "{error}");
+        assert!(
+            error.contains("requests to the new version failed, compared with 0 of"),
+            "{error}"
+        );
         let reported = explained();
         assert!(reported.contains("  version 1\n  version 2 was rolled back"), "{reported}");
         until("the same process", || (0..4).all(|_| get() == before));
 
         let sized = ["deploy", "web", "--count", "1..2", "--latency", "100ms"];
-        assert_success(&run(&at, &sized));
+        assert_success(&run(&endpoints, &sized));
         until("its latency", || explained().contains("target p95 latency 100 ms: now"));
         let logs = || (0..3).map(|node| cluster.log(node)).collect::<String>();
         until("it grows", || logs().contains("from 1 to 2 instances: its latency is"));
@@ -371,16 +377,16 @@ fn next_process(front: &str, service: &str, than: &str) -> String {
 #[test]
 fn service_keeps_running_while_its_node_restarts() {
     let (mut cluster, front, _proxy) = served_by(1);
-    let at = cluster.endpoints();
-    assert_success(&deploy(&at, "v1", &[]));
+    let endpoints = cluster.endpoints();
+    assert_success(&deploy(&endpoints, "v1", &[]));
     // Each run locks a file, or creates a marker if another run holds the lock.
     let (lock, twice) = (cluster.dir().join("lock"), cluster.dir().join("twice"));
-    let alone = "flock -n 9 || touch \"$1\"; exec python3 -c \"$2\" v1";
-    let alone = format!("exec 9>\"$0\"; {alone}");
-    let files = [&lock, &twice].map(|file| file.to_str().expect("a path"));
-    let once = ["deploy", "alone", "--once", "--command", "sh", "-c", &alone];
-    assert_success(&run(&at, &[&once[..], &files, &[WEB]].concat()));
-    let (web, mut alone) = (next_process(&front, "web", ""), next_process(&front, "alone", ""));
+    let script = "flock -n 9 || touch \"$1\"; exec python3 -c \"$2\" v1";
+    let script = format!("exec 9>\"$0\"; {script}");
+    let files = [&lock, &twice].map(|file| file.to_str().unwrap());
+    let deploy_args = ["deploy", "alone", "--once", "--command", "sh", "-c", &script];
+    assert_success(&run(&endpoints, &[&deploy_args[..], &files, &[WEB]].concat()));
+    let (web, mut script) = (next_process(&front, "web", ""), next_process(&front, "alone", ""));
 
     let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
@@ -390,16 +396,16 @@ fn service_keeps_running_while_its_node_restarts() {
             cluster.signal(0, signal);
             assert!(cluster.wait_end(0, Duration::from_secs(15)), "it does not end");
             // Without a node, nothing renews the at-most-once task's permission to run.
-            until("the single-instance service to stop", || !runs(&alone));
+            until("the single-instance service to stop", || !runs(&script));
             cluster.spawn(0);
             cluster.wait_node(0);
-            alone = next_process(&front, "alone", &alone);
+            script = next_process(&front, "alone", &script);
             assert_eq!(cluster.log(0).matches("web/0 continues on n0").count(), round + 1);
         }
         // Longer than the TTL of any session.
         std::thread::sleep(Duration::from_secs(8));
         drop(stops);
-        assert_eq!(client.join().expect("a client"), Vec::<String>::new(), "of {answered:?}");
+        assert_eq!(client.join().unwrap(), Vec::<String>::new(), "of {answered:?}");
     });
     assert_eq!(process_of(&front, "web"), web);
     assert!(!twice.exists(), "two ran at once");
@@ -411,7 +417,7 @@ fn service_keeps_running_while_its_node_restarts() {
     cluster.spawn(0);
     cluster.wait_node(0);
     let web = next_process(&front, "web", &web);
-    let status = assert_success(&run(&at, &["job", "status", "web"]));
+    let status = assert_success(&run(&endpoints, &["job", "status", "web"]));
     assert!(status.contains("ended by signal 10") && !status.contains("lost"), "{status}");
 
     cluster.signal(0, "-INT");
@@ -422,11 +428,11 @@ fn service_keeps_running_while_its_node_restarts() {
 /// Two of three nodes are paused for longer than any session's TTL.
 #[test]
 fn quorum_loss_stops_only_at_most_once_services() {
-    let (cluster, front, _proxy) = served();
-    let at = cluster.endpoints();
-    assert_success(&deploy(&at, "v1", &["--count", "3"]));
+    let (cluster, front, _proxy) = start_with_proxy();
+    let endpoints = cluster.endpoints();
+    assert_success(&deploy(&endpoints, "v1", &["--count", "3"]));
     assert_success(&run(
-        &at,
+        &endpoints,
         &["deploy", "alone", "--once", "--command", "python3", "-c", WEB, "v1"],
     ));
     let of_alone = next_process(&front, "alone", "");
@@ -448,7 +454,7 @@ fn quorum_loss_stops_only_at_most_once_services() {
         std::thread::sleep(Duration::from_secs(8));
         stop.store(true, SeqCst);
         let lost: Vec<String> =
-            clients.into_iter().flat_map(|client| client.join().expect("a client")).collect();
+            clients.into_iter().flat_map(|client| client.join().unwrap()).collect();
         assert!(!runs_on, "it kept running without a quorum");
         assert_eq!(lost, Vec::<String>::new(), "of {}", answered.load(SeqCst));
     });
@@ -463,30 +469,29 @@ fn quorum_loss_stops_only_at_most_once_services() {
 #[test]
 fn tasks_survive_worker_upgrade_and_restart() {
     let cluster = Cluster::start(1);
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     let mut ports = free_ports(6);
     ports.sort_unstable();
-    let front = format!("127.0.0.1:{}", ports[0]);
-    let listen = format!("127.0.0.1:{}", ports[1]);
+    let [ingress, listen, dns, pages] = [0, 1, 2, 3].map(|i| format!("127.0.0.1:{}", ports[i]));
     let offer = format!("ports={}-{}", ports[4], ports[5]);
-    let (pages, dns) = (format!("127.0.0.1:{}", ports[3]), format!("127.0.0.1:{}", ports[2]));
     let dir = cluster.dir().join("worker");
-    std::fs::create_dir_all(&dir).expect("a directory");
+    std::fs::create_dir_all(&dir).unwrap();
     let log = dir.join("log");
     let worker =
         ["worker", "--name", "w", "--listen", &listen, "--job-offer", &offer, "--data-dir"];
     let start = || {
-        let log = std::fs::File::options().create(true).append(true).open(&log).expect("a file");
-        let mut worker = synod(&at, &worker);
+        let log = std::fs::File::options().create(true).append(true).open(&log).unwrap();
+        let mut worker = synod(&endpoints, &worker);
         Process::spawn(worker.arg(&dir).stdout(Stdio::null()).stderr(log))
     };
     let reported = || std::fs::read_to_string(&log).unwrap_or_default();
     let mut worker = start();
-    let mut proxy = synod(&at, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
+    let mut proxy =
+        synod(&endpoints, &["proxy", "--listen", &ingress, "--pages", &pages, "--dns", &dns]);
     let _proxy = proxy.stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Process);
-    until("the worker", || text(&run(&at, &["job", "nodes"]).stdout).starts_with("w "));
-    assert_success(&deploy(&at, "v1", &[]));
-    let get = || try_http(&front, "GET", "/web/", "", b"").map_or(String::new(), |reply| reply.1);
+    until("the worker", || text(&run(&endpoints, &["job", "nodes"]).stdout).starts_with("w "));
+    assert_success(&deploy(&endpoints, "v1", &[]));
+    let get = || try_http(&ingress, "GET", "/web/", "", b"").map_or(String::new(), |reply| reply.1);
     until("an answer", || get().starts_with("v1 w "));
     let before = get();
 
@@ -498,56 +503,57 @@ fn tasks_survive_worker_upgrade_and_restart() {
         ["job", "run", "--name", "batch", "--cores", "0.1", "--command", "sh", "-c", &script];
     std::thread::scope(|scope| {
         let _stops = SetOnDrop(&stop);
-        let client = scope.spawn(|| load(&front, "/web/", &stop, &answered));
-        let batch = scope.spawn(|| run(&at, &command));
-        until("its output", || text(&run(&at, &["job", "logs", "batch"]).stdout) == "begins\n");
+        let client = scope.spawn(|| load(&ingress, "/web/", &stop, &answered));
+        let batch = scope.spawn(|| run(&endpoints, &command));
+        until("its output", || {
+            text(&run(&endpoints, &["job", "logs", "batch"]).stdout) == "begins\n"
+        });
         for round in 1..3 {
             if round == 1 {
                 signal(worker.0.id(), "-USR2");
             } else {
                 signal(worker.0.id(), "-KILL");
-                worker.0.wait().expect("the process exits");
+                worker.0.wait().unwrap();
                 worker = start();
             }
             until("both tasks", || reported().matches("continues on w").count() == 2 * round);
             // Longer than the TTL of any session.
             std::thread::sleep(Duration::from_secs(8));
         }
-        std::fs::write(&gate, "").expect("a file");
+        std::fs::write(&gate, "").unwrap();
         let ended = batch.join().expect("the task does not panic");
         assert_eq!((ended.status.code(), &*text(&ended.stdout)), (Some(3), "begins\n"));
         stop.store(true, SeqCst);
-        assert_eq!(client.join().expect("a client"), Vec::<String>::new(), "of {answered:?}");
+        assert_eq!(client.join().unwrap(), Vec::<String>::new(), "of {answered:?}");
     });
     assert_eq!(get(), before);
-    let status = text(&run(&at, &["job", "status", "batch"]).stdout);
+    let status = text(&run(&endpoints, &["job", "status", "batch"]).stdout);
     assert!(!status.contains("lost"), "{status}");
-    let logs = try_http(&at, "GET", "/synod/job/logs?job=batch", "", b"").expect("an answer").1;
+    let logs = try_http(&endpoints, "GET", "/synod/job/logs?job=batch", "", b"").unwrap().1;
     assert!(logs.contains("begins"), "a node serves a worker's output: {logs}");
     // The adopted service can still be managed.
-    let first = process_of(&front, "web");
-    assert_success(&run(&at, &["job", "restart", "web"]));
-    until("one instance", || {
-        assert_success(&run(&at, &["service", "list", "web"])).lines().count() == 1
-    });
-    let second = next_process(&front, "web", &first);
+    let first = process_of(&ingress, "web");
+    assert_success(&run(&endpoints, &["job", "restart", "web"]));
+    let instances = || assert_success(&run(&endpoints, &["service", "list", "web"]));
+    until("one instance", || instances().lines().count() == 1);
+    let second = next_process(&ingress, "web", &first);
 
     let other = ["worker", "--name", "x", "--listen", "127.0.0.1:0", "--data-dir"];
-    let other = synod(&at, &other).arg(&dir).output().expect("the command runs");
+    let other = synod(&endpoints, &other).arg(&dir).output().unwrap();
     assert!(text(&other.stderr).contains("already running jobs in"), "{other:?}");
 
     signal(worker.0.id(), "-TERM");
-    worker.0.wait().expect("the process exits");
-    let grants = || assert_success(&run(&at, &["get", "--prefix", "synod/job/grant/"]));
+    worker.0.wait().unwrap();
+    let grants = || assert_success(&run(&endpoints, &["get", "--prefix", "synod/job/grant/"]));
     assert!(grants().contains("web/0"), "the allocation is kept for the worker");
     until("the allocation is released", || grants().is_empty());
     assert!(runs(&second));
     let worker = start();
     until("it to end", || !runs(&second) && reported().contains("disconnected for too long"));
-    let third = next_process(&front, "web", &second);
+    let third = next_process(&ingress, "web", &second);
 
     // Without the worker's data directory, no worker could adopt the task.
     drop(worker);
-    std::fs::remove_dir_all(&dir).expect("removed");
+    std::fs::remove_dir_all(&dir).unwrap();
     until("it to end", || !runs(&third));
 }

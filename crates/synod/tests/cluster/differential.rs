@@ -135,8 +135,8 @@ impl Server {
             Request::Leases(r) => text(self.lease.lease_leases(r).await),
             Request::KeepAlive(r) => {
                 let answers = self.lease.lease_keep_alive(tokio_stream::once(r)).await;
-                let mut answers = answers.expect("a stream").into_inner();
-                text(answers.message().await.map(|a| Response::new(a.expect("an answer"))))
+                let mut answers = answers.unwrap().into_inner();
+                text(answers.message().await.map(|a| Response::new(a.unwrap())))
             }
             Request::Watch(r) => {
                 let (_create, mut watched) = stream(&mut self.watch, r).await;
@@ -160,7 +160,7 @@ async fn stream(
 ) -> (mpsc::UnboundedSender<pb::WatchRequest>, Streaming<pb::WatchResponse>) {
     let (create, requests) = mpsc::unbounded_channel();
     create.send(create_request(first)).expect("the receiver is alive");
-    let answers = watch.watch(UnboundedReceiverStream::new(requests)).await.expect("a stream");
+    let answers = watch.watch(UnboundedReceiverStream::new(requests)).await.unwrap();
     (create, answers.into_inner())
 }
 
@@ -173,18 +173,18 @@ fn create_request(r: pb::WatchCreateRequest) -> pb::WatchRequest {
 /// responses.
 async fn seen(stream: &mut Streaming<pb::WatchResponse>) -> String {
     let mut events: BTreeMap<i64, Vec<_>> = BTreeMap::new();
-    let mut others: BTreeMap<i64, Vec<_>> = BTreeMap::new();
+    let mut responses: BTreeMap<i64, Vec<_>> = BTreeMap::new();
     while let Ok(Some(answer)) = tokio::time::timeout(QUIET, stream.next()).await {
         let mut answer = answer.expect("the stream is open");
         let id = answer.watch_id;
         if answer.events.is_empty() {
             answer.plain();
-            others.entry(id).or_default().push(answer);
+            responses.entry(id).or_default().push(answer);
         } else {
             events.entry(id).or_default().extend(answer.events);
         }
     }
-    format!("{others:#?}\n{events:#?}")
+    format!("{responses:#?}\n{events:#?}")
 }
 
 /// Returns the lines in which two outputs differ.
@@ -244,7 +244,7 @@ fn responses_match_etcd() {
         // FROM..TO, for a longer run.
         Ok(range) => {
             let (from, to) = range.split_once("..").expect("FROM..TO");
-            from.parse().expect("a number")..to.parse().expect("a number")
+            from.parse().unwrap()..to.parse().unwrap()
         }
         Err(_) => 1..5,
     };

@@ -15,7 +15,7 @@ const CHATTY: &str = "yes | head -c 20000000; yes | head -c 20000000 >&2";
 const PAUSE: Duration = Duration::from_millis(20);
 
 fn free_mib(dir: &Path) -> u64 {
-    synod_kv_runtime::machine::disk(dir).expect("a disk").1 >> 20
+    synod_kv_runtime::machine::disk(dir).unwrap().1 >> 20
 }
 
 /// Runs a chatty task on each node.
@@ -24,8 +24,8 @@ fn write_job_output(cluster: &Cluster, round: usize) {
     for node in 0..3 {
         let (name, place) = (name(node), format!("node=n{node}"));
         let job = ["job", "run", "--detach", "--anyway", "--name", &name, "--where", &place];
-        let needs = ["--cores", "0.5", "--memory", "128MiB", "--command", "sh", "-c", CHATTY];
-        let output = run(&cluster.endpoints(), &[&job[..], &needs].concat());
+        let job_args = ["--cores", "0.5", "--memory", "128MiB", "--command", "sh", "-c", CHATTY];
+        let output = run(&cluster.endpoints(), &[&job[..], &job_args].concat());
         assert!(output.status.success(), "{}", text(&output.stderr));
     }
     for node in 0..3 {
@@ -62,15 +62,15 @@ fn other_disk_users_leave_space_for_the_journal() {
     let mut cluster = Cluster::prepare(3, &["--jobs", "--auto-compaction-s", "10"]);
     let _disks: Vec<Mounted> = cluster.nodes.iter().map(|n| Mounted::new(&n.dir, "250m")).collect();
     let storage = Storage::start(&mut cluster);
-    storage.put("/files", "").expect("a bucket");
+    storage.put("/files", "").unwrap();
     let load = Load::start(&cluster, PAUSE);
     // Jobs alone write more than the disks hold. The oldest output is evicted first.
     (0..9).for_each(|round| write_job_output(&cluster, round));
     let output = |round: usize| {
-        let tasks = std::fs::read_dir(cluster.nodes[0].dir.join("jobs")).expect("tasks").flatten();
+        let tasks = std::fs::read_dir(cluster.nodes[0].dir.join("jobs")).unwrap().flatten();
         let name = format!("chatty-{round}-0.");
         let task = { tasks }.find(|task| task.file_name().to_string_lossy().starts_with(&name));
-        let files = std::fs::read_dir(task.expect("a task").path()).expect("a directory").flatten();
+        let files = std::fs::read_dir(task.unwrap().path()).unwrap().flatten();
         files.filter(|file| file.file_name().to_string_lossy().starts_with("std")).count()
     };
     assert!(output(0) == 0 && output(8) > 0, "{} and {} files", output(0), output(8));
@@ -91,7 +91,7 @@ fn other_disk_users_leave_space_for_the_journal() {
     assert!(least.load(Relaxed) >= 40, "only {least:?} MiB were free");
     load.wait_writes(40);
     for node in &mut cluster.nodes {
-        let ended = node.child.as_mut().expect("a process").try_wait().expect("try_wait succeeds");
+        let ended = node.child.as_mut().unwrap().try_wait().unwrap();
         assert_eq!(ended, None, "{} has stopped", node.name);
     }
     check(&cluster, load.finish());
@@ -102,10 +102,10 @@ fn other_disk_users_leave_space_for_the_journal() {
 
 /// A compressed layer with busybox and a file of this size.
 fn layer(busybox: &Path, mib: u64) -> Vec<u8> {
-    let root = tempfile::tempdir().expect("a directory");
-    std::fs::copy(busybox, root.path().join("busybox")).expect("a copy");
-    let filler = std::fs::File::create(root.path().join("filler")).expect("a file");
-    filler.set_len(mib << 20).expect("a sparse file");
+    let root = tempfile::tempdir().unwrap();
+    std::fs::copy(busybox, root.path().join("busybox")).unwrap();
+    let filler = std::fs::File::create(root.path().join("filler")).unwrap();
+    filler.set_len(mib << 20).unwrap();
     let tar = Command::new("tar").args(["czf", "-", "."]).current_dir(root.path()).output();
     tar.expect("tar runs").stdout
 }
@@ -124,7 +124,7 @@ fn unused_images_are_evicted_and_oversized_image_is_rejected() {
     let storage = Storage::start(&mut cluster);
     let run_image = |mib: u64| {
         let name = format!("image{mib}");
-        storage.push(&name, &layer(&busybox, mib)).expect("a push");
+        storage.push(&name, &layer(&busybox, mib)).unwrap();
         let job = ["job", "run", "--anyway", "--reruns", "0", "--image", &format!("{name}:1")];
         let args = [&job[..], &["--cores", "0.5", "--command", "/busybox", "true"]].concat();
         let output = run(&cluster.endpoints(), &args);
@@ -132,7 +132,7 @@ fn unused_images_are_evicted_and_oversized_image_is_rejected() {
     };
     // The disk has room for one of these at a time.
     assert_eq!([50, 51, 52].map(run_image), [Ok(()), Ok(()), Ok(())]);
-    assert_eq!(std::fs::read_dir(dir.join("jobs/images")).expect("images").count(), 1);
+    assert_eq!(std::fs::read_dir(dir.join("jobs/images")).unwrap().count(), 1);
     let refused = run_image(300).expect_err("run_image fails");
     assert!(refused.contains("the disk is full"), "{refused}");
     assert!(free_mib(&dir) > 120, "the partial image is removed");

@@ -42,11 +42,11 @@ const PAGES: [&str; 5] = ["/health", "/metrics", "/version", "/v3/kv/range", "/n
 const STRICTER: [&str; 4] = ["compaction", "member list", "lease grant", "readwrite b"];
 
 /// Whether the request passed authentication and authorization, even if it then failed.
-fn was_authorized(why: &str) -> bool {
+fn was_authorized(reason: &str) -> bool {
     let refusals =
         ["not served", "permission denied", "user name is empty", "authentication failed"];
-    !refusals.iter().any(|refusal| why.contains(refusal))
-        && !why.contains("invalid auth management")
+    !refusals.iter().any(|refusal| reason.contains(refusal))
+        && !reason.contains("invalid auth management")
 }
 
 struct Server {
@@ -62,7 +62,7 @@ impl Drop for Server {
 }
 
 fn etcd() -> PathBuf {
-    let python = std::fs::read_dir(peers().join("py/lib")).expect("a directory").flatten().next();
+    let python = std::fs::read_dir(peers().join("py/lib")).unwrap().flatten().next();
     python
         .expect("Python's library directory")
         .path()
@@ -75,7 +75,7 @@ impl Server {
         let ports = free_ports(3);
         let url = |n: usize| format!("https://127.0.0.1:{}", ports[n]);
         let (client, peer, metrics) = (url(0), url(1), url(2).replace("https", "http"));
-        let log = std::fs::File::create(dir.join(format!("{name}.log"))).expect("a log");
+        let log = std::fs::File::create(dir.join(format!("{name}.log"))).unwrap();
         let child = Command::new(program)
             .current_dir(dir)
             .args(before)
@@ -91,7 +91,7 @@ impl Server {
             .stdout(Stdio::null())
             .stderr(log)
             .spawn();
-        Server { child: child.expect("startup succeeds"), ports }
+        Server { child: child.unwrap(), ports }
     }
 
     fn ctl(&self, dir: &Path, cert: &str, user: &str, args: &[&str]) -> (bool, String) {
@@ -119,8 +119,8 @@ impl Server {
         }
         let (ok, _, err) = output(&peers().join("py/bin/etcdctl"), &[&how, args].concat());
         // Keep only the server's message; the text before it contains the address.
-        let why = err.rsplit("etcdserver: ").next().filter(|_| err.contains("etcdserver: "));
-        (ok, why.unwrap_or(if ok { "" } else { "not served" }).trim().to_owned())
+        let reason = err.rsplit("etcdserver: ").next().filter(|_| err.contains("etcdserver: "));
+        (ok, reason.unwrap_or(if ok { "" } else { "not served" }).trim().to_owned())
     }
 
     /// Returns the status of each HTTP path on the client and metrics ports.
@@ -150,12 +150,11 @@ impl Server {
 
 #[test]
 fn access_control_matches_etcd_for_same_flags() {
-    let own = PathBuf::from(SYNOD);
-    let dir = tempfile::tempdir().expect("a directory");
+    let synod = PathBuf::from(SYNOD);
+    let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let make = |args: &[&str]| {
-        let done =
-            Command::new(&own).current_dir(dir).args(args).output().expect("the command runs");
+        let done = Command::new(&synod).current_dir(dir).args(args).output().unwrap();
         assert!(done.status.success(), "{args:?}: {}", String::from_utf8_lossy(&done.stderr));
     };
     for (file, users) in [("other.pem", &["root"][..]), ("c.pem", &["node", "ann", "root"])] {
@@ -166,17 +165,17 @@ fn access_control_matches_etcd_for_same_flags() {
         for end in ["pem", "key"] {
             if file == "other.pem" {
                 let (from, to) = (format!("root.{end}"), format!("stranger.{end}"));
-                std::fs::rename(dir.join(from), dir.join(to)).expect("renamed");
+                std::fs::rename(dir.join(from), dir.join(to)).unwrap();
             }
         }
     }
     let mut differ = Vec::new();
     for flags in [&["--client-cert-auth=TRUE"][..], &["--client-cert-auth=f"]] {
-        let both = [
+        let servers = [
             Server::start(&etcd(), &[], "etcd", dir, flags),
-            Server::start(&own, &["etcd"], "synod", dir, flags),
+            Server::start(&synod, &["etcd"], "synod", dir, flags),
         ];
-        for server in &both {
+        for server in &servers {
             let started = Instant::now();
             while !server.ctl(dir, "ann", "", &["put", "a", "1"]).0 {
                 assert!(
@@ -212,13 +211,13 @@ fn access_control_matches_etcd_for_same_flags() {
                 _ => {}
             };
             for command in COMMANDS {
-                let mut errors = [0, 1].map(|n| both[n].ctl(dir, cert, user, command).1);
+                let mut errors = [0, 1].map(|n| servers[n].ctl(dir, cert, user, command).1);
                 // etcdctl reports a refused handshake as a timeout. If only one server times out,
                 // it may merely be slow at hashing the password.
                 if let Some(n) = (0..2).find(|n| errors[*n] == "not served")
                     && was_authorized(&errors[1 - n])
                 {
-                    errors[n] = both[n].ctl_within("15s", dir, (cert, user), command).1;
+                    errors[n] = servers[n].ctl_within("15s", dir, (cert, user), command).1;
                 }
                 let [theirs, ours] = errors;
                 compare(&command.join(" "), was_authorized(&theirs), was_authorized(&ours));
@@ -227,7 +226,7 @@ fn access_control_matches_etcd_for_same_flags() {
                     break;
                 }
             }
-            let [theirs, ours] = [0, 1].map(|n| both[n].pages(dir, cert));
+            let [theirs, ours] = [0, 1].map(|n| servers[n].pages(dir, cert));
             for (theirs, ours) in theirs.iter().zip(&ours) {
                 compare(ours, theirs.ends_with("200"), ours.ends_with("200"));
             }

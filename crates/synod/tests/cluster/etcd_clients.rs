@@ -25,9 +25,9 @@ impl Ctl<'_> {
         out
     }
 
-    fn fails(&self, args: &[&str], with: &str) {
+    fn fails(&self, args: &[&str], expected: &str) {
         let (ok, out, err) = self.try_run(args);
-        assert!(!ok && err.contains(with), "{args:?}: {out}{err}");
+        assert!(!ok && err.contains(expected), "{args:?}: {out}{err}");
     }
 }
 
@@ -67,8 +67,7 @@ fn keyspace(ctl: &Ctl) {
         .spawn()
         .expect("etcdctl txn");
     let script = "value(\"a\") = \"2\"\n\nput t yes\nget a\n\nput t no\n\n";
-    std::io::Write::write_all(&mut child.stdin.take().expect("stdin"), script.as_bytes())
-        .expect("script");
+    std::io::Write::write_all(&mut child.stdin.take().unwrap(), script.as_bytes()).unwrap();
     let out = child.wait_with_output().expect("txn ends");
     assert!(String::from_utf8_lossy(&out.stdout).starts_with("SUCCESS"));
     assert_eq!(ctl.run(&["get", "t", "--print-value-only"]), "yes\n");
@@ -76,23 +75,23 @@ fn keyspace(ctl: &Ctl) {
 
 fn revision(ctl: &Ctl) -> i64 {
     let json = ctl.run(&["get", "a", "-w", "json"]);
-    let value: serde_json::Value = serde_json::from_str(&json).expect("JSON");
-    value["header"]["revision"].as_i64().expect("a revision")
+    let value: serde_json::Value = serde_json::from_str(&json).unwrap();
+    value["header"]["revision"].as_i64().unwrap()
 }
 
 fn watch(ctl: &Ctl) {
     let from = revision(ctl) + 1;
     ctl.run(&["put", "w", "1"]);
     ctl.run(&["put", "w", "2"]);
-    let log = tempfile::NamedTempFile::new().expect("a file");
+    let log = tempfile::NamedTempFile::new().unwrap();
     let _watch = Process::spawn(
         Command::new(ctl.program)
             .env("ETCDCTL_API", "3")
             .args(["--endpoints", &ctl.endpoints, "watch", "w", "--rev", &from.to_string()])
-            .stdout(log.reopen().expect("the file")),
+            .stdout(log.reopen().unwrap()),
     );
     let seen = || {
-        let text = std::fs::read_to_string(log.path()).expect("the file");
+        let text = std::fs::read_to_string(log.path()).unwrap();
         text.split_whitespace().collect::<Vec<_>>().join(" ")
     };
     wait_until("the history", || seen().contains("PUT w 2"));
@@ -104,7 +103,7 @@ fn watch(ctl: &Ctl) {
 
 fn leases(ctl: &Ctl) {
     let granted = ctl.run(&["lease", "grant", "8"]);
-    let id = granted.split_whitespace().nth(1).expect("an id").to_owned();
+    let id = granted.split_whitespace().nth(1).unwrap().to_owned();
     ctl.run(&["put", "l", "v", "--lease", &id]);
     assert!(ctl.run(&["lease", "keep-alive", "--once", &id]).contains("keepalived with TTL(8)"));
     assert!(ctl.run(&["lease", "timetolive", &id, "--keys"]).contains("attached keys([l])"));
@@ -112,7 +111,7 @@ fn leases(ctl: &Ctl) {
     crate::common::shell::until("the lease's end", || ctl.run(&["get", "l"]).is_empty());
     ctl.fails(&["put", "l", "v", "--lease", &id], "requested lease not found");
     let granted = ctl.run(&["lease", "grant", "100"]);
-    let id = granted.split_whitespace().nth(1).expect("an id").to_owned();
+    let id = granted.split_whitespace().nth(1).unwrap().to_owned();
     ctl.run(&["put", "l", "v", "--lease", &id]);
     ctl.run(&["lease", "revoke", &id]);
     assert_eq!(ctl.run(&["get", "l"]), "");
@@ -129,8 +128,8 @@ fn lock_and_election(ctl: &Ctl) {
     wait_until("the leader", || {
         ctl.run(&["get", "who/", "--prefix", "--print-value-only"]) == "me\n"
     });
-    leader.kill().expect("kill");
-    leader.wait().expect("wait");
+    leader.kill().unwrap();
+    leader.wait().unwrap();
 }
 
 fn maintenance(ctl: &Ctl, cluster: &Cluster) {
@@ -138,10 +137,10 @@ fn maintenance(ctl: &Ctl, cluster: &Cluster) {
     let file = file.to_string_lossy().into_owned();
     let single_node = Ctl { program: ctl.program, endpoints: cluster.endpoint(0) };
     single_node.run(&["snapshot", "save", &file]);
-    assert!(std::fs::metadata(&file).expect("the snapshot").len() % 512 == 32);
-    std::fs::remove_file(&file).expect("remove");
-    let at = revision(ctl);
-    ctl.run(&["compact", &at.to_string()]);
+    assert!(std::fs::metadata(&file).unwrap().len() % 512 == 32);
+    std::fs::remove_file(&file).unwrap();
+    let compact_revision = revision(ctl);
+    ctl.run(&["compact", &compact_revision.to_string()]);
     ctl.fails(&["get", "a", "--rev", "2"], "required revision has been compacted");
     ctl.fails(&["compact", "2"], "required revision has been compacted");
     assert_eq!(ctl.run(&["alarm", "list"]), "");
@@ -159,7 +158,7 @@ fn members(ctl: &Ctl, cluster: &Cluster) {
     assert_eq!(ctl.run(&["member", "list"]).lines().count(), 3);
     let url = "--peer-urls=http://127.0.0.1:1";
     let added = ctl.run(&["member", "add", "extra", url, "--learner"]);
-    let id = added.split_whitespace().nth(1).expect("an id").to_owned();
+    let id = added.split_whitespace().nth(1).unwrap().to_owned();
     ctl.fails(&["member", "add", "extra2", url, "--learner"], "Peer URLs already exists");
     ctl.fails(&["member", "promote", &id], "in sync with leader");
     assert!(ctl.run(&["member", "list"]).contains("true"));
@@ -173,7 +172,7 @@ fn members(ctl: &Ctl, cluster: &Cluster) {
         .lines()
         .find(|l| !l.contains(&format!(" {}, ", cluster.nodes[leader].name)))
         .and_then(|l| l.split(',').next())
-        .expect("a follower");
+        .unwrap();
     let at_leader = Ctl { program: ctl.program, endpoints: cluster.endpoint(leader) };
     at_leader.run(&["move-leader", target]);
     assert_ne!(cluster.leader(), leader);

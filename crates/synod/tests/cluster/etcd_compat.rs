@@ -36,9 +36,9 @@ impl Member {
             .args(["--initial-advertise-peer-urls", &peers[number]])
             .args(extra)
             .stdin(Stdio::null())
-            .stderr(std::fs::File::create(&log).expect("a log"))
+            .stderr(std::fs::File::create(&log).unwrap())
             .spawn();
-        Member { _process: Process(child.expect("startup succeeds")), log }
+        Member { _process: Process(child.unwrap()), log }
     }
 
     fn has_logged(&self, words: &str) -> bool {
@@ -48,7 +48,7 @@ impl Member {
 
 #[test]
 fn serves_http_and_https_on_one_port_and_unix_socket() {
-    let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(3));
+    let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(3));
     let socket = format!("unix://{}", dir.path().join("socket").display());
     let [plain, secure] = ["http", "https"].map(|how| format!("{how}://127.0.0.1:{}", ports[0]));
     let tls =
@@ -65,7 +65,7 @@ fn serves_http_and_https_on_one_port_and_unix_socket() {
             let (ok, _, err) = ctl(&[&["put", "a", "b", "--endpoints"], how].concat());
             assert!(ok, "{how:?}: {err}");
         }
-        for line in std::fs::read_to_string(&member.log).expect("a log").lines() {
+        for line in std::fs::read_to_string(&member.log).unwrap().lines() {
             let entry: Value = serde_json::from_str(line).unwrap_or_else(|e| panic!("{e}: {line}"));
             assert!(
                 ["level", "ts", "caller", "msg"].iter().all(|name| entry[name].is_string()),
@@ -77,8 +77,8 @@ fn serves_http_and_https_on_one_port_and_unix_socket() {
     until("a member", || member.has_logged(READY));
     assert!(text(&run(&plain, &["status"]).stdout).to_lowercase().contains("zab"));
     let add = |port: u16, extra: &[&str]| {
-        let at = format!("--peer-urls=http://127.0.0.1:{port}");
-        ctl(&[&["--endpoints", &plain, "member", "add", "new", &at], extra].concat())
+        let peer_flag = format!("--peer-urls=http://127.0.0.1:{port}");
+        ctl(&[&["--endpoints", &plain, "member", "add", "new", &peer_flag], extra].concat())
     };
     assert!(add(ports[2], &[]).0);
     let (ok, _, err) = add(1, &["--learner"]);
@@ -87,7 +87,7 @@ fn serves_http_and_https_on_one_port_and_unix_socket() {
 
 #[test]
 fn readiness_requires_quorum_that_accepts_peer_certificate() {
-    let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(4));
+    let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(4));
     let peers = [0, 1].map(|n| format!("https://127.0.0.1:{}", ports[n]));
     let start = |number: usize, names: &str| {
         let files = [

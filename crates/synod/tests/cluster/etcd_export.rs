@@ -26,7 +26,7 @@ fn add_leaves(cluster: &Cluster, mut count: usize) {
         while count > 0 {
             let batch = count.min(PUTS_PER_TXN);
             let success = (0..batch).rev().map(put).collect();
-            kv.txn(pb::TxnRequest { success, ..Default::default() }).await.expect("written");
+            kv.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
             count -= batch;
         }
     });
@@ -38,7 +38,7 @@ fn history_leaves(file: &str) -> usize {
         let field = |at: usize| usize::from(u16::from_le_bytes([page[at], page[at + 1]]));
         page.len() == PAGE && field(8) == 2 && field(24) == 17 && page[16 + field(20) + 8] == b'_'
     };
-    std::fs::read(file).expect("the snapshot").chunks(PAGE).filter(is_history_leaf).count()
+    std::fs::read(file).unwrap().chunks(PAGE).filter(is_history_leaf).count()
 }
 
 /// Saves a snapshot. `snapshot status` fails unless it passes bbolt's `Tx.Check`.
@@ -60,7 +60,7 @@ fn restore_and_compact(synod_endpoint: &str, file: &str) {
     let (_etcd, etcd_endpoint) = restore(file);
     assert_eq!(pairs(&etcd_endpoint, &[]), pairs(synod_endpoint, &[]));
     let put = ctl(&etcd_endpoint, &["put", "k/0", "small", "--write-out", "json"]);
-    let put: Value = serde_json::from_str(&put).expect("JSON");
+    let put: Value = serde_json::from_str(&put).unwrap();
     let revision = put["header"]["revision"].to_string();
     let before = pairs(&etcd_endpoint, &[]);
     ctl(&etcd_endpoint, &["--command-timeout", "120s", "compaction", &revision, "--physical"]);
@@ -72,7 +72,7 @@ fn restore_and_compact(synod_endpoint: &str, file: &str) {
 fn exports_pass_bbolt_check_and_etcd_compaction() {
     let cluster = Cluster::start(1);
     let (synod_endpoint, file) = (cluster.endpoint(0), cluster.dir().join("etcd.db"));
-    let file = file.to_str().expect("a path");
+    let file = file.to_str().unwrap();
     let mut written = 0;
     for leaves in (1..=300).chain(FULL - 1..=FULL + 2).chain([FULL + FANOUT + 1]) {
         add_leaves(&cluster, leaves - written);
@@ -89,7 +89,7 @@ fn exports_pass_bbolt_check_and_etcd_compaction() {
 fn roles_with_long_names_are_exported() {
     let cluster = Cluster::start(1);
     let (synod_endpoint, file) = (cluster.endpoint(0), cluster.dir().join("etcd.db"));
-    let file = file.to_str().expect("a path");
+    let file = file.to_str().unwrap();
     ctl(&synod_endpoint, &["put", "k", "v"]);
     let names = ["a", "b", "c", "d", "e"].map(|letter| letter.repeat(3_000));
     for name in &names {

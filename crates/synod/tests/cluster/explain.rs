@@ -45,7 +45,7 @@ fn injected_faults_are_diagnosed() {
         names => names.split(',').any(|name| fault.name.contains(name)),
     };
     if !FAULTS.iter().any(|fault| is_asked(&fault)) {
-        assert!(postmortems::has(&selected), "no fault has a name with {selected:?}");
+        assert!(postmortems::has_case(&selected), "no fault has a name with {selected:?}");
         skip("SYNOD_FAULTS selects postmortems only");
     }
     let mut stage = Stage::new();
@@ -58,12 +58,12 @@ fn injected_faults_are_diagnosed() {
         (stage.follower, stage.other) = ((stage.leader + 1) % 3, (stage.leader + 2) % 3);
         (fault.make)(&mut stage);
         let (found, elapsed) = stage.verdict(true);
-        let wanted = (fault.cause.to_owned(), stage.place(fault.place));
-        let is_right = found == wanted;
+        let expected = (fault.cause.to_owned(), stage.resolve_location(fault.location));
+        let is_right = found == expected;
         if !is_right {
-            eprintln!("{:#}", stage.explained().2["incidents"]);
+            eprintln!("{:#}", stage.diagnosis().2["incidents"]);
         }
-        let verdict = if is_right { found.0 } else { format!("{found:?} instead of {wanted:?}") };
+        let verdict = if is_right { found.0 } else { format!("{found:?} instead of {expected:?}") };
         let line = format!("| {} | {verdict} | {:.1} |", fault.name, elapsed.as_secs_f64());
         eprintln!("{line}");
         lines.push(line);
@@ -99,33 +99,33 @@ fn person_diagnoses_faults_from_the_console() {
         assert_eq!(before.0, "", "before round {round}");
         stage.leader = stage.cluster.leader();
         (stage.follower, stage.other) = ((stage.leader + 1) % 3, (stage.leader + 2) % 3);
-        let any = SystemTime::now()
+        let random = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .expect("the clock is after 1970")
             .subsec_micros();
-        let fault = left.swap_remove(any as usize % left.len());
+        let fault = left.swap_remove(random as usize % left.len());
         (fault.make)(&mut stage);
         // Wait for the fault to become visible.
         std::thread::sleep(Duration::from_secs(15));
         let healthy_nodes = [stage.other, stage.follower, stage.leader];
         let answers = |i: &usize| stage.cluster.status(*i).is_some();
-        let at = healthy_nodes.into_iter().find(answers).unwrap_or(stage.other);
-        let console = format!("{round} http://{}/console\n", stage.cluster.endpoint(at));
-        std::fs::write(temp_dir.join("console"), console).expect("written");
+        let console_node = healthy_nodes.into_iter().find(answers).unwrap_or(stage.other);
+        let console = format!("{round} http://{}/console\n", stage.cluster.endpoint(console_node));
+        std::fs::write(temp_dir.join("console"), console).unwrap();
         let guess = loop {
             if let Ok(guess) = std::fs::read_to_string(temp_dir.join("guess")) {
                 break guess;
             }
             std::thread::sleep(Duration::from_millis(200));
         };
-        std::fs::remove_file(temp_dir.join("console")).expect("removed");
-        std::fs::remove_file(temp_dir.join("guess")).expect("removed");
-        let place = stage.place(fault.place);
-        printed += &format!("{}, {} {place}: {}\n", fault.name, fault.cause, guess.trim());
+        std::fs::remove_file(temp_dir.join("console")).unwrap();
+        std::fs::remove_file(temp_dir.join("guess")).unwrap();
+        let location = stage.resolve_location(fault.location);
+        printed += &format!("{}, {} {location}: {}\n", fault.name, fault.cause, guess.trim());
         (fault.mend)(&mut stage);
     }
     drop(load.finish());
-    std::fs::write(temp_dir.join("faults"), printed).expect("written");
+    std::fs::write(temp_dir.join("faults"), printed).unwrap();
 }
 
 #[test]
@@ -171,9 +171,9 @@ fn alert_on_one_node_is_visible_from_others() {
     let mut cluster = Cluster::prepare(3, &[]);
     let rules = cluster.dir().join("own.yml");
     let rule = "groups:\n- name: own\n  interval: 1s\n  rules:\n  - alert: OnlyHere\n    expr: vector(1)\n";
-    std::fs::write(&rules, rule).expect("written");
+    std::fs::write(&rules, rule).unwrap();
     (0..2).for_each(|i| cluster.spawn(i));
-    cluster.spawn_with(2, &["--monitor-rules", rules.to_str().expect("a path")]);
+    cluster.spawn_with(2, &["--monitor-rules", rules.to_str().unwrap()]);
     cluster.wait_ready();
     until("the alert at another node", || {
         let alerts = run_json(&cluster.endpoint(0), &["alerts"]);

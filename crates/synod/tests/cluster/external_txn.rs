@@ -30,7 +30,7 @@ fn start(programs: &std::path::Path, name: &'static str) -> Postgres {
 }
 
 fn number(server: &Postgres, query: &str) -> i64 {
-    server.query_value(query).parse().expect("a number")
+    server.query_value(query).parse().unwrap()
 }
 
 fn resolve(endpoints: &str, name: &str, prefix: &str, at: &str) -> Command {
@@ -43,8 +43,8 @@ fn resolve(endpoints: &str, name: &str, prefix: &str, at: &str) -> Command {
 /// Starts a resolver that runs continuously.
 fn resolver(endpoints: &str, name: &str, prefix: &str, at: &str) -> Process {
     let mut synod = resolve(endpoints, name, prefix, at);
-    let quiet = synod.args(["--every", "1"]).stdout(Stdio::null()).stderr(Stdio::null());
-    Process(quiet.spawn().expect("synod runs"))
+    let command = synod.args(["--every", "1"]).stdout(Stdio::null()).stderr(Stdio::null());
+    Process(command.spawn().expect("synod runs"))
 }
 
 /// Lists the keys with this prefix. Uses a separate thread, because the caller may be inside a
@@ -58,7 +58,7 @@ fn keys(endpoints: &str, prefix: &str) -> BTreeSet<String> {
     };
     let listed =
         std::thread::scope(|scope| scope.spawn(fetch).join().expect("the task does not panic"));
-    listed.expect("an answer").into_iter().map(|(key, _)| text(&key)).collect()
+    listed.unwrap().into_iter().map(|(key, _)| text(&key)).collect()
 }
 
 /// Lists the keys of unfinished transactions.
@@ -73,21 +73,21 @@ fn transactions_across_two_postgres_servers_are_atomic() {
     let cluster = Cluster::start(3);
     let databases = [start(&programs, "left"), start(&programs, "right")];
     let resolve = |server: &Postgres| {
-        let at = server.conninfo();
-        resolver(&cluster.endpoints(), server.name, "outside/", &at)
+        let conninfo = server.conninfo();
+        resolver(&cluster.endpoints(), server.name, "outside/", &conninfo)
     };
     let resolving: Vec<Process> = databases.iter().map(resolve).collect();
     let mut committed = 0;
     // Worker threads keep renewing sessions while psql blocks.
     let threads =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    threads.expect("a runtime").block_on(async {
-        let client = Client::connect(cluster.endpoints().split(',')).await.expect("a client");
+    threads.unwrap().block_on(async {
+        let client = Client::connect(cluster.endpoints().split(',')).await.unwrap();
         for number in 0..TRANSFERS {
             let options = SessionOptions { ttl: TTL, ..SessionOptions::named("transfer") };
-            let session = client.open_session(options).await.expect("a session");
-            let mut outside = session.outside("outside/").await.expect("the call succeeds");
-            let parts = databases.each_ref().map(|db| outside.part(db.name).expect("a valid name"));
+            let session = client.open_session(options).await.unwrap();
+            let mut txn = session.outside("outside/").await.unwrap();
+            let parts = databases.each_ref().map(|db| txn.part(db.name).unwrap());
             // In every other transfer, the coordinator crashes after this many steps.
             let steps = if number % 2 == 0 { usize::MAX } else { number / 2 % 5 };
             for ((db, part), change) in databases.iter().zip(&parts).zip([-1, 1]).take(steps) {
@@ -99,22 +99,22 @@ fn transactions_across_two_postgres_servers_are_atomic() {
                 continue;
             }
             let receipt = Change::Put(format!("receipt/{number}"), "done".into(), 0);
-            assert!(outside.commit(vec![receipt]).await.expect("an answer"), "in time");
+            assert!(txn.commit(vec![receipt]).await.unwrap(), "in time");
             committed += 1;
             for (db, part) in databases.iter().zip(&parts).take(steps - 3) {
                 // A resolver may already have committed it.
                 db.run(&format!("COMMIT PREPARED '{part}'"));
-                outside.is_done(db.name).await.expect("an answer");
+                txn.is_done(db.name).await.unwrap();
             }
             if steps == usize::MAX {
-                session.close().await.expect("close succeeds");
+                session.close().await.unwrap();
             }
         }
         for db in &databases {
             let left = || number(db, "SELECT count(*) FROM pg_prepared_xacts");
             until("all prepared transactions to finish", || left() == 0);
         }
-        let receipts = client.list("receipt/").await.expect("an answer");
+        let receipts = client.list("receipt/").await.unwrap();
         assert_eq!(receipts.len() as i64, committed);
         until("all decisions to be deleted", || left(&cluster.endpoints(), "outside/").is_empty());
     });
@@ -139,7 +139,7 @@ fn with_standby(programs: &std::path::Path, name: &'static str) -> [Postgres; 2]
 #[test]
 fn client_example_runs_and_leaves_no_decision_record() {
     let cluster = Cluster::start(1);
-    block_on(example::show(&[cluster.endpoint(0)])).expect("show succeeds");
+    block_on(example::show(&[cluster.endpoint(0)])).unwrap();
     assert!(left(&cluster.endpoints(), "outside/").is_empty());
 }
 
@@ -149,9 +149,9 @@ fn resolver_leaves_uncertain_transactions_untouched() {
     let cluster = Cluster::start(1);
     let endpoints = cluster.endpoints();
     let servers = with_standby(&programs, "left");
-    let at = either(&servers);
-    let look = |prefix: &str, at: &str| {
-        let done = resolve(&endpoints, "left", prefix, at).output().expect("synod runs");
+    let conninfo = either(&servers);
+    let look = |prefix: &str, conninfo: &str| {
+        let done = resolve(&endpoints, "left", prefix, conninfo).output().expect("synod runs");
         (done.status.success(), text(&done.stdout) + &text(&done.stderr))
     };
     let prepare = |server: &Postgres, part: &str| {
@@ -160,32 +160,32 @@ fn resolver_leaves_uncertain_transactions_untouched() {
     };
     let threads =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    threads.expect("a runtime").block_on(async {
-        let client = Client::connect([&endpoints]).await.expect("a client");
-        let session = client.open_session(SessionOptions::named("pay")).await.expect("a session");
-        let mut payment = session.outside("pay/").await.expect("the call succeeds");
-        let part = payment.part("left").expect("a valid name");
+    threads.unwrap().block_on(async {
+        let client = Client::connect([&endpoints]).await.unwrap();
+        let session = client.open_session(SessionOptions::named("pay")).await.unwrap();
+        let mut payment = session.outside("pay/").await.unwrap();
+        let part = payment.part("left").unwrap();
         prepare(&servers[0], &part);
         // Another transaction has its own marker under the default prefix.
-        let other = session.outside("outside/").await.expect("the call succeeds");
-        let (ended, printed) = look("outside/", &at);
+        let other = session.outside("outside/").await.unwrap();
+        let (ended, printed) = look("outside/", &conninfo);
         assert!(ended && printed.contains(&format!("{part}: skipped")), "{printed}");
-        let (ended, printed) = look("pay/", &at);
+        let (ended, printed) = look("pay/", &conninfo);
         assert!(ended && printed.contains("waits for its decision"), "{printed}");
-        assert!(payment.commit(Vec::new()).await.expect("an answer"), "it is unchanged");
+        assert!(payment.commit(Vec::new()).await.unwrap(), "it is unchanged");
 
         // The standby lists no prepared transactions, which proves nothing.
         servers[0].kill();
-        let (ended, printed) = look("pay/", &at);
+        let (ended, printed) = look("pay/", &conninfo);
         assert!(!ended && printed.contains("is a standby"), "{printed}");
         servers[0].spawn();
         servers[0].wait();
         // Nor does an empty list from a different database.
         servers[0].query_value("CREATE DATABASE another");
-        let (ended, printed) = look("pay/", &at.replace("dbname=postgres", "dbname=another"));
+        let (ended, printed) = look("pay/", &conninfo.replace("dbname=postgres", "dbname=another"));
         assert!(!ended && printed.contains("prepared in a different database"), "{printed}");
         assert_eq!(left(&endpoints, "pay/").len(), 1, "the decision is recorded");
-        let (ended, printed) = look("pay/", &at);
+        let (ended, printed) = look("pay/", &conninfo);
         assert!(ended && printed.contains("committed"), "{printed}");
         assert_eq!(servers[0].query_value("SELECT id FROM done"), part);
         assert!(left(&endpoints, "pay/").is_empty());
@@ -194,13 +194,13 @@ fn resolver_leaves_uncertain_transactions_untouched() {
         // if it was seen undecided.
         prepare(&servers[0], "synod-70-left");
         prepare(&servers[0], "synod-71-left");
-        client.put("outside/71", "", session.id()).await.expect("put succeeds");
-        let resolving = resolver(&endpoints, "left", "outside/", &at);
+        client.put("outside/71", "", session.id()).await.unwrap();
+        let resolving = resolver(&endpoints, "left", "outside/", &conninfo);
         // The resolver records the database in which it saw one of its transactions.
-        let place = "outside/mark/left/at".to_owned();
-        until("a first look", || keys(&endpoints, "outside/").contains(&place));
-        other.roll_back().await.expect("an answer");
-        session.close().await.expect("close succeeds");
+        let mark_key = "outside/mark/left/at".to_owned();
+        until("a first look", || keys(&endpoints, "outside/").contains(&mark_key));
+        other.roll_back().await.unwrap();
+        session.close().await.unwrap();
         let names = || servers[0].query_value("SELECT gid FROM pg_prepared_xacts");
         until("the end of what was seen", || names() == "synod-70-left");
         drop(resolving);
@@ -234,8 +234,8 @@ async fn transfer(
     databases: &[[Postgres; 2]; 2],
     (rng, tally): (&mut Rng, &Tally),
 ) -> Result<(), synod_client::Error> {
-    let mut outside = session.outside(prefix).await?;
-    let parts = databases.each_ref().map(|[db, _]| outside.part(db.name).expect("a valid name"));
+    let mut txn = session.outside(prefix).await?;
+    let parts = databases.each_ref().map(|[db, _]| txn.part(db.name).unwrap());
     let id = parts[0].trim_end_matches("-left").to_owned();
     let dies_after = if rng.one_in(3) { rng.below(4) } else { u64::MAX };
     for (step, ([db, _], part)) in databases.iter().zip(&parts).enumerate() {
@@ -244,7 +244,7 @@ async fn transfer(
         if !prepared.status.success() {
             // It may have been prepared anyway; then `synod txn resolve` rolls it back.
             count(&tally.refused);
-            return outside.roll_back().await;
+            return txn.roll_back().await;
         }
         if dies_after == step as u64 {
             count(&tally.abandoned);
@@ -252,7 +252,7 @@ async fn transfer(
         }
     }
     let receipt = Change::Put(format!("receipt/{id}"), prefix.to_owned().into(), 0);
-    match outside.commit(vec![receipt]).await {
+    match txn.commit(vec![receipt]).await {
         Ok(true) => count(&tally.committed),
         Ok(false) => {
             count(&tally.refused);
@@ -268,7 +268,7 @@ async fn transfer(
             return Ok(());
         }
         if db.run(&format!("COMMIT PREPARED '{part}'")).status.success() {
-            outside.is_done(db.name).await?;
+            txn.is_done(db.name).await?;
         }
     }
     Ok(())
@@ -284,8 +284,8 @@ fn drive(
     let threads =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let mut rng = Rng::new(prefix.len() as u64);
-    threads.expect("a runtime").block_on(async {
-        let client = Client::connect(endpoints.split(',')).await.expect("a client");
+    threads.unwrap().block_on(async {
+        let client = Client::connect(endpoints.split(',')).await.unwrap();
         while !end.load(Ordering::Relaxed) {
             let options = SessionOptions { ttl: TTL, ..SessionOptions::named("transfer") };
             let Ok(session) = client.open_session(options).await else { continue };
@@ -312,11 +312,11 @@ fn atomicity_survives_database_coordinator_and_resolver_crashes() {
     let databases = [with_standby(&programs, "left"), with_standby(&programs, "right")];
     // Each database has transactions under two prefixes, and a resolver for each.
     let prefixes = ["outside/", "pay/"];
-    let of = |number: usize| {
+    let start_resolver = |number: usize| {
         let (servers, prefix) = (&databases[number / 2], prefixes[number % 2]);
         resolver(&endpoints, servers[0].name, prefix, &either(servers))
     };
-    let mut resolvers: Vec<Process> = (0..4).map(of).collect();
+    let mut resolvers: Vec<Process> = (0..4).map(start_resolver).collect();
     let (end, mut rng) = (AtomicBool::new(false), Rng::new(11));
     let tallies = [Tally::default(), Tally::default()];
     std::thread::scope(|scope| {
@@ -333,7 +333,7 @@ fn atomicity_survives_database_coordinator_and_resolver_crashes() {
             let mut restart_resolver = |number: usize| {
                 // Stop the old resolver first.
                 drop(resolvers.remove(number));
-                resolvers.insert(number, of(number));
+                resolvers.insert(number, start_resolver(number));
             };
             match rng.below(8) {
                 victim @ 0..4 => {

@@ -18,7 +18,7 @@ fn synod(endpoints: &str, args: &[&str]) -> (bool, String, String) {
 }
 
 /// Waits until the condition holds, and returns the elapsed time.
-fn within(limit: Duration, description: &str, mut done: impl FnMut() -> bool) -> Duration {
+fn time_until(limit: Duration, description: &str, mut done: impl FnMut() -> bool) -> Duration {
     let started = Instant::now();
     while !done() {
         assert!(started.elapsed() < scaled(limit), "{description}: not within {limit:?}");
@@ -34,17 +34,17 @@ fn get(endpoints: &str, path: &str) -> String {
 }
 
 /// Reads one node's per-peer metric about another node.
-fn peer_metric(cluster: &Cluster, by: usize, of: usize, name: &str) -> f64 {
-    let member = cluster.status(of).map_or(0, |s| s.header.expect("a header").member_id);
-    let page = get(&cluster.endpoint(by), "/metrics");
-    let begins = format!("{name}{{peer=\"{member:x}\"");
-    let line = page.lines().find(|l| l.starts_with(&begins));
+fn peer_metric(cluster: &Cluster, observer: usize, peer: usize, name: &str) -> f64 {
+    let member = cluster.status(peer).map_or(0, |s| s.header.unwrap().member_id);
+    let page = get(&cluster.endpoint(observer), "/metrics");
+    let prefix = format!("{name}{{peer=\"{member:x}\"");
+    let line = page.lines().find(|l| l.starts_with(&prefix));
     let value = line.and_then(|l| l.rsplit(' ').next());
-    value.and_then(|v| v.parse().ok()).unwrap_or_else(|| panic!("no {begins} on {page}"))
+    value.and_then(|v| v.parse().ok()).unwrap_or_else(|| panic!("no {prefix} on {page}"))
 }
 
-fn suspects(cluster: &Cluster, by: usize, of: usize) -> bool {
-    peer_metric(cluster, by, of, "synod_peer_suspected") == 1.0
+fn suspects(cluster: &Cluster, observer: usize, peer: usize) -> bool {
+    peer_metric(cluster, observer, peer, "synod_peer_suspected") == 1.0
 }
 
 const PAIRS: [(usize, usize); 6] = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
@@ -53,12 +53,14 @@ const PAIRS: [(usize, usize); 6] = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 
 fn partitioned_nodes_suspect_each_other() {
     let cluster = Cluster::with_net(3);
     let limit = Duration::from_secs(20);
-    within(limit, "all hear all", || PAIRS.iter().all(|(by, of)| !suspects(&cluster, *by, *of)));
+    time_until(limit, "all hear all", || {
+        PAIRS.iter().all(|(by, of)| !suspects(&cluster, *by, *of))
+    });
     // Let the detectors learn the heartbeat interval.
     std::thread::sleep(Duration::from_secs(3));
     cluster.net().cut_both(0, 1);
     let mutual_suspicion = || suspects(&cluster, 0, 1) && suspects(&cluster, 1, 0);
-    let after = within(limit, "they suspect each other", mutual_suspicion);
+    let after = time_until(limit, "they suspect each other", mutual_suspicion);
     println!("suspected {after:?} after the cut");
     assert!(peer_metric(&cluster, 0, 1, "synod_peer_phi") >= 8.0);
     for (by, of) in [(2, 0), (2, 1), (0, 2), (1, 2)] {
@@ -67,23 +69,23 @@ fn partitioned_nodes_suspect_each_other() {
             "{by} suspects {of}, although it receives its heartbeats"
         );
     }
-    let at = cluster.endpoint(0);
-    let (ok, status, _) = synod(&at, &["status"]);
+    let endpoint = cluster.endpoint(0);
+    let (ok, status, _) = synod(&endpoint, &["status"]);
     assert!(ok && status.contains(" suspects "), "{status}");
-    let (_, json, _) = synod(&at, &["status", "--output", "json"]);
+    let (_, json, _) = synod(&endpoint, &["status", "--output", "json"]);
     assert!(json.contains("\"suspected\":true") && json.contains("\"usual_ms\""), "{json}");
-    let events = get(&at, "/synod/events");
+    let events = get(&endpoint, "/synod/events");
     let reason =
         events.lines().find(|l| l.contains(" suspects ")).unwrap_or_else(|| panic!("{events}"));
     assert!(reason.contains("silent for") && reason.contains("phi"), "{reason}");
 
     cluster.net().heal();
-    within(limit, "they hear each other", || {
+    time_until(limit, "they hear each other", || {
         PAIRS.iter().all(|(by, of)| !suspects(&cluster, *by, *of))
     });
-    let events = get(&at, "/synod/events");
+    let events = get(&endpoint, "/synod/events");
     assert!(events.contains(" again after "), "{events}");
-    let (_, status, _) = synod(&at, &["status"]);
+    let (_, status, _) = synod(&endpoint, &["status"]);
     assert!(!status.contains(" suspects "), "{status}");
 }
 
@@ -94,27 +96,24 @@ fn resumed_node_does_not_suspect_its_peers() {
     let other = (paused + 1) % 3;
     let third = (paused + 2) % 3;
     let limit = Duration::from_secs(20);
-    within(limit, "all hear all", || PAIRS.iter().all(|(by, of)| !suspects(&cluster, *by, *of)));
+    time_until(limit, "all hear all", || {
+        PAIRS.iter().all(|(by, of)| !suspects(&cluster, *by, *of))
+    });
     std::thread::sleep(Duration::from_secs(3));
-    let member = cluster
-        .status(paused)
-        .expect("the command runs")
-        .header
-        .expect("the call succeeds")
-        .member_id;
-    let wrong = |of| peer_metric(&cluster, paused, of, "synod_peer_suspicions_total");
-    let before = (wrong(other), wrong(third));
+    let member = cluster.status(paused).unwrap().header.unwrap().member_id;
+    let suspicions = |of| peer_metric(&cluster, paused, of, "synod_peer_suspicions_total");
+    let before = (suspicions(other), suspicions(third));
     cluster.signal(paused, "-STOP");
-    within(limit, "it is suspected", || {
+    time_until(limit, "it is suspected", || {
         let page = get(&cluster.endpoint(other), "/metrics");
         let line = format!("synod_peer_suspected{{peer=\"{member:x}\"");
         page.lines().any(|l| l.starts_with(&line) && l.ends_with(" 1"))
     });
     std::thread::sleep(Duration::from_secs(1));
     cluster.signal(paused, "-CONT");
-    within(limit, "it is heard again", || !suspects(&cluster, other, paused));
+    time_until(limit, "it is heard again", || !suspects(&cluster, other, paused));
     assert_eq!(
-        (wrong(other), wrong(third)),
+        (suspicions(other), suspicions(third)),
         before,
         "it suspected its peers because of its own pause"
     );
@@ -132,7 +131,7 @@ impl Agent {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn();
-        Agent(child.expect("startup succeeds"))
+        Agent(child.unwrap())
     }
 
     fn signal(&self, name: &str) {
@@ -154,7 +153,7 @@ fn counts(endpoints: &str) -> (u64, u64, u64) {
     let line = json.lines().last().unwrap_or_default();
     let value: serde_json::Value =
         serde_json::from_str(line).unwrap_or_else(|e| panic!("{json} {reported}: {e}"));
-    let count = |name: &str| value[name].as_u64().expect("a number");
+    let count = |name: &str| value[name].as_u64().unwrap();
     (count("active"), count("healthy"), count("instances"))
 }
 
@@ -163,30 +162,31 @@ fn counts(endpoints: &str) -> (u64, u64, u64) {
 #[test]
 fn silent_instance_is_deactivated_and_recovers() {
     let cluster = Cluster::start(3);
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     let agents: Vec<Agent> =
-        ["a", "b", "c"].iter().map(|i| Agent::start(&at, i, "active/active")).collect();
+        ["a", "b", "c"].iter().map(|i| Agent::start(&endpoints, i, "active/active")).collect();
     let limit = Duration::from_secs(20);
-    within(limit, "all are active", || counts(&at) == (3, 3, 3));
+    time_until(limit, "all are active", || counts(&endpoints) == (3, 3, 3));
     std::thread::sleep(Duration::from_secs(3));
     agents[1].signal("-STOP");
-    let after = within(Duration::from_secs(10), "it is taken out", || counts(&at) == (2, 2, 3));
+    let after =
+        time_until(Duration::from_secs(10), "it is taken out", || counts(&endpoints) == (2, 2, 3));
     println!("taken out {after:?} after its agent stood still; its session lives 30 s");
-    let (_, list, _) = synod(&at, &["service", "list", "web"]);
+    let (_, list, _) = synod(&endpoints, &["service", "list", "web"]);
     let line = list.lines().find(|l| l.contains(" b ")).unwrap_or_else(|| panic!("{list}"));
     assert!(line.contains("passive") && line.contains("silent: its agent"), "{line}");
-    let (ok, _, reason) = synod(&at, &["service", "failover", "web"]);
+    let (ok, _, reason) = synod(&endpoints, &["service", "failover", "web"]);
     assert!(!ok && reason.contains("active/active"), "{reason}");
     agents[1].signal("-CONT");
-    within(limit, "it is back", || counts(&at) == (3, 3, 3));
+    time_until(limit, "it is back", || counts(&endpoints) == (3, 3, 3));
     // A new leader also detects recovery, and clears the old leader's suspicion.
     agents[2].signal("-STOP");
-    within(Duration::from_secs(10), "it is taken out", || counts(&at) == (2, 2, 3));
+    time_until(Duration::from_secs(10), "it is taken out", || counts(&endpoints) == (2, 2, 3));
     let mut cluster = cluster;
     let leader = cluster.leader();
     cluster.kill(leader);
     agents[2].signal("-CONT");
-    within(limit, "it is back under a new leader", || counts(&at) == (3, 3, 3));
+    time_until(limit, "it is back under a new leader", || counts(&endpoints) == (3, 3, 3));
 }
 
 /// In active/passive mode, a silent active instance stays active until its session expires. A
@@ -194,27 +194,27 @@ fn silent_instance_is_deactivated_and_recovers() {
 #[test]
 fn silence_does_not_demote_active_passive_instance() {
     let cluster = Cluster::start(3);
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     let limit = Duration::from_secs(20);
-    let first = Agent::start(&at, "a", "active/passive");
-    within(limit, "it is active", || counts(&at) == (1, 1, 1));
-    let second = Agent::start(&at, "b", "active/passive");
-    within(limit, "both are healthy", || counts(&at) == (1, 2, 2));
+    let first = Agent::start(&endpoints, "a", "active/passive");
+    time_until(limit, "it is active", || counts(&endpoints) == (1, 1, 1));
+    let second = Agent::start(&endpoints, "b", "active/passive");
+    time_until(limit, "both are healthy", || counts(&endpoints) == (1, 2, 2));
     std::thread::sleep(Duration::from_secs(3));
     second.signal("-STOP");
-    within(limit, "the passive one is silent", || counts(&at) == (1, 1, 2));
-    let (ok, _, reason) = synod(&at, &["service", "failover", "web", "--to", "b"]);
+    time_until(limit, "the passive one is silent", || counts(&endpoints) == (1, 1, 2));
+    let (ok, _, reason) = synod(&endpoints, &["service", "failover", "web", "--to", "b"]);
     assert!(!ok && reason.contains("no healthy instance b"), "{reason}");
     second.signal("-CONT");
-    within(limit, "it is heard", || counts(&at) == (1, 2, 2));
+    time_until(limit, "it is heard", || counts(&endpoints) == (1, 2, 2));
     first.signal("-STOP");
-    within(limit, "the active one is silent", || counts(&at) == (1, 1, 2));
-    let (_, list, _) = synod(&at, &["service", "list", "web"]);
+    time_until(limit, "the active one is silent", || counts(&endpoints) == (1, 1, 2));
+    let (_, list, _) = synod(&endpoints, &["service", "list", "web"]);
     let active: Vec<&str> = list.lines().filter(|l| l.contains(" active ")).collect();
     let [line] = active[..] else { panic!("{list}") };
     assert!(line.contains(" a ") && line.contains("silent: "), "{line}");
     first.signal("-CONT");
-    within(limit, "it is heard", || counts(&at) == (1, 2, 2));
+    time_until(limit, "it is heard", || counts(&endpoints) == (1, 2, 2));
 }
 
 /// A custom agent with a 60-second session renews immediately, as etcd's clients do, and then after
@@ -222,26 +222,21 @@ fn silence_does_not_demote_active_passive_instance() {
 #[test]
 fn infrequent_renewals_within_ttl_are_not_suspected() {
     let mut cluster = Cluster::start(3);
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     let renew = || {
         block_on(async {
             let mut leases = LeaseClient::new(cluster.channel(0));
             let grant = pb::LeaseGrantRequest { ttl: 60, id: 77 };
             let _ = leases.lease_grant(grant).await;
             let requests = tokio_stream::iter([pb::LeaseKeepAliveRequest { id: 77 }]);
-            let answers = leases.lease_keep_alive(requests).await.expect("an answer");
-            let reported = answers
-                .into_inner()
-                .message()
-                .await
-                .expect("an answer")
-                .expect("the call succeeds");
+            let answers = leases.lease_keep_alive(requests).await.unwrap();
+            let reported = answers.into_inner().message().await.unwrap().unwrap();
             assert_eq!(reported.ttl, 60);
         });
     };
     renew();
     block_on(async {
-        let client = Client::connect(at.split(',')).await.expect("a client");
+        let client = Client::connect(endpoints.split(',')).await.unwrap();
         let record = InstanceRecord {
             address: "127.0.0.1:1".into(),
             mode: ServiceMode::ActiveActive,
@@ -255,7 +250,7 @@ fn infrequent_renewals_within_ttl_are_not_suspected() {
             tags: Vec::new(),
             needs: Vec::new(),
         };
-        client.register("web", "own", 77, &record).await.expect("register succeeds");
+        client.register("web", "own", 77, &record).await.unwrap();
     });
     std::thread::sleep(Duration::from_millis(600));
     renew();
@@ -264,7 +259,7 @@ fn infrequent_renewals_within_ttl_are_not_suspected() {
     let is_healthy = || {
         let started = Instant::now();
         while started.elapsed() < Duration::from_secs(4) {
-            let (_, list, reason) = synod(&at, &["service", "list", "web"]);
+            let (_, list, reason) = synod(&endpoints, &["service", "list", "web"]);
             assert!(list.contains("own") && !list.contains("silent"), "{list} {reason}");
             std::thread::sleep(Duration::from_millis(200));
         }
@@ -272,8 +267,8 @@ fn infrequent_renewals_within_ttl_are_not_suspected() {
     is_healthy();
     let leader = cluster.leader();
     cluster.kill(leader);
-    within(Duration::from_secs(20), "a new leader", || {
-        synod(&at, &["get", "x"]).2.contains("no key")
+    time_until(Duration::from_secs(20), "a new leader", || {
+        synod(&endpoints, &["get", "x"]).2.contains("key \"x\" not found")
     });
     is_healthy();
 }

@@ -109,7 +109,7 @@ fn wiped_follower_rejoins_as_new_member() {
     load.wait_writes(40);
     let victim = (cluster.leader() + 1) % 3;
     cluster.kill(victim);
-    std::fs::remove_dir_all(&cluster.nodes[victim].dir).expect("wipe");
+    std::fs::remove_dir_all(&cluster.nodes[victim].dir).unwrap();
     load.wait_writes(40);
     cluster.spawn(victim);
     cluster.wait_node(victim);
@@ -130,7 +130,7 @@ fn corrupt_journal_is_reported_and_rebuilt() {
     cluster.spawn(victim);
     assert!(cluster.wait_end(victim, Duration::from_secs(20)), "it started on a damaged journal");
     let log = cluster.nodes[victim].dir.with_extension("log");
-    let log = std::fs::read_to_string(log).expect("log");
+    let log = std::fs::read_to_string(log).unwrap();
     assert!(log.contains(".seg is damaged at byte") && log.contains("--rebuild"), "{log}");
     cluster.spawn_with(victim, &["--rebuild"]);
     cluster.wait_node(victim);
@@ -146,21 +146,21 @@ fn corrupt_journal_is_reported_and_rebuilt() {
 fn missing_journal_is_reported_and_rebuilt() {
     type Loss = fn(&std::path::Path);
     fn newest(dir: &std::path::Path) -> Option<std::path::PathBuf> {
-        let entries = std::fs::read_dir(dir.join("journal")).expect("a journal").flatten();
+        let entries = std::fs::read_dir(dir.join("journal")).unwrap().flatten();
         entries.map(|e| e.path()).filter(|p| p.extension().is_some_and(|e| e == "seg")).max()
     }
     let losses: [(&str, Loss); 4] = [
         ("the journal is missing", |dir| {
-            std::fs::remove_dir_all(dir.join("journal")).expect("removed");
+            std::fs::remove_dir_all(dir.join("journal")).unwrap();
         }),
         ("is damaged at byte 0", |dir| {
-            std::fs::write(newest(dir).expect("a segment"), b"").expect("write succeeds");
+            std::fs::write(newest(dir).unwrap(), b"").unwrap();
         }),
         ("is missing", |dir| {
-            std::fs::remove_file(newest(dir).expect("a segment")).expect("removed");
+            std::fs::remove_file(newest(dir).unwrap()).unwrap();
         }),
         ("no member.json", |dir| {
-            std::fs::remove_file(dir.join("member.json")).expect("removed");
+            std::fs::remove_file(dir.join("member.json")).unwrap();
         }),
     ];
     let mut cluster = Cluster::start(3);
@@ -191,12 +191,13 @@ fn rebuild_keeps_intact_data_and_never_bootstraps_new_cluster() {
     for node in 0..3 {
         cluster.kill(node);
     }
-    let aside = |cluster: &Cluster, node: usize| cluster.nodes[node].dir.join("damaged-1").exists();
+    let is_quarantined =
+        |cluster: &Cluster, node: usize| cluster.nodes[node].dir.join("damaged-1").exists();
     flip_bits(&cluster.nodes[0].dir);
     flip_bits(&cluster.nodes[1].dir);
     cluster.spawn_with(0, &["--rebuild"]);
     cluster.spawn_with(1, &["--rebuild"]);
-    let waits = |cluster: &Cluster, node| {
+    let wait_for_hint = |cluster: &Cluster, node| {
         let started = std::time::Instant::now();
         while !cluster.log(node).contains("restore a snapshot") {
             assert!(started.elapsed() < scaled(Duration::from_secs(30)), "{}", cluster.log(node));
@@ -205,8 +206,8 @@ fn rebuild_keeps_intact_data_and_never_bootstraps_new_cluster() {
     };
     // The two are a majority, but remember that a cluster already existed.
     for node in [0, 1] {
-        waits(&cluster, node);
-        assert!(aside(&cluster, node) && cluster.status(node).is_none());
+        wait_for_hint(&cluster, node);
+        assert!(is_quarantined(&cluster, node) && cluster.status(node).is_none());
     }
     // They still remember after a restart without `--rebuild`.
     cluster.kill(0);
@@ -216,7 +217,7 @@ fn rebuild_keeps_intact_data_and_never_bootstraps_new_cluster() {
     // The third node has the data but no quorum. It keeps intact data despite `--rebuild`.
     cluster.spawn_with(2, &["--rebuild"]);
     wait_until("the check of its data", || cluster.log(2).contains("the data is intact"));
-    assert!(!aside(&cluster, 2));
+    assert!(!is_quarantined(&cluster, 2));
     assert_eq!(cluster.status(2).map_or(0, |s| s.leader), 0);
 }
 
@@ -228,14 +229,14 @@ fn full_disk_stops_node_without_data_loss() {
     let leader = cluster.leader();
     let victim = (leader + 1) % 3;
     cluster.kill(victim);
-    std::fs::remove_dir_all(&cluster.nodes[victim].dir).expect("wipe");
+    std::fs::remove_dir_all(&cluster.nodes[victim].dir).unwrap();
     let _mounted = Mounted::new(&cluster.nodes[victim].dir, "512m");
     cluster.spawn(victim);
     cluster.wait_node(victim);
     wait_all_vote(&cluster);
     // Fill the disk completely, then write more than one segment.
     let filler = cluster.nodes[victim].dir.join("filler");
-    let mut file = std::fs::File::create(&filler).expect("filler");
+    let mut file = std::fs::File::create(&filler).unwrap();
     while std::io::Write::write_all(&mut file, &[7u8; 1 << 16]).is_ok() {}
     drop(file);
     block_on(async {

@@ -24,7 +24,7 @@ fn stdout_of(endpoints: &str, args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-fn refused(endpoints: &str, args: &[&str], reason: &str) {
+fn assert_refused(endpoints: &str, args: &[&str], reason: &str) {
     let output = run(endpoints, args);
     let words = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(!output.status.success() && words.contains(reason), "{args:?}: {words}");
@@ -35,121 +35,140 @@ fn endpoints(cluster: &Cluster) -> Vec<String> {
 }
 
 async fn session(at: &[String], ttl_s: u64) -> Session {
-    let client = Client::connect(at).await.expect("endpoints");
+    let client = Client::connect(at).await.unwrap();
     let ttl = Duration::from_secs(ttl_s);
     let session = client.open_session(SessionOptions { ttl, ..Default::default() }).await;
-    session.expect("a session")
+    session.unwrap()
 }
 
 #[test]
 fn client_files_example_runs() {
     let cluster = Cluster::start(3);
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(example::show(&endpoints(&cluster))).expect("show succeeds");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(example::show(&endpoints(&cluster))).unwrap();
 }
 
 #[test]
 fn file_commands_work() {
     let cluster = Cluster::start(1);
-    let at = cluster.endpoints();
-    refused(&at, &["file", "get", "a/b"], "there is no file");
-    refused(&at, &["file", "set", "a/b", "x"], "no node above");
-    let first = stdout_of(&at, &["file", "set", "a/b", "hello", "--parents"]);
-    let generation = first.strip_prefix("generation ").expect("the prefix matches");
-    assert_eq!(stdout_of(&at, &["file", "get", "a/b"]), "hello");
-    let stat = stdout_of(&at, &["file", "get", "a/b", "--stat"]);
+    let endpoints = cluster.endpoints();
+    assert_refused(&endpoints, &["file", "get", "a/b"], "file \"a/b\" not found");
+    assert_refused(&endpoints, &["file", "set", "a/b", "x"], "no node above");
+    let first = stdout_of(&endpoints, &["file", "set", "a/b", "hello", "--parents"]);
+    let generation = first.strip_prefix("generation ").unwrap();
+    assert_eq!(stdout_of(&endpoints, &["file", "get", "a/b"]), "hello");
+    let stat = stdout_of(&endpoints, &["file", "get", "a/b", "--stat"]);
     // CRC-32C of "hello".
     assert!(stat.contains("9a71bb4c") && stat.contains(generation), "{stat}");
-    assert_eq!(stdout_of(&at, &["file", "list"]), "a");
-    assert_eq!(stdout_of(&at, &["file", "list", "a"]), "b");
-    refused(&at, &["file", "set", "a/b", "x", "--new"], "already exists");
-    refused(&at, &["file", "set", "a/b", "x", "--generation", "1"], "is of generation");
-    stdout_of(&at, &["file", "set", "a/b", "again", "--generation", generation]);
-    let json = stdout_of(&at, &["file", "--output", "json", "get", "a/b"]);
-    let about: serde_json::Value = serde_json::from_str(&json).expect("JSON");
-    assert_eq!((&about["contents"], &about["writes"]), (&"again".into(), &2.into()));
-    assert_eq!(about["session"], serde_json::Value::Null);
+    assert_eq!(stdout_of(&endpoints, &["file", "list"]), "a");
+    assert_eq!(stdout_of(&endpoints, &["file", "list", "a"]), "b");
+    assert_refused(&endpoints, &["file", "set", "a/b", "x", "--new"], "already exists");
+    assert_refused(
+        &endpoints,
+        &["file", "set", "a/b", "x", "--generation", "1"],
+        "is of generation",
+    );
+    stdout_of(&endpoints, &["file", "set", "a/b", "again", "--generation", generation]);
+    let json = stdout_of(&endpoints, &["file", "--output", "json", "get", "a/b"]);
+    let metadata: serde_json::Value = serde_json::from_str(&json).unwrap();
+    assert_eq!((&metadata["contents"], &metadata["writes"]), (&"again".into(), &2.into()));
+    assert_eq!(metadata["session"], serde_json::Value::Null);
     // The first file is deleted with the lock's session; the second is written only while the lock
     // is held.
-    let held = "synod file set members/me here --parents --session $SYNOD_SESSION && \
+    let script = "synod file set members/me here --parents --session $SYNOD_SESSION && \
                 synod file set a/b fenced --sequencer $SYNOD_SEQUENCER && \
                 synod file list members && synod file get members/me --stat && \
                 echo $SYNOD_SEQUENCER";
-    let bin = std::path::Path::new(SYNOD).parent().expect("a directory");
+    let bin = std::path::Path::new(SYNOD).parent().unwrap();
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
-    let mut lock = synod(&at, &["lock", "l", "--", "sh", "-c", held]);
-    let output =
-        lock.env("PATH", path).env("SYNOD_ENDPOINTS", &at).output().expect("the command runs");
+    let mut lock = synod(&endpoints, &["lock", "l", "--", "sh", "-c", script]);
+    let output = lock.env("PATH", path).env("SYNOD_ENDPOINTS", &endpoints).output().unwrap();
     let words = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success() && words.contains("me\n"), "{output:?}");
     assert!(words.contains("with session"), "{words}");
-    let sequencer = words.trim().lines().last().expect("the sequencer").to_owned();
-    refused(&at, &["file", "set", "a/b", "late", "--sequencer", &sequencer], "is stale");
+    let sequencer = words.trim().lines().last().unwrap().to_owned();
+    assert_refused(
+        &endpoints,
+        &["file", "set", "a/b", "late", "--sequencer", &sequencer],
+        "is stale",
+    );
     // A rejected write creates nothing, not even parent nodes.
-    let late = ["file", "set", "p/q/r", "late", "--parents"];
-    refused(&at, &[&late[..], &["--sequencer", &sequencer]].concat(), "is stale");
-    refused(&at, &[&late[..], &["--generation", "7"]].concat(), "there is no node");
-    refused(&at, &[&late[..], &["--session", "7b"]].concat(), "there is no session");
-    refused(&at, &["file", "get", "p"], "there is no file");
-    assert_eq!(stdout_of(&at, &["file", "get", "a/b"]), "fenced");
-    assert_eq!(stdout_of(&at, &["file", "list", "members"]), "");
-    refused(&at, &["file", "del", "a"], "has children");
-    stdout_of(&at, &["file", "del", "a/b"]);
-    refused(&at, &["file", "del", "a/b"], "there is no node");
-    let mut watch = synod(&at, &["file", "watch", "a", "--events", "2"]);
+    let stale_write = ["file", "set", "p/q/r", "late", "--parents"];
+    assert_refused(
+        &endpoints,
+        &[&stale_write[..], &["--sequencer", &sequencer]].concat(),
+        "is stale",
+    );
+    assert_refused(
+        &endpoints,
+        &[&stale_write[..], &["--generation", "7"]].concat(),
+        "there is no node",
+    );
+    assert_refused(
+        &endpoints,
+        &[&stale_write[..], &["--session", "7b"]].concat(),
+        "there is no session",
+    );
+    assert_refused(&endpoints, &["file", "get", "p"], "file \"p\" not found");
+    assert_eq!(stdout_of(&endpoints, &["file", "get", "a/b"]), "fenced");
+    assert_eq!(stdout_of(&endpoints, &["file", "list", "members"]), "");
+    assert_refused(&endpoints, &["file", "del", "a"], "has children");
+    stdout_of(&endpoints, &["file", "del", "a/b"]);
+    assert_refused(&endpoints, &["file", "del", "a/b"], "there is no node");
+    let mut watch = synod(&endpoints, &["file", "watch", "a", "--events", "2"]);
     let mut watch = Process::spawn(watch.stdout(Stdio::piped()));
-    let mut events = BufReader::new(watch.0.stdout.take().expect("a pipe")).lines();
-    let mut next = || events.next().expect("an event").expect("a line");
+    let mut events = BufReader::new(watch.0.stdout.take().unwrap()).lines();
+    let mut next = || events.next().unwrap().unwrap();
     assert!(next().contains(" begun "));
-    stdout_of(&at, &["file", "set", "a/c", ""]);
+    stdout_of(&endpoints, &["file", "set", "a/c", ""]);
     assert!(next().contains(" child-added c"));
-    assert!(watch.0.wait().expect("the process exits").success());
+    assert!(watch.0.wait().unwrap().success());
     // Key-value commands cannot modify files.
-    refused(&at, &["put", "synod/file/node/01/a", "x"], "File API");
-    refused(&at, &["del", "--prefix", ""], "nothing was deleted");
+    assert_refused(&endpoints, &["put", "synod/file/node/01/a", "x"], "File API");
+    assert_refused(&endpoints, &["del", "--prefix", ""], "nothing was deleted");
 }
 
 /// The caching client is paused until after its session expires.
 #[test]
 fn paused_client_never_reads_stale_cache() {
     let cluster = Cluster::start(3);
-    let at = endpoints(&cluster);
+    let addresses = endpoints(&cluster);
     let (cached_tx, cached) = std::sync::mpsc::channel();
     let (written_tx, written) = std::sync::mpsc::channel::<()>();
     let reader = std::thread::spawn({
-        let at = at.clone();
+        let addresses = addresses.clone();
         move || {
             // The runtime is single-threaded, so blocking this thread pauses the whole client.
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.expect("a runtime").block_on(async {
-                let session = session(&at, 2).await;
+            runtime.unwrap().block_on(async {
+                let session = session(&addresses, 2).await;
                 let files = session.files();
-                assert_eq!(files.get("config").await.expect("a read"), None);
-                assert_eq!(files.get("config").await.expect("a read"), None);
+                assert_eq!(files.get("config").await.unwrap(), None);
+                assert_eq!(files.get("config").await.unwrap(), None);
                 assert_eq!(files.stats().negative_hits, 1);
-                cached_tx.send(()).expect("the writer");
-                written.recv().expect("the writer");
-                let node = files.get("config").await.expect("a read").expect("the call succeeds");
+                cached_tx.send(()).unwrap();
+                written.recv().unwrap();
+                let node = files.get("config").await.unwrap().unwrap();
                 assert_eq!((&node.contents[..], files.stats().hits), (&b"new"[..], 1));
             });
         }
     });
-    cached.recv().expect("the reader");
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    cached.recv().unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let session = session(&at, 10).await;
+        let session = session(&addresses, 10).await;
         let files = session.files();
         let wait = Some(Duration::from_millis(200));
         let short_wait = SetOptions { wait, ..SetOptions::default() };
         let done = files.set_with("config", "hasty", short_wait).await;
         assert!(matches!(done, Err(Error::Cached(_))), "{done:?}");
-        assert_eq!(files.get("config").await.expect("a read"), None);
+        assert_eq!(files.get("config").await.unwrap(), None);
         let started = Instant::now();
         files.set("config", "new").await.expect("written when the session is over");
         assert!(started.elapsed() < scaled(Duration::from_secs(12)), "{:?}", started.elapsed());
     });
-    written_tx.send(()).expect("the reader");
-    reader.join().expect("the reader");
+    written_tx.send(()).unwrap();
+    reader.join().unwrap();
 }
 
 /// Readers read through caches while one client writes and the leader is killed. No read returns a
@@ -157,23 +176,24 @@ fn paused_client_never_reads_stale_cache() {
 #[test]
 fn caches_stay_coherent_while_leaders_are_killed() {
     let mut cluster = Cluster::start(3);
-    let at = endpoints(&cluster);
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let addresses = endpoints(&cluster);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let (acknowledged, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
     let readers: Vec<_> = (0..4)
         .map(|_| {
-            let (at, acknowledged, stop) = (at.clone(), acknowledged.clone(), stop.clone());
+            let (addresses, acknowledged, stop) =
+                (addresses.clone(), acknowledged.clone(), stop.clone());
             runtime.spawn(async move {
-                let session = session(&at, 3).await;
+                let session = session(&addresses, 3).await;
                 let files = session.files();
                 while !stop.load(Ordering::Relaxed) {
-                    let least = acknowledged.load(Ordering::SeqCst);
+                    let minimum = acknowledged.load(Ordering::SeqCst);
                     match files.get("number").await {
                         Ok(node) => {
                             let text = node.map_or("0".into(), |n| n.contents);
                             let text = String::from_utf8_lossy(&text).into_owned();
-                            let number: u64 = text.parse().expect("a number");
-                            assert!(number >= least, "{number} after {least}");
+                            let number: u64 = text.parse().unwrap();
+                            assert!(number >= minimum, "{number} after {minimum}");
                         }
                         Err(Error::Unavailable(_)) => {}
                         Err(e) => panic!("{e}"),
@@ -185,9 +205,10 @@ fn caches_stay_coherent_while_leaders_are_killed() {
         })
         .collect();
     let writer = {
-        let (at, acknowledged, stop) = (at.clone(), acknowledged.clone(), stop.clone());
+        let (addresses, acknowledged, stop) =
+            (addresses.clone(), acknowledged.clone(), stop.clone());
         runtime.spawn(async move {
-            let session = session(&at, 3).await;
+            let session = session(&addresses, 3).await;
             let files = session.files();
             let mut written = 0;
             while !stop.load(Ordering::Relaxed) {
@@ -195,7 +216,7 @@ fn caches_stay_coherent_while_leaders_are_killed() {
                 // because it is conditional on the generation it read.
                 let Ok(found) = files.get("number").await else { continue };
                 let before = found.as_ref().map_or("0".into(), |n| n.contents.clone());
-                let before: u64 = String::from_utf8_lossy(&before).parse().expect("a number");
+                let before: u64 = String::from_utf8_lossy(&before).parse().unwrap();
                 let expect = found.map_or(Expect::Absent, |n| Expect::Generation(n.generation));
                 let options = SetOptions { expect, ..SetOptions::default() };
                 let number = (before + 1).to_string();
@@ -222,10 +243,10 @@ fn caches_stay_coherent_while_leaders_are_killed() {
     }
     std::thread::sleep(Duration::from_secs(2));
     stop.store(true, Ordering::Relaxed);
-    let written = runtime.block_on(writer).expect("the writer");
+    let written = runtime.block_on(writer).unwrap();
     assert!(written > 20, "{written} writes");
     for reader in readers {
-        let stats = runtime.block_on(reader).expect("a reader");
+        let stats = runtime.block_on(reader).unwrap();
         assert!(stats.hits > 50 && stats.invalidations > 10, "{stats:?}");
     }
 }
@@ -235,9 +256,9 @@ fn file_events_report_failover_and_continue() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let at = [cluster.endpoint(one), cluster.endpoint(other)];
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let session = runtime.block_on(session(&at, 10));
+    let addresses = [cluster.endpoint(one), cluster.endpoint(other)];
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let session = runtime.block_on(session(&addresses, 10));
     // Creating the cache starts a listener for invalidations, which needs a runtime.
     let _on_a_runtime = runtime.enter();
     let files = session.files();
@@ -245,14 +266,14 @@ fn file_events_report_failover_and_continue() {
     let mut next = || {
         let next =
             async { tokio::time::timeout(scaled(Duration::from_secs(20)), events.next()).await };
-        runtime.block_on(next).expect("no timeout").expect("an event").kind()
+        runtime.block_on(next).expect("no timeout").unwrap().kind()
     };
-    runtime.block_on(files.set("n", "1")).expect("written");
+    runtime.block_on(files.set("n", "1")).unwrap();
     assert_eq!(next(), FileEventKind::Begun);
     assert_eq!(cluster.leader(), leader, "it leads still");
     cluster.kill(leader);
     assert_eq!(next(), FileEventKind::FailedOver);
-    runtime.block_on(files.set("n", "2")).expect("written");
+    runtime.block_on(files.set("n", "2")).unwrap();
     assert_eq!(next(), FileEventKind::Changed);
     // When its server dies, the stream restarts on the other one.
     cluster.spawn(leader);
@@ -261,9 +282,9 @@ fn file_events_report_failover_and_continue() {
     // That server may have become the leader meanwhile.
     let reported = Some(next()).filter(|reported| *reported != FileEventKind::FailedOver);
     assert_eq!(reported.unwrap_or_else(&mut next), FileEventKind::Begun);
-    let held = runtime.block_on(session.lock("n")).expect("the lock is not poisoned");
-    let generation = runtime.block_on(files.lock_generation("n")).expect("an answer");
-    assert_eq!(generation, Some(held.token()));
+    let lock = runtime.block_on(session.lock("n")).expect("the lock is not poisoned");
+    let generation = runtime.block_on(files.lock_generation("n")).unwrap();
+    assert_eq!(generation, Some(lock.token()));
 }
 
 /// A subscriber connected to the leader itself also sees the failover.
@@ -271,15 +292,15 @@ fn file_events_report_failover_and_continue() {
 fn subscriber_on_killed_leader_sees_failover() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
-    let at = [cluster.endpoint(leader), cluster.endpoint((leader + 1) % 3)];
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let session = runtime.block_on(session(&at, 10));
+    let addresses = [cluster.endpoint(leader), cluster.endpoint((leader + 1) % 3)];
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let session = runtime.block_on(session(&addresses, 10));
     let _on_a_runtime = runtime.enter();
     let mut events = session.files().events("n");
     let mut next = || {
         let next =
             async { tokio::time::timeout(scaled(Duration::from_secs(20)), events.next()).await };
-        runtime.block_on(next).expect("no timeout").expect("an event").kind()
+        runtime.block_on(next).expect("no timeout").unwrap().kind()
     };
     assert_eq!(next(), FileEventKind::Begun);
     cluster.kill(leader);
@@ -293,12 +314,12 @@ fn commands_skip_paused_member() {
     let follower = (cluster.leader() + 1) % 3;
     let mut order: Vec<String> = (0..3).map(|i| cluster.endpoint(i)).collect();
     order.rotate_left(follower);
-    let at = order.join(",");
-    stdout_of(&at, &["file", "set", "f", "x"]);
+    let addresses = order.join(",");
+    stdout_of(&addresses, &["file", "set", "f", "x"]);
     cluster.signal(follower, "-STOP");
     let quick = |args: &[&str]| {
         let started = Instant::now();
-        stdout_of(&at, args);
+        stdout_of(&addresses, args);
         assert!(
             started.elapsed() < scaled(Duration::from_secs(3)),
             "{args:?}: {:?}",
@@ -318,16 +339,16 @@ fn watch_commands_fail_over_to_another_member() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let at = [one, other, leader].map(|i| cluster.endpoint(i)).join(",");
+    let addresses = [one, other, leader].map(|i| cluster.endpoint(i)).join(",");
     let follow = |args: &[&str]| {
-        let child = synod(&at, args).stdout(Stdio::piped()).spawn().expect("the process starts");
-        FileWatcher::of(child)
+        let child = synod(&addresses, args).stdout(Stdio::piped()).spawn().unwrap();
+        FileWatcher::from_child(child)
     };
     let mut file = follow(&["file", "watch", "n"]);
     let mut candidate = follow(&["elect", "boss"]);
     let word = |line: &str, n| line.split_whitespace().nth(n).unwrap_or_default().to_owned();
     assert_eq!(word(&file.line(), 1), "begun");
-    stdout_of(&at, &["elect", "boss", "first", "--", "true"]);
+    stdout_of(&addresses, &["elect", "boss", "first", "--", "true"]);
     assert_eq!(word(&candidate.line(), 1), "-");
     assert_eq!(word(&candidate.line(), 1), "first");
     // Losing the leader is reported. Losing the connected member moves the watch to another.
@@ -337,9 +358,9 @@ fn watch_commands_fail_over_to_another_member() {
     cluster.wait_node(leader);
     cluster.kill(one);
     wait_for_word(&mut file, "begun");
-    stdout_of(&at, &["file", "set", "n", "x"]);
+    stdout_of(&addresses, &["file", "set", "n", "x"]);
     wait_for_word(&mut file, "created");
-    stdout_of(&at, &["elect", "boss", "second", "--", "sleep", "1"]);
+    stdout_of(&addresses, &["elect", "boss", "second", "--", "sleep", "1"]);
     wait_for_word(&mut candidate, "second");
 }
 
@@ -350,7 +371,7 @@ struct FileWatcher {
 }
 
 impl FileWatcher {
-    fn of(mut child: std::process::Child) -> FileWatcher {
+    fn from_child(mut child: std::process::Child) -> FileWatcher {
         let out = BufReader::new(child.stdout.take().expect("the output is piped"));
         let (tx, lines) = std::sync::mpsc::channel();
         std::thread::spawn(move || {

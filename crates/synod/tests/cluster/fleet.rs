@@ -38,7 +38,7 @@ impl Fleet {
         let cluster = Cluster::with_settings(3, &settings);
         let start = |(index, port): (usize, u16)| {
             let (name, listen) = (format!("w{index}"), format!("127.0.0.1:{port}"));
-            let log = File::create(cluster.dir().join(format!("{name}.log"))).expect("a log file");
+            let log = File::create(cluster.dir().join(format!("{name}.log"))).unwrap();
             let mut worker = Command::new("unshare");
             worker.args(["--pid", "--mount-proc", "--kill-child", SYNOD, "worker"]);
             worker.args(["--name", &name, "--listen", &listen]);
@@ -185,6 +185,6 @@ fn fifty_workers_lose_no_healthy_instance() {
         .filter(|index| !zone.contains(index))
         .for_each(|index| fleet.signal(index, "TERM"));
     for worker in &mut fleet.workers {
-        worker.0.wait().expect("the worker exits");
+        worker.0.wait().unwrap();
     }
 }

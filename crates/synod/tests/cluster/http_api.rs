@@ -11,33 +11,33 @@ use std::time::{Duration, Instant};
 #[test]
 fn json_gateway_health_and_metrics_endpoints_work() {
     let cluster = Cluster::start(1);
-    let at = cluster.endpoint(0);
-    let (status, put) = http(&at, "POST", "/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#);
+    let endpoint = cluster.endpoint(0);
+    let (status, put) = http(&endpoint, "POST", "/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#);
     assert_eq!(status, 200, "{put}");
-    let json: serde_json::Value = serde_json::from_str(&put).expect("JSON");
+    let json: serde_json::Value = serde_json::from_str(&put).unwrap();
     assert!(json["header"]["cluster_id"].is_string() && json["header"]["revision"] == "2", "{put}");
-    let (_, body) = http(&at, "POST", "/v3/kv/range", r#"{"key":"Zm9v"}"#);
-    let json: serde_json::Value = serde_json::from_str(&body).expect("JSON");
+    let (_, body) = http(&endpoint, "POST", "/v3/kv/range", r#"{"key":"Zm9v"}"#);
+    let json: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!(json["kvs"][0]["value"], "YmFy", "{body}");
     assert_eq!((&json["count"], &json["kvs"][0]["mod_revision"]), (&"1".into(), &"2".into()));
-    let (status, bad) = http(&at, "POST", "/v3/kv/range", r#"{"key":""}"#);
-    let json: serde_json::Value = serde_json::from_str(&bad).expect("JSON");
+    let (status, bad) = http(&endpoint, "POST", "/v3/kv/range", r#"{"key":""}"#);
+    let json: serde_json::Value = serde_json::from_str(&bad).unwrap();
     assert_eq!((status, &json["code"]), (400, &3.into()));
     assert_eq!(json["error"], "etcdserver: key is not provided");
-    let (status, _) = http(&at, "POST", "/v3/kv/put", "{not json");
+    let (status, _) = http(&endpoint, "POST", "/v3/kv/put", "{not json");
     assert_eq!(status, 400);
-    let (status, _) = http(&at, "POST", "/v3/nowhere", "{}");
+    let (status, _) = http(&endpoint, "POST", "/v3/nowhere", "{}");
     assert_eq!(status, 404);
 
-    let (status, health) = http(&at, "GET", "/health", "");
+    let (status, health) = http(&endpoint, "GET", "/health", "");
     assert_eq!((status, health.as_str()), (200, r#"{"health":"true","reason":""}"#));
-    let (status, ready) = http(&at, "GET", "/readyz?verbose", "");
+    let (status, ready) = http(&endpoint, "GET", "/readyz?verbose", "");
     assert!(status == 200 && ready.contains("[+]linearizable_read ok"), "{ready}");
-    assert_eq!(http(&at, "GET", "/livez", "").0, 200);
-    assert_eq!(http(&at, "GET", "/readyz/nonsense", "").0, 404);
-    let (_, version) = http(&at, "GET", "/version", "");
+    assert_eq!(http(&endpoint, "GET", "/livez", "").0, 200);
+    assert_eq!(http(&endpoint, "GET", "/readyz/nonsense", "").0, 404);
+    let (_, version) = http(&endpoint, "GET", "/version", "");
     assert!(version.contains("\"etcdserver\":\"3.7.0\""), "{version}");
-    let (_, metrics) = http(&at, "GET", "/metrics", "");
+    let (_, metrics) = http(&endpoint, "GET", "/metrics", "");
     for name in [
         "etcd_server_has_leader 1",
         "etcd_server_is_leader 1",
@@ -54,25 +54,25 @@ fn json_gateway_health_and_metrics_endpoints_work() {
 #[test]
 fn watch_streams_over_json_gateway() {
     let cluster = Cluster::start(1);
-    let at = cluster.endpoint(0);
-    let mut stream = TcpStream::connect(&at).expect("connect");
+    let endpoint = cluster.endpoint(0);
+    let mut stream = TcpStream::connect(&endpoint).unwrap();
     let body = r#"{"create_request":{"key":"dw=="}}"#;
     let request = format!(
         "POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     );
-    stream.write_all(request.as_bytes()).expect("request");
+    stream.write_all(request.as_bytes()).unwrap();
     let mut seen = String::new();
     let mut buffer = [0u8; 4096];
     let mut read_until = |what: &str, seen: &mut String| {
         while !seen.contains(what) {
-            let n = stream.read(&mut buffer).expect("read");
+            let n = stream.read(&mut buffer).unwrap();
             assert!(n > 0, "the stream ended: {seen}");
             seen.push_str(&String::from_utf8_lossy(&buffer[..n]));
         }
     };
     read_until("\"created\":true", &mut seen);
-    http(&at, "POST", "/v3/kv/put", r#"{"key":"dw==","value":"MQ=="}"#);
+    http(&endpoint, "POST", "/v3/kv/put", r#"{"key":"dw==","value":"MQ=="}"#);
     read_until("\"value\":\"MQ==\"", &mut seen);
     assert!(seen.contains("{\"result\":{"), "{seen}");
 }
@@ -120,11 +120,11 @@ fn cors_headers_match_etcd_and_respect_allowlist() {
     let (all, etcd) = (Cluster::with_settings(1, &["--cors", "*"]), Etcd::start());
     block_on(etcd.channel());
     let rules = |endpoints: &str, request: &str| {
-        let mut stream = TcpStream::connect(endpoints).expect("connect");
+        let mut stream = TcpStream::connect(endpoints).unwrap();
         let head = "Host: x\r\nOrigin: http://b.example\r\nConnection: close\r\n\r\n";
-        stream.write_all(format!("{request} HTTP/1.1\r\n{head}").as_bytes()).expect("sent");
+        stream.write_all(format!("{request} HTTP/1.1\r\n{head}").as_bytes()).unwrap();
         let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("an answer");
+        stream.read_to_string(&mut answer).unwrap();
         let head = answer.split("\r\n\r\n").next().unwrap_or_default().to_lowercase();
         let mut rules: Vec<_> =
             head.lines().filter(|l| l.starts_with("access-control")).map(str::to_owned).collect();
@@ -145,17 +145,17 @@ fn write_metrics_match_etcd() {
     let (cluster, etcd) = (Cluster::start(3), Etcd::start());
     block_on(etcd.channel());
     let put = r#"{"key":"YQ==","value":"Yg=="}"#;
-    let two = r#"{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"Yg=="}}]}"#;
-    let one = r#"{"success":[{"request_delete_range":{"key":"YQ=="}}]}"#;
-    let mixed = r#"{"failure":[],"success":[{"request_range":{"key":"YQ=="}},
+    let two_puts = r#"{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"Yg=="}}]}"#;
+    let one_delete = r#"{"success":[{"request_delete_range":{"key":"YQ=="}}]}"#;
+    let nested_txn = r#"{"failure":[],"success":[{"request_range":{"key":"YQ=="}},
         {"request_txn":{"success":[{"request_put":{"key":"Yw=="}}]}}]}"#;
     let requests = [
         ("put", put),
         ("put", put),
         ("put", "{}"),
-        ("txn", two),
-        ("txn", one),
-        ("txn", mixed),
+        ("txn", two_puts),
+        ("txn", one_delete),
+        ("txn", nested_txn),
         ("deleterange", r#"{"key":"bm9uZQ=="}"#),
         ("deleterange", r#"{"key":"YQ==","range_end":"eg=="}"#),
     ];
@@ -173,13 +173,16 @@ fn write_metrics_match_etcd() {
         line.unwrap_or_else(|| panic!("no {name}"))
     };
     for name in ["etcd_mvcc_put_total", "etcd_mvcc_delete_total", "etcd_mvcc_txn_total"] {
-        let wanted = read(&etcd, name);
+        let expected_value = read(&etcd, name);
         for node in 0..3 {
             let started = Instant::now();
             // A follower applies a moment later.
-            while read(&cluster.endpoint(node), name) != wanted {
+            while read(&cluster.endpoint(node), name) != expected_value {
                 let (actual, late) = (read(&cluster.endpoint(node), name), started.elapsed());
-                assert!(late < Duration::from_secs(5), "{name}: {actual}, and etcd {wanted}");
+                assert!(
+                    late < Duration::from_secs(5),
+                    "{name}: {actual}, and etcd {expected_value}"
+                );
             }
         }
     }
@@ -190,19 +193,19 @@ fn write_metrics_match_etcd() {
 #[test]
 fn too_long_keys_are_refused_everywhere() {
     let mut cluster = Cluster::start(1);
-    let at = cluster.endpoint(0);
+    let endpoint = cluster.endpoint(0);
     let key = "YWFh".repeat(70_000 / 3);
-    let post = |path: &str, body: String| http(&at, "POST", path, &body);
-    let long = format!(r#"{{"key":"{key}"}}"#);
-    let (status, printed) = post("/v3/kv/put", long.clone());
+    let post = |path: &str, body: String| http(&endpoint, "POST", path, &body);
+    let long_body = format!(r#"{{"key":"{key}"}}"#);
+    let (status, printed) = post("/v3/kv/put", long_body.clone());
     assert!(status == 400 && printed.contains("key is too long"), "{status}: {printed}");
-    let put = format!(r#"{{"success":[{{"request_put":{long}}}]}}"#);
+    let put = format!(r#"{{"success":[{{"request_put":{long_body}}}]}}"#);
     let (status, printed) = post("/v3/kv/txn", put);
     assert!(status == 400 && printed.contains("key is too long"), "{status}: {printed}");
     for (path, body) in [
-        ("/v3/kv/range", long.clone()),
+        ("/v3/kv/range", long_body.clone()),
         ("/v3/kv/range", format!(r#"{{"key":"YQ==","range_end":"{key}"}}"#)),
-        ("/v3/kv/deleterange", long.clone()),
+        ("/v3/kv/deleterange", long_body.clone()),
         (
             "/v3/kv/txn",
             format!(
@@ -228,9 +231,9 @@ fn too_long_keys_are_refused_everywhere() {
 #[test]
 fn stale_sequencer_in_gateway_metadata_is_rejected() {
     let cluster = Cluster::start(1);
-    let at = cluster.endpoint(0);
+    let endpoint = cluster.endpoint(0);
     let put = |headers: &str| {
-        http_with(&at, "POST", "/v3/kv/put", headers, r#"{"key":"Zm9v","value":"YmFy"}"#)
+        http_with(&endpoint, "POST", "/v3/kv/put", headers, r#"{"key":"Zm9v","value":"YmFy"}"#)
     };
     let stale = "Synod-Sequencer: 5:exclusive:1f:l\r\n";
     for headers in [stale.to_owned(), format!("Grpc-Metadata-{stale}")] {
@@ -241,9 +244,10 @@ fn stale_sequencer_in_gateway_metadata_is_rejected() {
     assert!(status == 400 && reason.contains("more than one"), "{reason}");
     // A request that does not check sequencers rejects the header instead of ignoring it.
     let headers = format!("Grpc-Metadata-{stale}");
-    let (status, reason) = http_with(&at, "POST", "/v3/lease/grant", &headers, r#"{"TTL": 60}"#);
+    let (status, reason) =
+        http_with(&endpoint, "POST", "/v3/lease/grant", &headers, r#"{"TTL": 60}"#);
     assert!(status == 400 && reason.contains("does not support synod-sequencer"), "{reason}");
-    let (_, body) = http(&at, "POST", "/v3/kv/range", r#"{"key":"Zm9v"}"#);
+    let (_, body) = http(&endpoint, "POST", "/v3/kv/range", r#"{"key":"Zm9v"}"#);
     assert!(!body.contains("kvs"), "nothing was written: {body}");
     assert_eq!(put("Grpc-Metadata-Hasleader: true\r\n").0, 200);
 }

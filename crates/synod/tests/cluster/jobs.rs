@@ -25,13 +25,13 @@ fn done(cluster: &Cluster, args: &[&str]) -> String {
 /// The record of a job's only task.
 fn task(cluster: &Cluster, name: &str) -> Value {
     let status = done(cluster, &["status", name, "--output", "json"]);
-    let status: Value = serde_json::from_str(&status).expect("JSON");
+    let status: Value = serde_json::from_str(&status).unwrap();
     status["tasks"][0]["record"].clone()
 }
 
 /// Waits until the job's only task runs on a node other than the given one, and returns that node's
 /// index.
-fn runs_elsewhere(cluster: &Cluster, name: &str, than: Option<usize>, within: u64) -> usize {
+fn runs_elsewhere(cluster: &Cluster, name: &str, than: Option<usize>, timeout_s: u64) -> usize {
     let started = Instant::now();
     loop {
         let record = task(cluster, name);
@@ -42,7 +42,7 @@ fn runs_elsewhere(cluster: &Cluster, name: &str, than: Option<usize>, within: u6
             return node;
         }
         assert!(
-            started.elapsed() < scaled(Duration::from_secs(within)),
+            started.elapsed() < scaled(Duration::from_secs(timeout_s)),
             "{name} does not run: {record}"
         );
         std::thread::sleep(Duration::from_millis(50));
@@ -50,7 +50,7 @@ fn runs_elsewhere(cluster: &Cluster, name: &str, than: Option<usize>, within: u6
 }
 
 /// Waits for a job's first output, and asserts that it equals this text.
-fn assert_output(cluster: &Cluster, name: &str, wanted: &str) {
+fn assert_output(cluster: &Cluster, name: &str, expected: &str) {
     let started = Instant::now();
     loop {
         match done(cluster, &["logs", name]) {
@@ -59,7 +59,7 @@ fn assert_output(cluster: &Cluster, name: &str, wanted: &str) {
             {
                 std::thread::sleep(Duration::from_millis(20));
             }
-            printed => return assert_eq!(printed, wanted),
+            printed => return assert_eq!(printed, expected),
         }
     }
 }
@@ -107,12 +107,12 @@ fn job_runs_and_oversized_job_reports_missing_resources() {
     assert_eq!(out, "hello from n1\n");
     // Any node can serve the output.
     for i in 0..3 {
-        let at = cluster.endpoint(i);
-        let logs = ["job", "logs", "hello", "--stderr", "--endpoints", &at];
+        let endpoint = cluster.endpoint(i);
+        let logs = ["job", "logs", "hello", "--stderr", "--endpoints", &endpoint];
         let reported = output(Path::new(SYNOD), &logs);
         assert_eq!(reported, (true, "aside\n".into(), String::new()));
-        let page = common::http::try_http(&at, "GET", "/synod/job/logs?job=hello", "", b"");
-        let page: Value = serde_json::from_str(&page.expect("an answer").1).expect("JSON");
+        let page = common::http::try_http(&endpoint, "GET", "/synod/job/logs?job=hello", "", b"");
+        let page: Value = serde_json::from_str(&page.unwrap().1).unwrap();
         assert_eq!(
             page,
             serde_json::json!([{"task": 0, "stdout": "hello from n1\n", "stderr": "aside\n"}])
@@ -121,14 +121,14 @@ fn job_runs_and_oversized_job_reports_missing_resources() {
 
     let (ok, out, err) =
         job(&cluster, &["run", "--name", "big", "--cores", "9999", "--command", "true"]);
-    let cores = std::thread::available_parallelism().expect("cores").get();
+    let cores = std::thread::available_parallelism().unwrap().get();
     assert!(!ok && out.is_empty());
     assert!(err.contains(&format!("{} cores missing", 9_999 - cores)), "{err}");
     assert!(err.contains("3 nodes too small: not enough cores"), "{err}");
     assert!(!done(&cluster, &["list"]).contains("big"), "nothing was submitted");
 
     // The task's exit status is reported, and becomes the command's exit code.
-    let ends = [
+    let exit_cases = [
         ("exit 3", 3, "failed with exit code 3"),
         ("kill -KILL $$", 137, "ended by signal 9"),
         // The task gets SIGTERM first.
@@ -140,7 +140,7 @@ fn job_runs_and_oversized_job_reports_missing_resources() {
     let greedy = "python3 -c 'bytearray(200 << 20)'; exit $?";
     let greedy = (greedy, 1, "out of memory: its limit is 100 MiB");
     let greedy = limited.contains("would start now").then_some(greedy);
-    for (script, code, words) in greedy.into_iter().chain(ends) {
+    for (script, code, words) in greedy.into_iter().chain(exit_cases) {
         let endpoints = cluster.endpoints();
         let run = std::process::Command::new(SYNOD)
             .args([
@@ -155,7 +155,7 @@ fn job_runs_and_oversized_job_reports_missing_resources() {
             ])
             .args(["--name", "ends", "--command", "sh", "-c", script])
             .output()
-            .expect("the command runs");
+            .unwrap();
         let err = String::from_utf8_lossy(&run.stderr);
         assert!(run.status.code() == Some(code) && err.contains(words), "{script}: {run:?}");
     }
@@ -172,14 +172,14 @@ fn gpus_ports_and_licences_are_allocated_exclusively() {
     let cluster = Cluster::with_settings(1, &settings);
     until_nodes_offer(&cluster, 1);
     let script = "echo $CUDA_VISIBLE_DEVICES $SYNOD_PORT_WEB $PORT";
-    let all = ["run", "--cores", "0.1", "--memory", "64MiB", "--port", "web"];
+    let base_args = ["run", "--cores", "0.1", "--memory", "64MiB", "--port", "web"];
     let run = |extra: &[&str], script: &str| {
-        done(&cluster, &[&all[..], extra, &["--command", "sh", "-c", script]].concat())
+        done(&cluster, &[&base_args[..], extra, &["--command", "sh", "-c", script]].concat())
     };
 
     done(&cluster, &["licence", "matlab", "1"]);
-    let holds = ["--detach", "--name", "holder", "--gpus", "1", "--licence", "matlab"];
-    run(&holds, &format!("{script}; sleep 600"));
+    let holder_args = ["--detach", "--name", "holder", "--gpus", "1", "--licence", "matlab"];
+    run(&holder_args, &format!("{script}; sleep 600"));
     runs_elsewhere(&cluster, "holder", None, 10);
     assert_output(&cluster, "holder", &format!("0 {first} {first}\n"));
     let share = ["--name", "a", "--gpu-share", "0.5", "--gpu-model", "v100", "--where", "rack=r7"];
@@ -204,13 +204,13 @@ fn gpus_ports_and_licences_are_allocated_exclusively() {
     );
 
     // Dynamic port allocation skips ports that another program listens on.
-    let taken = std::net::TcpListener::bind(("127.0.0.1", first + 1)).expect("bind succeeds");
+    let listener = std::net::TcpListener::bind(("127.0.0.1", first + 1)).unwrap();
     assert_eq!(run(&["--name", "c"], script), format!("{0} {0}\n", first + 2));
-    let named = format!("web={}", first + 1);
+    let port_spec = format!("web={}", first + 1);
     let (ok, _, err) =
-        job(&cluster, &["run", "--name", "d", "--port", &named, "--command", "true"]);
+        job(&cluster, &["run", "--name", "d", "--port", &port_spec, "--command", "true"]);
     assert!(!ok && err.contains("in use by a process that Synod did not start"), "{err}");
-    drop(taken);
+    drop(listener);
     done(&cluster, &["stop", "holder"]);
     end(cluster);
 }
@@ -229,7 +229,7 @@ fn job_hold_reserves_resources_without_a_job() {
         .arg(&file)
         .spawn()
         .map(Worker)
-        .expect("the process starts");
+        .unwrap();
     let started = Instant::now();
     while !file.exists() {
         assert!(started.elapsed() < scaled(Duration::from_secs(10)), "it holds nothing");
@@ -252,7 +252,7 @@ fn job_hold_reserves_resources_without_a_job() {
     let second = done(&cluster, &["hold", "--gpus", "1", "--", "sh", "-c", script]);
     let token = |text: &str| -> i64 {
         let token = text.trim().strip_prefix("0 ").expect("GPU 0 and a token");
-        token.parse().expect("a number")
+        token.parse().unwrap()
     };
     let first = token(&std::fs::read_to_string(&file).expect("the file is readable"));
     assert!(token(&second) > first, "{second} after {first}");
@@ -282,8 +282,8 @@ fn scheduler_respects_queues_and_preferences() {
     done(&cluster, &["queue", "batch", "--max", "50%", "--weight", "2"]);
     let reported = done(&cluster, &["queue"]);
     assert!(reported.contains("batch") && reported.contains("max 50 %"), "{reported}");
-    let many = ["plan", "--queue", "batch", "--count", "4", "--memory", "64MiB"];
-    let reported = done(&cluster, &[&many[..], &["--command", "true"]].concat());
+    let plan_args = ["plan", "--queue", "batch", "--count", "4", "--memory", "64MiB"];
+    let reported = done(&cluster, &[&plan_args[..], &["--command", "true"]].concat());
     assert!(reported.contains("2 of 4 tasks would wait"), "{reported}");
     assert!(
         reported.contains("queue batch has 50.0 % of the cluster, and its limit is 50 %"),
@@ -305,7 +305,7 @@ fn lost_node_tasks_are_rescheduled_without_overlap() {
             case \"$(cat /proc/$run/stat 2>/dev/null)\" in ''|*') Z '*) ;; *) echo twice;; esac
         done
         setsid sleep 600 & echo $! >>\"$0\"; echo $$ >>\"$0\"; echo begun; wait";
-    let path = file.to_str().expect("a path");
+    let path = file.to_str().unwrap();
     done(&cluster, &["run", "--detach", "--name", "long", "--command", "sh", "-c", script, path]);
     let first = runs_elsewhere(&cluster, "long", None, 10);
     assert_output(&cluster, "long", "begun\n");
@@ -323,12 +323,8 @@ fn lost_node_tasks_are_rescheduled_without_overlap() {
     cluster.signal(second, "-CONT");
     assert_output(&cluster, "long", "begun\n");
     let record = task(&cluster, "long");
-    let before: Vec<&str> = record["before"]
-        .as_array()
-        .expect("runs")
-        .iter()
-        .filter_map(|b| b["node"].as_str())
-        .collect();
+    let before: Vec<&str> =
+        record["before"].as_array().unwrap().iter().filter_map(|b| b["node"].as_str()).collect();
     assert_eq!(before, [format!("n{first}"), format!("n{second}")]);
 
     done(&cluster, &["stop", "long"]);
@@ -337,7 +333,7 @@ fn lost_node_tasks_are_rescheduled_without_overlap() {
         assert!(started.elapsed() < scaled(Duration::from_secs(10)), "n{third}: it is not stopped");
         std::thread::sleep(Duration::from_millis(20));
     }
-    for run in std::fs::read_to_string(&file).expect("numbers").lines() {
+    for run in std::fs::read_to_string(&file).unwrap().lines() {
         let stat = std::fs::read_to_string(format!("/proc/{run}/stat")).unwrap_or_default();
         assert!(stat.is_empty() || stat.contains(") Z "), "{stat} outlives its job");
     }
@@ -350,14 +346,14 @@ fn task_survives_node_pause() {
     let cluster = Cluster::with_settings(3, &["--jobs"]);
     until_nodes_offer(&cluster, 3);
     let file = cluster.dir().join("runs");
-    let path = file.to_str().expect("a path");
+    let path = file.to_str().unwrap();
     let script = "echo $$ >>\"$0\"; exec sleep 600";
     let run = ["run", "--detach", "--name", "long", "--where", "node=n1"];
     done(&cluster, &[&run[..], &["--command", "sh", "-c", script, path]].concat());
     runs_elsewhere(&cluster, "long", None, 20);
     let runs = || std::fs::read_to_string(&file).unwrap_or_default();
     let lives = || {
-        let last = runs().lines().last().expect("a run").to_owned();
+        let last = runs().lines().last().unwrap().to_owned();
         std::fs::read_to_string(format!("/proc/{last}/cmdline")).is_ok_and(|c| c.contains("600"))
     };
     for pause in [4_500, 5_000, 5_500] {
@@ -398,17 +394,17 @@ impl Drop for Worker {
 #[test]
 fn twenty_non_voting_workers_run_jobs() {
     let cluster = Cluster::start(3);
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let ports = common::free_ports(20);
     let start = |(number, port): (usize, &u16)| {
-        let log = std::fs::File::create(dir.path().join(format!("{number}.log"))).expect("a file");
+        let log = std::fs::File::create(dir.path().join(format!("{number}.log"))).unwrap();
         let child = std::process::Command::new(SYNOD)
             .args(["worker", "--endpoints", &cluster.endpoints(), "--name", &format!("w{number}")])
             .args(["--listen", &format!("127.0.0.1:{port}"), "--data-dir"])
             .arg(dir.path().join(number.to_string()))
             .stderr(log)
             .spawn();
-        Worker(child.expect("startup succeeds"))
+        Worker(child.unwrap())
     };
     let workers: Vec<Worker> = ports.iter().enumerate().map(start).collect();
     for number in 0..workers.len() {

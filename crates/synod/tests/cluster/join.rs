@@ -39,8 +39,8 @@ fn finish(command: &mut Command) -> Result<String, String> {
 }
 
 #[track_caller]
-fn assert_fails<T: std::fmt::Debug>(result: Result<T, String>, wanted: &str) {
-    assert!(result.as_ref().is_err_and(|error| error.contains(wanted)), "{result:?}");
+fn assert_fails<T: std::fmt::Debug>(result: Result<T, String>, expected: &str) {
+    assert!(result.as_ref().is_err_and(|error| error.contains(expected)), "{result:?}");
 }
 
 fn synod(dir: &std::path::Path, line: &str) -> Command {
@@ -55,14 +55,14 @@ impl Secured {
     }
 
     fn start_with(options: &str) -> Secured {
-        let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(2));
+        let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
         let endpoint = format!("127.0.0.1:{}", ports[0]);
         let line = format!(
             "server --name n1 --data-dir node --cluster-file cluster.pem --listen-http-urls= \
              --listen-client-urls https://{endpoint} --listen-peer-urls https://127.0.0.1:{} {options}",
             ports[1]
         );
-        let log = File::create(dir.path().join("node.log")).expect("a log file");
+        let log = File::create(dir.path().join("node.log")).unwrap();
         let node = Process::spawn(synod(dir.path(), &line).stderr(log));
         let mut free = free_ports(4);
         free.sort_unstable();
@@ -109,27 +109,27 @@ impl Secured {
 
     fn access(&self, dir: &str) -> Access {
         let [ca, cert, key] = self.identity(dir);
-        let own = Some((cert.as_path(), key.as_path()));
-        Access::default().with_tls(&ca, own).expect("the worker's files")
+        let identity = Some((cert.as_path(), key.as_path()));
+        Access::default().with_tls(&ca, identity).expect("the worker's files")
     }
 
     /// Builds the command of a worker, which knows nothing of the cluster but its options.
     fn worker(&self, dir: &str, options: &str) -> Command {
         let (port, task_ports) = (free_ports(1)[0], &self.task_ports);
-        let own = format!("--listen 127.0.0.1:{port} --job-offer ports={task_ports}");
-        synod(self.dir.path(), &format!("worker --data-dir {dir} {own} {options}"))
+        let worker_flags = format!("--listen 127.0.0.1:{port} --job-offer ports={task_ports}");
+        synod(self.dir.path(), &format!("worker --data-dir {dir} {worker_flags} {options}"))
     }
 
     fn start_worker(&self, name: &str, options: &str) -> Process {
-        let log = File::create(self.path(&format!("{name}.log"))).expect("a log file");
+        let log = File::create(self.path(&format!("{name}.log"))).unwrap();
         let worker = Process::spawn(self.worker(name, options).stderr(log));
         self.wait_for_output(&format!("job nodes {name} --state ready"), name);
         worker
     }
 
-    fn wait_for_output(&self, line: &str, wanted: &str) {
+    fn wait_for_output(&self, line: &str, expected: &str) {
         wait_for(line, TIMEOUT, || match self.try_root(line) {
-            Ok(output) if output.contains(wanted) => Ok(()),
+            Ok(output) if output.contains(expected) => Ok(()),
             Ok(output) | Err(output) => Err(output),
         });
     }
@@ -146,7 +146,7 @@ impl Secured {
 
 fn stop(mut worker: Process) {
     worker.signal("INT");
-    assert!(worker.0.wait().expect("the worker ends").success());
+    assert!(worker.0.wait().unwrap().success());
 }
 
 #[test]
@@ -156,8 +156,7 @@ fn worker_joins_runs_tasks_restarts_and_is_revoked() {
     let worker = cluster.start_worker("w1", &format!("--name w1 --join {token}"));
     let job = format!("job run {SMALL} --command printenv SYNOD_NODE");
     assert_eq!(cluster.root(&job), "w1");
-    let listed: Value =
-        serde_json::from_str(&cluster.root("join-token list -o json")).expect("JSON");
+    let listed: Value = serde_json::from_str(&cluster.root("join-token list -o json")).unwrap();
     assert!(listed["state"] == "used up" && listed["created_by"] == "root", "{listed}");
 
     // A restart needs neither the token nor the name, and a spent token does no harm.
@@ -165,22 +164,22 @@ fn worker_joins_runs_tasks_restarts_and_is_revoked() {
     stop(cluster.start_worker("w1", &format!("--join {token}")));
     // CAs that differ from the cluster's cause a renewal.
     let [ca, cert, _] = cluster.identity("w1");
-    let read = |path: &PathBuf| fs::read_to_string(path).expect("a file");
+    let read = |path: &PathBuf| fs::read_to_string(path).unwrap();
     let first = read(&cert);
-    fs::write(&ca, read(&ca).repeat(2)).expect("a write");
+    fs::write(&ca, read(&ca).repeat(2)).unwrap();
     let mut worker = cluster.start_worker("w1", "");
     wait_until("the renewal", || read(&cert) != first);
     assert_eq!(cluster.root(&job), "w1");
 
-    fs::create_dir_all(cluster.path("copy/identity")).expect("a directory");
+    fs::create_dir_all(cluster.path("copy/identity")).unwrap();
     for (from, to) in cluster.identity("w1").iter().zip(cluster.identity("copy")) {
-        fs::copy(from, to).expect("a copy");
+        fs::copy(from, to).unwrap();
     }
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let access = cluster.access("copy");
-    let mut open = runtime.block_on(access.dial(&cluster.endpoint, "h2")).expect("a connection");
+    let mut open = runtime.block_on(access.dial(&cluster.endpoint, "h2")).unwrap();
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-    runtime.block_on(tokio::io::AsyncWriteExt::write_all(&mut open, preface)).expect("a write");
+    runtime.block_on(tokio::io::AsyncWriteExt::write_all(&mut open, preface)).unwrap();
     cluster.root("job revoke-node w1");
     runtime.block_on(async {
         let mut sink = tokio::io::sink();
@@ -188,7 +187,7 @@ fn worker_joins_runs_tasks_restarts_and_is_revoked() {
         let limit = synod_testkit::scaled(Duration::from_secs(5));
         drop(tokio::time::timeout(limit, closed).await.expect("the node closes the connection"));
     });
-    wait_until("the worker's exit", || worker.0.try_wait().expect("a status").is_some());
+    wait_until("the worker's exit", || worker.0.try_wait().unwrap().is_some());
     assert!(cluster.log("w1").contains("this worker is revoked"));
     assert_fails(finish(&mut cluster.worker("w1", "")), "this worker is revoked");
     cluster.wait_for_output("job nodes --state lost", "w1");
@@ -215,10 +214,10 @@ fn bad_tokens_names_and_hosts_are_refused() {
     assert_fails(join(&expired, ""), "the token is expired");
 
     let token = cluster.root("join-token create");
-    assert_fails(join(&token[..token.len() - 4], ""), "not a whole join token");
+    assert_fails(join(&token[..token.len() - 4], ""), "invalid or incomplete join token");
     assert_fails(
         join(&token, &format!("--endpoints {}", other.endpoint)),
-        "not the token's cluster",
+        "does not belong to the token's cluster",
     );
     assert!(!other.log("node").contains("WorkerJoin"), "the secret went to another cluster");
     assert_fails(join(&token, "--name n1"), "is taken");
@@ -230,9 +229,9 @@ fn bad_tokens_names_and_hosts_are_refused() {
     let _worker = cluster.start_worker("w1", &format!("--name w1 --join {token}"));
     assert_fails(join(&token, "--name w2"), "the token is used up");
     let stored = cluster.root("get synod/join/ --prefix");
-    let data = BASE64_URL_SAFE_NO_PAD.decode(token.rsplit('.').next().expect("a part"));
+    let data = BASE64_URL_SAFE_NO_PAD.decode(token.rsplit('.').next().unwrap());
     // The secret follows the checksum.
-    let secret = BASE64_URL_SAFE_NO_PAD.encode(&data.expect("Base64")[4..36]);
+    let secret = BASE64_URL_SAFE_NO_PAD.encode(&data.unwrap()[4..36]);
     assert!(stored.contains("\"hash\"") && !(stored + &cluster.log("node")).contains(&secret));
     let revoked = cluster.root("join-token create --uses 5");
     assert_fails(join(&revoked, "--name w1"), "is taken");
@@ -302,26 +301,26 @@ fn joined_worker_has_only_the_rights_of_its_own_tasks() {
             "{line}: {error}"
         );
     }
-    tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
         let access = cluster.access("w1");
-        let client = Client::connect_as([&cluster.endpoint], &access).await.expect("a client");
+        let client = Client::connect_as([&cluster.endpoint], &access).await.unwrap();
         for (key, unchanged) in
             [("task/own/0", "grant/w1/own/0"), ("volume/own-data/0", "volume/own-data/0")]
         {
             assert_eq!(write_as_worker(&client, key, unchanged).await, Ok(true), "{key}");
         }
-        let others =
+        let foreign_keys =
             ["offer/w2", "grant/w2/other/0", "grant/w1/other/0", "volume/other-data/0", "job/own"];
-        let others = others.into_iter().map(|key| (key, key));
-        for (key, unchanged) in others.chain([("task/other/0", "grant/w1/own/0")]) {
+        let foreign_keys = foreign_keys.into_iter().map(|key| (key, key));
+        for (key, unchanged) in foreign_keys.chain([("task/other/0", "grant/w1/own/0")]) {
             assert_fails(write_as_worker(&client, key, unchanged).await, "permission denied");
         }
-        let session = client.open_session(SessionOptions::default()).await.expect("a session");
-        let record = client.instances(Some("other")).await.expect("a list").remove(0).record;
+        let session = client.open_session(SessionOptions::default()).await.unwrap();
+        let record = client.instances(Some("other")).await.unwrap().remove(0).record;
         let registered = client.register("other", "false", session.id(), &record).await;
         assert_fails(registered.map_err(|e| e.to_string()), "needs a role");
         let path = "/synod/series/tasks?sender=w2&started=1&sequence=1";
-        assert_eq!(access.post(&cluster.endpoint, path, b"").await.expect("a response").0, 403);
+        assert_eq!(access.post(&cluster.endpoint, path, b"").await.unwrap().0, 403);
     });
 
     // The right to a secret ends with the task.
@@ -348,8 +347,7 @@ fn joined_workers_store_objects_over_tls_only_with_a_storage_token() {
     cluster.wait_for_output("object status", &format!("https://127.0.0.1:{}", ports[2]));
     cluster.root(&format!("job run {SMALL} --command echo hello"));
     let copies = |name: &str| {
-        let status: Value =
-            serde_json::from_str(&cluster.root("object status -o json")).expect("JSON");
+        let status: Value = serde_json::from_str(&cluster.root("object status -o json")).unwrap();
         let node = status.as_array().into_iter().flatten().find(|node| node["name"] == name);
         node.and_then(|node| node["status"]["copies"].as_u64())
     };

@@ -35,11 +35,11 @@ async fn fill(cluster: &Cluster, keys: usize) {
             }
         });
         if tasks.len() >= 4 {
-            tasks.join_next().await.expect("a task remains").expect("the task finishes");
+            tasks.join_next().await.unwrap().unwrap();
         }
     }
     while let Some(done) = tasks.join_next().await {
-        done.expect("the task finishes");
+        done.unwrap();
     }
 }
 
@@ -52,12 +52,12 @@ async fn count(cluster: &Cluster, node: usize) -> i64 {
         serializable: true,
         ..Default::default()
     };
-    cluster.kv(node).range(range_all).await.expect("a count").into_inner().count
+    cluster.kv(node).range(range_all).await.unwrap().into_inner().count
 }
 
 async fn term_of(cluster: &Cluster, node: usize) -> u64 {
     let mut maintenance = MaintenanceClient::new(cluster.channel(node));
-    let status = maintenance.status(pb::StatusRequest {}).await.expect("the command runs");
+    let status = maintenance.status(pb::StatusRequest {}).await.unwrap();
     status.into_inner().raft_term
 }
 
@@ -67,31 +67,28 @@ async fn wait<T, E: std::fmt::Debug>(
     call: impl Future<Output = Result<T, E>>,
 ) -> T {
     let started = Instant::now();
-    let answer = call.await.expect("an answer");
+    let answer = call.await.unwrap();
     *longest = (*longest).max(started.elapsed());
     answer
 }
 
 #[test]
 fn large_range_delete_does_not_expire_leases_or_sessions() {
-    let keys = std::env::var("SYNOD_LONG_KEYS").map_or(KEYS, |n| n.parse().expect("a number"));
+    let keys = std::env::var("SYNOD_LONG_KEYS").map_or(KEYS, |n| n.parse().unwrap());
     let cluster = Cluster::with_settings(3, &["--max-txn-ops", "1000"]);
     let leader = cluster.leader();
     block_on(async {
         fill(&cluster, keys).await;
         let term = term_of(&cluster, leader).await;
-        let client = Client::connect([cluster.endpoint(leader)]).await.expect("a client");
-        let session = client
-            .open_session(SessionOptions::named("holder"))
-            .await
-            .expect("open_session succeeds");
-        let lock = session.lock("held").await.expect("lock succeeds");
+        let client = Client::connect([cluster.endpoint(leader)]).await.unwrap();
+        let session = client.open_session(SessionOptions::named("holder")).await.unwrap();
+        let lock = session.lock("held").await.unwrap();
         let mut leases = LeaseClient::new(cluster.channel(leader));
         let grant = pb::LeaseGrantRequest { ttl: TTL, ..Default::default() };
-        let id = leases.lease_grant(grant).await.expect("a lease").into_inner().id;
+        let id = leases.lease_grant(grant).await.unwrap().into_inner().id;
         let (asks, renewals) = tokio::sync::mpsc::channel(1);
         let renewals = tokio_stream::wrappers::ReceiverStream::new(renewals);
-        let mut answers = leases.lease_keep_alive(renewals).await.expect("a stream").into_inner();
+        let mut answers = leases.lease_keep_alive(renewals).await.unwrap().into_inner();
         let mut kv = cluster.kv(leader);
         let started = Instant::now();
         let delete = tokio::spawn(async move {
@@ -106,7 +103,7 @@ fn large_range_delete_does_not_expire_leases_or_sessions() {
         // As with etcd, a very long deletion times out for the client but still completes.
         while !delete.is_finished() || count(&cluster, leader).await > 0 {
             asks.send(pb::LeaseKeepAliveRequest { id }).await.expect("the stream is open");
-            let answer = wait(&mut renewed, answers.message()).await.expect("an answer");
+            let answer = wait(&mut renewed, answers.message()).await.unwrap();
             assert!(answer.ttl > 0, "the lease is lost");
             let get =
                 pb::RangeRequest { key: "x".into(), serializable: true, ..Default::default() };
@@ -117,13 +114,13 @@ fn large_range_delete_does_not_expire_leases_or_sessions() {
         println!(
             "{keys} keys went in {elapsed:?}; meanwhile a renewal took {renewed:?}, a read {read:?}"
         );
-        if let Ok(deleted) = delete.await.expect("the task finishes") {
+        if let Ok(deleted) = delete.await.unwrap() {
             assert_eq!(deleted, keys as i64);
         }
         if term_of(&cluster, leader).await != term {
             println!("there was an election: the machine was too busy");
         }
         assert!(session.is_safe());
-        client.put_fenced("by", "holder", lock.sequencer()).await.expect("put_fenced succeeds");
+        client.put_fenced("by", "holder", lock.sequencer()).await.unwrap();
     });
 }

@@ -24,7 +24,7 @@ struct Late {
     renews: Arc<AtomicBool>,
 }
 
-fn none<T>() -> Result<Response<T>, Status> {
+fn unimplemented<T>() -> Result<Response<T>, Status> {
     Err(Status::unimplemented("not asked for here"))
 }
 
@@ -63,14 +63,14 @@ impl Session for Late {
         &self,
         _: Request<v1::SessionCloseRequest>,
     ) -> Result<Response<v1::SessionCloseResponse>, Status> {
-        none()
+        unimplemented()
     }
 
     async fn list(
         &self,
         _: Request<v1::SessionListRequest>,
     ) -> Result<Response<v1::SessionListResponse>, Status> {
-        none()
+        unimplemented()
     }
 }
 
@@ -89,21 +89,21 @@ impl Lock for Late {
         &self,
         _: Request<v1::LockReleaseRequest>,
     ) -> Result<Response<v1::LockReleaseResponse>, Status> {
-        none()
+        unimplemented()
     }
 
     async fn check(
         &self,
         _: Request<v1::LockCheckRequest>,
     ) -> Result<Response<v1::LockCheckResponse>, Status> {
-        none()
+        unimplemented()
     }
 
     async fn describe(
         &self,
         _: Request<v1::LockDescribeRequest>,
     ) -> Result<Response<v1::LockDescribeResponse>, Status> {
-        none()
+        unimplemented()
     }
 }
 
@@ -112,13 +112,13 @@ impl Lock for Late {
 #[test]
 fn late_lock_grant_waits_for_session_renewal() {
     block_on(async {
-        let at = SocketAddr::from(([127, 0, 0, 1], free_ports(1)[0]));
-        let late = Late::default();
+        let address = SocketAddr::from(([127, 0, 0, 1], free_ports(1)[0]));
+        let service = Late::default();
         let server = tonic::transport::Server::builder()
-            .add_service(SessionServer::new(late.clone()))
-            .add_service(LockServer::new(late.clone()));
-        tokio::spawn(server.serve(at));
-        let client = Client::connect([at.to_string()]).await.expect("an endpoint");
+            .add_service(SessionServer::new(service.clone()))
+            .add_service(LockServer::new(service.clone()));
+        tokio::spawn(server.serve(address));
+        let client = Client::connect([address.to_string()]).await.unwrap();
         let session = loop {
             // Retry until the server is listening.
             match client.open_session(SessionOptions::default()).await {
@@ -128,7 +128,7 @@ fn late_lock_grant_waits_for_session_renewal() {
         };
         let mut taking = pin!(session.lock("l"));
         assert!(tokio::time::timeout(5 * TTL, &mut taking).await.is_err(), "it is not safe");
-        late.renews.store(true, Ordering::Relaxed);
+        service.renews.store(true, Ordering::Relaxed);
         assert_eq!(taking.await.expect("still running").token(), 5);
     });
 }

@@ -24,10 +24,10 @@ class Web(http.server.BaseHTTPRequestHandler):
 http.server.HTTPServer(('127.0.0.1', int(os.environ['PORT'])), Web).serve_forever()";
 
 /// Waits until a job's status contains a text, and returns the status.
-fn wait_status(endpoints: &str, job: &str, wanted: &str) -> String {
-    wait_for(wanted, TIMEOUT, || {
+fn wait_status(endpoints: &str, job: &str, expected: &str) -> String {
+    wait_for(expected, TIMEOUT, || {
         let status = try_synod(endpoints, "job status", &[job])?;
-        if status.contains(wanted) { Ok(status) } else { Err(status) }
+        if status.contains(expected) { Ok(status) } else { Err(status) }
     })
 }
 
@@ -44,7 +44,7 @@ fn wait_numbers(file: &Path, count: usize) -> Vec<u64> {
 #[test]
 fn scheduled_runs_start_exactly_once_across_a_change_of_leader() {
     let mut cluster = Cluster::with_settings(3, &["--jobs"]);
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     let leader = wait_for("a scheduler", TIMEOUT, || {
         (0..3).find(|node| cluster.log(*node).contains("became the scheduler leader")).ok_or("none")
     });
@@ -55,14 +55,18 @@ fn scheduled_runs_start_exactly_once_across_a_change_of_leader() {
     );
     let record = r#"date +%s -d "$SYNOD_SCHEDULED_TIME" >> "$0""#;
     let path = file.to_string_lossy();
-    succeeds(&at, &submit, &["--schedule", "@every 2s", "--command", "sh", "-c", record, &path]);
+    succeeds(
+        &endpoints,
+        &submit,
+        &["--schedule", "@every 2s", "--command", "sh", "-c", record, &path],
+    );
     let before = wait_numbers(&file, 2).len();
     cluster.kill(leader);
     wait_numbers(&file, before + 8);
 
-    succeeds(&at, "job stop tick", &[]);
+    succeeds(&endpoints, "job stop tick", &[]);
     let status = wait_for("the last runs to finish", TIMEOUT, || {
-        let status = try_synod(&at, "job status tick --output json", &[])?;
+        let status = try_synod(&endpoints, "job status tick --output json", &[])?;
         let json: Value = serde_json::from_str(&status).expect("the status is JSON");
         let runs = json["runs"].as_array().expect("a scheduled job has runs");
         let is_idle = runs.len() == 10 && runs.iter().all(|run| run["state"] == "done");
@@ -76,23 +80,28 @@ fn scheduled_runs_start_exactly_once_across_a_change_of_leader() {
 #[test]
 fn schedule_skips_overlapping_runs_and_can_be_replaced_and_triggered() {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     let submit = "job run --name report --anyway --cores 0.1 --schedule";
-    fails_with(&at, submit, &["0 25 * * *", "--command", "true"], "not a valid hour");
-    fails_with(&at, submit, &["@daily", "--time-zone", "Mars/Base", "--command", "true"], "Mars");
+    fails_with(&endpoints, submit, &["0 25 * * *", "--command", "true"], "not a valid hour");
+    fails_with(
+        &endpoints,
+        submit,
+        &["@daily", "--time-zone", "Mars/Base", "--command", "true"],
+        "Mars",
+    );
 
-    succeeds(&at, submit, &["@every 1s", "--command", "sleep", "600"]);
-    let status = wait_status(&at, "report", "an earlier run had not finished");
+    succeeds(&endpoints, submit, &["@every 1s", "--command", "sleep", "600"]);
+    let status = wait_status(&endpoints, "report", "an earlier run had not finished");
     let runs: Vec<&str> = status.split_whitespace().filter(|w| w.starts_with("report.")).collect();
     assert_eq!(runs.len(), 1, "{status}");
 
     let yearly = ["0 3 1 jan *", "--time-zone", "Asia/Tokyo", "--command", "echo", "reported"];
-    succeeds(&at, submit, &yearly);
-    wait_status(&at, "report", "-01-01 03:00:00 Asia/Tokyo");
-    succeeds(&at, "job stop", &[runs[0]]);
-    assert_eq!(succeeds(&at, "job trigger report", &[]), "reported\n");
-    assert_eq!(succeeds(&at, "job logs report", &[]), "reported\n");
-    assert!(succeeds(&at, "job list", &[]).contains("scheduled"));
+    succeeds(&endpoints, submit, &yearly);
+    wait_status(&endpoints, "report", "-01-01 03:00:00 Asia/Tokyo");
+    succeeds(&endpoints, "job stop", &[runs[0]]);
+    assert_eq!(succeeds(&endpoints, "job trigger report", &[]), "reported\n");
+    assert_eq!(succeeds(&endpoints, "job logs report", &[]), "reported\n");
+    assert!(succeeds(&endpoints, "job list", &[]).contains("scheduled"));
 }
 
 /// Returns the client address of each instance of the service `etcd`, from its volume's record.
@@ -117,18 +126,18 @@ fn ask_etcd(member: &str, line: &str) -> String {
 #[test]
 fn three_etcd_members_keep_their_data_through_an_update_and_a_reboot() {
     let cluster = Cluster::start(1);
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     let mut machines = ["m0", "m1", "m2"].map(|name| Machine::start(&cluster, name));
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/common/etcd_member.sh");
-    let script = std::fs::read_to_string(script).expect("the script exists");
+    let script = std::fs::read_to_string(script).unwrap();
     let deploy = "deploy etcd --count 3 --volume etcd --port client --port peer --tcp --cores 0.5 \
                   --check-path /health --stop-grace-period 30s --command sh -c";
-    succeeds(&at, deploy, &[&script, &etcd_program().to_string_lossy()]);
-    let members = client_addresses(&at);
+    succeeds(&endpoints, deploy, &[&script, &etcd_program().to_string_lossy()]);
+    let members = client_addresses(&endpoints);
     assert_eq!(members.iter().collect::<BTreeSet<_>>().len(), 3, "{members:?}");
     let membership = ask_etcd(&members[0], "member list");
     assert!((0..3).all(|n| membership.contains(&format!("started, etcd-{n},"))), "{membership}");
-    let volumes = succeeds(&at, "volume list", &[]);
+    let volumes = succeeds(&endpoints, "volume list", &[]);
 
     // Keep writing, to one member after the other, while they are replaced.
     let mut written = 0;
@@ -139,7 +148,7 @@ fn three_etcd_members_keep_their_data_through_an_update_and_a_reboot() {
     write(&members[0]);
     std::thread::scope(|scope| {
         let update =
-            scope.spawn(|| succeeds(&at, "deploy etcd --env ETCD_SNAPSHOT_COUNT=500", &[]));
+            scope.spawn(|| succeeds(&endpoints, "deploy etcd --env ETCD_SNAPSHOT_COUNT=500", &[]));
         for member in members.iter().cycle().take_while(|_| !update.is_finished()) {
             write(member);
             std::thread::sleep(Duration::from_millis(200));
@@ -147,43 +156,47 @@ fn three_etcd_members_keep_their_data_through_an_update_and_a_reboot() {
     });
 
     machines[1].power_off();
-    wait_status(&at, "etcd", "on m1, which is down");
+    wait_status(&endpoints, "etcd", "on m1, which is down");
     write(&members.join(","));
     machines[1].power_on();
-    succeeds(&at, "job scale etcd 3", &[]);
+    succeeds(&endpoints, "job scale etcd 3", &[]);
     for member in &members {
         let keys = ask_etcd(member, "get --prefix --keys-only key");
         assert_eq!(keys.matches("key").count(), written, "{member}");
     }
     assert_eq!(ask_etcd(&members[1], "member list"), membership);
-    assert_eq!((client_addresses(&at), succeeds(&at, "volume list", &[])), (members, volumes));
+    assert_eq!(
+        (client_addresses(&endpoints), succeeds(&endpoints, "volume list", &[])),
+        (members, volumes)
+    );
 }
 
 #[test]
 fn service_on_every_node_follows_joins_and_drains() {
     let cluster = Cluster::start(1);
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     let _first = Machine::start(&cluster, "m0");
-    let printed = succeeds(&at, "deploy agent --every-node --no-port --command sleep 600", &[]);
+    let printed =
+        succeeds(&endpoints, "deploy agent --every-node --no-port --command sleep 600", &[]);
     assert_eq!(printed, "agent: 1 instance is healthy, at m0\n");
     let _second = Machine::start(&cluster, "m1");
-    wait_status(&at, "agent", "running on m1");
-    fails_with(&at, "job scale agent 5", &[], "every node");
-    succeeds(&at, "job drain m0", &[]);
-    let printed = succeeds(&at, "deploy agent --env VERSION=2", &[]);
+    wait_status(&endpoints, "agent", "running on m1");
+    fails_with(&endpoints, "job scale agent 5", &[], "every node");
+    succeeds(&endpoints, "job drain m0", &[]);
+    let printed = succeeds(&endpoints, "deploy agent --env VERSION=2", &[]);
     assert_eq!(printed, "agent: 1 instance is healthy, at m1\n");
 }
 
 #[test]
 fn instance_that_hangs_is_restarted() {
     let cluster = Cluster::start(1);
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     let _machine = Machine::start(&cluster, "m0");
     let trigger = cluster.dir().join("hang");
     let deploy = "deploy web --check-path /up --check-interval 200ms --check-timeout 1s \
                   --restart-unhealthy 1s --command python3 -c";
-    succeeds(&at, deploy, &[HANGS, &trigger.to_string_lossy()]);
+    succeeds(&endpoints, deploy, &[HANGS, &trigger.to_string_lossy()]);
     std::fs::write(&trigger, "").expect("the directory is writable");
-    wait_status(&at, "web", "restarted because it was unhealthy");
-    succeeds(&at, "job scale web 1", &[]);
+    wait_status(&endpoints, "web", "restarted because it was unhealthy");
+    succeeds(&endpoints, "job scale web 1", &[]);
 }

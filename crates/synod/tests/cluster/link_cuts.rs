@@ -40,11 +40,15 @@ fn cross_cell_transactions_survive_a_cut_link() {
                 let value = format!("{number}.{round}.{node}");
                 let puts = ["/stock/x", "/orders/x"].map(|key| format!("put {key} {value}"));
                 let args = ["txn", "--then", &puts[0], "--then", &puts[1]];
-                let at = Instant::now();
+                let request_start = Instant::now();
                 let done = run(&cluster.endpoint(node), &args);
-                slowest = slowest.max(at.elapsed());
+                slowest = slowest.max(request_start.elapsed());
                 assert!(done.status.success(), "{a}-{b} cut, at {node}: {}", text(&done.stderr));
-                assert!(at.elapsed() < scaled(SETTLED_WITHIN), "{a}-{b} cut: {:?}", at.elapsed());
+                assert!(
+                    request_start.elapsed() < scaled(SETTLED_WITHIN),
+                    "{a}-{b} cut: {:?}",
+                    request_start.elapsed()
+                );
                 let fetched = run(&cluster.endpoint(node), &["get", "/orders/x"]);
                 assert_eq!(text(&fetched.stdout).trim(), value);
             }
@@ -66,7 +70,7 @@ fn cross_cell_transactions_survive_a_cut_link() {
 fn cut_link_does_not_rerun_tasks() {
     let cluster = Cluster::with_net_and(3, &["--jobs"]);
     let file = cluster.dir().join("runs");
-    let path = file.to_str().expect("a path");
+    let path = file.to_str().unwrap();
     let (started, mut number) = (Instant::now(), 0);
     while number < 1 || started.elapsed() + Duration::from_secs(15) < fault_time() {
         let leader = cluster.leader();
@@ -101,9 +105,9 @@ fn cut_link_does_not_rerun_tasks() {
     for task in std::fs::read_to_string(&file).expect("the file is readable").lines() {
         *runs.entry(task.to_owned()).or_insert(0) += 1;
     }
-    let twice: Vec<_> = runs.iter().filter(|(_, count)| **count > 1).collect();
+    let duplicates: Vec<_> = runs.iter().filter(|(_, count)| **count > 1).collect();
     assert_eq!(runs.len(), 30 * number);
-    assert!(twice.is_empty(), "they ran again: {twice:?}");
+    assert!(duplicates.is_empty(), "they ran again: {duplicates:?}");
 }
 
 /// The maximum client latency, by operation.
@@ -116,9 +120,9 @@ fn note(waits: &mut Waits, operation: &'static str, begun: Instant) {
 
 /// Runs cross-cell transactions, locks and service registrations through one node.
 async fn work_at(endpoints: &str, number: usize, stop: &AtomicBool) -> Waits {
-    let client = Client::connect([endpoints]).await.expect("an endpoint");
+    let client = Client::connect([endpoints]).await.unwrap();
     let options = SessionOptions::named(&format!("at {number}"));
-    let session = client.open_session(options).await.expect("a session");
+    let session = client.open_session(options).await.unwrap();
     let (mut waits, mut rounds) = (Waits::new(), 0_u64);
     let names = ["stock", "orders"].map(|cell| format!("/{cell}/at-{number}"));
     let record = InstanceRecord { healthy: Some(true), ..InstanceRecord::default() };
@@ -132,18 +136,18 @@ async fn work_at(endpoints: &str, number: usize, stop: &AtomicBool) -> Waits {
         assert!(done.status.success(), "at {number}: {}", text(&done.stderr));
         for key in &names {
             let started = Instant::now();
-            let found = client.get(key).await.expect("the entry exists");
+            let found = client.get(key).await.unwrap();
             note(&mut waits, "read", started);
             assert_eq!(found.as_deref(), Some(rounds.to_string().as_bytes()), "{key}");
         }
         let started = Instant::now();
-        let lock = session.lock(&format!("lock-{number}")).await.expect("the lock");
+        let lock = session.lock(&format!("lock-{number}")).await.unwrap();
         note(&mut waits, "lock", started);
-        lock.release().await.expect("release succeeds");
+        lock.release().await.unwrap();
         let started = Instant::now();
         let name = format!("i{number}");
-        client.register("web", &name, session.id(), &record).await.expect("an instance");
-        let instances = client.instances(Some("web")).await.expect("the instances");
+        client.register("web", &name, session.id(), &record).await.unwrap();
+        let instances = client.instances(Some("web")).await.unwrap();
         note(&mut waits, "service", started);
         assert!(
             instances.iter().any(|known| known.instance == name),
@@ -156,16 +160,17 @@ async fn work_at(endpoints: &str, number: usize, stop: &AtomicBool) -> Waits {
 /// Runs short jobs one after another through one node, and returns their count and latency.
 fn run_jobs(endpoints: &str, number: usize, file: &Path, stop: &AtomicBool) -> (usize, Waits) {
     let (mut count, mut waits) = (0, Waits::new());
-    let path = file.to_str().expect("a path");
+    let path = file.to_str().unwrap();
     while !stop.load(Ordering::Relaxed) {
         let name = format!("at{number}-{count}");
         let sizes = ["--cores", "0.1", "--memory", "16MiB", "--name", &name];
         let script = "echo $SYNOD_JOB >>\"$0\"";
         let command = ["--command", "sh", "-c", script, path];
         let started = Instant::now();
-        let begin = run(endpoints, &[&["job", "run", "--detach"][..], &sizes, &command].concat());
+        let submission =
+            run(endpoints, &[&["job", "run", "--detach"][..], &sizes, &command].concat());
         note(&mut waits, "job", started);
-        assert!(begin.status.success(), "at {number}: {}", text(&begin.stderr));
+        assert!(submission.status.success(), "at {number}: {}", text(&submission.stderr));
         count += 1;
         thread::sleep(Duration::from_secs(2));
     }
@@ -200,18 +205,18 @@ fn all_workloads_survive_rotating_link_cuts() {
         let done = runs.into_iter().map(|run| run.join().expect("jobs are accepted"));
         let (counts, more): (Vec<usize>, Vec<Waits>) = done.unzip();
         jobs = counts.into_iter().sum::<usize>();
-        let all =
+        let latencies =
             works.into_iter().map(|work| work.join().expect("the task does not panic")).chain(more);
-        for (operation, longest) in all.flatten() {
+        for (operation, longest) in latencies.flatten() {
             let known = waits.entry(operation).or_default();
             *known = longest.max(*known);
         }
     });
     println!("{cuts} cuts, {jobs} jobs; the longest waits: {waits:?}");
-    let ran = || std::fs::read_to_string(&file).unwrap_or_default().lines().count();
-    common::shell::until("all jobs", || ran() >= jobs);
+    let run_count = || std::fs::read_to_string(&file).unwrap_or_default().lines().count();
+    common::shell::until("all jobs", || run_count() >= jobs);
     // Any duplicate run would start within this time.
     thread::sleep(Duration::from_secs(2));
-    assert_eq!(ran(), jobs, "jobs ran again");
+    assert_eq!(run_count(), jobs, "jobs ran again");
     assert!(waits.values().all(|longest| *longest < SETTLED_WITHIN), "{waits:?}");
 }

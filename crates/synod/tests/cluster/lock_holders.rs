@@ -43,13 +43,13 @@ fn watchdog(holder: u32) -> Option<u32> {
 fn number(path: &Path) -> u32 {
     let read = || std::fs::read_to_string(path).ok().filter(|text| text.ends_with('\n'));
     until("a number in a file", || read().is_some());
-    read().and_then(|text| text.trim().parse().ok()).expect("a number")
+    read().and_then(|text| text.trim().parse().ok()).unwrap()
 }
 
 fn code(process: &mut Process) -> Option<i32> {
     let started = Instant::now();
     while started.elapsed() < scaled(Duration::from_secs(20)) {
-        if let Some(status) = process.0.try_wait().expect("a child") {
+        if let Some(status) = process.0.try_wait().unwrap() {
             return status.code();
         }
         std::thread::sleep(Duration::from_millis(20));
@@ -62,15 +62,15 @@ const WORK: &str = "echo $$ >\"$LOG\"; while :; do sleep 0.05; done";
 
 struct Bench {
     cluster: Cluster,
-    at: String,
+    endpoints: String,
     dir: tempfile::TempDir,
 }
 
 impl Bench {
-    fn of(nodes: usize) -> Bench {
+    fn with_nodes(nodes: usize) -> Bench {
         let cluster = Cluster::start(nodes);
-        let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
-        Bench { cluster, at, dir }
+        let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+        Bench { cluster, endpoints: at, dir }
     }
 
     fn log(&self, name: &str) -> PathBuf {
@@ -78,20 +78,23 @@ impl Bench {
     }
 
     fn hold(&self, args: &[&str], log: &Path) -> Command {
-        let mut command = synod(&self.at, args);
+        let mut command = synod(&self.endpoints, args);
         command.env("LOG", log).stdout(Stdio::null()).stderr(Stdio::piped());
         command
     }
 
     /// Runs a shell script on a pseudo-terminal. Writes to its stdin act as typed input.
-    fn typed(&self, script: &str) -> Process {
-        let bin = Path::new(SYNOD).parent().expect("a directory");
+    fn spawn_in_pty(&self, script: &str) -> Process {
+        let bin = Path::new(SYNOD).parent().unwrap();
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
         // The timeout bounds every wait for a line of output.
         let mut command = foreground_command("timeout");
         command.args(["--foreground", "60", "script"]);
         command.args(["-qefc", script, "/dev/null"]).env("SHELL", "/bin/sh");
-        command.env("PATH", path).env("SYNOD_ENDPOINTS", &self.at).env("DIR", self.dir.path());
+        command
+            .env("PATH", path)
+            .env("SYNOD_ENDPOINTS", &self.endpoints)
+            .env("DIR", self.dir.path());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         Process(command.spawn().expect("script starts"))
     }
@@ -99,12 +102,12 @@ impl Bench {
 
 #[test]
 fn killed_watchdog_is_replaced() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let log = b.log("work");
     let lock = ["lock", "l", "--ttl", "2", "--", "sh", "-c", WORK];
-    let mut holder = Process(b.hold(&lock, &log).spawn().expect("the process starts"));
+    let mut holder = Process(b.hold(&lock, &log).spawn().unwrap());
     let work = number(&log);
-    let first = watchdog(holder.0.id()).expect("a watchdog");
+    let first = watchdog(holder.0.id()).unwrap();
     signal(first, "KILL");
     until("another watchdog", || watchdog(holder.0.id()).is_some_and(|pid| pid != first));
     std::thread::sleep(Duration::from_secs(3));
@@ -119,14 +122,12 @@ fn killed_watchdog_is_replaced() {
 /// parents must not die first from a signal that the kernel sends when the holder exits.
 #[test]
 fn killing_holder_kills_descendants_in_other_process_groups() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let work = "timeout 60 sh -c 'echo $$ >\"$LOG\"; exec sleep 60'; true";
     let names: Vec<String> = (0..12).map(|i| format!("l{i}")).collect();
     let hold = |name: &String| {
         let lock = ["lock", name, "--", "sh", "-c", work];
-        Process(
-            b.hold(&lock, &b.log(name)).stderr(Stdio::null()).spawn().expect("the process starts"),
-        )
+        Process(b.hold(&lock, &b.log(name)).stderr(Stdio::null()).spawn().unwrap())
     };
     let holders: Vec<Process> = names.iter().map(hold).collect();
     let works: Vec<u32> = names.iter().map(|name| number(&b.log(name))).collect();
@@ -140,14 +141,14 @@ fn killing_holder_kills_descendants_in_other_process_groups() {
 /// released only after that child is gone too.
 #[test]
 fn escaped_descendants_are_killed_before_lock_release() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let log = b.log("work");
     let ignores_sigterm = "setsid sh -c 'trap \"\" TERM; echo $$ >\"$LOG\"; exec sleep 60'; true";
     let lock = ["lock", "l", "--", "sh", "-c", ignores_sigterm];
-    let mut holder = Process(b.hold(&lock, &log).spawn().expect("the process starts"));
+    let mut holder = Process(b.hold(&lock, &log).spawn().unwrap());
     let work = number(&log);
     signal(holder.0.id(), "TERM");
-    assert!(run(&b.at, &["lock", "l", "--", "true"]).status.success());
+    assert!(run(&b.endpoints, &["lock", "l", "--", "true"]).status.success());
     // A killed process may take a moment to disappear.
     until("it to end", || !is_alive(work));
     assert_eq!(code(&mut holder), Some(128 + 15));
@@ -157,7 +158,7 @@ fn escaped_descendants_are_killed_before_lock_release() {
 /// has time to clean up.
 #[test]
 fn each_descendant_gets_sigterm_once() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let work = "trap 'echo told >>\"$LOG.told\"; sleep 0.3; exit' TERM; \
                 echo $$ >\"$LOG.new\"; mv \"$LOG.new\" \"$LOG\"; while :; do sleep 0.05; done";
     for between in ["synod lock inner --", "setsid"] {
@@ -166,13 +167,13 @@ fn each_descendant_gets_sigterm_once() {
         let lock = ["lock", "outer", "--", "sh", "-c", &script];
         let mut hold = b.hold(&lock, &log);
         let path = std::env::var("PATH").unwrap_or_default();
-        let bin = Path::new(SYNOD).parent().expect("a directory");
+        let bin = Path::new(SYNOD).parent().unwrap();
         hold.env("PATH", format!("{}:{path}", bin.display()));
-        hold.env("SYNOD_ENDPOINTS", &b.at).env("WORK", work);
-        let mut holder = Process(hold.spawn().expect("the process starts"));
+        hold.env("SYNOD_ENDPOINTS", &b.endpoints).env("WORK", work);
+        let mut holder = Process(hold.spawn().unwrap());
         let work = number(&log);
         signal(holder.0.id(), "TERM");
-        assert!(run(&b.at, &["lock", "outer", "--", "true"]).status.success());
+        assert!(run(&b.endpoints, &["lock", "outer", "--", "true"]).status.success());
         assert!(!is_alive(work), "it outlived the lock");
         assert_eq!(code(&mut holder), Some(128 + 15));
         let reported =
@@ -184,13 +185,13 @@ fn each_descendant_gets_sigterm_once() {
 /// A waiter is granted the lock and loses it again, all while paused.
 #[test]
 fn command_never_starts_on_already_lost_lock() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let names: Vec<String> = (0..6).map(|i| format!("l{i}")).collect();
     let wait_for_all = |what: &str, role: &str, owner: &str| {
         for name in &names {
             until(what, || {
-                let shown = text(&run(&b.at, &["lock", name, "--show"]).stdout);
-                shown.lines().any(|line| line.starts_with(role) && line.contains(owner))
+                let listing = text(&run(&b.endpoints, &["lock", name, "--show"]).stdout);
+                listing.lines().any(|line| line.starts_with(role) && line.contains(owner))
             });
         }
     };
@@ -199,10 +200,10 @@ fn command_never_starts_on_already_lost_lock() {
             let file = b.log(name);
             let mut lock = vec!["lock", name, "--owner", owner, "--ttl", ttl];
             if touches {
-                lock.extend(["--", "touch", file.to_str().expect("a path")]);
+                lock.extend(["--", "touch", file.to_str().unwrap()]);
             }
             let mut command = b.hold(&lock, &file);
-            Process(command.stderr(Stdio::null()).spawn().expect("the process starts"))
+            Process(command.stderr(Stdio::null()).spawn().unwrap())
         };
         names.iter().map(start).collect()
     };
@@ -218,8 +219,8 @@ fn command_never_starts_on_already_lost_lock() {
     // Each waiter either exits or queues again.
     for (name, process) in names.iter().zip(&mut second) {
         until("its insight", || {
-            process.0.try_wait().expect("a child").is_some()
-                || text(&run(&b.at, &["lock", name, "--show"]).stdout).contains("waits")
+            process.0.try_wait().unwrap().is_some()
+                || text(&run(&b.endpoints, &["lock", name, "--show"]).stdout).contains("waits")
         });
         assert!(!b.log(name).exists(), "its command ran, and the third has the lock");
     }
@@ -229,16 +230,16 @@ fn command_never_starts_on_already_lost_lock() {
 #[test]
 fn agent_running_as_pid_1_reaps_zombies() {
     require_root("create a PID namespace");
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let work = "for i in 1 2 3 4 5; do (sleep 0.1 &); done; echo $$ >\"$LOG\"; \
                 while :; do sleep 1; done";
     let mut command = foreground_command("unshare");
     command.args(["--pid", "--fork", "--mount-proc", "--kill-child"]);
-    command.args([SYNOD, "service", "register", "--endpoints", &b.at]);
+    command.args([SYNOD, "service", "register", "--endpoints", &b.endpoints]);
     command.args(["web", "--", "sh", "-c", work]).env("LOG", b.log("work"));
-    let outside = Process(command.stderr(Stdio::null()).spawn().expect("unshare, as root"));
+    let unshare = Process(command.stderr(Stdio::null()).spawn().expect("unshare, as root"));
     number(&b.log("work"));
-    let (agent, _) = children(outside.0.id()).pop().expect("the agent");
+    let (agent, _) = children(unshare.0.id()).pop().unwrap();
     // A zombie is shown as `[sleep] <defunct>`.
     let is_orphan = |args: &str| args.trim_start_matches('[').starts_with("sleep");
     until("no orphans", || !children(agent).iter().any(|(_, args)| is_orphan(args)));
@@ -246,25 +247,27 @@ fn agent_running_as_pid_1_reaps_zombies() {
 
 #[test]
 fn holder_survives_closed_stdout_and_stderr() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let log = b.log("lock");
     let lock = ["lock", "l", "--ttl", "2", "--", "sh", "-c", WORK];
     let mut command = b.hold(&lock, &log);
-    let mut holder = Process(command.stdout(Stdio::piped()).spawn().expect("the process starts"));
+    let mut holder = Process(command.stdout(Stdio::piped()).spawn().unwrap());
     drop((holder.0.stdout.take(), holder.0.stderr.take()));
     let work = number(&log);
     // Make the holder log to its closed stderr.
-    signal(watchdog(holder.0.id()).expect("a watchdog"), "KILL");
+    signal(watchdog(holder.0.id()).unwrap(), "KILL");
     std::thread::sleep(Duration::from_secs(3));
     assert!(is_alive(work) && is_alive(holder.0.id()));
     signal(holder.0.id(), "TERM");
     assert_eq!(code(&mut holder), Some(128 + 15));
 
     // A holder without a command, which only prints its status, survives too.
-    let mut command = synod(&b.at, &["elect", "e", "me"]);
-    let mut leader = Process(command.stdout(Stdio::piped()).spawn().expect("the process starts"));
+    let mut command = synod(&b.endpoints, &["elect", "e", "me"]);
+    let mut leader = Process(command.stdout(Stdio::piped()).spawn().unwrap());
     drop(leader.0.stdout.take());
-    until("a leader", || text(&run(&b.at, &["elect", "e", "--show"]).stdout).starts_with("leads"));
+    until("a leader", || {
+        text(&run(&b.endpoints, &["elect", "e", "--show"]).stdout).starts_with("leads")
+    });
     std::thread::sleep(Duration::from_millis(500));
     assert!(is_alive(leader.0.id()));
     signal(leader.0.id(), "TERM");
@@ -273,24 +276,24 @@ fn holder_survives_closed_stdout_and_stderr() {
 
 #[test]
 fn signals_are_forwarded_to_the_command() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let work = "for s in INT TERM HUP QUIT; do trap \"echo $s >\\\"$LOG.got\\\"; exit 9\" $s; done; \
                 trap 'echo USR >>\"$LOG.got\"' USR1 USR2; \
                 echo $$ >\"$LOG\"; while :; do sleep 0.05; done";
     for name in ["INT", "TERM", "HUP", "QUIT"] {
         let log = b.log(name);
         let lock = ["lock", "l", "--ttl", "20", "--", "sh", "-c", work];
-        let mut holder = Process(b.hold(&lock, &log).spawn().expect("the process starts"));
+        let mut holder = Process(b.hold(&lock, &log).spawn().unwrap());
         number(&log);
         signal(holder.0.id(), name);
         assert_eq!(code(&mut holder), Some(9), "{name}");
-        let received = std::fs::read_to_string(log.with_extension("got")).expect("a signal");
+        let received = std::fs::read_to_string(log.with_extension("got")).unwrap();
         assert_eq!(received.trim(), name);
     }
     // Other signals are forwarded without terminating anything.
     let log = b.log("USR");
     let lock = ["lock", "l", "--ttl", "20", "--", "sh", "-c", work];
-    let mut holder = Process(b.hold(&lock, &log).spawn().expect("the process starts"));
+    let mut holder = Process(b.hold(&lock, &log).spawn().unwrap());
     number(&log);
     for (times, name) in [(1, "USR1"), (2, "USR2")] {
         signal(holder.0.id(), name);
@@ -302,19 +305,17 @@ fn signals_are_forwarded_to_the_command() {
     // Each holder released the lock, so nobody has to wait for a TTL.
     signal(holder.0.id(), "HUP");
     assert_eq!(code(&mut holder), Some(9));
-    assert!(run(&b.at, &["lock", "l", "--try", "--", "true"]).status.success());
+    assert!(run(&b.endpoints, &["lock", "l", "--try", "--", "true"]).status.success());
     // A signal terminates a waiter and removes it from the queue.
-    let mut first = Process(
-        synod(&b.at, &["lock", "l"]).stdout(Stdio::null()).spawn().expect("the process starts"),
-    );
-    let shown = || text(&run(&b.at, &["lock", "l", "--show"]).stdout);
-    until("the lock", || shown().contains("holds"));
-    let mut waits =
-        Process(b.hold(&["lock", "l", "--", "true"], &log).spawn().expect("the process starts"));
-    until("a waiter", || shown().contains("waits"));
-    signal(waits.0.id(), "HUP");
-    assert_eq!(code(&mut waits), Some(1));
-    assert!(!shown().contains("waits"));
+    let mut first =
+        Process(synod(&b.endpoints, &["lock", "l"]).stdout(Stdio::null()).spawn().unwrap());
+    let show = || text(&run(&b.endpoints, &["lock", "l", "--show"]).stdout);
+    until("the lock", || show().contains("holds"));
+    let mut waiter = Process(b.hold(&["lock", "l", "--", "true"], &log).spawn().unwrap());
+    until("a waiter", || show().contains("waits"));
+    signal(waiter.0.id(), "HUP");
+    assert_eq!(code(&mut waiter), Some(1));
+    assert!(!show().contains("waits"));
     signal(first.0.id(), "QUIT");
     assert_eq!(code(&mut first), Some(0));
 }
@@ -322,14 +323,14 @@ fn signals_are_forwarded_to_the_command() {
 /// A lock can be taken from its holder, with the command's sequencer or by deleting its key.
 #[test]
 fn losing_lock_key_stops_the_command() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let log = b.log("first");
     let lock = ["lock", "l", "--", "sh", "-c", WORK];
-    let mut holder = Process(b.hold(&lock, &log).spawn().expect("the process starts"));
+    let mut holder = Process(b.hold(&lock, &log).spawn().unwrap());
     let work = number(&log);
-    let found = text(&run(&b.at, &["get", "--prefix", "l/"]).stdout);
+    let found = text(&run(&b.endpoints, &["get", "--prefix", "l/"]).stdout);
     let key = found.split_whitespace().next().expect("another item exists").to_owned();
-    assert!(run(&b.at, &["del", &key]).status.success());
+    assert!(run(&b.endpoints, &["del", &key]).status.success());
     assert_eq!(code(&mut holder), Some(1));
     assert!(!is_alive(work));
     let mut words = String::new();
@@ -342,21 +343,21 @@ fn losing_lock_key_stops_the_command() {
     let logs = [b.log("a"), b.log("b")];
     let elect = |log: &PathBuf| {
         let elect = ["elect", "boss", "--", "sh", "-c", WORK];
-        Process(b.hold(&elect, log).stderr(Stdio::null()).spawn().expect("the process starts"))
+        Process(b.hold(&elect, log).stderr(Stdio::null()).spawn().unwrap())
     };
     let _a = elect(&logs[0]);
     let first = number(&logs[0]);
     let _b = elect(&logs[1]);
     let leadership = || -> serde_json::Value {
-        let shown = run(&b.at, &["elect", "--output", "json", "boss", "--show"]);
-        serde_json::from_slice(&shown.stdout).expect("JSON")
+        let show_output = run(&b.endpoints, &["elect", "--output", "json", "boss", "--show"]);
+        serde_json::from_slice(&show_output.stdout).unwrap()
     };
     until("both", || {
         leadership()["candidates"].as_array().is_some_and(|candidates| candidates.len() == 2)
     });
     let leader = leadership()["leader"].clone();
-    let key = format!("boss/{}", leader["session"].as_str().expect("a session"));
-    assert!(run(&b.at, &["del", &key]).status.success());
+    let key = format!("boss/{}", leader["session"].as_str().unwrap());
+    assert!(run(&b.endpoints, &["del", &key]).status.success());
     until("its command to exit", || !is_alive(first));
     until("another term", || {
         let current = leadership()["leader"].clone();
@@ -367,15 +368,16 @@ fn losing_lock_key_stops_the_command() {
 
 #[test]
 fn exit_codes_distinguish_failure_causes() {
-    let b = Bench::of(1);
-    let codes = |args: &[&str]| run(&b.at, args).status.code();
+    let b = Bench::with_nodes(1);
+    let codes = |args: &[&str]| run(&b.endpoints, args).status.code();
     assert_eq!(codes(&["lock", "l", "--", "/no/such/program"]), Some(127));
     assert_eq!(codes(&["lock", "l", "--", "/etc/passwd"]), Some(126));
     assert_eq!(codes(&["elect", "e", "--", "/no/such/program"]), Some(127));
-    let _holder = Process(
-        synod(&b.at, &["lock", "l"]).stdout(Stdio::null()).spawn().expect("the process starts"),
-    );
-    until("the lock", || text(&run(&b.at, &["lock", "l", "--show"]).stdout).contains("holds"));
+    let _holder =
+        Process(synod(&b.endpoints, &["lock", "l"]).stdout(Stdio::null()).spawn().unwrap());
+    until("the lock", || {
+        text(&run(&b.endpoints, &["lock", "l", "--show"]).stdout).contains("holds")
+    });
     assert_eq!(codes(&["lock", "l", "--try", "--", "true"]), Some(75));
     assert_eq!(codes(&["lock", "l", "--wait=1", "--", "true"]), Some(75));
     assert_eq!(codes(&["lock", "l", "--ttl", "0", "--", "true"]), Some(2));
@@ -388,123 +390,124 @@ fn exit_codes_distinguish_failure_causes() {
 /// The command can read from the terminal, and its process group is killed when it exits.
 #[test]
 fn terminal_command_exit_kills_its_descendants() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     // Whether the command exits, is interrupted or loses its lock, its children must be gone.
     let work = "sleep 1000 & echo $! >$DIR/below.new; mv $DIR/below.new $DIR/below; \
                 read line; echo got-$line; exit 3";
     let script =
         format!("synod lock l -- sh -c '{work}'; echo code-$?; read line; echo then-$line; exit 0");
-    let mut typed = b.typed(&script);
-    let below = number(&b.log("below"));
-    let mut input = typed.0.stdin.take().expect("stdin is piped");
-    writeln!(input, "one").expect("write succeeds");
-    let mut lines = BufReader::new(typed.0.stdout.take().expect("the output is piped")).lines();
-    let mut wait = |wanted: &str| {
-        lines.by_ref().map(|l| l.expect("a line")).find(|l| l.trim() == wanted).expect("the line")
-    };
+    let mut terminal = b.spawn_in_pty(&script);
+    let child_pid = number(&b.log("below"));
+    let mut input = terminal.0.stdin.take().expect("stdin is piped");
+    writeln!(input, "one").unwrap();
+    let mut lines = BufReader::new(terminal.0.stdout.take().expect("the output is piped")).lines();
+    let mut wait =
+        |wanted: &str| lines.by_ref().map(|l| l.unwrap()).find(|l| l.trim() == wanted).unwrap();
     wait("got-one");
     wait("code-3");
-    assert!(!is_alive(below), "it outlived the lock");
+    assert!(!is_alive(child_pid), "it outlived the lock");
     // The shell has the terminal again.
-    writeln!(input, "two").expect("write succeeds");
+    writeln!(input, "two").unwrap();
     wait("then-two");
-    assert_eq!(code(&mut typed), Some(0));
+    assert_eq!(code(&mut terminal), Some(0));
 }
 
 /// A shell that execs the holder passes on its existing children, which do not belong to the
 /// command.
 #[test]
 fn children_inherited_through_exec_are_not_killed() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let work = "sleep 60 & echo \\$! >$DIR/below";
     let shell = format!("sleep 60 & echo $! >$DIR/server; exec synod lock l -- sh -c \"{work}\"");
-    let mut typed = b.typed(&format!("sh -c '{shell}'; echo code-$?; read line; exit 0"));
-    let mut input = typed.0.stdin.take().expect("stdin is piped");
-    let mut lines = BufReader::new(typed.0.stdout.take().expect("the output is piped")).lines();
+    let mut terminal = b.spawn_in_pty(&format!("sh -c '{shell}'; echo code-$?; read line; exit 0"));
+    let mut input = terminal.0.stdin.take().expect("stdin is piped");
+    let mut lines = BufReader::new(terminal.0.stdout.take().expect("the output is piped")).lines();
     wait_for(&mut lines, "code-0");
     assert!(is_alive(number(&b.log("server"))), "it was not the command's");
-    let below = number(&b.log("below"));
-    until("the command's children to exit", || !is_alive(below));
-    writeln!(input).expect("write succeeds");
-    assert_eq!(code(&mut typed), Some(0));
+    let child_pid = number(&b.log("below"));
+    until("the command's children to exit", || !is_alive(child_pid));
+    writeln!(input).unwrap();
+    assert_eq!(code(&mut terminal), Some(0));
 }
 
 /// Ctrl-C reaches the whole job: the command, its children, and the enclosing script.
 #[test]
 fn ctrl_c_stops_command_and_enclosing_script() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let work = "sleep 1000 & echo $! >$DIR/below.new; mv $DIR/below.new $DIR/below; wait";
     let lock = format!("synod lock l -- sh -c '{work}'");
     // One shell traps SIGINT and continues; the other does not.
     for (trap, shown) in [("trap : INT; ", true), ("", false)] {
-        let mut typed = b.typed(&format!("{trap}{lock}; echo code-$?; exit 0"));
-        let below = number(&b.log("below"));
-        let mut input = typed.0.stdin.take().expect("stdin is piped");
-        input.write_all(b"\x03").expect("write succeeds");
-        let lines = BufReader::new(typed.0.stdout.take().expect("the output is piped")).lines();
+        let mut terminal = b.spawn_in_pty(&format!("{trap}{lock}; echo code-$?; exit 0"));
+        let child_pid = number(&b.log("below"));
+        let mut input = terminal.0.stdin.take().expect("stdin is piped");
+        input.write_all(b"\x03").unwrap();
+        let lines = BufReader::new(terminal.0.stdout.take().expect("the output is piped")).lines();
         let printed: Vec<String> = lines.map(|l| l.unwrap_or_default().trim().to_owned()).collect();
         let continues = printed.iter().any(|l| l.contains("code-"));
         assert_eq!(continues, shown, "{printed:?}");
         assert!(!shown || printed.iter().any(|l| l.ends_with("code-130")), "{printed:?}");
-        until("its children to exit", || !is_alive(below));
-        std::fs::remove_file(b.log("below")).expect("removed");
-        assert!(run(&b.at, &["lock", "l", "--wait=30", "--", "true"]).status.success());
+        until("its children to exit", || !is_alive(child_pid));
+        std::fs::remove_file(b.log("below")).unwrap();
+        assert!(run(&b.endpoints, &["lock", "l", "--wait=30", "--", "true"]).status.success());
         drop(input);
-        code(&mut typed);
+        code(&mut terminal);
     }
 }
 
 /// A process in another group does not receive Ctrl-C, and its parent is already gone.
 #[test]
 fn ctrl_c_also_kills_descendants_outside_the_job() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let work = "setsid sh -c \"echo \\$\\$ >$DIR/below; exec sleep 60\" & exec sleep 60";
-    let mut typed = b.typed(&format!("trap : INT; synod lock l -- sh -c '{work}'; read line"));
-    let below = number(&b.log("below"));
-    let mut input = typed.0.stdin.take().expect("stdin is piped");
-    input.write_all(b"\x03").expect("write succeeds");
-    assert!(run(&b.at, &["lock", "l", "--wait=30", "--", "true"]).status.success());
-    assert!(!is_alive(below), "it outlived the lock");
-    writeln!(input).expect("write succeeds");
-    code(&mut typed);
+    let mut terminal =
+        b.spawn_in_pty(&format!("trap : INT; synod lock l -- sh -c '{work}'; read line"));
+    let child_pid = number(&b.log("below"));
+    let mut input = terminal.0.stdin.take().expect("stdin is piped");
+    input.write_all(b"\x03").unwrap();
+    assert!(run(&b.endpoints, &["lock", "l", "--wait=30", "--", "true"]).status.success());
+    assert!(!is_alive(child_pid), "it outlived the lock");
+    writeln!(input).unwrap();
+    code(&mut terminal);
 }
 
 /// Reads terminal lines until one ends with the given text.
-fn wait_for(lines: &mut impl Iterator<Item = std::io::Result<String>>, wanted: &str) {
+fn wait_for(lines: &mut impl Iterator<Item = std::io::Result<String>>, expected: &str) {
     let mut printed = Vec::new();
     for line in lines {
         printed.push(line.unwrap_or_default());
-        if printed.last().is_some_and(|line| line.trim().ends_with(wanted)) {
+        if printed.last().is_some_and(|line| line.trim().ends_with(expected)) {
             return;
         }
     }
-    panic!("no {wanted}: {printed:?}");
+    panic!("no {expected}: {printed:?}");
 }
 
 /// Any part of a pipeline may read from the terminal, as password prompts and pagers do.
 #[test]
 fn pipeline_shares_the_terminal() {
-    let b = Bench::of(1);
-    let asks = "echo $$ >$DIR/asks; read x; read y </dev/tty; echo got-$x-$y";
-    let mut typed = b.typed(&format!("echo data | synod lock l -- sh -c '{asks}'; exit 0"));
+    let b = Bench::with_nodes(1);
+    let prompt_script = "echo $$ >$DIR/asks; read x; read y </dev/tty; echo got-$x-$y";
+    let mut terminal =
+        b.spawn_in_pty(&format!("echo data | synod lock l -- sh -c '{prompt_script}'; exit 0"));
     number(&b.log("asks"));
-    let mut input = typed.0.stdin.take().expect("stdin is piped");
-    writeln!(input, "one").expect("write succeeds");
-    let mut lines = BufReader::new(typed.0.stdout.take().expect("the output is piped")).lines();
+    let mut input = terminal.0.stdin.take().expect("stdin is piped");
+    writeln!(input, "one").unwrap();
+    let mut lines = BufReader::new(terminal.0.stdout.take().expect("the output is piped")).lines();
     wait_for(&mut lines, "got-data-one");
-    assert_eq!(code(&mut typed), Some(0));
+    assert_eq!(code(&mut terminal), Some(0));
 
     let pager = "read y </dev/tty; cat; echo end-$y";
     let work = "echo $$ >$DIR/work; sleep 3; echo done";
-    let mut typed =
-        b.typed(&format!("synod lock l --ttl 2 -- sh -c '{work}' | sh -c '{pager}'; exit 0"));
+    let mut terminal = b
+        .spawn_in_pty(&format!("synod lock l --ttl 2 -- sh -c '{work}' | sh -c '{pager}'; exit 0"));
     number(&b.log("work"));
-    let mut input = typed.0.stdin.take().expect("stdin is piped");
-    writeln!(input, "two").expect("write succeeds");
-    let mut lines = BufReader::new(typed.0.stdout.take().expect("the output is piped")).lines();
+    let mut input = terminal.0.stdin.take().expect("stdin is piped");
+    writeln!(input, "two").unwrap();
+    let mut lines = BufReader::new(terminal.0.stdout.take().expect("the output is piped")).lines();
     wait_for(&mut lines, "done");
     wait_for(&mut lines, "end-two");
-    assert_eq!(code(&mut typed), Some(0));
+    assert_eq!(code(&mut terminal), Some(0));
 }
 
 /// Returns a process's state; `T` means stopped.
@@ -515,50 +518,50 @@ fn state(process: u32) -> Option<char> {
 
 #[test]
 fn ctrl_z_and_fg_affect_command_and_holder() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let work = "echo $PPID >$DIR/holder; echo $$ >$DIR/work; read line; echo got-$line; exit 3";
     let lock = format!("synod lock l --ttl 60 -- sh -c '{work}'");
-    let mut typed = b.typed(&format!("set -m; {lock}; echo stopped; read go; fg; echo code-$?"));
+    let mut terminal =
+        b.spawn_in_pty(&format!("set -m; {lock}; echo stopped; read go; fg; echo code-$?"));
     let (holder, work) = (number(&b.log("holder")), number(&b.log("work")));
-    let mut input = typed.0.stdin.take().expect("stdin is piped");
-    let mut lines = BufReader::new(typed.0.stdout.take().expect("the output is piped")).lines();
-    input.write_all(b"\x1a").expect("write succeeds");
+    let mut input = terminal.0.stdin.take().expect("stdin is piped");
+    let mut lines = BufReader::new(terminal.0.stdout.take().expect("the output is piped")).lines();
+    input.write_all(b"\x1a").unwrap();
     wait_for(&mut lines, "stopped");
     assert_eq!((state(holder), state(work)), (Some('T'), Some('T')));
-    writeln!(input).expect("write succeeds");
+    writeln!(input).unwrap();
     until("its going on", || state(holder) != Some('T') && state(work) != Some('T'));
-    writeln!(input, "two").expect("write succeeds");
+    writeln!(input, "two").unwrap();
     wait_for(&mut lines, "got-two");
     wait_for(&mut lines, "code-3");
     drop(input);
-    code(&mut typed);
+    code(&mut terminal);
 
     // If the command ignores SIGTSTP, its holder keeps running too.
     let work = "trap \"\" TSTP; echo $PPID >$DIR/holder; echo $$ >$DIR/deaf; read line; exit 4";
-    std::fs::remove_file(b.log("holder")).expect("removed");
-    let mut typed = b.typed(&format!("synod lock l --ttl 60 -- sh -c '{work}'; echo code-$?"));
+    std::fs::remove_file(b.log("holder")).unwrap();
+    let mut terminal =
+        b.spawn_in_pty(&format!("synod lock l --ttl 60 -- sh -c '{work}'; echo code-$?"));
     number(&b.log("deaf"));
     let holder = number(&b.log("holder"));
-    let mut input = typed.0.stdin.take().expect("stdin is piped");
-    let mut lines = BufReader::new(typed.0.stdout.take().expect("the output is piped")).lines();
-    input.write_all(b"\x1a").expect("write succeeds");
+    let mut input = terminal.0.stdin.take().expect("stdin is piped");
+    let mut lines = BufReader::new(terminal.0.stdout.take().expect("the output is piped")).lines();
+    input.write_all(b"\x1a").unwrap();
     std::thread::sleep(Duration::from_millis(500));
     assert_ne!(state(holder), Some('T'));
-    writeln!(input).expect("write succeeds");
+    writeln!(input).unwrap();
     wait_for(&mut lines, "code-4");
     drop(input);
-    code(&mut typed);
+    code(&mut terminal);
 }
 
 /// A stopped process cannot handle SIGTERM until it is resumed.
 #[test]
 fn stopped_command_terminates_on_sigterm() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let log = b.log("work");
     let work = "echo $$ >\"$LOG\"; kill -STOP $$; sleep 1000";
-    let mut holder = Process(
-        b.hold(&["lock", "l", "--", "sh", "-c", work], &log).spawn().expect("the process starts"),
-    );
+    let mut holder = Process(b.hold(&["lock", "l", "--", "sh", "-c", work], &log).spawn().unwrap());
     let work = number(&log);
     until("its stop", || state(work) == Some('T'));
     signal(holder.0.id(), "TERM");
@@ -567,17 +570,17 @@ fn stopped_command_terminates_on_sigterm() {
 
 #[test]
 fn resumed_watchdog_honors_renewals_sent_while_paused() {
-    let b = Bench::of(1);
+    let b = Bench::with_nodes(1);
     let log = b.log("work");
     let lock = ["lock", "l", "--ttl", "2", "--", "sh", "-c", WORK];
-    let mut holder = Process(b.hold(&lock, &log).spawn().expect("the process starts"));
+    let mut holder = Process(b.hold(&lock, &log).spawn().unwrap());
     let work = number(&log);
-    let watched = watchdog(holder.0.id()).expect("a watchdog");
+    let watched = watchdog(holder.0.id()).unwrap();
     // The watchdog has a different name, so killing all holders by name spares it.
     let name =
         || std::fs::read_to_string(format!("/proc/{watched}/comm")).expect("the file is readable");
     until("its own name", || name().trim() == "hold-watchdog");
-    let line = std::fs::read(format!("/proc/{watched}/cmdline")).expect("read succeeds");
+    let line = std::fs::read(format!("/proc/{watched}/cmdline")).unwrap();
     assert!(!text(&line).contains("synod"), "`pkill -f synod` would find it");
     signal(watched, "STOP");
     std::thread::sleep(Duration::from_secs(3));
@@ -600,22 +603,20 @@ fn resumed_watchdog_honors_renewals_sent_while_paused() {
 /// Twelve seconds without a quorum. Waiters hold nothing that they could lose.
 #[test]
 fn waiters_keep_waiting_through_quorum_loss() {
-    let mut b = Bench::of(3);
+    let mut b = Bench::with_nodes(3);
     let log = b.log("waiter");
-    let mut holder = Process(
-        synod(&b.at, &["lock", "l"]).stdout(Stdio::null()).spawn().expect("the process starts"),
-    );
-    let shown =
-        |subcommand: &str| text(&run(&b.at, &["lock", "l", "--show"]).stdout).contains(subcommand);
-    until("the lock", || shown("holds"));
-    let waits = ["lock", "l", "--ttl", "2", "--grace", "1", "--", "sh", "-c", WORK];
-    let _waiter =
-        Process(b.hold(&waits, &log).stderr(Stdio::null()).spawn().expect("the process starts"));
-    until("a waiter", || shown("waits"));
-    let others = b.log("candidate");
+    let mut holder =
+        Process(synod(&b.endpoints, &["lock", "l"]).stdout(Stdio::null()).spawn().unwrap());
+    let shows = |subcommand: &str| {
+        text(&run(&b.endpoints, &["lock", "l", "--show"]).stdout).contains(subcommand)
+    };
+    until("the lock", || shows("holds"));
+    let waiter_args = ["lock", "l", "--ttl", "2", "--grace", "1", "--", "sh", "-c", WORK];
+    let _waiter = Process(b.hold(&waiter_args, &log).stderr(Stdio::null()).spawn().unwrap());
+    until("a waiter", || shows("waits"));
+    let candidate_log = b.log("candidate");
     let elect = ["elect", "l", "--ttl", "2", "--grace", "1", "--", "sh", "-c", WORK];
-    let _candidate =
-        Process(b.hold(&elect, &others).stderr(Stdio::null()).spawn().expect("the process starts"));
+    let _candidate = Process(b.hold(&elect, &candidate_log).stderr(Stdio::null()).spawn().unwrap());
     std::thread::sleep(Duration::from_secs(1));
     b.cluster.kill(0);
     b.cluster.kill(1);
@@ -626,23 +627,23 @@ fn waiters_keep_waiting_through_quorum_loss() {
     b.cluster.spawn(1);
     b.cluster.wait_ready();
     // Both wait for the same lock, and acquire it one after the other.
-    until("one", || log.exists() || others.exists());
-    let (one, other) = if log.exists() { (&log, &others) } else { (&others, &log) };
+    until("one", || log.exists() || candidate_log.exists());
+    let (one, other) = if log.exists() { (&log, &candidate_log) } else { (&candidate_log, &log) };
     signal(number(one), "KILL");
     until("the other", || other.exists());
 }
 
 #[test]
 fn waiter_reports_plain_key_that_blocks_the_lock() {
-    let b = Bench::of(1);
-    assert!(run(&b.at, &["put", "nightly/last", "ok"]).status.success());
+    let b = Bench::with_nodes(1);
+    assert!(run(&b.endpoints, &["put", "nightly/last", "ok"]).status.success());
     let lock = ["lock", "nightly", "--wait=3", "--", "true"];
-    let waited = run(&b.at, &lock);
+    let waited = run(&b.endpoints, &lock);
     assert_eq!(waited.status.code(), Some(75));
     let words = text(&waited.stderr);
-    assert!(words.contains("key \"nightly/last\" blocks it"), "{words}");
+    assert!(words.contains("blocked by key \"nightly/last\""), "{words}");
     // Keys of a nested lock name do not block this lock.
-    assert!(run(&b.at, &["del", "nightly/last"]).status.success());
-    assert!(run(&b.at, &["put", "nightly/other/last", "ok"]).status.success());
-    assert!(run(&b.at, &lock).status.success());
+    assert!(run(&b.endpoints, &["del", "nightly/last"]).status.success());
+    assert!(run(&b.endpoints, &["put", "nightly/other/last", "ok"]).status.success());
+    assert!(run(&b.endpoints, &lock).status.success());
 }

@@ -37,11 +37,11 @@ fn worker(number: usize) -> Vec<Change> {
 fn start() -> Cluster {
     let cluster = Cluster::start(1);
     let changes: Vec<Change> = (0..500).flat_map(worker).collect();
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let client = Client::connect([cluster.endpoints()]).await.expect("a client");
+        let client = Client::connect([cluster.endpoints()]).await.unwrap();
         for batch in changes.chunks(100) {
-            client.write_if(Vec::new(), batch.to_vec(), None).await.expect("a write");
+            client.write_if(Vec::new(), batch.to_vec(), None).await.unwrap();
         }
     });
     cluster
@@ -50,23 +50,26 @@ fn start() -> Cluster {
 #[test]
 fn job_nodes_summarizes_filters_and_pages_500_workers() {
     let cluster = start();
-    let at = cluster.endpoints();
-    let list = |options: &str| succeeds(&at, &format!("job nodes {options}"), &[]);
+    let endpoints = cluster.endpoints();
+    let list = |options: &str| succeeds(&endpoints, &format!("job nodes {options}"), &[]);
     let names = |options: &str| -> Vec<String> {
         list(options).lines().map(|line| line[..4].to_owned()).collect()
     };
 
-    let all = names("");
-    assert_eq!([&all[0], &all[10], &all[15], &all[20]], ["w301", "w400", "w200", "w000"]);
-    assert_eq!((all.len(), names("--problems")), (500, all[..20].to_vec()));
+    let node_names = names("");
+    assert_eq!(
+        [&node_names[0], &node_names[10], &node_names[15], &node_names[20]],
+        ["w301", "w400", "w200", "w000"]
+    );
+    assert_eq!((node_names.len(), names("--problems")), (500, node_names[..20].to_vec()));
     assert_eq!(names("--state lost,stopped --zone b").len(), 11);
     assert_eq!(names("w49").len(), 10);
-    assert_eq!(names("--limit 30 --page 2"), all[30..60]);
+    assert_eq!(names("--limit 30 --page 2"), node_names[30..60]);
     assert!(names("--page 99").is_empty() && names("--zone d").is_empty());
-    fails_with(&at, "job nodes --state dead", &[], "expected one of lost");
+    fails_with(&endpoints, "job nodes --state dead", &[], "expected one of lost");
 
     let parse = |options: &str| -> Vec<Value> {
-        list(options).lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+        list(options).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     };
     let nodes = parse("--output json");
     assert_eq!(nodes.len(), 500);
@@ -78,12 +81,12 @@ fn job_nodes_summarizes_filters_and_pages_500_workers() {
     require_program("script", "apt-get install bsdutils");
     let mut terminal = Command::new("script");
     terminal.args(["-qec", "\"$SYNOD\" job nodes", "/dev/null"]);
-    let shown = terminal.env("SYNOD", SYNOD).env("SYNOD_ENDPOINTS", &at).output();
-    let shown = text(&shown.expect("script runs").stdout);
-    let lines: Vec<&str> = shown.lines().map(str::trim_end).collect();
-    println!("{shown}");
-    assert!(lines[1].ends_with("10 lost, 5 full, 5 stopped, 480 ready"), "{shown}");
-    assert!(lines[7].starts_with("w301") && lines[47].contains("page 1 of 13"), "{shown}");
+    let screen = terminal.env("SYNOD", SYNOD).env("SYNOD_ENDPOINTS", &endpoints).output();
+    let screen = text(&screen.expect("script runs").stdout);
+    let lines: Vec<&str> = screen.lines().map(str::trim_end).collect();
+    println!("{screen}");
+    assert!(lines[1].ends_with("10 lost, 5 full, 5 stopped, 480 ready"), "{screen}");
+    assert!(lines[7].starts_with("w301") && lines[47].contains("page 1 of 13"), "{screen}");
 }
 
 #[test]

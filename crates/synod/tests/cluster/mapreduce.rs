@@ -86,7 +86,7 @@ const KINDS: [Kind; 13] = [
 /// Writes the input files for a kind of job. The reference pipeline reads the same files.
 fn input(dir: &Path, name: &str) {
     let write = |file: &str, bytes: &[u8]| {
-        std::fs::write(dir.join("in").join(file), bytes).expect("write succeeds");
+        std::fs::write(dir.join("in").join(file), bytes).unwrap();
     };
     let words = |from: usize, to: usize| -> String {
         (from..to).map(|n| format!("w{} x{} y\t{n}\n", n * n % 97, n % 1_009)).collect()
@@ -135,8 +135,8 @@ pub fn command(dir: &Path, kind: &Kind, (input, out): (&str, &str), on: &str) ->
     let (map, reduce) = (program("mapper", kind.map), program("reducer", kind.reduce));
     let text = format!("input = \"{input}\"\noutput = \"{out}\"\n{map}{reduce}{}\n", kind.settings);
     let file = dir.join(format!("{}.toml", name_of(on)));
-    std::fs::write(&file, text).expect("write succeeds");
-    std::fs::write(dir.join("sum.sh"), SUM).expect("write succeeds");
+    std::fs::write(&file, text).unwrap();
+    std::fs::write(dir.join("sum.sh"), SUM).unwrap();
     let spark = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers/spark/bin");
     let path = format!("{}:{}", spark.display(), std::env::var("PATH").unwrap_or_default());
     let mut command = Command::new(SYNOD);
@@ -152,7 +152,7 @@ fn name_of(on: &str) -> &str {
 /// Runs a job on the given backend, and returns its concatenated output parts.
 pub fn run(dir: &Path, kind: &Kind, on: &str, extra: &[&str]) -> Vec<u8> {
     let out = format!("out-{}", name_of(on));
-    let done = command(dir, kind, ("in", &out), on).args(extra).output().expect("the command runs");
+    let done = command(dir, kind, ("in", &out), on).args(extra).output().unwrap();
     assert!(done.status.success(), "{} on {on}: {done:?}", kind.name);
     let part = |n: usize| std::fs::read(dir.join(&out).join(format!("part-{n:05}")));
     let parts: Vec<Vec<u8>> = (0..).map_while(|n| part(n).ok()).collect();
@@ -162,13 +162,13 @@ pub fn run(dir: &Path, kind: &Kind, on: &str, extra: &[&str]) -> Vec<u8> {
 
 /// Whether a job's output matches the reference pipeline's. With several parts, each is sorted
 /// separately.
-fn is_right(kind: &Kind, output: &[u8], wanted: &[u8]) -> bool {
+fn is_right(kind: &Kind, output: &[u8], expected: &[u8]) -> bool {
     let sorted = |bytes: &[u8]| {
         let mut lines: Vec<Vec<u8>> = bytes.split(|b| *b == b'\n').map(<[u8]>::to_vec).collect();
         lines.sort();
         lines
     };
-    if kind.name == "parts" { sorted(output) == sorted(wanted) } else { output == wanted }
+    if kind.name == "parts" { sorted(output) == sorted(expected) } else { output == expected }
 }
 
 /// Returns the output of the reference shell pipeline. `sort` determines the order of lines with
@@ -188,12 +188,12 @@ pub fn pipeline(dir: &Path, kind: &Kind) -> Vec<u8> {
     // Split the sort command on spaces only, to preserve its tab argument.
     let script = format!("IFS=' '; {script}");
     shell.args(["-c", &script, or_cat(kind.map), or_cat(kind.reduce), sort]).env("LC_ALL", "C");
-    shell.current_dir(dir).output().expect("a shell").stdout
+    shell.current_dir(dir).output().unwrap().stdout
 }
 
-pub fn job_dir(of: &Path, kind: &Kind) -> PathBuf {
-    let dir = of.join(kind.name);
-    std::fs::create_dir_all(dir.join("in")).expect("a directory");
+pub fn job_dir(parent: &Path, kind: &Kind) -> PathBuf {
+    let dir = parent.join(kind.name);
+    std::fs::create_dir_all(dir.join("in")).unwrap();
     input(&dir, kind.name);
     dir
 }
@@ -204,10 +204,10 @@ fn local_and_cluster_output_match_shell_pipeline() {
     let endpoints = ["--endpoints", &cluster.endpoints()];
     for kind in &KINDS {
         let dir = job_dir(cluster.dir(), kind);
-        let wanted = pipeline(&dir, kind);
-        assert_eq!(wanted.is_empty(), kind.name == "empty", "{}", kind.name);
+        let expected = pipeline(&dir, kind);
+        assert_eq!(expected.is_empty(), kind.name == "empty", "{}", kind.name);
         let local = run(&dir, kind, "local", &[]);
-        assert!(is_right(kind, &local, &wanted), "{} is another here", kind.name);
+        assert!(is_right(kind, &local, &expected), "{} is another here", kind.name);
         let on_cluster = run(&dir, kind, "cluster", &endpoints);
         assert!(on_cluster == local, "{} is another on the cluster", kind.name);
     }
@@ -217,13 +217,13 @@ fn local_and_cluster_output_match_shell_pipeline() {
 #[test]
 fn jobs_read_and_write_s3_buckets() {
     let cluster = Cluster::with_settings(3, &["--jobs", "--listen-s3-urls", "http://127.0.0.1:0"]);
-    let (aws, url) = (Aws::of(&cluster), url(&cluster, 0));
+    let (aws, url) = (Aws::new(&cluster), url(&cluster, 0));
     aws.s3(&url, &["mb", "s3://work"]);
     let endpoints = ["--endpoints", &cluster.endpoints()];
     for name in ["secondary", "packed", "unsorted"] {
-        let kind = KINDS.iter().find(|kind| kind.name == name).expect("a kind");
+        let kind = KINDS.iter().find(|kind| kind.name == name).unwrap();
         let dir = job_dir(cluster.dir(), kind);
-        let wanted = pipeline(&dir, kind);
+        let expected = pipeline(&dir, kind);
         let (from, input) = (dir.join("in"), format!("s3://work/{name}/in"));
         aws.s3(&url, &["cp", "--recursive", &from.display().to_string(), &input]);
         let pattern = format!("s3://work/{}*/in", &name[..2]);
@@ -233,15 +233,17 @@ fn jobs_read_and_write_s3_buckets() {
             let mut command = command(&dir, kind, (&pattern, &output), on);
             command.args(extra).env("AWS_ENDPOINT_URL", &url).envs(aws.keys.iter().cloned());
             command.env("TMPDIR", dir.join("work"));
-            let done = command.output().expect("the command runs");
+            let done = command.output().unwrap();
             assert!(done.status.success(), "{name} on {on}: {done:?}");
-            let back = dir.join(format!("back-{}", name_of(on)));
-            aws.s3(&url, &["cp", "--recursive", &output, &back.display().to_string()]);
-            let part = std::fs::read(back.join("part-00000")).expect("a part");
-            assert!(part == wanted, "{name} is another on {on}");
-            assert!(back.join("_SUCCESS").exists() && !back.join("_temporary").exists());
+            let download_dir = dir.join(format!("back-{}", name_of(on)));
+            aws.s3(&url, &["cp", "--recursive", &output, &download_dir.display().to_string()]);
+            let part = std::fs::read(download_dir.join("part-00000")).unwrap();
+            assert!(part == expected, "{name} is another on {on}");
+            assert!(
+                download_dir.join("_SUCCESS").exists() && !download_dir.join("_temporary").exists()
+            );
             // A rerun refuses to overwrite the existing output.
-            assert_eq!(command.output().expect("the command runs").status.code(), Some(4));
+            assert_eq!(command.output().unwrap().status.code(), Some(4));
         }
     }
 }
@@ -253,38 +255,39 @@ fn workers_run_as_another_user() {
     require_root("start a worker as another user");
     let cluster = Cluster::start(3);
     let endpoints = ["--endpoints", &cluster.endpoints()];
-    let own = cluster.dir().with_extension("worker");
-    std::fs::create_dir(&own).expect("a directory");
-    chown(&own, Some(NOBODY), Some(NOBODY)).expect("chown succeeds");
+    let worker_dir = cluster.dir().with_extension("worker");
+    std::fs::create_dir(&worker_dir).unwrap();
+    chown(&worker_dir, Some(NOBODY), Some(NOBODY)).unwrap();
     let listen = format!("127.0.0.1:{}", common::free_ports(1)[0]);
     let mut worker = Command::new(SYNOD);
-    worker.args(["worker", "--name", "w", "--listen", &listen, "--data-dir"]).arg(&own);
+    worker.args(["worker", "--name", "w", "--listen", &listen, "--data-dir"]).arg(&worker_dir);
     worker.args(endpoints).uid(NOBODY).gid(NOBODY).current_dir("/");
-    let worker = Worker(worker.stderr(Stdio::null()).spawn().expect("the process starts"));
-    let kind = KINDS.iter().find(|kind| kind.name == "combined").expect("a kind");
+    let worker = Worker(worker.stderr(Stdio::null()).spawn().unwrap());
+    let kind = KINDS.iter().find(|kind| kind.name == "combined").unwrap();
     let dir = job_dir(cluster.dir(), kind);
     let open = |mode| std::fs::set_permissions(cluster.dir(), Permissions::from_mode(mode));
-    open(0o700).expect("open succeeds");
+    open(0o700).unwrap();
     let mut closed = command(&dir, kind, ("in", "out-cluster"), "cluster");
-    let closed = closed.args(endpoints).output().expect("the command runs");
+    let closed = closed.args(endpoints).output().unwrap();
     let error = String::from_utf8_lossy(&closed.stderr);
-    let barrier = format!("user nobody may not enter {}", cluster.dir().display());
+    let barrier = format!("user nobody cannot access directory {}", cluster.dir().display());
     assert!(error.contains(&barrier), "{error}");
-    open(0o711).expect("open succeeds");
+    open(0o711).unwrap();
     assert!(run(&dir, kind, "cluster", &endpoints) == pipeline(&dir, kind));
     // The submitter owns the files that the worker wrote.
-    let part = std::fs::metadata(dir.join("out-cluster/part-00000")).expect("a part");
+    let part = std::fs::metadata(dir.join("out-cluster/part-00000")).unwrap();
     assert_eq!((part.uid(), part.mode() & 0o777), (0, 0o644));
     drop(worker);
-    std::fs::remove_dir_all(own).expect("the directory is removed");
+    std::fs::remove_dir_all(worker_dir).expect("the directory is removed");
 }
 
 /// Waits until a task is running, and returns its node.
 pub fn until_runs(cluster: &Cluster) -> usize {
     let started = Instant::now();
     loop {
-        let at = cluster.endpoint(0);
-        let keys = output(Path::new(SYNOD), &["get", "--prefix", "synod/job/", "--endpoints", &at]);
+        let endpoint = cluster.endpoint(0);
+        let keys =
+            output(Path::new(SYNOD), &["get", "--prefix", "synod/job/", "--endpoints", &endpoint]);
         let runs = |i: &usize| keys.1.contains(&format!("\"state\":\"running\",\"node\":\"n{i}\""));
         if let Some(busy) = (0..3).find(runs) {
             return busy;
@@ -298,14 +301,14 @@ pub fn until_runs(cluster: &Cluster) -> usize {
 /// native behaviour run.
 #[test]
 fn spark_output_matches_shell_pipeline() {
-    let temp_dir = tempfile::tempdir().expect("a directory");
-    let few = ["secondary", "unsorted", "binary", "lines"];
-    let every = std::env::var("SYNOD_KINDS").is_ok_and(|kinds| kinds == "all");
-    for kind in KINDS.iter().filter(|kind| every || few.contains(&kind.name)) {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let default_kinds = ["secondary", "unsorted", "binary", "lines"];
+    let run_all = std::env::var("SYNOD_KINDS").is_ok_and(|kinds| kinds == "all");
+    for kind in KINDS.iter().filter(|kind| run_all || default_kinds.contains(&kind.name)) {
         let dir = job_dir(temp_dir.path(), kind);
-        let wanted = pipeline(&dir, kind);
+        let expected = pipeline(&dir, kind);
         let on_cluster = run(&dir, kind, "spark:local[2]", &[]);
-        assert!(is_right(kind, &on_cluster, &wanted), "{} is another", kind.name);
+        assert!(is_right(kind, &on_cluster, &expected), "{} is another", kind.name);
         if kind.name == "parts" {
             assert!(on_cluster == run(&dir, kind, "local", &[]), "its lines are in other parts");
         }
@@ -328,21 +331,21 @@ if __name__ == '__main__':
 
 #[test]
 fn mrjob_runs_jobs_through_hadoop_cli() {
-    let temp_dir = tempfile::tempdir().expect("a directory");
+    let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path();
-    std::os::unix::fs::symlink(SYNOD, dir.join("hadoop")).expect("a link");
+    std::os::unix::fs::symlink(SYNOD, dir.join("hadoop")).unwrap();
     let lines: String = (0..2_000).map(|n| format!("w{} all\n", n % 50)).collect();
     for (name, text) in [("words.py", WORDS), ("in.txt", &lines), ("any.jar", "")] {
-        std::fs::write(dir.join(name), text).expect("write succeeds");
+        std::fs::write(dir.join(name), text).unwrap();
     }
     let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers/mrjob/bin");
-    let given = std::env::var("PATH").unwrap_or_default();
-    let path = format!("{}:{}:{given}", dir.display(), python.display());
+    let inherited_path = std::env::var("PATH").unwrap_or_default();
+    let path = format!("{}:{}:{inherited_path}", dir.display(), python.display());
     let mrjob = |runner: &[&str]| {
         let mut command = Command::new(python.join("python3"));
         command.args(["words.py", "in.txt", "--no-conf"]).args(runner).current_dir(dir);
         command.env("PATH", &path).env("HADOOP_HOME", dir);
-        command.env("SYNOD_HDFS", dir.join("hdfs")).output().expect("the command runs")
+        command.env("SYNOD_HDFS", dir.join("hdfs")).output().unwrap()
     };
     let sorted = |bytes: &[u8]| {
         let mut lines: Vec<Vec<u8>> = bytes.split(|b| *b == b'\n').map(<[u8]>::to_vec).collect();
@@ -354,9 +357,9 @@ fn mrjob_runs_jobs_through_hadoop_cli() {
     assert!(done.status.success(), "{done:?}");
     assert_eq!(sorted(&done.stdout), sorted(&mrjob(&["-r", "inline"]).stdout));
     assert_eq!(sorted(&done.stdout).len(), 52);
-    let bad = WORDS.replace("yield word, 1", "yield word, 1 / (word != 'w7')");
-    std::fs::write(dir.join("words.py"), bad).expect("write succeeds");
+    let failing_script = WORDS.replace("yield word, 1", "yield word, 1 / (word != 'w7')");
+    std::fs::write(dir.join("words.py"), failing_script).unwrap();
     let failed = String::from_utf8_lossy(&mrjob(&hadoop).stderr).into_owned();
-    let cause = failed.split("Probable cause of failure").nth(1).expect("the item exists");
+    let cause = failed.split("Probable cause of failure").nth(1).unwrap();
     assert!(cause.contains("up to line 8 of") && cause.contains("ZeroDivisionError"), "{failed}");
 }

@@ -39,7 +39,7 @@ const NODE: &str = "node=$(tr '\\0' '\\n' </proc/$PPID/environ | sed -n 's/^SYNO
 /// Finds the scheduler's node by its placement log lines.
 fn scheduler(cluster: &Cluster) -> usize {
     let placed = |i: &usize| cluster.log(*i).matches("task_placed").count();
-    (0..cluster.nodes.len()).max_by_key(placed).expect("nodes")
+    (0..cluster.nodes.len()).max_by_key(placed).unwrap()
 }
 
 #[test]
@@ -47,8 +47,8 @@ fn node_faults_and_corruption_do_not_change_output() {
     let mut cluster = Cluster::with_settings(3, &["--jobs"]);
     let mut times = Vec::new();
     for (name, beside) in BESIDE {
-        let at = cluster.dir().join(name.replace(' ', "-"));
-        let out = format!("OUT=$(echo {}/faults/out-cluster/_temporary/job_*)", at.display());
+        let case_dir = cluster.dir().join(name.replace(' ', "-"));
+        let out = format!("OUT=$(echo {}/faults/out-cluster/_temporary/job_*)", case_dir.display());
         let map = format!("{out}; {NODE}; {beside}; awk '{{ print $1 \"\\t1\" }}'");
         let kind = Kind {
             name: "faults",
@@ -56,10 +56,10 @@ fn node_faults_and_corruption_do_not_change_output() {
             map: map.leak(),
             reduce: SUM,
         };
-        let dir = job_dir(&at, &kind);
+        let dir = job_dir(&case_dir, &kind);
         // The reference pipeline runs without the fault script.
-        let plain = Kind { map: "awk '{ print $1 \"\\t1\" }'", ..kind };
-        let wanted = pipeline(&dir, &plain);
+        let reference = Kind { map: "awk '{ print $1 \"\\t1\" }'", ..kind };
+        let expected = pipeline(&dir, &reference);
         let (endpoints, started) = (cluster.endpoints(), Instant::now());
         let job = std::thread::spawn(move || {
             let output = run(&dir, &kind, "cluster", &["--endpoints", &endpoints]);
@@ -76,8 +76,8 @@ fn node_faults_and_corruption_do_not_change_output() {
         if let Some(victim) = victim {
             cluster.kill(victim);
         }
-        let (output, elapsed) = job.join().expect("the job ends");
-        assert!(output == wanted, "{name}: the output is another");
+        let (output, elapsed) = job.join().unwrap();
+        assert!(output == expected, "{name}: the output is another");
         times.push((name, elapsed));
         if let Some(victim) = victim {
             cluster.spawn(victim);
@@ -98,7 +98,7 @@ fn killed_map_and_reduce_workers_do_not_change_output() {
         let mut worker = Command::new(SYNOD);
         worker.args(["worker", "--endpoints", &endpoints, "--name", &name, "--listen", &listen]);
         worker.arg("--data-dir").arg(at.join(&name)).stderr(Stdio::null());
-        (name, Worker(worker.spawn().expect("the process starts")))
+        (name, Worker(worker.spawn().unwrap()))
     };
     let mut workers: Vec<_> = common::free_ports(3).into_iter().map(start).collect();
     // The first task of each kind prints partial output, records its worker, and waits to be
@@ -109,10 +109,10 @@ fn killed_map_and_reduce_workers_do_not_change_output() {
         format!("{NODE}; if mkdir {mark} 2>/dev/null; then {first}; else {program}; fi").leak()
     };
     let map = "awk '{ print $1 \"\\t1\" }'";
-    let plain = Kind { name: "workers", settings: "split = \"50K\"", map, reduce: SUM };
-    let kind = Kind { map: stops("map", map), reduce: stops("reduce", SUM), ..plain };
+    let reference = Kind { name: "workers", settings: "split = \"50K\"", map, reduce: SUM };
+    let kind = Kind { map: stops("map", map), reduce: stops("reduce", SUM), ..reference };
     let dir = job_dir(at, &kind);
-    let wanted = pipeline(&dir, &plain);
+    let expected = pipeline(&dir, &reference);
     let job = std::thread::spawn(move || run(&dir, &kind, "cluster", &["--endpoints", &endpoints]));
     for kind in ["map", "reduce"] {
         let (started, before) = (Instant::now(), workers.len());
@@ -123,5 +123,5 @@ fn killed_map_and_reduce_workers_do_not_change_output() {
             workers.retain(|(name, _)| format!("{name}\n") != busy);
         }
     }
-    assert!(job.join().expect("the job ends") == wanted, "the output is another");
+    assert!(job.join().unwrap() == expected, "the output is another");
 }

@@ -44,7 +44,7 @@ impl Bench {
     fn new() -> Bench {
         let cluster = Cluster::with_settings(if is_all() { 3 } else { 1 }, &["--jobs"]);
         let dir = cluster.dir().join("jobs");
-        std::fs::create_dir(&dir).expect("a directory");
+        std::fs::create_dir(&dir).unwrap();
         Bench { cluster, dir }
     }
 
@@ -59,7 +59,7 @@ impl Bench {
         shell.envs([("PATH", &*path), ("JAVA", &java), ("SYNOD", SYNOD)]);
         shell.envs([("FILES", "-files course.py"), ("SORTED", SORTED), ("PARTED", PARTITIONER)]);
         shell.env("OWN", own).env("PEERS", peers).env("SYNOD_HDFS", self.dir.join("hdfs"));
-        shell.env("SYNOD_ENDPOINTS", self.cluster.endpoints()).output().expect("a shell")
+        shell.env("SYNOD_ENDPOINTS", self.cluster.endpoints()).output().unwrap()
     }
 
     fn shell(&self, script: &str) -> Vec<u8> {
@@ -70,11 +70,10 @@ impl Bench {
 
     /// Returns the output files, without markers and checksums.
     fn parts(&self, output: &str) -> BTreeMap<String, String> {
-        let files = std::fs::read_dir(self.dir.join(output)).expect("an output").flatten();
-        let files =
-            files.map(|file| (file.file_name().into_string().expect("a name"), file.path()));
+        let files = std::fs::read_dir(self.dir.join(output)).unwrap().flatten();
+        let files = files.map(|file| (file.file_name().into_string().unwrap(), file.path()));
         let parts = files.filter(|(name, _)| !name.starts_with(['_', '.']));
-        parts.map(|(name, path)| (name, std::fs::read_to_string(path).expect("text"))).collect()
+        parts.map(|(name, path)| (name, std::fs::read_to_string(path).unwrap())).collect()
     }
 }
 
@@ -89,23 +88,23 @@ fn jobs_match_hadoop_output_or_are_explicitly_rejected() {
     let jobs =
         JOBS.lines().filter(|line| !line.starts_with('#')).filter_map(|l| l.split_once(": "));
     let (refused, taken): (Vec<_>, Vec<_>) = jobs.partition(|(_, words)| words.contains(" => "));
-    let all: Vec<String> =
+    let job_args: Vec<String> =
         taken.iter().map(|(name, words)| format!("{words} -output hadoop/{name} ::")).collect();
-    bench.shell(&format!("$JAVA $OWN/Jobs.java {}", all.join(" ")));
-    let mut others = Vec::new();
+    bench.shell(&format!("$JAVA $OWN/Jobs.java {}", job_args.join(" ")));
+    let mut mismatches = Vec::new();
     for (name, words) in &taken {
-        let wanted = bench.parts(&format!("hadoop/{name}"));
-        assert_eq!(wanted.values().all(String::is_empty), *name == "empty", "{name}");
+        let expected = bench.parts(&format!("hadoop/{name}"));
+        assert_eq!(expected.values().all(String::is_empty), *name == "empty", "{name}");
         for (number, on) in back_ends(EVERYWHERE.contains(name)).iter().enumerate() {
             let output = format!("{name}.{number}");
             bench
                 .shell(&format!("$SYNOD hadoop jar x -D 'synod.on={on}' {words} -output {output}"));
-            if bench.parts(&output) != wanted {
-                others.push(format!("{name} on {on}"));
+            if bench.parts(&output) != expected {
+                mismatches.push(format!("{name} on {on}"));
             }
         }
     }
-    assert!(others.is_empty(), "these differ from Hadoop's: {others:?}");
+    assert!(mismatches.is_empty(), "these differ from Hadoop's: {mismatches:?}");
     for (name, line) in &refused {
         let (words, wanted) = line.split_once(" => ").expect("the separator is present");
         let done = bench.try_shell(&format!("$SYNOD hadoop jar x {words} -output {name}"));
@@ -122,9 +121,8 @@ fn mrjob_examples_match_hadoop_output() {
     let judge = format!(
         "#!/bin/sh\n[ $1 = jar ] || exec {SYNOD} hadoop \"$@\"\nshift 2\nexec $JAVA Jobs \"$@\" ::\n"
     );
-    std::fs::write(bench.dir.join("judge"), judge).expect("write succeeds");
-    std::fs::set_permissions(bench.dir.join("judge"), PermissionsExt::from_mode(0o755))
-        .expect("chmod succeeds");
+    std::fs::write(bench.dir.join("judge"), judge).unwrap();
+    std::fs::set_permissions(bench.dir.join("judge"), PermissionsExt::from_mode(0o755)).unwrap();
     bench.shell(
         "javac -cp \"$PEERS/hadoop/lib/*\" -d . $OWN/Jobs.java && ln -s $SYNOD hadoop && touch any.jar \
          && cp -r $PEERS/mrjob/lib/*/site-packages/mrjob/examples .",
@@ -137,17 +135,17 @@ fn mrjob_examples_match_hadoop_output() {
                 "{python} examples/{example} --no-conf -r hadoop --hadoop-streaming-jar any.jar \
                  --python-bin {python} --no-bootstrap-mrjob --no-read-logs {how} examples/docs-to-classify/*"
             ));
-            let printed = String::from_utf8(printed).expect("text");
+            let printed = String::from_utf8(printed).unwrap();
             let mut lines: Vec<String> = printed.lines().map(str::to_owned).collect();
             lines.sort();
             lines
         };
-        let wanted = lines("--hadoop-bin $PWD/judge --hadoop-tmp-dir file://$PWD/judged");
-        assert!(!wanted.is_empty(), "{example}");
+        let expected = lines("--hadoop-bin $PWD/judge --hadoop-tmp-dir file://$PWD/judged");
+        assert!(!expected.is_empty(), "{example}");
         for on in back_ends(number == 0) {
             let actual = lines(&format!("--hadoop-bin $PWD/hadoop -D 'synod.on={on}'"));
-            let other = actual.iter().zip(&wanted).find(|(actual, wanted)| actual != wanted);
-            assert!(actual == wanted, "{example} on {on}: {other:?}");
+            let other = actual.iter().zip(&expected).find(|(actual, expected)| actual != expected);
+            assert!(actual == expected, "{example} on {on}: {other:?}");
             println!("{example} on {on}: {} lines are equal", actual.len());
         }
     }

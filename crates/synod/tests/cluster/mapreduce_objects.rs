@@ -17,8 +17,8 @@ fn holders(cluster: &Cluster, object: &str) -> Vec<String> {
     let reported = output(Path::new(SYNOD), &[&words[..], &[&cluster.endpoints()]].concat());
     let reported: Value =
         serde_json::from_str(&reported.1).unwrap_or_else(|_| panic!("{reported:?}"));
-    let copies = reported["pieces"][0]["copies"].as_array().expect("copies");
-    copies.iter().map(|copy| copy["node"].as_str().expect("a name").to_owned()).collect()
+    let copies = reported["pieces"][0]["copies"].as_array().unwrap();
+    copies.iter().map(|copy| copy["node"].as_str().unwrap().to_owned()).collect()
 }
 
 #[test]
@@ -26,17 +26,17 @@ fn tasks_run_near_replicas_and_survive_s3_endpoint_loss() {
     let mut cluster =
         Cluster::with_settings(4, &["--jobs", "--listen-s3-urls", "http://127.0.0.1:0"]);
     let urls: Vec<String> = (0..4).map(|node| url(&cluster, node)).collect();
-    let (aws, dir) = (Aws::of(&cluster), cluster.dir().join("job"));
-    std::fs::create_dir_all(dir.join("in")).expect("a directory");
+    let (aws, dir) = (Aws::new(&cluster), cluster.dir().join("job"));
+    std::fs::create_dir_all(dir.join("in")).unwrap();
     for object in 0..OBJECTS {
         let text: String = (0..3_000).map(|n| format!("w{} {n:090}\n", n * object % 97)).collect();
-        std::fs::write(dir.join(format!("in/{object:02}")), text).expect("write succeeds");
+        std::fs::write(dir.join(format!("in/{object:02}")), text).unwrap();
     }
     aws.s3(&urls[0], &["mb", "s3://work"]);
     let from = dir.join("in").display().to_string();
     aws.s3(&urls[0], &["cp", "--recursive", &from, "s3://work/in"]);
     let name = |object: usize| format!("s3://work/in/{object:02}");
-    let held: Vec<Vec<String>> = (0..OBJECTS).map(|n| holders(&cluster, &name(n))).collect();
+    let placements: Vec<Vec<String>> = (0..OBJECTS).map(|n| holders(&cluster, &name(n))).collect();
     let endpoints = cluster.endpoints();
     let signed = |mut command: Command| {
         command.env("SYNOD_ENDPOINTS", &endpoints).env("TMPDIR", &dir);
@@ -49,36 +49,44 @@ fn tasks_run_near_replicas_and_survive_s3_endpoint_loss() {
     let job =
         |kind: &Kind, out: &str| signed(command(&dir, kind, ("s3://work/in", out), "cluster"));
     let read = |object: &str| aws.s3(&urls[1], &["cp", object, "-"]);
-    let wanted = String::from_utf8(pipeline(&dir, &kind)).expect("text");
-    let done = job(&kind, "s3://work/out").output().expect("the command runs");
+    let expected = String::from_utf8(pipeline(&dir, &kind)).unwrap();
+    let done = job(&kind, "s3://work/out").output().unwrap();
     assert!(done.status.success(), "{done:?}");
-    assert_eq!(read("s3://work/out/part-00000"), wanted);
-    let summary: Value = serde_json::from_str(&read("s3://work/out/_SUCCESS")).expect("JSON");
-    for (object, held) in held.iter().enumerate() {
-        let ran = &summary["done"][object];
-        assert_eq!(ran["input"], name(object));
-        assert!(held.iter().any(|node| ran["times"]["node"] == **node), "{ran}: {held:?}");
+    assert_eq!(read("s3://work/out/part-00000"), expected);
+    let summary: Value = serde_json::from_str(&read("s3://work/out/_SUCCESS")).unwrap();
+    for (object, placements) in placements.iter().enumerate() {
+        let task = &summary["done"][object];
+        assert_eq!(task["input"], name(object));
+        assert!(
+            placements.iter().any(|node| task["times"]["node"] == **node),
+            "{task}: {placements:?}"
+        );
     }
     let logs: String = (0..4).map(|node| cluster.log(node)).collect();
-    assert!(logs.matches("it has the task's data").count() >= OBJECTS);
+    assert!(logs.matches("the node has the task's data").count() >= OBJECTS);
 
     // Locality applies to any job that names an object. Without the object, this job would run on
     // the first node.
-    let object = held.iter().position(|held| !held.contains(&"n0".into())).unwrap_or(0);
-    let mut plain = signed(Command::new(SYNOD));
-    plain.args(["job", "run", "--command", "sh", "-c", "echo $SYNOD_NODE $SYNOD_S3_URL"]);
-    let done = plain.arg(name(object)).output().expect("the command runs");
+    let object =
+        placements.iter().position(|placements| !placements.contains(&"n0".into())).unwrap_or(0);
+    let mut plain_job = signed(Command::new(SYNOD));
+    plain_job.args(["job", "run", "--command", "sh", "-c", "echo $SYNOD_NODE $SYNOD_S3_URL"]);
+    let done = plain_job.arg(name(object)).output().unwrap();
     let printed = String::from_utf8_lossy(&done.stdout);
     let (node, own) = printed.trim().split_once(' ').unwrap_or_else(|| panic!("{done:?}"));
-    assert!(held[object].iter().any(|holder| holder == node), "{printed}: {:?}", held[object]);
+    assert!(
+        placements[object].iter().any(|holder| holder == node),
+        "{printed}: {:?}",
+        placements[object]
+    );
     assert_eq!(own, urls[node[1..].parse::<usize>().expect("a node's number")]);
 
     let slow = Kind { map: format!("sleep 0.5; {map}").leak(), ..kind };
-    let mut again = job(&slow, "s3://work/again");
-    let again = std::thread::spawn(move || again.output().expect("the command runs"));
+    let mut rerun = job(&slow, "s3://work/again");
+    let rerun = std::thread::spawn(move || rerun.output().unwrap());
     until_runs(&cluster);
     cluster.kill(0);
-    let done = again.join().expect("the job ends");
+    let done = rerun.join().unwrap();
     assert!(done.status.success(), "{done:?}");
-    assert_eq!(read("s3://work/again/part-00000"), wanted);
+    assert_eq!(read("s3://work/again/part-00000"), expected);
 }

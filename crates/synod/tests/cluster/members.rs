@@ -50,18 +50,18 @@ fn local(cluster: &Cluster, i: usize, key: &str) -> Option<(Vec<u8>, i64)> {
 fn learner_joins_is_promoted_and_removed() {
     for program in &etcdctls() {
         let mut cluster = Cluster::start(3);
-        let three = cluster.endpoints();
+        let endpoints = cluster.endpoints();
         let load = Load::start(&cluster, Duration::from_millis(5));
         load.wait_writes(100);
         // Data that the new member has to catch up on.
-        let (ok, text) = ctl(program, &three, &["put", "before", "it came"]);
+        let (ok, text) = ctl(program, &endpoints, &["put", "before", "it came"]);
         assert!(ok, "{text}");
         let new = cluster.add_node();
         let url = format!("--peer-urls={}", cluster.peer_url(new));
         let name = cluster.nodes[new].name.clone();
-        let (ok, added) = ctl(program, &three, &["member", "add", &name, &url, "--learner"]);
+        let (ok, added) = ctl(program, &endpoints, &["member", "add", &name, &url, "--learner"]);
         assert!(ok, "{added}");
-        let id = added.split_whitespace().nth(1).expect("an id").to_owned();
+        let id = added.split_whitespace().nth(1).unwrap().to_owned();
         cluster.spawn_joining(new);
         cluster.wait_node(new);
         // A learner has the data, but serves only serializable reads.
@@ -70,12 +70,12 @@ fn learner_joins_is_promoted_and_removed() {
             assert!(started.elapsed() < scaled(Duration::from_secs(20)), "the learner got no data");
             std::thread::sleep(Duration::from_millis(20));
         }
-        let alone = cluster.endpoint(new);
-        let (ok, text) = ctl(program, &alone, &["get", "before"]);
+        let new_endpoint = cluster.endpoint(new);
+        let (ok, text) = ctl(program, &new_endpoint, &["get", "before"]);
         assert!(!ok && text.contains("rpc not supported for learner"), "{text}");
-        until(program, &three, &["member", "promote", &id]);
-        until(program, &alone, &["put", "through", "the new one"]);
-        let (ok, text) = ctl(program, &alone, &["member", "list"]);
+        until(program, &endpoints, &["member", "promote", &id]);
+        until(program, &new_endpoint, &["put", "through", "the new one"]);
+        let (ok, text) = ctl(program, &new_endpoint, &["member", "list"]);
         assert!(ok && text.lines().count() == 4 && !text.contains("true"), "{text}");
         // Its vote counts: with one original member down, three of four form a quorum.
         let victim = (cluster.leader() + 1) % 3;
@@ -83,12 +83,12 @@ fn learner_joins_is_promoted_and_removed() {
         load.wait_writes(100);
         cluster.spawn(victim);
         cluster.wait_node(victim);
-        let (ok, text) = ctl(program, &three, &["member", "remove", &id]);
+        let (ok, text) = ctl(program, &endpoints, &["member", "remove", &id]);
         assert!(ok, "{text}");
         assert!(cluster.wait_end(new, Duration::from_secs(20)), "a removed member kept running");
         cluster.nodes.pop();
         load.wait_writes(100);
-        let (ok, text) = ctl(program, &three, &["member", "list"]);
+        let (ok, text) = ctl(program, &endpoints, &["member", "list"]);
         assert!(ok && text.lines().count() == 3, "{text}");
         let history = load.finish();
         check(&cluster, history);
@@ -112,7 +112,7 @@ fn learner_as_first_endpoint_does_not_block_clients() {
         &["put", "k", "v"][..],
         &["get", "k"],
         &["txn", "--then", "put k w"],
-        &["lock", "job", "--", "touch", mark.to_str().expect("text")],
+        &["lock", "job", "--", "touch", mark.to_str().unwrap()],
         &["lock", "job", "--wait=5", "--", "true"],
     ] {
         let done = run(&first, args);
@@ -123,14 +123,14 @@ fn learner_as_first_endpoint_does_not_block_clients() {
     let _registered = Process(registered.expect("synod runs"));
     shell::until("an instance", || text(&run(&first, &["service", "list"]).stdout).contains("web"));
     block_on(async {
-        let client = Client::connect(first.split(',')).await.expect("a client");
-        let session = client.open_session(SessionOptions::named("s")).await.expect("a session");
+        let client = Client::connect(first.split(',')).await.unwrap();
+        let session = client.open_session(SessionOptions::named("s")).await.unwrap();
         // Each new client starts at the learner.
-        let fresh = async || Client::connect(first.split(',')).await.expect("a client");
+        let fresh = async || Client::connect(first.split(',')).await.unwrap();
         let put = Change::Put("once".into(), "1".into(), session.id());
         let written = fresh().await.write_if(Vec::new(), vec![put], None).await;
-        assert!(written.expect("the call succeeds").is_some());
-        fresh().await.transact(&["once"], |_| Vec::new()).await.expect("transact succeeds");
+        assert!(written.unwrap().is_some());
+        fresh().await.transact(&["once"], |_| Vec::new()).await.unwrap();
         // A lock that is no longer held would return a different code.
         let sequencer = "1:exclusive:1:job".to_owned();
         let release = v1::LockReleaseRequest { sequencer };
@@ -143,22 +143,22 @@ fn learner_as_first_endpoint_does_not_block_clients() {
 fn returning_member_votes_for_members_promoted_in_its_absence() {
     let program = &etcdctls()[0];
     let mut cluster = Cluster::start(3);
-    let two = format!("{},{}", cluster.endpoint(0), cluster.endpoint(1));
-    until(program, &two, &["put", "before", "they came"]);
+    let endpoints = format!("{},{}", cluster.endpoint(0), cluster.endpoint(1));
+    until(program, &endpoints, &["put", "before", "they came"]);
     let joined = [cluster.add_node(), cluster.add_node()];
     for new in joined {
         let url = format!("--peer-urls={}", cluster.peer_url(new));
         let name = cluster.nodes[new].name.clone();
         // As in etcd, adding a member is refused until the existing ones are connected.
-        let added = until(program, &two, &["member", "add", &name, &url, "--learner"]);
-        let id = added.split_whitespace().nth(1).expect("an id").to_owned();
+        let added = until(program, &endpoints, &["member", "add", &name, &url, "--learner"]);
+        let id = added.split_whitespace().nth(1).unwrap().to_owned();
         cluster.spawn_joining(new);
         cluster.wait_node(new);
         if new == joined[1] {
             // Members cannot be added while one is down, but a learner can be promoted.
             cluster.kill(2);
         }
-        until(program, &two, &["member", "promote", &id]);
+        until(program, &endpoints, &["member", "promote", &id]);
     }
     let started = Instant::now();
     while joined.iter().any(|&new| local(&cluster, new, "before").is_none()) {
@@ -178,24 +178,21 @@ fn rust_etcd_client_works() {
     let program = peers().join("rust/debug/rust-client");
     require_peer(&program);
     let mut cluster = Cluster::start(3);
-    let three = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     let new = cluster.add_node();
     let mut child = Command::new(program)
-        .args([&three, &cluster.peer_url(new)])
+        .args([&endpoints, &cluster.peer_url(new)])
         .stdout(Stdio::piped())
         .spawn()
-        .expect("the client starts");
+        .unwrap();
     let lines = BufReader::new(child.stdout.take().expect("the output is piped")).lines();
     let mut printed = Vec::new();
     for line in lines {
-        let line = line.expect("a line");
+        let line = line.unwrap();
         if line == "added" {
             cluster.spawn_joining(new);
         }
         printed.push(line);
     }
-    assert!(
-        child.wait().expect("the process exits").success() && printed == ["added", "done"],
-        "{printed:?}"
-    );
+    assert!(child.wait().unwrap().success() && printed == ["added", "done"], "{printed:?}");
 }

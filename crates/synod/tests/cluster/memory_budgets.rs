@@ -20,11 +20,11 @@ const MIB: usize = 1 << 20;
 const MEMORY: &str = "memory budget for requests (512 MiB";
 
 /// Success, or the text of the refusal.
-type Outcome = Result<(), String>;
+type RequestResult = Result<(), String>;
 
 /// A limit's name, a size that is served, a size that is refused, a part of the refusal, and a
 /// function that sends a request of a size.
-type Limit<'a> = (&'a str, usize, usize, &'a str, &'a dyn Fn(usize) -> Outcome);
+type Limit<'a> = (&'a str, usize, usize, &'a str, &'a dyn Fn(usize) -> RequestResult);
 
 /// A control group that limits memory. It is removed on drop, if it is empty by then.
 struct MemoryCap(PathBuf);
@@ -92,8 +92,8 @@ fn check(node: &Cluster, limits: &[Limit<'_>]) {
 }
 
 /// Sends a POST request with these header lines. The response may be binary.
-fn post(node: &Cluster, path: &str, headers: &str, body: &[u8]) -> Outcome {
-    let mut stream = TcpStream::connect(node.endpoint(0)).expect("connect succeeds");
+fn post(node: &Cluster, path: &str, headers: &str, body: &[u8]) -> RequestResult {
+    let mut stream = TcpStream::connect(node.endpoint(0)).unwrap();
     let head = format!(
         "POST {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}Content-Length: {}\r\n\r\n",
         body.len()
@@ -109,7 +109,7 @@ fn post(node: &Cluster, path: &str, headers: &str, body: &[u8]) -> Outcome {
 }
 
 /// Concatenates the texts for the numbers below `count`.
-fn each(count: usize, text: impl Fn(usize) -> String) -> String {
+fn concat_map(count: usize, text: impl Fn(usize) -> String) -> String {
     (0..count).map(text).collect::<Vec<_>>().concat()
 }
 
@@ -118,12 +118,12 @@ fn each(count: usize, text: impl Fn(usize) -> String) -> String {
 #[test]
 fn memory_capped_node_enforces_the_limits_of_the_other_apis() {
     let cap = MemoryCap::new("other", 1 << 30);
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let script =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/memory_budgets/limits.py");
     let mut python = Command::new("python3");
     python.arg("-B").arg(script).arg(SYNOD).arg(&cap.0).current_dir(dir.path());
-    python.env("PORTS", each(8, |_| format!("{} ", free_ports(1)[0])));
+    python.env("PORTS", concat_map(8, |_| format!("{} ", free_ports(1)[0])));
     assert!(python.status().expect("Python runs").success());
 }
 
@@ -139,7 +139,7 @@ fn memory_capped_node_enforces_request_size_limits() {
         1,
         &["--listen-zookeeper-urls", &zookeeper_url, "--listen-s3-urls", &s3_url],
     );
-    let id = node.nodes[0].child.as_ref().expect("running").id();
+    let id = node.nodes[0].child.as_ref().unwrap().id();
     std::fs::write(cap.0.join("cgroup.procs"), id.to_string()).expect("the node is capped");
 
     etcd::requests(&node);

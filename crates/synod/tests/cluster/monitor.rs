@@ -22,20 +22,20 @@ fn instant_query(cluster: &Cluster, node: usize, query: &str) -> Option<f64> {
         return None; // It reads its log.
     }
     assert_eq!(status, 200, "{body}");
-    let answer: Value = serde_json::from_str(&body).expect("JSON");
+    let answer: Value = serde_json::from_str(&body).unwrap();
     answer["data"]["result"][0]["value"][1].as_str()?.parse().ok()
 }
 
-fn until(cluster: &Cluster, node: usize, query: &str, wanted: f64) {
+fn until(cluster: &Cluster, node: usize, query: &str, expected: f64) {
     let started = Instant::now();
     loop {
         let actual = instant_query(cluster, node, query);
-        if actual == Some(wanted) {
+        if actual == Some(expected) {
             return;
         }
         assert!(
             started.elapsed() < scaled(Duration::from_secs(20)),
-            "n{node}: {query} is {actual:?}, not {wanted}"
+            "n{node}: {query} is {actual:?}, not {expected}"
         );
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -48,7 +48,7 @@ fn synod(cluster: &Cluster, node: usize, args: &[&str]) -> String {
         .output()
         .expect("synod runs");
     assert!(run.status.success(), "{args:?}: {}", String::from_utf8_lossy(&run.stderr));
-    String::from_utf8(run.stdout).expect("text")
+    String::from_utf8(run.stdout).unwrap()
 }
 
 #[test]
@@ -86,8 +86,8 @@ fn every_node_scrapes_all_and_serves_without_quorum() {
     assert!(top.lines().any(|l| l.starts_with("n0 ") && l.contains("n1 n2")), "{top}");
 
     let json = synod(&cluster, 1, &["top", "--output", "json"]);
-    let json: serde_json::Value = serde_json::from_str(&json).expect("JSON");
-    let nodes = json["nodes"].as_array().expect("nodes");
+    let json: serde_json::Value = serde_json::from_str(&json).unwrap();
+    let nodes = json["nodes"].as_array().unwrap();
     assert!(nodes.len() == 3 && nodes.iter().all(|n| n["up"] == true), "{json}");
     assert!(nodes.iter().any(|n| n["node"] == json["leader"] && n["role"] == "leader"), "{json}");
     assert!(nodes[0]["memory_bytes"].as_f64() > Some(1e6), "{json}");
@@ -170,16 +170,16 @@ fn blocks_survive_crashes_at_any_time() {
     let names: Vec<String> = names.map(|e| e.file_name().to_string_lossy().into_owned()).collect();
     assert!(!names.iter().any(|n| n.starts_with("damaged")), "{names:?}");
     assert!(names.iter().any(|n| n.ends_with(".packed")), "{names:?}");
-    unpacked(&cluster.nodes[0].dir);
+    unpack_blocks(&cluster.nodes[0].dir);
 }
 
 /// Exports a running node's blocks in Prometheus's format.
-fn unpacked(data: &std::path::Path) {
-    let out = tempfile::tempdir().expect("a directory");
+fn unpack_blocks(data: &std::path::Path) {
+    let out = tempfile::tempdir().unwrap();
     let unpack = || {
         let mut synod = Command::new(SYNOD);
         synod.args(["series", "unpack"]).arg(data).arg("--to").arg(out.path());
-        synod.output().expect("the command runs")
+        synod.output().unwrap()
     };
     // The blocks change constantly here, in which case the command asks for a retry.
     let started = Instant::now();
@@ -187,7 +187,7 @@ fn unpacked(data: &std::path::Path) {
     while !done.status.success() {
         let reported = String::from_utf8_lossy(&done.stderr).into_owned();
         assert!(
-            reported.contains("run it again") && started.elapsed().as_secs() < 60,
+            reported.contains("run this command again") && started.elapsed().as_secs() < 60,
             "{reported}"
         );
         done = unpack();
@@ -210,12 +210,12 @@ fn otlp_deltas_add_up_across_nodes() {
     let now = now.expect("the clock is after 1970").as_nanos() as u64;
     // Send the points round-robin, as a load balancer would: 1 + 2 + … + 9.
     for (i, value) in (1..=9u64).enumerate() {
-        let at = now + value * 1_000_000;
+        let time_ns = now + value * 1_000_000;
         let exemplar = serde_json::json!({
-            "timeUnixNano": at.to_string(), "asDouble": value, "traceId": format!("{value:032x}"),
+            "timeUnixNano": time_ns.to_string(), "asDouble": value, "traceId": format!("{value:032x}"),
         });
         let point = serde_json::json!({
-            "timeUnixNano": at.to_string(), "asDouble": value, "exemplars": [exemplar],
+            "timeUnixNano": time_ns.to_string(), "asDouble": value, "exemplars": [exemplar],
         });
         let sum = serde_json::json!({
             "isMonotonic": true, "aggregationTemporality": 1, "dataPoints": [point],
@@ -223,9 +223,9 @@ fn otlp_deltas_add_up_across_nodes() {
         let body = serde_json::json!({"resourceMetrics": [{"scopeMetrics": [{"metrics": [
             {"name": "orders", "sum": sum},
         ]}]}]});
-        let (at, kind) = (cluster.endpoint(i % 3), "Content-Type: application/json\r\n");
+        let (time_ns, kind) = (cluster.endpoint(i % 3), "Content-Type: application/json\r\n");
         let path = "/api/v1/otlp/v1/metrics";
-        let (status, reported) = http_with(&at, "POST", path, kind, &body.to_string());
+        let (status, reported) = http_with(&time_ns, "POST", path, kind, &body.to_string());
         assert_eq!((status, &*reported), (200, "{}"));
     }
     for node in 0..3 {
@@ -234,8 +234,8 @@ fn otlp_deltas_add_up_across_nodes() {
         // Each exemplar is stored on the node that received it, but any node returns all of them.
         let path = "/api/v1/query_exemplars?query=orders_total";
         let (_, body) = http(&cluster.endpoint(node), "GET", path, "");
-        let answer: Value = serde_json::from_str(&body).expect("JSON");
-        let series = answer["data"].as_array().expect("a list");
+        let answer: Value = serde_json::from_str(&body).unwrap();
+        let series = answer["data"].as_array().unwrap();
         let counts = series.iter().map(|s| s["exemplars"].as_array().map_or(0, Vec::len));
         assert_eq!(counts.collect::<Vec<_>>(), [3, 3, 3], "{answer}");
     }

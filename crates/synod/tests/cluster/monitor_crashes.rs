@@ -35,7 +35,7 @@ fn push(address: &str, series: Vec<(Labels, Vec<(i64, f64)>)>) -> std::io::Resul
 /// The accepted samples of one series: their timestamps, and when each was acknowledged.
 #[derive(Default)]
 struct Marks {
-    taken: Vec<(i64, Instant)>,
+    accepted: Vec<(i64, Instant)>,
     /// The highest write latency seen. A sync may be late by as much.
     longest: Duration,
 }
@@ -50,7 +50,7 @@ impl Marks {
             last = at;
             let marks = Labels::new([("__name__", "marks")]);
             match push(address, vec![(marks, vec![(at, at as f64)])]) {
-                Ok(true) => self.taken.push((at, Instant::now())),
+                Ok(true) => self.accepted.push((at, Instant::now())),
                 Ok(false) => {}
                 Err(_) => return,
             }
@@ -64,17 +64,17 @@ impl Marks {
         let found = loop {
             let (status, body) = http(address, "GET", "/api/v1/query?query=marks[1h]", "");
             if status == 200 {
-                break serde_json::from_str::<Value>(&body).expect("JSON");
+                break serde_json::from_str::<Value>(&body).unwrap();
             }
             assert!(status == 503 && started.elapsed() < scaled(WAIT_TIMEOUT), "{status}: {body}");
             std::thread::sleep(Duration::from_millis(50));
         };
         let values = found["data"]["result"][0]["values"].as_array().cloned().unwrap_or_default();
-        let ms = |v: &Value| (v[0].as_f64().expect("a time") * 1e3).round() as i64;
+        let ms = |v: &Value| (v[0].as_f64().unwrap() * 1e3).round() as i64;
         let stored: BTreeSet<i64> = values.iter().map(ms).collect();
         let spared = SYNC + self.longest + Duration::from_millis(200);
         let synced =
-            self.taken.iter().filter(|(_, taken_at)| killed.duration_since(*taken_at) > spared);
+            self.accepted.iter().filter(|(_, taken_at)| killed.duration_since(*taken_at) > spared);
         let (mut count, mut lost) = (0, Vec::new());
         for (at, taken_at) in synced {
             count += 1;
@@ -95,7 +95,7 @@ fn fleet(address: &str) -> Child {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
-        .expect("the process starts")
+        .unwrap()
 }
 
 #[test]
@@ -112,16 +112,13 @@ fn crash_during_ingestion_loses_only_unsynced_samples() {
             cluster.kill(0);
             Instant::now()
         });
-        assert!(
-            !load.wait().expect("the process exits").success(),
-            "the load ended before the node did"
-        );
+        assert!(!load.wait().unwrap().success(), "the load ended before the node did");
         cluster.spawn(0);
         cluster.wait_node(0);
         marks.assert_present(&address, killed);
         // Do not expect samples that this crash may have lost in the next round.
         marks
-            .taken
+            .accepted
             .retain(|(_, taken_at)| killed.duration_since(*taken_at) > SYNC + marks.longest * 2);
     }
 }
@@ -140,8 +137,8 @@ struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     fn mount(at: &Path) -> SmallDisk {
-        std::fs::create_dir_all(at).expect("a directory");
-        let path = at.to_str().expect("a path");
+        std::fs::create_dir_all(at).unwrap();
+        let path = at.to_str().unwrap();
         let args = ["-t", "tmpfs", "-o", "size=32m", "none", path];
         let (ok, _, err) = output(Path::new("mount"), &args);
         assert!(ok, "as root: {err}");
@@ -156,10 +153,10 @@ impl Drop for SmallDisk {
 }
 
 /// Waits until the metric for write-ahead log health has this value.
-fn until_written(address: &str, wanted: &str) {
-    let (started, wanted) = (Instant::now(), format!("synod_monitor_log_writes {wanted}"));
-    while !http(address, "GET", "/metrics", "").1.lines().any(|line| line == wanted) {
-        assert!(started.elapsed() < scaled(WAIT_TIMEOUT), "not {wanted}");
+fn until_written(address: &str, expected: &str) {
+    let (started, expected) = (Instant::now(), format!("synod_monitor_log_writes {expected}"));
+    while !http(address, "GET", "/metrics", "").1.lines().any(|line| line == expected) {
+        assert!(started.elapsed() < scaled(WAIT_TIMEOUT), "not {expected}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -175,7 +172,7 @@ fn full_disk_loses_no_samples() {
     cluster.wait_node(0);
     until_written(&address, "1");
     let filler = cluster.nodes[0].dir.join("series/ballast");
-    std::fs::write(&filler, vec![1; 20 << 20]).expect("write succeeds");
+    std::fs::write(&filler, vec![1; 20 << 20]).unwrap();
     let (mut marks, end) = (Marks::default(), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| marks.set(&address, &end));
@@ -188,7 +185,7 @@ fn full_disk_loses_no_samples() {
                 Labels::new([("__name__", "fills"), ("number", &number), ("pad", &pad)])
             };
             let series = (0..500).map(|n| (name(n), vec![(now_ms(), 1.0)])).collect();
-            assert!(push(&address, series).expect("push succeeds"), "refused");
+            assert!(push(&address, series).unwrap(), "refused");
         }
         until_written(&address, "0");
         // Ingestion continues in memory, and everything is written once there is space.

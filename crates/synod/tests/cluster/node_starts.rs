@@ -25,9 +25,9 @@ struct SingleNode {
 
 impl SingleNode {
     fn start(how: &str, args: &[&str], variables: &[(&str, &str)]) -> SingleNode {
-        let (dir, ports) = (tempfile::tempdir().expect("a temporary directory"), free_ports(2));
+        let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
         let url = |port: u16| format!("http://127.0.0.1:{port}");
-        let log = std::fs::File::create(dir.path().join("log")).expect("log");
+        let log = std::fs::File::create(dir.path().join("log")).unwrap();
         let mut command = Command::new(SYNOD);
         command
             .arg(how)
@@ -45,7 +45,7 @@ impl SingleNode {
         if how == "server" {
             command.args(["--listen-http-urls", ""]);
         }
-        SingleNode { child: command.spawn().expect("the server starts"), client: ports[0], dir }
+        SingleNode { child: command.spawn().unwrap(), client: ports[0], dir }
     }
 
     fn log(&self) -> String {
@@ -67,8 +67,8 @@ impl SingleNode {
 
     fn terminate(&mut self) {
         let id = self.child.id().to_string();
-        assert!(Command::new("kill").args(["-TERM", &id]).status().expect("kill").success());
-        let status = self.child.wait().expect("wait");
+        assert!(Command::new("kill").args(["-TERM", &id]).status().unwrap().success());
+        let status = self.child.wait().unwrap();
         assert!(status.success(), "{status}:\n{}", self.log());
     }
 }
@@ -97,26 +97,25 @@ fn supervise(how: &str, socket: &UnixDatagram, name: &str) {
     assert!(ok, "{err}");
     node.terminate();
     assert_eq!(word(socket).expect(how), "STOPPING=1");
-    socket.set_nonblocking(true).expect("set");
+    socket.set_nonblocking(true).unwrap();
     assert_eq!(word(socket).expect_err("the call fails").kind(), io::ErrorKind::WouldBlock);
 }
 
 #[test]
 fn systemd_is_notified_of_ready_and_stopping() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
-    let socket = UnixDatagram::bind(&path).expect("bound");
-    supervise("etcd", &socket, path.to_str().expect("a path"));
+    let socket = UnixDatagram::bind(&path).unwrap();
+    supervise("etcd", &socket, path.to_str().unwrap());
 
     let name = format!("synod-test-{}", std::process::id());
-    let address = SocketAddr::from_abstract_name(&name).expect("a name");
-    let socket = UnixDatagram::bind_addr(&address).expect("bound");
+    let address = SocketAddr::from_abstract_name(&name).unwrap();
+    let socket = UnixDatagram::bind_addr(&address).unwrap();
     supervise("server", &socket, &format!("@{name}"));
 
     // If nothing listens on the socket, the node logs that and keeps running.
     let missing = dir.path().join("gone");
-    let node =
-        SingleNode::start("server", &[], &[("NOTIFY_SOCKET", missing.to_str().expect("a path"))]);
+    let node = SingleNode::start("server", &[], &[("NOTIFY_SOCKET", missing.to_str().unwrap())]);
     node.until("cannot notify the service manager");
     let endpoint = format!("127.0.0.1:{}", node.client);
     let (ok, _, err) = synod(&["put", "a", "b", "--endpoints", &endpoint]);
@@ -127,16 +126,16 @@ fn systemd_is_notified_of_ready_and_stopping() {
 /// the whole suite on each protocol.
 #[test]
 fn restart_with_different_protocol_is_rejected() {
-    let wanted = std::env::var("SYNOD_PROTOCOL").unwrap_or("raft".to_owned());
+    let expected = std::env::var("SYNOD_PROTOCOL").unwrap_or("raft".to_owned());
     let mut cluster = common::Cluster::start(1);
     let (ok, status, err) = synod(&["status", "--endpoints", &cluster.endpoint(0)]);
-    assert!(ok && status.contains(&wanted), "{status}{err}");
+    assert!(ok && status.contains(&expected), "{status}{err}");
     cluster.kill(0);
     let dir = cluster.nodes[0].dir.clone();
-    let dir = dir.to_str().expect("a path");
-    for other in ["raft", "paxos", "zab"].into_iter().filter(|other| *other != wanted) {
+    let dir = dir.to_str().unwrap();
+    for other in ["raft", "paxos", "zab"].into_iter().filter(|other| *other != expected) {
         let (ok, _, err) = synod(&["server", "--protocol", other, "--data-dir", dir]);
-        let reported = format!("was created with protocol {wanted} and cannot run {other}");
+        let reported = format!("was created with protocol {expected} and cannot run {other}");
         assert!(!ok && err.contains(&reported), "{err}");
     }
 }
@@ -144,7 +143,7 @@ fn restart_with_different_protocol_is_rejected() {
 /// A misspelled variable is logged once, without its value. Known variables are not logged.
 #[test]
 fn unknown_environment_variables_log_a_warning() {
-    let given = [
+    let env_vars = [
         ("ETCD_NMAE", "secret"),
         ("ETCD_MAX_WALS", "3"),
         ("SYNOD_NMAE", "secret"),
@@ -152,12 +151,12 @@ fn unknown_environment_variables_log_a_warning() {
     ];
     for (how, reported) in [("server", &["SYNOD_NMAE"][..]), ("etcd", &["ETCD_NMAE", "SYNOD_NMAE"])]
     {
-        let node = SingleNode::start(how, &[], &given);
+        let node = SingleNode::start(how, &[], &env_vars);
         node.until("ready to serve client requests");
         let log = node.log();
         let lines = log.lines().filter(|l| l.contains("unrecognized environment variable"));
-        let given = |l: &&str| given.iter().any(|(name, _)| l.contains(name));
-        let lines: Vec<&str> = lines.filter(given).collect();
+        let mentions_var = |l: &&str| env_vars.iter().any(|(name, _)| l.contains(name));
+        let lines: Vec<&str> = lines.filter(mentions_var).collect();
         assert_eq!(lines.len(), reported.len(), "{how}: {log}");
         for (line, name) in lines.iter().zip(reported) {
             assert!(line.to_uppercase().contains("WARN") && line.contains(name), "{how}: {line}");

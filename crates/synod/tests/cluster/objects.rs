@@ -133,7 +133,7 @@ pub struct Aws {
 }
 
 impl Aws {
-    pub fn of(cluster: &Cluster) -> Aws {
+    pub fn new(cluster: &Cluster) -> Aws {
         let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers");
         let program = peers.join("aws/bin/aws");
         require_peer(&program);
@@ -208,7 +208,7 @@ fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
             } else {
                 let name =
                     path.strip_prefix(dir).expect("the path is inside the directory").to_owned();
-                found.insert(name, std::fs::read(&path).expect("a file"));
+                found.insert(name, std::fs::read(&path).unwrap());
             }
         }
     }
@@ -233,7 +233,7 @@ fn noise(seed: usize, length: usize) -> Vec<u8> {
 #[test]
 fn directory_round_trips_after_node_loses_its_data() {
     let mut cluster = Cluster::with_settings(3, &["--listen-s3-urls", "http://127.0.0.1:0"]);
-    let aws = Aws::of(&cluster);
+    let aws = Aws::new(&cluster);
     let urls: Vec<String> = (0..3).map(|i| url(&cluster, i)).collect();
     let (from, back) = (cluster.dir().join("from"), cluster.dir().join("back"));
     for (n, name) in ["large", "a/b c+d&e%20.txt", "a/ä/ö", "a/empty", "same as/a folder"]
@@ -241,14 +241,14 @@ fn directory_round_trips_after_node_loses_its_data() {
         .enumerate()
     {
         let path = from.join(name);
-        std::fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         let length = [LARGE, 100, 70_000, 0, 65_536][n];
-        std::fs::write(path, noise(n, length)).expect("a file");
+        std::fs::write(path, noise(n, length)).unwrap();
     }
     for n in 0..20 {
-        std::fs::write(from.join(format!("a/small-{n}")), noise(n, 1_000 + n)).expect("a file");
+        std::fs::write(from.join(format!("a/small-{n}")), noise(n, 1_000 + n)).unwrap();
     }
-    let (source, target) = (from.to_str().expect("a path"), back.to_str().expect("a path"));
+    let (source, target) = (from.to_str().unwrap(), back.to_str().unwrap());
     aws.s3(&urls[0], &["mb", "s3://backup"]);
     aws.s3(&urls[0], &["cp", "--recursive", source, "s3://backup/x"]);
     aws.s3(&urls[1], &["cp", "--recursive", "s3://backup/x", target]);
@@ -259,34 +259,34 @@ fn directory_round_trips_after_node_loses_its_data() {
     let victim = (cluster.leader() + 1) % 3;
     let (next, last) = (&urls[(victim + 1) % 3], &urls[(victim + 2) % 3]);
     cluster.kill(victim);
-    std::fs::remove_dir_all(&cluster.nodes[victim].dir).expect("wiped");
-    std::fs::remove_dir_all(&back).expect("removed");
-    std::fs::write(from.join("later"), noise(7, 300_000)).expect("a file");
+    std::fs::remove_dir_all(&cluster.nodes[victim].dir).unwrap();
+    std::fs::remove_dir_all(&back).unwrap();
+    std::fs::write(from.join("later"), noise(7, 300_000)).unwrap();
     aws.s3(next, &["cp", &format!("{source}/later"), "s3://backup/x/later"]);
     aws.s3(last, &["cp", "--recursive", "s3://backup/x", target]);
     assert!(tree(&back) == tree(&from), "the tree differs when a node is down");
 
-    std::fs::remove_file(cluster.nodes[victim].dir.with_extension("log")).expect("removed");
+    std::fs::remove_file(cluster.nodes[victim].dir.with_extension("log")).unwrap();
     cluster.spawn(victim);
     cluster.wait_node(victim);
-    let whole = copies(&cluster, (victim + 1) % 3);
-    until("all copies", || copies(&cluster, victim) == whole);
+    let expected_copies = copies(&cluster, (victim + 1) % 3);
+    until("all copies", || copies(&cluster, victim) == expected_copies);
     let explained = run(&cluster.endpoints(), &["object", "explain", "backup/x/later"]);
     let printed = text(&explained.stdout);
     assert!(printed.contains("all copies are intact"), "{printed}{}", text(&explained.stderr));
 
     // The node has all replicas again, so the others may lose theirs as long as a quorum remains.
-    std::fs::remove_dir_all(&back).expect("removed");
+    std::fs::remove_dir_all(&back).unwrap();
     let other = (victim + 1) % 3;
     cluster.kill(other);
-    std::fs::remove_dir_all(cluster.nodes[(victim + 2) % 3].dir.join("objects")).expect("removed");
+    std::fs::remove_dir_all(cluster.nodes[(victim + 2) % 3].dir.join("objects")).unwrap();
     aws.s3(&url(&cluster, victim), &["cp", "--recursive", "s3://backup/x", target]);
     assert!(tree(&back) == tree(&from), "the tree differs when read from the new copies");
 
     let keys = block_on(async {
         let (key, range_end) = ("synod/s3/upload/".into(), "synod/s3/upload0".into());
         let uploads = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
-        cluster.kv(victim).range(uploads).await.expect("an answer").into_inner().count
+        cluster.kv(victim).range(uploads).await.unwrap().into_inner().count
     });
     assert_eq!(keys, 0, "uploads are left");
 }
@@ -295,12 +295,12 @@ fn directory_round_trips_after_node_loses_its_data() {
 /// survive.
 fn is_there(nodes: usize, killed: usize) {
     let mut cluster = Cluster::with_settings(nodes, &["--listen-s3-urls", "http://127.0.0.1:0"]);
-    let aws = Aws::of(&cluster);
+    let aws = Aws::new(&cluster);
     let urls: Vec<String> = (0..nodes).map(|i| url(&cluster, i)).collect();
     aws.s3(&urls[0], &["mb", "s3://busy"]);
     let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
     let stop = cluster.dir().join("stop");
-    let args = [&["-c", WRITER, stop.to_str().expect("a path")], &urls[..]].concat();
+    let args = [&["-c", WRITER, stop.to_str().unwrap()], &urls[..]].concat();
     let written = std::thread::scope(|scope| {
         let writer = scope.spawn(|| aws.run("python", &args));
         until("the first object", || {
@@ -316,27 +316,27 @@ fn is_there(nodes: usize, killed: usize) {
             std::thread::sleep(Duration::from_millis(500));
             for victim in victims {
                 let log = cluster.nodes[victim].dir.with_extension("log");
-                std::fs::remove_file(log).expect("removed");
+                std::fs::remove_file(log).unwrap();
                 cluster.spawn(victim);
                 cluster.wait_node(victim);
             }
         }
-        std::fs::write(&stop, "").expect("a file");
-        writer.join().expect("the writer ends")
+        std::fs::write(&stop, "").unwrap();
+        writer.join().unwrap()
     });
     assert!(written.lines().count() > 5, "{written}");
     let list = cluster.dir().join("written");
-    std::fs::write(&list, &written).expect("a file");
+    std::fs::write(&list, &written).unwrap();
     for i in [0, nodes / 2, nodes - 1] {
-        aws.run("python", &["-c", READER, &url(&cluster, i), list.to_str().expect("a path")]);
+        aws.run("python", &["-c", READER, &url(&cluster, i), list.to_str().unwrap()]);
     }
     let scrub = run(&cluster.endpoints(), &["object", "scrub"]);
     assert!(scrub.status.success(), "{}{}", text(&scrub.stdout), text(&scrub.stderr));
     // All replicas are repaired, so the maximum tolerated number of nodes can lose their data.
     for i in 0..killed {
-        std::fs::remove_dir_all(cluster.nodes[i].dir.join("objects")).expect("removed");
+        std::fs::remove_dir_all(cluster.nodes[i].dir.join("objects")).unwrap();
     }
-    aws.run("python", &["-c", READER, &url(&cluster, nodes - 1), list.to_str().expect("a path")]);
+    aws.run("python", &["-c", READER, &url(&cluster, nodes - 1), list.to_str().unwrap()]);
 }
 
 #[test]
@@ -354,19 +354,19 @@ fn acknowledged_objects_survive_two_of_seven_crashing() {
 fn boto3_versioning_locks_lifecycle_and_forms_work() {
     let settings = ["--listen-s3-urls", "http://127.0.0.1:0", "--s3-domain", "s3.test"];
     let cluster = Cluster::with_settings(1, &settings);
-    Aws::of(&cluster).run("python", &["-c", FEATURES, &url(&cluster, 0)]);
+    Aws::new(&cluster).run("python", &["-c", FEATURES, &url(&cluster, 0)]);
 }
 
 #[test]
 fn boto3_filters_and_preconditions_are_enforced() {
     let cluster = Cluster::with_settings(1, &["--listen-s3-urls", "http://127.0.0.1:0"]);
-    Aws::of(&cluster).run("python", &["-c", CLAIMS, &url(&cluster, 0)]);
+    Aws::new(&cluster).run("python", &["-c", CLAIMS, &url(&cluster, 0)]);
 }
 
 #[test]
 fn access_keys_follow_user_roles_and_deletion() {
     let cluster = Cluster::with_settings(3, &["--listen-s3-urls", "http://127.0.0.1:0"]);
-    let (mut aws, url) = (Aws::of(&cluster), url(&cluster, 1));
+    let (mut aws, url) = (Aws::new(&cluster), url(&cluster, 1));
     aws.s3(&url, &["mb", "s3://photos"]);
     aws.s3(&url, &["mb", "s3://other"]);
     let endpoints = cluster.endpoints();
@@ -380,13 +380,17 @@ fn access_keys_follow_user_roles_and_deletion() {
     ctl(&[&["role", "grant-permission", "pictures"], &keys[..]].concat());
     ctl(&["user", "add", "ann:secret"]);
     ctl(&["user", "grant-role", "ann", "pictures"]);
-    let none = run(&endpoints, &["object", "key", "bob"]);
-    assert!(!none.status.success() && text(&none.stderr).contains("no user"), "{none:?}");
+    let unknown_user = run(&endpoints, &["object", "key", "bob"]);
+    assert!(
+        !unknown_user.status.success()
+            && text(&unknown_user.stderr).contains("The user \"bob\" does not exist"),
+        "{unknown_user:?}"
+    );
     let pair = run(&endpoints, &["object", "key", "ann"]);
     aws.keys = variables(&text(&pair.stdout));
     let file = cluster.dir().join("file");
-    std::fs::write(&file, "data").expect("a file");
-    let file = file.to_str().expect("a path");
+    std::fs::write(&file, "data").unwrap();
+    let file = file.to_str().unwrap();
     aws.s3(&url, &["cp", file, "s3://photos/x"]);
     assert_eq!(aws.s3(&url, &["ls"]).lines().count(), 1);
     let refused = |reason: &str, args: &[&str]| {
@@ -404,13 +408,13 @@ fn access_keys_follow_user_roles_and_deletion() {
 #[test]
 fn bucket_policy_grants_access_and_is_explained() {
     let cluster = Cluster::with_settings(3, &["--listen-s3-urls", "http://127.0.0.1:0"]);
-    let (mut aws, url) = (Aws::of(&cluster), url(&cluster, 1));
+    let (mut aws, url) = (Aws::new(&cluster), url(&cluster, 1));
     let endpoints = cluster.endpoints();
     let user = ["--endpoints", &*endpoints, "user", "add", "ann:secret"];
     assert!(common::output(&common::etcdctl(), &user).0);
     let file = cluster.dir().join("file");
-    std::fs::write(&file, "data").expect("a file");
-    let file = file.to_str().expect("a path");
+    std::fs::write(&file, "data").unwrap();
+    let file = file.to_str().unwrap();
     aws.s3(&url, &["mb", "s3://photos"]);
     aws.s3(&url, &["cp", file, "s3://photos/x"]);
     let policy = r#"{"Version": "2012-10-17", "Statement": {"Sid": "Ann", "Effect": "Allow",

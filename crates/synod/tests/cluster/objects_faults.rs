@@ -102,16 +102,15 @@ impl FiveNodes {
     /// Whether all nodes respond and have all their replicas.
     fn is_fully_replicated(&self) -> bool {
         let reported = run(&self.cluster.endpoints(), &["object", "status", "--output", "json"]);
-        let all: Vec<Value> = serde_json::from_slice(&reported.stdout).unwrap_or_default();
-        all.len() == NODES && all.iter().all(|node| node["status"]["missing"] == 0)
+        let statuses: Vec<Value> = serde_json::from_slice(&reported.stdout).unwrap_or_default();
+        statuses.len() == NODES && statuses.iter().all(|node| node["status"]["missing"] == 0)
     }
 
     /// The replica and shard files on the disk that will be corrupted.
     fn files(&self) -> Vec<PathBuf> {
-        let dirs = std::fs::read_dir(self.cluster.nodes[0].dir.join("objects")).expect("objects");
+        let dirs = std::fs::read_dir(self.cluster.nodes[0].dir.join("objects")).unwrap();
         let dirs = dirs.flatten().filter(|temp_dir| temp_dir.file_name() != "unfinished");
-        let files =
-            dirs.flat_map(|temp_dir| std::fs::read_dir(temp_dir.path()).expect("a directory"));
+        let files = dirs.flat_map(|temp_dir| std::fs::read_dir(temp_dir.path()).unwrap());
         files.flatten().map(|file| file.path()).collect()
     }
 
@@ -133,9 +132,9 @@ impl FiveNodes {
         });
         for file in &files {
             let Ok(mut bytes) = std::fs::read(file) else { continue };
-            let at = bytes.len() * 9 / 10;
-            bytes[at] ^= 1;
-            std::fs::write(file, bytes).expect("damaged");
+            let offset = bytes.len() * 9 / 10;
+            bytes[offset] ^= 1;
+            std::fs::write(file, bytes).unwrap();
         }
         self.restart(1, |dir| std::fs::remove_dir_all(dir).expect("the directory is removed"));
         files.len()
@@ -150,39 +149,40 @@ fn acknowledged_objects_survive_losing_two_of_five_disks() {
     (0..NODES).for_each(|i| five.spawn(i));
     five.cluster.wait_ready();
     until("five nodes with objects", || five.is_fully_replicated());
-    let (aws, urls) = (Aws::of(&five.cluster), five.urls.clone());
+    let (aws, urls) = (Aws::new(&five.cluster), five.urls.clone());
     aws.s3(&urls[0], &["mb", "s3://busy"]);
     let args: Vec<&str> =
         ["-c", CLIENTS, &count].into_iter().chain(urls.iter().map(|u| &**u)).collect();
     // Each node stores more than half of all objects, so this is reached early in the run.
-    let enough = count.parse::<usize>().expect("a number") / 10;
+    let min_files = count.parse::<usize>().unwrap() / 10;
     let (mut rounds, mut damaged) = (0, 0);
-    let may = std::thread::scope(|scope| {
+    let allowed_states = std::thread::scope(|scope| {
         let clients = scope.spawn(|| aws.run("python", &args));
         while !clients.is_finished() {
             // A new leader evaluates lifecycle rules after 15 s.
             std::thread::sleep(Duration::from_secs(if rounds % 3 == 2 { 20 } else { 5 }));
             five.restart_leader(rounds);
             rounds += 1;
-            if damaged == 0 && five.files().len() >= enough {
+            if damaged == 0 && five.files().len() >= min_files {
                 damaged = five.lose_two_disks();
             }
         }
-        clients.join().expect("the clients end")
+        clients.join().unwrap()
     });
-    assert!(damaged > 0, "the disk never had {enough} files to be damaged");
+    assert!(damaged > 0, "the disk never had {min_files} files to be damaged");
     five.restart_leader(0);
     let list = five.cluster.dir().join("may");
-    std::fs::write(&list, may).expect("a file");
-    let read =
-        |i: usize| aws.run("python", &["-c", READER, &urls[i], list.to_str().expect("a path")]);
-    let kept = read(1);
+    std::fs::write(&list, allowed_states).unwrap();
+    let read = |i: usize| aws.run("python", &["-c", READER, &urls[i], list.to_str().unwrap()]);
+    let contents = read(1);
     let scrub = run(&five.cluster.endpoints(), &["object", "scrub"]);
     assert!(scrub.status.success(), "{}{}", text(&scrub.stdout), text(&scrub.stderr));
     until("all copies", || five.is_fully_replicated());
     // Force reads from the two repaired nodes.
     [2, 3].into_iter().for_each(|i| five.cluster.kill(i));
     five.cluster.leader();
-    assert_eq!(read(0), kept);
-    eprintln!("{count} writes, {rounds} kills and pauses, {damaged} damaged files; whole: {kept}");
+    assert_eq!(read(0), contents);
+    eprintln!(
+        "{count} writes, {rounds} kills and pauses, {damaged} damaged files; whole: {contents}"
+    );
 }

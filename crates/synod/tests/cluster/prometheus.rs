@@ -31,8 +31,8 @@ pub struct Prometheus {
 
 impl Prometheus {
     pub fn start(config: &str) -> Prometheus {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join("prometheus.yml"), config).expect("written");
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("prometheus.yml"), config).unwrap();
         let address = format!("127.0.0.1:{}", free_ports(1)[0]);
         let process = Command::new(program("prometheus"))
             .current_dir(dir.path())
@@ -41,7 +41,7 @@ impl Prometheus {
             .arg("--enable-feature=native-histograms,exemplar-storage")
             .arg(format!("--web.listen-address={address}"))
             .stdin(Stdio::null())
-            .stderr(std::fs::File::create(dir.path().join("log")).expect("a log"))
+            .stderr(std::fs::File::create(dir.path().join("log")).unwrap())
             .spawn()
             .expect("prometheus starts");
         let server = Prometheus { process, address, dir };
@@ -73,14 +73,14 @@ fn instant_query(address: &str, query: &str) -> (Option<String>, Value) {
     (value, answer)
 }
 
-pub fn until(address: &str, query: &str, wanted: &str) {
+pub fn until(address: &str, query: &str, expected: &str) {
     let started = Instant::now();
     loop {
         let (value, answer) = instant_query(address, query);
-        if value.as_deref() == Some(wanted) {
+        if value.as_deref() == Some(expected) {
             return;
         }
-        assert!(started.elapsed() < scaled(WAIT_TIMEOUT), "{query} is not {wanted}: {answer}");
+        assert!(started.elapsed() < scaled(WAIT_TIMEOUT), "{query} is not {expected}: {answer}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -115,8 +115,8 @@ fn prometheus_scrapes_federates_remote_writes_and_reads() {
     assert_eq!(status, 200, "{reported}");
     until(real, "only_here{job=\"pushed\"}", "42");
     // Every node responds with the data of all nodes.
-    let typed = "# TYPE typed_here counter\n# HELP typed_here So.\ntyped_here 1\n";
-    assert_eq!(http(&first, "PUT", "/metrics/job/pushed/typed/yes", typed).0, 200);
+    let typed_metric = "# TYPE typed_here counter\n# HELP typed_here So.\ntyped_here 1\n";
+    assert_eq!(http(&first, "PUT", "/metrics/job/pushed/typed/yes", typed_metric).0, 200);
     for node in 0..3 {
         let instant_query = |path: &str| http(&cluster.endpoint(node), "GET", path, "").1;
         let page = instant_query("/federate?match%5B%5D=only_here");
@@ -130,14 +130,14 @@ fn prometheus_scrapes_federates_remote_writes_and_reads() {
 fn synod_scrapes_and_writes_to_a_real_prometheus() {
     let prometheus = Prometheus::start("global: {scrape_interval: 1s}\n");
     let real = prometheus.address.clone();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let config = dir.path().join("prometheus.yml").to_string_lossy().into_owned();
     let text = format!(
         "global: {{scrape_interval: 500ms, external_labels: {{from: synod}}}}\n\
          scrape_configs: [{{job_name: real, static_configs: [{{targets: [\"{real}\"]}}]}}]\n\
          remote_write: [{{url: \"http://{real}/api/v1/write\", queue_config: {{batch_send_deadline: 200ms}}}}]\n"
     );
-    std::fs::write(&config, text).expect("written");
+    std::fs::write(&config, text).unwrap();
     let (checked, _, reported) = output(&program("promtool"), &["check", "config", &config]);
     assert!(checked, "{reported}");
     let settings = [&SETTINGS[..], &["--monitor-config", &config]].concat();
@@ -150,14 +150,14 @@ fn synod_scrapes_and_writes_to_a_real_prometheus() {
     let text = std::fs::read_to_string(&config)
         .expect("the file is readable")
         .replace("job_name: real", "job_name: other");
-    std::fs::write(&config, text).expect("written");
+    std::fs::write(&config, text).unwrap();
     cluster.signal(0, "-HUP");
     until(&node, "count(up{job=\"other\"} == 1)", "1");
     // An invalid configuration does not stop the node.
-    std::fs::write(&config, "scrape_configs: 1").expect("written");
+    std::fs::write(&config, "scrape_configs: 1").unwrap();
     cluster.signal(0, "-HUP");
     let started = Instant::now();
-    while !cluster.log(0).contains("keeping the monitor's previous configuration") {
+    while !cluster.log(0).contains("cannot reload the monitor's configuration") {
         assert!(started.elapsed() < scaled(WAIT_TIMEOUT), "{}", cluster.log(0));
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -192,8 +192,8 @@ fn promtool_queries_a_node() {
         .spawn()
         .expect("promtool runs");
     std::io::Write::write_all(&mut lint.stdin.take().expect("stdin is piped"), page.as_bytes())
-        .expect("written");
-    let reported = lint.wait_with_output().expect("the process exits");
+        .unwrap();
+    let reported = lint.wait_with_output().unwrap();
     let reported = String::from_utf8_lossy(&reported.stderr).into_owned();
     assert!(!reported.contains("error while linting"), "{reported}");
 }
@@ -245,9 +245,9 @@ fn query_fans_out_and_warns_about_unreachable_nodes() {
         ["/api/v1/labels", "/api/v1/label/__name__/values", "/api/v1/series?match[]=only_here"]
     {
         let (status, body) = http(&endpoint, "GET", path, "");
-        let wanted = if path.ends_with("labels") { "job" } else { "only_here" };
+        let expected = if path.ends_with("labels") { "job" } else { "only_here" };
         assert!(
-            status == 200 && body.contains(wanted) && !body.contains("warnings"),
+            status == 200 && body.contains(expected) && !body.contains("warnings"),
             "{path}: {body}"
         );
     }
@@ -272,7 +272,7 @@ fn query_fans_out_and_warns_about_unreachable_nodes() {
     loop {
         let (value, answer) = instant_query(&endpoint, "only_here");
         let warnings = answer["warnings"].to_string();
-        if value.is_none() && warnings.contains("node n0") && warnings.contains("did not answer") {
+        if value.is_none() && warnings.contains("node n0") && warnings.contains("did not respond") {
             break;
         }
         assert!(started.elapsed() < scaled(WAIT_TIMEOUT), "{answer}");
@@ -288,9 +288,9 @@ fn query_fans_out_and_warns_about_unreachable_nodes() {
 /// Pushes a histogram of six observations, as an OpenTelemetry SDK would.
 fn push_native(node: &str) {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    let at = now.expect("the clock is after 1970").as_nanos().to_string();
+    let time_ns = now.expect("the clock is after 1970").as_nanos().to_string();
     let point = serde_json::json!({
-        "timeUnixNano": at, "count": "6", "sum": 9.5, "scale": 0, "zeroCount": "1",
+        "timeUnixNano": time_ns, "count": "6", "sum": 9.5, "scale": 0, "zeroCount": "1",
         "positive": {"offset": -1, "bucketCounts": ["2", "1", "2"]},
     });
     let body = serde_json::json!({"resourceMetrics": [{
@@ -304,14 +304,14 @@ fn push_native(node: &str) {
 }
 
 /// Returns the output of `synod query`.
-fn printed(node: &str, args: &[&str]) -> String {
+fn query_output(node: &str, args: &[&str]) -> String {
     let run = Command::new(SYNOD)
         .args(["query", "--endpoints", node])
         .args(args)
         .output()
         .expect("synod runs");
     assert!(run.status.success(), "{args:?}: {}", String::from_utf8_lossy(&run.stderr));
-    String::from_utf8(run.stdout).expect("text")
+    String::from_utf8(run.stdout).unwrap()
 }
 
 #[test]
@@ -321,9 +321,9 @@ fn native_histograms_are_shown_and_federated() {
     until(&node, "count(up)", "1");
     push_native(&node);
     let fine = "{count:6, sum:9.5, [-1e-128,1e-128]:1, (0.5,1]:2, (1,2]:1, (2,4]:2}";
-    let shown = printed(&node, &["took_seconds"]);
-    assert_eq!(shown, format!("took_seconds{{job=\"shop\"}}  {fine}\n"));
-    let drawn = printed(&node, &["took_seconds", "--range", "30s", "--step", "1s"]);
+    let output = query_output(&node, &["took_seconds"]);
+    assert_eq!(output, format!("took_seconds{{job=\"shop\"}}  {fine}\n"));
+    let drawn = query_output(&node, &["took_seconds", "--range", "30s", "--step", "1s"]);
     assert!(drawn.contains("counts of histograms: 6 to 6, last 6"), "{drawn}");
 
     let job = |extra: &str| {
@@ -339,16 +339,16 @@ fn native_histograms_are_shown_and_federated() {
     until(&prometheus.address, "histogram_count(took_seconds{job=\"shop\"})", "6");
     until(&prometheus.address, "histogram_sum(took_seconds{job=\"shop\"})", "9.5");
     until(&prometheus.address, "count(up{job=\"synod-etcd\"})", "1");
-    let config = tempfile::NamedTempFile::new().expect("a file");
+    let config = tempfile::NamedTempFile::new().unwrap();
     let bounds = "  scrape_native_histograms: true\n  native_histogram_min_bucket_factor: 4\n";
-    std::fs::write(config.path(), job(bounds)).expect("written");
-    let path = config.path().to_str().expect("a path");
+    std::fs::write(config.path(), job(bounds)).unwrap();
+    let path = config.path().to_str().unwrap();
     let settings = [&SETTINGS[..], &["--monitor-config", path]].concat();
     let other = Cluster::with_settings(1, &settings);
     let other = other.endpoint(0);
     until(&other, "histogram_count(took_seconds{job=\"shop\"})", "6");
     // An empty label in the scraped data is not replaced by the target's label.
     let coarse = "{count:6, sum:9.5, [-1e-128,1e-128]:1, (0.25,1]:2, (1,4]:3}";
-    let shown = printed(&other, &["took_seconds"]);
-    assert_eq!(shown, format!("took_seconds{{job=\"shop\"}}  {coarse}\n"));
+    let output = query_output(&other, &["took_seconds"]);
+    assert_eq!(output, format!("took_seconds{{job=\"shop\"}}  {coarse}\n"));
 }

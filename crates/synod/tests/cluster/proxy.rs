@@ -30,13 +30,13 @@ struct Process(Child);
 impl Process {
     fn start(command: &mut Command) -> Process {
         let command = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        Process(command.spawn().expect("the process starts"))
+        Process(command.spawn().unwrap())
     }
 
     /// kill -9.
     fn kill(&mut self) {
-        self.0.kill().expect("killed");
-        self.0.wait().expect("the process exits");
+        self.0.kill().unwrap();
+        self.0.wait().unwrap();
     }
 }
 
@@ -115,8 +115,8 @@ fn proxy_sees_changes_when_its_member_is_paused() {
     });
     cluster.signal(0, "-STOP");
     // Agents need another member, too.
-    let others = [cluster.endpoint(1), cluster.endpoint(2)].join(",");
-    let (_a, started) = (instance(&others, "a", ports[0]), Instant::now());
+    let other_endpoints = [cluster.endpoint(1), cluster.endpoint(2)].join(",");
+    let (_a, started) = (instance(&other_endpoints, "a", ports[0]), Instant::now());
     until("the instance", known);
     // Connection keepalives alone would take more than twice as long to detect this.
     assert!(started.elapsed() < scaled(Duration::from_secs(10)), "{:?}", started.elapsed());
@@ -150,15 +150,15 @@ fn proxy_balances_grpc_across_cluster_members() {
     }
     // A long-lived stream.
     let mut watch = synod(&front, &["watch", "w"]);
-    let watch = watch.stdout(Stdio::piped()).spawn().expect("a watch");
+    let watch = watch.stdout(Stdio::piped()).spawn().unwrap();
     let mut watch = Process(watch);
-    let mut lines = BufReader::new(watch.0.stdout.take().expect("a pipe")).lines();
+    let mut lines = BufReader::new(watch.0.stdout.take().unwrap()).lines();
     until("the watch", || {
         run(&at, &["put", "w", "now"]).status.success()
             && metrics().contains("haproxy_backend_current_sessions{proxy=\"etcd\"} 1")
     });
     assert!(run(&at, &["put", "w", "now"]).status.success());
-    let line = lines.next().expect("a line").expect("text");
+    let line = lines.next().unwrap().unwrap();
     assert!(line.contains('w'), "{line}");
     for i in 0..3 {
         let row = format!(
@@ -203,8 +203,8 @@ fn services_register_through_consul_agent_api() {
     assert!(health("job").contains("slow") && health("job?passing") == "[]" && active());
     assert_eq!(put("check/update/service:job", r#"{"Status": "passing"}"#).ok(), Some(200));
     status_is("job?passing", "passing");
-    let begins = r#"{"Name": "early", "Tags": ["Blue"], "Port": 1, "Check": {"TTL": "60s", "Status": "passing"}}"#;
-    assert_eq!(put("service/register", begins).ok(), Some(200));
+    let registration = r#"{"Name": "early", "Tags": ["Blue"], "Port": 1, "Check": {"TTL": "60s", "Status": "passing"}}"#;
+    assert_eq!(put("service/register", registration).ok(), Some(200));
     status_is("early?tag=blue&dc=dc1", "passing");
     assert_eq!(health("early?node-meta=rack:1"), "[]");
     assert!(health("early?dc=elsewhere").starts_with("No path to datacenter"));
@@ -230,7 +230,7 @@ fn services_register_through_consul_agent_api() {
     // So does a TTL check's status, until it expires.
     status_is("job", "warning");
     assert!(health("job").contains("before"));
-    until("a report that is too old", || health("brief").contains("has not reported yet"));
+    until("a report that is too old", || health("brief").contains("no report received yet"));
     assert_eq!(put("service/deregister/a", "").ok(), Some(200));
     until("it to end", || !served());
     assert_eq!(put("service/deregister/a", "").ok(), Some(404));

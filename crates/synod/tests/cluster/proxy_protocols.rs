@@ -41,9 +41,9 @@ impl Site {
         let (at, ports, backends) = (cluster.endpoints(), free_ports(3), free_ports(3));
         let [front, pages, dns] = [0, 1, 2].map(|i| format!("127.0.0.1:{}", ports[i]));
         let root = cluster.dir().join("www");
-        std::fs::create_dir(&root).expect("a directory");
-        std::fs::write(root.join("index.html"), PAGE).expect("written");
-        std::fs::write(root.join("data"), "data").expect("written");
+        std::fs::create_dir(&root).unwrap();
+        std::fs::write(root.join("index.html"), PAGE).unwrap();
+        std::fs::write(root.join("data"), "data").unwrap();
         let [grpc, websocket, web] = [0, 1, 2].map(|i| backends[i].to_string());
         let mut processes = vec![
             start(&mut synod(
@@ -68,9 +68,9 @@ impl Site {
 #[test]
 fn grpc_websocket_curl_and_prometheus_reach_their_servers() {
     let site = Site::start();
-    let asked = python().args(["ask", &site.front]).output().expect("Python");
-    let words = String::from_utf8_lossy(&asked.stdout).into_owned();
-    assert_eq!(words, "grpc\nwebsocket\n", "{}", String::from_utf8_lossy(&asked.stderr));
+    let client_output = python().args(["ask", &site.front]).output().unwrap();
+    let words = String::from_utf8_lossy(&client_output.stdout).into_owned();
+    assert_eq!(words, "grpc\nwebsocket\n", "{}", String::from_utf8_lossy(&client_output.stderr));
     let args = ["-sS", "-x", &site.front, "http://web.service.synod/data"];
     let curl = output(Path::new("curl"), &args);
     assert_eq!(curl.1, "data", "{curl:?}");
@@ -109,8 +109,8 @@ fn chromium_loads_a_page_and_its_data() {
         args.push("--no-sandbox");
     }
     let url = format!("http://{}/web/", site.front);
-    let shown = output(&chromium, &[&args[..], &[&url]].concat()).1;
-    assert!(shown.contains("script got data"), "{shown}");
+    let page = output(&chromium, &[&args[..], &[&url]].concat()).1;
+    assert!(page.contains("script got data"), "{page}");
 }
 
 /// Uses TLS, because without it an invalid HTTP/2 preface gets an HTTP/1.1 response.

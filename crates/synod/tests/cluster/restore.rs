@@ -30,7 +30,7 @@ fn json(cluster: &Cluster, args: &[&str]) -> Value {
 
 fn save(cluster: &Cluster, name: &str, extra: &[&str]) -> String {
     let file = cluster.dir().join(name).display().to_string();
-    synod(cluster, &[&["snapshot", "save", &file], extra].concat()).expect("a snapshot");
+    synod(cluster, &[&["snapshot", "save", &file], extra].concat()).unwrap();
     file
 }
 
@@ -52,23 +52,20 @@ fn restore(cluster: &Cluster, args: &[&str]) -> String {
 
 /// The files of objects in a data directory, relative to it.
 fn files(dir: &Path) -> BTreeSet<PathBuf> {
-    let dirs = std::fs::read_dir(dir.join("objects")).expect("objects").flatten();
+    let dirs = std::fs::read_dir(dir.join("objects")).unwrap().flatten();
     let dirs = dirs.filter(|temp_dir| temp_dir.file_name() != "unfinished");
-    let files = dirs.flat_map(|temp_dir| std::fs::read_dir(temp_dir.path()).expect("a directory"));
-    files
-        .flatten()
-        .map(|file| file.path().strip_prefix(dir).expect("the prefix matches").to_owned())
-        .collect()
+    let files = dirs.flat_map(|temp_dir| std::fs::read_dir(temp_dir.path()).unwrap());
+    files.flatten().map(|file| file.path().strip_prefix(dir).unwrap().to_owned()).collect()
 }
 
 /// Copies the objects of a data directory, and makes their files two days old.
 fn copy_objects(from: &Path, to: &Path) {
     for file in files(from) {
         let copy = to.join(&file);
-        std::fs::create_dir_all(copy.parent().expect("a directory")).expect("a directory");
-        std::fs::copy(from.join(&file), &copy).expect("a copy");
+        std::fs::create_dir_all(copy.parent().unwrap()).unwrap();
+        std::fs::copy(from.join(&file), &copy).unwrap();
         let written = SystemTime::now() - Duration::from_secs(2 * 86_400);
-        std::fs::File::open(copy).and_then(|copy| copy.set_modified(written)).expect("a time");
+        std::fs::File::open(copy).and_then(|copy| copy.set_modified(written)).unwrap();
     }
 }
 
@@ -81,8 +78,8 @@ struct Backup {
 impl Backup {
     fn take(cluster: &Cluster, name: &str) -> Backup {
         wait_for("all copies", WITHIN, || {
-            let all: BTreeSet<_> = cluster.nodes.iter().map(|node| files(&node.dir)).collect();
-            (all.len() == 1).then_some(()).ok_or("the disks differ")
+            let listings: BTreeSet<_> = cluster.nodes.iter().map(|node| files(&node.dir)).collect();
+            (listings.len() == 1).then_some(()).ok_or("the disks differ")
         });
         let disks: Vec<_> = (0..3).map(|i| cluster.dir().join(format!("{name}{i}"))).collect();
         cluster.nodes.iter().zip(&disks).for_each(|(node, disk)| copy_objects(&node.dir, disk));
@@ -96,19 +93,17 @@ pub fn parts() -> [String; 2] {
 
 /// Sends the last part first, as parallel uploads may.
 pub fn upload_in_parts(storage: &Storage, path: &str) {
-    let started = storage.s3("POST", path, &[("uploads", "")], "").expect("an upload");
-    let id = started.split("UploadId>").nth(1).expect("an ID").trim_end_matches("</");
+    let started = storage.s3("POST", path, &[("uploads", "")], "").unwrap();
+    let id = started.split("UploadId>").nth(1).unwrap().trim_end_matches("</");
     for (number, part) in ["1", "2"].into_iter().zip(parts()).rev() {
-        storage
-            .s3("PUT", path, &[("uploadId", id), ("partNumber", number)], &part)
-            .expect("a part");
+        storage.s3("PUT", path, &[("uploadId", id), ("partNumber", number)], &part).unwrap();
     }
-    let listed = storage.s3("GET", path, &[("uploadId", id)], "").expect("the parts");
+    let listed = storage.s3("GET", path, &[("uploadId", id)], "").unwrap();
     let tags = listed.split("<ETag>").skip(1).filter_map(|rest| rest.split("</ETag>").next());
     let part = |(n, tag)| format!("<Part><PartNumber>{n}</PartNumber><ETag>{tag}</ETag></Part>");
     let parts: String = (1..).zip(tags).map(part).collect();
     let body = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
-    storage.s3("POST", path, &[("uploadId", id)], &body).expect("the object");
+    storage.s3("POST", path, &[("uploadId", id)], &body).unwrap();
 }
 
 /// Runs a cluster, and backs it up before and after more is written.
@@ -116,20 +111,20 @@ fn history() -> (Cluster, Backup, Backup) {
     let mut cluster = Cluster::prepare(3, &[]);
     let storage = Storage::start(&mut cluster);
     for (path, body) in [("/docs", ""), ("/docs/old", "old"), ("/docs/changed", "first")] {
-        storage.put(path, body).expect("a write");
+        storage.put(path, body).unwrap();
     }
-    storage.push("old", b"old layer").expect("a push");
-    let early = Backup::take(&cluster, "early");
-    let later =
+    storage.push("old", b"old layer").unwrap();
+    let early_backup = Backup::take(&cluster, "early");
+    let later_writes =
         [("/docs/changed", "second"), ("/docs/junk", "x"), ("/more", ""), ("/more/new", "new")];
-    for (path, body) in later {
-        storage.put(path, body).expect("a write");
+    for (path, body) in later_writes {
+        storage.put(path, body).unwrap();
     }
     upload_in_parts(&storage, "/docs/large");
-    storage.push("new", b"new layer").expect("a push");
-    let late = Backup::take(&cluster, "late");
+    storage.push("new", b"new layer").unwrap();
+    let late_backup = Backup::take(&cluster, "late");
     (0..3).for_each(|i| cluster.kill(i));
-    (cluster, early, late)
+    (cluster, early_backup, late_backup)
 }
 
 /// Restores a snapshot next to surviving disks in four ways, and runs the check on each cluster.
@@ -142,7 +137,7 @@ fn drill(snapshot: &str, disks: &[PathBuf], check: impl Fn(&Cluster, &Storage)) 
         }
         let survivors = || cluster.nodes.iter().rev().zip(disks).take(surviving);
         survivors().for_each(|(node, disk)| copy_objects(disk, &node.dir));
-        let kept: Vec<_> =
+        let surviving_files: Vec<_> =
             survivors().map(|(node, disk)| (node.dir.clone(), files(disk))).collect();
         restore(&cluster, &[snapshot]);
         let storage = Storage::start(&mut cluster);
@@ -150,7 +145,7 @@ fn drill(snapshot: &str, disks: &[PathBuf], check: impl Fn(&Cluster, &Storage)) 
         assert_eq!(wait_for("an old image", WITHIN, || storage.pull("old")), "old layer");
         // A scrub includes a round of garbage collection on every node.
         json(&cluster, &["object", "scrub"]);
-        for (dir, before) in kept {
+        for (dir, before) in surviving_files {
             assert!(files(&dir).is_superset(&before), "the restore has deleted files");
         }
         check(&cluster, &storage);
@@ -162,7 +157,7 @@ fn objects_newer_than_snapshot_are_quarantined_and_recovered() {
     let (_folder, early, late) = history();
     drill(&early.snapshot, &late.disks, |cluster, storage| {
         let quarantine = |args: &[&str]| json(cluster, &[&["object", "quarantine"], args].concat());
-        let count = |list: &Value| list.as_array().expect("a list").len();
+        let count = |list: &Value| list.as_array().unwrap().len();
         // Three small objects, two parts, and an image's layer, configuration, manifest and tag.
         assert_eq!(count(&quarantine(&["list"])), 9);
         let metrics = http(&cluster.endpoint(cluster.nodes.len() - 1), "GET", "/metrics", "").1;
@@ -183,10 +178,11 @@ fn objects_newer_than_snapshot_are_quarantined_and_recovered() {
         wait_for("all copies, and none quarantined", WITHIN, || {
             let nodes = json(cluster, &["object", "scrub"]);
             let is_whole = |node: &Value| {
-                let of = |field: &str| node["status"][field].as_u64();
-                [of("copies"), of("missing"), of("quarantined")] == [Some(14), Some(0), Some(0)]
+                let status_field = |field: &str| node["status"][field].as_u64();
+                [status_field("copies"), status_field("missing"), status_field("quarantined")]
+                    == [Some(14), Some(0), Some(0)]
             };
-            nodes.as_array().expect("nodes").iter().all(is_whole).then_some(()).ok_or(nodes)
+            nodes.as_array().unwrap().iter().all(is_whole).then_some(()).ok_or(nodes)
         });
     });
 }
@@ -203,15 +199,15 @@ fn objects_missing_from_disks_are_reported_and_rewritable() {
                 status.contains("more/new cannot be read") && !status.contains("healthy");
             is_reported.then_some(()).ok_or(status)
         });
-        storage.put("/more/new", "again").expect("a write");
+        storage.put("/more/new", "again").unwrap();
         assert_eq!(storage.get("/more/new").as_deref(), Ok("again"));
         assert!(storage.pull("new").is_err());
         // Some clients upload a layer without first checking whether it exists.
         let upload = format!("new/blobs/uploads/?digest={}", digest(b"new layer"));
-        storage.registry("POST", &upload, b"new layer").expect("a layer");
+        storage.registry("POST", &upload, b"new layer").unwrap();
         let layer = storage.registry("GET", &format!("new/blobs/{}", digest(b"new layer")), b"");
         assert_eq!(layer.as_deref(), Ok("new layer"));
-        storage.push("new", b"new layer").expect("a push");
+        storage.push("new", b"new layer").unwrap();
         assert_eq!(storage.pull("new").as_deref(), Ok("new layer"));
     });
 }
@@ -223,15 +219,15 @@ fn cells_are_saved_without_a_quorum_and_restored() {
         let protocol = if cell == "orders" { "zab" } else { "raft" };
         let create =
             ["cell", "create", cell, "--prefix", &format!("/{cell}/"), "--protocol", protocol];
-        synod(&old, &create).expect("a cell");
+        synod(&old, &create).unwrap();
     }
-    synod(&old, &["cell", "remove", "gone"]).expect("the call succeeds");
-    synod(&old, &["put", "/orders/1", "tea"]).expect("a write");
+    synod(&old, &["cell", "remove", "gone"]).unwrap();
+    synod(&old, &["put", "/orders/1", "tea"]).unwrap();
     assert!(text(&run(&old.endpoint(0), &["get", "/orders/1"]).stdout).contains("tea"));
     (1..3).for_each(|i| old.kill(i));
     let (main, orders) = (save(&old, "main", &[]), save(&old, "orders", &["--cell", "orders"]));
     let misspelt = synod(&old, &["snapshot", "save", &orders, "--cell", "order"]);
-    assert!(misspelt.is_err_and(|error| error.contains("there are main, orders, events")));
+    assert!(misspelt.is_err_and(|error| error.contains("cells: main, orders, events")));
 
     let mut new = Cluster::prepare(3, &[]);
     let notes = restore(&new, &[&main, "--cell", &format!("orders={orders}")]);
@@ -243,9 +239,9 @@ fn cells_are_saved_without_a_quorum_and_restored() {
     for key in ["/events/1", "/orders/2"] {
         wait_for("a write", WITHIN, || synod(&new, &["put", key, "x"]));
     }
-    let listed = synod(&new, &["cell", "list", "--output", "json"]).expect("the cells");
+    let listed = synod(&new, &["cell", "list", "--output", "json"]).unwrap();
     let cell = |line: &str| {
-        let cell: Value = serde_json::from_str(line).expect("a cell");
+        let cell: Value = serde_json::from_str(line).unwrap();
         assert!(cell["revision"].as_i64() >= Some(synod_kv_state::REVISION_BUMP), "{cell}");
         format!("{} {} {}", cell["number"], cell["name"], cell["protocol"]).replace('"', "")
     };

@@ -54,54 +54,55 @@ fn blames_db(incidents: &Value) -> Option<Value> {
 fn service_that_fails_from_its_first_request_is_named_as_the_origin() {
     let mut ports = free_ports(9);
     let [front, pages, dns] = [(); 3].map(|()| format!("127.0.0.1:{}", ports.remove(0)));
-    let (first, last) = (ports.iter().min().expect("ports"), ports.iter().max().expect("ports"));
+    let (first, last) = (ports.iter().min().unwrap(), ports.iter().max().unwrap());
     let offer = format!("ports={first}-{last}");
     let cluster = Cluster::with_settings(1, &["--jobs", "--job-offer", &offer]);
-    let at = cluster.endpoints();
-    let mut proxy = synod(&at, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
+    let endpoints = cluster.endpoints();
+    let mut proxy =
+        synod(&endpoints, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
     let _proxy = Process::spawn(proxy.stdout(Stdio::null()));
-    until("the node's offer", || text(&run(&at, &["job", "nodes"]).stdout).contains("n0"));
+    until("the node's offer", || text(&run(&endpoints, &["job", "nodes"]).stdout).contains("n0"));
     let options = ["--cores", "0.3", "--check-path", "/up", "--command", "python3", "-c", APP];
-    stdout(&at, &[&["deploy", "db"][..], &options[..]].concat());
-    stdout(&at, &[&["deploy", "web"][..], &options[..], &[&front[..]][..]].concat());
+    stdout(&endpoints, &[&["deploy", "db"][..], &options[..]].concat());
+    stdout(&endpoints, &[&["deploy", "web"][..], &options[..], &[&front[..]][..]].concat());
 
     let (diagnosis, incident) = wait_for("a verdict on db", Duration::from_secs(50), || {
         for _ in 0..12 {
             get(&front, "/web/");
         }
-        let json = stdout(&at, &["explain", "--output", "json"]);
-        let diagnosis: Value = serde_json::from_str(&json).expect("JSON");
+        let json = stdout(&endpoints, &["explain", "--output", "json"]);
+        let diagnosis: Value = serde_json::from_str(&json).unwrap();
         let names_both = |entry: &Value| entry["harm"].to_string().contains("share of web");
         match blames_db(&diagnosis["incidents"]).filter(names_both) {
             Some(incident) => Ok((diagnosis, incident)),
             None => {
-                let series = get(&at, "/api/v1/query?query=synod_service_requests_total");
+                let series = get(&endpoints, "/api/v1/query?query=synod_service_requests_total");
                 Err(format!("{json}\nseries: {series}\nlog: {}", cluster.log(0)))
             }
         }
     });
     assert_ne!(incident["certainty"], "certain", "{incident}");
     assert!(incident["harm"].to_string().contains("5xx share of db is 100 %"), "{incident}");
-    let incidents = diagnosis["incidents"].as_array().expect("incidents");
+    let incidents = diagnosis["incidents"].as_array().unwrap();
     assert!(
         incidents.iter().all(|entry| entry["node"] != "web"),
         "web is only a victim: {diagnosis}"
     );
 
-    let report = stdout(&at, &["explain"]);
+    let report = stdout(&endpoints, &["explain"]);
     for part in ["at db", "runner-up web", "not visible: "] {
         assert!(report.contains(part), "{part:?} is missing: {report}");
     }
     assert!(!report.contains("All is well") && !report.contains("restart it"), "{report}");
 
     wait_for("the history", Duration::from_secs(10), || {
-        let history = get(&at, "/synod/incidents");
+        let history = get(&endpoints, "/synod/incidents");
         blames_db(&serde_json::from_str::<Value>(&history).unwrap_or_default()).ok_or(history)
     });
-    let recorded = stdout(&at, &["explain", "--at", "0s"]);
+    let recorded = stdout(&endpoints, &["explain", "--at", "0s"]);
     assert!(recorded.contains("runner-up web"), "{recorded}");
     for service in ["web", "db"] {
-        stdout(&at, &["job", "stop", service]);
+        stdout(&endpoints, &["job", "stop", service]);
     }
 }
 
@@ -135,35 +136,36 @@ http.server.ThreadingHTTPServer(('127.0.0.1', int(os.environ['PORT'])), App).ser
 fn verdict_names_the_changed_key_that_the_origin_uses() {
     let mut ports = free_ports(6);
     let [front, pages, dns] = [(); 3].map(|()| format!("127.0.0.1:{}", ports.remove(0)));
-    let (first, last) = (ports.iter().min().expect("ports"), ports.iter().max().expect("ports"));
+    let (first, last) = (ports.iter().min().unwrap(), ports.iter().max().unwrap());
     let offer = format!("ports={first}-{last}");
     let settings = ["--jobs", "--job-offer", &offer, "--monitor-scrape-ms", "1000"];
     let cluster = Cluster::with_settings(1, &settings);
-    let at = cluster.endpoints();
-    let mut proxy = synod(&at, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
+    let endpoints = cluster.endpoints();
+    let mut proxy =
+        synod(&endpoints, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
     let _proxy = Process::spawn(proxy.stdout(Stdio::null()));
-    until("the node's offer", || text(&run(&at, &["job", "nodes"]).stdout).contains("n0"));
-    let url = format!("http://{}", at.trim_start_matches("http://"));
+    until("the node's offer", || text(&run(&endpoints, &["job", "nodes"]).stdout).contains("n0"));
+    let url = format!("http://{}", endpoints.trim_start_matches("http://"));
     let command = ["--check-path", "/up", "--command", "python3", "-c", CONFIGURED_APP, &url];
-    stdout(&at, &[&["deploy", "shop", "--cores", "0.3"][..], &command[..]].concat());
+    stdout(&endpoints, &[&["deploy", "shop", "--cores", "0.3"][..], &command[..]].concat());
 
     wait_for("the counts of keys and locks", Duration::from_secs(20), || {
-        let page = get(&at, "/metrics");
+        let page = get(&endpoints, "/metrics");
         let has_series =
             |labels| page.contains(&format!(r#"requests_total{{service="shop",{labels}}}"#));
         let is_counted = has_series(r#"resource="key",name="config/shop/",operation="read""#)
             && has_series(r#"resource="lock",name="cart-",operation="acquire""#);
         if is_counted { Ok(()) } else { Err(page) }
     });
-    stdout(&at, &["put", "config/shop/broken", "yes"]);
-    stdout(&at, &["put", "config/other/broken", "yes"]);
+    stdout(&endpoints, &["put", "config/shop/broken", "yes"]);
+    stdout(&endpoints, &["put", "config/other/broken", "yes"]);
     wait_for("a verdict with the change", Duration::from_secs(60), || {
         for _ in 0..12 {
             get(&front, "/shop/");
         }
-        let report = stdout(&at, &["explain"]);
+        let report = stdout(&endpoints, &["explain"]);
         let change = "A key with the prefix config/shop/, which shop uses, was changed";
         if report.contains(change) { Ok(()) } else { Err(report) }
     });
-    stdout(&at, &["job", "stop", "shop"]);
+    stdout(&endpoints, &["job", "stop", "shop"]);
 }

@@ -34,28 +34,28 @@ fn name(holder: usize, lock: usize) -> String {
 
 async fn hold(client: Client, number: usize) -> Holder {
     let options = SessionOptions::named(&format!("holder-{number}"));
-    let session = client.open_session(options).await.expect("a session");
+    let session = client.open_session(options).await.unwrap();
     let mut locks = Vec::new();
     for lock in 0..LOCKS_EACH {
-        locks.push(session.lock(&name(number, lock)).await.expect("lock succeeds"));
+        locks.push(session.lock(&name(number, lock)).await.unwrap());
     }
     Holder { session, locks }
 }
 
 /// Runs one task per number with bounded concurrency, and returns the results in any order.
-async fn all<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+async fn run_concurrently<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
     count: usize,
     task: impl Fn(usize) -> F,
 ) -> Vec<T> {
     let (mut set, mut done) = (JoinSet::new(), Vec::new());
     for number in 0..count {
         if set.len() >= CONCURRENCY {
-            done.push(set.join_next().await.expect("a task").expect("the task finishes"));
+            done.push(set.join_next().await.unwrap().unwrap());
         }
         set.spawn(task(number));
     }
     while let Some(result) = set.join_next().await {
-        done.push(result.expect("the task finishes"));
+        done.push(result.unwrap());
     }
     done
 }
@@ -66,29 +66,28 @@ async fn all<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
 fn ten_thousand_locks_survive_leader_crash() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let clients: Vec<Client> = runtime.block_on(async {
-        let at = |i: usize| {
+        let connect = |i: usize| {
             // Each client starts at a different member, and knows all of them.
             let turned: Vec<String> = (0..3).map(|k| cluster.endpoint((i + k) % 3)).collect();
-            async move { Client::connect(turned).await.expect("endpoints") }
+            async move { Client::connect(turned).await.unwrap() }
         };
         let mut clients = Vec::new();
         for i in 0..CLIENTS {
-            clients.push(at(i).await);
+            clients.push(connect(i).await);
         }
         clients
     });
     let client = |i: usize| clients[i % CLIENTS].clone();
     let started = Instant::now();
-    let holders = runtime.block_on(all(SESSIONS, |i| hold(client(i), i)));
+    let holders = runtime.block_on(run_concurrently(SESSIONS, |i| hold(client(i), i)));
     println!("{SESSIONS} sessions took {LOCKS_EACH} locks each in {:?}", started.elapsed());
 
     cluster.kill(leader);
     let killed = Instant::now();
     let sequencer = |i: usize| holders[i].locks[0].sequencer().clone();
-    let wrote = runtime.block_on(all(SESSIONS, |i| {
+    let wrote = runtime.block_on(run_concurrently(SESSIONS, |i| {
         let (client, sequencer) = (client(i), sequencer(i));
         async move {
             // Retry a write with an unknown outcome; it is idempotent.
@@ -103,8 +102,7 @@ fn ten_thousand_locks_survive_leader_crash() {
             }
         }
     }));
-    let (first, last) =
-        (wrote.iter().min().expect("a write"), wrote.iter().max().expect("a write"));
+    let (first, last) = (wrote.iter().min().unwrap(), wrote.iter().max().unwrap());
     println!("after the kill the first session wrote within {first:?}, the last within {last:?}");
     // The exact time is benchmarked with a release build. This limit is the point at which a
     // session would expire.
@@ -116,32 +114,35 @@ fn ten_thousand_locks_survive_leader_crash() {
     assert_eq!(tokens.len(), SESSIONS * LOCKS_EACH);
     let sequencers: Vec<_> =
         holders.iter().flat_map(|h| &h.locks).map(|l| l.sequencer().clone()).collect();
-    let good = runtime.block_on(all(sequencers.len(), |i| {
+    let validity = runtime.block_on(run_concurrently(sequencers.len(), |i| {
         let (client, sequencer) = (client(i), sequencers[i].clone());
-        async move { client.is_good(&sequencer).await.expect("an answer") }
+        async move { client.is_good(&sequencer).await.unwrap() }
     }));
-    assert!(good.iter().all(|good| *good), "{} are lost", good.iter().filter(|g| !**g).count());
+    assert!(
+        validity.iter().all(|validity| *validity),
+        "{} are lost",
+        validity.iter().filter(|g| !**g).count()
+    );
     // No other session can acquire any of the locks.
-    let thieves = runtime.block_on(all(CLIENTS, |i| {
+    let thieves = runtime.block_on(run_concurrently(CLIENTS, |i| {
         let client = client(i);
-        async move {
-            Arc::new(client.open_session(SessionOptions::named("thief")).await.expect("a session"))
-        }
+        async move { Arc::new(client.open_session(SessionOptions::named("thief")).await.unwrap()) }
     }));
     let started = Instant::now();
-    let taken = runtime.block_on(all(SESSIONS, |holder| {
+    let attempts = runtime.block_on(run_concurrently(SESSIONS, |holder| {
         let thief = thieves[holder % CLIENTS].clone();
         async move {
             for lock in 0..LOCKS_EACH {
-                let never = LockOptions { wait: Wait::Never, ..LockOptions::default() };
-                let taken = thief.lock_with(&name(holder, lock), never).await.map(|l| l.token());
-                assert!(matches!(taken, Err(Error::Held(_))), "{holder} {lock}: {taken:?}");
+                let no_wait = LockOptions { wait: Wait::Never, ..LockOptions::default() };
+                let attempt =
+                    thief.lock_with(&name(holder, lock), no_wait).await.map(|l| l.token());
+                assert!(matches!(attempt, Err(Error::Held(_))), "{holder} {lock}: {attempt:?}");
             }
         }
     }));
     println!(
         "{} locks were asked for in vain in {:?}",
-        taken.len() * LOCKS_EACH,
+        attempts.len() * LOCKS_EACH,
         started.elapsed()
     );
     assert!(holders.iter().all(|h| h.session.is_safe()));
@@ -153,16 +154,15 @@ fn ten_thousand_locks_survive_leader_crash() {
 #[test]
 fn idle_connections_do_not_exhaust_file_descriptors() {
     let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })
-        .expect("setrlimit succeeds");
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
     // Small segments need a new file descriptor every few writes.
-    let small = ["--max-request-bytes", "262144", "--segment-bytes", "1048576"];
-    let mut cluster = Cluster::prepare(1, &small);
-    let few = cluster.dir().join("few");
+    let small_limits = ["--max-request-bytes", "262144", "--segment-bytes", "1048576"];
+    let mut cluster = Cluster::prepare(1, &small_limits);
+    let wrapper = cluster.dir().join("few");
     let script = format!("#!/bin/sh\nulimit -n 1024\nexec {} \"$@\"\n", SYNOD);
-    std::fs::write(&few, script).expect("written");
-    std::fs::set_permissions(&few, Permissions::from_mode(0o755)).expect("chmod succeeds");
-    cluster.program = Some(few);
+    std::fs::write(&wrapper, script).unwrap();
+    std::fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).unwrap();
+    cluster.program = Some(wrapper);
     cluster.start_all();
     let put = pb::PutRequest {
         key: "a".into(),
@@ -184,7 +184,7 @@ fn idle_connections_do_not_exhaust_file_descriptors() {
         let (_, page) = http(&cluster.endpoint(0), "GET", "/metrics", "");
         let name = "synod_client_connections_refused_total ";
         if let Some(count) = page.lines().find_map(|line| line.strip_prefix(name)) {
-            break count.parse::<f64>().expect("a number");
+            break count.parse::<f64>().unwrap();
         }
         assert!(started.elapsed() < scaled(Duration::from_secs(20)), "no page of metrics: {page}");
     };

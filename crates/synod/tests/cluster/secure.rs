@@ -35,7 +35,7 @@ pub fn pem(name: &str) -> String {
 impl Secure {
     /// Starts a node that issues JWTs, and adds users whose passwords are their names.
     fn start() -> Secure {
-        let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(3));
+        let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(3));
         let url = |port: u16| format!("https://127.0.0.1:{port}");
         let tokens = format!("jwt,sign-method=ES256,priv-key={}", pem("server.key"));
         let node = Command::new(SYNOD)
@@ -46,18 +46,22 @@ impl Secure {
             .args(["--listen-http-urls", "", "--auth-token", &tokens, "--bcrypt-cost", "4"])
             .args(["--monitor-scrape-ms", "200", "--monitor-sync-ms", "200"])
             .stdin(Stdio::null())
-            .stderr(std::fs::File::create(dir.path().join("log")).expect("a log"))
+            .stderr(std::fs::File::create(dir.path().join("log")).unwrap())
             .spawn()
-            .expect("the server starts");
+            .unwrap();
         let address = format!("127.0.0.1:{}", ports[0]);
         let zookeeper = format!("127.0.0.1:{}", ports[2]);
         let secure = Secure { address, zookeeper, dir, node };
         let started = Instant::now();
-        while !secure.own(&["put", "a", "1"]).0 {
-            assert!(started.elapsed() < scaled(WAIT_TIMEOUT), "{:?}", secure.own(&["get", "a"]));
+        while !secure.run_synod(&["put", "a", "1"]).0 {
+            assert!(
+                started.elapsed() < scaled(WAIT_TIMEOUT),
+                "{:?}",
+                secure.run_synod(&["get", "a"])
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
-        assert!(secure.own(&["certificate", "root"]).0);
+        assert!(secure.run_synod(&["certificate", "root"]).0);
         for (user, right, keys) in [
             ("ann", "readwrite", &["py/", "--prefix"][..]),
             // The Python client keeps its locks here.
@@ -85,7 +89,7 @@ impl Secure {
     }
 
     /// Runs a command with the cluster file.
-    fn own(&self, args: &[&str]) -> (bool, String, String) {
+    fn run_synod(&self, args: &[&str]) -> (bool, String, String) {
         let done = Command::new(SYNOD)
             .current_dir(self.dir.path())
             .env("SYNOD_CLUSTER_FILE", "cluster.pem")
@@ -102,10 +106,10 @@ impl Secure {
         let file = |name: &str| self.path(name).display().to_string();
         let (ca, cert, key) = (file("ca.pem"), file("root.pem"), file("root.key"));
         let tls_flags = ["--cacert", &ca, "--cert", &cert, "--key", &key];
-        let at = format!("https://{}", self.address);
+        let url = format!("https://{}", self.address);
         output(
             &peers().join("py/bin/etcdctl"),
-            &[&["--endpoints", &at], &tls_flags[..], args].concat(),
+            &[&["--endpoints", &url], &tls_flags[..], args].concat(),
         )
     }
 }
@@ -140,36 +144,37 @@ else:
 #[test]
 fn python_client_and_prometheus_authenticate() {
     let secure = Secure::start();
-    let (_, port) = secure.address.split_once(':').expect("a port");
+    let (_, port) = secure.address.split_once(':').unwrap();
     let ca = secure.path("ca.pem").display().to_string();
     let (ok, out, err) = output(&peers().join("py/bin/python"), &["-c", PYTHON, port, &ca]);
     assert!(ok, "{out}{err}");
 
-    let at = &secure.address;
-    let by = |user: &str| {
+    let address = &secure.address;
+    let auth_config = |user: &str| {
         format!("tls_config: {{ca_file: {ca}}}, basic_auth: {{username: {user}, password: {user}}}")
     };
     let prometheus = Prometheus::start(&format!(
         "global: {{scrape_interval: 500ms, external_labels: {{from: real}}}}\n\
          scrape_configs:\n\
-         - {{job_name: allowed, scheme: https, static_configs: [{{targets: ['{at}']}}], {}}}\n\
-         - {{job_name: refused, scheme: https, static_configs: [{{targets: ['{at}']}}], {}}}\n\
-         remote_write: [{{url: 'https://{at}/api/v1/write', queue_config: {{batch_send_deadline: 200ms}}, {}}}]\n",
-        by("prom"),
-        by("ann"),
-        by("prom"),
+         - {{job_name: allowed, scheme: https, static_configs: [{{targets: ['{address}']}}], {}}}\n\
+         - {{job_name: refused, scheme: https, static_configs: [{{targets: ['{address}']}}], {}}}\n\
+         remote_write: [{{url: 'https://{address}/api/v1/write', queue_config: {{batch_send_deadline: 200ms}}, {}}}]\n",
+        auth_config("prom"),
+        auth_config("ann"),
+        auth_config("prom"),
     ));
     until(&prometheus.address, "up{job=\"allowed\"}", "1");
     until(&prometheus.address, "up{job=\"refused\"}", "0");
     // Its remote writes have arrived, and are visible to users who may read series.
-    let page = format!("https://{at}/api/v1/query?query=up%7Bjob%3D%22allowed%22%7D");
-    let ask = |user: &str| output(Path::new("curl"), &["-s", "--cacert", &ca, "-u", user, &page]).1;
+    let page = format!("https://{address}/api/v1/query?query=up%7Bjob%3D%22allowed%22%7D");
+    let fetch_as =
+        |user: &str| output(Path::new("curl"), &["-s", "--cacert", &ca, "-u", user, &page]).1;
     let started = Instant::now();
-    while !ask("graf:graf").contains("\"from\":\"real\"") {
-        assert!(started.elapsed() < scaled(WAIT_TIMEOUT), "{}", ask("graf:graf"));
+    while !fetch_as("graf:graf").contains("\"from\":\"real\"") {
+        assert!(started.elapsed() < scaled(WAIT_TIMEOUT), "{}", fetch_as("graf:graf"));
         std::thread::sleep(Duration::from_millis(100));
     }
-    assert!(ask("prom:prom").contains("permission denied"), "{}", ask("prom:prom"));
+    assert!(fetch_as("prom:prom").contains("permission denied"), "{}", fetch_as("prom:prom"));
 }
 
 #[test]
@@ -223,7 +228,7 @@ wait_for_leader(one, 'two')
 #[test]
 fn patroni_works_with_password_and_certificate_auth() {
     let secure = Secure::start();
-    let (ok, _, err) = secure.own(&["certificate", "patroni"]);
+    let (ok, _, err) = secure.run_synod(&["certificate", "patroni"]);
     assert!(ok, "{err}");
     let file = |name: &str| secure.path(name).display().to_string();
     let (ca, cert, key) = (file("ca.pem"), file("patroni.pem"), file("patroni.key"));
@@ -263,7 +268,7 @@ except KazooTimeoutError:
 #[test]
 fn zookeeper_client_authenticates_by_certificate() {
     let secure = Secure::start();
-    let (ok, _, err) = secure.own(&["certificate", "kafka"]);
+    let (ok, _, err) = secure.run_synod(&["certificate", "kafka"]);
     assert!(ok, "{err}");
     let file = |name: &str| secure.path(name).display().to_string();
     let (ca, cert, key) = (file("ca.pem"), file("kafka.pem"), file("kafka.key"));

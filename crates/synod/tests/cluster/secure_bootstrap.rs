@@ -42,7 +42,7 @@ fn write_anonymously(dir: &Path, address: &str) -> Option<String> {
 /// Starts three nodes in random order, and probes all of them until each has rejected a write.
 fn start_one(seed: u64) {
     let mut rng = Rng::new(seed);
-    let mut nodes = Nodes(Vec::new(), tempfile::tempdir().expect("a directory"));
+    let mut nodes = Nodes(Vec::new(), tempfile::tempdir().unwrap());
     let (dir, ports) = (nodes.1.path().to_owned(), free_ports(6));
     let synod = |args: &[&str]| {
         let mut command = Command::new(SYNOD);
@@ -52,9 +52,7 @@ fn start_one(seed: u64) {
     for setup_args in
         [&["cluster-file", "c.pem"][..], &["certificate", "root", "--cluster-file", "c.pem"]]
     {
-        assert!(
-            synod(setup_args).stderr(Stdio::null()).status().expect("the command runs").success()
-        );
+        assert!(synod(setup_args).stderr(Stdio::null()).status().unwrap().success());
     }
     let peer = |n: usize| format!("https://127.0.0.1:{}", ports[n]);
     let initial = (0..3).map(|n| format!("n{n}={}", peer(n))).collect::<Vec<_>>().join(",");
@@ -80,9 +78,9 @@ fn start_one(seed: u64) {
                         }
                         let all_refused =
                             refused.iter().all(|refused| refused.load(Ordering::Relaxed));
-                        let late = started.elapsed() > scaled(WAIT_TIMEOUT);
-                        over.fetch_or(all_refused || late, Ordering::Relaxed);
-                        assert!(!late, "seed {seed}: n{n} waits for the others");
+                        let timed_out = started.elapsed() > scaled(WAIT_TIMEOUT);
+                        over.fetch_or(all_refused || timed_out, Ordering::Relaxed);
+                        assert!(!timed_out, "seed {seed}: n{n} waits for the others");
                     }
                 })
             })
@@ -90,14 +88,14 @@ fn start_one(seed: u64) {
         let mut order = vec![0, 1, 2];
         while !order.is_empty() {
             let n = order.remove(rng.below(order.len() as u64) as usize);
-            let log = std::fs::File::create(dir.join(format!("n{n}.log"))).expect("a log");
+            let log = std::fs::File::create(dir.join(format!("n{n}.log"))).unwrap();
             let (name, client) = (format!("n{n}"), format!("https://127.0.0.1:{}", ports[n + 3]));
             let child = synod(&["server", "--cluster-file", "c.pem", "--listen-http-urls", ""])
                 .args(["--name", &name, "--initial-cluster", &initial, "--monitor", "false"])
                 .args(["--listen-peer-urls", &peer(n), "--listen-client-urls", &client])
                 .stderr(log)
                 .spawn();
-            nodes.0.push(child.expect("startup succeeds"));
+            nodes.0.push(child.unwrap());
             std::thread::sleep(Duration::from_millis(rng.below(PAUSE_MS)));
         }
         knocking.into_iter().for_each(|thread| thread.join().expect("the task does not panic"));
@@ -114,8 +112,7 @@ fn start_one(seed: u64) {
 /// busy.
 #[test]
 fn secure_bootstrap_never_accepts_unauthenticated_writes() {
-    let rounds =
-        std::env::var("SYNOD_FOUNDINGS").map_or(8, |count| count.parse().expect("a number"));
+    let rounds = std::env::var("SYNOD_FOUNDINGS").map_or(8, |count| count.parse().unwrap());
     let next = AtomicU64::new(0);
     std::thread::scope(|scope| {
         for _ in 0..(rounds / 25).clamp(4, 12) {
@@ -135,7 +132,7 @@ fn secure_bootstrap_never_accepts_unauthenticated_writes() {
 
 #[test]
 fn replacing_the_cluster_file_without_pauses_restarts_no_service() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let script =
         concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/common/replace_cluster_file.sh");
     let mut bash = Command::new("bash");

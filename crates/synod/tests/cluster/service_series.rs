@@ -42,12 +42,12 @@ impl Setup {
         let ports = free_ports(16);
         let (listeners, offered) = ports.split_at(6);
         let (first, last) = (offered.iter().min(), offered.iter().max());
-        let offer = format!("ports={}-{}", first.expect("ports"), last.expect("ports"));
+        let offer = format!("ports={}-{}", first.unwrap(), last.unwrap());
         let cluster = Cluster::with_settings(2, &["--jobs", "--job-offer", &offer]);
         let start_proxy = |i: usize| {
             let [front, pages, dns] =
                 [0, 1, 2].map(|n| format!("127.0.0.1:{}", listeners[3 * i + n]));
-            let log = File::create(cluster.dir().join(format!("proxy{i}.log"))).expect("a log");
+            let log = File::create(cluster.dir().join(format!("proxy{i}.log"))).unwrap();
             let args = ["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns];
             let mut command = synod(&cluster.endpoint(i), &args);
             let process = Process::spawn(command.args(["--policy", "round_robin"]).stderr(log));
@@ -64,7 +64,7 @@ impl Setup {
     }
 
     fn get(&self, proxy: usize, path: &str) -> u16 {
-        try_http(&self.proxies[proxy].front, "GET", path, "", b"").expect("a response").0
+        try_http(&self.proxies[proxy].front, "GET", path, "", b"").unwrap().0
     }
 
     /// Waits until a query has this value on each node, both from its own series and from all.
@@ -75,7 +75,7 @@ impl Setup {
             let address = self.cluster.endpoint(node);
             let path = format!("/api/v1/query?query={encoded}{scope}");
             wait_for(&format!("{query} = {expected} on n{node}{scope}"), WAIT_TIMEOUT, || {
-                let (_, body) = try_http(&address, "GET", &path, "", b"").expect("a response");
+                let (_, body) = try_http(&address, "GET", &path, "", b"").unwrap();
                 let json: Value = serde_json::from_str(&body).unwrap_or_default();
                 let value = json["data"]["result"][0]["value"][1].as_str();
                 if value.and_then(|v| v.parse::<u32>().ok()) == Some(expected) {
@@ -108,7 +108,7 @@ fn deployed_service_shows_requests_latency_and_resources_per_instance() {
     for proxy in 0..2 {
         until("both instances are healthy at the balancer", || {
             let pages = &setup.proxies[proxy].pages;
-            let (_, page) = try_http(pages, "GET", "/metrics", "", b"").expect("a page");
+            let (_, page) = try_http(pages, "GET", "/metrics", "", b"").unwrap();
             page.contains("haproxy_backend_active_servers{proxy=\"shop\"} 2")
         });
         for n in 0..8 {
@@ -128,7 +128,7 @@ fn deployed_service_shows_requests_latency_and_resources_per_instance() {
         // Keeps requests within the window of the rates, however slow the machine is.
         assert_eq!([setup.get(0, "/shop/"), setup.get(0, "/shop/")], [200, 200]);
         let json = setup.synod(&["top", "shop", "--output", "json"]);
-        let top: Value = serde_json::from_str(&json).expect("JSON");
+        let top: Value = serde_json::from_str(&json).unwrap();
         let has_cpu = (0..2).all(|i| top["instances"][i]["cpu_cores"].is_number());
         if has_cpu && top["instances"][0]["times_slower"].is_number() { Ok(top) } else { Err(json) }
     });

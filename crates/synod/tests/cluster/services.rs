@@ -34,7 +34,7 @@ const PROMOTED: &str = r#"echo "promoted $SYNOD_INSTANCE $SYNOD_TOKEN" >>"$LOG""
 impl Agent {
     fn start(endpoints: &str, dir: &Path, name: &str, extra: &[&str]) -> Agent {
         let (healthy, log) = (dir.join(format!("{name}.up")), dir.join("log"));
-        std::fs::write(&healthy, "").expect("a file");
+        std::fs::write(&healthy, "").unwrap();
         let check = format!("exec:test -e {}", healthy.display());
         let mut args = vec!["service", "register", "web", "--instance", name, "--check", &check];
         args.extend(["--every", "100", "--address", "127.0.0.1:1"]);
@@ -49,12 +49,12 @@ impl Agent {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn();
-        Agent { child: child.expect("startup succeeds"), healthy }
+        Agent { child: child.unwrap(), healthy }
     }
 
     fn kill(&mut self) {
-        self.child.kill().expect("killed");
-        self.child.wait().expect("the process exits");
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
     }
 }
 
@@ -76,7 +76,7 @@ impl Drop for Agent {
 }
 
 /// The instances with this role.
-fn with(endpoints: &str, role: &str) -> Vec<String> {
+fn instances_with(endpoints: &str, role: &str) -> Vec<String> {
     let list = text(&run(endpoints, &["service", "list", "web"]).stdout);
     let has_role = |l: &&str| l.contains(role);
     list.lines()
@@ -87,7 +87,7 @@ fn with(endpoints: &str, role: &str) -> Vec<String> {
 }
 
 fn active(endpoints: &str) -> Option<String> {
-    let active = with(endpoints, " active ");
+    let active = instances_with(endpoints, " active ");
     assert!(active.len() <= 1, "{active:?}");
     active.into_iter().next()
 }
@@ -105,7 +105,7 @@ fn in_order(log: &[String], killed: &[&str]) {
         let words: Vec<&str> = line.split(' ').collect();
         match words[0] {
             "promoted" => {
-                let token: i64 = words[2].parse().expect("a token");
+                let token: i64 = words[2].parse().unwrap();
                 let before = serving.replace(words[1].to_owned());
                 let lost = before.as_deref().is_none_or(|b| killed.contains(&b));
                 assert!(lost && token > last, "{line}: {log:?}");
@@ -125,12 +125,11 @@ fn in_order(log: &[String], killed: &[&str]) {
 #[test]
 fn health_distinguishes_slow_start_from_crash_loop() {
     let cluster = Cluster::start(1);
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     let register = |name: &str, extra: &[&str]| {
-        let mut agent = synod(&at, &["service", "register", "web", "--instance", name]);
+        let mut agent = synod(&endpoints, &["service", "register", "web", "--instance", name]);
         agent.args(["--mode", "active/active"]).args(extra);
-        let child =
-            agent.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the process starts");
+        let child = agent.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         Agent { child, healthy: PathBuf::new() }
     };
     let port = common::free_ports(1)[0].to_string();
@@ -138,12 +137,14 @@ fn health_distinguishes_slow_start_from_crash_loop() {
     let serve = format!("sleep 2; exec python3 -m http.server --bind 127.0.0.1 {port}");
     let _serves = register("serves", &["--check", &check, "--", "sh", "-c", &serve]);
     let _ends = register("ends", &["--", "sh", "-c", "sleep 0.2; exit 3"]);
-    until("its port answers", || with(&at, "healthy").contains(&"serves".to_owned()));
+    until("its port answers", || {
+        instances_with(&endpoints, "healthy").contains(&"serves".to_owned())
+    });
     let reason = "times shortly after starting (exit status: 3)";
-    until("its ends", || with(&at, reason) == ["ends"]);
+    until("its ends", || instances_with(&endpoints, reason) == ["ends"]);
     std::thread::sleep(Duration::from_millis(500));
     assert_eq!(
-        (with(&at, reason), with(&at, "healthy")),
+        (instances_with(&endpoints, reason), instances_with(&endpoints, "healthy")),
         (vec!["ends".into()], vec!["serves".into()])
     );
 }
@@ -151,7 +152,7 @@ fn health_distinguishes_slow_start_from_crash_loop() {
 #[test]
 fn passive_instance_takes_over_from_active() {
     let cluster = Cluster::start(3);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let dir = dir.path();
     let health = || run(&at, &["service", "health", "web"]);
     assert_eq!(health().status.code(), Some(1));
@@ -159,7 +160,7 @@ fn passive_instance_takes_over_from_active() {
     until("a", || active(&at).as_deref() == Some("a"));
     let b = Agent::start(&at, dir, "b", &[]);
     let c = Agent::start(&at, dir, "c", &[]);
-    until("all healthy", || with(&at, "healthy").len() == 3);
+    until("all healthy", || instances_with(&at, "healthy").len() == 3);
     assert!(health().status.success() && active(&at).as_deref() == Some("a"));
 
     // When the agent dies, its command dies too, and another instance takes over.
@@ -173,29 +174,32 @@ fn passive_instance_takes_over_from_active() {
 
     // It returns as a passive instance.
     let a = Agent::start(&at, dir, "a", &[]);
-    until("a's return", || with(&at, "passive").contains(&"a".to_owned()));
-    until("all healthy", || with(&at, "healthy").len() == 3);
+    until("a's return", || instances_with(&at, "passive").contains(&"a".to_owned()));
+    until("all healthy", || instances_with(&at, "healthy").len() == 3);
 
     // The active instance fails its checks, and recovers as a passive one.
     let instances = [("a", &a), ("b", &b), ("c", &c)];
     let failing = active(&at).expect("an instance is active");
-    let (_, agent) = instances.iter().find(|(n, _)| *n == failing).expect("a match exists");
-    std::fs::remove_file(&agent.healthy).expect("removed");
+    let (_, agent) = instances.iter().find(|(n, _)| *n == failing).unwrap();
+    std::fs::remove_file(&agent.healthy).unwrap();
     until("another", || active(&at).is_some_and(|n| n != failing));
-    until("its failure", || with(&at, "failing").contains(&failing));
-    std::fs::write(&agent.healthy, "").expect("a file");
-    until("its recovery", || with(&at, "healthy").len() == 3);
+    until("its failure", || instances_with(&at, "failing").contains(&failing));
+    std::fs::write(&agent.healthy, "").unwrap();
+    until("its recovery", || instances_with(&at, "healthy").len() == 3);
     assert_ne!(active(&at).as_deref(), Some(failing.as_str()), "it takes nothing back");
 
     // Manual failover.
     let before = active(&at).expect("an instance is active");
-    let to = instances.iter().map(|(n, _)| *n).find(|n| **n != before).expect("a match exists");
+    let to = instances.iter().map(|(n, _)| *n).find(|n| **n != before).unwrap();
     let moved = run(&at, &["service", "failover", "web", "--to", to]);
     assert!(moved.status.success(), "{}", text(&moved.stderr));
-    assert!(text(&moved.stdout).starts_with(&format!("{to} is active by token")), "{moved:?}");
+    assert!(
+        text(&moved.stdout).starts_with(&format!("{to} is now active, with token")),
+        "{moved:?}"
+    );
     assert_eq!(active(&at).as_deref(), Some(to));
-    let again = run(&at, &["service", "failover", "web", "--to", to]);
-    assert!(text(&again.stderr).contains("is already active"), "{again:?}");
+    let second_failover = run(&at, &["service", "failover", "web", "--to", to]);
+    assert!(text(&second_failover.stderr).contains("is already active"), "{second_failover:?}");
     let nobody = run(&at, &["service", "failover", "web", "--to", "x"]);
     assert!(text(&nobody.stderr).contains("no healthy instance x"), "{nobody:?}");
     drop((a, b, c));
@@ -206,13 +210,13 @@ fn passive_instance_takes_over_from_active() {
 #[test]
 fn active_active_mode_activates_all_healthy_instances() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let extra = ["--mode", "active/active"];
     let agents: Vec<Agent> =
         ["a", "b"].iter().map(|n| Agent::start(&at, dir.path(), n, &extra)).collect();
-    until("both", || with(&at, " active ").len() == 2);
-    std::fs::remove_file(&agents[0].healthy).expect("removed");
-    until("one", || with(&at, " active ") == ["b"]);
+    until("both", || instances_with(&at, " active ").len() == 2);
+    std::fs::remove_file(&agents[0].healthy).unwrap();
+    until("one", || instances_with(&at, " active ") == ["b"]);
     let stuck = run(&at, &["service", "failover", "web"]);
     assert!(text(&stuck.stderr).contains("active/active"), "{stuck:?}");
 }
@@ -220,9 +224,11 @@ fn active_active_mode_activates_all_healthy_instances() {
 #[test]
 fn failed_promotion_lets_another_instance_take_over() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let broken = Agent::start(&at, dir.path(), "broken", &["--on-promote", "exit 9"]);
-    until("its refusal", || with(&at, "failing: could not be promoted: exit 9") == ["broken"]);
+    until("its refusal", || {
+        instances_with(&at, "failing: could not be promoted: exit 9") == ["broken"]
+    });
     let _whole = Agent::start(&at, dir.path(), "whole", &[]);
     until("the other", || active(&at).as_deref() == Some("whole"));
     drop(broken);
@@ -233,10 +239,10 @@ fn failed_promotion_lets_another_instance_take_over() {
 #[test]
 fn self_reporting_instance_fails_when_reports_stop() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let extra = ["--check", "ttl:60", "--phi-pause", "300"];
     let _agent = Agent::start(&at, dir.path(), "a", &extra);
-    until("its record", || !with(&at, "passive").is_empty());
+    until("its record", || !instances_with(&at, "passive").is_empty());
     assert!(active(&at).is_none(), "it has not reported yet");
     let report = |what: &str| {
         let done = run(&at, &["service", "report", "web", "--instance", "a", what, "--why", "ill"]);
@@ -254,7 +260,7 @@ fn self_reporting_instance_fails_when_reports_stop() {
         active(&at).is_some()
     });
     report("unhealthy");
-    until("its failure", || with(&at, "failing: it reports: ill") == ["a"]);
+    until("its failure", || instances_with(&at, "failing: it reports: ill") == ["a"]);
     assert!(active(&at).is_none());
     until("its recovery", || {
         report("healthy");
@@ -262,7 +268,9 @@ fn self_reporting_instance_fails_when_reports_stop() {
     });
     beat(20, "healthy");
     let started = Instant::now();
-    until("its silence", || with(&at, "failing: its reports have stopped") == ["a"]);
+    until("its silence", || {
+        instances_with(&at, "failing: the instance has sent no report") == ["a"]
+    });
     assert!(started.elapsed() < scaled(Duration::from_secs(20)), "{:?}", started.elapsed());
     let unregistered = run(&at, &["service", "report", "web", "--instance", "x", "healthy"]);
     assert!(text(&unregistered.stderr).contains("no instance"), "{unregistered:?}");
@@ -279,17 +287,17 @@ while :; do sleep 0.05; done
 #[test]
 fn command_shuts_down_before_successor_starts() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let start = |name: &str| {
         let args = ["service", "register", "web", "--instance", name, "--", "sh", "-c", SLOW];
         let mut command = synod(&at, &args);
         command.env("LOG", dir.path().join("log")).stdout(Stdio::null()).stderr(Stdio::null());
-        Agent { child: command.spawn().expect("the process starts"), healthy: PathBuf::new() }
+        Agent { child: command.spawn().unwrap(), healthy: PathBuf::new() }
     };
     let _a = start("a");
     until("a is active", || active(&at).as_deref() == Some("a"));
     let _b = start("b");
-    until("b is healthy", || with(&at, " healthy").len() == 2);
+    until("b is healthy", || instances_with(&at, " healthy").len() == 2);
     let done = run(&at, &["service", "failover", "web"]);
     assert!(done.status.success(), "{done:?}");
     until("b has begun", || log(dir.path()).len() >= 3);
@@ -300,7 +308,7 @@ fn command_shuts_down_before_successor_starts() {
 #[test]
 fn interrupted_hook_is_killed_with_its_children() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let hook = r#"echo begun >>"$LOG"; sh -c 'sleep 2; echo "promoted late" >>"$LOG"'; true"#;
     let mut agent = Agent::start(&at, dir.path(), "a", &["--on-promote", hook]);
     until("its hook", || !log(dir.path()).is_empty());
@@ -318,7 +326,7 @@ fn interrupted_hook_is_killed_with_its_children() {
 #[test]
 fn duplicate_instance_and_conflicting_mode_are_rejected() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let _a = Agent::start(&at, dir.path(), "a", &[]);
     until("a", || active(&at).as_deref() == Some("a"));
     let refused = |args: &[&str], why: &str| {
@@ -346,19 +354,17 @@ fn duplicate_instance_and_conflicting_mode_are_rejected() {
 #[test]
 fn active_instance_stops_when_it_loses_leadership() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let promoted = format!(r#"{PROMOTED}; echo "$SYNOD_SEQUENCER" >"$LOG.sequencer""#);
     let extra = ["--on-promote", &promoted[..], "--ttl", "60"];
     let _a = Agent::start(&at, dir.path(), "a", &extra);
     until("a", || active(&at).as_deref() == Some("a"));
     let _b = Agent::start(&at, dir.path(), "b", &extra);
-    until("b", || with(&at, " healthy").len() == 2);
+    until("b", || instances_with(&at, " healthy").len() == 2);
     let sequencer =
         std::fs::read_to_string(dir.path().join("log.sequencer")).expect("the file is readable");
     let release = v1::LockReleaseRequest { sequencer: sequencer.trim().to_owned() };
-    block_on(async {
-        LockClient::new(cluster.channel(0)).release(release).await.expect("release succeeds")
-    });
+    block_on(async { LockClient::new(cluster.channel(0)).release(release).await.unwrap() });
     until("b is active", || active(&at).as_deref() == Some("b"));
     until("a is passive", || log(dir.path()).contains(&"demoted a".to_owned()));
     let beat = || std::fs::read_to_string(dir.path().join("log.a")).expect("a's heartbeat");
@@ -371,11 +377,11 @@ fn active_instance_stops_when_it_loses_leadership() {
 #[test]
 fn instances_remain_candidates_after_manual_failover() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let mut a = Agent::start(&at, dir.path(), "a", &[]);
     until("a", || active(&at).as_deref() == Some("a"));
     let _b = Agent::start(&at, dir.path(), "b", &[]);
-    until("b is healthy", || with(&at, " healthy").len() == 2);
+    until("b is healthy", || instances_with(&at, " healthy").len() == 2);
     assert!(run(&at, &["service", "failover", "web", "--to", "b"]).status.success());
     assert!(run(&at, &["service", "failover", "web", "--to", "a"]).status.success());
     std::thread::sleep(Duration::from_millis(500));
@@ -389,10 +395,10 @@ fn instances_remain_candidates_after_manual_failover() {
 #[test]
 fn quorum_loss_has_distinct_exit_code() {
     let mut cluster = Cluster::start(3);
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     let code = |args: &[&str]| {
         let started = Instant::now();
-        let done = run(&at, args).status.code();
+        let done = run(&endpoints, args).status.code();
         assert!(
             started.elapsed() < scaled(Duration::from_secs(9)),
             "{args:?}: {:?}",
@@ -417,14 +423,14 @@ fn quorum_loss_has_distinct_exit_code() {
 #[test]
 fn silence_fails_immediately_and_failure_reason_is_updated() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let extra = ["--check", "ttl:60", "--fall", "600", "--rise", "1"];
     let _agent = Agent::start(&at, dir.path(), "a", &extra);
-    until("its record", || !with(&at, "passive").is_empty());
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let client = runtime.block_on(synod_client::Client::connect([&at])).expect("an endpoint");
+    until("its record", || !instances_with(&at, "passive").is_empty());
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let client = runtime.block_on(synod_client::Client::connect([&at])).unwrap();
     let report = |health: Result<(), &str>| {
-        runtime.block_on(client.report("web", "a", health)).expect("reported");
+        runtime.block_on(client.report("web", "a", health)).unwrap();
     };
     until("its leadership", || {
         std::thread::sleep(Duration::from_millis(80));
@@ -436,40 +442,41 @@ fn silence_fails_immediately_and_failure_reason_is_updated() {
         report(Ok(()));
     }
     let started = Instant::now();
-    until("its silence", || with(&at, "failing: its reports have stopped") == ["a"]);
+    until("its silence", || {
+        instances_with(&at, "failing: the instance has sent no report") == ["a"]
+    });
     assert!(started.elapsed() < scaled(Duration::from_millis(2_500)), "{:?}", started.elapsed());
     report(Err("ill"));
-    until("its reason", || with(&at, "failing: it reports: ill") == ["a"]);
+    until("its reason", || instances_with(&at, "failing: it reports: ill") == ["a"]);
     report(Err("disk full"));
-    until("its next reason", || with(&at, "failing: it reports: disk full") == ["a"]);
+    until("its next reason", || instances_with(&at, "failing: it reports: disk full") == ["a"]);
 }
 
 /// Uses the client crate, then the JSON API.
 #[test]
 fn services_work_without_an_agent() {
     let cluster = Cluster::start(1);
-    block_on(example::show(&[cluster.endpoint(0)])).expect("the example");
-    let ask = |path: &str, body: &str| -> serde_json::Value {
+    block_on(example::show(&[cluster.endpoint(0)])).unwrap();
+    let post = |path: &str, body: &str| -> serde_json::Value {
         let path = format!("/synod/v1/{path}");
         let (_, answer) = http(&cluster.endpoint(0), "POST", &path, body);
         serde_json::from_str(&answer).unwrap_or_else(|e| panic!("{path}: {answer:?}: {e}"))
     };
-    let session =
-        ask("session/open", r#"{"ttl_s": 60}"#)["session"].as_str().expect("an id").to_owned();
+    let session = post("session/open", r#"{"ttl_s": 60}"#)["session"].as_str().unwrap().to_owned();
     let register = |extra: &str| {
-        let own =
+        let registration =
             format!(r#"{{"service": "web", "instance": "a", "session": "{session}"{extra}}}"#);
-        ask("service/register", &own)
+        post("service/register", &registration)
     };
     let done = register(r#", "mode": "ACTIVE_ACTIVE", "health": "HEALTHY", "active": true"#);
     assert!(done["header"].is_object(), "{done}");
-    let list = ask("service/list", "{}");
+    let list = post("service/list", "{}");
     assert_eq!(list["instances"][0]["mode"], "ACTIVE_ACTIVE", "{list}");
     assert_eq!(list["instances"][0]["active"], true, "{list}");
-    assert_eq!(ask("service/health", r#"{"service": "web"}"#)["healthy"], 1);
-    let moved = ask("service/failover", r#"{"service": "web"}"#);
+    assert_eq!(post("service/health", r#"{"service": "web"}"#)["healthy"], 1);
+    let moved = post("service/failover", r#"{"service": "web"}"#);
     assert!(moved["message"].as_str().is_some_and(|m| m.contains("active/active")), "{moved}");
-    let nobody = ask(
+    let nobody = post(
         "service/register",
         r#"{"service": "web", "instance": "b", "session": "7", "mode": "ACTIVE_ACTIVE"}"#,
     );
@@ -480,24 +487,24 @@ fn services_work_without_an_agent() {
 #[test]
 fn agent_survives_closed_stderr() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let healthy = dir.path().join("a.up");
-    std::fs::write(&healthy, "").expect("a file");
+    std::fs::write(&healthy, "").unwrap();
     let check = format!("exec:test -e {}", healthy.display());
     let args = ["service", "register", "web", "--instance", "a", "--check", &check];
     let extra = ["--every", "50", "--on-demote", "echo demoted >>\"$LOG\""];
     let mut command = synod(&at, &[&args[..], &extra].concat());
     command.env("LOG", dir.path().join("log")).stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut agent = Agent { child: command.spawn().expect("the process starts"), healthy };
+    let mut agent = Agent { child: command.spawn().unwrap(), healthy };
     let mut line = String::new();
-    let printed = agent.child.stderr.take().expect("piped");
-    BufReader::new(printed).read_line(&mut line).expect("a line");
+    let printed = agent.child.stderr.take().unwrap();
+    BufReader::new(printed).read_line(&mut line).unwrap();
     assert!(line.contains("is healthy"), "{line}");
     until("its leadership", || active(&at).is_some());
-    std::fs::remove_file(&agent.healthy).expect("removed");
+    std::fs::remove_file(&agent.healthy).unwrap();
     until("its demotion", || log(dir.path()) == ["demoted"]);
-    until("its failure", || with(&at, "failing") == ["a"]);
-    assert!(agent.child.try_wait().expect("try_wait succeeds").is_none(), "it has ended");
+    until("its failure", || instances_with(&at, "failing") == ["a"]);
+    assert!(agent.child.try_wait().unwrap().is_none(), "it has ended");
 }
 
 /// Starts an agent with a custom command.
@@ -506,14 +513,14 @@ fn agent_of(endpoints: &str, dir: &Path, name: &str, extra: &[&str], command: &s
     let mut process =
         synod(endpoints, &[&args.concat()[..], &["--", "sh", "-c", command]].concat());
     process.env("LOG", dir.join("log")).stdout(Stdio::null()).stderr(Stdio::null());
-    Agent { child: process.spawn().expect("the process starts"), healthy: PathBuf::new() }
+    Agent { child: process.spawn().unwrap(), healthy: PathBuf::new() }
 }
 
 /// Waits for a file, and returns the number in it.
 fn number(path: &Path) -> u32 {
     let read = || std::fs::read_to_string(path).ok().filter(|text| text.ends_with('\n'));
     until("a number in a file", || read().is_some());
-    read().and_then(|text| text.trim().parse().ok()).expect("a number")
+    read().and_then(|text| text.trim().parse().ok()).unwrap()
 }
 
 fn is_alive(process: u32) -> bool {
@@ -526,18 +533,18 @@ fn is_alive(process: u32) -> bool {
 #[test]
 fn session_loss_kills_descendants_outside_process_group() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let work = r#"setsid sh -c 'echo $$ >"$LOG.$SYNOD_SESSION"; exec sleep 1000' & wait"#;
     let _a = agent_of(&at, dir.path(), "a", &["--ttl", "60"], work);
     until("a", || active(&at).is_some());
     let list = run(&at, &["service", "list", "web", "--output", "json"]);
-    let a: serde_json::Value = serde_json::from_slice(&list.stdout).expect("JSON");
-    let session = a["session"].as_str().expect("a session");
-    let below = number(&dir.path().join(format!("log.{session}")));
-    let id = i64::from_str_radix(session, 16).expect("a number");
+    let a: serde_json::Value = serde_json::from_slice(&list.stdout).unwrap();
+    let session = a["session"].as_str().unwrap();
+    let child_pid = number(&dir.path().join(format!("log.{session}")));
+    let id = i64::from_str_radix(session, 16).unwrap();
     let body = format!(r#"{{"session": "{id}"}}"#);
     http(&cluster.endpoint(0), "POST", "/synod/v1/session/close", &body);
-    until("it to end", || !is_alive(below));
+    until("it to end", || !is_alive(child_pid));
 }
 
 /// An agent paused past its session's expiry resumes as passive, and its command has not run since
@@ -545,15 +552,15 @@ fn session_loss_kills_descendants_outside_process_group() {
 #[test]
 fn paused_agent_does_not_cause_two_active_instances() {
     let cluster = Cluster::start(3);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let dir = dir.path();
     let a = Agent::start(&at, dir, "a", &[]);
     until("a", || active(&at).as_deref() == Some("a"));
     let _b = Agent::start(&at, dir, "b", &[]);
-    until("both healthy", || with(&at, "healthy").len() == 2);
+    until("both healthy", || instances_with(&at, "healthy").len() == 2);
     let signal = |name: &str| {
         let pid = a.child.id().to_string();
-        assert!(Command::new("kill").args(["-s", name, &pid]).status().expect("kill").success());
+        assert!(Command::new("kill").args(["-s", name, &pid]).status().unwrap().success());
     };
     signal("STOP");
     until("b's promotion", || log(dir).iter().any(|l| l.starts_with("promoted b")));
@@ -562,7 +569,7 @@ fn paused_agent_does_not_cause_two_active_instances() {
     std::thread::sleep(Duration::from_millis(500));
     assert_eq!(beat(), last, "the command of a paused agent kept running");
     signal("CONT");
-    until("a's return", || with(&at, "passive") == ["a"]);
+    until("a's return", || instances_with(&at, "passive") == ["a"]);
     assert_eq!((active(&at).as_deref(), beat()), (Some("b"), last));
     // Its demotion hook runs late, and no instance was promoted twice.
     until("its demotion", || log(dir).last().is_some_and(|l| l == "demoted a"));
@@ -573,9 +580,9 @@ fn paused_agent_does_not_cause_two_active_instances() {
 #[test]
 fn http_and_tcp_checks_determine_health() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
-    let page = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = page.local_addr().expect("its address");
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let page = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = page.local_addr().unwrap();
     let status = std::sync::Arc::new(std::sync::atomic::AtomicU16::new(204));
     let shared_status = status.clone();
     std::thread::spawn(move || {
@@ -591,67 +598,67 @@ fn http_and_tcp_checks_determine_health() {
     let _a = agent_of(&at, dir.path(), "a", &extra, "exec sleep 1000");
     until("a", || active(&at).is_some());
     status.store(503, std::sync::atomic::Ordering::Relaxed);
-    until("its failure", || with(&at, "failing") == ["a"]);
+    until("its failure", || instances_with(&at, "failing") == ["a"]);
     status.store(302, std::sync::atomic::Ordering::Relaxed);
     until("a again", || active(&at).is_some());
 
-    let closed = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let check = format!("tcp:{}", closed.local_addr().expect("its address"));
+    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let check = format!("tcp:{}", closed.local_addr().unwrap());
     let _b = agent_of(&at, dir.path(), "b", &["--check", &check, "--every", "100"], "sleep 1000");
-    until("b", || with(&at, "healthy").len() == 2);
+    until("b", || instances_with(&at, "healthy").len() == 2);
     drop(closed);
-    until("b's failure", || with(&at, "failing") == ["b"]);
+    until("b's failure", || instances_with(&at, "failing") == ["b"]);
 }
 
 /// A slow shutdown is cut short as soon as another instance may become active.
 #[test]
 fn instance_deposed_during_shutdown_is_killed_immediately() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let ignores_sigterm = r#"trap 'echo asked >"$LOG"' TERM; echo "$SYNOD_SEQUENCER" >"$LOG.sequencer"
         echo $$ >"$LOG.pid"; while :; do sleep 0.05; done"#;
     let _a = agent_of(&at, dir.path(), "a", &["--ttl", "60"], ignores_sigterm);
     let process = number(&dir.path().join("log.pid"));
     let _b = Agent::start(&at, dir.path(), "b", &[]);
-    until("b", || with(&at, " healthy").len() == 2);
+    until("b", || instances_with(&at, " healthy").len() == 2);
     let mut moving = synod(&at, &["service", "failover", "web"]);
-    let mut moving = moving.stdout(Stdio::null()).spawn().expect("the process starts");
+    let mut moving = moving.stdout(Stdio::null()).spawn().unwrap();
     until("a word", || log(dir.path()) == ["asked"]);
     let started = Instant::now();
     let sequencer =
         std::fs::read_to_string(dir.path().join("log.sequencer")).expect("the file is readable");
     let release = v1::LockReleaseRequest { sequencer: sequencer.trim().to_owned() };
-    block_on(async {
-        LockClient::new(cluster.channel(0)).release(release).await.expect("release succeeds")
-    });
+    block_on(async { LockClient::new(cluster.channel(0)).release(release).await.unwrap() });
     until("it to end", || !is_alive(process));
     // Otherwise the grace period would be five seconds.
     assert!(started.elapsed() < scaled(Duration::from_millis(4_500)), "{:?}", started.elapsed());
-    moving.wait().expect("the process exits");
+    moving.wait().unwrap();
 }
 
 #[test]
 fn active_active_instance_retries_failed_promotion() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let extra = ["--mode", "active/active", "--on-promote", "test -f \"$LOG.ok\""];
     let _a = Agent::start(&at, dir.path(), "a", &extra);
-    until("its refusal", || with(&at, "failing: could not be promoted") == ["a"]);
-    std::fs::write(dir.path().join("log.ok"), "").expect("a file");
-    until("its turn", || with(&at, " active ") == ["a"] && with(&at, " healthy") == ["a"]);
+    until("its refusal", || instances_with(&at, "failing: could not be promoted") == ["a"]);
+    std::fs::write(dir.path().join("log.ok"), "").unwrap();
+    until("its turn", || {
+        instances_with(&at, " active ") == ["a"] && instances_with(&at, " healthy") == ["a"]
+    });
 }
 
 /// Any graceful shutdown of an agent demotes its instance.
 #[test]
 fn agent_demotes_its_instance_on_sighup_and_sigquit() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     for name in ["HUP", "QUIT"] {
         let mut agent = Agent::start(&at, dir.path(), name, &[]);
         until("its turn", || active(&at).as_deref() == Some(name));
         let kill = Command::new("kill").args(["-s", name, &agent.child.id().to_string()]).status();
         assert!(kill.expect("kill runs").success());
-        assert_eq!(agent.child.wait().expect("the process exits").code(), Some(0), "{name}");
+        assert_eq!(agent.child.wait().unwrap().code(), Some(0), "{name}");
         assert_eq!(log(dir.path()).last(), Some(&format!("demoted {name}")));
     }
 }
@@ -660,10 +667,10 @@ fn agent_demotes_its_instance_on_sighup_and_sigquit() {
 #[test]
 fn rapid_failovers_leave_no_gap() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let _all: Vec<Agent> =
         ["a", "b", "c"].iter().map(|name| Agent::start(&at, dir.path(), name, &[])).collect();
-    until("all", || with(&at, " healthy").len() == 3 && active(&at).is_some());
+    until("all", || instances_with(&at, " healthy").len() == 3 && active(&at).is_some());
     let first = active(&at).expect("an instance is active");
     let other = if first == "c" { "b" } else { "c" };
     // An instance that stepped aside needlessly would stay aside for five seconds.
@@ -677,21 +684,21 @@ fn rapid_failovers_leave_no_gap() {
 #[test]
 fn failover_reports_failed_promotion() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
     let _a = Agent::start(&at, dir.path(), "a", &[]);
     until("a", || active(&at).as_deref() == Some("a"));
     let _b = Agent::start(&at, dir.path(), "b", &["--on-promote", "exit 9"]);
-    until("b", || with(&at, " healthy").len() == 2);
+    until("b", || instances_with(&at, " healthy").len() == 2);
     // With an unlimited timeout, only the failure can end the wait.
-    let most = u64::MAX.to_string();
-    let moved = run(&at, &["service", "failover", "web", "--to", "b", "--within", &most]);
+    let max_timeout = u64::MAX.to_string();
+    let moved = run(&at, &["service", "failover", "web", "--to", "b", "--within", &max_timeout]);
     assert_eq!(moved.status.code(), Some(1));
     let words = text(&moved.stderr);
     assert!(words.contains("b did not take over: failing: could not be promoted"), "{words}");
     until("a again", || active(&at).as_deref() == Some("a"));
     // The same holds without a target, when no instance can be promoted.
-    until("b", || with(&at, " healthy").len() == 2);
-    let moved = run(&at, &["service", "failover", "web", "--within", &most]);
+    until("b", || instances_with(&at, " healthy").len() == 2);
+    let moved = run(&at, &["service", "failover", "web", "--within", &max_timeout]);
     let words = text(&moved.stderr);
     assert!(words.contains("no instance took over: b: failing: could not be"), "{words}");
 }
@@ -700,35 +707,35 @@ fn failover_reports_failed_promotion() {
 fn first_stderr_line(endpoints: &str, extra: &[&str]) -> String {
     let args = [&["service", "register", "web", "--instance", "x"][..], extra].concat();
     let mut command = synod(endpoints, &args);
-    let child = command.stderr(Stdio::piped()).spawn().expect("the process starts");
+    let child = command.stderr(Stdio::piped()).spawn().unwrap();
     let mut agent = Agent { child, healthy: PathBuf::new() };
     let mut line = String::new();
-    let printed = agent.child.stderr.take().expect("piped");
-    BufReader::new(printed).read_line(&mut line).expect("a line");
+    let printed = agent.child.stderr.take().unwrap();
+    BufReader::new(printed).read_line(&mut line).unwrap();
     line
 }
 
 #[test]
 fn agent_reports_why_registration_fails() {
     let mut cluster = Cluster::start(3);
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     // A permanent error is not retried.
-    let done = run(&at, &["service", "register", "web", "--ttl", "99999999999999"]);
+    let done = run(&endpoints, &["service", "register", "web", "--ttl", "99999999999999"]);
     assert_eq!(done.status.code(), Some(1), "{done:?}");
     // The list has one line per instance, whatever characters a record contains.
     let body = r#"{"ttl_s": 60}"#;
     let (_, opened) = http(&cluster.endpoint(0), "POST", "/synod/v1/session/open", body);
-    let opened: serde_json::Value = serde_json::from_str(&opened).expect("JSON");
-    let session = opened["session"].as_str().expect("an id");
-    let own = format!(
+    let opened: serde_json::Value = serde_json::from_str(&opened).unwrap();
+    let session = opened["session"].as_str().unwrap();
+    let registration = format!(
         r#"{{"service": "web", "instance": "a", "session": "{session}", "health": "FAILING",
             "address": "x\nweb b", "why": "y\nweb c\u001b[2J"}}"#
     );
-    http(&cluster.endpoint(0), "POST", "/synod/v1/service/register", &own);
-    let list = text(&run(&at, &["service", "list", "web"]).stdout);
+    http(&cluster.endpoint(0), "POST", "/synod/v1/service/register", &registration);
+    let list = text(&run(&endpoints, &["service", "list", "web"]).stdout);
     assert!(list.lines().count() == 1 && !list.contains('\u{1b}'), "{list:?}");
     cluster.kill(0);
     cluster.kill(1);
-    let line = first_stderr_line(&at, &[]);
-    assert!(line.contains("the cluster does not answer"), "{line}");
+    let line = first_stderr_line(&endpoints, &[]);
+    assert!(line.contains("the cluster is not responding"), "{line}");
 }

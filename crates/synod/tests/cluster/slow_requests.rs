@@ -32,34 +32,34 @@ fn exemplars(cluster: &Cluster, node: usize, from: f64) -> Vec<(Value, Value)> {
         return Vec::new(); // It reads its log.
     }
     assert_eq!(status, 200, "{body}");
-    let answer: Value = serde_json::from_str(&body).expect("JSON");
-    let series = answer["data"].as_array().expect("a list").iter();
-    let each = series.flat_map(|s| {
+    let answer: Value = serde_json::from_str(&body).unwrap();
+    let series = answer["data"].as_array().unwrap().iter();
+    let pairs = series.flat_map(|s| {
         let items = s["exemplars"].as_array().into_iter().flatten();
         items.map(|e| (s["seriesLabels"].clone(), e.clone()))
     });
-    each.collect()
+    pairs.collect()
 }
 
 /// Sends a put that blocks until the paused followers resume.
 fn slow_put(cluster: &Cluster, leader: usize, headers: &str) {
     let others: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
     others.iter().for_each(|i| cluster.signal(*i, "-STOP"));
-    let at = cluster.endpoint(leader);
+    let endpoint = cluster.endpoint(leader);
     std::thread::scope(|scope| {
         let body = r#"{"key":"c2xvdw==","value":"MQ=="}"#;
-        let put = scope.spawn(move || http_with(&at, "POST", "/v3/kv/put", headers, body));
+        let put = scope.spawn(move || http_with(&endpoint, "POST", "/v3/kv/put", headers, body));
         std::thread::sleep(Duration::from_millis(1_200));
         others.iter().for_each(|i| cluster.signal(*i, "-CONT"));
         // The put either succeeds or fails because leadership was lost meanwhile.
-        put.join().expect("an answer");
+        put.join().unwrap();
     });
 }
 
 /// Returns a node's slow-request log entries as JSON objects.
 fn slow_log_entries(cluster: &Cluster, node: usize) -> Vec<Value> {
     let log = cluster.log(node);
-    let lines = log.lines().map(|l| serde_json::from_str::<Value>(l).expect("a JSON object"));
+    let lines = log.lines().map(|l| serde_json::from_str::<Value>(l).unwrap());
     lines.filter(|l| l["target"] == "synod::slow").map(|l| l["fields"].clone()).collect()
 }
 
@@ -71,39 +71,41 @@ fn slow_request_is_found_by_trace_id() {
     slow_put(&cluster, leader, &traced);
     let lines = slow_log_entries(&cluster, leader);
     let line = lines.iter().find(|l| l["trace_id"] == TRACE).expect("a line of the log");
-    let seconds = line["seconds"].as_f64().expect("a number");
+    let seconds = line["seconds"].as_f64().unwrap();
     assert!(seconds >= 1.0, "{line}");
     assert_eq!((&line["method"], &line["key"]), (&"/etcdserverpb.KV/Put".into(), &"slow".into()));
 
     // The events show it together with the decisions made while it ran.
-    let at = cluster.endpoint(leader);
-    let (status, events) = http(&at, "GET", &format!("/synod/events?id={TRACE}"), "");
+    let endpoint = cluster.endpoint(leader);
+    let (status, events) = http(&endpoint, "GET", &format!("/synod/events?id={TRACE}"), "");
     assert_eq!(status, 200, "{events}");
     let id = format!("trace_id={TRACE}");
     assert!(events.lines().any(|l| l.contains("slow request") && l.contains(&id)), "{events}");
     assert!(events.lines().count() > 1, "nothing was decided meanwhile: {events}");
-    let (_, all) = http(&at, "GET", "/synod/events", "");
+    let (_, all) = http(&endpoint, "GET", "/synod/events", "");
     assert!(all.contains(&id) && all.lines().count() > events.lines().count(), "{all}");
-    assert_eq!(http(&at, "GET", "/synod/events?id=nonsense", "").0, 404);
+    assert_eq!(http(&endpoint, "GET", "/synod/events?id=nonsense", "").0, 404);
 
     // Every node that scrapes it has its exemplar.
     for node in 0..3 {
         let waited = Instant::now();
         let (series, exemplar) = loop {
-            let all = exemplars(&cluster, node, started);
-            if let Some(found) = all.into_iter().find(|(_, e)| e["labels"]["trace_id"] == TRACE) {
+            let candidates = exemplars(&cluster, node, started);
+            if let Some(found) =
+                candidates.into_iter().find(|(_, e)| e["labels"]["trace_id"] == TRACE)
+            {
                 break found;
             }
             assert!(waited.elapsed() < scaled(WAIT_TIMEOUT), "n{node} has no exemplar of it");
             std::thread::sleep(Duration::from_millis(100));
         };
         assert_eq!(series["node"], cluster.nodes[leader].name, "{series}");
-        let value: f64 = exemplar["value"].as_str().expect("text").parse().expect("a number");
+        let value: f64 = exemplar["value"].as_str().unwrap().parse().unwrap();
         assert!((value - seconds).abs() < 1e-6, "{exemplar} is not {seconds}");
-        let at = exemplar["timestamp"].as_f64().expect("a time");
-        assert!((started..=now()).contains(&at), "{exemplar}");
-        let bound = series["le"].as_str().expect("a bound");
-        assert!(bound == "+Inf" || value <= bound.parse().expect("a number"), "{series}");
+        let timestamp = exemplar["timestamp"].as_f64().unwrap();
+        assert!((started..=now()).contains(&timestamp), "{exemplar}");
+        let bound = series["le"].as_str().unwrap();
+        assert!(bound == "+Inf" || value <= bound.parse().unwrap(), "{series}");
     }
 }
 
@@ -114,15 +116,15 @@ fn untraced_slow_request_gets_request_id() {
     slow_put(&cluster, leader, "");
     let lines = slow_log_entries(&cluster, leader);
     let line = lines.iter().find(|l| l["key"] == "slow").expect("a line of the log");
-    let id = line["request_id"].as_str().expect("an id");
+    let id = line["request_id"].as_str().unwrap();
     assert!(line["trace_id"].is_null(), "{line}");
-    let at = cluster.endpoint(leader);
-    let (_, page) = http_with(&at, "GET", "/metrics", OPENMETRICS, "");
+    let endpoint = cluster.endpoint(leader);
+    let (_, page) = http_with(&endpoint, "GET", "/metrics", OPENMETRICS, "");
     assert!(page.contains(&format!(" # {{request_id=\"{id}\"}} ")), "{id} is on no bucket");
-    let (_, events) = http(&at, "GET", &format!("/synod/events?id={id}"), "");
+    let (_, events) = http(&endpoint, "GET", &format!("/synod/events?id={id}"), "");
     assert!(events.contains(id), "{events}");
     reads_as_openmetrics(&page, id);
-    let (_, text) = http(&at, "GET", "/metrics", "");
+    let (_, text) = http(&endpoint, "GET", "/metrics", "");
     assert!(text.ends_with('\n') && !text.contains("# EOF") && !text.contains("request_id"));
 }
 
@@ -142,11 +144,11 @@ for family in read(sys.stdin.read()):
         .stdout(Stdio::piped())
         .spawn()
         .expect("Python runs");
-    let (mut input, text) = (python.stdin.take().expect("piped"), page.to_owned());
+    let (mut input, text) = (python.stdin.take().unwrap(), page.to_owned());
     let writes = std::thread::spawn(move || input.write_all(text.as_bytes()));
     let done = python.wait_with_output().expect("Python ends");
     writes.join().expect("the task does not panic").expect("the page is written");
-    let read = String::from_utf8(done.stdout).expect("text");
+    let read = String::from_utf8(done.stdout).unwrap();
     assert!(done.status.success(), "the page cannot be read; as far as it could:\n{read}");
     let bucket = format!("histogram grpc_server_handling_seconds_bucket {id}\n");
     assert!(read.contains(&bucket), "{read}");

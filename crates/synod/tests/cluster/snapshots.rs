@@ -37,23 +37,23 @@ fn snapshot_commands_print_consistent_json() {
     }
     run(&["put", "k/3", "again"]);
     run(&["del", "k/7"]);
-    let file = cluster.dir().join("saved").to_str().expect("a path").to_owned();
+    let file = cluster.dir().join("saved").to_str().unwrap().to_owned();
     let saved = json(&["snapshot", "save", &file, "--endpoints", &endpoint]);
     assert_eq!((&saved["file"], &saved["revision"]), (&file.as_str().into(), &15.into()));
-    let held = json(&["snapshot", "status", &file]);
-    for (name, value) in held.as_object().expect("an object") {
+    let status = json(&["snapshot", "status", &file]);
+    for (name, value) in status.as_object().unwrap() {
         assert_eq!(value, &saved[name], "{name}");
     }
-    assert_eq!((&held["keys"], &held["compacted"]), (&11.into(), &0.into()), "{held}");
-    let bytes = std::fs::read(&file).expect("the file");
-    assert_eq!(held["bytes"], bytes.len());
+    assert_eq!((&status["keys"], &status["compacted"]), (&11.into(), &0.into()), "{status}");
+    let bytes = std::fs::read(&file).unwrap();
+    assert_eq!(status["bytes"], bytes.len());
     let end: String = bytes[bytes.len() - 32..].iter().map(|b| format!("{b:02x}")).collect();
-    assert_eq!(held["sha256"], end);
+    assert_eq!(status["sha256"], end);
     let (ok, out, err) = synod(&["snapshot", "status", &file]);
     assert!(ok && out.contains("revision 15,") && out.contains("keys 11,"), "{out}{err}");
     assert!(out.contains(&end) && out.contains(&format!("bytes {},", bytes.len())), "{out}");
 
-    let dir = cluster.dir().join("restored").to_str().expect("a path").to_owned();
+    let dir = cluster.dir().join("restored").to_str().unwrap().to_owned();
     let restored = json(&["snapshot", "restore", &file, "--data-dir", &dir]);
     let reported = (&restored["revision"], &restored["keys"], &restored["data_dir"]);
     assert_eq!(reported, (&1_000_000_015_i64.into(), &11.into(), &dir.as_str().into()));
@@ -66,8 +66,8 @@ fn snapshot_commands_print_consistent_json() {
         .output()
         .expect("synod starts");
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-    let named: Value = serde_json::from_slice(&done.stdout).expect("JSON");
-    let reported = (&named["data_dir"], &named["initial_cluster"]);
+    let report: Value = serde_json::from_slice(&done.stdout).unwrap();
+    let reported = (&report["data_dir"], &report["initial_cluster"]);
     assert_eq!(reported, (&"j.synod".into(), &"j=http://127.0.0.1:2380".into()));
     assert!(cluster.dir().join("j.synod").is_dir());
 }
@@ -81,10 +81,11 @@ pub fn ctl(address: &str, args: &[&str]) -> String {
 
 /// Returns all key-value pairs with their revisions, versions and leases.
 pub fn pairs(address: &str, user: &[&str]) -> Value {
-    let all = ["get", "", "--prefix", "--write-out", "json"];
-    let mut all: Value = serde_json::from_str(&ctl(address, &[user, &all].concat())).expect("JSON");
-    all["header"].take();
-    all
+    let get_args = ["get", "", "--prefix", "--write-out", "json"];
+    let mut response: Value =
+        serde_json::from_str(&ctl(address, &[user, &get_args].concat())).unwrap();
+    response["header"].take();
+    response
 }
 
 /// Fills an etcd with many pages of keys (some overwritten, some deleted), users and a lease.
@@ -95,12 +96,12 @@ pub fn fill(channel: impl Future<Output = Channel>, address: &str) -> String {
         for i in 0..3_000 {
             let key = format!("many/{i}").into();
             let put = pb::PutRequest { key, value: vec![b'x'; 200].into(), ..Default::default() };
-            KvClient::new(channel.clone()).put(put).await.expect("written");
+            KvClient::new(channel.clone()).put(put).await.unwrap();
         }
     });
     // Any client can attach a key to a lease.
     let granted = json(&["lease", "grant", "600", "--endpoints", address]);
-    let lease = granted["id"].as_str().expect("an id");
+    let lease = granted["id"].as_str().unwrap();
     let (ok, _, err) = synod(&["put", "k/0", "v", "--lease", lease, "--endpoints", address]);
     assert!(ok, "{err}");
     for step in [
@@ -132,20 +133,20 @@ impl Drop for Process {
 
 /// Restores an etcd file into a new node, and checks that it has etcd's state.
 fn check_restored_state(file: &str, dir: &str, before: &Value, lease: &str) {
-    let held = json(&["snapshot", "status", file]);
-    assert_eq!(held["keys"], before["count"], "{held}");
+    let status = json(&["snapshot", "status", file]);
+    assert_eq!(status["keys"], before["count"], "{status}");
     let ports = free_ports(2);
     let (peer, at) = (format!("http://127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
-    let same = ["--data-dir", dir, "--initial-cluster", &format!("default={peer}")];
+    let restore_flags = ["--data-dir", dir, "--initial-cluster", &format!("default={peer}")];
     let restore = ["snapshot", "restore", file, "--bump-revision", "0"];
-    assert_eq!(json(&[&restore[..], &same].concat())["revision"], held["revision"]);
+    assert_eq!(json(&[&restore[..], &restore_flags].concat())["revision"], status["revision"]);
     let node = Command::new(SYNOD)
         .args(["server", "--listen-http-urls", "", "--listen-peer-urls", &peer])
         .args(["--listen-client-urls", &format!("http://{at}")])
-        .args(same)
+        .args(restore_flags)
         .stderr(Stdio::null())
         .spawn();
-    let _node = Process(node.expect("startup succeeds"));
+    let _node = Process(node.unwrap());
     let started = Instant::now();
     while !synod(&["get", "k/0", "--endpoints", &at]).0 {
         assert!(started.elapsed() < scaled(Duration::from_secs(30)), "it does not answer");
@@ -165,16 +166,16 @@ fn check_restored_state(file: &str, dir: &str, before: &Value, lease: &str) {
 /// Restores both from a snapshot and from a copy of the database file.
 #[test]
 fn etcd_snapshot_restores_revisions_leases_and_users() {
-    let (temp_dir, etcd) = (tempfile::tempdir().expect("a directory"), Etcd::start());
+    let (temp_dir, etcd) = (tempfile::tempdir().unwrap(), Etcd::start());
     let etcd_endpoint = format!("127.0.0.1:{}", etcd.client);
     let lease = fill(etcd.channel(), &etcd_endpoint);
-    let path = |name: &str| temp_dir.path().join(name).to_str().expect("a path").to_owned();
+    let path = |name: &str| temp_dir.path().join(name).to_str().unwrap().to_owned();
     let (saved, raw, half) = (path("etcd.db"), path("db"), path("half.db"));
     ctl(&etcd_endpoint, &["snapshot", "save", &saved]);
     // The file as it is in a data directory: without the hash that saving appends.
-    let bytes = std::fs::read(&saved).expect("the file");
-    std::fs::write(&raw, &bytes[..bytes.len() - 32]).expect("written");
-    std::fs::write(&half, &bytes[..bytes.len() / 2]).expect("written");
+    let bytes = std::fs::read(&saved).unwrap();
+    std::fs::write(&raw, &bytes[..bytes.len() - 32]).unwrap();
+    std::fs::write(&half, &bytes[..bytes.len() / 2]).unwrap();
     let (ok, _, err) = synod(&["snapshot", "status", &half]);
     assert!(!ok && err.contains("half.db") && err.contains("damaged"), "{err}");
     let before = pairs(&etcd_endpoint, &[]);
@@ -189,14 +190,14 @@ fn real_etcd_restores_snapshot_saved_from_synod() {
     let cluster = Cluster::start(1);
     let synod_endpoint = cluster.endpoint(0);
     let lease = fill(async { cluster.channel(0) }, &synod_endpoint);
-    let file = cluster.dir().join("etcd.db").to_str().expect("a path").to_owned();
+    let file = cluster.dir().join("etcd.db").to_str().unwrap().to_owned();
     ctl(&synod_endpoint, &["snapshot", "save", &file]);
     let before = pairs(&synod_endpoint, &[]);
     // `snapshot status` scans the whole database.
     let reported = ctl(&synod_endpoint, &["snapshot", "status", &file, "--write-out", "json"]);
-    let reported: Value = serde_json::from_str(&reported).expect("JSON");
+    let reported: Value = serde_json::from_str(&reported).unwrap();
     let current = ctl(&synod_endpoint, &["get", "k/0", "--write-out", "json"]);
-    let current: Value = serde_json::from_str(&current).expect("JSON");
+    let current: Value = serde_json::from_str(&current).unwrap();
     assert_eq!(reported["revision"], current["header"]["revision"], "{reported}");
     let etcd = Etcd::start_from(Some(&file));
     let etcd_endpoint = format!("127.0.0.1:{}", etcd.client);
@@ -238,8 +239,8 @@ fn make_mirror_copies_keys_from_etcd() {
             std::thread::sleep(Duration::from_millis(100));
             reported = synod(&count).1;
         }
-        mirror.kill().expect("kill");
-        mirror.wait().expect("wait");
+        mirror.kill().unwrap();
+        mirror.wait().unwrap();
         assert_eq!(reported, "19\n");
         let key = format!("{prefix}0");
         let copied = json(&["get", &key, "--endpoints", &cluster.endpoint(0)]);
@@ -252,21 +253,21 @@ fn make_mirror_copies_keys_from_etcd() {
 fn concurrent_snapshot_saves_do_not_collide() {
     let cluster = Cluster::start(1);
     let (temp_dir, endpoint) = (cluster.dir().join("b"), cluster.endpoint(0));
-    std::fs::create_dir(&temp_dir).expect("a directory");
-    let own = temp_dir.join("etcd.part");
-    std::fs::write(&own, "mine").expect("written");
+    std::fs::create_dir(&temp_dir).unwrap();
+    let existing_file = temp_dir.join("etcd.part");
+    std::fs::write(&existing_file, "mine").unwrap();
     std::thread::scope(|scope| {
         for name in ["etcd.host-a", "etcd.host-b"] {
             let (file, endpoint) = (temp_dir.join(name), &endpoint);
             scope.spawn(move || {
-                let file = file.to_str().expect("a path");
+                let file = file.to_str().unwrap();
                 let (ok, _, err) = synod(&["snapshot", "save", file, "--endpoints", endpoint]);
                 assert!(ok, "{file}: {err}");
                 assert!(synod(&["snapshot", "status", file]).0, "{file} is not whole");
             });
         }
     });
-    assert_eq!(std::fs::read(&own).expect("read succeeds"), b"mine");
+    assert_eq!(std::fs::read(&existing_file).unwrap(), b"mine");
     assert_eq!(
         std::fs::read_dir(&temp_dir).expect("the directory is readable").count(),
         3,

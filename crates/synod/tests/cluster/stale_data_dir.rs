@@ -27,7 +27,7 @@ fn stop(cluster: &mut Cluster, node: usize) {
 
 fn copy(from: &Path, to: &Path) {
     let _ = std::fs::remove_dir_all(to);
-    let done = Command::new("cp").arg("-a").arg(from).arg(to).status().expect("cp");
+    let done = Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap();
     assert!(done.success());
 }
 
@@ -44,7 +44,7 @@ fn an_old_copy_is_noticed(protocol: &str) {
     let mut cluster = Cluster::with_settings(3, &["--protocol", protocol]);
     let leader = cluster.leader();
     let (old, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let before = cluster.status(old).expect("status").header.expect("header").member_id;
+    let before = cluster.status(old).unwrap().header.unwrap().member_id;
     assert!(put(&cluster, old, "first"));
     stop(&mut cluster, old);
     let (data, kept) = (cluster.nodes[old].dir.clone(), cluster.dir().join("kept"));
@@ -64,7 +64,7 @@ fn an_old_copy_is_noticed(protocol: &str) {
 
     let started = Instant::now();
     loop {
-        let status = cluster.status(old).expect("status");
+        let status = cluster.status(old).unwrap();
         let is_new = status.header.as_ref().is_some_and(|header| header.member_id != before);
         assert!(is_new, "{protocol}: it takes part under its old id");
         if !status.is_learner {
@@ -81,12 +81,12 @@ fn an_old_copy_is_noticed(protocol: &str) {
     // The rejoined member can form a quorum with just one other node.
     stop(&mut cluster, other);
     assert!(put(&cluster, old, "last"), "{protocol}: nothing is written with two of three");
-    let all = block_on(async {
+    let key_count = block_on(async {
         let range =
             pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
-        cluster.kv(old).range(range).await.expect("an answer").into_inner().count
+        cluster.kv(old).range(range).await.unwrap().into_inner().count
     });
-    assert_eq!(all, 20, "{protocol}");
+    assert_eq!(key_count, 20, "{protocol}");
 }
 
 #[test]

@@ -43,9 +43,9 @@ http.server.HTTPServer(('127.0.0.1', int(os.environ['PORT'])), Web).serve_foreve
 /// Starts a node. Once it says that it is ready, it has to accept jobs.
 fn ready_node() -> (Cluster, String) {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
-    let at = cluster.endpoints();
-    wait_for("a ready node", TIMEOUT, || try_synod(&at, "status --ready", &[]));
-    (cluster, at)
+    let endpoints = cluster.endpoints();
+    wait_for("a ready node", TIMEOUT, || try_synod(&endpoints, "status --ready", &[]));
+    (cluster, endpoints)
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn postgres_keeps_its_rows_through_restarts_and_an_update() {
         "deploy db --volume pg:data --run-as postgres --port db={port} --tcp --stop-signal SIGINT \
          --stop-grace-period 30s --cores 1 --memory 512MiB --env RELEASE=one --command sh -c"
     );
-    succeeds(&at, &deploy, &[POSTGRES, bin.to_str().expect("a path")]);
+    succeeds(&at, &deploy, &[POSTGRES, bin.to_str().unwrap()]);
     query("CREATE TABLE orders(id int); INSERT INTO orders VALUES (1), (2), (3)");
     let started = || query("SELECT pg_postmaster_start_time()");
     let first = started();
@@ -112,12 +112,12 @@ fn worker_without_a_port_deploys_and_updates() {
     let [one, two] = ["one", "two"].map(|name| cluster.dir().join(name));
     let flags = "--no-port --stop-signal USR1 --stop-grace-period 1m";
     let deploy = format!("deploy mailer {flags} --command sh -c");
-    succeeds(&at, &deploy, &[WORKER, one.to_str().expect("a path")]);
-    succeeds(&at, "deploy mailer --command sh -c", &[WORKER, two.to_str().expect("a path")]);
+    succeeds(&at, &deploy, &[WORKER, one.to_str().unwrap()]);
+    succeeds(&at, "deploy mailer --command sh -c", &[WORKER, two.to_str().unwrap()]);
     assert!(one.exists(), "the first version did not get its signal or its grace period");
 
-    let bad = "deploy mailer --command sh -c";
-    fails_with(&at, bad, &["exit 7"], "the previous version keeps running (version 2)");
+    let failing_deploy = "deploy mailer --command sh -c";
+    fails_with(&at, failing_deploy, &["exit 7"], "the previous version keeps running (version 2)");
     wait_for("one instance of version 2", TIMEOUT, || {
         let grants = succeeds(&at, "get --prefix synod/job/grant/", &[]);
         let is_settled =
@@ -130,7 +130,7 @@ fn worker_without_a_port_deploys_and_updates() {
 #[test]
 fn one_slow_request_runs_once_and_fails_no_other() {
     let (cluster, front, _proxy) = served_by(1);
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     // The checks of `strict` time out during the slow request, and those of `web` do not.
     let strict =
         "--check-host a.example --check-interval 200ms --check-timeout 1s --check-failures 1";
@@ -138,7 +138,7 @@ fn one_slow_request_runs_once_and_fails_no_other() {
         let runs = cluster.dir().join(name);
         let deploy =
             format!("deploy {name} --count 3 --check-path /up {flags} --command python3 -c");
-        succeeds(&at, &deploy, &[SERIAL_WEB, runs.to_str().expect("a path")]);
+        succeeds(&endpoints, &deploy, &[SERIAL_WEB, runs.to_str().unwrap()]);
         let path = format!("/{name}/");
         until(name, || matches!(try_http(&front, "GET", &path, "", b""), Ok((200, _))));
 
@@ -148,12 +148,12 @@ fn one_slow_request_runs_once_and_fails_no_other() {
             let client = scope.spawn(|| load(&front, &path, &stop, &answered));
             let slow = try_http(&front, "GET", &format!("{path}slow"), "", b"");
             drop(stops);
-            (slow, client.join().expect("a client"))
+            (slow, client.join().unwrap())
         });
-        let status = succeeds(&at, "job status", &[name]);
+        let status = succeeds(&endpoints, "job status", &[name]);
         assert!(matches!(slow, Ok((200, _))), "{slow:?}\n{status}");
         assert_eq!(lost, Vec::<String>::new(), "{status}");
         assert_eq!(std::fs::read_to_string(&runs).expect("the file is readable"), "x", "{status}");
-        succeeds(&at, "job stop", &[name]);
+        succeeds(&endpoints, "job stop", &[name]);
     }
 }

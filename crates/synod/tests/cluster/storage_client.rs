@@ -44,7 +44,7 @@ impl Storage {
             let is_ready = || cluster.log(i).contains("ready to serve objects");
             wait_for("objects", WITHIN, || is_ready().then_some(()).ok_or("not ready"));
         }
-        let keys = Aws::of(cluster).keys;
+        let keys = Aws::new(cluster).keys;
         let access = KeyPair { access_key: keys[0].1.clone(), secret_key: keys[1].1.clone() };
         Storage { address: format!("127.0.0.1:{}", ports[0]), access }
     }
@@ -57,7 +57,7 @@ impl Storage {
     }
 
     pub fn s3(&self, method: &str, path: &str, query: &[(&str, &str)], body: &str) -> Reply {
-        let parsed = method.parse().expect("a method");
+        let parsed = method.parse().unwrap();
         let path = presign(&self.access, &parsed, "x", path, query, now() / 1_000, 600);
         self.send(method, &path, "", body.as_bytes())
     }
@@ -99,9 +99,9 @@ impl Storage {
     /// Pulls the image `NAME::1`, and returns its layer.
     pub fn pull(&self, name: &str) -> Reply {
         let manifest = self.registry("GET", &format!("{name}/manifests/1"), b"")?;
-        let manifest: serde_json::Value = serde_json::from_str(&manifest).expect("a manifest");
+        let manifest: serde_json::Value = serde_json::from_str(&manifest).unwrap();
         let blob = |entry: &serde_json::Value| {
-            let digest = entry["digest"].as_str().expect("a digest");
+            let digest = entry["digest"].as_str().unwrap();
             self.registry("GET", &format!("{name}/blobs/{digest}"), b"")
         };
         blob(&manifest["config"])?;

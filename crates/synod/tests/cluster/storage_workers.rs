@@ -35,8 +35,7 @@ fn object(number: usize) -> S3Url {
 
 /// Returns the zone of a worker, or of a member such as `n0`.
 fn zone_of(node: &str) -> &str {
-    node.strip_prefix('n')
-        .map_or(&node[..1], |index| ZONES[index.parse::<usize>().expect("an index")])
+    node.strip_prefix('n').map_or(&node[..1], |index| ZONES[index.parse::<usize>().unwrap()])
 }
 
 impl Zones {
@@ -60,7 +59,7 @@ impl Zones {
         let mut command = synod(&self.cluster.endpoints(), &["worker", "--name", name]);
         command.args(["--listen", &jobs, "--listen-storage", &storage, "--job-attributes", &zone]);
         command.args(["--user", "store:secret", "--data-dir"]).arg(dir.join(name));
-        self.workers[i] = Some(Process::spawn(command.stderr(log.expect("a log file"))));
+        self.workers[i] = Some(Process::spawn(command.stderr(log.unwrap())));
     }
 
     fn as_root(&self, line: &str) -> String {
@@ -120,10 +119,12 @@ impl Zones {
     fn check_spread(&self, zones: &[&str], avoided: &str) -> Result<(), String> {
         for number in 0..OBJECTS {
             let holders = self.holders(number)?;
-            let most = holders.len().div_ceil(zones.len());
+            let max_per_zone = holders.len().div_ceil(zones.len());
             let is_fine = |node: &String| {
                 let neighbors = holders.iter().filter(|other| zone_of(other) == zone_of(node));
-                node != avoided && zones.contains(&zone_of(node)) && neighbors.count() <= most
+                node != avoided
+                    && zones.contains(&zone_of(node))
+                    && neighbors.count() <= max_per_zone
             };
             if !holders.iter().all(is_fine) {
                 return Err(format!("object {number} is on {holders:?}"));
@@ -159,8 +160,9 @@ fn start_members(previous: Option<PathBuf>) -> Zones {
         "user grant-role store store",
         "auth enable",
     ] {
-        let at = zones.cluster.endpoints();
-        let words: Vec<&str> = ["--endpoints", &at].into_iter().chain(line.split(' ')).collect();
+        let endpoints = zones.cluster.endpoints();
+        let words: Vec<&str> =
+            ["--endpoints", &endpoints].into_iter().chain(line.split(' ')).collect();
         let (is_done, _, reason) = output(&etcdctl(), &words);
         assert!(is_done, "{line}: {reason}");
     }
@@ -187,7 +189,7 @@ fn objects_survive_the_loss_of_a_zone_and_the_drain_of_a_worker() {
     until_registered(&zones, 3);
     let (client, at) = (zones.client(), zones.cluster.endpoints());
     create_bucket(&client);
-    let write = |number| client.put(&object(number), content(number)).expect("a write succeeds");
+    let write = |number| client.put(&object(number), content(number)).unwrap();
     // The small objects are older than the workers, and reach them by rebalancing.
     (0..OBJECTS).step_by(2).for_each(write);
     (0..6).for_each(|i| zones.start_worker(i));
@@ -195,8 +197,9 @@ fn objects_survive_the_loss_of_a_zone_and_the_drain_of_a_worker() {
     (1..OBJECTS).step_by(2).for_each(write);
     zones.until("workers hold older objects", || {
         zones.check_spread(&ZONES, "")?;
-        let small: Result<Vec<_>, _> = (0..OBJECTS).step_by(2).map(|n| zones.holders(n)).collect();
-        let has_moved = small?.concat().iter().any(|node| WORKERS.contains(&node.as_str()));
+        let small_holders: Result<Vec<_>, _> =
+            (0..OBJECTS).step_by(2).map(|n| zones.holders(n)).collect();
+        let has_moved = small_holders?.concat().iter().any(|node| WORKERS.contains(&node.as_str()));
         if has_moved { Ok(()) } else { Err("all are on the members".into()) }
     });
     zones.until("doctor finds every zone dispensable", || {
@@ -241,7 +244,7 @@ fn objects_survive_the_loss_of_a_zone_and_the_drain_of_a_worker() {
     let drained = drained.expect("three members cannot hold six shards");
     let name = WORKERS[drained];
     fails_with(&at, &format!("object forget {name}"), &ROOT, "is running");
-    fails_with(&at, "object drain n1", &ROOT, "No storage worker is named");
+    fails_with(&at, "object drain n1", &ROOT, "Storage worker \"n1\" not found");
     fails_with(
         &at,
         &format!("object drain {name}"),
@@ -272,7 +275,7 @@ fn workers_and_zones_wait_for_the_last_member_of_an_upgrade() {
         let log = std::fs::read_to_string(zones.cluster.dir().join("b1.log")).unwrap_or_default();
         let status = zones.json("object status");
         // The reason depends on whether the worker has asked the old member or a new one.
-        let reasons = ["members of this release", "storage workers are not available yet"];
+        let reasons = ["members must run this release", "storage workers are not available yet"];
         if reasons.iter().any(|reason| log.contains(reason))
             && status.as_array().is_some_and(|items| items.len() == 3)
         {
@@ -286,7 +289,7 @@ fn workers_and_zones_wait_for_the_last_member_of_an_upgrade() {
     let client = zones.client();
     create_bucket(&client);
     for number in 0..OBJECTS {
-        client.put(&object(number), content(number)).expect("a write succeeds");
+        client.put(&object(number), content(number)).unwrap();
     }
 
     zones.cluster.kill(0);

@@ -12,18 +12,18 @@ use tonic::transport::Channel;
 const ROOT: [&str; 2] = ["--user", "root:root"];
 
 fn lazily(address: &str) -> Channel {
-    Channel::from_shared(format!("http://{address}")).expect("a URL").connect_lazy()
+    Channel::from_shared(format!("http://{address}")).unwrap().connect_lazy()
 }
 
 async fn token(channel: Channel) -> String {
-    let ask = pb::AuthenticateRequest { name: "root".into(), password: "root".into() };
-    AuthClient::new(channel).authenticate(ask).await.expect("a token").into_inner().token
+    let request = pb::AuthenticateRequest { name: "root".into(), password: "root".into() };
+    AuthClient::new(channel).authenticate(request).await.unwrap().into_inner().token
 }
 
-fn by<T>(token: &str, ask: T) -> Request<T> {
-    let mut ask = Request::new(ask);
-    ask.metadata_mut().insert("token", token.parse().expect("a header"));
-    ask
+fn with_token<T>(token: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("token", token.parse().unwrap());
+    request
 }
 
 /// Overwrites and deletes keys, several per revision, until etcd rejects writes. Returns the last
@@ -39,9 +39,9 @@ async fn write(channel: Channel, count: &AtomicU64) -> i64 {
         let ops =
             [RequestDeleteRange(delete), RequestPut(put(key(3 * n))), RequestPut(put("n".into()))];
         let success = ops.map(|op| pb::RequestOp { request: Some(op) }).into();
-        let txn = by(&token, pb::TxnRequest { success, ..Default::default() });
+        let txn = with_token(&token, pb::TxnRequest { success, ..Default::default() });
         match KvClient::new(channel.clone()).txn(txn).await {
-            Ok(done) => last = done.into_inner().header.expect("a header").revision,
+            Ok(done) => last = done.into_inner().header.unwrap().revision,
             Err(e) if e.message().contains("corrupt") => return last,
             // The test changes users meanwhile. etcd has two messages for that.
             Err(e) => {
@@ -61,9 +61,9 @@ fn follow(cluster: &Cluster, i: usize, etcd: &str) -> Process {
         .arg("--data-dir")
         .arg(&node.dir)
         .stdout(Stdio::null())
-        .stderr(std::fs::File::create(&log).expect("a file"))
+        .stderr(std::fs::File::create(&log).unwrap())
         .spawn();
-    let follower = Process(child.expect("startup succeeds"));
+    let follower = Process(child.unwrap());
     wait_for_copy_log(cluster, i, "in sync");
     follower
 }
@@ -74,13 +74,13 @@ fn wait_for_copy_log(cluster: &Cluster, i: usize, words: &str) {
 }
 
 fn is_running(process: &mut Process) -> bool {
-    process.0.try_wait().expect("try_wait succeeds").is_none()
+    process.0.try_wait().unwrap().is_none()
 }
 
 /// Waits for the process to end, and returns whether it succeeded.
 fn succeeds(process: &mut Process) -> bool {
     until("a process to end", || !is_running(process));
-    process.0.wait().expect("the process exits").success()
+    process.0.wait().unwrap().success()
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn takeover_from_etcd_loses_no_writes() {
             as_root(&synod_endpoint, &format!("lease timetolive {lease} --keys")).contains("[k/0]")
         );
         assert!(ctl(&synod_endpoint, &["--user", "bob:bob", "get", "k/1"]).contains("second"));
-        let get = by(&token, pb::RangeRequest { key: "n".into(), ..Default::default() });
+        let get = with_token(&token, pb::RangeRequest { key: "n".into(), ..Default::default() });
         let found = block_on(async { cluster.kv(i).range(get).await })
             .expect("the token is valid on every member");
         assert_eq!(found.into_inner().kvs[0].mod_revision, last);
@@ -160,7 +160,11 @@ fn takeover_from_etcd_loses_no_writes() {
     assert_eq!(hash(&cluster.endpoint(1)), hash(&etcd_endpoint));
     assert!(hashes.iter().all(|hash| hash.is_some() && *hash == hashes[0]), "{hashes:?}");
     let refused = run(&cluster.endpoints(), &[&["takeover", "switch"][..], &ROOT].concat());
-    assert!(text(&refused.stderr).contains("this is a Synod"), "{}", text(&refused.stderr));
+    assert!(
+        text(&refused.stderr).contains("belong to a Synod cluster"),
+        "{}",
+        text(&refused.stderr)
+    );
 }
 
 #[test]
@@ -180,7 +184,7 @@ fn lock_is_not_reassigned_while_etcd_renews_its_lease() {
     let mut copies: Vec<Process> = (0..3).map(|i| follow(&cluster, i, &etcd_endpoint)).collect();
     // Nobody renews this lease: when it runs out, the lock's would have, too.
     let granted = ctl(&etcd_endpoint, &["lease", "grant", "7"]);
-    let clock = granted.split(' ').nth(1).expect("an id");
+    let clock = granted.split(' ').nth(1).unwrap();
     drop(Switch(&etcd_endpoint));
     (0..3).for_each(|i| wait_for_copy_log(&cluster, i, "stop etcd"));
     until("the lock's time to live to pass", || {

@@ -9,17 +9,17 @@ use synod_testkit::wait_until;
 /// to the file `$0`.
 fn start(command: &[&str], script: &str) -> (Cluster, Vec<u32>) {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
-    let at = cluster.endpoints();
+    let endpoints = cluster.endpoints();
     wait_until("the node to take jobs", || {
-        text(&run(&at, &["job", "nodes"]).stdout).starts_with("n0")
+        text(&run(&endpoints, &["job", "nodes"]).stdout).starts_with("n0")
     });
     let file = cluster.dir().join("pids").display().to_string();
     let args = [command, &["--detach", "--command", "sh", "-c", script, &file]].concat();
-    let output = run(&at, &args);
+    let output = run(&endpoints, &args);
     assert!(output.status.success(), "{}", text(&output.stderr));
     let read = || std::fs::read_to_string(&file).unwrap_or_default();
     wait_until("the task to start", || read().ends_with('\n'));
-    let pids = read().split_whitespace().map(|pid| pid.parse().expect("a process ID")).collect();
+    let pids = read().split_whitespace().map(|pid| pid.parse().unwrap()).collect();
     (cluster, pids)
 }
 

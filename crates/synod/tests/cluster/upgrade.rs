@@ -30,10 +30,10 @@ impl Clients {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("Python");
+            .unwrap();
         let mut printed = BufReader::new(child.stdout.take().expect("the output is piped"));
         let mut line = String::new();
-        printed.read_line(&mut line).expect("a line");
+        printed.read_line(&mut line).unwrap();
         assert_eq!(line, "running\n");
         Clients(child, printed)
     }
@@ -41,8 +41,8 @@ impl Clients {
     fn finish(mut self) -> serde_json::Value {
         drop(self.0.stdin.take());
         let mut line = String::new();
-        self.1.read_line(&mut line).expect("the result");
-        self.0.wait().expect("the process exits");
+        self.1.read_line(&mut line).unwrap();
+        self.0.wait().unwrap();
         serde_json::from_str(&line).unwrap_or_else(|e| panic!("{e}: {line:?}"))
     }
 }
@@ -97,8 +97,8 @@ fn rolling_restart_fails_no_requests() {
 /// Replaces the installed binary as a package manager does, without touching running processes.
 fn install(binary: &Path, installed: &Path) {
     let staged = installed.with_extension("new");
-    std::fs::copy(binary, &staged).expect("a copy");
-    std::fs::rename(staged, installed).expect("renamed");
+    std::fs::copy(binary, &staged).unwrap();
+    std::fs::rename(staged, installed).unwrap();
 }
 
 /// Voters, worker, balancer and service all start on the previous release.
@@ -113,7 +113,7 @@ fn rolling_upgrade_loses_no_writes_or_requests() {
     let (endpoints, installed) = (cluster.endpoints(), cluster.dir().join("synod"));
     install(&previous, &installed);
     let synod = |args: &[&str]| {
-        let mut command = foreground_command(installed.to_str().expect("a path"));
+        let mut command = foreground_command(installed.to_str().unwrap());
         command.env("SYNOD_ENDPOINTS", &endpoints).args(args).stdin(Stdio::null());
         command
     };
@@ -133,7 +133,7 @@ fn rolling_upgrade_loses_no_writes_or_requests() {
     let offer = format!("ports={}-{}", ports[4], ports[9]);
     let (data, log) = (cluster.dir().join("worker"), cluster.dir().join("worker.log"));
     let mut worker = synod(&["worker", "--name", "w", "--listen", &listen, "--job-offer", &offer]);
-    worker.arg("--data-dir").arg(data).stderr(std::fs::File::create(&log).expect("a log"));
+    worker.arg("--data-dir").arg(data).stderr(std::fs::File::create(&log).unwrap());
     let worker = Process::spawn(&mut worker);
     let _proxy = Process::spawn(&mut synod(&[
         "proxy", "--listen", &front, "--pages", &pages, "--dns", &dns,
@@ -157,11 +157,10 @@ fn rolling_upgrade_loses_no_writes_or_requests() {
 
         install(Path::new(CURRENT), &installed);
         worker.signal("USR2");
-        let adopted =
-            || std::fs::read_to_string(&log).expect("a log").matches("continues on w").count();
+        let adopted = || std::fs::read_to_string(&log).unwrap().matches("continues on w").count();
         wait_until("the new worker to adopt both instances", || adopted() == 2);
         let running = std::fs::read_link(format!("/proc/{}/exe", worker.0.id()));
-        assert_eq!(running.expect("the worker runs"), installed, "it runs the deleted binary");
+        assert_eq!(running.unwrap(), installed, "it runs the deleted binary");
         wait_until("the same two processes", || instances() == before);
 
         // The new scheduler and worker update what the previous release deployed.
@@ -170,7 +169,7 @@ fn rolling_upgrade_loses_no_writes_or_requests() {
             instances().iter().filter(|i| i.starts_with("v2 ")).count() == 2
         });
         drop(stops);
-        clients.into_iter().flat_map(|client| client.join().expect("a client")).collect()
+        clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
     });
     println!("the service answered {answered:?} requests");
     assert_eq!(failed, Vec::<String>::new(), "of {answered:?}");

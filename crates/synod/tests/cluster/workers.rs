@@ -16,7 +16,7 @@ fn start_worker(cluster: &Cluster, name: &str, port: u16) -> Process {
 }
 
 fn start_worker_with(cluster: &Cluster, name: &str, port: u16, flags: &[&str]) -> Process {
-    let log = File::create(cluster.dir().join(format!("{name}.log"))).expect("a log file");
+    let log = File::create(cluster.dir().join(format!("{name}.log"))).unwrap();
     let listen = format!("127.0.0.1:{port}");
     let mut worker = synod(&cluster.endpoints(), &["worker", "--name", name, "--listen", &listen]);
     Process::spawn(worker.args(flags).arg("--data-dir").arg(cluster.dir().join(name)).stderr(log))
@@ -36,7 +36,7 @@ fn command(cluster: &Cluster, line: &str) -> Result<String, String> {
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
-fn succeed(cluster: &Cluster, line: &str) -> String {
+fn run_ok(cluster: &Cluster, line: &str) -> String {
     command(cluster, line).unwrap_or_else(|error| panic!("{line}: {error}\n{}", logs(cluster)))
 }
 
@@ -52,7 +52,7 @@ fn wait_for_output(cluster: &Cluster, line: &str, check: impl Fn(&str) -> bool) 
 fn wait_for_states(cluster: &Cluster, expected: &[(&str, &str)]) {
     wait_for_output(cluster, "job nodes --output json", |output| {
         let nodes: Vec<Value> =
-            output.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+            output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         nodes.len() == expected.len()
             && nodes.iter().zip(expected).all(|(node, (name, state))| {
                 node["node"] == *name && node["state"] == *state && node["since_ms"].is_u64()
@@ -64,8 +64,8 @@ fn wait_for_states(cluster: &Cluster, expected: &[(&str, &str)]) {
 fn wait_for_incidents(cluster: &Cluster, expected: &[(&str, &str)]) {
     let expected: BTreeMap<&str, &str> = expected.iter().copied().collect();
     wait_for_output(cluster, "explain --output json", |output| {
-        let diagnosis: Value = serde_json::from_str(output).expect("JSON");
-        let incidents = diagnosis["incidents"].as_array().expect("incidents").iter();
+        let diagnosis: Value = serde_json::from_str(output).unwrap();
+        let incidents = diagnosis["incidents"].as_array().unwrap().iter();
         let found: BTreeMap<&str, &str> = incidents
             .filter_map(|entry| Some((entry["node"].as_str()?, entry["cause"].as_str()?)))
             .filter(|(_, cause)| cause.starts_with("worker "))
@@ -85,37 +85,37 @@ fn faulty_workers_stay_listed_are_explained_and_get_no_work() {
     wait_for_states(&cluster, &NAMES.map(|name| (name, "ready")));
 
     let filler = cluster.dir().join("full/filler");
-    fs::write(&filler, vec![1_u8; 15 << 20]).expect("a large file");
+    fs::write(&filler, vec![1_u8; 15 << 20]).unwrap();
     retired.signal("TERM");
     dead.signal("KILL");
     // To the cluster, a paused worker looks like one that is cut off.
     paused.signal("STOP");
     let states = ["lost", "full", "ready", "lost", "stopped"];
     wait_for_states(&cluster, &NAMES.into_iter().zip(states).collect::<Vec<_>>());
-    let list = succeed(&cluster, "job nodes");
+    let list = run_ok(&cluster, "job nodes");
     assert!(list.starts_with("dead ") && list.contains(" lost since 2"), "{list}");
     wait_for_incidents(
         &cluster,
         &[("dead", "worker lost"), ("full", "worker disk full"), ("paused", "worker lost")],
     );
-    let verdict = succeed(&cluster, "explain");
+    let verdict = run_ok(&cluster, "explain");
     assert!(!verdict.contains("All is well") && verdict.contains("forget-node"), "{verdict}");
 
     let job = "--cores 0.01 --memory 128MiB --command printenv SYNOD_NODE";
-    assert_eq!(succeed(&cluster, &format!("job run --name anywhere {job}")), "good\n");
+    assert_eq!(run_ok(&cluster, &format!("job run --name anywhere {job}")), "good\n");
     let pinned = format!("--name pinned --where node=full {job}");
     let refusal = command(&cluster, &format!("job run {pinned}")).expect_err("the disk is full");
     assert!(refusal.contains("1 node with a full disk"), "{refusal}");
-    succeed(&cluster, &format!("job run --anyway --detach {pinned}"));
-    let status = succeed(&cluster, "job status pinned");
+    run_ok(&cluster, &format!("job run --anyway --detach {pinned}"));
+    let status = run_ok(&cluster, "job status pinned");
     assert!(status.contains("1 node with a full disk"), "{status}");
 
     let refusal = command(&cluster, "job forget-node good").expect_err("command fails");
     assert!(refusal.contains("still connected"), "{refusal}");
     let refusal = command(&cluster, "job forget-node nobody").expect_err("command fails");
     assert!(refusal.contains("there is no node"), "{refusal}");
-    assert_eq!(succeed(&cluster, "job forget-node dead"), "removed the record of dead\n");
-    fs::remove_file(&filler).expect("the large file");
+    assert_eq!(run_ok(&cluster, "job forget-node dead"), "removed the record of dead\n");
+    fs::remove_file(&filler).unwrap();
     paused.signal("CONT");
     wait_for_states(
         &cluster,
@@ -127,7 +127,7 @@ fn faulty_workers_stay_listed_are_explained_and_get_no_work() {
     // A clean stop removes the workers' control groups.
     for mut worker in [full, good, paused] {
         worker.signal("TERM");
-        worker.0.wait().expect("the worker exits");
+        worker.0.wait().unwrap();
     }
 }
 
@@ -149,6 +149,6 @@ fn worker_with_a_longer_session_outlasts_a_pause() {
     wait_for_states(&cluster, &[("good", "ready"), ("paused", "recovering")]);
     for mut worker in workers {
         worker.signal("TERM");
-        worker.0.wait().expect("the worker exits");
+        worker.0.wait().unwrap();
     }
 }

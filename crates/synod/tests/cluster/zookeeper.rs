@@ -18,12 +18,13 @@ fn start() -> (Cluster, String) {
 
 fn start_with(flags: &[&str]) -> (Cluster, String) {
     let mut cluster = Cluster::prepare(3, flags);
-    let at: Vec<String> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    for (node, at) in cluster.nodes.iter_mut().zip(&at) {
-        node.vars.push(("SYNOD_LISTEN_ZOOKEEPER_URLS", format!("http://{at}").into()));
+    let addresses: Vec<String> =
+        free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    for (node, addresses) in cluster.nodes.iter_mut().zip(&addresses) {
+        node.vars.push(("SYNOD_LISTEN_ZOOKEEPER_URLS", format!("http://{addresses}").into()));
     }
     cluster.start_all();
-    (cluster, at.join(","))
+    (cluster, addresses.join(","))
 }
 
 fn common(file: &str) -> PathBuf {
@@ -73,14 +74,14 @@ fn kill_in_turn(cluster: &mut Cluster, mut meanwhile: impl FnMut()) -> usize {
 /// verifies its results.
 fn works_under_kills(cluster: &mut Cluster, program: &mut Command) {
     let piped = program.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut working = Process(piped.spawn().expect("the process starts"));
-    let mut output = BufReader::new(working.0.stdout.take().expect("a pipe")).lines();
+    let mut working = Process(piped.spawn().unwrap());
+    let mut output = BufReader::new(working.0.stdout.take().unwrap()).lines();
     assert_eq!(output.next().and_then(Result::ok).as_deref(), Some("begun"));
     let kills = kill_in_turn(cluster, || std::thread::sleep(Duration::from_secs(1)));
     drop(working.0.stdin.take());
     let found = output.next().and_then(Result::ok);
-    assert!(working.0.wait().expect("the process exits").success(), "see its output");
-    println!("{kills} kills: {}", found.expect("the call succeeds"));
+    assert!(working.0.wait().unwrap().success(), "see its output");
+    println!("{kills} kills: {}", found.unwrap());
 }
 
 #[test]
@@ -130,18 +131,18 @@ fn start_real_zookeeper(dir: &Path) -> (Process, String) {
         "dataDir={}\nclientPortAddress=127.0.0.1\nclientPort={port}\nadmin.enableServer=false\n",
         dir.display()
     );
-    std::fs::write(&settings, written).expect("written");
+    std::fs::write(&settings, written).unwrap();
     let mut java = Command::new(require_program("java", "apt-get install default-jdk-headless"));
     java.args(["-Xmx200m", "-XX:TieredStopAtLevel=1", "-cp", &format!("{}/*", jars.display())]);
     java.arg(format!("-Dzookeeper.DigestAuthenticationProvider.superDigest={SUPER_TEST}"));
     java.arg("org.apache.zookeeper.server.ZooKeeperServerMain").arg(settings);
-    let printed = std::fs::File::create(dir.join("log")).expect("a file");
-    java.stdout(printed.try_clone().expect("a file")).stderr(printed);
+    let printed = std::fs::File::create(dir.join("log")).unwrap();
+    java.stdout(printed.try_clone().unwrap()).stderr(printed);
     let checker = Process(java.spawn().expect("java runs"));
-    let at = format!("127.0.0.1:{port}");
+    let address = format!("127.0.0.1:{port}");
     let says_how_it_is = || {
         let mut answer = String::new();
-        let mut stream = std::net::TcpStream::connect(&at)?;
+        let mut stream = std::net::TcpStream::connect(&address)?;
         // A request sent too early may never get a response.
         stream.set_read_timeout(Some(Duration::from_secs(1)))?;
         stream.write_all(b"srvr")?;
@@ -149,7 +150,7 @@ fn start_real_zookeeper(dir: &Path) -> (Process, String) {
         Ok::<_, std::io::Error>(answer.contains("Mode: "))
     };
     until("ZooKeeper", || says_how_it_is().unwrap_or(false));
-    (checker, at)
+    (checker, address)
 }
 
 #[test]
@@ -157,7 +158,7 @@ fn random_requests_match_real_zookeeper() {
     for seed in ["1", "2"] {
         let (cluster, at) = start();
         let dir = cluster.dir().join("zookeeper");
-        std::fs::create_dir(&dir).expect("a directory");
+        std::fs::create_dir(&dir).unwrap();
         let (_judge, checker) = start_real_zookeeper(&dir);
         let out = python().arg(common("trees.py")).args([&at, &checker, seed, "500"]).output();
         let out = out.expect("python runs");
@@ -172,22 +173,22 @@ fn random_requests_match_real_zookeeper() {
 fn moves_to_a_new_node(zookeeper: &str) {
     let mut cluster = Cluster::prepare(1, &[]);
     let synod = |args: &[&str]| {
-        let out = Command::new(SYNOD).args(args).output().expect("the command runs");
+        let out = Command::new(SYNOD).args(args).output().unwrap();
         assert!(out.status.success(), "{args:?}: {}", text(&out.stderr));
         text(&out.stdout)
     };
     let file = cluster.dir().join("tree.snapshot").display().to_string();
     let printed = synod(&["snapshot", "zookeeper", zookeeper, &file, "--auth", "super:test"]);
     assert!(printed.starts_with("saved "), "{printed}");
-    let at = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let address = format!("127.0.0.1:{}", free_ports(1)[0]);
     let node = &mut cluster.nodes[0];
     let (dir, peers) =
         (node.dir.display().to_string(), format!("{}=http://127.0.0.1:{}", node.name, node.peer));
     let name = ["--name", &node.name, "--data-dir", &dir, "--initial-cluster", &peers];
     synod(&[&["snapshot", "restore", &file][..], &name].concat());
-    node.vars.push(("SYNOD_LISTEN_ZOOKEEPER_URLS", format!("http://{at}").into()));
+    node.vars.push(("SYNOD_LISTEN_ZOOKEEPER_URLS", format!("http://{address}").into()));
     cluster.start_all();
-    let out = python().arg(common("same_tree.py")).args([&at, zookeeper]).output();
+    let out = python().arg(common("same_tree.py")).args([&address, zookeeper]).output();
     let out = out.expect("python runs");
     let printed = text(&out.stdout);
     assert!(
@@ -207,7 +208,7 @@ Client { org.apache.zookeeper.server.auth.DigestLoginModule required username="k
 struct Kafka {
     jars: String,
     dir: PathBuf,
-    at: String,
+    address: String,
 }
 
 impl Kafka {
@@ -223,13 +224,13 @@ impl Kafka {
     /// Runs a command with this stdin, and returns its stdout.
     fn run(&self, class: &str, args: &[&str], input: &str) -> String {
         let mut java = self.java(class);
-        java.args(["--bootstrap-server", &self.at]).args(args);
+        java.args(["--bootstrap-server", &self.address]).args(args);
         java.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut running = java.spawn().expect("java runs");
-        let mut stdin = running.stdin.take().expect("a pipe");
-        stdin.write_all(input.as_bytes()).expect("write succeeds");
+        let mut stdin = running.stdin.take().unwrap();
+        stdin.write_all(input.as_bytes()).unwrap();
         drop(stdin);
-        let out = running.wait_with_output().expect("the process exits");
+        let out = running.wait_with_output().unwrap();
         let printed = text(&out.stdout);
         assert!(out.status.success(), "{class} {args:?}: {printed}{}", text(&out.stderr));
         printed
@@ -258,17 +259,17 @@ impl Kafka {
 
 #[test]
 fn kafka_with_sasl_and_acls_survives_rolling_node_crashes() {
-    let mut jaas = tempfile::NamedTempFile::new().expect("a file");
-    jaas.write_all(JAAS.as_bytes()).expect("written");
+    let mut jaas = tempfile::NamedTempFile::new().unwrap();
+    jaas.write_all(JAAS.as_bytes()).unwrap();
     let jaas_path = jaas.path().display().to_string();
     let (mut cluster, zookeeper) = start_with(&["--zookeeper-jaas-file", &jaas_path]);
     let jars = peers().join("kafka/lib");
     require_peer(&jars);
     let dir = cluster.dir().join("kafka");
-    std::fs::create_dir(&dir).expect("a directory");
-    let at = format!("127.0.0.1:{}", free_ports(1)[0]);
+    std::fs::create_dir(&dir).unwrap();
+    let address = format!("127.0.0.1:{}", free_ports(1)[0]);
     let settings = format!(
-        "broker.id=1\nlisteners=PLAINTEXT://{at}\nzookeeper.connect={zookeeper}/kafka\n\
+        "broker.id=1\nlisteners=PLAINTEXT://{address}\nzookeeper.connect={zookeeper}/kafka\n\
          log.dirs={}\noffsets.topic.replication.factor=1\noffsets.topic.num.partitions=3\n\
          group.initial.rebalance.delay.ms=0\nzookeeper.set.acl=true\n",
         dir.join("data").display()
@@ -276,15 +277,15 @@ fn kafka_with_sasl_and_acls_survives_rolling_node_crashes() {
     let log = "log4j.rootLogger=WARN, out\nlog4j.appender.out=org.apache.log4j.ConsoleAppender\n\
                log4j.appender.out.target=System.err\n\
                log4j.appender.out.layout=org.apache.log4j.SimpleLayout\n";
-    std::fs::write(dir.join("server.properties"), settings).expect("written");
-    std::fs::write(dir.join("log4j.properties"), log).expect("written");
-    let kafka = Kafka { jars: format!("{}/*", jars.display()), dir: dir.clone(), at };
+    std::fs::write(dir.join("server.properties"), settings).unwrap();
+    std::fs::write(dir.join("log4j.properties"), log).unwrap();
+    let kafka = Kafka { jars: format!("{}/*", jars.display()), dir: dir.clone(), address };
     let mut broker = kafka.java("kafka.Kafka");
     broker.env("JAVA_TOOL_OPTIONS", format!("-Djava.security.auth.login.config={jaas_path}"));
-    let printed = std::fs::File::create(dir.join("log")).expect("a file");
+    let printed = std::fs::File::create(dir.join("log")).unwrap();
     broker.arg(dir.join("server.properties")).stdin(Stdio::null()).stdout(Stdio::null());
     let mut broker = Process(broker.stderr(printed).spawn().expect("java runs"));
-    until("Kafka", || std::net::TcpStream::connect(&kafka.at).is_ok());
+    until("Kafka", || std::net::TcpStream::connect(&kafka.address).is_ok());
     kafka.carries("before");
     let checked = python().arg(common("sasl.py")).arg(&zookeeper).output().expect("python runs");
     assert!(checked.status.success(), "{}", text(&checked.stderr));
@@ -292,7 +293,7 @@ fn kafka_with_sasl_and_acls_survives_rolling_node_crashes() {
     let kills = kill_in_turn(&mut cluster, || kafka.carries(&topics.next().unwrap_or_default()));
     println!("{kills} kills, and during each a new topic carried all its messages");
     let printed = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
-    assert!(broker.0.try_wait().expect("a process").is_none(), "Kafka has ended: {}", printed());
+    assert!(broker.0.try_wait().unwrap().is_none(), "Kafka has ended: {}", printed());
     // The broker's session survived, so it never had to register again.
     assert!(!printed().contains("Session expired"), "{}", printed());
 }

@@ -24,11 +24,11 @@ fn pairs(response: &str, separator: char) -> BTreeMap<&str, &str> {
 
 fn assert_not_serving(address: &str) {
     wait_for_response(address, "srvr", NOT_SERVING);
-    let ask = |command: &str| four_letter(address, command).expect("a response");
+    let probe = |command: &str| four_letter(address, command).unwrap();
     for command in ["srvr", "stat", "mntr", "conf"] {
-        assert_eq!(ask(command), NOT_SERVING, "{command}");
+        assert_eq!(probe(command), NOT_SERVING, "{command}");
     }
-    assert_eq!([ask("isro"), ask("ruok")], ["null", "imok"]);
+    assert_eq!([probe("isro"), probe("ruok")], ["null", "imok"]);
 }
 
 fn assert_reports_traffic(endpoint: &str) {
@@ -42,44 +42,44 @@ fn assert_reports_traffic(endpoint: &str) {
         let value = |response: &str| pairs(response, '\t')[key].parse::<u64>().expect(key);
         assert!(value(&after) > value(&before), "{key}:\n{before}\n{after}");
     }
-    let address = client.stream.local_addr().expect("an address");
+    let address = client.stream.local_addr().unwrap();
     wait_for_response(endpoint, "stat", &format!("\n /{address}[1](queued=0,recved=3,sent=3)\n"));
 }
 
 #[test]
 fn probes_fail_without_a_quorum() {
     let (mut cluster, ports) = (Cluster::prepare(3, &[]), free_ports(3));
-    let at: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    for (node, at) in cluster.nodes.iter_mut().zip(&at) {
-        node.vars.push(("SYNOD_LISTEN_ZOOKEEPER_URLS", format!("http://{at}").into()));
+    let addresses: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    for (node, addresses) in cluster.nodes.iter_mut().zip(&addresses) {
+        node.vars.push(("SYNOD_LISTEN_ZOOKEEPER_URLS", format!("http://{addresses}").into()));
     }
     cluster.start_all();
-    for (at, port) in at.iter().zip(&ports) {
-        let conf = wait_for_response(at, "conf", "serverId=");
+    for (addresses, port) in addresses.iter().zip(&ports) {
+        let conf = wait_for_response(addresses, "conf", "serverId=");
         assert_eq!(pairs(&conf, '=')["clientPort"], port.to_string());
-        wait_for_response(at, "isro", "rw");
+        wait_for_response(addresses, "isro", "rw");
     }
-    assert_reports_traffic(&at[0]);
+    assert_reports_traffic(&addresses[0]);
 
     let leader = cluster.leader();
     let (first, second) = ((leader + 1) % 3, (leader + 2) % 3);
-    wait_for_response(&at[first], "srvr", "\nMode: follower\n");
+    wait_for_response(&addresses[first], "srvr", "\nMode: follower\n");
     // Solr compares this number with the followers that it finds.
-    wait_for_response(&at[leader], "mntr", "zk_synced_followers\t2\n");
+    wait_for_response(&addresses[leader], "mntr", "zk_synced_followers\t2\n");
     cluster.kill(first);
-    wait_for_response(&at[leader], "mntr", "zk_synced_followers\t1\n");
+    wait_for_response(&addresses[leader], "mntr", "zk_synced_followers\t1\n");
 
     // The leader's last follower hangs, and its connections stay open.
     cluster.signal(second, "-STOP");
-    assert_not_serving(&at[leader]);
+    assert_not_serving(&addresses[leader]);
     cluster.signal(second, "-CONT");
-    wait_for_response(&at[second], "srvr", "\nMode: ");
+    wait_for_response(&addresses[second], "srvr", "\nMode: ");
 
     // A follower is left alone.
     let leader = cluster.leader();
     let survivor = 3 - first - leader;
     cluster.kill(leader);
-    assert_not_serving(&at[survivor]);
+    assert_not_serving(&addresses[survivor]);
     cluster.spawn(first);
-    wait_for_response(&at[survivor], "srvr", "\nMode: ");
+    wait_for_response(&addresses[survivor], "srvr", "\nMode: ");
 }

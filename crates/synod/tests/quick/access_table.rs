@@ -50,30 +50,38 @@ impl Processes {
 
     fn start(&mut self, name: &str, args: &[&str]) {
         let log = std::fs::File::create(self.1.path().join(name).with_extension("log"));
-        let child = self.synod(args).stdout(Stdio::null()).stderr(log.expect("a log")).spawn();
-        self.0.push(child.expect("startup succeeds"));
+        let child = self.synod(args).stdout(Stdio::null()).stderr(log.unwrap()).spawn();
+        self.0.push(child.unwrap());
     }
 
     fn done(&self, args: &[&str]) {
-        let done = self.synod(args).output().expect("the command runs");
+        let done = self.synod(args).output().unwrap();
         assert!(done.status.success(), "{args:?}: {}", String::from_utf8_lossy(&done.stderr));
     }
 
-    fn at(&self, name: &str) -> String {
+    fn path(&self, name: &str) -> String {
         self.1.path().join(name).display().to_string()
     }
 }
 
 /// Sends one caller's requests to one address, and returns whether each was allowed, or `None` if
 /// the handshake failed.
-fn send_probes(of: &Processes, address: &str, caller: &str, probes: &[Probe]) -> Option<Vec<bool>> {
+fn send_probes(
+    processes: &Processes,
+    address: &str,
+    caller: &str,
+    probes: &[Probe],
+) -> Option<Vec<bool>> {
     let mut config = String::new();
-    let (ca, cert, key) = (of.at("ca.pem"), of.at("root.pem"), of.at("root.key"));
-    let own = |name: &str| (of.at(&format!("{name}.pem")), of.at(&format!("{name}.key")));
-    let shown = match caller {
+    let (ca, cert, key) =
+        (processes.path("ca.pem"), processes.path("root.pem"), processes.path("root.key"));
+    let identity_of = |name: &str| {
+        (processes.path(&format!("{name}.pem")), processes.path(&format!("{name}.key")))
+    };
+    let identity = match caller {
         "nobody" => None,
         "root" => Some((cert, key)),
-        name => Some(own(name)),
+        name => Some(identity_of(name)),
     };
     for (n, probe) in probes.iter().enumerate() {
         let next = if n == 0 { "" } else { "next\n" };
@@ -84,7 +92,7 @@ fn send_probes(of: &Processes, address: &str, caller: &str, probes: &[Probe]) ->
             "{next}silent\nmax-time = {wait}\ncacert = \"{ca}\"\nurl = \"{address}{}\"\n",
             probe.path
         );
-        if let Some((cert, key)) = &shown {
+        if let Some((cert, key)) = &identity {
             let _ = write!(config, "cert = \"{cert}\"\nkey = \"{key}\"\n");
         }
         config += match probe.how {
@@ -97,8 +105,8 @@ fn send_probes(of: &Processes, address: &str, caller: &str, probes: &[Probe]) ->
         };
         config += "write-out = \"\\n@@%{http_code} %header{grpc-message} %{errormsg}\\n\"\n";
     }
-    let file = of.at("asked");
-    std::fs::write(&file, config).expect("a file");
+    let file = processes.path("asked");
+    std::fs::write(&file, config).unwrap();
     let done = Command::new("curl").args(["-K", &file]).output().expect("curl runs");
     let text = String::from_utf8_lossy(&done.stdout).into_owned();
     // Each response body is followed by its status line.
@@ -157,7 +165,7 @@ fn everything() -> Vec<Probe> {
     let mut probes: Vec<Probe> = pages.chain(json).collect();
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../api-proto/proto");
     for file in std::fs::read_dir(dir).expect("the directory is readable").flatten() {
-        let text = std::fs::read_to_string(file.path()).expect("a file");
+        let text = std::fs::read_to_string(file.path()).unwrap();
         let (mut package, mut service) = ("", "");
         for line in text.lines() {
             let mut words = line.split([' ', '(', ';']).filter(|word| !word.is_empty());
@@ -179,8 +187,8 @@ fn everything() -> Vec<Probe> {
 }
 
 /// Formats the allowed paths, grouped by set of callers.
-fn table(of: &Processes, address: &str, probes: &[Probe]) -> String {
-    let answers = CALLERS.map(|caller| (caller, send_probes(of, address, caller, probes)));
+fn table(processes: &Processes, address: &str, probes: &[Probe]) -> String {
+    let answers = CALLERS.map(|caller| (caller, send_probes(processes, address, caller, probes)));
     let of_caller = |name: &str| answers.iter().find(|(caller, _)| *caller == name)?.1.as_ref();
     // Where a certificate is optional, a deleted user's certificate is treated as anonymous.
     if let Some(anonymous) = of_caller("nobody") {
@@ -223,7 +231,7 @@ fn table(of: &Processes, address: &str, probes: &[Probe]) -> String {
         let _ = write!(text, "  {allowed}:");
         let mut before = "";
         for path in &paths {
-            let (temp_dir, name) = path.rsplit_once('/').expect("a path");
+            let (temp_dir, name) = path.rsplit_once('/').unwrap();
             let _ = match temp_dir == before && !temp_dir.is_empty() {
                 true => write!(text, " {name}"),
                 false => write!(text, "\n    {temp_dir}/{name}"),
@@ -248,8 +256,8 @@ fn certify(processes: &Processes) {
     processes.done(&["cluster-file", "other.pem"]);
     processes.done(&["certificate", "root", "--cluster-file", "other.pem"]);
     for end in ["pem", "key"] {
-        let [from, to] = ["root", "stranger"].map(|name| processes.at(&format!("{name}.{end}")));
-        std::fs::rename(from, to).expect("renamed");
+        let [from, to] = ["root", "stranger"].map(|name| processes.path(&format!("{name}.{end}")));
+        std::fs::rename(from, to).unwrap();
     }
     processes.done(&["cluster-file", "cluster.pem"]);
     for user in CALLERS.into_iter().skip(2) {
@@ -272,13 +280,13 @@ fn flags(way: &str, url: impl Fn(usize) -> String) -> String {
          --listen-metrics-urls {metrics} --initial-cluster default={peer}"
     );
     let extra = format!("--listen-http-urls {} --listen-s3-urls {}", url(3), url(4));
-    let own = "--cert-file root.pem --key-file root.key --trusted-ca-file ca.pem \
+    let cert_flags = "--cert-file root.pem --key-file root.key --trusted-ca-file ca.pem \
                --peer-cert-file root.pem --peer-key-file root.key --peer-trusted-ca-file ca.pem";
     match way {
         "cluster file" => format!("server {always} {extra} --cluster-file cluster.pem"),
-        "own certificates" => format!("server {always} {extra} {own}"),
+        "own certificates" => format!("server {always} {extra} {cert_flags}"),
         _ => format!(
-            "etcd {always} {own} --client-cert-auth --peer-client-cert-auth \
+            "etcd {always} {cert_flags} --client-cert-auth --peer-client-cert-auth \
              --advertise-client-urls {client} --initial-advertise-peer-urls {peer}"
         ),
     }
@@ -287,7 +295,7 @@ fn flags(way: &str, url: impl Fn(usize) -> String) -> String {
 /// Waits until the node responds, then creates the callers' users.
 fn make_users(processes: &Processes, way: &str, url: &str) {
     let (ca, cert, key) =
-        (processes.at("ca.pem"), processes.at("root.pem"), processes.at("root.key"));
+        (processes.path("ca.pem"), processes.path("root.pem"), processes.path("root.key"));
     let connection_flags = ["--endpoints", url, "--cacert", &ca, "--cert", &cert, "--key", &key];
     let run = |args: &[&str]| output(&etcdctl(), &[&connection_flags[..], args].concat());
     let started = Instant::now();
@@ -326,7 +334,7 @@ fn make_users(processes: &Processes, way: &str, url: &str) {
 
 /// Returns the access table for every listener of a node secured in the given way.
 fn access_table_for(way: &str, probes: &[Probe]) -> String {
-    let mut processes = Processes(Vec::new(), tempfile::tempdir().expect("a directory"));
+    let mut processes = Processes(Vec::new(), tempfile::tempdir().unwrap());
     let ports = free_ports(9);
     let url = |n: usize| format!("https://127.0.0.1:{}", ports[n]);
     let address = |n: usize| format!("127.0.0.1:{}", ports[n]);
@@ -334,16 +342,17 @@ fn access_table_for(way: &str, probes: &[Probe]) -> String {
     processes.start("node", &flags(way, url).split_whitespace().collect::<Vec<_>>());
     make_users(&processes, way, &url(0));
     let (at, pages) = (address(5), address(6));
-    let own = format!("--endpoints {} --cacert ca.pem --cert root.pem --key root.key", address(0));
+    let client_flags =
+        format!("--endpoints {} --cacert ca.pem --cert root.pem --key root.key", address(0));
     let proxy = format!(
-        "proxy --listen {at} --pages {pages} --dns {} --tls-cert root.pem --tls-key root.key {own}",
+        "proxy --listen {at} --pages {pages} --dns {} --tls-cert root.pem --tls-key root.key {client_flags}",
         address(7)
     );
     processes.start("proxy", &proxy.split(' ').collect::<Vec<_>>());
     // Workers do not use a cluster file.
     let worker = (way != "cluster file").then(|| address(8));
     if let Some(at) = &worker {
-        let worker = format!("worker --name w --listen {at} {own}");
+        let worker = format!("worker --name w --listen {at} {client_flags}");
         processes.start("worker", &worker.split(' ').collect::<Vec<_>>());
     }
     let get = |paths: &[&str]| -> Vec<Probe> {
@@ -357,10 +366,10 @@ fn access_table_for(way: &str, probes: &[Probe]) -> String {
     append("listen-client-urls", of_clients.clone());
     if way != "etcd" {
         let user_table = table(&processes, &url(3), probes);
-        let same = user_table == of_clients;
+        let is_same = user_table == of_clients;
         append(
             "listen-http-urls",
-            if same { "  as listen-client-urls\n".into() } else { user_table },
+            if is_same { "  as listen-client-urls\n".into() } else { user_table },
         );
         let objects = get(&["/", "/bucket/key"]);
         append("listen-s3-urls, without a signature", table(&processes, &url(4), &objects));
@@ -372,14 +381,14 @@ fn access_table_for(way: &str, probes: &[Probe]) -> String {
         "synod proxy --listen",
         table(&processes, &format!("https://{at}"), &get(&["/", "/web/x"])),
     );
-    let shown = get(&["/", "/metrics", "/v1/catalog/services"]);
-    append("synod proxy --pages", table(&processes, &format!("http://{pages}"), &shown));
+    let page_probes = get(&["/", "/metrics", "/v1/catalog/services"]);
+    append("synod proxy --pages", table(&processes, &format!("http://{pages}"), &page_probes));
     if let Some(worker) = worker {
         listens(&worker);
-        let shown = get(&["/", "/synod/job/output?task=a.0.1", "/metrics"]);
+        let worker_probes = get(&["/", "/synod/job/output?task=a.0.1", "/metrics"]);
         append(
             "synod worker --listen, without its key",
-            table(&processes, &format!("https://{worker}"), &shown),
+            table(&processes, &format!("https://{worker}"), &worker_probes),
         );
     }
     text
@@ -395,9 +404,12 @@ fn access_on_every_listener_matches_golden_file() {
     });
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/quick/data/who.txt");
     if std::env::var_os("SYNOD_REWRITE").is_some() {
-        std::fs::write(&path, &text).expect("written");
+        std::fs::write(&path, &text).unwrap();
     }
     let page = std::fs::read_to_string(&path).unwrap_or_default();
-    let differs = text.lines().zip(page.lines()).find(|(actual, page)| actual != page);
-    assert!(text == page, "run again with SYNOD_REWRITE=1 and read the difference: {differs:?}");
+    let first_difference = text.lines().zip(page.lines()).find(|(actual, page)| actual != page);
+    assert!(
+        text == page,
+        "run again with SYNOD_REWRITE=1 and read the difference: {first_difference:?}"
+    );
 }

@@ -67,7 +67,7 @@ fn blocking_query_is_woken_only_by_its_own_keys() {
         wait_until("the query waits", || has_metric("synod_consul_blocking_queries 1"));
         write_elsewhere();
         assert_eq!(api.call("DELETE", "kv/app/a", "").body, "true");
-        assert_eq!(query.join().expect("an answer").json(), json!(["app/b"]));
+        assert_eq!(query.join().unwrap().json(), json!(["app/b"]));
     });
     assert!(has_metric("synod_consul_wakeups_total 1"));
     assert_eq!(api.get(&path).json(), json!(["app/b"]), "a past deletion ends the query at once");
@@ -83,10 +83,10 @@ fn lock_has_one_holder_across_nodes() {
             for (api, id) in apis.iter().zip(&sessions) {
                 attempts.push(scope.spawn(move || api.put(&format!("kv/lock?acquire={id}"), "")));
             }
-            attempts.into_iter().map(|attempt| attempt.join().expect("an answer")).collect()
+            attempts.into_iter().map(|attempt| attempt.join().unwrap()).collect()
         });
         assert_eq!(acquired.iter().filter(|won| **won).count(), 1, "{acquired:?}");
-        let holder = &sessions[acquired.iter().position(|won| *won).expect("a winner")];
+        let holder = &sessions[acquired.iter().position(|won| *won).unwrap()];
         let entries = apis[0].get("kv/lock").json();
         assert_eq!(entries[0]["Session"], *holder);
         assert_eq!(entries[0]["LockIndex"], round);
@@ -112,8 +112,8 @@ fn ended_session_frees_its_keys_after_the_lock_delay() {
             "{refused:?}"
         );
     }
-    let kept = api.get("kv/kept").json();
-    assert!(kept[0]["Session"].is_null() && kept[0]["Value"] == "dmFsdWU=", "{kept}");
+    let entries = api.get("kv/kept").json();
+    assert!(entries[0]["Session"].is_null() && entries[0]["Value"] == "dmFsdWU=", "{entries}");
     assert_eq!(api.get("kv/deleted").status, 404);
     assert!(!api.put(&format!("kv/kept?acquire={next}"), ""));
     wait_until("the short delay is over", || api.put(&format!("kv/deleted?acquire={next}"), ""));
@@ -155,12 +155,12 @@ fn large_lists_are_read_in_pages() {
 
 fn add_user(node: &Node, name: &str, password: &str) {
     let file = node.path("password");
-    std::fs::write(&file, format!("{password}\n")).expect("a file");
+    std::fs::write(&file, format!("{password}\n")).unwrap();
     let done = Command::new(env!("CARGO_BIN_EXE_synod"))
         .args(["user", "add", name])
         .env("SYNOD_ENDPOINTS", node.url.trim_start_matches("https://"))
         .env("SYNOD_CLUSTER_FILE", node.path("cluster.pem"))
-        .stdin(File::open(&file).expect("a file"))
+        .stdin(File::open(&file).unwrap())
         .output()
         .expect("synod runs");
     assert!(done.status.success(), "{done:?}");
@@ -183,7 +183,7 @@ fn tokens_have_their_users_rights() {
         node.curl("anonymous", &["-X", method, "-H", &header, "-d", body, &url])
     };
     let session = call("ann:secret", "PUT", "session/create", "").json();
-    let id = session["ID"].as_str().expect("an ID");
+    let id = session["ID"].as_str().unwrap();
     let (renew, destroy) = (format!("session/renew/{id}"), format!("session/destroy/{id}"));
     let txn =
         r#"[{"KV": {"Verb": "set", "Key": "bob/a"}}, {"KV": {"Verb": "get", "Key": "ann/a"}}]"#;
@@ -211,9 +211,9 @@ fn tokens_have_their_users_rights() {
     assert!(node.try_admin("put synod/consul/kv/ann/a x").is_err(), "the keys are reserved");
 
     // curl repeats the request for each number. Ann has one session already.
-    let many = format!("{}/v1/session/create?n=[2-2500]", node.consul_url);
+    let batch_url = format!("{}/v1/session/create?n=[2-2500]", node.consul_url);
     let header = "X-Consul-Token: ann:secret";
-    node.curl("anonymous", &["-X", "PUT", "-H", header, "-d", r#"{"Checks": []}"#, &many]);
+    node.curl("anonymous", &["-X", "PUT", "-H", header, "-d", r#"{"Checks": []}"#, &batch_url]);
     let refused = call("ann:secret", "PUT", "session/create", "");
     assert!(refused.status == 429 && refused.body.contains("2500 sessions"), "{refused:?}");
     assert_eq!(call("bob:secret", "PUT", "session/create", "").status, 200);

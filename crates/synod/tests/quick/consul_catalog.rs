@@ -26,8 +26,8 @@ fn status(api: &Consul, check: &str) -> Value {
 
 /// Starts a web server that redirects `/old`, and answers other paths with the returned status.
 fn web_server() -> (u16, Arc<AtomicU16>) {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let port = listener.local_addr().expect("an address").port();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
     let status = Arc::new(AtomicU16::new(200));
     let current = status.clone();
     std::thread::spawn(move || {
@@ -67,7 +67,7 @@ fn checks_run_and_survive_a_restart() {
     let metrics = http(&cluster.endpoint(0), "GET", "/metrics", "").1;
     assert!(metrics.contains("synod_consul_agent_checks{status=\"critical\"} 2\n"), "{metrics}");
     let page = http(&cluster.endpoint(0), "GET", "/synod/consul", "").1;
-    let page: Value = serde_json::from_str(&page).expect("JSON");
+    let page: Value = serde_json::from_str(&page).unwrap();
     assert!(
         page["services"][0]["status"] == "critical" && page["failing"][1]["id"] == "ttl",
         "{page}"
@@ -117,7 +117,7 @@ fn catalog_and_registry_list_each_others_services() {
         let entries = api.get(path).json();
         entries
             .as_array()
-            .expect("a list")
+            .unwrap()
             .iter()
             .map(|entry| entry["Service"]["ID"].clone())
             .collect::<Value>()

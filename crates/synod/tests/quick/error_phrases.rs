@@ -23,7 +23,7 @@ fn client_error<T: Debug>(result: Result<T, Status>, phrase: &str) -> Error {
 async fn open_session(channel: &Channel) -> i64 {
     let open = v1::SessionOpenRequest { ttl_s: 60, ..Default::default() };
     let opened = SessionClient::new(channel.clone()).open(open).await;
-    opened.expect("a session").into_inner().session
+    opened.unwrap().into_inner().session
 }
 
 fn set(path: &str) -> v1::FileSetRequest {
@@ -36,7 +36,7 @@ async fn file_errors(channel: &Channel) {
     let error = client_error(files.delete(delete).await, "there is no node");
     assert!(matches!(error, Error::Changed(_)), "{error:?}");
 
-    files.set(set("a")).await.expect("a new file");
+    files.set(set("a")).await.unwrap();
     let must_be_absent = v1::FileSetRequest { absent: true, ..set("a") };
     let wrong_generation = v1::FileSetRequest { generation: 1_000_000, ..set("a") };
     for request in [must_be_absent, wrong_generation] {
@@ -47,7 +47,7 @@ async fn file_errors(channel: &Channel) {
     // This session caches the file and never releases it, so the write times out.
     let cache_for = open_session(channel).await;
     let get = v1::FileGetRequest { path: "a".into(), cache_for, lock: true };
-    assert!(files.get(get).await.expect("a read").into_inner().registered > 0);
+    assert!(files.get(get).await.unwrap().into_inner().registered > 0);
     let short_wait = v1::FileSetRequest { wait_ms: 300, ..set("a") };
     let error = client_error(files.set(short_wait).await, "nothing was written");
     assert!(matches!(error, Error::Cached(_)), "{error:?}");
@@ -61,9 +61,9 @@ async fn coordination_errors(channel: &Channel) {
     let error = client_error(locks.acquire(acquire(77)).await, "there is no session");
     assert!(matches!(error, Error::SessionOver), "{error:?}");
 
-    let held = locks.acquire(acquire(session)).await.expect("a free lock").into_inner();
-    let release = v1::LockReleaseRequest { sequencer: held.sequencer };
-    locks.release(release.clone()).await.expect("a held lock");
+    let grant = locks.acquire(acquire(session)).await.unwrap().into_inner();
+    let release = v1::LockReleaseRequest { sequencer: grant.sequencer };
+    locks.release(release.clone()).await.unwrap();
     let error = client_error(locks.release(release).await, "sequencer is stale");
     assert!(matches!(error, Error::Stale(_)), "{error:?}");
 
@@ -84,7 +84,7 @@ async fn coordination_errors(channel: &Channel) {
         session,
         ..Default::default()
     };
-    services.register(register(session)).await.expect("a free name");
+    services.register(register(session)).await.unwrap();
     let error = client_error(services.register(register(other)).await, "cannot be registered");
     assert!(matches!(error, Error::Taken(_)), "{error:?}");
 }

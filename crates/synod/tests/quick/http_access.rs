@@ -128,14 +128,14 @@ pub const PAGES: &[(&str, &str, &str)] = &[
 ];
 
 fn spawn(dir: &Path, args: &[&str]) -> Process {
-    let log = std::fs::File::create(dir.join(format!("{}.log", args[0]))).expect("a log");
+    let log = std::fs::File::create(dir.join(format!("{}.log", args[0]))).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_synod"));
     let child = command.args(args).current_dir(dir).stdin(Stdio::null()).stderr(log).spawn();
-    Process(child.expect("startup succeeds"))
+    Process(child.unwrap())
 }
 
 /// Returns the status of each endpoint for this user.
-fn ask(address: &str, user: &str) -> Vec<u16> {
+fn statuses(address: &str, user: &str) -> Vec<u16> {
     let user = format!("{user}:{user}");
     let mut args = Vec::new();
     for (method, page, _) in PAGES {
@@ -149,7 +149,7 @@ fn ask(address: &str, user: &str) -> Vec<u16> {
     args.pop();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let reported = output(Path::new("curl"), &args).1;
-    reported.lines().map(|code| code.parse().expect("a status")).collect()
+    reported.lines().map(|code| code.parse().unwrap()).collect()
 }
 
 /// The sources of the APIs that dispatch on the path below their route.
@@ -164,7 +164,7 @@ fn paths_with_rows() -> impl Iterator<Item = &'static str> {
 
 /// Returns the prefixes in the router's table of a node with all APIs.
 fn routes() -> Vec<String> {
-    let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(2));
+    let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
     let [client, peer] = [0, 1].map(|n| format!("http://127.0.0.1:{}", ports[n]));
     let listen = ["--listen-client-urls", &client, "--listen-peer-urls", &peer];
     let node = ["server", "--data-dir", "data", "--listen-http-urls", "", "--jobs"];
@@ -212,7 +212,7 @@ fn every_route_has_a_row() {
 
 #[test]
 fn every_http_endpoint_checks_permissions() {
-    let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(3));
+    let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(3));
     let [address, peer, worker] = [0, 1, 2].map(|n| format!("127.0.0.1:{}", ports[n]));
     let (client_url, peer_url) = (format!("http://{address}"), format!("http://{peer}"));
     let listen = ["--listen-client-urls", &client_url, "--listen-peer-urls", &peer_url];
@@ -235,7 +235,7 @@ fn every_http_endpoint_checks_permissions() {
     assert!(ctl(&["auth", "enable"]).0);
 
     for user in ["", "root"].into_iter().chain(ENOUGH.map(|(user, ..)| user)) {
-        let reported = ask(&address, user);
+        let reported = statuses(&address, user);
         assert_eq!(reported.len(), PAGES.len());
         for ((method, page, enough), code) in PAGES.iter().zip(reported) {
             let is_allowed =
@@ -248,12 +248,12 @@ fn every_http_endpoint_checks_permissions() {
 
     // A worker needs only the job permissions, and serves job output to users who may read jobs.
     let as_user = ["--endpoints", &address, "--user", "jobs:jobs"];
-    let begin = ["worker", "--name", "w1", "--listen", &worker, "--data-dir", "worker"];
-    let _worker = spawn(dir.path(), &[&begin[..], &as_user].concat());
+    let worker_args = ["worker", "--name", "w1", "--listen", &worker, "--data-dir", "worker"];
+    let _worker = spawn(dir.path(), &[&worker_args[..], &as_user].concat());
     let synod = |args: &[&str]| output(Path::new(env!("CARGO_BIN_EXE_synod")), args);
     let run = ["job", "run", "--anyway", "--name", "hello", "--cores", "0.01"];
-    let what = ["--where", "node=w1", "--command", "echo", "hello"];
-    let (ok, out, err) = synod(&[&run[..], &as_user, &what].concat());
+    let job_args = ["--where", "node=w1", "--command", "echo", "hello"];
+    let (ok, out, err) = synod(&[&run[..], &as_user, &job_args].concat());
     assert!(ok && out == "hello\n", "{out}{err}");
     let page = format!("http://{worker}/synod/job/output?task=hello.0.1");
     for user in ["x:x", "jobs:jobs", "root:root"] {
@@ -279,9 +279,9 @@ fn every_http_endpoint_checks_permissions() {
     assert!(ctl(&["--user", "root:root", "user", "delete", "push"]).0);
     assert_eq!(code("x:x", &with_ticket), "401");
     // An unauthorized user gets a permission error, not a report that the cluster is down.
-    let few = ["--endpoints", &address, "--user", "few:few"];
+    let limited_user = ["--endpoints", &address, "--user", "few:few"];
     for command in [&["doctor"][..], &["query", "up"], &["top", "--once"], &["alerts"]] {
-        let (ok, _, err) = synod(&[command, &few].concat());
+        let (ok, _, err) = synod(&[command, &limited_user].concat());
         assert!(!ok && err.contains("the cluster refuse"), "{command:?}: {err}");
     }
 }

@@ -31,19 +31,19 @@ fn until(cluster: &Cluster, node: usize, is_match: impl Fn(&Value) -> bool) -> V
 }
 
 /// The fields listed in the log reference.
-fn listed() -> BTreeSet<String> {
+fn documented_fields() -> BTreeSet<String> {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/logs.md");
-    let text = std::fs::read_to_string(page).expect("the page");
+    let text = std::fs::read_to_string(page).unwrap();
     let name = |line: &str| Some(line.strip_prefix("| `")?.split_once('`')?.0.to_owned());
     text.lines().filter_map(name).collect()
 }
 
 #[test]
 fn log_lines_are_json_with_documented_fields() {
-    let config = tempfile::NamedTempFile::new().expect("a file");
-    let write = |text: &str| std::fs::write(config.path(), text).expect("written");
+    let config = tempfile::NamedTempFile::new().unwrap();
+    let write = |text: &str| std::fs::write(config.path(), text).unwrap();
     write("global: {scrape_interval: 1s, query_log_file: x}\n");
-    let path = config.path().to_str().expect("a path");
+    let path = config.path().to_str().unwrap();
     let settings = ["--log-format", "json", "--log-level", "debug", "--monitor-config", path];
     let mut cluster = Cluster::with_settings(3, &settings);
     let ready = until(&cluster, 0, |f| f["message"] == "ready to serve client requests");
@@ -53,13 +53,13 @@ fn log_lines_are_json_with_documented_fields() {
 
     // Events carry their details as fields.
     let old = cluster.leader();
-    let id = cluster.status(old).expect("status").header.expect("header").member_id;
+    let id = cluster.status(old).unwrap().header.unwrap().member_id;
     cluster.kill(old);
     let new = cluster.leader();
-    let led = until(&cluster, new, |f| f["event"] == "became_leader");
-    let (term, index) = (led["term"].as_u64(), led["index"].as_u64());
-    assert!(term.is_some_and(|t| t > 0) && index.is_some_and(|i| i > 0), "{led}");
-    let follower = (0..3).find(|i| *i != old && *i != new).expect("a match exists");
+    let leader_event = until(&cluster, new, |f| f["event"] == "became_leader");
+    let (term, index) = (leader_event["term"].as_u64(), leader_event["index"].as_u64());
+    assert!(term.is_some_and(|t| t > 0) && index.is_some_and(|i| i > 0), "{leader_event}");
+    let follower = (0..3).find(|i| *i != old && *i != new).unwrap();
     let suspected = until(&cluster, follower, |f| f["event"] == "peer_suspected");
     assert_eq!(suspected["peer"], format!("{id:x}"), "{suspected}");
     assert!(suspected["silence_ms"].as_u64().is_some_and(|ms| ms > 0), "{suspected}");
@@ -67,11 +67,11 @@ fn log_lines_are_json_with_documented_fields() {
     // The error goes in a field, and the message stays constant.
     write("global: {scrape_interval: soon}\n");
     cluster.signal(new, "-HUP");
-    let refused =
-        until(&cluster, new, |f| f["message"] == "keeping the monitor's previous configuration");
+    let message = "cannot reload the monitor's configuration; keeping the previous one";
+    let refused = until(&cluster, new, |f| f["message"] == message);
     assert!(refused["error"].as_str().is_some_and(|e| e.contains("soon")), "{refused}");
 
-    let (listed, mut count) = (listed(), 0);
+    let (listed, mut count) = (documented_fields(), 0);
     for node in 0..3 {
         for entry in entries(&cluster, node) {
             for name in ["timestamp", "level", "target"] {
@@ -81,7 +81,7 @@ fn log_lines_are_json_with_documented_fields() {
             if !entry["target"].as_str().is_some_and(|t| t.starts_with("synod")) {
                 continue;
             }
-            let fields = entry["fields"].as_object().expect("an object");
+            let fields = entry["fields"].as_object().unwrap();
             assert!(fields["message"].as_str().is_some_and(|m| !m.is_empty()), "{entry}");
             let mut names = fields.keys().filter(|name| *name != "message");
             assert!(names.all(|name| listed.contains(name)), "{entry}");

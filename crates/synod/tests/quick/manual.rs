@@ -19,11 +19,11 @@ fn bash_completes_a_command_and_its_options() {
 
 #[test]
 fn each_command_has_a_man_page() {
-    let temp_dir = tempfile::tempdir().expect("a directory");
-    let dir = temp_dir.path().to_str().expect("a path");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().to_str().unwrap();
     let (ok, _, err) = output(Path::new(env!("CARGO_BIN_EXE_synod")), &["manual", dir]);
     assert!(ok, "{err}");
-    let page = std::fs::read_to_string(temp_dir.path().join("synod-server.1")).expect("a page");
+    let page = std::fs::read_to_string(temp_dir.path().join("synod-server.1")).unwrap();
     assert!(page.contains("listen\\-client\\-urls"), "{page}");
     assert!(temp_dir.path().join("synod-snapshot-save.1").exists());
 }

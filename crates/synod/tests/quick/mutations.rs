@@ -65,26 +65,26 @@ fn mutate(rng: &mut Rng, seeds: &[Vec<u8>]) -> Vec<u8> {
     let pick = |rng: &mut Rng| &seeds[rng.below(seeds.len() as u64) as usize];
     let mut bytes = pick(rng).clone();
     for _ in 0..rng.between(1, 4) {
-        let at = rng.below(bytes.len() as u64 + 1) as usize;
-        let end = (at + rng.between(1, 12) as usize).min(bytes.len());
+        let offset = rng.below(bytes.len() as u64 + 1) as usize;
+        let end = (offset + rng.between(1, 12) as usize).min(bytes.len());
         match rng.below(8) {
-            0 => bytes.truncate(at),
-            1 => drop(bytes.drain(at..end)),
-            2 => bytes.insert(at, rng.next_u64() as u8),
+            0 => bytes.truncate(offset),
+            1 => drop(bytes.drain(offset..end)),
+            2 => bytes.insert(offset, rng.next_u64() as u8),
             3 => {
-                let duplicate = bytes[at..end].to_vec();
-                bytes.splice(at..at, duplicate);
+                let duplicate = bytes[offset..end].to_vec();
+                bytes.splice(offset..offset, duplicate);
             }
             4 => {
                 let other = pick(rng);
                 let from = rng.below(other.len() as u64 + 1) as usize;
-                bytes.truncate(at);
+                bytes.truncate(offset);
                 bytes.extend_from_slice(&other[from..]);
             }
-            _ if at == bytes.len() => {}
-            5 => bytes[at] = CORNERS[rng.below(8) as usize],
-            6 => bytes[at] = bytes[at].wrapping_add(1),
-            _ => bytes[at] ^= 1 << rng.below(8),
+            _ if offset == bytes.len() => {}
+            5 => bytes[offset] = CORNERS[rng.below(8) as usize],
+            6 => bytes[offset] = bytes[offset].wrapping_add(1),
+            _ => bytes[offset] ^= 1 << rng.below(8),
         }
     }
     bytes
@@ -93,15 +93,15 @@ fn mutate(rng: &mut Rng, seeds: &[Vec<u8>]) -> Vec<u8> {
 /// Generates client transactions that pass the API's validation.
 fn transactions(count: usize) -> Vec<(pb::TxnRequest, Command)> {
     let mut requests = Requests::new(1);
-    let mut all = Vec::new();
-    while all.len() < count {
+    let mut generated = Vec::new();
+    while generated.len() < count {
         if let Request::Txn(txn) = requests.next()
             && let Ok(request) = txn_request(txn.clone(), 128)
         {
-            all.push((txn, Command::Txn(request)));
+            generated.push((txn, Command::Txn(request)));
         }
     }
-    all
+    generated
 }
 
 /// Builds a command with ZooKeeper writes.
@@ -113,12 +113,13 @@ fn znodes() -> Command {
         let acl = Acl(vec![AclEntry { perms: 31, grantee }]);
         ZnodeOp::Create(NewZnode { path, data, mode, sequential, acl })
     };
-    let made = vec![create(ZnodeMode::Ephemeral, true), create(ZnodeMode::Container, false)];
+    let creates = vec![create(ZnodeMode::Ephemeral, true), create(ZnodeMode::Container, false)];
     let set = ZnodeOp::Set { path: path.clone(), data, version: -1 };
     let check = ZnodeOp::Check { path: path.clone(), version: 3 };
     let acl = ZnodeOp::SetAcl { path: path.clone(), acl: Acl::default(), version: 1 };
     let clear = ZnodeOp::DeleteContainer { path: path.clone() };
-    let requests = vec![made, vec![check, set, acl, clear, ZnodeOp::Delete { path, version: 4 }]];
+    let requests =
+        vec![creates, vec![check, set, acl, clear, ZnodeOp::Delete { path, version: 4 }]];
     Command::Znodes(ZnodeWrites { session: 77, session_revision: 300, at_ms: 1 << 40, requests })
 }
 
@@ -131,7 +132,7 @@ fn commands() -> Vec<Command> {
         peer_urls: vec!["http://127.0.0.1:1".into()],
         client_urls: vec!["http://127.0.0.1:2".into(), String::new()],
     };
-    let mut all = vec![
+    let mut commands = vec![
         Command::Put(PutRequest { lease: 1 << 40, prev_kv: true, ..put.clone() }),
         Command::Put(PutRequest { ignore_value: true, ignore_lease: true, ..put }),
         Command::Delete(DeleteRequest { range, prev_kv: true }),
@@ -147,8 +148,8 @@ fn commands() -> Vec<Command> {
         Command::MemberRemove(NodeId(9)),
         znodes(),
     ];
-    all.extend(transactions(20).into_iter().map(|(_, command)| command));
-    all
+    commands.extend(transactions(20).into_iter().map(|(_, command)| command));
+    commands
 }
 
 /// Returns real records and messages from a cell that elects a leader, writes, and changes its
@@ -195,7 +196,7 @@ fn consensus_traffic(protocol: Protocol) -> (Vec<Vec<u8>>, Vec<synod_consensus::
     let start = |id: u64| {
         let recovered = Recovered { snapshot: first.clone(), ..Recovered::default() };
         let core = protocol.start(NodeId(id), Limits::default(), id, recovered, Tick(0));
-        (NodeId(id), core.expect("a fresh member"))
+        (NodeId(id), core.unwrap())
     };
     let mut members: BTreeMap<NodeId, _> = (1..=3).map(start).collect();
     let (mut records, mut messages) = (Vec::new(), Vec::new());
@@ -210,11 +211,11 @@ fn consensus_traffic(protocol: Protocol) -> (Vec<Vec<u8>>, Vec<synod_consensus::
         if now == 1_000 {
             let change = Change { add_learners: [NodeId(4)].into(), ..Change::default() };
             let context = Bytes::from_static(b"addresses");
-            let ask = |id: &NodeId| {
+            let reconfigure = |id: &NodeId| {
                 let (change, context) = (change.clone(), context.clone());
                 (*id, Input::Reconfigure { ticket: now, change: Box::new(change), context })
             };
-            inputs.extend(members.keys().map(ask).collect::<Vec<_>>());
+            inputs.extend(members.keys().map(reconfigure).collect::<Vec<_>>());
         }
         while let Some((id, input)) = inputs.pop_front() {
             let Some(core) = members.get_mut(&id) else { continue };
@@ -245,15 +246,15 @@ fn consensus_traffic(protocol: Protocol) -> (Vec<Vec<u8>>, Vec<synod_consensus::
 fn fuzz_journal_segments() {
     let mut seeds = Vec::new();
     for batches in 1..6u8 {
-        let (mut journal, _) = Journal::open(MemDisk::default(), entries::NODE, entries::options())
-            .expect("open succeeds");
+        let (mut journal, _) =
+            Journal::open(MemDisk::default(), entries::NODE, entries::options()).unwrap();
         for batch in 0..batches {
             let records = [vec![batch; 5], vec![0xff; 40 * usize::from(batch)], Vec::new()];
-            journal.append(records.iter().map(|r| (3, r.as_slice()))).expect("an append");
+            journal.append(records.iter().map(|r| (3, r.as_slice()))).unwrap();
         }
-        let mut bytes = journal.into_disk().read(&segment_name(1)).expect("the segment");
+        let mut bytes = journal.into_disk().read(&segment_name(1)).unwrap();
         // Otherwise most mutations would hit the trailing zeros.
-        let end = bytes.iter().rposition(|b| *b != 0).expect("a match exists");
+        let end = bytes.iter().rposition(|b| *b != 0).unwrap();
         bytes.truncate(end + 1);
         seeds.push(bytes);
     }
@@ -277,17 +278,17 @@ fn fuzz_records_and_peer_messages() {
 
 #[test]
 fn fuzz_snapshot_streams() {
-    let mut state = StateMachine::open(MemStore::new(), StateLimits::default()).expect("memory");
+    let mut state = StateMachine::open(MemStore::new(), StateLimits::default()).unwrap();
     for (index, command) in commands().iter().cycle().take(60).enumerate() {
-        let _ = state.apply(index as u64 + 1, 1, command).expect("memory");
+        let _ = state.apply(index as u64 + 1, 1, command).unwrap();
     }
-    state.commit().expect("memory");
+    state.commit().unwrap();
     let published = state.reader().published();
     let seeds = [20, 100, 5_000].map(|chunk| {
         let writer = SnapshotWriter::new(Arc::clone(&published), chunk);
         let mut bytes = vec![chunk as u8];
         let mut cursor = SnapshotCursor::default();
-        while let Some((chunk, next)) = writer.chunk(&cursor).expect("memory") {
+        while let Some((chunk, next)) = writer.chunk(&cursor).unwrap() {
             bytes.extend_from_slice(&chunk);
             cursor = next;
         }
@@ -318,8 +319,8 @@ fn change_beneath(rng: &mut Rng, seed: &[u8]) -> Vec<u8> {
         frames.push((head[8], tail[..length].to_vec()));
         rest = &tail[length..];
     }
-    let at = rng.below(frames.len() as u64) as usize;
-    frames[at].1 = mutate(rng, std::slice::from_ref(&frames[at].1));
+    let index = rng.below(frames.len() as u64) as usize;
+    frames[index].1 = mutate(rng, std::slice::from_ref(&frames[index].1));
     for (kind, payload) in frames {
         let offset = (out.len() - 1) as u64;
         let sum = synod_base::crc32c_concat(&[&offset.to_le_bytes(), &[kind], &payload]);
@@ -407,10 +408,10 @@ fn fuzz_grpc_streams_and_json_requests() {
 #[test]
 fn fuzz_journal_mark_file() {
     let (mut journal, _) =
-        Journal::open(MemDisk::default(), entries::NODE, entries::options()).expect("memory");
-    journal.append(std::iter::once((3, &b"a record"[..]))).expect("memory");
+        Journal::open(MemDisk::default(), entries::NODE, entries::options()).unwrap();
+    journal.append(std::iter::once((3, &b"a record"[..]))).unwrap();
     let mut disk = journal.into_disk();
-    let mark = disk.read(synod_wal::MARK_FILE).expect("read succeeds");
+    let mark = disk.read(synod_wal::MARK_FILE).unwrap();
     run("mark", &[mark], entries::mark);
 }
 

@@ -26,14 +26,14 @@ impl Answer {
 
     pub fn json(&self) -> Value {
         assert_eq!(self.status, 200, "{}", self.body);
-        serde_json::from_str(&self.body).expect("JSON")
+        serde_json::from_str(&self.body).unwrap()
     }
 }
 
 /// Turns the JSON of an S3 key pair into `ACCESS::SECRET`.
 pub fn key_pair(json: &str) -> String {
     let pair: Value = serde_json::from_str(json).expect(json);
-    let field = |name: &str| pair[name].as_str().expect("a field").to_owned();
+    let field = |name: &str| pair[name].as_str().unwrap().to_owned();
     format!("{}:{}", field("access_key"), field("secret_key"))
 }
 
@@ -46,7 +46,7 @@ pub struct Site {
 
 impl Site {
     pub fn create() -> Site {
-        Site { dir: Rc::new(tempfile::tempdir().expect("a directory")), ports: free_ports(5) }
+        Site { dir: Rc::new(tempfile::tempdir().unwrap()), ports: free_ports(5) }
     }
 
     pub fn dir(&self) -> &Path {
@@ -86,13 +86,13 @@ impl Site {
             .args(["--initial-cluster", &self.members(scheme)])
             .args(cluster_file.into_iter().flat_map(|file| ["--cluster-file", file]))
             .stdin(Stdio::null())
-            .stderr(std::fs::File::create(self.dir().join(&log)).expect("a log"));
+            .stderr(std::fs::File::create(self.dir().join(&log)).unwrap());
         for (api, url) in [("s3", &s3_url), ("zookeeper", &zookeeper), ("consul", &consul_url)] {
             if apis.contains(&api) {
                 command.arg(format!("--listen-{api}-urls")).arg(url);
             }
         }
-        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        let runtime = tokio::runtime::Runtime::new().unwrap();
         let (_process, site) = (Process::spawn(&mut command), self.clone());
         let node = Node { _process, url, s3_url, consul_url, cluster_file, log, runtime, site };
         node.wait_for_log("ready to serve client requests");
@@ -179,8 +179,8 @@ impl Node {
         curl_args.extend_from_slice(args);
         let (ok, out, reason) = output(Path::new("curl"), &curl_args);
         assert!(ok, "{caller} {args:?}: {reason}");
-        let (body, status) = out.rsplit_once('\n').expect("a status");
-        Answer { status: status.parse().expect("a number"), body: body.to_owned() }
+        let (body, status) = out.rsplit_once('\n').unwrap();
+        Answer { status: status.parse().unwrap(), body: body.to_owned() }
     }
 
     /// Calls the JSON gateway.
@@ -195,21 +195,21 @@ impl Node {
         let file = |name: &str| self.site.dir().join(name);
         let (cert, key) = (file(&format!("{caller}.pem")), file(&format!("{caller}.key")));
         let options = TlsOptions { cert, key, ca: file("ca.pem"), ..TlsOptions::default() };
-        let tls = (caller != "anonymous").then(|| Tls::open(options).expect("a certificate"));
-        let anonymous = synod_tls::ClientTls::open(&file("ca.pem"), None).expect("the authority");
-        let relay = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        relay.set_nonblocking(true).expect("set");
-        let address = relay.local_addr().expect("an address").to_string();
-        let relay = tokio::net::TcpListener::from_std(relay).expect("a listener");
+        let tls = (caller != "anonymous").then(|| Tls::open(options).unwrap());
+        let anonymous = synod_tls::ClientTls::open(&file("ca.pem"), None).unwrap();
+        let relay = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        relay.set_nonblocking(true).unwrap();
+        let address = relay.local_addr().unwrap().to_string();
+        let relay = tokio::net::TcpListener::from_std(relay).unwrap();
         let server = self.site.address(3);
         self.runtime.spawn(async move {
-            let (mut plain, _) = relay.accept().await.expect("the client");
-            let stream = tokio::net::TcpStream::connect(server).await.expect("connect succeeds");
+            let (mut plain, _) = relay.accept().await.unwrap();
+            let stream = tokio::net::TcpStream::connect(server).await.unwrap();
             let secure = match tls {
                 Some(tls) => tls.connect("127.0.0.1", stream).await,
                 None => anonymous.connect("127.0.0.1", "http/1.1", stream).await,
             };
-            let mut secure = secure.expect("a handshake");
+            let mut secure = secure.unwrap();
             let _ = tokio::io::copy_bidirectional(&mut plain, &mut secure).await;
         });
         address

@@ -50,7 +50,7 @@ impl PasswordNode {
 
     /// Runs `object key`, and returns `ACCESS::SECRET`.
     fn pair(&self, user: &str, extra: &str) -> String {
-        key_pair(&self.synod(user, &format!("object key --output json{extra}")).expect("a pair"))
+        key_pair(&self.synod(user, &format!("object key --output json{extra}")).unwrap())
     }
 
     /// Calls the JSON gateway, and returns what has arrived after at most `seconds`.
@@ -84,18 +84,18 @@ fn no_read_path_discloses_the_secrets() {
     assert_eq!(node.pair("root", ""), format!("ME:{PLANTED}"));
     // Even a user who may overwrite the pair does not see the old one.
     assert!(node.etcdctl("root", &format!("role grant-permission reader readwrite {ACCESS}")).0);
-    let all = json!({"key": base64("synod/s3/"), "range_end": base64("synod/s30")});
-    let with = |extra: Value| {
-        let mut request = all.as_object().expect("fields").clone();
-        request.extend(extra.as_object().expect("fields").clone());
+    let key_range = json!({"key": base64("synod/s3/"), "range_end": base64("synod/s30")});
+    let range_with = |extra: Value| {
+        let mut request = key_range.as_object().unwrap().clone();
+        request.extend(extra.as_object().unwrap().clone());
         Value::Object(request)
     };
-    let history = with(json!({"start_revision": 1, "prev_kv": true}));
+    let history = range_with(json!({"start_revision": 1, "prev_kv": true}));
     let rewrite = json!({"key": base64(ACCESS), "ignore_value": true, "prev_kv": true});
     for (path, request, seconds) in [
-        ("kv/range", all.clone(), "60"),
-        ("kv/range", with(json!({"revision": 3})), "60"),
-        ("kv/txn", json!({"success": [{"request_range": all}]}), "60"),
+        ("kv/range", key_range.clone(), "60"),
+        ("kv/range", range_with(json!({"revision": 3})), "60"),
+        ("kv/txn", json!({"success": [{"request_range": key_range}]}), "60"),
         ("kv/put", rewrite.clone(), "60"),
         ("kv/txn", json!({"success": [{"request_put": rewrite}]}), "60"),
         ("watch", json!({"create_request": history}), "2"),
@@ -110,11 +110,11 @@ fn no_read_path_discloses_the_secrets() {
             assert!(!answer.contains(&base64(start)), "{path}: {answer}");
         }
     }
-    let guess = with(json!({"target": "VALUE", "result": "GREATER", "value": base64("{")}));
+    let guess = range_with(json!({"target": "VALUE", "result": "GREATER", "value": base64("{")}));
     for (path, request) in [
         ("kv/range", json!({"key": base64(ACCESS)})),
         ("kv/range", json!({"key": base64(SECRET)})),
-        ("kv/range", with(json!({"sort_target": "VALUE", "sort_order": "ASCEND"}))),
+        ("kv/range", range_with(json!({"sort_target": "VALUE", "sort_order": "ASCEND"}))),
         ("kv/txn", json!({"compare": [guess]})),
     ] {
         let answer = node.json("ann", path, &request, "60");
@@ -123,7 +123,7 @@ fn no_read_path_discloses_the_secrets() {
     let leader = node.json("ann", "election/leader", &json!({"name": base64("synod/s3")}), "60");
     assert!(leader.contains("reserved"), "{leader}");
     for user in ["ann", "root"] {
-        let listed = node.synod(user, "get synod/ --prefix").expect("a listing");
+        let listed = node.synod(user, "get synod/ --prefix").unwrap();
         assert!(listed.contains(SECRET) && !listed.contains("secret\""), "{listed}");
         assert!(!listed.contains(PLANTED), "{listed}");
     }

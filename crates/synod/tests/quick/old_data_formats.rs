@@ -23,14 +23,14 @@ impl Drop for Node {
 #[test]
 fn data_from_first_release_opens_intact() {
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/quick/data/e67fc11.tar.gz");
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let to = dir.path().display().to_string();
     let unpack = ["-xzf", &data.display().to_string(), "-C", &to];
     assert!(output(Path::new("tar"), &unpack).0);
     for protocol in ["raft", "paxos", "zab"] {
         let ports = free_ports(2);
         let (at, peer) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
-        let log = std::fs::File::create(dir.path().join("log")).expect("a log");
+        let log = std::fs::File::create(dir.path().join("log")).unwrap();
         let node = Command::new(env!("CARGO_BIN_EXE_synod"))
             .current_dir(dir.path())
             .args(["server", "--name", "n1", "--data-dir", protocol, "--listen-http-urls", ""])
@@ -40,7 +40,7 @@ fn data_from_first_release_opens_intact() {
             .stdin(Stdio::null())
             .stderr(log)
             .spawn();
-        let _node = Node(node.expect("startup succeeds"));
+        let _node = Node(node.unwrap());
         let run = |args: &[&str]| {
             let args = [args, &["--endpoints", &at]].concat();
             output(Path::new(env!("CARGO_BIN_EXE_synod")), &args).1

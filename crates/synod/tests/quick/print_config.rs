@@ -7,7 +7,7 @@ use std::process::Command;
 fn server(dir: &Path, variable: &str, flags: &[&str]) -> Result<(), String> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_synod"));
     command.args(["server", "--config", "n.toml"]).args(flags).current_dir(dir);
-    let done = command.envs(variable.split_once('=')).output().expect("the command runs");
+    let done = command.envs(variable.split_once('=')).output().unwrap();
     if done.status.success() {
         Ok(())
     } else {
@@ -32,8 +32,8 @@ fn mistakes_are_refused_with_their_variable_or_line() {
         ("", "SYNOD_JOBS=maybe", "SYNOD_JOBS"),
         ("", "SYNOD_NAME=n1  # checked", "SYNOD_NAME"),
     ] {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join("n.toml"), format!("\n{line}\n")).expect("written");
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("n.toml"), format!("\n{line}\n")).unwrap();
         let error = server(dir.path(), variable, &["--print-config"]).expect_err(line);
         assert!(error.contains(origin), "{line}{variable}: {error}");
     }
@@ -42,9 +42,9 @@ fn mistakes_are_refused_with_their_variable_or_line() {
 #[test]
 fn the_check_creates_nothing() {
     for line in ["cluster-file = 'new.pem'", "auto-tls = true"] {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join("n.toml"), line).expect("written");
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("n.toml"), line).unwrap();
         assert_eq!(server(dir.path(), "SYNOD_HEAL=TRUE", &["--print-config"]), Ok(()));
-        assert_eq!(std::fs::read_dir(dir.path()).expect("a directory").count(), 1, "{line}");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "{line}");
     }
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 #[test]
 fn python_package_quick_tests_pass() {
-    let dir = Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("a directory");
+    let dir = Path::new(env!("CARGO_BIN_EXE_synod")).parent().unwrap();
     let path = format!("{}:{}", dir.display(), std::env::var("PATH").unwrap_or_default());
     let done = Command::new("python3")
         .args(["-B", "-m", "unittest", "discover", "-s", "tests/quick", "-t", "."])

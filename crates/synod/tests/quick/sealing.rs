@@ -61,7 +61,7 @@ impl SealedNode {
 
     fn token(&self) -> String {
         let answer = self.log_in();
-        let parsed: Value = serde_json::from_str(&answer).expect("JSON");
+        let parsed: Value = serde_json::from_str(&answer).unwrap();
         parsed["token"].as_str().unwrap_or_else(|| panic!("no token: {answer}")).to_owned()
     }
 
@@ -91,29 +91,28 @@ impl SealedNode {
 
 /// Returns the contents of all files below a directory.
 fn contents(dir: &Path) -> Vec<u8> {
-    let mut all = Vec::new();
-    for entry in std::fs::read_dir(dir).expect("a directory") {
-        let path = entry.expect("an entry").path();
-        let bytes =
-            if path.is_dir() { contents(&path) } else { std::fs::read(&path).expect("a file") };
+    let mut used_bytes = Vec::new();
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        let bytes = if path.is_dir() { contents(&path) } else { std::fs::read(&path).unwrap() };
         // The journal's segments are mostly unused.
         let used = bytes.chunks(4096).filter(|block| **block != [0u8; 4096]);
-        used.for_each(|block| all.extend_from_slice(block));
+        used.for_each(|block| used_bytes.extend_from_slice(block));
     }
-    all
+    used_bytes
 }
 
 /// Looks for a secret as it is, and in Base64 at each alignment.
-fn holds(text: &str, secret: &str) -> bool {
+fn contains_secret(text: &str, secret: &str) -> bool {
     text.contains(secret)
         || (0..3).any(|at| text.contains(&BASE64_STANDARD.encode(&secret[at..at + 18])))
 }
 
 fn assert_sealed(place: &str, bytes: &[u8], secrets: &[&str]) {
     let text = String::from_utf8_lossy(bytes);
-    assert!(holds(&text, CONTROL), "the scan does not see into {place}");
+    assert!(contains_secret(&text, CONTROL), "the scan does not see into {place}");
     for secret in secrets {
-        assert!(!holds(&text, secret), "{place} holds {secret}");
+        assert!(!contains_secret(&text, secret), "{place} holds {secret}");
     }
     // The secrets that the node has made itself are not known here, but their fields are.
     for field in [r#""secret_key":""#, r#"{"secret":""#] {
@@ -151,23 +150,25 @@ fn plant_and_scan(site: &Site) -> (String, String) {
     assert_eq!(node.admin("del synod/k --prefix"), "2 deleted");
     assert_eq!(node.admin("secrets status"), "sealed");
 
-    let secrets =
-        [S3_KEY, FIRST, SECOND, pair.split_once(':').expect("a pair").1, &relay, &old_relay];
+    let secrets = [S3_KEY, FIRST, SECOND, pair.split_once(':').unwrap().1, &relay, &old_relay];
     let range = node.gateway("kv/range", &json!({"key": "AA==", "range_end": "AA=="}), "60");
     assert_sealed("a range", range.as_bytes(), &secrets);
     let history = json!({"key": "AA==", "range_end": "AA==", "start_revision": 1, "prev_kv": true});
     let mut events = String::new();
     wait_until("a watch", || {
         events = node.gateway("watch", &json!({"create_request": history}), "1");
-        holds(&events, CONTROL)
+        contains_secret(&events, CONTROL)
     });
     assert_sealed("a watch", events.as_bytes(), &secrets);
     node.admin("snapshot save backup.db");
     drop(node);
-    assert_sealed("the snapshot", &std::fs::read(dir.join("backup.db")).expect("a file"), &secrets);
+    assert_sealed("the snapshot", &std::fs::read(dir.join("backup.db")).unwrap(), &secrets);
     assert_sealed("the data directory", &contents(&dir.join("first")), &secrets);
-    let log = std::fs::read_to_string(dir.join("first.log")).expect("a log");
-    assert!(log.contains("SecretsRotate") && !secrets.iter().any(|secret| holds(&log, secret)));
+    let log = std::fs::read_to_string(dir.join("first.log")).unwrap();
+    assert!(
+        log.contains("SecretsRotate")
+            && !secrets.iter().any(|secret| contains_secret(&log, secret))
+    );
     (pair, token)
 }
 
@@ -176,10 +177,10 @@ fn sealed_secrets_open_only_with_cluster_file() {
     let site = Site::create();
     let dir = site.dir();
     for file in ["old.pem", "new.pem", "both.pem"] {
-        site.synod(&format!("cluster-file {file}"), &[]).expect("a cluster file");
+        site.synod(&format!("cluster-file {file}"), &[]).unwrap();
     }
-    let read = |file: &str| std::fs::read_to_string(dir.join(file)).expect("a file");
-    std::fs::write(dir.join("both.pem"), read("new.pem") + &read("old.pem")).expect("a file");
+    let read = |file: &str| std::fs::read_to_string(dir.join(file)).unwrap();
+    std::fs::write(dir.join("both.pem"), read("new.pem") + &read("old.pem")).unwrap();
     let (pair, token) = plant_and_scan(&site);
 
     // A restore with the key opens everything, and a start with both files hands over to the new one.
@@ -199,14 +200,14 @@ fn sealed_secrets_open_only_with_cluster_file() {
 
     // Without the key, the node reports an error and creates no new secrets.
     let node = SealedNode::start(&site, "keyless", "new.pem");
-    node.wait_for_log("lacks the key");
+    node.wait_for_log("does not have the key");
     assert_eq!(node.admin("secrets status"), "wrong-key");
     assert_eq!(node.admin("file get config"), CONTROL);
     for line in ["file get password", "file set password x", "object key", "secrets rotate"] {
         let error = node.try_admin(line).expect_err(line);
-        assert!(error.contains("lacks the key"), "{line}: {error}");
+        assert!(error.contains("does not have the key"), "{line}: {error}");
     }
-    assert!(node.log_in().contains("lacks the key"));
+    assert!(node.log_in().contains("does not have the key"));
 
     node.admin("secrets rotate --lost-key");
     assert!(node.accepts_pair(&node.pair()) && node.accepts_token(&node.token()));

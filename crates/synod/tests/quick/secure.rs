@@ -9,7 +9,7 @@ use synod_testkit::scaled;
 struct Secure {
     endpoints: String,
     /// etcdctl's flags for verifying the servers.
-    known: Vec<String>,
+    ca_flags: Vec<String>,
     children: Vec<Child>,
     dir: tempfile::TempDir,
 }
@@ -40,11 +40,11 @@ const SECRET: &str = "hush";
 impl Secure {
     /// Starts three members with these TLS flags.
     fn start(tls: &[&str], known: &[&str]) -> Secure {
-        let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(6));
+        let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(6));
         let url = |port: u16| format!("https://127.0.0.1:{port}");
         let members: Vec<_> = (0..3).map(|n| format!("n{n}={}", url(ports[n]))).collect();
         let start = |n: usize| {
-            let log = std::fs::File::create(dir.path().join(format!("n{n}.log"))).expect("a log");
+            let log = std::fs::File::create(dir.path().join(format!("n{n}.log"))).unwrap();
             Command::new(env!("CARGO_BIN_EXE_synod"))
                 .args(["etcd", "--name", &format!("n{n}"), "--data-dir"])
                 .arg(dir.path().join(format!("n{n}")))
@@ -59,33 +59,33 @@ impl Secure {
                 .stdin(Stdio::null())
                 .stderr(log)
                 .spawn()
-                .expect("the server starts")
+                .unwrap()
         };
         let endpoints: Vec<_> = (3..6).map(|n| url(ports[n])).collect();
         let children = (0..3).map(start).collect();
         let known = known.iter().map(|word| (*word).to_owned()).collect();
-        let all = Secure { endpoints: endpoints.join(","), known, children, dir };
+        let cluster = Secure { endpoints: endpoints.join(","), ca_flags: known, children, dir };
         let started = Instant::now();
-        while !all.run(&["put", "a", "1"]).0 {
+        while !cluster.run(&["put", "a", "1"]).0 {
             assert!(
                 started.elapsed() < scaled(Duration::from_secs(30)),
                 "{:?}",
-                all.run(&["get", "a"])
+                cluster.run(&["get", "a"])
             );
             std::thread::sleep(Duration::from_millis(50));
         }
-        all
+        cluster
     }
 
     fn run(&self, args: &[&str]) -> (bool, String, String) {
         let connection_flags = ["--endpoints", &self.endpoints, "--dial-timeout", "10s"];
-        let known: Vec<&str> = self.known.iter().map(String::as_str).collect();
+        let known: Vec<&str> = self.ca_flags.iter().map(String::as_str).collect();
         let timeout_flags = ["--command-timeout", "30s"];
         output(&etcdctl(), &[&connection_flags[..], &known, &timeout_flags, args].concat())
     }
 
     fn log(&self, n: usize) -> String {
-        std::fs::read_to_string(self.dir.path().join(format!("n{n}.log"))).expect("a log")
+        std::fs::read_to_string(self.dir.path().join(format!("n{n}.log"))).unwrap()
     }
 
     fn done(&self, args: &[&str]) -> String {
@@ -107,8 +107,8 @@ fn etcdctl_manages_users_over_tls() {
     let peers = ["--peer-cert-file", &cert, "--peer-key-file", &key, "--peer-client-cert-auth"];
     let tls = [&clients[..], &peers, &["--peer-trusted-ca-file", &ca]].concat();
     let cluster = Secure::start(&tls, &["--cacert", &ca]);
-    let plain = cluster.endpoints.replace("https", "http");
-    let (ok, ..) = output(&PathBuf::from("curl"), &["-sfm", "5", &format!("{plain}/health")]);
+    let plain_url = cluster.endpoints.replace("https", "http");
+    let (ok, ..) = output(&PathBuf::from("curl"), &["-sfm", "5", &format!("{plain_url}/health")]);
     assert!(!ok, "nothing is served in plaintext");
     cluster.done(&["user", "add", "root:top-hush"]);
     cluster.done(&["user", "add", "ann:hush-hush"]);
@@ -136,10 +136,10 @@ fn etcdctl_manages_users_over_tls() {
     );
     let credentials = r#"{"name": "ann", "password": "hush-hush"}"#;
     let answer = output(Path::new("curl"), &["-s", "--cacert", &ca, "-d", credentials, &login]).1;
-    let answer: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
-    let token = answer["token"].as_str().expect("a token").to_owned();
+    let answer: serde_json::Value = serde_json::from_str(&answer).unwrap();
+    let token = answer["token"].as_str().unwrap().to_owned();
     let lease = cluster.done(&["--user", "root:top-hush", "lease", "grant", "60"]);
-    let lease = lease.split_whitespace().nth(1).expect("an id");
+    let lease = lease.split_whitespace().nth(1).unwrap();
     cluster.done(&["--user", "root:top-hush", "lease", "keep-alive", "--once", lease]);
     fn ann<'a>(args: &[&'a str]) -> Vec<&'a str> {
         [&["--user", "ann:hush-hush"], args].concat()
@@ -153,16 +153,16 @@ fn etcdctl_manages_users_over_tls() {
     }
     // Observing an election's leader requires read permission, like any other key.
     cluster.fails(&ann(&["elect", "--listen", "a"]), "permission denied");
-    let own = |user: &str, args: &[&str]| {
+    let run_as = |user: &str, args: &[&str]| {
         let (ca, endpoints) = (pem("ca.pem"), &cluster.endpoints[..]);
         let how = ["--endpoints", endpoints, "--cacert", &ca, "--user", user];
         output(Path::new(env!("CARGO_BIN_EXE_synod")), &[&args[..1], &how, &args[1..]].concat())
     };
-    assert_eq!(own("ann:hush-hush", &["get", "app/x"]).1, "2\n");
-    assert!(own("ann:hush-wrong", &["get", "app/x"]).2.contains("authentication failed"));
-    assert!(own("ann:hush-hush", &["get", "a"]).2.contains("permission denied"));
+    assert_eq!(run_as("ann:hush-hush", &["get", "app/x"]).1, "2\n");
+    assert!(run_as("ann:hush-wrong", &["get", "app/x"]).2.contains("authentication failed"));
+    assert!(run_as("ann:hush-hush", &["get", "a"]).2.contains("permission denied"));
     for args in [&["lock", "nightly", "--", "true"][..], &["session", "list"], &["explain"]] {
-        let (ok, out, err) = own("root:top-hush", args);
+        let (ok, out, err) = run_as("root:top-hush", args);
         assert!(ok, "{args:?}: {out}{err}");
     }
     cluster.done(&["--user", "root:top-hush", "role", "revoke-permission", "app", "app/", "app0"]);
@@ -187,17 +187,20 @@ fn auto_tls_generates_self_signed_certificates() {
     let known = ["--insecure-transport=false", "--insecure-skip-tls-verify"];
     let cluster = Secure::start(&["--auto-tls", "--peer-auto-tls"], &known);
     let first = cluster.endpoints.split(',').next().expect("another item exists");
-    let plain = first.replace("https", "http") + "/health";
-    assert!(!output(Path::new("curl"), &["-sfm", "5", &plain]).0, "nothing is served in plaintext");
+    let plain_url = first.replace("https", "http") + "/health";
+    assert!(
+        !output(Path::new("curl"), &["-sfm", "5", &plain_url]).0,
+        "nothing is served in plaintext"
+    );
     // A client can verify the node by pinning its certificate.
-    let own = cluster.dir.path().join("n0/tls/clients.pem").display().to_string();
-    let get = ["--endpoints", first, "--cacert", &own, "get", "a"];
+    let ca_file = cluster.dir.path().join("n0/tls/clients.pem").display().to_string();
+    let get = ["--endpoints", first, "--cacert", &ca_file, "get", "a"];
     assert_eq!(output(&etcdctl(), &get).1, "a\n1\n");
     // The nodes scrape each other.
     let page = format!("{first}/api/v1/query?query=sum(up%7Bjob%3D%22synod-etcd%22%7D)");
     let started = Instant::now();
     loop {
-        let reported = output(Path::new("curl"), &["-s", "--cacert", &own, &page]).1;
+        let reported = output(Path::new("curl"), &["-s", "--cacert", &ca_file, &page]).1;
         if reported.contains("\"3\"]") {
             break;
         }

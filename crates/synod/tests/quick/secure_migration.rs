@@ -44,7 +44,7 @@ fn pem(name: &str) -> String {
 
 impl ThreeNodes {
     fn new() -> ThreeNodes {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         ThreeNodes { ports: free_ports(6), dir, children: [None, None, None] }
     }
 
@@ -69,11 +69,11 @@ impl ThreeNodes {
         if let Some(mut child) = self.children[n].take() {
             let pid = child.id().to_string();
             assert!(output(Path::new("kill"), &["-TERM", &pid]).0);
-            assert!(child.wait().expect("the process exits").success());
+            assert!(child.wait().unwrap().success());
         }
         let first: Vec<_> = (0..3).map(|n| format!("n{n}=http://{}", self.peer(n))).collect();
         let log = self.path(&format!("n{n}.log"));
-        let log = std::fs::File::options().create(true).append(true).open(log).expect("a log");
+        let log = std::fs::File::options().create(true).append(true).open(log).unwrap();
         let child = Command::new(synod())
             .args(["server", "--name", &format!("n{n}"), "--data-dir"])
             .arg(self.path(&format!("n{n}")))
@@ -84,7 +84,7 @@ impl ThreeNodes {
             .stdin(Stdio::null())
             .stderr(log)
             .spawn();
-        self.children[n] = Some(child.expect("the server starts"));
+        self.children[n] = Some(child.unwrap());
     }
 
     /// Runs etcdctl against all nodes over TLS.
@@ -123,62 +123,67 @@ type Writer = tokio::task::JoinHandle<(usize, Duration)>;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plaintext_cluster_migrates_to_tls_node_by_node() {
-    let mut three = ThreeNodes::new();
+    let mut cluster = ThreeNodes::new();
     for n in 0..3 {
-        three.start(n, "http://", &[]);
+        cluster.start(n, "http://", &[]);
     }
-    let first = format!("http://{}", three.client(0));
+    let first = format!("http://{}", cluster.client(0));
     let serves = || output(&etcdctl(), &["--endpoints", &first, "endpoint", "health"]).0;
-    three.until("a cluster", serves);
+    cluster.until("a cluster", serves);
     let (plain, tls) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-    let old = Client::connect(three.endpoints("").split(',')).await.expect("a client");
+    let old = Client::connect(cluster.endpoints("").split(',')).await.unwrap();
     let old = write_on(old, "old/", plain.clone());
     let (cert, key, ca) = (pem("server.pem"), pem("server.key"), pem("ca.pem"));
     let secure = ["--cert-file", &cert, "--key-file", &key, "--peer-cert-file", &cert];
     let secure = [&secure[..], &["--peer-key-file", &key, "--peer-trusted-ca-file", &ca]].concat();
-    let both = [&secure[..], &["--allow-plain"]].concat();
-    let healthy = |three: &ThreeNodes, n: usize| {
-        let at = format!("https://{}", three.client(n));
-        let asked =
-            output(&etcdctl(), &["--endpoints", &at, "--cacert", &ca, "endpoint", "health"]);
-        asked.0
+    let mixed_flags = [&secure[..], &["--allow-plain"]].concat();
+    let healthy = |cluster: &ThreeNodes, n: usize| {
+        let client_url = format!("https://{}", cluster.client(n));
+        let health = output(
+            &etcdctl(),
+            &["--endpoints", &client_url, "--cacert", &ca, "endpoint", "health"],
+        );
+        health.0
     };
-    let restart = |three: &mut ThreeNodes, flags: &[&str]| {
+    let restart = |cluster: &mut ThreeNodes, flags: &[&str]| {
         for n in 0..3 {
-            three.start(n, "https://", flags);
-            three.until("a node that serves", || healthy(three, n));
+            cluster.start(n, "https://", flags);
+            cluster.until("a node that serves", || healthy(cluster, n));
         }
     };
     // First accept both plaintext and TLS, then switch the peer URLs to TLS, then disable
     // plaintext.
-    restart(&mut three, &both);
-    let members = three.ctl(&["--cacert", &ca, "member", "list"]).1;
+    restart(&mut cluster, &mixed_flags);
+    let members = cluster.ctl(&["--cacert", &ca, "member", "list"]).1;
     for member in members.lines() {
         let mut fields = member.split(", ");
-        let (id, url) = (fields.next().expect("an id"), fields.nth(2).expect("a URL"));
+        let (id, url) = (fields.next().unwrap(), fields.nth(2).unwrap());
         let url = format!("--peer-urls={}", url.replace("http://", "https://"));
-        let (ok, _, err) = three.ctl(&["--cacert", &ca, "member", "update", id, &url]);
+        let (ok, _, err) = cluster.ctl(&["--cacert", &ca, "member", "update", id, &url]);
         assert!(ok, "{err}");
     }
-    let access = Access::default().with_tls(Path::new(&ca), None).expect("an authority");
-    let endpoints = three.endpoints("https://");
-    let new = Client::connect_as(endpoints.split(','), &access).await.expect("a client");
+    let access = Access::default().with_tls(Path::new(&ca), None).unwrap();
+    let endpoints = cluster.endpoints("https://");
+    let new = Client::connect_as(endpoints.split(','), &access).await.unwrap();
     let new = write_on(new.clone(), "new/", tls.clone());
     plain.store(true, Ordering::Relaxed);
-    let (before, waited) = old.await.expect("the call succeeds");
-    restart(&mut three, &secure);
+    let (before, waited) = old.await.unwrap();
+    restart(&mut cluster, &secure);
     tls.store(true, Ordering::Relaxed);
-    let (after, longer) = new.await.expect("the call succeeds");
+    let (after, longer) = new.await.unwrap();
     assert!(waited.max(longer) < Duration::from_secs(15), "{waited:?} {longer:?}");
     assert!(before > 10 && after > 10, "{before} {after}");
     for (prefix, count) in [("old/", before), ("new/", after)] {
-        let found = three.ctl(&["--cacert", &ca, "get", prefix, "--prefix", "--keys-only"]).1;
+        let found = cluster.ctl(&["--cacert", &ca, "get", prefix, "--prefix", "--keys-only"]).1;
         assert_eq!(found.split_whitespace().count(), count, "{prefix}");
     }
-    let plain = format!("http://{}/health", three.client(0));
-    assert!(!output(Path::new("curl"), &["-sfm", "5", &plain]).0, "no plaintext client is served");
-    let page = format!("https://{}/metrics", three.client(0));
-    three.until("peers that speak TLS", || {
+    let plain_url = format!("http://{}/health", cluster.client(0));
+    assert!(
+        !output(Path::new("curl"), &["-sfm", "5", &plain_url]).0,
+        "no plaintext client is served"
+    );
+    let page = format!("https://{}/metrics", cluster.client(0));
+    cluster.until("peers that speak TLS", || {
         let metrics = output(Path::new("curl"), &["-s", "--cacert", &ca, &page]).1;
         metrics
             .lines()
@@ -200,7 +205,7 @@ fn a_worker_prints_by_tls(dir: &Path, endpoints: &str, flags: &[&str]) {
         .args(["--job-offer", &offer])
         .stderr(Stdio::null())
         .spawn()
-        .expect("the process starts");
+        .unwrap();
     let job = ["run", "--anyway", "--cores", "0.001", "--command", "echo", "hello"];
     let done = Command::new(synod()).current_dir(dir).arg("job").args(flags).args(job).output();
     let port = ports[1].to_string();
@@ -208,50 +213,49 @@ fn a_worker_prints_by_tls(dir: &Path, endpoints: &str, flags: &[&str]) {
     let web = [&["web", "--cores", "0.001"], &web[..], &[&port]].concat();
     let served =
         Command::new(synod()).current_dir(dir).arg("deploy").args(flags).args(web).output();
-    worker.kill().and_then(|()| worker.wait()).expect("the call succeeds");
-    let wanted = [(done, "hello\n"), (served, "web: 1 instance is healthy, at w1\n")];
-    for (done, wanted) in wanted {
+    worker.kill().and_then(|()| worker.wait()).unwrap();
+    let expectations = [(done, "hello\n"), (served, "web: 1 instance is healthy, at w1\n")];
+    for (done, expectations) in expectations {
         let done = done.expect("the process is running");
         let printed = String::from_utf8_lossy(&done.stdout);
-        assert_eq!(printed, wanted, "{}", String::from_utf8_lossy(&done.stderr));
+        assert_eq!(printed, expectations, "{}", String::from_utf8_lossy(&done.stderr));
     }
 }
 
 #[test]
 fn cluster_file_secures_new_cluster() {
-    let mut three = ThreeNodes::new();
-    let file = three.path("cluster.pem").display().to_string();
+    let mut cluster = ThreeNodes::new();
+    let file = cluster.path("cluster.pem").display().to_string();
     let run = |dir: &Path, args: &[&str]| {
-        let done =
-            Command::new(synod()).current_dir(dir).args(args).output().expect("the command runs");
+        let done = Command::new(synod()).current_dir(dir).args(args).output().unwrap();
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
         (done.status.success(), text(done.stdout), text(done.stderr))
     };
-    let dir = three.dir.path().to_owned();
+    let dir = cluster.dir.path().to_owned();
     assert!(run(&dir, &["cluster-file", &file]).0);
     assert!(!run(&dir, &["cluster-file", &file]).0, "it is not written over");
     for n in 0..3 {
-        three.start(n, "http://", &["--cluster-file", &file]);
+        cluster.start(n, "http://", &["--cluster-file", &file]);
     }
-    let endpoints = three.endpoints("");
+    let endpoints = cluster.endpoints("");
     let flags = ["--cluster-file", &file, "--endpoints", &endpoints];
-    let own = |command: &str, args: &[&str]| run(&dir, &[&[command], &flags[..], args].concat());
-    three.until("a leader", || own("put", &["a", "1"]).0);
-    assert_eq!(own("get", &["a"]).1, "1\n");
+    let run_synod =
+        |command: &str, args: &[&str]| run(&dir, &[&[command], &flags[..], args].concat());
+    cluster.until("a leader", || run_synod("put", &["a", "1"]).0);
+    assert_eq!(run_synod("get", &["a"]).1, "1\n");
     let jobs = ["server", "--jobs", "--data-dir", "none", "--cluster-file", &file];
     assert!(run(&dir, &jobs).2.contains("synod worker"), "jobs could read the file");
 
     for (user, hosts) in [("root", &[][..]), ("ann", &[]), ("worker", &["--hosts", "127.0.0.1"])] {
-        let certificate_args = ["certificate", user, "--cluster-file", &file];
-        let (ok, _, err) = run(&dir, &[&certificate_args, hosts].concat());
+        let (ok, _, err) = run(&dir, &[&["certificate", user], &flags[..2], hosts].concat());
         assert!(ok, "{err}");
     }
     assert!(!run(&dir, &["certificate", "synod member", "--cluster-file", &file]).0);
     let path = |name: String| dir.join(name).display().to_string();
     let ca = path("ca.pem".into());
-    let by = |user: &str, args: &[&str]| {
+    let run_as = |user: &str, args: &[&str]| {
         let (cert, key) = (path(format!("{user}.pem")), path(format!("{user}.key")));
-        three.ctl(&[&["--cacert", &ca, "--cert", &cert, "--key", &key], args].concat())
+        cluster.ctl(&[&["--cacert", &ca, "--cert", &cert, "--key", &key], args].concat())
     };
     for args in [
         &["user", "add", "ann", "--no-password"][..],
@@ -264,19 +268,19 @@ fn cluster_file_secures_new_cluster() {
         &["role", "grant-permission", "worker", "readwrite", "synod/service/", "--prefix"],
         &["user", "grant-role", "worker", "worker"],
     ] {
-        let (ok, _, err) = by("root", args);
+        let (ok, _, err) = run_as("root", args);
         assert!(ok, "{args:?}: {err}");
     }
-    assert_eq!(by("ann", &["put", "app/x", "1"]).1, "OK\n");
-    assert!(by("ann", &["put", "a", "1"]).2.contains("permission denied"));
-    assert!(three.ctl(&["--cacert", &ca, "get", "a"]).2.contains("user name is empty"));
+    assert_eq!(run_as("ann", &["put", "app/x", "1"]).1, "OK\n");
+    assert!(run_as("ann", &["put", "a", "1"]).2.contains("permission denied"));
+    assert!(cluster.ctl(&["--cacert", &ca, "get", "a"]).2.contains("user name is empty"));
     let logs = ["job", "logs", "any", "--endpoints", &endpoints, "--cacert", "ca.pem"];
     let logs = run(&dir, &[&logs[..], &["--cert", "ann.pem", "--key", "ann.key"]].concat()).2;
     assert!(logs.contains("permission denied"), "{logs}");
     a_worker_prints_by_tls(&dir, &endpoints, &flags);
-    let log = std::fs::read_to_string(three.path("n0.log")).expect("a log")
-        + &std::fs::read_to_string(three.path("n1.log")).expect("a log")
-        + &std::fs::read_to_string(three.path("n2.log")).expect("a log");
+    let log = std::fs::read_to_string(cluster.path("n0.log")).unwrap()
+        + &std::fs::read_to_string(cluster.path("n1.log")).unwrap()
+        + &std::fs::read_to_string(cluster.path("n2.log")).unwrap();
     for reported in ["method=\"UserGrantRole\" key=\"ann app\"", "event=\"refused\" user=\"ann\""] {
         assert!(log.contains(reported), "{reported}");
     }
@@ -288,69 +292,73 @@ fn cluster_file_secures_new_cluster() {
             &["-sm", "5", "--cacert", &ca, "--cert", &cert, "--key", &key, url],
         )
     };
-    curl("ann", &format!("https://{}/", three.peer(0)));
-    let metrics = curl("root", &format!("https://{}/metrics", three.client(0))).1;
+    curl("ann", &format!("https://{}/", cluster.peer(0)));
+    let metrics = curl("root", &format!("https://{}/metrics", cluster.client(0))).1;
     let refused = "synod_tls_handshake_failures_total{shown_to=\"peers\",reason=\"not_allowed\"} 1";
     assert!(metrics.contains(refused), "{metrics}");
     let expires = "synod_certificate_expires_timestamp_seconds{shown_to=\"clients\"} ";
     assert!(metrics.contains(expires), "{metrics}");
     // A node that restarts alone serves its diagnosis without a quorum.
-    for child in three.children.iter_mut().filter_map(Option::take).collect::<Vec<_>>().iter_mut() {
-        child.kill().expect("kill succeeds");
-        child.wait().expect("the process exits");
+    for child in cluster.children.iter_mut().filter_map(Option::take).collect::<Vec<_>>().iter_mut()
+    {
+        child.kill().unwrap();
+        child.wait().unwrap();
     }
-    three.start(0, "http://", &["--cluster-file", &file]);
-    let page = format!("https://{}/synod/diagnosis", three.client(0));
+    cluster.start(0, "http://", &["--cluster-file", &file]);
+    let page = format!("https://{}/synod/diagnosis", cluster.client(0));
     let tells = || {
         let (cert, key) = (path("root.pem".into()), path("root.key".into()));
         let flags = ["-sfm", "5", "--cacert", &ca, "--cert", &cert, "--key", &key];
         output(Path::new("curl"), &[&flags[..], &[&page]].concat()).0
     };
-    three.until("a page without a quorum", tells);
+    cluster.until("a page without a quorum", tells);
 }
 
 #[test]
 fn objects_replicate_over_tls() {
-    let mut three = ThreeNodes::new();
-    let (dir, ports) = (three.dir.path().to_owned(), free_ports(3));
+    let mut cluster = ThreeNodes::new();
+    let (dir, ports) = (cluster.dir.path().to_owned(), free_ports(3));
     let run = |args: &[&str]| {
         let mut command = Command::new(synod());
         command.current_dir(&dir).env("SYNOD_CLUSTER_FILE", "cluster.pem").args(args);
-        let done = command.output().expect("the command runs");
+        let done = command.output().unwrap();
         let out = String::from_utf8_lossy(&done.stdout).into_owned();
         (done.status.success(), out, String::from_utf8_lossy(&done.stderr).into_owned())
     };
     assert!(run(&["cluster-file", "cluster.pem"]).0);
     assert!(run(&["certificate", "root"]).0);
-    let file = three.path("cluster.pem").display().to_string();
+    let file = cluster.path("cluster.pem").display().to_string();
     for (n, port) in ports.iter().enumerate() {
         let listen = format!("http://127.0.0.1:{port}");
-        three.start(n, "http://", &["--cluster-file", &file, "--listen-s3-urls", &listen]);
+        cluster.start(n, "http://", &["--cluster-file", &file, "--listen-s3-urls", &listen]);
     }
-    let endpoints = three.endpoints("");
+    let endpoints = cluster.endpoints("");
     let key = || run(&["object", "key", "--endpoints", &endpoints]);
-    three.until("the key pair", || key().0);
+    cluster.until("the key pair", || key().0);
     let pair = key().1;
     let pair: Vec<&str> =
         pair.split_whitespace().filter_map(|p| Some(p.split_once('=')?.1)).collect();
-    let (pair, ca) = (pair.join(":"), three.path("ca.pem").display().to_string());
-    let ask = |n: usize, path: &str, args: &[&str]| {
-        let at = format!("https://127.0.0.1:{}/{path}", ports[n]);
+    let (pair, ca) = (pair.join(":"), cluster.path("ca.pem").display().to_string());
+    let s3_request = |n: usize, path: &str, args: &[&str]| {
+        let url = format!("https://127.0.0.1:{}/{path}", ports[n]);
         let signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", &pair];
         // This curl version does not add the payload hash header itself.
         let reported = ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"];
         let curl_args = [&["-sfm", "20", "--cacert", &ca], &signed[..], &reported].concat();
-        output(Path::new("curl"), &[&curl_args[..], args, &[&at]].concat())
+        output(Path::new("curl"), &[&curl_args[..], args, &[&url]].concat())
     };
     let put = ["-X", "PUT", "--data-binary", "hello"];
-    three.until("a bucket", || ask(0, "box", &["-X", "PUT"]).0);
+    cluster.until("a bucket", || s3_request(0, "box", &["-X", "PUT"]).0);
     let explain = ["object", "explain", "box/a", "--endpoints", &endpoints];
-    three.until("three whole copies", || {
-        ask(0, "box/a", &put).0 && run(&explain).1.matches("whole\n").count() >= 3
+    cluster.until("three whole copies", || {
+        s3_request(0, "box/a", &put).0 && run(&explain).1.matches("whole\n").count() >= 3
     });
     for n in 0..3 {
-        assert_eq!(ask(n, "box/a", &[]).1, "hello");
+        assert_eq!(s3_request(n, "box/a", &[]).1, "hello");
     }
-    let plain = format!("http://127.0.0.1:{}/box/a", ports[0]);
-    assert!(!output(Path::new("curl"), &["-sfm", "5", &plain]).0, "nothing is served in plaintext");
+    let plain_url = format!("http://127.0.0.1:{}/box/a", ports[0]);
+    assert!(
+        !output(Path::new("curl"), &["-sfm", "5", &plain_url]).0,
+        "nothing is served in plaintext"
+    );
 }

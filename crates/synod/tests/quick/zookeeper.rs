@@ -36,9 +36,9 @@ fn create_with_ttl(path: &str, ttl_ms: i64) -> Message {
 }
 
 fn node() -> (Cluster, String) {
-    let at = format!("127.0.0.1:{}", free_ports(1)[0]);
-    let url = format!("http://{at}");
-    (Cluster::with_settings(1, &["--listen-zookeeper-urls", &url]), at)
+    let address = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let url = format!("http://{address}");
+    (Cluster::with_settings(1, &["--listen-zookeeper-urls", &url]), address)
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn http_api_shows_tree_and_client_problems() {
         assert_eq!(Client::connect(&at, 7, &[0; 16]).session, 0);
     }
     let (_, found) = get("/synod/diagnosis");
-    let incidents = found["incidents"].as_array().expect("a list");
+    let incidents = found["incidents"].as_array().unwrap();
     let lost =
         |i: &serde_json::Value| i["cause"] == "zookeeper sessions lost" && i["node"] == "127.0.0.1";
     assert!(incidents.iter().any(lost), "{found}");
@@ -140,18 +140,19 @@ fn http_api_shows_tree_and_client_problems() {
 #[test]
 fn tree_needs_all_members_but_containers_do_not() {
     let mut cluster = Cluster::prepare(3, &[]);
-    let at: Vec<String> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    for (node, at) in cluster.nodes.iter_mut().zip(&at) {
-        node.vars.push(("SYNOD_LISTEN_ZOOKEEPER_URLS", format!("http://{at}").into()));
+    let addresses: Vec<String> =
+        free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    for (node, addresses) in cluster.nodes.iter_mut().zip(&addresses) {
+        node.vars.push(("SYNOD_LISTEN_ZOOKEEPER_URLS", format!("http://{addresses}").into()));
     }
     cluster.start_all();
     let away = (cluster.leader() + 1) % 3;
     let (first, other) = ((away + 1) % 3, (away + 2) % 3);
     cluster.kill(away);
-    let mut early = TcpStream::connect(&at[first]).expect("connect succeeds");
+    let mut early_client = TcpStream::connect(&addresses[first]).unwrap();
     let hello = Message::default().int(45).int(0).long(0).int(6_000).long(0).int(16);
-    early.write_all(&hello.bytes(&[0; 17]).0).expect("sent");
-    assert_eq!(early.read(&mut [0]).ok(), Some(0), "the tree waits for all members");
+    early_client.write_all(&hello.bytes(&[0; 17]).0).unwrap();
+    assert_eq!(early_client.read(&mut [0]).ok(), Some(0), "the tree waits for all members");
     let (_, found) = http(&cluster.endpoint(first), "GET", "/synod/diagnosis", "");
     assert!(
         found.contains("zookeeper refuses") && found.contains("tree is not available yet"),
@@ -160,9 +161,9 @@ fn tree_needs_all_members_but_containers_do_not() {
 
     cluster.spawn(away);
     cluster.wait_node(away);
-    drop(Client::connect(&at[first], 0, &[0; 16]));
+    drop(Client::connect(&addresses[first], 0, &[0; 16]));
     cluster.kill(away);
-    let mut client = Client::connect(&at[other], 0, &[0; 16]);
+    let mut client = Client::connect(&addresses[other], 0, &[0; 16]);
     let container = Message::request(1, 19).text("/locks").text("").int(1).int(31);
     client.send(container.text("world").text("anyone").int(4));
     assert_eq!(client.reply().0.2, 0);
@@ -371,7 +372,8 @@ fn role_and_acl_denials_are_audited() {
     let [mut root, mut ann] = ["root", "ann"].map(|user| node.connect(user));
     assert_eq!(root.call(add_auth("owner:secret")).0, 0);
     assert_eq!(root.call(create_private("/app")).0, 0);
-    let (role, acl) = ("none of the user's roles grants this permission", "an ACL forbids it");
+    let (role, acl) =
+        ("none of the user's roles grants this permission", "an ACL forbids the request");
     for (request, operation, path, reason) in [
         (get_data("/other"), "getData", "/other", role),
         (get_data("/app"), "getData", "/app", acl),
@@ -404,14 +406,14 @@ fn a_znode_expires_after_its_ttl_unless_it_has_children() {
 
 #[test]
 fn limits_are_settings() {
-    let at = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let address = format!("127.0.0.1:{}", free_ports(1)[0]);
     let flags = format!(
-        "--listen-zookeeper-urls=http://{at} --zookeeper-max-session-ms=90000 \
+        "--listen-zookeeper-urls=http://{address} --zookeeper-max-session-ms=90000 \
          --zookeeper-max-request-bytes=10485760 --max-request-bytes=11534336 --segment-bytes=46137344"
     );
     let _node = Cluster::with_settings(1, &flags.split(' ').collect::<Vec<_>>());
-    let mut client = Client::with_timeout(&at, 0, &[0; 16], 90_000);
-    assert!(four_letter(&at, "conf").expect("a response").contains("maxSessionTimeout=90000"));
+    let mut client = Client::with_timeout(&address, 0, &[0; 16], 90_000);
+    assert!(four_letter(&address, "conf").unwrap().contains("maxSessionTimeout=90000"));
     let data = "x".repeat(10_000_000);
     assert_eq!(client.call(create(1, "/large", 0)).0, 0);
     assert_eq!(client.call(set_data("/large", &data)).0, 0);

@@ -23,7 +23,7 @@ impl fmt::Display for BlockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             BlockError::Io(e) => e.fmt(f),
-            BlockError::Damaged(what) => f.write_str(what),
+            BlockError::Damaged(problem) => f.write_str(problem),
             BlockError::Stopped => f.write_str("cancelled: the node is shutting down"),
             BlockError::TooManySamples => f.write_str(
                 "query processing would load too many samples into memory in query execution",
@@ -40,8 +40,8 @@ impl From<io::Error> for BlockError {
     }
 }
 
-pub(crate) fn damaged<T>(what: impl Into<String>) -> Result<T, BlockError> {
-    Err(BlockError::Damaged(what.into()))
+pub(crate) fn damaged<T>(reason: impl Into<String>) -> Result<T, BlockError> {
+    Err(BlockError::Damaged(reason.into()))
 }
 
 /// A source that supports positional reads.
@@ -90,8 +90,8 @@ impl ReadAt for Vec<u8> {
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let begin = usize::try_from(offset).unwrap_or(usize::MAX);
-        let found = self.get(begin..).and_then(|rest| rest.get(..buffer.len()));
+        let start = usize::try_from(offset).unwrap_or(usize::MAX);
+        let found = self.get(start..).and_then(|rest| rest.get(..buffer.len()));
         buffer.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
@@ -110,7 +110,7 @@ pub(crate) fn read(source: &impl ReadAt, offset: u64, len: u64) -> Result<Vec<u8
 /// A read-ahead buffer that combines sequential reads.
 #[derive(Default)]
 pub(crate) struct ReadAhead {
-    begin: u64,
+    start: u64,
     bytes: Vec<u8>,
     /// Read-ahead size, which grows while reads are sequential.
     size: usize,
@@ -131,18 +131,19 @@ impl ReadAhead {
             return damaged(format!("{offset} is past the end of the file"));
         }
         let end = offset.saturating_add(len as u64).min(source.len());
-        let held = self.begin + self.bytes.len() as u64;
-        if offset < self.begin || end > held {
-            let near = offset >= self.begin && offset <= held + ReadAhead::SIZE_MIN as u64;
-            let reach = if near { self.size * 2 } else { 0 };
-            self.size = reach.clamp(ReadAhead::SIZE_MIN, ReadAhead::SIZE_MAX);
+        let buffered_end = self.start + self.bytes.len() as u64;
+        if offset < self.start || end > buffered_end {
+            let is_sequential =
+                offset >= self.start && offset <= buffered_end + ReadAhead::SIZE_MIN as u64;
+            let wanted_size = if is_sequential { self.size * 2 } else { 0 };
+            self.size = wanted_size.clamp(ReadAhead::SIZE_MIN, ReadAhead::SIZE_MAX);
             let end = offset.saturating_add(self.size.max(len) as u64).min(source.len());
             self.bytes.clear();
             self.bytes.resize(end.saturating_sub(offset) as usize, 0);
-            self.begin = offset;
+            self.start = offset;
             source.read_at(offset, &mut self.bytes)?;
         }
-        Ok(&self.bytes[(offset - self.begin) as usize..])
+        Ok(&self.bytes[(offset - self.start) as usize..])
     }
 }
 
@@ -188,7 +189,7 @@ impl<'a> Cursor<'a> {
         Ok((raw >> 1) as i64 ^ -((raw & 1) as i64))
     }
 
-    pub fn number(&mut self) -> Result<u32, BlockError> {
+    pub fn uvarint_u32(&mut self) -> Result<u32, BlockError> {
         let number = self.uvarint()?;
         u32::try_from(number).or_else(|_| damaged(format!("invalid reference {number}")))
     }

@@ -14,11 +14,11 @@ pub(crate) const CHUNK_BYTES_MAX: u64 = 16 << 20;
 /// The encoding of [`crate::Chunk`].
 pub(crate) const XOR: u8 = 1;
 
-/// Returns the on-disk size of a chunk with `data` payload bytes: length prefix, encoding, payload
-/// and checksum.
-pub(crate) fn size_of_chunk(data: u64) -> u64 {
-    let bits = u64::from(data.max(1).ilog2()) + 1;
-    bits.div_ceil(7) + 1 + data + 4
+/// Returns the on-disk size of a chunk with `data_len` payload bytes: length prefix, encoding,
+/// payload and checksum.
+pub(crate) fn size_of_chunk(data_len: u64) -> u64 {
+    let bits = u64::from(data_len.max(1).ilog2()) + 1;
+    bits.div_ceil(7) + 1 + data_len + 4
 }
 
 /// Returns the name of the file with this 1-based number.
@@ -47,14 +47,14 @@ pub(crate) fn open(dir: &Path) -> Result<Vec<FileReader>, BlockError> {
             return damaged(format!("chunk file {number} is missing"));
         }
         let file = FileReader::open(&dir.join(file_name(number)))?;
-        check(&file)?;
+        check_header(&file)?;
         files.push(file);
     }
     Ok(files)
 }
 
 /// Validates the header of a chunk file.
-pub fn check(file: &impl ReadAt) -> Result<(), BlockError> {
+pub fn check_header(file: &impl ReadAt) -> Result<(), BlockError> {
     let bytes = super::bytes::read(file, 0, HEADER_LEN as u64)?;
     let mut cursor = Cursor(&bytes);
     let (magic, version) = (cursor.u32()?, cursor.u8()?);
@@ -86,22 +86,22 @@ impl<'a, R: ReadAt> ChunkReader<'a, R> {
         if self.file != number {
             (self.file, self.window) = (number, ReadAhead::default());
         }
-        let mut begin = Cursor(self.window.get(file, offset, 10)?);
-        let before = begin.0.len();
-        let len = begin.uvarint()?;
-        let prefix = before - begin.0.len();
+        let mut header = Cursor(self.window.get(file, offset, 10)?);
+        let available = header.0.len();
+        let len = header.uvarint()?;
+        let prefix_len = available - header.0.len();
         if len > CHUNK_BYTES_MAX {
             return damaged(format!("the chunk at {offset} has an invalid length of {len} bytes"));
         }
-        let record = self.window.get(file, offset, prefix + len as usize + 5)?;
-        let mut cursor = Cursor(&record[prefix..]);
-        let summed = cursor.take(len as usize + 1)?;
-        if crc32c(summed) != cursor.u32()? {
+        let record = self.window.get(file, offset, prefix_len + len as usize + 5)?;
+        let mut cursor = Cursor(&record[prefix_len..]);
+        let checksummed = cursor.take(len as usize + 1)?;
+        if crc32c(checksummed) != cursor.u32()? {
             return damaged(format!(
                 "checksum mismatch in the chunk at {offset} of file {}",
                 number + 1
             ));
         }
-        Ok((summed[0], &summed[1..]))
+        Ok((checksummed[0], &checksummed[1..]))
     }
 }

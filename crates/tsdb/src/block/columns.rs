@@ -135,20 +135,20 @@ fn put_column(out: &mut BitWriter, numbers: &[i64]) -> Option<()> {
 
 /// Reads a column of `count` numbers.
 fn read_column(
-    read: &mut BitReader<'_>,
+    reader: &mut BitReader<'_>,
     count: usize,
     out: &mut Vec<i64>,
 ) -> Result<(), CorruptChunk> {
-    let (linear, width) = (read.get(1)? == 1, read.get(6)? as u32);
-    let (mut at, mut step) = (read.varint()?, read.varint()?);
+    let (linear, width) = (reader.get(1)? == 1, reader.get(6)? as u32);
+    let (mut timestamp, mut step) = (reader.varint()?, reader.varint()?);
     out.clear();
-    out.push(at);
+    out.push(timestamp);
     for _ in 1..count {
-        let residual = if width == ALL_ZERO_WIDTH { 0 } else { unzigzag(read.golomb(width)?) };
+        let residual = if width == ALL_ZERO_WIDTH { 0 } else { unzigzag(reader.golomb(width)?) };
         let next = step.wrapping_add(residual);
-        at = at.wrapping_add(next);
+        timestamp = timestamp.wrapping_add(next);
         step = if linear { next } else { step };
-        out.push(at);
+        out.push(timestamp);
     }
     Ok(())
 }
@@ -158,16 +158,16 @@ fn read_column(
 pub(crate) fn pack(data: &[u8]) -> Option<Vec<u8>> {
     let samples = chunk::samples(data).ok()?;
     let (decimals, values) = scale_all(&samples)?;
-    let times: Vec<i64> = samples.iter().map(|s| s.at).collect();
+    let times: Vec<i64> = samples.iter().map(|s| s.timestamp_ms).collect();
     let mut out = BitWriter::with_header(&[]);
     out.uvarint(samples.len() as u64);
     put_column(&mut out, &times)?;
     out.put(decimals as u64, 4);
     put_column(&mut out, &values)?;
-    let same = ColumnDecoder::default()
+    let round_trips = ColumnDecoder::default()
         .decode_xor_chunk(&out.bytes)
         .is_ok_and(|decoded| *decoded == *data);
-    (same && out.bytes.len() < data.len()).then_some(out.bytes)
+    (round_trips && out.bytes.len() < data.len()).then_some(out.bytes)
 }
 
 /// A column decoder with reusable buffers.
@@ -185,17 +185,20 @@ impl ColumnDecoder {
         (from, to): (i64, i64),
         out: &mut Vec<Sample>,
     ) -> Result<(), CorruptChunk> {
-        let mut read = BitReader::at(data, 0);
-        let count = u16::try_from(read.uvarint()?).map_err(|_| CorruptChunk)?;
+        let mut reader = BitReader::at_offset(data, 0);
+        let count = u16::try_from(reader.uvarint()?).map_err(|_| CorruptChunk)?;
         if count == 0 {
             return Err(CorruptChunk);
         }
-        read_column(&mut read, usize::from(count), &mut self.times)?;
-        let power = POWERS[read.get(4)? as usize];
-        read_column(&mut read, usize::from(count), &mut self.values)?;
+        read_column(&mut reader, usize::from(count), &mut self.times)?;
+        let power = POWERS[reader.get(4)? as usize];
+        read_column(&mut reader, usize::from(count), &mut self.values)?;
         let samples = self.times.iter().zip(&self.values);
-        let within = samples.filter(|(at, _)| (from..=to).contains(*at));
-        out.extend(within.map(|(at, integer)| Sample { at: *at, value: unscale(*integer, power) }));
+        let in_range = samples.filter(|(timestamp, _)| (from..=to).contains(*timestamp));
+        out.extend(in_range.map(|(timestamp, integer)| Sample {
+            timestamp_ms: *timestamp,
+            value: unscale(*integer, power),
+        }));
         Ok(())
     }
 
@@ -204,7 +207,7 @@ impl ColumnDecoder {
         let mut samples = Vec::new();
         self.read(data, (i64::MIN, i64::MAX), &mut samples)?;
         let (first, rest) = samples.split_first().ok_or(CorruptChunk)?;
-        if !samples.is_sorted_by(|a, b| a.at < b.at) {
+        if !samples.is_sorted_by(|a, b| a.timestamp_ms < b.timestamp_ms) {
             return Err(CorruptChunk);
         }
         let mut chunk = Chunk::new(*first);
@@ -228,14 +231,16 @@ mod tests {
     use proptest::prelude::*;
 
     fn chunk_of(samples: &[(i64, f64)]) -> Box<[u8]> {
-        let mut all = samples.iter().map(|(at, value)| Sample { at: *at, value: *value });
-        let mut chunk = Chunk::new(all.next().expect("a sample"));
-        all.for_each(|sample| chunk.push(sample));
+        let mut remaining = samples
+            .iter()
+            .map(|(timestamp, value)| Sample { timestamp_ms: *timestamp, value: *value });
+        let mut chunk = Chunk::new(remaining.next().unwrap());
+        remaining.for_each(|sample| chunk.push(sample));
         chunk.seal().data
     }
 
     /// Packs the samples into columns, checks the round trip and returns the packed size.
-    fn packed(samples: &[(i64, f64)]) -> Option<usize> {
+    fn packed_size(samples: &[(i64, f64)]) -> Option<usize> {
         let data = chunk_of(samples);
         let packed = pack(&data)?;
         assert_eq!(ColumnDecoder::default().decode_xor_chunk(&packed), Ok(data));
@@ -253,17 +258,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn columns_give_the_same_chunk(
-            start in any::<i64>().prop_map(|at| at / 4),
+        fn columns_round_trip_to_the_same_chunk(
+            start in any::<i64>().prop_map(|timestamp| timestamp / 4),
             steps in prop::collection::vec((1i64..1 << 40, numbers()), 1..200),
         ) {
-            let mut at = start;
-            let samples: Vec<_> = steps.iter().map(|(step, v)| { at += step; (at, *v) }).collect();
-            packed(&samples);
+            let mut timestamp_ms = start;
+            let samples: Vec<_> = steps.iter().map(|(step, v)| { timestamp_ms += step; (timestamp_ms, *v) }).collect();
+            packed_size(&samples);
         }
 
         #[test]
-        fn any_bytes_are_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_decode_or_return_an_error(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = ColumnDecoder::default().decode_xor_chunk(&bytes);
         }
     }
@@ -282,10 +287,10 @@ mod tests {
             ("rare steps", 60, every_minute(|n| (n / 30 * 1_000) as f64)),
             ("a reset", 60, every_minute(|n| (n % 60 * 17) as f64)),
         ];
-        for (what, max, samples) in cases {
-            let bytes = packed(&samples).expect(what);
-            assert!(bytes <= max, "{what}: {bytes}");
+        for (label, max, samples) in cases {
+            let bytes = packed_size(&samples).expect(label);
+            assert!(bytes <= max, "{label}: {bytes}");
         }
-        assert_eq!(packed(&every_minute(|n| (n as f64).sqrt())), None, "not decimals");
+        assert_eq!(packed_size(&every_minute(|n| (n as f64).sqrt())), None, "not decimals");
     }
 }

@@ -25,7 +25,7 @@ pub struct ChunkRef {
     /// Timestamp of the last sample.
     pub max: i64,
     /// The 0-based file number in the upper 32 bits, and the offset in the lower 32.
-    pub at: u64,
+    pub position: u64,
 }
 
 /// The index entry of a series.
@@ -53,23 +53,23 @@ struct ValueOffsets {
 pub struct IndexReader<R> {
     source: R,
     /// File offset of the first symbol.
-    symbols: u64,
+    symbols_offset: u64,
     symbol_count: u32,
-    /// Offsets of every 32nd symbol and of the end of the last, relative to `symbols`.
+    /// Offsets of every 32nd symbol and of the end of the last, relative to `symbols_offset`.
     symbol_offsets: Vec<u32>,
     /// File offset of the first entry in the postings offset table.
-    table: u64,
+    table_offset: u64,
     names: BTreeMap<Box<str>, ValueOffsets>,
 }
 
 /// Reads a length-prefixed section and verifies its trailing checksum.
-fn read_section(source: &impl ReadAt, offset: u64, what: &str) -> Result<Vec<u8>, BlockError> {
+fn read_section(source: &impl ReadAt, offset: u64, section: &str) -> Result<Vec<u8>, BlockError> {
     let len = Cursor(&read(source, offset, 4)?).u32()?;
     let mut bytes = read(source, offset + 4, u64::from(len) + 4)?;
-    let sum = Cursor(&bytes[len as usize..]).u32()?;
+    let checksum = Cursor(&bytes[len as usize..]).u32()?;
     bytes.truncate(len as usize);
-    if crc32c(&bytes) != sum {
-        return damaged(format!("checksum mismatch in the {what} at {offset}"));
+    if crc32c(&bytes) != checksum {
+        return damaged(format!("checksum mismatch in the {section} at {offset}"));
     }
     Ok(bytes)
 }
@@ -83,8 +83,8 @@ impl<R: ReadAt> IndexReader<R> {
         if magic != MAGIC || version != VERSION {
             return damaged(format!("invalid index: magic {magic:x}, version {version}"));
         }
-        let begin = source.len().saturating_sub(TOC_LEN);
-        let toc = read(&source, begin, TOC_LEN)?;
+        let toc_offset = source.len().saturating_sub(TOC_LEN);
+        let toc = read(&source, toc_offset, TOC_LEN)?;
         if crc32c(&toc[..48]) != Cursor(&toc[48..]).u32()? {
             return damaged("checksum mismatch in the table of contents");
         }
@@ -94,10 +94,10 @@ impl<R: ReadAt> IndexReader<R> {
         let table = toc.u64()?;
         let mut index = IndexReader {
             source,
-            symbols: symbols.saturating_add(8),
+            symbols_offset: symbols.saturating_add(8),
             symbol_count: 0,
             symbol_offsets: Vec::new(),
-            table: table.saturating_add(8),
+            table_offset: table.saturating_add(8),
             names: BTreeMap::new(),
         };
         index.read_symbols(symbols)?;
@@ -109,14 +109,14 @@ impl<R: ReadAt> IndexReader<R> {
         let bytes = read_section(&self.source, offset, "symbols")?;
         let mut cursor = Cursor(&bytes);
         self.symbol_count = cursor.u32()?;
-        let begin = cursor.0.len();
+        let initial_len = cursor.0.len();
         for number in 0..self.symbol_count {
             if number % SAMPLE_INTERVAL == 0 {
-                self.symbol_offsets.push((begin - cursor.0.len()) as u32);
+                self.symbol_offsets.push((initial_len - cursor.0.len()) as u32);
             }
             cursor.text()?;
         }
-        self.symbol_offsets.push((begin - cursor.0.len()) as u32);
+        self.symbol_offsets.push((initial_len - cursor.0.len()) as u32);
         Ok(())
     }
 
@@ -124,24 +124,24 @@ impl<R: ReadAt> IndexReader<R> {
         let bytes = read_section(&self.source, offset, "postings table")?;
         let mut cursor = Cursor(&bytes);
         let count = cursor.u32()?;
-        let begin = cursor.0.len();
-        let mut before: Option<(&str, &str)> = None;
+        let initial_len = cursor.0.len();
+        let mut previous: Option<(&str, &str)> = None;
         for _ in 0..count {
-            let at = (begin - cursor.0.len()) as u32;
+            let entry_offset = (initial_len - cursor.0.len()) as u32;
             let (name, value, _) = table_entry(&mut cursor)?;
-            if before.is_some_and(|before| before >= (name, value)) {
+            if previous.is_some_and(|previous| previous >= (name, value)) {
                 return damaged("the postings table is not sorted");
             }
-            before = Some((name, value));
+            previous = Some((name, value));
             if !self.names.contains_key(name) {
                 self.names.insert(name.into(), ValueOffsets::default());
             }
             let Some(values) = self.names.get_mut(name) else { continue };
             if values.count.is_multiple_of(SAMPLE_INTERVAL) {
-                values.sampled.push((value.into(), at));
+                values.sampled.push((value.into(), entry_offset));
             }
             values.count += 1;
-            values.end = (begin - cursor.0.len()) as u32;
+            values.end = (initial_len - cursor.0.len()) as u32;
         }
         Ok(())
     }
@@ -159,7 +159,8 @@ impl<R: ReadAt> IndexReader<R> {
         let Some(&[begin, end]) = range.filter(|_| number < self.symbol_count) else {
             return damaged(format!("symbol {number} does not exist"));
         };
-        let bytes = read(&self.source, self.symbols + u64::from(begin), u64::from(end - begin))?;
+        let bytes =
+            read(&self.source, self.symbols_offset + u64::from(begin), u64::from(end - begin))?;
         Ok((group as u32 * SAMPLE_INTERVAL, bytes))
     }
 
@@ -170,7 +171,11 @@ impl<R: ReadAt> IndexReader<R> {
 
     /// Reads a byte range of the postings offset table.
     fn entries(&self, begin: u32, end: u32) -> Result<Vec<u8>, BlockError> {
-        read(&self.source, self.table + u64::from(begin), u64::from(end.saturating_sub(begin)))
+        read(
+            &self.source,
+            self.table_offset + u64::from(begin),
+            u64::from(end.saturating_sub(begin)),
+        )
     }
 
     /// Calls `visit` with each value of a label, in order, and the offset of its postings.
@@ -188,9 +193,9 @@ impl<R: ReadAt> IndexReader<R> {
     /// Returns the offset of the postings for a label pair.
     fn postings_offset(&self, name: &str, value: &str) -> Result<Option<u64>, BlockError> {
         let Some(values) = self.names.get(name) else { return Ok(None) };
-        let behind = values.sampled.partition_point(|(sampled, _)| **sampled <= *value);
-        let Some(first) = behind.checked_sub(1) else { return Ok(None) };
-        let end = values.sampled.get(behind).map_or(values.end, |(_, at)| *at);
+        let upper_bound = values.sampled.partition_point(|(sampled, _)| **sampled <= *value);
+        let Some(first) = upper_bound.checked_sub(1) else { return Ok(None) };
+        let end = values.sampled.get(upper_bound).map_or(values.end, |(_, pos)| *pos);
         let bytes = self.entries(values.sampled[first].1, end)?;
         let mut cursor = Cursor(&bytes);
         while !cursor.0.is_empty() {
@@ -213,7 +218,7 @@ impl<R: ReadAt> IndexReader<R> {
     }
 
     /// Returns all series in order.
-    pub fn all(&self) -> Result<Postings, BlockError> {
+    pub fn all_postings(&self) -> Result<Postings, BlockError> {
         self.postings_for("", "")
     }
 
@@ -251,16 +256,16 @@ impl<R: ReadAt> IndexReader<R> {
             Some(smaller) => equal.fold(smaller, |smaller, larger| intersection(smaller, &larger)),
             None => match self.most_selective(&mut rest)? {
                 Some(found) => found,
-                None => self.all()?,
+                None => self.all_postings()?,
             },
         };
         let mut pending = Vec::new();
         for matcher in rest {
-            let values = match matcher.literals() {
+            let value_count = match matcher.literals() {
                 Some(listed) => listed.len(),
                 None => self.names.get(&*matcher.name).map_or(0, |values| values.count as usize),
             };
-            if found.len() < values || matcher.is_match("") {
+            if found.len() < value_count || matcher.is_match("") {
                 pending.push(matcher);
                 continue;
             }
@@ -375,12 +380,12 @@ pub(crate) struct SymbolIter<'a, R> {
     index: &'a IndexReader<R>,
     next: u32,
     group: Vec<u8>,
-    at: usize,
+    offset: usize,
 }
 
 impl<'a, R: ReadAt> SymbolIter<'a, R> {
     pub fn new(index: &'a IndexReader<R>) -> SymbolIter<'a, R> {
-        SymbolIter { index, next: 0, group: Vec::new(), at: 0 }
+        SymbolIter { index, next: 0, group: Vec::new(), offset: 0 }
     }
 
     /// Returns the next symbol, if any.
@@ -389,11 +394,11 @@ impl<'a, R: ReadAt> SymbolIter<'a, R> {
             return Ok(None);
         }
         if self.next.is_multiple_of(SAMPLE_INTERVAL) {
-            (self.group, self.at) = (self.index.symbol_group(self.next)?.1, 0);
+            (self.group, self.offset) = (self.index.symbol_group(self.next)?.1, 0);
         }
-        let mut cursor = Cursor(&self.group[self.at..]);
+        let mut cursor = Cursor(&self.group[self.offset..]);
         let text = cursor.text()?.to_owned();
-        self.at = self.group.len() - cursor.0.len();
+        self.offset = self.group.len() - cursor.0.len();
         self.next += 1;
         Ok(Some(text))
     }
@@ -413,28 +418,28 @@ impl<'a, R: ReadAt> SeriesReader<'a, R> {
     pub fn get(&mut self, number: u32) -> Result<SeriesEntry, BlockError> {
         let offset = u64::from(number) * 16;
         let source = &self.index.source;
-        let mut begin = Cursor(self.window.get(source, offset, 10)?);
-        let before = begin.0.len();
-        let len = begin.uvarint()?;
-        let prefix = before - begin.0.len();
+        let mut header = Cursor(self.window.get(source, offset, 10)?);
+        let available = header.0.len();
+        let len = header.uvarint()?;
+        let prefix_len = available - header.0.len();
         if len > SERIES_BYTES_MAX || offset + len + 4 > source.len() {
             return damaged(format!("series {number} has an invalid length of {len} bytes"));
         }
-        let record = self.window.get(source, offset, prefix + len as usize + 4)?;
-        let mut cursor = Cursor(&record[prefix..]);
+        let record = self.window.get(source, offset, prefix_len + len as usize + 4)?;
+        let mut cursor = Cursor(&record[prefix_len..]);
         let bytes = cursor.take(len as usize)?;
         if crc32c(bytes) != cursor.u32()? {
             return damaged(format!("checksum mismatch in series {number}"));
         }
-        series_entry(bytes)
+        decode_series_entry(bytes)
     }
 }
 
-fn series_entry(bytes: &[u8]) -> Result<SeriesEntry, BlockError> {
+fn decode_series_entry(bytes: &[u8]) -> Result<SeriesEntry, BlockError> {
     let mut cursor = Cursor(bytes);
     let mut entry = SeriesEntry::default();
     for _ in 0..cursor.uvarint()? {
-        entry.labels.push((cursor.number()?, cursor.number()?));
+        entry.labels.push((cursor.uvarint_u32()?, cursor.uvarint_u32()?));
     }
     let mut last: Option<ChunkRef> = None;
     for _ in 0..cursor.uvarint()? {
@@ -442,12 +447,12 @@ fn series_entry(bytes: &[u8]) -> Result<SeriesEntry, BlockError> {
             None => {
                 let min = cursor.varint()?;
                 let max = min.wrapping_add(cursor.uvarint()? as i64);
-                ChunkRef { min, max, at: cursor.uvarint()? }
+                ChunkRef { min, max, position: cursor.uvarint()? }
             }
             Some(last) => {
                 let min = last.max.wrapping_add(cursor.uvarint()? as i64);
                 let max = min.wrapping_add(cursor.uvarint()? as i64);
-                ChunkRef { min, max, at: last.at.wrapping_add(cursor.varint()? as u64) }
+                ChunkRef { min, max, position: last.position.wrapping_add(cursor.varint()? as u64) }
             }
         };
         entry.chunks.push(chunk);

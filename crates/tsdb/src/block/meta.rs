@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn block_ids_are_ulids() {
         // The example from the ULID specification.
-        let id: BlockId = "01ARZ3NDEKTSV4RRFFQ69G5FAV".parse().expect("a ULID");
+        let id: BlockId = "01ARZ3NDEKTSV4RRFFQ69G5FAV".parse().unwrap();
         assert_eq!(id.to_string(), "01ARZ3NDEKTSV4RRFFQ69G5FAV");
         assert_eq!(id.0 >> 80, 1_469_922_850_259);
         assert_eq!(BlockId::new(1_469_922_850_259, id.0), id);

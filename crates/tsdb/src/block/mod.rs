@@ -71,11 +71,11 @@ impl AnyChunkReader<'_> {
     ) -> Result<bool, BlockError> {
         let (encoding, data) = match self {
             AnyChunkReader::Plain(reader) => reader.get(chunk_ref)?,
-            AnyChunkReader::Packed(reader) => match reader.stored(chunk_ref)? {
+            AnyChunkReader::Packed(reader) => match reader.stored_chunk(chunk_ref)? {
                 (StoredChunk::Plain(encoding, data), _) => (encoding, data),
                 (StoredChunk::Columns(data), columns) => {
-                    let read = columns.read(data, times, floats);
-                    return read.map(|()| true).or_else(packed::unreadable);
+                    let result = columns.read(data, times, floats);
+                    return result.map(|()| true).or_else(packed::invalid_columns);
                 }
             },
         };
@@ -107,7 +107,7 @@ impl Block {
     pub(crate) fn open_as(dir: &Path, packed: bool) -> Result<Block, BlockError> {
         let meta = BlockMeta::read(&std::fs::read(dir.join("meta.json"))?)?;
         if BlockId::from_dir(dir) != meta.ulid.parse().ok() {
-            return damaged(format!("meta.json belongs to block {}", meta.ulid));
+            return damaged(format!("meta.json belongs to a different block, {}", meta.ulid));
         }
         let index = IndexReader::open(FileReader::open(&dir.join("index"))?)?;
         let mut bytes = dir_size(dir)?;
@@ -169,7 +169,7 @@ impl Block {
 
     /// Calls `visit` with the reference, encoding and data of each packed chunk, in order. Does
     /// nothing for a plain block.
-    pub(crate) fn each_packed(
+    pub(crate) fn for_each_packed_chunk(
         &self,
         visit: impl FnMut(u64, u8, &[u8]) -> Result<(), BlockError>,
     ) -> Result<(), BlockError> {
@@ -190,7 +190,7 @@ impl Block {
     }
 
     /// Calls `visit` with the reference, labels and index entry of each matching series.
-    fn matching(
+    fn for_each_match(
         &self,
         matchers: &[Matcher],
         mut visit: impl FnMut(u32, Labels, SeriesEntry) -> Result<(), BlockError>,
@@ -229,11 +229,11 @@ impl Block {
         budget: &mut usize,
     ) -> Result<Vec<Series>, BlockError> {
         let (mut found, mut reader) = (Vec::new(), self.chunks.reader());
-        self.matching(matchers, |number, labels, entry| {
+        self.for_each_match(matchers, |number, labels, entry| {
             let (mut samples, mut histograms, mut weight) = (Vec::new(), Vec::new(), 0);
             for chunk in entry.chunks.iter().filter(|c| c.min <= to && c.max >= from) {
                 let before = histograms.len();
-                if !reader.read(chunk.at, (from, to), &mut samples, &mut histograms)? {
+                if !reader.read(chunk.position, (from, to), &mut samples, &mut histograms)? {
                     self.unknown_chunks.store(true, Ordering::Relaxed);
                 }
                 weight += weight_of(&histograms[before..]);
@@ -241,11 +241,11 @@ impl Block {
                     return Err(BlockError::TooManySamples);
                 }
             }
-            let deleted = |at: &i64| {
-                self.tombstones.ranges(number).iter().any(|(a, b)| (a..=b).contains(&at))
+            let deleted = |timestamp: &i64| {
+                self.tombstones.ranges(number).iter().any(|(a, b)| (a..=b).contains(&timestamp))
             };
-            samples.retain(|s| !deleted(&s.at));
-            histograms.retain(|h| !deleted(&h.at));
+            samples.retain(|s| !deleted(&s.timestamp_ms));
+            histograms.retain(|h| !deleted(&h.timestamp_ms));
             let series = Series {
                 labels,
                 samples: sort_dedup(samples),
@@ -271,7 +271,7 @@ impl Block {
     ) -> Result<(), BlockError> {
         let sets = if sets.is_empty() { &[Vec::new()] } else { sets };
         for set in sets {
-            self.matching(set, |_, labels, entry| {
+            self.for_each_match(set, |_, labels, entry| {
                 if entry.chunks.iter().any(|c| c.min <= to && c.max >= from) {
                     found.extend([labels]);
                 }
@@ -306,7 +306,7 @@ impl Block {
     pub(crate) fn contents(&self) -> Result<SeriesCursor<'_>, BlockError> {
         Ok(SeriesCursor {
             block: self,
-            series_refs: self.index.all()?.into_iter(),
+            series_refs: self.index.all_postings()?.into_iter(),
             series: SeriesReader::new(&self.index),
             chunks: self.chunks.reader(),
         })
@@ -354,12 +354,12 @@ impl<'a> CachedMatcher<'a> {
 }
 
 fn read_chunk(data: &[u8], from: i64, to: i64, out: &mut Vec<Sample>) -> Result<(), BlockError> {
-    let read = chunk::for_each_sample(data, |sample| {
-        if (from..=to).contains(&sample.at) {
+    let result = chunk::for_each_sample(data, |sample| {
+        if (from..=to).contains(&sample.timestamp_ms) {
             out.push(sample);
         }
     });
-    read.or_else(|_| damaged("a chunk is truncated"))
+    result.or_else(|_| damaged("a chunk is truncated"))
 }
 
 /// Decodes a chunk of any encoding. Returns whether the encoding is known.
@@ -373,8 +373,8 @@ fn read_any(
     match encoding {
         XOR => read_chunk(data, from, to, floats).map(|()| true),
         _ if is_histogram(encoding) => {
-            let read = head_histograms::read(&[(encoding, data)], (from, to), histograms, floats);
-            read.or_else(|_| damaged("cannot decode a histogram chunk"))
+            let result = head_histograms::read(&[(encoding, data)], (from, to), histograms, floats);
+            result.or_else(|_| damaged("cannot decode a histogram chunk"))
         }
         _ => Ok(false),
     }
@@ -389,8 +389,8 @@ pub(crate) fn is_packed_dir(dir: &Path) -> bool {
 fn dir_size(dir: &Path) -> Result<u64, BlockError> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir)? {
-        let found = entry?.metadata()?;
-        bytes += if found.is_file() { found.len() } else { 0 };
+        let metadata = entry?.metadata()?;
+        bytes += if metadata.is_file() { metadata.len() } else { 0 };
     }
     Ok(bytes)
 }
@@ -419,7 +419,7 @@ impl SeriesCursor<'_> {
         let deleted = self.block.tombstones.ranges(number);
         let mut chunks = Vec::with_capacity(entry.chunks.len());
         for chunk in &entry.chunks {
-            let (encoding, data) = self.chunks.get(chunk.at)?;
+            let (encoding, data) = self.chunks.get(chunk.position)?;
             let (min, max) = (chunk.min, chunk.max);
             let is_known_encoding = encoding == XOR || is_histogram(encoding);
             if !is_known_encoding || !deleted.iter().any(|(from, to)| *from <= max && *to >= min) {
@@ -435,8 +435,8 @@ impl SeriesCursor<'_> {
             let keep = |timestamp: i64| {
                 !deleted.iter().any(|(from, to)| (*from..=*to).contains(&timestamp))
             };
-            samples.retain(|s| keep(s.at));
-            histograms.retain(|h| keep(h.at));
+            samples.retain(|s| keep(s.timestamp_ms));
+            histograms.retain(|h| keep(h.timestamp_ms));
             chunks.extend(encode_mixed(samples, histograms));
         }
         Ok(chunks)
@@ -456,16 +456,16 @@ fn encode_mixed(samples: Vec<Sample>, histograms: Vec<HistogramSample>) -> Vec<C
         (sort_dedup(samples), head_histograms::sort_dedup_histograms(histograms));
     let (mut floats, mut natives, mut chunks) = (&samples[..], &histograms[..], Vec::new());
     while !floats.is_empty() || !natives.is_empty() {
-        let next = natives.first().map_or(i64::MAX, |h| h.at);
-        let (run, rest) = floats.split_at(floats.partition_point(|s| s.at < next));
+        let next = natives.first().map_or(i64::MAX, |h| h.timestamp_ms);
+        let (run, rest) = floats.split_at(floats.partition_point(|s| s.timestamp_ms < next));
         chunks.extend(encode_floats(run.to_vec(), i64::MAX));
         // If both types have the same timestamp, the histogram wins.
         floats = match rest.first() {
-            Some(s) if s.at == next => &rest[1..],
+            Some(s) if s.timestamp_ms == next => &rest[1..],
             _ => rest,
         };
-        let next = floats.first().map_or(i64::MAX, |s| s.at);
-        let (run, rest) = natives.split_at(natives.partition_point(|h| h.at < next));
+        let next = floats.first().map_or(i64::MAX, |s| s.timestamp_ms);
+        let (run, rest) = natives.split_at(natives.partition_point(|h| h.timestamp_ms < next));
         for (encoding, c) in head_histograms::encode_histograms(run) {
             chunks.push(ChunkData { min: c.first, max: c.last, encoding, data: c.data });
         }
@@ -497,13 +497,13 @@ pub(crate) fn merge_chunks(chunks: Vec<ChunkData>) -> Vec<ChunkData> {
 /// Merges a time-ordered group of overlapping chunks, each paired with its source position.
 fn merge_overlapping(group: Vec<(usize, ChunkData)>) -> Vec<ChunkData> {
     let (mut samples, mut histograms, times) = (Vec::new(), Vec::new(), (i64::MIN, i64::MAX));
-    let mut all = |(_, c): &&(usize, ChunkData)| {
-        let read = read_any(c.encoding, &c.data, times, &mut samples, &mut histograms);
-        read.unwrap_or(false)
+    let mut decode = |(_, c): &&(usize, ChunkData)| {
+        let result = read_any(c.encoding, &c.data, times, &mut samples, &mut histograms);
+        result.unwrap_or(false)
     };
     let mut by_source: Vec<_> = group.iter().collect();
     by_source.sort_by_key(|(source, _)| *source);
-    if group.len() < 2 || !by_source.iter().all(&mut all) {
+    if group.len() < 2 || !by_source.iter().all(&mut decode) {
         return group.into_iter().map(|(_, chunk)| chunk).collect();
     }
     encode_mixed(samples, histograms)
@@ -517,21 +517,21 @@ pub(crate) struct MergedSymbols {
 
 /// Merges the symbol tables. An error includes the index of the unreadable block.
 pub(crate) fn merge_symbols(blocks: &[Arc<Block>]) -> Result<MergedSymbols, (usize, BlockError)> {
-    let mut walks: Vec<_> = blocks.iter().map(|b| index::SymbolIter::new(&b.index)).collect();
+    let mut readers: Vec<_> = blocks.iter().map(|b| index::SymbolIter::new(&b.index)).collect();
     let mut next = Vec::new();
-    for (number, reader) in walks.iter_mut().enumerate() {
+    for (number, reader) in readers.iter_mut().enumerate() {
         next.push(reader.next().map_err(|error| (number, error))?);
     }
     let (mut list, mut mappings) = (Vec::<Arc<str>>::new(), vec![Vec::new(); blocks.len()]);
     while let Some(min) = next.iter().flatten().min().cloned() {
-        let sources = walks.iter_mut().zip(&mut next).zip(&mut mappings).enumerate();
+        let sources = readers.iter_mut().zip(&mut next).zip(&mut mappings).enumerate();
         for (number, ((reader, next), map)) in sources {
             if next.as_ref() == Some(&min) {
                 map.push(list.len() as u32);
                 let after = reader.next().map_err(|error| (number, error))?;
                 if after.as_ref().is_some_and(|after| *after <= min) {
-                    let what = "the symbols are not in order".into();
-                    return Err((number, BlockError::Damaged(what)));
+                    let reason = "the symbols are not in order".into();
+                    return Err((number, BlockError::Damaged(reason)));
                 }
                 *next = after;
             }

@@ -40,7 +40,7 @@ const FOOTER_LEN: u64 = 12;
 pub(crate) enum StoredChunk<'a> {
     /// Encoding and data in Prometheus's format.
     Plain(u8, &'a [u8]),
-    /// See [`Columns`].
+    /// Columnar data; see [`ColumnDecoder`].
     Columns(&'a [u8]),
 }
 
@@ -52,8 +52,8 @@ fn next_chunk<'a>(cursor: &mut Cursor<'a>) -> Result<(StoredChunk<'a>, u64), Blo
     }
     let stored = match encoding {
         COLUMNS => {
-            let packed = cursor.uvarint()?;
-            StoredChunk::Columns(cursor.take(usize::try_from(packed).unwrap_or(usize::MAX))?)
+            let packed_len = cursor.uvarint()?;
+            StoredChunk::Columns(cursor.take(usize::try_from(packed_len).unwrap_or(usize::MAX))?)
         }
         _ => StoredChunk::Plain(encoding, cursor.take(len as usize)?),
     };
@@ -85,13 +85,14 @@ pub fn decode_group(
     while !cursor.0.is_empty() {
         let (stored, _) = next_chunk(&mut cursor)?;
         let mut buffer = Box::default();
-        let (encoding, data) = restore(stored, &mut columns, &mut buffer).or_else(unreadable)?;
+        let (encoding, data) =
+            restore(stored, &mut columns, &mut buffer).or_else(invalid_columns)?;
         visit(matches!(stored, StoredChunk::Plain(..)), encoding, data);
     }
     Ok(())
 }
 
-pub(crate) fn unreadable<T>(_: CorruptChunk) -> Result<T, BlockError> {
+pub(crate) fn invalid_columns<T>(_: CorruptChunk) -> Result<T, BlockError> {
     damaged("a packed chunk has invalid columns")
 }
 
@@ -99,7 +100,7 @@ pub(crate) fn unreadable<T>(_: CorruptChunk) -> Result<T, BlockError> {
 #[derive(Clone, Copy, Debug)]
 struct Group {
     /// The reference of its first chunk.
-    first: u64,
+    first_ref: u64,
     /// File offset of the group.
     offset: u64,
 }
@@ -122,9 +123,10 @@ impl<R: ReadAt> PackedFile<R> {
         if magic != MAGIC || version != VERSION {
             return damaged(format!("invalid packed file: magic {magic:x}, version {version}"));
         }
-        let behind = source.len().saturating_sub(FOOTER_LEN);
-        let len = Cursor(&read(&source, behind, FOOTER_LEN)?).u64()?;
-        let Some(end) = behind.checked_sub(len).filter(|end| *end >= HEADER_LEN as u64) else {
+        let footer_offset = source.len().saturating_sub(FOOTER_LEN);
+        let len = Cursor(&read(&source, footer_offset, FOOTER_LEN)?).u64()?;
+        let Some(end) = footer_offset.checked_sub(len).filter(|end| *end >= HEADER_LEN as u64)
+        else {
             return damaged(format!("the packed chunk table has an invalid length of {len} bytes"));
         };
         let bytes = read(&source, end, len + FOOTER_LEN)?;
@@ -133,13 +135,13 @@ impl<R: ReadAt> PackedFile<R> {
             return damaged("checksum mismatch in the packed chunk table");
         }
         let (mut cursor, mut groups) = (Cursor(&bytes[..len as usize]), Vec::new());
-        let mut next = Group { first: 0, offset: HEADER_LEN as u64 };
+        let mut next = Group { first_ref: 0, offset: HEADER_LEN as u64 };
         while !cursor.0.is_empty() {
-            next.first = next.first.saturating_add(cursor.uvarint()?);
+            next.first_ref = next.first_ref.saturating_add(cursor.uvarint()?);
             groups.push(next);
             next.offset = next.offset.saturating_add(cursor.uvarint()?);
         }
-        if next.offset != end || !groups.is_sorted_by(|a, b| a.first < b.first) {
+        if next.offset != end || !groups.is_sorted_by(|a, b| a.first_ref < b.first_ref) {
             return damaged("the packed chunk table is invalid");
         }
         Ok(PackedFile { source, groups, end })
@@ -155,9 +157,9 @@ impl<R: ReadAt> PackedFile<R> {
             ));
         }
         let mut bytes = read(&self.source, offset, len)?;
-        let sum = Cursor(&bytes[bytes.len() - 4..]).u32()?;
+        let checksum = Cursor(&bytes[bytes.len() - 4..]).u32()?;
         bytes.truncate(bytes.len() - 4);
-        if crc32c(&bytes) != sum {
+        if crc32c(&bytes) != checksum {
             return damaged(format!("checksum mismatch in the packed chunks at {offset}"));
         }
         Ok(bytes)
@@ -170,11 +172,11 @@ impl<R: ReadAt> PackedFile<R> {
     ) -> Result<(), BlockError> {
         let (mut columns, mut buffer) = (ColumnDecoder::default(), Box::default());
         for (number, group) in self.groups.iter().enumerate() {
-            let (bytes, mut chunk_ref) = (self.group(number)?, group.first);
+            let (bytes, mut chunk_ref) = (self.group(number)?, group.first_ref);
             let mut cursor = Cursor(&bytes);
             while !cursor.0.is_empty() {
                 let (stored, size) = next_chunk(&mut cursor)?;
-                let chunk = restore(stored, &mut columns, &mut buffer).or_else(unreadable)?;
+                let chunk = restore(stored, &mut columns, &mut buffer).or_else(invalid_columns)?;
                 visit(chunk_ref, chunk.0, chunk.1)?;
                 chunk_ref = chunk_ref.saturating_add(size);
             }
@@ -191,15 +193,15 @@ impl<R: ReadAt> PackedFile<R> {
 
     /// Returns the total size of the chunk files that this file replaces.
     pub fn plain_bytes(&self) -> Result<u64, BlockError> {
-        let (file, mut bytes) = (|group: &Group| group.first >> 32, 0);
+        let (file, mut bytes) = (|group: &Group| group.first_ref >> 32, 0);
         for (number, group) in self.groups.iter().enumerate() {
             if self.groups.get(number + 1).is_some_and(|next| file(next) == file(group)) {
                 continue;
             }
             // This is the last group of a chunk file, which ends with the group's last chunk.
-            let read = self.group(number)?;
-            let mut cursor = Cursor(&read);
-            bytes += group.first & u64::from(u32::MAX);
+            let group_bytes = self.group(number)?;
+            let mut cursor = Cursor(&group_bytes);
+            bytes += group.first_ref & u64::from(u32::MAX);
             while !cursor.0.is_empty() {
                 bytes += next_chunk(&mut cursor)?.1;
             }
@@ -215,27 +217,27 @@ struct ChunkLocator<'a, R> {
     number: usize,
     bytes: Vec<u8>,
     /// Reference of the next chunk. `offset` is its offset in the group.
-    at: u64,
+    next_ref: u64,
     offset: usize,
 }
 
 impl<R: ReadAt> ChunkLocator<'_, R> {
     fn get(&mut self, chunk_ref: u64) -> Result<StoredChunk<'_>, BlockError> {
-        let behind = self.packed.groups.partition_point(|group| group.first <= chunk_ref);
-        let Some(number) = behind.checked_sub(1) else {
+        let upper_bound = self.packed.groups.partition_point(|group| group.first_ref <= chunk_ref);
+        let Some(number) = upper_bound.checked_sub(1) else {
             return damaged(format!("packed chunk {chunk_ref} does not exist"));
         };
-        if self.number != number || self.at > chunk_ref {
+        if self.number != number || self.next_ref > chunk_ref {
             if self.number != number {
                 (self.bytes, self.number) = (self.packed.group(number)?, number);
             }
-            (self.at, self.offset) = (self.packed.groups[number].first, 0);
+            (self.next_ref, self.offset) = (self.packed.groups[number].first_ref, 0);
         }
         loop {
             let mut cursor = Cursor(&self.bytes[self.offset..]);
             let (stored, size) = next_chunk(&mut cursor)?;
-            let found = self.at;
-            self.at = self.at.saturating_add(size);
+            let found = self.next_ref;
+            self.next_ref = self.next_ref.saturating_add(size);
             self.offset = self.bytes.len() - cursor.0.len();
             if found == chunk_ref {
                 return Ok(stored);
@@ -257,12 +259,12 @@ pub(crate) struct PackedReader<'a, R> {
 impl<'a, R: ReadAt> PackedReader<'a, R> {
     pub fn new(packed: &'a PackedFile<R>) -> PackedReader<'a, R> {
         let locator =
-            ChunkLocator { packed, number: usize::MAX, bytes: Vec::new(), at: 0, offset: 0 };
+            ChunkLocator { packed, number: usize::MAX, bytes: Vec::new(), next_ref: 0, offset: 0 };
         PackedReader { locator, columns: ColumnDecoder::default(), buffer: Box::default() }
     }
 
     /// Returns the chunk at `chunk_ref` as stored, with a column decoder.
-    pub fn stored(
+    pub fn stored_chunk(
         &mut self,
         chunk_ref: u64,
     ) -> Result<(StoredChunk<'_>, &mut ColumnDecoder), BlockError> {
@@ -272,7 +274,7 @@ impl<'a, R: ReadAt> PackedReader<'a, R> {
     /// Returns the chunk at `chunk_ref` in Prometheus's format: encoding and data.
     pub fn get(&mut self, chunk_ref: u64) -> Result<(u8, &[u8]), BlockError> {
         let stored = self.locator.get(chunk_ref)?;
-        restore(stored, &mut self.columns, &mut self.buffer).or_else(unreadable)
+        restore(stored, &mut self.columns, &mut self.buffer).or_else(invalid_columns)
     }
 }
 
@@ -301,7 +303,7 @@ pub(crate) fn write(
             }
             Ok(())
         };
-    let mut walk = ChunkReader::new(chunks);
+    let mut reader = ChunkReader::new(chunks);
     for (number, file) in chunks.iter().enumerate() {
         let (mut file_offset, end) = (HEADER_LEN as u64, file.len());
         while file_offset < end {
@@ -312,7 +314,7 @@ pub(crate) fn write(
             if group.is_empty() {
                 first = reference;
             }
-            let (encoding, data) = walk.get(reference)?;
+            let (encoding, data) = reader.get(reference)?;
             file_offset += size_of_chunk(data.len() as u64);
             add_to_group(&mut group, encoding, data)?;
             if group.len() >= GROUP_BYTES || file_offset == end {
@@ -334,7 +336,7 @@ pub(crate) fn write(
 /// Adds a chunk to a group.
 fn add_to_group(group: &mut Vec<u8>, encoding: u8, data: &[u8]) -> Result<(), BlockError> {
     if encoding == COLUMNS {
-        return damaged("a chunk of encoding 0");
+        return damaged("a chunk has the invalid encoding 0");
     }
     let packed = if encoding == XOR { columns::pack(data) } else { None };
     group.push(if packed.is_some() { COLUMNS } else { encoding });

@@ -78,29 +78,29 @@ pub struct ChunkData {
 /// A buffered writer that tracks its offset.
 pub(crate) struct OffsetWriter {
     file: BufWriter<Box<dyn WritableFile>>,
-    pub at: u64,
+    pub offset: u64,
 }
 
 impl OffsetWriter {
     pub fn create(files: &dyn FileSystem, path: &Path) -> io::Result<OffsetWriter> {
         Ok(OffsetWriter {
             file: BufWriter::with_capacity(BUFFER_BYTES, files.create(path)?),
-            at: 0,
+            offset: 0,
         })
     }
 
     pub fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.at += bytes.len() as u64;
+        self.offset += bytes.len() as u64;
         self.file.write_all(bytes)
     }
 
-    fn pad(&mut self, to: u64) -> io::Result<()> {
-        let rest = self.at.next_multiple_of(to) - self.at;
-        self.put(&[0; 16][..rest as usize])
+    fn pad(&mut self, alignment: u64) -> io::Result<()> {
+        let padding = self.offset.next_multiple_of(alignment) - self.offset;
+        self.put(&[0; 16][..padding as usize])
     }
 
     /// Writes a section with a length prefix and a trailing checksum.
-    fn section(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn put_section(&mut self, bytes: &[u8]) -> io::Result<()> {
         let len = u32::try_from(bytes.len())
             .map_err(|_| io::Error::other("an index table exceeds 4 GiB"))?;
         self.put(&len.to_be_bytes())?;
@@ -109,7 +109,7 @@ impl OffsetWriter {
     }
 
     /// Writes a chunk in the chunk file format.
-    pub fn chunk(&mut self, encoding: u8, data: &[u8]) -> io::Result<()> {
+    pub fn put_chunk(&mut self, encoding: u8, data: &[u8]) -> io::Result<()> {
         let mut head = Vec::with_capacity(8);
         put_uvarint(&mut head, data.len() as u64);
         head.push(encoding);
@@ -122,7 +122,7 @@ impl OffsetWriter {
     pub fn finish(mut self) -> io::Result<u64> {
         self.file.flush()?;
         self.file.get_mut().sync()?;
-        Ok(self.at)
+        Ok(self.offset)
     }
 }
 
@@ -148,7 +148,7 @@ pub(crate) struct BlockWriter<'a> {
     chunk_files: u32,
     series: Vec<u32>,
     postings: BTreeMap<(u32, u32), Vec<u32>>,
-    symbols_at: u64,
+    symbols_offset: u64,
     stats: BlockStats,
     buffer: Vec<u8>,
 }
@@ -165,7 +165,7 @@ impl Drop for BlockWriter<'_> {
 impl<'a> BlockWriter<'a> {
     /// Starts a block. `symbols` must contain all label names and values of its series, sorted and
     /// deduplicated.
-    pub fn begin(dest: BlockDest<'a>, symbols: Vec<Arc<str>>) -> io::Result<BlockWriter<'a>> {
+    pub fn create(dest: BlockDest<'a>, symbols: Vec<Arc<str>>) -> io::Result<BlockWriter<'a>> {
         let temp_dir = dest.dir.join(format!("{}{CREATING_SUFFIX}", dest.id));
         std::fs::create_dir_all(temp_dir.join("chunks"))?;
         let index = match OffsetWriter::create(&*dest.files, &temp_dir.join("index")) {
@@ -185,7 +185,7 @@ impl<'a> BlockWriter<'a> {
             chunk_files: 0,
             series: Vec::new(),
             postings: BTreeMap::new(),
-            symbols_at: 0,
+            symbols_offset: 0,
             stats: BlockStats::default(),
             buffer: Vec::new(),
         };
@@ -196,12 +196,12 @@ impl<'a> BlockWriter<'a> {
     fn put_symbols(&mut self) -> io::Result<()> {
         self.index.put(&index::MAGIC.to_be_bytes())?;
         self.index.put(&[index::VERSION])?;
-        self.symbols_at = self.index.at;
+        self.symbols_offset = self.index.offset;
         let mut table = (self.symbols.len() as u32).to_be_bytes().to_vec();
         for symbol in &self.symbols {
             put_text(&mut table, symbol);
         }
-        self.index.section(&table)
+        self.index.put_section(&table)
     }
 
     /// Adds a series. Series must be added in label order. `labels` are symbol references sorted by
@@ -223,23 +223,23 @@ impl<'a> BlockWriter<'a> {
         put_uvarint(&mut entry, chunks.len() as u64);
         let mut last: Option<ChunkRef> = None;
         for chunk in chunks {
-            let at = self.put_chunk(chunk)?;
+            let chunk_ref = self.put_chunk(chunk)?;
             match last {
                 None => {
                     put_varint(&mut entry, chunk.min);
                     put_uvarint(&mut entry, chunk.max.wrapping_sub(chunk.min) as u64);
-                    put_uvarint(&mut entry, at);
+                    put_uvarint(&mut entry, chunk_ref);
                 }
                 Some(last) => {
                     put_uvarint(&mut entry, chunk.min.wrapping_sub(last.max) as u64);
                     put_uvarint(&mut entry, chunk.max.wrapping_sub(chunk.min) as u64);
-                    put_varint(&mut entry, at.wrapping_sub(last.at) as i64);
+                    put_varint(&mut entry, chunk_ref.wrapping_sub(last.position) as i64);
                 }
             }
-            last = Some(ChunkRef { min: chunk.min, max: chunk.max, at });
+            last = Some(ChunkRef { min: chunk.min, max: chunk.max, position: chunk_ref });
         }
         self.index.pad(16)?;
-        let number = u32::try_from(self.index.at / 16)
+        let number = u32::try_from(self.index.offset / 16)
             .map_err(|_| io::Error::other("the index exceeds 64 GiB"))?;
         let mut len = Vec::new();
         put_uvarint(&mut len, entry.len() as u64);
@@ -257,7 +257,7 @@ impl<'a> BlockWriter<'a> {
 
     fn put_chunk(&mut self, chunk: &ChunkData) -> io::Result<u64> {
         let size = chunks::size_of_chunk(chunk.data.len() as u64);
-        if self.chunks.as_ref().is_some_and(|out| out.at + size > FILE_BYTES_MAX)
+        if self.chunks.as_ref().is_some_and(|out| out.offset + size > FILE_BYTES_MAX)
             && let Some(full) = self.chunks.take()
         {
             full.finish()?;
@@ -272,11 +272,11 @@ impl<'a> BlockWriter<'a> {
                 self.chunks.insert(out)
             }
         };
-        let at = u64::from(self.chunk_files - 1) << 32 | out.at;
-        out.chunk(chunk.encoding, &chunk.data)?;
+        let chunk_ref = u64::from(self.chunk_files - 1) << 32 | out.offset;
+        out.put_chunk(chunk.encoding, &chunk.data)?;
         self.stats.chunks += 1;
         self.stats.samples += chunk::count(&chunk.data) as u64;
-        Ok(at)
+        Ok(chunk_ref)
     }
 
     /// Syncs the block, renames it into place and returns its directory. Returns `None`, and
@@ -340,7 +340,7 @@ impl<'a> BlockWriter<'a> {
     /// Writes the postings, the postings offset table and the table of contents.
     fn put_postings(&mut self) -> io::Result<()> {
         self.index.pad(16)?;
-        let begin = self.index.at;
+        let postings_offset = self.index.offset;
         let postings = std::mem::take(&mut self.postings);
         let mut table = (postings.len() as u32 + 1).to_be_bytes().to_vec();
         let all_series = (("", ""), std::mem::take(&mut self.series));
@@ -352,16 +352,16 @@ impl<'a> BlockWriter<'a> {
             table.push(2);
             put_text(&mut table, name);
             put_text(&mut table, value);
-            put_uvarint(&mut table, self.index.at);
+            put_uvarint(&mut table, self.index.offset);
             let mut bytes = (list.len() as u32).to_be_bytes().to_vec();
             list.iter().for_each(|number| bytes.extend_from_slice(&number.to_be_bytes()));
-            self.index.section(&bytes)?;
+            self.index.put_section(&bytes)?;
         }
-        let table_at = self.index.at;
-        self.index.section(&table)?;
+        let table_offset = self.index.offset;
+        self.index.put_section(&table)?;
         // Zero marks an absent section. Label indices are obsolete.
-        let contents = [self.symbols_at, 0, 0, 0, begin, table_at];
-        let toc: Vec<u8> = contents.iter().flat_map(|at| at.to_be_bytes()).collect();
+        let contents = [self.symbols_offset, 0, 0, 0, postings_offset, table_offset];
+        let toc: Vec<u8> = contents.iter().flat_map(|offset| offset.to_be_bytes()).collect();
         self.index.put(&toc)?;
         self.index.put(&crc32c(&toc).to_be_bytes())?;
         self.index.file.flush()?;

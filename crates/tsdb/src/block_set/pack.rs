@@ -51,7 +51,7 @@ impl BlockSet {
         Ok(true)
     }
 
-    /// Writes the `pack_block` file and renames the directory to `ULID.packed`. On error the block is
+    /// Writes the `packed` file and renames the directory to `ULID.packed`. On error the block is
     /// unchanged.
     fn pack_block(&self, block: &Block) -> Result<Block, BlockError> {
         let (dir, file) = (block.dir(), block.dir().join(packed::FILE_NAME));
@@ -95,9 +95,10 @@ impl BlockSet {
     pub(super) fn drop_unpacked(&self, found: &mut Vec<Arc<Block>>) {
         let packed: Vec<Arc<Block>> = found.iter().filter(|b| b.is_packed()).cloned().collect();
         found.retain(|block| {
-            let same = |b: &&Arc<Block>| !block.is_packed() && b.meta().ulid == block.meta().ulid;
+            let is_duplicate =
+                |b: &&Arc<Block>| !block.is_packed() && b.meta().ulid == block.meta().ulid;
             // Verify the packed block first, since the plain one may be the only good copy.
-            let duplicate = packed.iter().find(same).is_some_and(|b| b.verify().is_ok());
+            let duplicate = packed.iter().find(is_duplicate).is_some_and(|b| b.verify().is_ok());
             if duplicate {
                 (self.on_event)(BlockEvent::DuplicateDeleted(block.dir().to_owned()));
                 self.delete(block.dir());
@@ -119,23 +120,23 @@ impl BlockSet {
             self.report_cleanup(packed, removed);
             return block;
         }
-        // The packed form was synced, but verify it in case the disk lied.
+        // The packed form was synced, but verify it in case the disk did not persist it.
         let verify = |packed| Block::open_as(&block, packed)?.verify();
         let Err(error) = verify(true) else {
             let removed = fs::remove_dir_all(&chunks);
             self.report_cleanup(chunks, removed);
             return block;
         };
-        let plain = block.with_extension("");
-        let restored = verify(false).and_then(|()| Ok(self.files.rename(&block, &plain)?));
+        let plain_dir = block.with_extension("");
+        let restored = verify(false).and_then(|()| Ok(self.files.rename(&block, &plain_dir)?));
         if restored.is_err() {
             // Keep both forms, so that the corruption can be investigated.
             return block;
         }
         // If this fails, the next startup deletes the file.
-        let _ = fs::remove_file(plain.join(packed::FILE_NAME));
-        (self.on_event)(BlockEvent::RevertedToPlain(plain.clone(), error.to_string()));
-        plain
+        let _ = fs::remove_file(plain_dir.join(packed::FILE_NAME));
+        (self.on_event)(BlockEvent::RevertedToPlain(plain_dir.clone(), error.to_string()));
+        plain_dir
     }
 }
 
@@ -156,7 +157,7 @@ pub fn unpack(block: &Path, to: &Path) -> Result<PathBuf, BlockError> {
     if output.exists() {
         return Err(io::Error::new(
             io::ErrorKind::AlreadyExists,
-            "the packed block already exists",
+            "the unpacked block already exists",
         )
         .into());
     }
@@ -174,8 +175,8 @@ fn write_plain(block: &Block, temp_dir: &Path) -> Result<(), BlockError> {
     let dir = temp_dir.join("chunks");
     fs::create_dir_all(&dir)?;
     let (mut out, mut number) = (None::<OffsetWriter>, 0);
-    block.each_packed(|at, encoding, data| {
-        if out.is_none() || number != at >> 32 {
+    block.for_each_packed_chunk(|chunk_ref, encoding, data| {
+        if out.is_none() || number != chunk_ref >> 32 {
             if let Some(full) = out.take() {
                 full.finish()?;
                 number += 1;
@@ -184,8 +185,10 @@ fn write_plain(block: &Block, temp_dir: &Path) -> Result<(), BlockError> {
             out.insert(OffsetWriter::create(&OsFileSystem, &path)?).put(&chunks::header())?;
         }
         match &mut out {
-            Some(out) if number << 32 | out.at == at => Ok(out.chunk(encoding, data)?),
-            _ => damaged(format!("packed chunk {at} is at an unexpected position")),
+            Some(out) if number << 32 | out.offset == chunk_ref => {
+                Ok(out.put_chunk(encoding, data)?)
+            }
+            _ => damaged(format!("packed chunk {chunk_ref} is at an unexpected position")),
         }
     })?;
     if let Some(last) = out {

@@ -30,18 +30,18 @@ impl MemSeries {
 
     pub fn first_at(&self) -> Option<i64> {
         let open = self.open.as_ref().map(Chunk::first_at);
-        let number = self.sealed.first().map(|c| c.first).or(open);
+        let first_float = self.sealed.first().map(|c| c.first).or(open);
         match &self.native {
-            None => number,
-            Some(native) => number.into_iter().chain(native.first_at()).min(),
+            None => first_float,
+            Some(native) => first_float.into_iter().chain(native.first_at()).min(),
         }
     }
 
     pub(super) fn overlaps(&self, from: i64, to: i64) -> bool {
-        let open = self.open.as_ref().map(|c| c.last().at);
+        let open = self.open.as_ref().map(|c| c.last().timestamp_ms);
         let last = open.or(self.sealed.last().map(|c| c.last));
-        let in_order =
-            self.first_at().is_some_and(|at| at <= to) && last.is_some_and(|at| at >= from);
+        let in_order = self.first_at().is_some_and(|timestamp| timestamp <= to)
+            && last.is_some_and(|timestamp| timestamp >= from);
         in_order
             || self.out_of_order.as_ref().is_some_and(|late| late.overlaps(from, to))
             || self.native.is_some()
@@ -55,29 +55,29 @@ impl MemSeries {
         let mut chunks: Vec<HeadChunk> = sealed.cloned().collect();
         if let Some(open) = &self.open
             && open.first_at() <= to
-            && open.last().at >= from
+            && open.last().timestamp_ms >= from
         {
-            chunks.push(HeadChunk::new(open.first_at(), open.last().at, &open.data()));
+            chunks.push(HeadChunk::new(open.first_at(), open.last().timestamp_ms, &open.data()));
         }
-        let mut late = Vec::new();
+        let mut late_samples = Vec::new();
         if let Some(held) = &self.out_of_order {
-            let read = held.samples(from, to, &mut late);
-            read.map_err(|_| BlockError::Damaged("an out-of-order chunk is damaged".into()))?;
+            let result = held.samples(from, to, &mut late_samples);
+            result.map_err(|_| BlockError::Damaged("an out-of-order chunk is damaged".into()))?;
         }
         let native = self.native.as_ref().map_or(Vec::new(), |n| n.chunks(from, to, false));
-        Ok(SeriesSnapshot { chunks, late, native })
+        Ok(SeriesSnapshot { chunks, out_of_order: late_samples, native })
     }
 
     /// Drops data before `until`. Returns the number of in-order chunks removed and the bytes
     /// freed.
     pub(super) fn trim(&mut self, until: i64, written: bool) -> (usize, usize) {
-        let old = self.sealed.partition_point(|c| c.last < until);
-        let sealed = self.sealed.drain(..old).map(|c| c.memory());
+        let old_count = self.sealed.partition_point(|c| c.last < until);
+        let sealed = self.sealed.drain(..old_count).map(|c| c.memory());
         let (mut count, mut freed) = sealed.fold((0, 0), |(n, b), len| (n + 1, b + len));
-        if old > 0 {
+        if old_count > 0 {
             self.sealed.shrink_to_fit();
         }
-        if let Some(open) = self.open.take_if(|c| c.last().at < until) {
+        if let Some(open) = self.open.take_if(|c| c.last().timestamp_ms < until) {
             (count, freed) = (count + 1, freed + open.capacity());
         }
         if let Some(native) = &mut self.native {

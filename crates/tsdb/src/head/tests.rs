@@ -1,7 +1,7 @@
 use super::*;
 
 fn matcher(name: &str, op: &str, value: &str) -> Matcher {
-    Matcher::new(name, op, value).expect("a matcher")
+    Matcher::new(name, op, value).unwrap()
 }
 
 fn head() -> Head {
@@ -9,16 +9,16 @@ fn head() -> Head {
     for (i, job) in ["a", "b", "c"].iter().enumerate() {
         let labels = Labels::new([("__name__", "up"), ("job", job)]);
         let id = head.series(&labels).expect("within the limit");
-        for at in 0..500 {
-            head.append(id, Sample { at: at * 10, value: i as f64 })
+        for timestamp in 0..500 {
+            head.append(id, Sample { timestamp_ms: timestamp * 10, value: i as f64 })
                 .expect("the sample is accepted");
         }
     }
     head
 }
 
-fn sample(at: i64, value: f64) -> Sample {
-    Sample { at, value }
+fn sample(timestamp: i64, value: f64) -> Sample {
+    Sample { timestamp_ms: timestamp, value }
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn series_are_found_by_their_labels() {
     let samples =
         &head.select(&[matcher("job", "=", "b")], 100, 200).expect("the series are readable")[0]
             .samples;
-    assert_eq!((samples.len(), samples[0].at, samples[10].at), (11, 100, 200));
+    assert_eq!((samples.len(), samples[0].timestamp_ms, samples[10].timestamp_ms), (11, 100, 200));
 }
 
 #[test]
@@ -51,34 +51,34 @@ fn out_of_order_or_over_limit_writes_fail() {
     assert_eq!(head.append(id, sample(9, 1.0)), Err(AppendError::OutOfOrder));
     assert_eq!(head.series(&Labels::new([("a", "c")])), Err(AppendError::TooManySeries(1)));
     let mut head = Head::new(Limits { labels: 1, ..Limits::default() });
-    let two = Labels::new([("a", "b"), ("c", "d")]);
-    assert_eq!(head.series(&two), Err(AppendError::TooManyLabels(1)));
+    let two_labels = Labels::new([("a", "b"), ("c", "d")]);
+    assert_eq!(head.series(&two_labels), Err(AppendError::TooManyLabels(1)));
 }
 
 #[test]
 fn rejected_write_leaves_no_series_behind() {
     let mut head = Head::new(Limits { series: 3, ..Limits::default() });
-    let named = |name: &str| Labels::new([("a", name), ("common", "x")]);
-    let kept = head.series(&named("kept")).expect("within the limit");
-    head.append(kept, sample(10_000, 1.0)).expect("the sample is accepted");
+    let make_labels = |name: &str| Labels::new([("a", name), ("common", "x")]);
+    let kept_id = head.series(&make_labels("kept")).expect("within the limit");
+    head.append(kept_id, sample(10_000, 1.0)).expect("the sample is accepted");
     let before = head.stats();
     // Two writers hold the same series. It stays until both release it, or for good once one
     // appends a sample.
-    let [one, two] = [(); 2].map(|()| head.series(&named("new")).expect("within the limit"));
-    let other = head.series(&named("other")).expect("within the limit");
-    assert_eq!(head.series(&named("more")), Err(AppendError::TooManySeries(3)));
-    assert_eq!(head.release(&[one, kept]), []);
+    let [one, two] = [(); 2].map(|()| head.series(&make_labels("new")).expect("within the limit"));
+    let other = head.series(&make_labels("other")).expect("within the limit");
+    assert_eq!(head.series(&make_labels("more")), Err(AppendError::TooManySeries(3)));
+    assert_eq!(head.release(&[one, kept_id]), []);
     assert_eq!(head.append(two, sample(10_000, 1.0)), Ok(AppendOutcome::InOrder));
     assert_eq!(head.release(&[two, other, other]), [other]);
     assert_eq!((head.stats().series, head.stats().pairs), (2, before.pairs + 1));
     assert_eq!(head.append(other, sample(10_000, 1.0)), Err(AppendError::SeriesGone));
     // Truncation keeps an empty series that a writer still holds.
-    let waiting = head.series(&named("waiting")).expect("within the limit");
+    let waiting = head.series(&make_labels("waiting")).expect("within the limit");
     assert_eq!(head.trim(0..head.slots(), 0, false), 0);
     assert_eq!(head.release(&[waiting]), [waiting]);
     // A series in a reused slot is found by all its labels.
-    let more = head.series(&named("more")).expect("room again");
-    head.append(more, sample(10_000, 1.0)).expect("the sample is accepted");
+    let new_id = head.series(&make_labels("more")).expect("room again");
+    head.append(new_id, sample(10_000, 1.0)).expect("the sample is accepted");
     let found =
         head.select(&[matcher("common", "=", "x")], 0, 20_000).expect("the series are readable");
     let names: Vec<&str> = found.iter().map(|s| s.labels.get("a")).collect();
@@ -88,11 +88,10 @@ fn rejected_write_leaves_no_series_behind() {
 #[test]
 fn series_older_than_retention_are_dropped() {
     let mut head = head();
-    let first =
-        head.series(&Labels::new([("__name__", "up"), ("job", "a")])).expect("the entry exists");
+    let first = head.series(&Labels::new([("__name__", "up"), ("job", "a")])).unwrap();
     let before = head.stats();
-    let late = head.series(&Labels::new([("job", "late")])).expect("within the limit");
-    head.append(late, sample(6_000, 1.0)).expect("the sample is accepted");
+    let late_id = head.series(&Labels::new([("job", "late")])).expect("within the limit");
+    head.append(late_id, sample(6_000, 1.0)).expect("the sample is accepted");
     assert_eq!(head.drop_expired(), 3);
     assert!(head.stats().chunk_bytes < before.chunk_bytes);
     assert_eq!(head.label_values("job"), ["late"]);
@@ -112,22 +111,22 @@ fn series_older_than_retention_are_dropped() {
 fn late_samples_within_window_are_returned_in_order() {
     let mut head = Head::new(Limits { out_of_order: 1_000, ..Limits::default() });
     let id = head.series(&Labels::new([("a", "b")])).expect("within the limit");
-    for at in [1_000, 2_000, 3_000] {
-        assert_eq!(head.append(id, sample(at, 0.0)), Ok(AppendOutcome::InOrder));
+    for timestamp in [1_000, 2_000, 3_000] {
+        assert_eq!(head.append(id, sample(timestamp, 0.0)), Ok(AppendOutcome::InOrder));
     }
     // More late samples than fit in one chunk.
-    for at in (2_001..2_999).rev() {
-        assert_eq!(head.append(id, sample(at, 1.0)), Ok(AppendOutcome::OutOfOrder));
+    for timestamp in (2_001..2_999).rev() {
+        assert_eq!(head.append(id, sample(timestamp, 1.0)), Ok(AppendOutcome::OutOfOrder));
     }
     assert_eq!(head.append(id, sample(2_001, 1.0)), Ok(AppendOutcome::Duplicate));
     assert_eq!(head.append(id, sample(2_001, 7.0)), Err(AppendError::Duplicate));
     assert_eq!(head.append(id, sample(1_999, 1.0)), Err(AppendError::TooOld));
     let found =
         head.select(&[matcher("a", "=", "b")], 1_500, 3_000).expect("the series are readable");
-    let times: Vec<i64> = found[0].samples.iter().map(|s| s.at).collect();
+    let times: Vec<i64> = found[0].samples.iter().map(|s| s.timestamp_ms).collect();
     assert_eq!(times, (2_000..2_999).chain([3_000]).collect::<Vec<_>>());
-    let held = head.stats().chunk_bytes;
-    assert!((998 * 16..999 * 16 + 200).contains(&held), "{held} bytes");
+    let chunk_bytes = head.stats().chunk_bytes;
+    assert!((998 * 16..999 * 16 + 200).contains(&chunk_bytes), "{chunk_bytes} bytes");
     // An in-order sample with the same timestamp takes precedence.
     assert_eq!(head.append(id, sample(2_000, 9.0)), Ok(AppendOutcome::OutOfOrder));
     let found =
@@ -162,9 +161,9 @@ fn head_memory_is_bounded() {
     let refused = (0..).find(|n| {
         head.append(id, sample(*n, (*n as f64).sqrt())) == Err(AppendError::HeadFull(10_000))
     });
-    let refused = refused.expect("the task finishes");
-    let held = head.stats().chunk_bytes;
-    assert!((10_000..16_000).contains(&held), "{held} bytes");
+    let refused = refused.unwrap();
+    let chunk_bytes = head.stats().chunk_bytes;
+    assert!((10_000..16_000).contains(&chunk_bytes), "{chunk_bytes} bytes");
     // The limit applies to late samples too.
     head.set_limits(Limits { out_of_order: 1_000, ..head.limits() });
     assert_eq!(head.append(id, sample(refused - 9, 1.0)), Err(AppendError::HeadFull(10_000)));

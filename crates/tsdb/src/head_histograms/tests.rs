@@ -12,8 +12,9 @@ fn histogram(text: &str) -> Arc<Histogram> {
 /// Generates the steps of a counter histogram: the time delta and the increment.
 fn steps() -> impl Strategy<Value = Vec<(i64, Histogram)>> {
     let buckets = || prop::collection::btree_map(-300i32..300, 1u32..1_000, 0..6);
-    let one = (1i64..1 << 20, 0usize..30, buckets(), buckets(), 0u32..9, prop::num::f64::NORMAL);
-    let made = one.prop_map(|(step, special, positive, negative, zero, sum)| {
+    let raw_step =
+        (1i64..1 << 20, 0usize..30, buckets(), buckets(), 0u32..9, prop::num::f64::NORMAL);
+    let step_strategy = raw_step.prop_map(|(step, special, positive, negative, zero, sum)| {
         // Occasionally use fractional counts, another layout, a reset or a gauge.
         let factor = if special == 1 { 0.3 } else { 1.0 };
         let counts = |b: std::collections::BTreeMap<i32, u32>| -> Vec<(i32, f64)> {
@@ -31,13 +32,13 @@ fn steps() -> impl Strategy<Value = Vec<(i64, Histogram)>> {
         };
         if special == 3 {
             let count = |b: &(i32, f64)| (b.0.rem_euclid(4), b.1);
-            let mut all: Vec<(i32, f64)> = h.positive.iter().map(count).collect();
-            all.sort_by_key(|b| b.0);
-            all.dedup_by_key(|b| b.0);
+            let mut merged: Vec<(i32, f64)> = h.positive.iter().map(count).collect();
+            merged.sort_by_key(|b| b.0);
+            merged.dedup_by_key(|b| b.0);
             let bounds = vec![-0.25, 1.0 / 3.0, 40_000.0];
             h = Histogram {
                 schema: CUSTOM_SCHEMA,
-                positive: all,
+                positive: merged,
                 bounds,
                 sum,
                 ..Histogram::default()
@@ -46,16 +47,16 @@ fn steps() -> impl Strategy<Value = Vec<(i64, Histogram)>> {
         h.count = h.positive.iter().chain(&h.negative).map(|b| b.1).sum::<f64>() + h.zero_count;
         (step, h)
     });
-    prop::collection::vec(made, 1..40)
+    prop::collection::vec(step_strategy, 1..40)
 }
 
 /// Accumulates the steps: each histogram adds to the previous one if their layouts match.
-fn grown(start: i64, steps: Vec<(i64, Histogram)>) -> Vec<HistogramSample> {
-    let mut all: Vec<HistogramSample> = Vec::new();
-    let mut at = start;
+fn accumulate(start: i64, steps: Vec<(i64, Histogram)>) -> Vec<HistogramSample> {
+    let mut samples: Vec<HistogramSample> = Vec::new();
+    let mut timestamp_ms = start;
     for (step, mut h) in steps {
-        at += step;
-        if let Some(before) = all.last().map(|s| &s.value)
+        timestamp_ms += step;
+        if let Some(before) = samples.last().map(|s| &s.value)
             && before.schema == h.schema
             && before.zero_threshold == h.zero_threshold
             && h.hint == before.hint
@@ -73,12 +74,12 @@ fn grown(start: i64, steps: Vec<(i64, Histogram)>) -> Vec<HistogramSample> {
             h.zero_count += before.zero_count;
             h.count += before.count;
         }
-        all.push(HistogramSample { at, value: Arc::new(h) });
+        samples.push(HistogramSample { timestamp_ms, value: Arc::new(h) });
     }
-    all
+    samples
 }
 
-fn decoded(chunks: &[(u8, SealedChunk)]) -> Vec<HistogramSample> {
+fn decode_chunks(chunks: &[(u8, SealedChunk)]) -> Vec<HistogramSample> {
     let (mut found, mut ends) = (Vec::new(), Vec::new());
     for (kind, chunk) in chunks {
         let known = read(&[(*kind, &chunk.data)], (i64::MIN, i64::MAX), &mut found, &mut ends);
@@ -88,10 +89,13 @@ fn decoded(chunks: &[(u8, SealedChunk)]) -> Vec<HistogramSample> {
     found
 }
 
-fn same(found: &[HistogramSample], wanted: &[HistogramSample]) -> Result<(), TestCaseError> {
-    prop_assert_eq!(found.len(), wanted.len());
-    for (a, b) in found.iter().zip(wanted) {
-        prop_assert_eq!(a.at, b.at);
+fn assert_same(
+    found: &[HistogramSample],
+    expected: &[HistogramSample],
+) -> Result<(), TestCaseError> {
+    prop_assert_eq!(found.len(), expected.len());
+    for (a, b) in found.iter().zip(expected) {
+        prop_assert_eq!(a.timestamp_ms, b.timestamp_ms);
         prop_assert!(a.value.same_data(&b.value), "{} is not {}", a.value, b.value);
     }
     Ok(())
@@ -100,12 +104,12 @@ fn same(found: &[HistogramSample], wanted: &[HistogramSample]) -> Result<(), Tes
 proptest! {
     #[test]
     fn what_goes_into_chunks_comes_out(start in -1i64 << 40..1i64 << 40, steps in steps()) {
-        let all = grown(start, steps);
-        let chunks = encode_histograms(&all);
-        same(&decoded(&chunks), &all)?;
+        let samples = accumulate(start, steps);
+        let chunks = encode_histograms(&samples);
+        assert_same(&decode_chunks(&chunks), &samples)?;
         // Chunks are in time order, and resets occur only at the start of a chunk.
         prop_assert!(chunks.is_sorted_by(|a, b| a.1.last < b.1.first));
-        let found = decoded(&chunks);
+        let found = decode_chunks(&chunks);
         for pair in found.windows(2) {
             let unknown = Histogram { hint: ResetHint::Unknown, ..Histogram::clone(&pair[1].value) };
             if pair[1].value.hint == ResetHint::NoReset {
@@ -116,10 +120,10 @@ proptest! {
 
     #[test]
     fn the_log_has_them_as_they_are(steps in steps()) {
-        for sample in grown(0, steps) {
+        for sample in accumulate(0, steps) {
             let mut out = Vec::new();
             put_histogram(&mut out, &sample.value);
-            let read = get_histogram(&mut Reader::new(out.into())).expect("the histogram decodes");
+            let read = get_histogram(&mut Reader::new(out.into())).unwrap();
             prop_assert!(read.same_data(&sample.value) && read.hint == sample.value.hint);
         }
     }
@@ -134,16 +138,16 @@ proptest! {
         let mut reads = |kind: u8, data: &[u8]| {
             let _ = read(&[(kind, data)], (i64::MIN, i64::MAX), &mut found, &mut ends);
         };
-        for (kind, chunk) in encode_histograms(&grown(0, steps)) {
+        for (kind, chunk) in encode_histograms(&accumulate(0, steps)) {
             let mut data = chunk.data.to_vec();
             for (place, byte) in &damage {
-                let place = place.index(data.len());
-                data[place] = *byte;
+                let offset = place.index(data.len());
+                data[offset] = *byte;
             }
             reads(kind, &data);
             reads(5 - kind, &data);
-            let most = data.len();
-            reads(kind, &data[..damage[0].0.index(most)]);
+            let len = data.len();
+            reads(kind, &data[..damage[0].0.index(len)]);
         }
         reads(INTEGER, &noise);
         reads(FLOAT, &noise);
@@ -160,41 +164,41 @@ fn head() -> Head {
 }
 
 /// Renders the floats and histograms of all series as text, with timestamps.
-fn held(head: &Head) -> Vec<String> {
-    let of = |s: Series| {
-        let mut all: Vec<(i64, String)> =
-            s.samples.iter().map(|s| (s.at, s.value.to_string())).collect();
-        all.extend(s.histograms.iter().map(|h| (h.at, h.value.to_string())));
-        all.sort();
-        format!("{} {all:?}", s.labels)
+fn render_series(head: &Head) -> Vec<String> {
+    let render = |s: Series| {
+        let mut points: Vec<(i64, String)> =
+            s.samples.iter().map(|s| (s.timestamp_ms, s.value.to_string())).collect();
+        points.extend(s.histograms.iter().map(|h| (h.timestamp_ms, h.value.to_string())));
+        points.sort();
+        format!("{} {points:?}", s.labels)
     };
-    let mut all: Vec<String> = head
+    let mut lines: Vec<String> = head
         .select(&[], i64::MIN, i64::MAX)
         .expect("the series are readable")
         .into_iter()
-        .map(of)
+        .map(render)
         .collect();
-    all.sort();
-    all
+    lines.sort();
+    lines
 }
 
 #[test]
 fn series_accepts_floats_and_histograms_in_order() {
     let mut head = head();
     let id = head.series(&labels("m")).expect("within the limit");
-    let one = histogram("{{count:1 sum:2 buckets:[1]}}");
-    let two = histogram("{{count:2 sum:4 buckets:[1 1]}}");
-    let number = |at| Sample { at, value: 7.0 };
+    let first = histogram("{{count:1 sum:2 buckets:[1]}}");
+    let second = histogram("{{count:2 sum:4 buckets:[1 1]}}");
+    let number = |timestamp| Sample { timestamp_ms: timestamp, value: 7.0 };
     assert_eq!(head.append(id, number(1_000)), Ok(AppendOutcome::InOrder));
-    assert_eq!(head.append_histogram(id, 2_000, &one), Ok(AppendOutcome::InOrder));
-    assert_eq!(head.append_histogram(id, 2_000, &one), Ok(AppendOutcome::Duplicate));
-    assert_eq!(head.append_histogram(id, 2_000, &two), Err(AppendError::Duplicate));
-    assert_eq!(head.append_histogram(id, 1_500, &two), Err(AppendError::OutOfOrderHistogram));
+    assert_eq!(head.append_histogram(id, 2_000, &first), Ok(AppendOutcome::InOrder));
+    assert_eq!(head.append_histogram(id, 2_000, &first), Ok(AppendOutcome::Duplicate));
+    assert_eq!(head.append_histogram(id, 2_000, &second), Err(AppendError::Duplicate));
+    assert_eq!(head.append_histogram(id, 1_500, &second), Err(AppendError::OutOfOrderHistogram));
     assert_eq!(head.append(id, number(1_500)), Err(AppendError::OutOfOrder));
     assert_eq!(head.append(id, number(3_000)), Ok(AppendOutcome::InOrder));
-    assert_eq!(head.append_histogram(id, 2_500, &two), Err(AppendError::OutOfOrderHistogram));
-    assert_eq!(head.append_histogram(id, 4_000, &two), Ok(AppendOutcome::InOrder));
-    let found = held(&head);
+    assert_eq!(head.append_histogram(id, 2_500, &second), Err(AppendError::OutOfOrderHistogram));
+    assert_eq!(head.append_histogram(id, 4_000, &second), Ok(AppendOutcome::InOrder));
+    let found = render_series(&head);
     assert_eq!(
         found,
         ["m [(1000, \"7\"), (2000, \"{count:1, sum:2, (0.5,1]:1}\"), (3000, \"7\"), \
@@ -216,22 +220,22 @@ fn histograms_are_recovered_from_the_log() {
     let (mut gather, id) =
         (LogBuffer::default(), first.series(&labels("m")).expect("within the limit"));
     for round in 1..30 {
-        let at = round * 1_000;
+        let timestamp_ms = round * 1_000;
         if round % 3 == 0 {
             // A float sample in the same series.
-            first.append(id, Sample { at, value: 0.5 }).expect("the sample is accepted");
-            gather.add(&first, at, &[(id, 0.5)]);
-            log.write(&gather.take(), 0).expect("written");
+            first.append(id, Sample { timestamp_ms, value: 0.5 }).expect("the sample is accepted");
+            gather.add(&first, timestamp_ms, &[(id, 0.5)]);
+            log.write(&gather.take(), 0).unwrap();
             continue;
         }
-        let one = histogram(&format!("{{{{count:{round} sum:2 buckets:[{round}]}}}}"));
-        first.append_histogram(id, at, &one).expect("the histogram is accepted");
-        gather.add_histograms(&first, at, &[(id, one)]);
-        log.write(&gather.take(), 0).expect("written");
+        let native = histogram(&format!("{{{{count:{round} sum:2 buckets:[{round}]}}}}"));
+        first.append_histogram(id, timestamp_ms, &native).expect("the histogram is accepted");
+        gather.add_histograms(&first, timestamp_ms, &[(id, native)]);
+        log.write(&gather.take(), 0).unwrap();
     }
-    let mut again = head();
+    let mut reopened = head();
     let (_, recovered) =
-        SeriesLog::open(log.into_disk(), options(), &mut again).expect("the stored data opens");
+        SeriesLog::open(log.into_disk(), options(), &mut reopened).expect("the stored data opens");
     assert_eq!((recovered.samples, recovered.skipped), (29, 0));
-    assert_eq!(held(&again), held(&first));
+    assert_eq!(render_series(&reopened), render_series(&first));
 }

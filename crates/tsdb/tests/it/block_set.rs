@@ -33,23 +33,27 @@ fn run_with(store: &Store, seed: u64, series: u64, rounds: i64, compacts: bool) 
     let (mut rng, mut model) = (Rng::new(seed), Model::new());
     for round in 0..rounds {
         for n in 0..series {
-            let late = rng.below(10) == 0;
-            let at = round * 5_000 + rng.below(5_000) as i64;
-            let at = if late { at - rng.below(3 * RANGE as u64) as i64 } else { at };
+            let is_late = rng.below(10) == 0;
+            let timestamp_ms = round * 5_000 + rng.below(5_000) as i64;
+            let timestamp_ms = if is_late {
+                timestamp_ms - rng.below(3 * RANGE as u64) as i64
+            } else {
+                timestamp_ms
+            };
             let value = match n % 3 {
                 0 => round as f64,
                 1 => 1.0,
                 _ => f64::from_bits(rng.next_u64()),
             };
             let times = model.entry(labels(n)).or_default();
-            match store.append(&labels(n), at, value) {
+            match store.append(&labels(n), timestamp_ms, value) {
                 // The first sample for a timestamp wins. It is either detected as a duplicate, or
                 // is in a block where a late append cannot see it.
                 Ok(AppendOutcome::InOrder) => {
-                    assert_eq!(times.insert(at, value.to_bits()), None, "twice in order");
+                    assert_eq!(times.insert(timestamp_ms, value.to_bits()), None, "twice in order");
                 }
-                Ok(AppendOutcome::OutOfOrder) if times.contains_key(&at) => {}
-                Ok(AppendOutcome::OutOfOrder) => drop(times.insert(at, value.to_bits())),
+                Ok(AppendOutcome::OutOfOrder) if times.contains_key(&timestamp_ms) => {}
+                Ok(AppendOutcome::OutOfOrder) => drop(times.insert(timestamp_ms, value.to_bits())),
                 Ok(AppendOutcome::Duplicate) | Err(_) => {}
             }
         }
@@ -71,13 +75,13 @@ fn run_with(store: &Store, seed: u64, series: u64, rounds: i64, compacts: bool) 
 }
 
 fn matcher(name: &str, op: &str, value: &str) -> Matcher {
-    Matcher::new(name, op, value).expect("a matcher")
+    Matcher::new(name, op, value).unwrap()
 }
 
 /// Asserts that two models have the same series and samples.
-fn same(got: &Model, wanted: &Model) {
-    assert_eq!(got.keys().collect::<Vec<_>>(), wanted.keys().collect::<Vec<_>>());
-    for (labels, samples) in wanted {
+fn assert_same(got: &Model, expected: &Model) {
+    assert_eq!(got.keys().collect::<Vec<_>>(), expected.keys().collect::<Vec<_>>());
+    for (labels, samples) in expected {
         assert_eq!(&got[labels], samples, "{labels}");
     }
 }
@@ -90,11 +94,11 @@ proptest! {
         seed in any::<u64>(),
         window in prop_oneof![Just(0i64), Just(RANGE / 2), Just(4 * RANGE)],
     ) {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let limits = Limits { out_of_order: window, ..limits() };
         let store = Store::real(dir.path(), limits);
         let model = run(&store, seed, 40, 400);
-        same(&store.all(), &model);
+        assert_same(&store.select_all(), &model);
         prop_assert!(store.blocks.all().len() > 2);
         let mut rng = Rng::new(seed);
         for matchers in [
@@ -107,48 +111,49 @@ proptest! {
             let from = rng.below(2_000_000) as i64;
             let to = from + rng.below(500_000) as i64;
             let got = store.select(&matchers, from, to).expect("the series are readable");
-            same(&got, &part(&model, &matchers, from, to));
+            assert_same(&got, &part(&model, &matchers, from, to));
         }
         // The same blocks exist after a restart.
         let blocks = store.blocks.all().len();
-        let cut = store.head.read().expect("the lock is not poisoned").floor();
+        let floor = store.head.read().expect("the lock is not poisoned").floor();
         drop(store);
-        let again = Store::real(dir.path(), limits);
-        prop_assert_eq!(again.blocks.all().len(), blocks);
+        let reopened = Store::real(dir.path(), limits);
+        prop_assert_eq!(reopened.blocks.all().len(), blocks);
         if window == 0 {
-            same(&again.all(), &part(&model, &[], i64::MIN, cut - 1));
+            assert_same(&reopened.select_all(), &part(&model, &[], i64::MIN, floor - 1));
         }
     }
 }
 
 #[test]
 fn first_late_sample_wins_for_duplicate_timestamp() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let store = Store::real(dir.path(), Limits { out_of_order: 20 * RANGE, ..limits() });
-    let at = |time: i64, value: f64| store.append(&labels(0), time, value).expect("in the window");
+    let append =
+        |time: i64, value: f64| store.append(&labels(0), time, value).expect("in the window");
     for round in 0..4 {
-        at((1 + 3 * round) * RANGE, 0.0);
+        append((1 + 3 * round) * RANGE, 0.0);
         // The second time, another late sample precedes the duplicate.
-        let late: &[(i64, f64)] = match round {
+        let late_samples: &[(i64, f64)] = match round {
             0 => &[],
             1 => &[(500, 1.0)],
             _ => &[(400, 2.0), (500, 2.0)],
         };
-        for (time, value) in late {
-            at(*time, *value);
+        for (time, value) in late_samples {
+            append(*time, *value);
         }
         store.cut().expect("the head is cut into blocks");
     }
     let values =
         || store.select(&[], 0, 1_000).expect("the series are readable")[&labels(0)].clone();
-    let wanted = [(400, 2f64.to_bits()), (500, 1f64.to_bits())].into();
-    assert_eq!(values(), wanted);
+    let expected = [(400, 2f64.to_bits()), (500, 1f64.to_bits())].into();
+    assert_eq!(values(), expected);
     assert!(store.compact().expect("the blocks are compacted") > 0);
-    assert_eq!(values(), wanted);
+    assert_eq!(values(), expected);
 }
 
 /// Returns a store with several uncompacted blocks.
-fn filled(dir: &Path) -> (Store, Model) {
+fn filled_store(dir: &Path) -> (Store, Model) {
     let store = Store::real(dir, limits());
     let model = run_with(&store, 3, 50, 300, false);
     store.cut().expect("the head is cut into blocks");
@@ -157,7 +162,7 @@ fn filled(dir: &Path) -> (Store, Model) {
 
 #[test]
 fn compaction_merges_blocks_and_deletes_the_sources() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let store = Store::real(dir.path(), limits());
     let mut model = Model::new();
     for round in 0..500 {
@@ -167,13 +172,13 @@ fn compaction_merges_blocks_and_deletes_the_sources() {
             times.insert(round * 5_000, (round as f64).to_bits());
         }
     }
-    let cut = store.cut().expect("the head is cut into blocks");
-    assert_eq!((cut, store.blocks.all().len()), (24, 24));
+    let cut_count = store.cut().expect("the head is cut into blocks");
+    assert_eq!((cut_count, store.blocks.all().len()), (24, 24));
     let before = store.blocks.bytes();
     assert!(store.compact().expect("the blocks are compacted") > 0);
     let spans = |store: &Store| -> Vec<i64> {
-        let all = store.blocks.all();
-        all.iter().map(|b| (b.meta().max_time - b.meta().min_time) / RANGE).collect()
+        let blocks = store.blocks.all();
+        blocks.iter().map(|b| (b.meta().max_time - b.meta().min_time) / RANGE).collect()
     };
     assert_eq!(spans(&store), [9, 9, 3, 1, 1, 1]);
     assert!(store.blocks.bytes() < before * 2 / 3, "{} of {before}", store.blocks.bytes());
@@ -182,14 +187,14 @@ fn compaction_merges_blocks_and_deletes_the_sources() {
     assert_eq!((compaction.level, compaction.sources.len(), compaction.parents.len()), (3, 9, 3));
     let samples = first.meta().stats.samples;
     assert_eq!((samples, first.meta().stats.series), (20 * 180, 20));
-    same(&store.all(), &model);
+    assert_same(&store.select_all(), &model);
     let dirs = std::fs::read_dir(dir.path()).expect("the directory is readable").count();
     assert_eq!(dirs, 6 + 1, "compacted blocks are deleted");
 }
 
 #[test]
 fn full_chunks_spill_to_files_and_stay_readable() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let store = Store::real(dir.path(), Limits::default());
     let mut model = Model::new();
     for round in 0..1_000 {
@@ -205,18 +210,18 @@ fn full_chunks_spill_to_files_and_stay_readable() {
     let stats = store.head.read().expect("the lock is not poisoned").stats();
     assert!(bytes > 2 * stats.chunk_bytes as u64, "{bytes} bytes in files, {stats:?}");
     assert_eq!(stats.chunks, 100);
-    same(&store.all(), &model);
-    let few = store.select(&[matcher("instance", "=", "host-7")], 1_000_000, 2_000_000);
-    same(
-        &few.expect("the data is intact"),
+    assert_same(&store.select_all(), &model);
+    let selection = store.select(&[matcher("instance", "=", "host-7")], 1_000_000, 2_000_000);
+    assert_same(
+        &selection.expect("the data is intact"),
         &part(&model, &[matcher("instance", "=", "host-7")], 1_000_000, 2_000_000),
     );
-    let most = synod_tsdb::select(&store.head, &[], 0, i64::MAX, 19_999);
-    assert!(most.is_err_and(|fault| fault.to_string().contains("too many samples")));
+    let over_limit = synod_tsdb::select(&store.head, &[], 0, i64::MAX, 19_999);
+    assert!(over_limit.is_err_and(|fault| fault.to_string().contains("too many samples")));
     store.append(&labels(0), 12_000_000, 1.0).expect("the sample is accepted");
     assert_eq!(store.cut().expect("the head is cut into blocks"), 1);
     model.entry(labels(0)).or_default().insert(12_000_000, 1f64.to_bits());
-    same(&store.all(), &model);
+    assert_same(&store.select_all(), &model);
     assert_eq!(
         store.spill.lock().expect("the lock is not poisoned").bytes(),
         0,
@@ -226,10 +231,10 @@ fn full_chunks_spill_to_files_and_stay_readable() {
 
 #[test]
 fn retention_drops_blocks_by_age_and_size() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (store, _) = filled(dir.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = filled_store(dir.path());
     let count = store.blocks.all().len();
-    let end = store.blocks.end().expect("blocks");
+    let end = store.blocks.end().unwrap();
     store.blocks.apply_retention(&Limits { retention: 5 * RANGE, ..limits() }, end, 0);
     assert!(store.blocks.all().len() < count);
     assert!(store.blocks.all().iter().all(|b| b.meta().max_time > end - 5 * RANGE));
@@ -242,8 +247,8 @@ fn retention_drops_blocks_by_age_and_size() {
     assert!(store.blocks.bytes() <= bytes / 2 && !store.blocks.all().is_empty());
     assert_eq!(store.blocks.end(), Some(end), "the newest stay");
     let (message, gone) = (store.events(), count - store.blocks.all().len());
-    let why = format!("before its retention time: the series use more than {} bytes", bytes / 2);
-    assert!(message.len() == gone && message.iter().all(|e| e.ends_with(&why)), "{message:?}");
+    let reason = format!("before its retention time: the series use more than {} bytes", bytes / 2);
+    assert!(message.len() == gone && message.iter().all(|e| e.ends_with(&reason)), "{message:?}");
     assert_eq!(store.blocks.evicted(), gone as u64);
     store.blocks.apply_retention(&Limits { retention_bytes: 1 << 40, ..limits() }, end, 1 << 40);
     assert!(store.blocks.all().is_empty(), "the log counts too");
@@ -251,16 +256,16 @@ fn retention_drops_blocks_by_age_and_size() {
 
 #[test]
 fn full_disk_loses_no_data_and_is_retried() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let room = Arc::new(AtomicI64::new(1 << 40));
-    let store = Store::open(dir.path(), limits(), Arc::new(SmallDisk(room.clone())));
+    let dir = tempfile::tempdir().unwrap();
+    let free_bytes = Arc::new(AtomicI64::new(1 << 40));
+    let store = Store::open(dir.path(), limits(), Arc::new(SmallDisk(free_bytes.clone())));
     let mut model = run(&store, 5, 50, 100);
     store.cut().expect("the head is cut into blocks");
     let block_count = store.blocks.all().len();
     let mut failed = 0;
     for round in 100..200 {
         // The disk has a little more space in each round.
-        room.store((round - 100) * 700, Ordering::Relaxed);
+        free_bytes.store((round - 100) * 700, Ordering::Relaxed);
         for n in 0..50 {
             store.append(&labels(n), round * 5_000, 1.0).expect("the sample is accepted");
             model.entry(labels(n)).or_default().insert(round * 5_000, 1f64.to_bits());
@@ -272,36 +277,34 @@ fn full_disk_loses_no_data_and_is_retried() {
     assert!(failed > 5, "{failed}");
     let entries = || std::fs::read_dir(dir.path()).expect("the directory is readable").count();
     assert_eq!(entries(), store.blocks.all().len() + 1, "nothing half-written stays");
-    same(&store.all(), &model);
-    room.store(1 << 40, Ordering::Relaxed);
+    assert_same(&store.select_all(), &model);
+    free_bytes.store(1 << 40, Ordering::Relaxed);
     store.cut().expect("the head is cut into blocks");
     store.compact().expect("the blocks are compacted");
     assert!(store.blocks.all().len() > block_count);
-    same(&store.all(), &model);
+    assert_same(&store.select_all(), &model);
 }
 
 #[test]
 fn crash_leftovers_are_cleaned_up() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (store, model) = filled(dir.path());
-    let all = store.blocks.all();
-    let (first, second) = (all[0].dir().to_owned(), all[1].dir().to_owned());
+    let dir = tempfile::tempdir().unwrap();
+    let (store, model) = filled_store(dir.path());
+    let blocks = store.blocks.all();
+    let (first, second) = (blocks[0].dir().to_owned(), blocks[1].dir().to_owned());
     let floor = store.head.read().expect("the lock is not poisoned").floor();
     drop(store);
     // Leave a half-written block, a half-deleted block, and compacted blocks whose parents still
     // exist.
     let other = |suffix: &str| -> PathBuf {
-        let name = first.file_name().expect("a name").to_string_lossy();
+        let name = first.file_name().unwrap().to_string_lossy();
         dir.path().join(format!("{name}{suffix}"))
     };
-    std::fs::create_dir_all(other(".tmp-for-creation").join("chunks")).expect("a directory");
-    std::fs::write(other(".tmp-for-creation").join("index"), b"half").expect("a file");
+    std::fs::create_dir_all(other(".tmp-for-creation").join("chunks")).unwrap();
+    std::fs::write(other(".tmp-for-creation").join("index"), b"half").unwrap();
     copy(&second, &other(".tmp-for-deletion"));
-    let before: Vec<(PathBuf, PathBuf)> = all
+    let before: Vec<(PathBuf, PathBuf)> = blocks
         .iter()
-        .map(|b| {
-            (b.dir().to_owned(), dir.path().join("kept").join(b.dir().file_name().expect("a name")))
-        })
+        .map(|b| (b.dir().to_owned(), dir.path().join("kept").join(b.dir().file_name().unwrap())))
         .collect();
     before.iter().for_each(|(from, to)| copy(from, to));
     let store = Store::real(dir.path(), limits());
@@ -312,13 +315,13 @@ fn crash_leftovers_are_cleaned_up() {
     let store = Store::real(dir.path(), limits());
     assert_eq!(store.blocks.all().len(), left, "{:?}", store.events());
     assert!(!other(".tmp-for-creation").exists() && !other(".tmp-for-deletion").exists());
-    same(&store.all(), &part(&model, &[], i64::MIN, floor - 1));
+    assert_same(&store.select_all(), &part(&model, &[], i64::MIN, floor - 1));
 }
 
 #[test]
 fn undeletable_leftover_does_not_hide_blocks() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (store, model) = filled(dir.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (store, model) = filled_store(dir.path());
     let (count, floor) =
         (store.blocks.all().len(), store.head.read().expect("the lock is not poisoned").floor());
     assert!(store.pack().expect("the blocks are packed") > 2);
@@ -326,14 +329,14 @@ fn undeletable_leftover_does_not_hide_blocks() {
     drop(store);
     // These are files, so deleting them as directories fails for any user.
     let leftovers = [dir.path().join("x.tmp-for-deletion"), packed.join("chunks")];
-    leftovers.iter().for_each(|path| std::fs::write(path, b"stays").expect("a file"));
+    leftovers.iter().for_each(|path| std::fs::write(path, b"stays").unwrap());
     let store = Store::real(dir.path(), limits());
     assert_eq!(store.blocks.all().len(), count);
-    same(&store.all(), &part(&model, &[], i64::MIN, floor - 1));
+    assert_same(&store.select_all(), &part(&model, &[], i64::MIN, floor - 1));
     let message = store.events();
     for path in leftovers {
-        let wanted = format!("{} cannot be deleted", path.display());
-        assert!(message.iter().any(|e| e.starts_with(&wanted)), "{message:?}");
+        let expected = format!("{} cannot be deleted", path.display());
+        assert!(message.iter().any(|e| e.starts_with(&expected)), "{message:?}");
     }
 }
 
@@ -348,8 +351,8 @@ fn corrupt_packed_block_is_quarantined() {
 }
 
 fn damaged_blocks(packed: bool) {
-    let kept = tempfile::tempdir().expect("a directory");
-    let (store, model) = filled(kept.path());
+    let template_dir = tempfile::tempdir().unwrap();
+    let (store, model) = filled_store(template_dir.path());
     if packed {
         assert!(store.pack().expect("the blocks are packed") > 10);
     }
@@ -359,18 +362,18 @@ fn damaged_blocks(packed: bool) {
     let mut rng = Rng::new(11);
     let (mut at_start, mut at_query, mut unaffected) = (0, 0, 0);
     for _ in 0..40 {
-        let dir = tempfile::tempdir().expect("a directory");
-        copy(kept.path(), dir.path());
-        let all = files(dir.path());
-        let file = &all[rng.below(all.len() as u64) as usize];
-        let mut bytes = std::fs::read(file).expect("a file");
-        let at = rng.below(bytes.len() as u64) as usize;
+        let dir = tempfile::tempdir().unwrap();
+        copy(template_dir.path(), dir.path());
+        let paths = files(dir.path());
+        let file = &paths[rng.below(paths.len() as u64) as usize];
+        let mut bytes = std::fs::read(file).unwrap();
+        let offset = rng.below(bytes.len() as u64) as usize;
         match rng.below(3) {
-            0 => bytes.truncate(at),
-            1 => bytes[at] ^= 1 << rng.below(8),
-            _ => bytes.splice(at..at, [7]).for_each(drop),
+            0 => bytes.truncate(offset),
+            1 => bytes[offset] ^= 1 << rng.below(8),
+            _ => bytes.splice(offset..offset, [7]).for_each(drop),
         }
-        std::fs::write(file, bytes).expect("a file");
+        std::fs::write(file, bytes).unwrap();
         let store = Store::real(dir.path(), limits());
         at_start += usize::from(store.events().iter().any(|e| e.contains("is damaged")));
         let first = store.select(&[], i64::MIN, i64::MAX);
@@ -384,12 +387,16 @@ fn damaged_blocks(packed: bool) {
         // The next query skips that block and returns correct samples.
         let got = store.select(&[], i64::MIN, i64::MAX).expect("the others are whole");
         for (labels, samples) in &got {
-            let differs = samples.iter().find(|(at, value)| model[labels].get(at) != Some(value));
-            assert_eq!(differs, None, "{labels} after damage to {}", file.display());
+            let mismatch =
+                samples.iter().find(|(offset, value)| model[labels].get(offset) != Some(value));
+            assert_eq!(mismatch, None, "{labels} after damage to {}", file.display());
         }
-        assert!(dir.path().read_dir().expect("the directory is readable").any(|e| {
-            e.expect("an entry").file_name().to_string_lossy().starts_with("damaged-")
-        }));
+        assert!(
+            dir.path()
+                .read_dir()
+                .expect("the directory is readable")
+                .any(|e| { e.unwrap().file_name().to_string_lossy().starts_with("damaged-") })
+        );
         let _ = store.compact();
     }
     println!("{at_start} found at the start, {at_query} when asked, {unaffected} unharmed");
@@ -398,8 +405,8 @@ fn damaged_blocks(packed: bool) {
 
 #[test]
 fn truncated_block_fails_only_one_query() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (store, _) = filled(dir.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = filled_store(dir.path());
     let chunks = store.blocks.all()[0].dir().join("chunks/000001");
     let file = std::fs::File::options().write(true).open(chunks).expect("the stored data opens");
     file.set_len(10).expect("the file is resized");
@@ -409,10 +416,10 @@ fn truncated_block_fails_only_one_query() {
 
 #[test]
 fn blocks_serve_label_names_and_values() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (store, model) = filled(dir.path());
-    let all = store.blocks.all();
-    let block = Block::open(all[3].dir()).expect("the stored data opens");
+    let dir = tempfile::tempdir().unwrap();
+    let (store, model) = filled_store(dir.path());
+    let blocks = store.blocks.all();
+    let block = Block::open(blocks[3].dir()).expect("the stored data opens");
     assert_eq!(block.label_names().collect::<Vec<_>>(), ["__name__", "instance", "job"]);
     assert_eq!(block.label_values("job").expect("the index is readable"), ["j0", "j1", "j2"]);
     assert_eq!(block.label_values("instance").expect("the index is readable").len(), 50);
@@ -426,36 +433,42 @@ fn blocks_serve_label_names_and_values() {
     assert!(found.iter().all(|l| l.get("job") == "j1" || l.get("instance") == "host-3"));
     assert_eq!(found.len(), 18);
     // Exceed the query's sample limit.
-    let many = store.blocks.select(&[], i64::MIN, i64::MAX, 100).expect_err("too many");
-    assert!(many.contains("too many samples"), "{many}");
+    let error = store.blocks.select(&[], i64::MIN, i64::MAX, 100).expect_err("too many");
+    assert!(error.contains("too many samples"), "{error}");
     let refused = store.append(&labels(0), 0, 1.0);
     assert_eq!(refused, Err(AppendError::OutOfBounds));
 }
 
 #[test]
 fn block_selection_agrees_with_all_matcher_types() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (store, model) = filled(dir.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (store, model) = filled_store(dir.path());
     let values = ["", "j1", "host-3", "host-1.*", "host-3|host-44|x", ".+", ".*", "[hj].*[02]"];
-    let one = |name: &'static str| {
+    let matchers_for = |name: &'static str| {
         let ops = ["=", "!=", "=~", "!~"];
         ops.into_iter().flat_map(move |op| values.map(|value| matcher(name, op, value)))
     };
-    let singles: Vec<Matcher> = ["job", "instance", "none"].into_iter().flat_map(one).collect();
+    let singles: Vec<Matcher> =
+        ["job", "instance", "none"].into_iter().flat_map(matchers_for).collect();
     for (i, first) in singles.iter().enumerate() {
         // Test the matcher alone, with an equality matcher, and with matchers of every type.
-        let others = [matcher("job", "=", "j1"), singles[i * 7 % singles.len()].clone()];
-        let sets = [vec![], vec![others[0].clone()], vec![others[1].clone()], others.to_vec()];
+        let extra_matchers = [matcher("job", "=", "j1"), singles[i * 7 % singles.len()].clone()];
+        let sets = [
+            vec![],
+            vec![extra_matchers[0].clone()],
+            vec![extra_matchers[1].clone()],
+            extra_matchers.to_vec(),
+        ];
         for mut set in sets {
             set.push(first.clone());
             let mut found = std::collections::BTreeSet::new();
-            let asked = std::slice::from_ref(&set);
+            let selectors = std::slice::from_ref(&set);
             store
                 .blocks
-                .labels_of(asked, i64::MIN, i64::MAX, &mut found)
+                .labels_of(selectors, i64::MIN, i64::MAX, &mut found)
                 .expect("the index is readable");
-            let taken = model.keys().filter(|labels| synod_promql::all_match(&set, labels));
-            assert!(found.iter().eq(taken), "{set:?}: {found:?}");
+            let expected = model.keys().filter(|labels| synod_promql::all_match(&set, labels));
+            assert!(found.iter().eq(expected), "{set:?}: {found:?}");
         }
     }
 }
@@ -463,7 +476,7 @@ fn block_selection_agrees_with_all_matcher_types() {
 /// Sets the encoding of a block's first chunk to an unknown value.
 fn change_kind(block: &Path) {
     let file = block.join("chunks/000001");
-    let mut bytes = std::fs::read(&file).expect("chunks");
+    let mut bytes = std::fs::read(&file).unwrap();
     // After the header come a length of one or two bytes, the encoding, the data and a checksum.
     let (len, kind) = match bytes[8] {
         low @ 0..0x80 => (usize::from(low), 9),
@@ -474,25 +487,25 @@ fn change_kind(block: &Path) {
     let end = kind + 1 + len;
     let sum = synod_base::crc32c(&bytes[kind..end]).to_be_bytes();
     bytes[end..end + 4].copy_from_slice(&sum);
-    std::fs::write(file, bytes).expect("written");
+    std::fs::write(file, bytes).unwrap();
 }
 
 #[test]
 fn unknown_chunk_encoding_is_skipped_reported_and_preserved() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (store, model) = filled(dir.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (store, model) = filled_store(dir.path());
     let floor = store.head.read().expect("the lock is not poisoned").floor();
-    let mut wanted = part(&model, &[], i64::MIN, floor - 1);
+    let mut expected = part(&model, &[], i64::MIN, floor - 1);
     let directory = store.blocks.all()[4].dir().to_owned();
     let span = store.blocks.all()[4].meta().clone();
     drop(store);
     change_kind(&directory);
     // The first series then has no samples in that block's range.
-    let first = wanted.values_mut().next().expect("a series");
+    let first = expected.values_mut().next().unwrap();
     first.retain(|at, _| !(span.min_time..span.max_time).contains(at));
     let store = Store::real(dir.path(), limits());
     for _ in 0..2 {
-        same(&store.all(), &wanted);
+        assert_same(&store.select_all(), &expected);
     }
     let message = |store: &Store| {
         let events = store.events();
@@ -500,25 +513,25 @@ fn unknown_chunk_encoding_is_skipped_reported_and_preserved() {
     };
     assert_eq!(message(&store), 1);
     assert_eq!(store.pack().expect("the blocks are packed"), store.blocks.all().len());
-    same(&store.all(), &wanted);
+    assert_same(&store.select_all(), &expected);
     assert_eq!(message(&store), 1, "under its new name");
     assert!(store.compact().expect("the blocks are compacted") > 0);
-    same(&store.all(), &wanted);
+    assert_same(&store.select_all(), &expected);
     let compacted = store.blocks.all();
-    let whole: u64 = compacted.iter().map(|b| b.meta().stats.samples).sum();
-    let known: usize = wanted.values().map(|samples| samples.len()).sum();
-    assert!(whole > known as u64, "the chunk is still there");
+    let total_samples: u64 = compacted.iter().map(|b| b.meta().stats.samples).sum();
+    let known: usize = expected.values().map(|samples| samples.len()).sum();
+    assert!(total_samples > known as u64, "the chunk is still there");
     assert_eq!(message(&store), 1, "of the new block");
 }
 
 #[test]
 fn queries_miss_nothing_during_cuts_and_compaction() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     // Use short blocks, so that many operations overlap.
     let limits = Limits { block_range: 20_000, ..Limits::default() };
     let store = Store::real(dir.path(), limits);
     let (appended, done) = (AtomicI64::new(0), AtomicBool::new(false));
-    let asked = std::thread::scope(|scope| {
+    let query_count = std::thread::scope(|scope| {
         scope.spawn(|| {
             let started = Instant::now();
             while started.elapsed() < Duration::from_secs(4) {
@@ -543,7 +556,7 @@ fn queries_miss_nothing_during_cuts_and_compaction() {
             }
         });
         let asking = scope.spawn(|| {
-            let mut asked = 0;
+            let mut query_count = 0;
             while !done.load(Ordering::Acquire) {
                 let before = appended.load(Ordering::Acquire);
                 let third = [matcher("instance", "=", "host-3")];
@@ -552,13 +565,13 @@ fn queries_miss_nothing_during_cuts_and_compaction() {
                 let times: Vec<i64> = times.map(|at| at / 1_000).collect();
                 assert!(times.len() as i64 >= before, "{} of {before}", times.len());
                 assert!(times.iter().zip(0..).all(|(at, n)| *at == n), "a hole: {times:?}");
-                asked += 1;
+                query_count += 1;
             }
-            asked
+            query_count
         });
         asking.join().expect("the task does not panic")
     });
     let (rounds, blocks) = (appended.load(Ordering::Acquire), store.blocks.all().len());
-    println!("{asked} questions about {rounds} rounds, {blocks} blocks in the end");
-    assert!(asked > 20 && blocks > 1, "{asked} questions, {blocks} blocks");
+    println!("{query_count} questions about {rounds} rounds, {blocks} blocks in the end");
+    assert!(query_count > 20 && blocks > 1, "{query_count} questions, {blocks} blocks");
 }

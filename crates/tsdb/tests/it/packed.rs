@@ -16,17 +16,18 @@ fn limits() -> Limits {
 }
 
 /// Returns a store whose blocks contain decimals, arbitrary floats and histograms.
-fn filled(dir: &Path) -> Store {
+fn filled_store(dir: &Path) -> Store {
     let (store, mut rng) = (Store::real(dir, limits()), Rng::new(3));
     for round in 0..500 {
         for n in 0..40 {
             let labels = Labels::new([("__name__", "m"), ("n", &*n.to_string())]);
-            let at = round * 2_000 + rng.below(3) as i64;
+            let timestamp_ms = round * 2_000 + rng.below(3) as i64;
             if n % 5 == 4 {
                 let value = Histogram { count: round as f64, sum: 1.5, ..Histogram::default() };
                 let mut head = store.head.write().expect("the lock is not poisoned");
                 let id = head.series(&labels).expect("within the limit");
-                head.append_histogram(id, at, &value.into()).expect("the histogram is accepted");
+                head.append_histogram(id, timestamp_ms, &value.into())
+                    .expect("the histogram is accepted");
                 continue;
             }
             let value = match n % 5 {
@@ -35,7 +36,7 @@ fn filled(dir: &Path) -> Store {
                 2 if rng.below(20) == 0 => f64::NAN,
                 _ => rng.below(1_000) as f64,
             };
-            store.append(&labels, at, value).expect("the sample is accepted");
+            store.append(&labels, timestamp_ms, value).expect("the sample is accepted");
         }
     }
     assert_eq!(store.cut().expect("the head is cut into blocks"), 9);
@@ -44,32 +45,27 @@ fn filled(dir: &Path) -> Store {
 
 /// Returns the samples up to the end of the last block.
 fn in_blocks(store: &Store) -> Model {
-    let end = store.blocks.end().expect("blocks");
-    part(&store.all(), &[], i64::MIN, end - 1)
+    let end = store.blocks.end().unwrap();
+    part(&store.select_all(), &[], i64::MIN, end - 1)
 }
 
 /// Asserts that two directories contain identical files.
 fn same_files(a: &Path, b: &Path) {
-    let of = |directory: &Path| -> Vec<_> {
-        let named = |f: &std::path::PathBuf| {
-            f.strip_prefix(directory).expect("the prefix matches").to_owned()
-        };
-        files(directory).iter().map(|f| (named(f), std::fs::read(f).expect("a file"))).collect()
+    let read_files = |directory: &Path| -> Vec<_> {
+        let relative_path = |f: &std::path::PathBuf| f.strip_prefix(directory).unwrap().to_owned();
+        files(directory).iter().map(|f| (relative_path(f), std::fs::read(f).unwrap())).collect()
     };
-    let (a, b) = (of(a), of(b));
+    let (a, b) = (read_files(a), read_files(b));
     assert!(a.len() >= 4 && a == b, "{:?}", a.iter().map(|(name, _)| name).collect::<Vec<_>>());
 }
 
 #[test]
 fn unpacking_restores_the_original_bytes() {
-    let (dir, other) = (
-        tempfile::tempdir().expect("a directory"),
-        tempfile::tempdir().expect("a temporary directory"),
-    );
-    let store = filled(dir.path());
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let store = filled_store(dir.path());
     // Add a second chunk file, as large blocks have. No series refers to it.
     let first = store.blocks.all()[0].dir().join("chunks");
-    std::fs::copy(first.join("000001"), first.join("000002")).expect("a copy");
+    std::fs::copy(first.join("000001"), first.join("000002")).unwrap();
     drop(store);
     let store = Store::real(dir.path(), limits());
     let (before, all, model) = (other.path().join("before"), store.blocks.all(), in_blocks(&store));
@@ -82,12 +78,13 @@ fn unpacking_restores_the_original_bytes() {
     assert!(all.iter().all(|b| b.label_values("n").is_ok_and(|all| all.len() == 40)));
     for (block, old) in store.blocks.all().iter().zip(all.iter()) {
         assert!(block.is_packed() && !old.dir().exists());
-        let made = unpack(block.dir(), other.path()).expect("the block is unpacked");
-        same_files(&made, &before.join(&block.meta().ulid));
+        let unpacked_dir = unpack(block.dir(), other.path()).expect("the block is unpacked");
+        same_files(&unpacked_dir, &before.join(&block.meta().ulid));
         assert!(unpack(block.dir(), other.path()).is_err(), "it is there");
         // Unpacking a plain block copies it.
-        let copied = unpack(&made, &other.path().join("copied")).expect("the block is unpacked");
-        same_files(&made, &copied);
+        let copied =
+            unpack(&unpacked_dir, &other.path().join("copied")).expect("the block is unpacked");
+        same_files(&unpacked_dir, &copied);
     }
     drop(store);
     let store = Store::real(dir.path(), limits());
@@ -97,21 +94,21 @@ fn unpacking_restores_the_original_bytes() {
 
 #[test]
 fn blocks_unpacked_in_place_allow_downgrade() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let store = filled(dir.path());
+    let dir = tempfile::tempdir().unwrap();
+    let store = filled_store(dir.path());
     store.pack().expect("the blocks are packed");
     let (all, model) = (store.blocks.all(), in_blocks(&store));
     drop(store);
     all.iter().for_each(|b| drop(unpack(b.dir(), dir.path()).expect("the block is unpacked")));
-    let other = tempfile::tempdir().expect("a directory");
+    let other = tempfile::tempdir().unwrap();
     copy(dir.path(), other.path());
     all.iter().for_each(|b| std::fs::remove_dir_all(b.dir()).expect("the directory is removed"));
     let store = Store::real(dir.path(), limits());
-    let plain = store.blocks.all().iter().filter(|b| !b.is_packed()).count();
-    assert!(plain == 9 && in_blocks(&store) == model);
+    let plain_count = store.blocks.all().iter().filter(|b| !b.is_packed()).count();
+    assert!(plain_count == 9 && in_blocks(&store) == model);
     // If the packed blocks are not deleted, no block is loaded twice.
-    let damaged = other.path().join(all[0].dir().file_name().expect("a name")).join("packed");
-    std::fs::write(&damaged, b"nothing").expect("a file");
+    let damaged = other.path().join(all[0].dir().file_name().unwrap()).join("packed");
+    std::fs::write(&damaged, b"nothing").unwrap();
     let store = Store::real(other.path(), limits());
     let packed: Vec<bool> = store.blocks.all().iter().map(|b| b.is_packed()).collect();
     assert!(packed.len() == 9 && !packed[0] && packed[1..].iter().all(|packed| *packed));
@@ -120,9 +117,9 @@ fn blocks_unpacked_in_place_allow_downgrade() {
 
 #[test]
 fn compacted_packed_blocks_stay_packed() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let store = filled(dir.path());
-    let all = store.blocks.all();
+    let dir = tempfile::tempdir().unwrap();
+    let store = filled_store(dir.path());
+    let blocks = store.blocks.all();
     store.pack().expect("the blocks are packed");
     let (model, bytes, end) = (in_blocks(&store), store.blocks.bytes(), store.blocks.end());
     // Compaction waits until the whole result is old enough to pack, because it would use more
@@ -134,12 +131,16 @@ fn compacted_packed_blocks_stay_packed() {
     }
     let limits = Limits { pack_after: 3 * RANGE, retention_bytes: bytes, ..limits() };
     let due = store.blocks.compaction_bytes(&limits);
-    let three = |all: &[std::sync::Arc<synod_tsdb::Block>]| -> u64 {
-        all[..3].iter().map(|b| b.bytes()).sum()
+    let first_three_bytes = |blocks: &[std::sync::Arc<synod_tsdb::Block>]| -> u64 {
+        blocks[..3].iter().map(|b| b.bytes()).sum()
     };
-    assert_eq!(due, three(&all) + three(&store.blocks.all()), "both forms, for a while");
+    assert_eq!(
+        due,
+        first_three_bytes(&blocks) + first_three_bytes(&store.blocks.all()),
+        "both forms, for a while"
+    );
     while store.blocks.compact(&limits, 1).expect("the blocks are compacted") {
-        store.blocks.apply_retention(&limits, end.expect("blocks"), 0);
+        store.blocks.apply_retention(&limits, end.unwrap(), 0);
     }
     let now = store.blocks.all();
     assert!(now.len() < 9 && now.iter().all(|b| b.is_packed()));
@@ -152,12 +153,12 @@ fn compacted_packed_blocks_stay_packed() {
 
 #[test]
 fn blocks_are_packed_when_they_are_old_enough() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let store = filled(dir.path());
-    let end = store.blocks.end().expect("blocks");
-    let never = Limits { pack_after: 0, ..limits() };
-    assert_eq!(store.blocks.bytes_to_pack(&never, i64::MAX), 0);
-    assert!(!store.blocks.pack(&never, i64::MAX).expect("the blocks are packed"));
+    let dir = tempfile::tempdir().unwrap();
+    let store = filled_store(dir.path());
+    let end = store.blocks.end().unwrap();
+    let no_packing = Limits { pack_after: 0, ..limits() };
+    assert_eq!(store.blocks.bytes_to_pack(&no_packing, i64::MAX), 0);
+    assert!(!store.blocks.pack(&no_packing, i64::MAX).expect("the blocks are packed"));
     let after = Limits { pack_after: 3 * RANGE, ..limits() };
     while store.blocks.pack(&after, end).expect("the blocks are packed") {}
     let packed: Vec<bool> = store.blocks.all().iter().map(|b| b.is_packed()).collect();
@@ -166,11 +167,8 @@ fn blocks_are_packed_when_they_are_old_enough() {
 
 #[test]
 fn crash_during_packing_leaves_one_valid_form() {
-    let (dir, other) = (
-        tempfile::tempdir().expect("a directory"),
-        tempfile::tempdir().expect("a temporary directory"),
-    );
-    let store = filled(dir.path());
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let store = filled_store(dir.path());
     copy(dir.path(), other.path());
     store.pack().expect("the blocks are packed");
     let (all, model) = (store.blocks.all(), in_blocks(&store));
@@ -178,14 +176,14 @@ fn crash_during_packing_leaves_one_valid_form() {
     // The first block was not renamed yet. The second block's old files were not deleted.
     let (first, second) = (&all[0], &all[1]);
     let old = |name: &str| other.path().join(name);
-    let plain = dir.path().join(&first.meta().ulid);
-    copy(&old(&first.meta().ulid), &plain);
-    std::fs::write(plain.join("packed"), b"half").expect("a file");
+    let plain_dir = dir.path().join(&first.meta().ulid);
+    copy(&old(&first.meta().ulid), &plain_dir);
+    std::fs::write(plain_dir.join("packed"), b"half").unwrap();
     std::fs::remove_dir_all(first.dir()).expect("the directory is removed");
     copy(&old(&second.meta().ulid).join("chunks"), &second.dir().join("chunks"));
     let store = Store::real(dir.path(), limits());
     assert_eq!(store.blocks.all().len(), 9);
-    assert!(!plain.join("packed").exists() && !second.dir().join("chunks").exists());
+    assert!(!plain_dir.join("packed").exists() && !second.dir().join("chunks").exists());
     assert!(in_blocks(&store) == model);
     assert_eq!(store.pack().expect("the blocks are packed"), 1);
     assert!(in_blocks(&store) == model);
@@ -193,11 +191,8 @@ fn crash_during_packing_leaves_one_valid_form() {
 
 #[test]
 fn plain_files_are_deleted_only_if_packed_is_intact() {
-    let (dir, other) = (
-        tempfile::tempdir().expect("a directory"),
-        tempfile::tempdir().expect("a temporary directory"),
-    );
-    let store = filled(dir.path());
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let store = filled_store(dir.path());
     copy(dir.path(), other.path());
     store.pack().expect("the blocks are packed");
     let (all, model) = (store.blocks.all(), in_blocks(&store));
@@ -207,15 +202,15 @@ fn plain_files_are_deleted_only_if_packed_is_intact() {
         let old = other.path().join(&block.meta().ulid).join("chunks");
         copy(&old, &block.dir().join("chunks"));
         let file = block.dir().join("packed");
-        let mut bytes = std::fs::read(&file).expect("a file");
+        let mut bytes = std::fs::read(&file).unwrap();
         if std::sync::Arc::ptr_eq(block, bit) {
             bytes[100] ^= 1
         } else {
             bytes.fill(0)
         }
-        std::fs::write(&file, bytes).expect("a file");
+        std::fs::write(&file, bytes).unwrap();
     }
-    std::fs::write(both.dir().join("chunks/000001"), b"nothing").expect("a file");
+    std::fs::write(both.dir().join("chunks/000001"), b"nothing").unwrap();
     let store = Store::real(dir.path(), limits());
     let (message, now) = (store.events(), store.blocks.all());
     assert_eq!(message.iter().filter(|e| e.contains("using the unpacked copy")).count(), 2);
@@ -225,8 +220,8 @@ fn plain_files_are_deleted_only_if_packed_is_intact() {
     assert_eq!(ulids(&now), [&ulids(&all)[..2], &ulids(&all)[3..]].concat(), "{message:?}");
     assert!(!now[0].is_packed() && !now[1].is_packed() && now[2].is_packed());
     assert!(!now[0].dir().join("packed").exists());
-    let aside = dir.path().join(format!("damaged-{}.packed", both.meta().ulid));
-    assert!(aside.join("packed").exists() && aside.join("chunks").exists());
+    let quarantine_dir = dir.path().join(format!("damaged-{}.packed", both.meta().ulid));
+    assert!(quarantine_dir.join("packed").exists() && quarantine_dir.join("chunks").exists());
     let (from, to) = (both.meta().min_time, both.meta().max_time);
     let (got, mut wanted) = (in_blocks(&store), model);
     wanted.values_mut().for_each(|samples| samples.retain(|at, _| !(from..to).contains(at)));
@@ -235,14 +230,14 @@ fn plain_files_are_deleted_only_if_packed_is_intact() {
 
 #[test]
 fn unpackable_or_unreadable_block_does_not_block_others() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let store = filled(dir.path());
-    let all = store.blocks.all();
+    let dir = tempfile::tempdir().unwrap();
+    let store = filled_store(dir.path());
+    let blocks = store.blocks.all();
     // The first block is not writable, and the fifth is truncated.
-    let (first, fifth) = (all[0].dir(), all[4].dir());
-    std::fs::create_dir(first.join("packed")).expect("a directory");
+    let (first, fifth) = (blocks[0].dir(), blocks[4].dir());
+    std::fs::create_dir(first.join("packed")).unwrap();
     let chunks = std::fs::File::options().write(true).open(fifth.join("chunks/000001"));
-    chunks.and_then(|file| file.set_len(5_000)).expect("the call succeeds");
+    chunks.and_then(|file| file.set_len(5_000)).unwrap();
     assert_eq!(
         (
             store.pack().expect("the blocks are packed"),
@@ -254,24 +249,24 @@ fn unpackable_or_unreadable_block_does_not_block_others() {
     assert_eq!(packed, 7);
     let message = store.events();
     for path in [first, fifth] {
-        let wanted = format!("the block {} cannot be packed", path.display());
-        assert_eq!(message.iter().filter(|e| e.starts_with(&wanted)).count(), 1, "{message:?}");
+        let expected = format!("the block {} cannot be packed", path.display());
+        assert_eq!(message.iter().filter(|e| e.starts_with(&expected)).count(), 1, "{message:?}");
     }
     assert!(store.compact().expect("the blocks are compacted") > 1);
-    let wanted = format!("the block {} cannot be read", fifth.display());
-    assert_eq!(store.events().iter().filter(|e| e.starts_with(&wanted)).count(), 1);
+    let expected = format!("the block {} cannot be read", fifth.display());
+    assert_eq!(store.events().iter().filter(|e| e.starts_with(&expected)).count(), 1);
     assert!(!first.exists() && fifth.exists() && store.blocks.all().len() < 9);
 }
 
 #[test]
 fn unpackable_block_is_kept_and_reported_once() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let store = filled(dir.path());
+    let dir = tempfile::tempdir().unwrap();
+    let store = filled_store(dir.path());
     let (block, model) = (store.blocks.all()[2].clone(), in_blocks(&store));
     let file = block.dir().join("chunks/000001");
-    let mut bytes = std::fs::read(&file).expect("chunks");
+    let mut bytes = std::fs::read(&file).unwrap();
     bytes.extend_from_slice(&[0; 100]);
-    std::fs::write(&file, bytes).expect("a file");
+    std::fs::write(&file, bytes).unwrap();
     drop(store);
     let store = Store::real(dir.path(), limits());
     assert_eq!(
@@ -293,22 +288,21 @@ fn unpackable_block_is_kept_and_reported_once() {
 
 #[test]
 fn corruption_with_valid_checksums_never_panics() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let store = filled(dir.path());
+    let dir = tempfile::tempdir().unwrap();
+    let store = filled_store(dir.path());
     store.pack().expect("the blocks are packed");
     let file = store.blocks.all()[0].dir().join("packed");
-    let packed =
-        PackedFile::open(FileReader::open(&file).expect("a file")).expect("the stored data opens");
+    let packed = PackedFile::open(FileReader::open(&file).unwrap()).expect("the stored data opens");
     assert!(packed.for_each_chunk(|_, _, _| Ok(())).is_ok());
-    let (bytes, mut rng) = (std::fs::read(&file).expect("a file"), Rng::new(5));
-    let table = u64::from_be_bytes(*bytes[..bytes.len() - 4].last_chunk().expect("a length"));
+    let (bytes, mut rng) = (std::fs::read(&file).unwrap(), Rng::new(5));
+    let table = u64::from_be_bytes(*bytes[..bytes.len() - 4].last_chunk().unwrap());
     let table = bytes.len() - 12 - table as usize;
     let (mut whole, mut refused) = (0, 0);
     for _ in 0..2_000 {
         let mut mutant = bytes.clone();
         let part = if rng.below(2) == 0 { 8..table - 4 } else { table..bytes.len() - 4 };
-        let at = part.start + rng.below(part.len() as u64) as usize;
-        mutant[at] = rng.next_u64() as u8;
+        let offset = part.start + rng.below(part.len() as u64) as usize;
+        mutant[offset] = rng.next_u64() as u8;
         // Recompute the checksums. The first group's is valid again if it is the only group.
         for part in [8..table, table..bytes.len()] {
             let sum = crc32c(&mutant[part.start..part.end - 4]).to_be_bytes();

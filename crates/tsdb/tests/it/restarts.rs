@@ -35,7 +35,7 @@ struct Sent {
     value: Value,
     /// Whether the sample was synced to the log.
     synced: bool,
-    late: bool,
+    out_of_order: bool,
 }
 
 type Model = BTreeMap<Labels, BTreeMap<i64, Sent>>;
@@ -63,21 +63,21 @@ fn histogram(n: u64) -> Histogram {
 }
 
 /// Returns a series' floats and histograms by timestamp.
-fn of(series: &Series) -> BTreeMap<i64, Value> {
+fn values_by_time(series: &Series) -> BTreeMap<i64, Value> {
     let (numbers, natives) = (&series.samples, &series.histograms);
-    assert!(numbers.is_sorted_by(|a, b| a.at < b.at), "{}", series.labels);
-    assert!(natives.is_sorted_by(|a, b| a.at < b.at), "{}", series.labels);
-    let mut all: BTreeMap<i64, Value> =
-        numbers.iter().map(|s| (s.at, Value::Number(s.value.to_bits()))).collect();
+    assert!(numbers.is_sorted_by(|a, b| a.timestamp_ms < b.timestamp_ms), "{}", series.labels);
+    assert!(natives.is_sorted_by(|a, b| a.timestamp_ms < b.timestamp_ms), "{}", series.labels);
+    let mut values: BTreeMap<i64, Value> =
+        numbers.iter().map(|s| (s.timestamp_ms, Value::Number(s.value.to_bits()))).collect();
     for h in natives {
         let n = h.value.sum as u64;
         // Empty buckets and reset hints may differ.
-        let same = h.value.same_data(&histogram(n));
-        assert!(same, "a histogram that was never sent: {:?}", h.value);
-        let twice = all.insert(h.at, Value::Native(n));
-        assert_eq!(twice, None, "two kinds at one time: {}", series.labels);
+        let is_same = h.value.same_data(&histogram(n));
+        assert!(is_same, "a histogram that was never sent: {:?}", h.value);
+        let previous = values.insert(h.timestamp_ms, Value::Native(n));
+        assert_eq!(previous, None, "two kinds at one time: {}", series.labels);
     }
-    all
+    values
 }
 
 fn options() -> JournalOptions {
@@ -98,7 +98,7 @@ struct Incarnation {
 }
 
 impl Incarnation {
-    fn begin(
+    fn start(
         dir: &Path,
         disk: MemDisk,
         limits: Limits,
@@ -109,13 +109,13 @@ impl Incarnation {
         let on_event = Box::new(|event: synod_tsdb::BlockEvent| {
             assert!(!event.is_error(), "{event}");
         });
-        let blocks = BlockSet::open(&dir.join("blocks"), files, 7, on_event).expect("a directory");
+        let blocks = BlockSet::open(&dir.join("blocks"), files, 7, on_event).unwrap();
         let mut head = Head::new(limits);
         let in_blocks = blocks.end().unwrap_or(i64::MIN);
         if let Some(end) = blocks.end() {
             head.raise_floor(end);
         }
-        let mut spill = spills.then(|| ChunkSpiller::open(&dir.join("head")).expect("a directory"));
+        let mut spill = spills.then(|| ChunkSpiller::open(&dir.join("head")).unwrap());
         let opened = SeriesLog::open_spilling(disk, options(), &mut head, spill.as_mut());
         let (log, _) = opened.expect("a log that was never damaged");
         let head = RwLock::new(head);
@@ -124,8 +124,8 @@ impl Incarnation {
     }
 
     fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Vec<Series> {
-        let all = select_all(&self.head, Some(&self.blocks), matchers, from, to, usize::MAX);
-        all.expect("the data is intact")
+        let series = select_all(&self.head, Some(&self.blocks), matchers, from, to, usize::MAX);
+        series.expect("the data is intact")
     }
 }
 
@@ -139,7 +139,7 @@ struct World {
     incarnation: Option<Incarnation>,
     /// The newest timestamp sent so far.
     clock: i64,
-    every: i64,
+    interval_ms: i64,
     blocks_made: usize,
     steps_taken: Vec<String>,
 }
@@ -158,13 +158,24 @@ impl World {
             retention_bytes: 0,
             ..Limits::default()
         };
-        let dir = tempfile::tempdir().expect("a directory");
-        let room = Arc::new(AtomicI64::new(i64::MAX));
+        let dir = tempfile::tempdir().unwrap();
+        let free_bytes = Arc::new(AtomicI64::new(i64::MAX));
         let incarnation =
-            Some(Incarnation::begin(dir.path(), MemDisk::default(), limits, &room, true));
-        let every = [100, 1_000, 5_000][rng.below(3) as usize];
+            Some(Incarnation::start(dir.path(), MemDisk::default(), limits, &free_bytes, true));
+        let interval_ms = [100, 1_000, 5_000][rng.below(3) as usize];
         let (model, clock, blocks_made, steps_taken) = (Model::new(), BEGIN, 0, Vec::new());
-        World { rng, dir, room, limits, model, incarnation, clock, every, blocks_made, steps_taken }
+        World {
+            rng,
+            dir,
+            room: free_bytes,
+            limits,
+            model,
+            incarnation,
+            clock,
+            interval_ms,
+            blocks_made,
+            steps_taken,
+        }
     }
 
     fn incarnation(&mut self) -> &mut Incarnation {
@@ -180,16 +191,17 @@ impl World {
         let (first, count) = (self.rng.below(SERIES), 1 + self.rng.below(6));
         let rounds = 1 + self.rng.below(90);
         for _ in 0..rounds {
-            self.clock += 1 + self.rng.below(self.every as u64 * 2) as i64;
-            let late = self.chance(8);
-            let back = if late { self.rng.below(3 * self.limits.block_range as u64) } else { 0 };
-            let at = self.clock - back as i64;
+            self.clock += 1 + self.rng.below(self.interval_ms as u64 * 2) as i64;
+            let is_late = self.chance(8);
+            let lag_ms =
+                if is_late { self.rng.below(3 * self.limits.block_range as u64) } else { 0 };
+            let timestamp_ms = self.clock - lag_ms as i64;
             let series = (first..first + count).map(|n| n % SERIES);
             if self.chance(4) {
                 let natives: Vec<u64> = series.clone().filter(|n| n % 4 == 3).collect();
-                self.histograms(at, natives);
+                self.histograms(timestamp_ms, natives);
             } else {
-                self.numbers(at, series.collect());
+                self.numbers(timestamp_ms, series.collect());
             }
         }
         self.steps_taken
@@ -209,8 +221,9 @@ impl World {
             let head = incarnation.head.get_mut().expect("the lock is not poisoned");
             let id = head.series(&labels).expect("within the limit");
             let times = self.model.entry(labels.clone()).or_default();
-            let sent = Sent { value: Value::Number(value.to_bits()), synced: false, late: false };
-            match head.append(id, Sample { at, value }) {
+            let sent =
+                Sent { value: Value::Number(value.to_bits()), synced: false, out_of_order: false };
+            match head.append(id, Sample { timestamp_ms: at, value }) {
                 Ok(AppendOutcome::InOrder) => {
                     let before = times.insert(at, sent);
                     assert!(before.is_none(), "twice in order: {labels} at {}", at - BEGIN);
@@ -218,7 +231,7 @@ impl World {
                 }
                 Ok(AppendOutcome::OutOfOrder) => {
                     // The first sample for a timestamp wins.
-                    times.entry(at).or_insert(Sent { late: true, ..sent });
+                    times.entry(at).or_insert(Sent { out_of_order: true, ..sent });
                     late.push((id, value));
                 }
                 Ok(AppendOutcome::Duplicate) => {
@@ -235,7 +248,7 @@ impl World {
     }
 
     fn histograms(&mut self, at: i64, series: Vec<u64>) {
-        let mut taken = Vec::new();
+        let mut accepted = Vec::new();
         for n in series {
             let (labels, which) = (labels(n), self.rng.below(300));
             let incarnation = self.incarnation.as_mut().expect("still running");
@@ -244,9 +257,9 @@ impl World {
             let histogram = Arc::new(histogram(which));
             let times = self.model.entry(labels.clone()).or_default();
             if let Ok(AppendOutcome::InOrder) = head.append_histogram(id, at, &histogram) {
-                let sent = Sent { value: Value::Native(which), synced: false, late: false };
+                let sent = Sent { value: Value::Native(which), synced: false, out_of_order: false };
                 assert!(times.insert(at, sent).is_none(), "twice in order: {labels}");
-                taken.push((id, histogram));
+                accepted.push((id, histogram));
                 incarnation.acknowledged.push((labels, at));
             }
         }
@@ -254,7 +267,7 @@ impl World {
         incarnation.gather.add_histograms(
             incarnation.head.get_mut().expect("the lock is not poisoned"),
             at,
-            &taken,
+            &accepted,
         );
     }
 
@@ -269,16 +282,16 @@ impl World {
     }
 
     /// Syncs some or all queued batches and drops old segments.
-    fn sync(&mut self, all: bool) {
+    fn sync(&mut self, sync_all: bool) {
         self.gather();
-        let most = if all { u64::MAX } else { self.rng.below(3) };
+        let max_batches = if sync_all { u64::MAX } else { self.rng.below(3) };
         let incarnation = self.incarnation.as_mut().expect("still running");
-        let count = incarnation.waiting.len().min(most as usize);
+        let count = incarnation.waiting.len().min(max_batches as usize);
         for (batch, acknowledged) in incarnation.waiting.drain(..count) {
-            incarnation.log.write(&batch, incarnation.in_blocks).expect("memory");
+            incarnation.log.write(&batch, incarnation.in_blocks).unwrap();
             for (labels, at) in acknowledged {
                 let sent = self.model.get_mut(&labels).and_then(|times| times.get_mut(&at));
-                sent.expect("the call succeeds").synced = true;
+                sent.unwrap().synced = true;
             }
         }
         self.steps_taken.push(format!("synced {count}"));
@@ -293,13 +306,13 @@ impl World {
     }
 
     /// Sometimes limits free disk space to at most a block or two.
-    fn narrow(&mut self) {
-        let room = if self.chance(3) { self.rng.below(6_000) as i64 } else { i64::MAX };
-        self.room.store(room, Ordering::Relaxed);
+    fn limit_disk(&mut self) {
+        let free_bytes = if self.chance(3) { self.rng.below(6_000) as i64 } else { i64::MAX };
+        self.room.store(free_bytes, Ordering::Relaxed);
     }
 
     fn cut(&mut self) {
-        self.narrow();
+        self.limit_disk();
         let (range, now) = (self.limits.block_range, self.clock);
         let reports = !self.chance(4);
         let incarnation = self.incarnation();
@@ -323,7 +336,7 @@ impl World {
     }
 
     fn compact(&mut self) {
-        self.narrow();
+        self.limit_disk();
         let (limits, now) = (self.limits, self.clock);
         let limits = Limits { pack_after: limits.block_range * 2, ..limits };
         let incarnation = self.incarnation();
@@ -336,7 +349,7 @@ impl World {
     }
 
     /// Restarts the store after a clean shutdown or a crash.
-    fn again(&mut self) {
+    fn restart(&mut self) {
         let clean = self.chance(2);
         if clean {
             self.sync(true);
@@ -360,14 +373,14 @@ impl World {
         }
         self.steps_taken.push(format!("clean: {clean}; spills: {spills}"));
         let incarnation =
-            Incarnation::begin(self.dir.path(), disk, self.limits, &self.room, spills);
+            Incarnation::start(self.dir.path(), disk, self.limits, &self.room, spills);
         self.incarnation = Some(incarnation);
         let stored = self.incarnation().select(&[], i64::MIN, i64::MAX);
         let stored: BTreeMap<Labels, BTreeMap<i64, Value>> =
-            stored.iter().map(|series| (series.labels.clone(), of(series))).collect();
-        let none = BTreeMap::new();
+            stored.iter().map(|series| (series.labels.clone(), values_by_time(series))).collect();
+        let empty = BTreeMap::new();
         for (labels, times) in &mut self.model {
-            let stored = stored.get(labels).unwrap_or(&none);
+            let stored = stored.get(labels).unwrap_or(&empty);
             // Unsynced samples may be lost.
             times.retain(|at, sent| sent.synced || stored.contains_key(at));
         }
@@ -377,33 +390,34 @@ impl World {
     /// Randomly corrupts or deletes the spilled chunk files.
     fn damage(&mut self) {
         let Ok(directory) = std::fs::read_dir(self.dir.path().join("head")) else { return };
-        let mut files: Vec<_> = directory.map(|entry| entry.expect("an entry").path()).collect();
+        let mut files: Vec<_> = directory.map(|entry| entry.unwrap().path()).collect();
         files.sort();
         for file in files {
-            let bytes = std::fs::read(&file).expect("a file");
-            let at = self.rng.below(bytes.len() as u64 + 1) as usize;
-            let what = self.rng.below(5);
-            match what {
-                0 => std::fs::write(&file, &bytes[..at]),
-                1 if at < bytes.len() => {
+            let bytes = std::fs::read(&file).unwrap();
+            let offset = self.rng.below(bytes.len() as u64 + 1) as usize;
+            let damage_kind = self.rng.below(5);
+            match damage_kind {
+                0 => std::fs::write(&file, &bytes[..offset]),
+                1 if offset < bytes.len() => {
                     let mut bytes = bytes;
-                    bytes[at] ^= 1 << self.rng.below(8);
+                    bytes[offset] ^= 1 << self.rng.below(8);
                     std::fs::write(&file, bytes)
                 }
                 2 => std::fs::remove_file(&file),
-                3 => std::fs::write(&file, [&bytes[..], &bytes[at..]].concat()),
+                3 => std::fs::write(&file, [&bytes[..], &bytes[offset..]].concat()),
                 _ => Ok(()),
             }
-            .expect("the call succeeds");
-            let name = file.file_name().expect("a name").to_string_lossy().into_owned();
-            self.steps_taken.push(format!("damage {what} to {name} at {at}"));
+            .unwrap();
+            let name = file.file_name().unwrap().to_string_lossy().into_owned();
+            self.steps_taken.push(format!("damage {damage_kind} to {name} at {offset}"));
         }
     }
 
     /// Checks that the store's contents match the model.
     fn check(&mut self, matchers: &[Matcher], from: i64, to: i64) {
         let found = self.incarnation().select(matchers, from, to);
-        let mut found: BTreeMap<_, _> = found.iter().map(|s| (s.labels.clone(), of(s))).collect();
+        let mut found: BTreeMap<_, _> =
+            found.iter().map(|s| (s.labels.clone(), values_by_time(s))).collect();
         for (labels, times) in &self.model {
             if !synod_promql::all_match(matchers, labels) {
                 continue;
@@ -411,13 +425,13 @@ impl World {
             let mut stored = found.remove(labels).unwrap_or_default();
             for (at, sent) in times.range(from..=to) {
                 let got = stored.remove(at);
-                let at = at - BEGIN;
+                let relative_ms = at - BEGIN;
                 let steps_taken = self.steps_taken.join("\n");
                 assert_eq!(
                     got,
                     Some(sent.value),
-                    "{steps_taken}\n{labels} at {at}, late: {}",
-                    sent.late
+                    "{steps_taken}\n{labels} at {relative_ms}, late: {}",
+                    sent.out_of_order
                 );
             }
             let first = stored.first_key_value().map(|(at, value)| (at - BEGIN, value));
@@ -426,16 +440,16 @@ impl World {
         assert!(found.is_empty(), "{:?} were never sent", found.keys());
     }
 
-    fn ask(&mut self) {
+    fn check_random_query(&mut self) {
         let n = self.rng.below(SERIES).to_string();
         let matchers = match self.rng.below(3) {
-            0 => vec![Matcher::new("job", "=", "j1").expect("a matcher")],
-            1 => vec![Matcher::new("n", "!=", &n).expect("a matcher")],
-            _ => vec![Matcher::new("n", "=", &n).expect("a matcher")],
+            0 => vec![Matcher::new("job", "=", "j1").unwrap()],
+            1 => vec![Matcher::new("n", "!=", &n).unwrap()],
+            _ => vec![Matcher::new("n", "=", &n).unwrap()],
         };
-        let back = self.rng.below(8 * self.limits.block_range as u64) as i64;
+        let lookback_ms = self.rng.below(8 * self.limits.block_range as u64) as i64;
         let span = self.rng.below(3 * self.limits.block_range as u64) as i64;
-        self.check(&matchers, self.clock - back, self.clock - back + span);
+        self.check(&matchers, self.clock - lookback_ms, self.clock - lookback_ms + span);
     }
 
     fn step(&mut self) {
@@ -446,13 +460,13 @@ impl World {
             26..30 => self.spill(),
             30..33 => self.cut(),
             33 => self.compact(),
-            34..36 => self.again(),
+            34..36 => self.restart(),
             36 => {
                 self.gather();
                 self.clock += self.rng.below(4 * self.limits.block_range as u64) as i64;
                 self.steps_taken.push(format!("a gap until {}", self.clock - BEGIN));
             }
-            _ => self.ask(),
+            _ => self.check_random_query(),
         }
     }
 }
@@ -462,7 +476,7 @@ fn run(seed: u64) -> usize {
     for _ in 0..STEPS {
         world.step();
     }
-    world.again();
+    world.restart();
     world.check(&[], i64::MIN, i64::MAX);
     world.blocks_made
 }

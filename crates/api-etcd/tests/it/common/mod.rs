@@ -20,12 +20,12 @@ use tonic::transport::Channel;
 /// Returns a port that was just free, below the kernel's ephemeral range.
 pub fn free() -> SocketAddr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    let own = std::process::id().wrapping_mul(101);
+    let seed = std::process::id().wrapping_mul(101);
     loop {
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = 10_240 + (own.wrapping_add(step) % 22_000) as u16;
+        let port = 10_240 + (seed.wrapping_add(step) % 22_000) as u16;
         if let Ok(listener) = TcpListener::bind(("127.0.0.1", port)) {
-            return listener.local_addr().expect("its address");
+            return listener.local_addr().unwrap();
         }
     }
 }
@@ -42,7 +42,7 @@ pub struct Plan {
 
 impl Plan {
     /// The only member of a new cluster.
-    pub fn alone() -> Plan {
+    pub fn single_node() -> Plan {
         Plan::new("n1", free(), Vec::new(), ClusterState::New)
     }
 
@@ -53,7 +53,7 @@ impl Plan {
         state: ClusterState,
     ) -> Plan {
         first.push((name.into(), format!("http://{peer}")));
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         Plan { dir, name: name.into(), peer, first, state, cell: CellLimits::default() }
     }
 
@@ -81,14 +81,14 @@ impl Plan {
             tls: None,
             rebuild: false,
         };
-        let handle = synod_kv_runtime::start(config).await.expect("the member starts");
+        let handle = synod_kv_runtime::start(config).await.unwrap();
         // A low bcrypt cost is fine for test passwords.
         let config = EtcdConfig {
             login: LoginConfig { bcrypt_cost: 4, ..LoginConfig::default() },
             ..EtcdConfig::default()
         };
         let api = EtcdApi::new(handle.clone(), config);
-        let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
+        let any_port: SocketAddr = "127.0.0.1:0".parse().unwrap();
         let guard = synod_server::guard(api.keyspace(), api.login(), false);
         let mut router = Router::new(guard, vec!["*".into()], api.connections().clone());
         router.route(
@@ -101,7 +101,8 @@ impl Plan {
             connections_per_address: 2_000,
             streams: u32::MAX,
         };
-        let serving = router.serve(&[any.into()], limits).await.expect("the API server starts");
+        let serving =
+            router.serve(&[any_port.into()], limits).await.expect("the API server starts");
         Node { handle, serving }
     }
 }
@@ -126,15 +127,16 @@ impl Node {
 
     pub async fn channel(&self) -> Channel {
         let endpoint = Channel::from_shared(format!("http://{}", self.address()));
-        endpoint.expect("an endpoint").connect().await.expect("the server responds")
+        endpoint.unwrap().connect().await.unwrap()
     }
 
     /// Waits until the member knows a leader and has published its client URLs.
     pub async fn ready(&self) {
         let known = || {
             let published = self.handle.published();
-            let own = published.members().get(&self.handle.id());
-            self.handle.leader().is_some() && own.is_some_and(|m| !m.client_urls.is_empty())
+            let local_member = published.members().get(&self.handle.id());
+            self.handle.leader().is_some()
+                && local_member.is_some_and(|m| !m.client_urls.is_empty())
         };
         until("a leader that knows this member", || async { known() }).await;
     }
@@ -155,40 +157,40 @@ impl Node {
     }
 
     async fn send(&self, method: &str, path: &str, headers: &str, body: &str) -> (u16, String) {
-        let mut stream = TcpStream::connect(self.address()).await.expect("the server responds");
+        let mut stream = TcpStream::connect(self.address()).await.unwrap();
         let length = body.len();
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\
              {headers}Content-Length: {length}\r\n\r\n{body}"
         );
-        stream.write_all(request.as_bytes()).await.expect("a request");
+        stream.write_all(request.as_bytes()).await.unwrap();
         let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.expect("an answer");
-        let status = answer.split(' ').nth(1).and_then(|s| s.parse().ok()).expect("a status");
-        (status, answer.split_once("\r\n\r\n").expect("a body").1.to_owned())
+        stream.read_to_string(&mut answer).await.unwrap();
+        let status = answer.split(' ').nth(1).and_then(|s| s.parse().ok()).unwrap();
+        (status, answer.split_once("\r\n\r\n").unwrap().1.to_owned())
     }
 }
 
 /// Polls until the condition holds.
-pub async fn until<F: Future<Output = bool>>(what: &str, mut is: impl FnMut() -> F) {
+pub async fn until<F: Future<Output = bool>>(description: &str, mut is: impl FnMut() -> F) {
     let started = Instant::now();
     while !is().await {
         assert!(
             started.elapsed() < scaled(Duration::from_secs(30)),
-            "timed out waiting for {what}"
+            "timed out waiting for {description}"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Starts a three-member cluster. Returns the configurations and the members.
-pub async fn three() -> (Vec<Plan>, Vec<Node>) {
-    let all: Vec<_> = ["n1", "n2", "n3"].into_iter().map(|name| (name, free())).collect();
-    let plans: Vec<Plan> = all
+pub async fn start_three_nodes() -> (Vec<Plan>, Vec<Node>) {
+    let members: Vec<_> = ["n1", "n2", "n3"].into_iter().map(|name| (name, free())).collect();
+    let plans: Vec<Plan> = members
         .iter()
         .map(|(name, at)| {
-            let others = all.iter().filter(|(n, _)| n != name);
-            let first = others.map(|(n, at)| ((*n).to_owned(), format!("http://{at}"))).collect();
+            let peers = members.iter().filter(|(n, _)| n != name);
+            let first = peers.map(|(n, at)| ((*n).to_owned(), format!("http://{at}"))).collect();
             Plan::new(name, *at, first, ClusterState::New)
         })
         .collect();

@@ -1,7 +1,7 @@
 //! Recovers the current objects of a bucket, through the S3 API of the running cluster.
 
 use super::{Counts, Recovery};
-use crate::Outcome;
+use crate::CliResult;
 use crate::backup::cluster::{
     StorageNodes, TRANSFER_TIMEOUT, block_on, find_storage_nodes, s3_error, xml_text,
 };
@@ -31,7 +31,7 @@ fn request<'a>(
     UnsignedRequest { method, path, query, headers: &NO_HEADERS, body: Bytes::new() }
 }
 
-async fn exchange(url: &str, request: hyper::Request<Bytes>) -> Outcome<Response<Bytes>> {
+async fn exchange(url: &str, request: hyper::Request<Bytes>) -> CliResult<Response<Bytes>> {
     let stream = access().dial(url, "http/1.1").await.map_err(|e| e.to_string())?;
     let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
@@ -42,7 +42,7 @@ async fn exchange(url: &str, request: hyper::Request<Bytes>) -> Outcome<Response
     Ok(Response::from_parts(head, body.map_err(|e| e.to_string())?.to_bytes()))
 }
 
-fn require_success(response: Response<Bytes>) -> Outcome<Response<Bytes>> {
+fn require_success(response: Response<Bytes>) -> CliResult<Response<Bytes>> {
     if response.status().is_success() {
         Ok(response)
     } else {
@@ -57,7 +57,7 @@ struct ObjectWriter<'a> {
 
 impl ObjectWriter<'_> {
     /// Sends a request to the first node that responds.
-    fn send(&mut self, request: &UnsignedRequest<'_>) -> Outcome<Response<Bytes>> {
+    fn send(&mut self, request: &UnsignedRequest<'_>) -> CliResult<Response<Bytes>> {
         let mut reason = "no node serves objects".to_owned();
         for _ in 0..self.nodes.urls.len() {
             let url = &self.nodes.urls[0];
@@ -71,7 +71,7 @@ impl ObjectWriter<'_> {
         Err(reason)
     }
 
-    fn exists(&mut self, path: &str) -> Outcome<bool> {
+    fn exists(&mut self, path: &str) -> CliResult<bool> {
         let response = self.send(&request(Method::HEAD, path, &[]))?;
         if response.status() == StatusCode::NOT_FOUND {
             return Ok(false);
@@ -80,7 +80,7 @@ impl ObjectWriter<'_> {
     }
 
     /// Sends the request that creates an object. Returns false if a client has created it meanwhile.
-    fn commit(&mut self, request: UnsignedRequest<'_>) -> Outcome<bool> {
+    fn commit(&mut self, request: UnsignedRequest<'_>) -> CliResult<bool> {
         let mut headers = request.headers.clone();
         if !self.recovery.replace {
             headers.insert("if-none-match".into(), "*".into());
@@ -98,11 +98,11 @@ impl ObjectWriter<'_> {
         &mut self,
         path: &str,
         object: &ObjectRecord,
-        data: impl Iterator<Item = Outcome<Bytes>>,
-    ) -> Outcome<bool> {
+        data: impl Iterator<Item = CliResult<Bytes>>,
+    ) -> CliResult<bool> {
         let headers = &object.headers;
         if object.size <= PART_BYTES_MIN {
-            let body = data.collect::<Outcome<Vec<Bytes>>>()?.concat().into();
+            let body = data.collect::<CliResult<Vec<Bytes>>>()?.concat().into();
             return self.commit(UnsignedRequest {
                 headers,
                 body,
@@ -115,14 +115,14 @@ impl ObjectWriter<'_> {
         let id = xml_text(require_success(started)?.body(), "UploadId");
         let id = id.ok_or("the upload has no ID")?;
         let query = [("uploadId", id.as_str())];
-        let done = self.write_parts(path, &id, object.size, data).and_then(|parts| {
+        let result = self.write_parts(path, &id, object.size, data).and_then(|parts| {
             let body = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>").into();
             self.commit(UnsignedRequest { body, ..request(Method::POST, path, &query) })
         });
-        if done != Ok(true) {
+        if result != Ok(true) {
             let _ = self.send(&request(Method::DELETE, path, &query));
         }
-        done
+        result
     }
 
     /// Uploads the parts, and returns their list in XML.
@@ -131,8 +131,8 @@ impl ObjectWriter<'_> {
         path: &str,
         id: &str,
         size: u64,
-        data: impl Iterator<Item = Outcome<Bytes>>,
-    ) -> Outcome<String> {
+        data: impl Iterator<Item = CliResult<Bytes>>,
+    ) -> CliResult<String> {
         let part_bytes = PART_BYTES_MIN.max(size.div_ceil(PARTS_MAX)) as usize;
         let (mut data, mut part) = (data.peekable(), Vec::new());
         let (mut list, mut count) = (String::new(), 0_u32);
@@ -156,9 +156,9 @@ impl ObjectWriter<'_> {
 }
 
 /// Writes the objects of `bucket` into the bucket `into`, which is created if it is missing.
-pub(super) fn recover(recovery: &Recovery<'_>, bucket: &str, into: &str) -> Outcome<Counts> {
+pub(super) fn recover(recovery: &Recovery<'_>, bucket: &str, into: &str) -> CliResult<Counts> {
     if into.is_empty() || into.contains('/') {
-        return Err(format!("{into:?} is not the name of a bucket"));
+        return Err(format!("{into:?} is not a valid bucket name"));
     }
     let nodes = recovery.call(find_storage_nodes(recovery.connect))?;
     let opened = BucketReader::open(&recovery.repository, &recovery.manifest, bucket);
@@ -175,8 +175,8 @@ pub(super) fn recover(recovery: &Recovery<'_>, bucket: &str, into: &str) -> Outc
         let path = format!("{root}/{}", object.key);
         let failed = |reason: String| format!("{into}/{}: {reason}", object.key.escape_debug());
         let data = reader.read(object).map(|piece| piece.map_err(|e| e.to_string()));
-        let is_wanted = recovery.replace || !writer.exists(&path).map_err(failed)?;
-        if is_wanted && writer.write(&path, object, data).map_err(failed)? {
+        let should_write = recovery.replace || !writer.exists(&path).map_err(failed)?;
+        if should_write && writer.write(&path, object, data).map_err(failed)? {
             counts.recovered += 1;
         } else {
             counts.existing += 1;
@@ -186,8 +186,8 @@ pub(super) fn recover(recovery: &Recovery<'_>, bucket: &str, into: &str) -> Outc
     }
     if let Some(first) = encrypted.first() {
         return Err(format!(
-            "recovered {} objects, but not the {} with server-side encryption, such as {:?}: only \
-             `synod backup restore` restores those",
+            "recovered {} objects, but skipped {} with server-side encryption, \
+             such as {:?}: only `synod backup restore` can restore encrypted objects",
             counts.recovered,
             encrypted.len(),
             first.key

@@ -1,7 +1,7 @@
 //! Recovers the keys of a prefix or a cell.
 
 use super::{Counts, Recovery};
-use crate::Outcome;
+use crate::CliResult;
 use crate::backup::progress_printer;
 use crate::client::CellFlag;
 use synod_api_proto::etcdserverpb as pb;
@@ -13,7 +13,8 @@ use synod_backup::{BackupError, CellManifest, read_keys};
 use synod_client::Connection;
 use synod_kv_state::{FIRST_CELL, KeyValue};
 
-/// Synod's own records are consistent only with each other, so they are never written one by one.
+/// The prefix of Synod's internal records. They are consistent only as a set, so they are never
+/// recovered individually.
 const INTERNAL_PREFIX: &[u8] = b"synod/";
 /// The limits of one transaction. A larger pair is sent alone.
 const BATCH_KEYS_MAX: usize = 100;
@@ -59,8 +60,8 @@ struct KeyWriter<'a> {
 }
 
 impl<'a> KeyWriter<'a> {
-    /// Fails if the cluster lacks the cell. The keys of `main` go to whichever cell has them now.
-    fn open(recovery: &'a Recovery<'a>, cell: &CellManifest) -> Outcome<KeyWriter<'a>> {
+    /// Fails if the cluster lacks the cell. Keys from `main` go to whichever cell now owns them.
+    fn open(recovery: &'a Recovery<'a>, cell: &CellManifest) -> CliResult<KeyWriter<'a>> {
         let channel = recovery.runtime.block_on(recovery.connect.open())?;
         let flag = CellFlag { cell: (cell.number != FIRST_CELL).then(|| cell.name.clone()) };
         let request = recovery.call(flag.wrap_request(recovery.connect, &channel, ()));
@@ -69,7 +70,7 @@ impl<'a> KeyWriter<'a> {
         Ok(KeyWriter { recovery, client, headers, batch: Vec::new() })
     }
 
-    fn push(&mut self, pair: KeyValue, counts: &mut Counts) -> Outcome {
+    fn push(&mut self, pair: KeyValue, counts: &mut Counts) -> CliResult {
         let bytes = self.batch.iter().map(size).sum::<usize>() + size(&pair);
         if self.batch.len() >= BATCH_KEYS_MAX || bytes > BATCH_BYTES_MAX {
             self.flush(counts)?;
@@ -78,7 +79,7 @@ impl<'a> KeyWriter<'a> {
         Ok(())
     }
 
-    fn flush(&mut self, counts: &mut Counts) -> Outcome {
+    fn flush(&mut self, counts: &mut Counts) -> CliResult {
         let Recovery { runtime, connect, replace, .. } = self.recovery;
         while !self.batch.is_empty() {
             let mut request = tonic::Request::new(write_txn(&self.batch, *replace));
@@ -103,15 +104,15 @@ impl<'a> KeyWriter<'a> {
 /// Recovers the keys with a prefix, from one cell or from all.
 pub(super) fn recover(
     recovery: &Recovery<'_>,
-    only: Option<&str>,
+    cell_name: Option<&str>,
     prefix: &str,
-) -> Outcome<Counts> {
+) -> CliResult<Counts> {
     let Recovery { repository, manifest, .. } = recovery;
     let (mut counts, mut writers, mut total) = (Counts::default(), Vec::new(), 0);
-    let cells = manifest.cells.iter().filter(|cell| only.is_none_or(|name| name == cell.name));
+    let cells = manifest.cells.iter().filter(|cell| cell_name.is_none_or(|name| name == cell.name));
     let cells: Vec<&CellManifest> = cells.collect();
     if cells.is_empty() {
-        return Err(format!("the backup has no cell {:?}", only.unwrap_or_default()));
+        return Err(format!("the backup has no cell {:?}", cell_name.unwrap_or_default()));
     }
     for cell in cells {
         let before = total;
@@ -132,7 +133,7 @@ pub(super) fn recover(
     }
     if writers.is_empty() {
         return Err(format!(
-            "the backup has no such keys, apart from {} that belong to a lease or to Synod itself",
+            "the backup has no matching keys, except {} that belong to a lease or to Synod itself",
             counts.skipped
         ));
     }

@@ -1,9 +1,9 @@
 //! Recovers services: their specs, their routes, and the data in their volumes.
 
 use super::{Counts, Recovery};
-use crate::Outcome;
+use crate::CliResult;
 use crate::backup::progress_printer;
-use crate::backup::volumes::{RESTORE_VARIABLE, RemoteCommand, command_of};
+use crate::backup::volumes::{RESTORE_VARIABLE, RemoteCommand, command_from_env};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use synod_supervisor::{note, printable};
 
 /// How long to wait until the next instance is healthy.
 const READY_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a volume's node may take to come back before the volume is given up.
+/// How long to wait for a volume's node to come back before abandoning the volume.
 const NODE_GRACE: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -26,9 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 struct PendingDump<'a> {
     volumes: &'a InstanceVolumes,
     dump: &'a Dump,
-    /// The volumes that still have the data which they had when the command began.
+    /// The volumes that still hold the data that they had when the command started.
     with_data: BTreeSet<VolumeKey>,
-    /// Since when the volumes' node has been seen to be down.
+    /// When the volumes' node was first seen to be down.
     down_since: Option<Instant>,
 }
 
@@ -42,31 +42,31 @@ impl PendingDump<'_> {
     }
 }
 
-fn is_active(view: &JobSnapshot, name: &str) -> bool {
-    view.jobs.get(name).is_some_and(|stored| !stored.record.stopped)
+fn is_active(snapshot: &JobSnapshot, name: &str) -> bool {
+    snapshot.jobs.get(name).is_some_and(|stored| !stored.record.stopped)
 }
 
 /// Checks that no other application has taken the name of a saved service, or of one of its volumes.
 /// That application would get the dump, or lose its data.
-fn check_owner(saved: &JobSnapshot, live: &JobSnapshot, service: &str) -> Outcome {
+fn check_owner(saved: &JobSnapshot, live: &JobSnapshot, service: &str) -> CliResult {
     let job = saved.jobs.get(service).map(|stored| &stored.record.job);
     let job = job.ok_or_else(|| format!("the backup has no spec of service {service}"))?;
     let application = job.application_name();
-    let taken = |subject: String, owner: &str| {
+    let owner_conflict = |subject: String, owner: &str| {
         Err(format!(
-            "{subject} now belongs to application {owner:?}, but to {application:?} in the backup"
+            "{subject} now belongs to application {owner:?}, but belonged to {application:?} in the backup"
         ))
     };
     let owner = live.jobs.get(service).map(|stored| stored.record.job.application_name());
     if let Some(owner) = owner.filter(|owner| *owner != application) {
-        return taken(format!("service {service}"), owner);
+        return owner_conflict(format!("service {service}"), owner);
     }
     for (key, stored) in &live.volumes {
         let owner = stored.record.application_name();
-        let earlier = saved.volumes.get(key).map(|stored| stored.record.application_name());
+        let saved_owner = saved.volumes.get(key).map(|stored| stored.record.application_name());
         let is_mounted = job.volumes.iter().any(|mount| mount.name == key.0);
-        if is_mounted && owner != application && Some(owner) != earlier {
-            return taken(format!("volume {}/{}", key.0, key.1), owner);
+        if is_mounted && owner != application && Some(owner) != saved_owner {
+            return owner_conflict(format!("volume {}/{}", key.0, key.1), owner);
         }
     }
     Ok(())
@@ -75,31 +75,32 @@ fn check_owner(saved: &JobSnapshot, live: &JobSnapshot, service: &str) -> Outcom
 struct Services<'a> {
     recovery: &'a Recovery<'a>,
     jobs: JobClient,
-    /// The jobs as they were when the command began.
-    before: JobSnapshot,
+    /// A snapshot of the jobs from when the command started.
+    initial_snapshot: JobSnapshot,
 }
 
 impl<'a> Services<'a> {
-    fn open(recovery: &'a Recovery<'a>) -> Outcome<Services<'a>> {
+    fn open(recovery: &'a Recovery<'a>) -> CliResult<Services<'a>> {
         let jobs = JobClient::new(recovery.call(connect_client(&recovery.connect.endpoints))?);
-        let before = recovery.call(jobs.view())?;
-        Ok(Services { recovery, jobs, before })
+        let initial_snapshot = recovery.call(jobs.view())?;
+        Ok(Services { recovery, jobs, initial_snapshot })
     }
 
-    /// Returns the dumps of the services that `is_wanted` accepts, after checking their data.
-    fn dumps(&self, is_wanted: impl Fn(&str) -> bool) -> Outcome<Vec<PendingDump<'a>>> {
-        let (recovery, mut recovered) = (self.recovery, Vec::new());
+    /// Returns the dumps of the services that `is_wanted` accepts, after verifying their data.
+    fn dumps(&self, is_wanted: impl Fn(&str) -> bool) -> CliResult<Vec<PendingDump<'a>>> {
+        let (recovery, mut pending) = (self.recovery, Vec::new());
         for (volumes, dump) in recovery.manifest.dumps().filter(|(v, _)| is_wanted(&v.service)) {
             dump.verify(&recovery.repository).map_err(|e| e.to_string())?;
             let keys = volumes.names.iter().map(|name| (name.clone(), volumes.instance));
-            let with_data = keys.filter(|key| self.before.volumes.contains_key(key)).collect();
-            recovered.push(PendingDump { volumes, dump, with_data, down_since: None });
+            let with_data =
+                keys.filter(|key| self.initial_snapshot.volumes.contains_key(key)).collect();
+            pending.push(PendingDump { volumes, dump, with_data, down_since: None });
         }
-        Ok(recovered)
+        Ok(pending)
     }
 
     /// Lets an instance start with empty volumes if their node or their data is gone.
-    fn replace_lost_volumes(&self, view: &JobSnapshot, pending: &mut PendingDump<'_>) -> Outcome {
+    fn replace_lost_volumes(&self, view: &JobSnapshot, pending: &mut PendingDump<'_>) -> CliResult {
         let mut is_down = false;
         for key in pending.with_data.clone() {
             let Some(stored) = view.volumes.get(&key) else {
@@ -113,7 +114,7 @@ impl<'a> Services<'a> {
                     continue;
                 }
                 self.recovery.call(self.jobs.remove_volume(&key, stored.created, true))?;
-                note(&format!("gave up volume {}/{} on {node:?}, which is down", key.0, key.1));
+                note(&format!("abandoned volume {}/{} on {node:?}, which is down", key.0, key.1));
             } else if view.lacks_volume_data(&pending.volumes.service, &key) {
                 self.recovery.call(self.jobs.recreate_volume(&key, stored))?;
             } else {
@@ -125,18 +126,25 @@ impl<'a> Services<'a> {
         Ok(())
     }
 
-    /// Fails unless the instance is healthy. After a restore, its record says so for a few seconds
-    /// although its machine is gone, so it must also run a command.
-    fn check_ready(&self, view: &JobSnapshot, pending: &mut PendingDump<'_>) -> Outcome {
+    /// Fails unless the instance is healthy. After a restore, its record still says healthy for a
+    /// few seconds although its machine is gone, so this also runs a no-op command in the instance.
+    fn check_ready(&self, view: &JobSnapshot, pending: &mut PendingDump<'_>) -> CliResult {
         self.replace_lost_volumes(view, pending)?;
         let (service, number) = pending.instance();
         if view.task(service, number).is_none_or(|task| task.healthy_ms.is_none()) {
-            return Err(format!("its instance is not healthy: see `synod job status {service}`"));
+            return Err(format!(
+                "the instance that uses this volume is not healthy: see `synod job status {service}`"
+            ));
         }
         RemoteCommand::start(self.recovery.connect, view, (service, number), ":")?.finish()
     }
 
-    fn load(&self, view: &JobSnapshot, pending: &PendingDump<'_>, counts: &mut Counts) -> Outcome {
+    fn load(
+        &self,
+        view: &JobSnapshot,
+        pending: &PendingDump<'_>,
+        counts: &mut Counts,
+    ) -> CliResult {
         let (Recovery { repository, connect, replace, .. }, label) =
             (self.recovery, pending.label());
         if !pending.with_data.is_empty() && !replace {
@@ -145,19 +153,19 @@ impl<'a> Services<'a> {
             return Ok(());
         }
         note(&format!("loading the dump of {label}"));
-        let command = command_of(view, &pending.volumes.service, RESTORE_VARIABLE);
+        let command = command_from_env(view, &pending.volumes.service, RESTORE_VARIABLE);
         let command = command.ok_or_else(|| missing_command(&pending.volumes.service))?;
         let running = RemoteCommand::start(connect, view, pending.instance(), command);
         let loaded = running.and_then(|r| r.load(repository, pending.dump, &progress_printer()));
         counts.recovered += 1;
         loaded.map_err(|reason| {
             let reason = printable(&reason);
-            format!("the restore command of {label} failed: {reason}; repeat with --replace")
+            format!("the restore command of {label} failed: {reason}; retry with --replace")
         })
     }
 
     /// Loads each dump as soon as its instance is ready. Instances may wait for each other.
-    fn load_all(&self, mut waiting: Vec<PendingDump<'_>>) -> Outcome<Counts> {
+    fn load_all(&self, mut waiting: Vec<PendingDump<'_>>) -> CliResult<Counts> {
         let (mut counts, mut since) = (Counts::default(), Instant::now());
         while !waiting.is_empty() {
             let mut reasons = Vec::new();
@@ -182,8 +190,8 @@ impl<'a> Services<'a> {
         Ok(counts)
     }
 
-    fn start(&self, job: &Job, counts: &mut Counts) -> Outcome {
-        if is_active(&self.before, &job.name) {
+    fn start(&self, job: &Job, counts: &mut Counts) -> CliResult {
+        if is_active(&self.initial_snapshot, &job.name) {
             counts.existing += 1;
             return Ok(());
         }
@@ -196,7 +204,7 @@ impl<'a> Services<'a> {
         started.map_err(|reason| format!("cannot start {}: {reason}", job.name))
     }
 
-    fn write_route(&self, route: KeyValue, counts: &mut Counts) -> Outcome {
+    fn write_route(&self, route: KeyValue, counts: &mut Counts) -> CliResult {
         let key = String::from_utf8_lossy(&route.key).into_owned();
         let absent = (!self.recovery.replace).then(|| Condition::Created(key.clone(), 0));
         let (client, put) = (self.jobs.client(), Change::Put(key, route.value, 0));
@@ -219,42 +227,43 @@ fn missing_command(service: &str) -> String {
 fn check_specs<'a>(
     dumps: &[PendingDump<'_>],
     view_of: impl Fn(&str) -> &'a JobSnapshot,
-) -> Outcome {
+) -> CliResult {
     for (service, number) in dumps.iter().map(PendingDump::instance) {
         let view = view_of(service);
         if view.jobs.get(service).is_none_or(|stored| number >= stored.record.job.count) {
             return Err(format!("service {service} has no instance {number}: raise its --count"));
         }
-        command_of(view, service, RESTORE_VARIABLE).ok_or_else(|| missing_command(service))?;
+        command_from_env(view, service, RESTORE_VARIABLE)
+            .ok_or_else(|| missing_command(service))?;
     }
     Ok(())
 }
 
-/// Loads the dumps of all services that run or wait.
-pub(super) fn recover_volumes(recovery: &Recovery<'_>) -> Outcome<Counts> {
+/// Loads the dumps of all deployed services that are not stopped.
+pub(super) fn recover_volumes(recovery: &Recovery<'_>) -> CliResult<Counts> {
     crate::backup::report_left_out(&recovery.manifest);
     let services = Services::open(recovery)?;
     let (saved, _) = read_saved(recovery)?;
     let mut service_names = BTreeSet::new();
     for (volumes, _) in recovery.manifest.dumps() {
         let service = volumes.service.as_str();
-        if !is_active(&services.before, service) {
+        if !is_active(&services.initial_snapshot, service) {
             note(&format!(
                 "service {service} is not deployed: recover it with `--service {service}`"
             ));
-        } else if let Err(reason) = check_owner(&saved, &services.before, service) {
-            note(&printable(&format!("a dump is not loaded: {reason}")));
+        } else if let Err(reason) = check_owner(&saved, &services.initial_snapshot, service) {
+            note(&printable(&format!("skipped a dump: {reason}")));
         } else {
             service_names.insert(service);
         }
     }
     let dumps = services.dumps(|service| service_names.contains(service))?;
-    check_specs(&dumps, |_| &services.before)?;
+    check_specs(&dumps, |_| &services.initial_snapshot)?;
     services.load_all(dumps)
 }
 
 /// Reads the jobs and the routes in the backup.
-fn read_saved(recovery: &Recovery<'_>) -> Outcome<(JobSnapshot, Vec<KeyValue>)> {
+fn read_saved(recovery: &Recovery<'_>) -> CliResult<(JobSnapshot, Vec<KeyValue>)> {
     let main = recovery.manifest.cells.first().ok_or("the backup has no cells")?;
     let (mut entries, mut routes) = (BTreeMap::<Bytes, Entry>::new(), Vec::new());
     let read = read_keys(&recovery.repository, main, b"", |pairs| {
@@ -278,7 +287,7 @@ pub(super) fn recover(
     recovery: &Recovery<'_>,
     application: Option<&str>,
     service: Option<&str>,
-) -> Outcome<Vec<(&'static str, Counts)>> {
+) -> CliResult<Vec<(&'static str, Counts)>> {
     let (saved, mut routes) = read_saved(recovery)?;
     let active = saved.jobs.values().filter(|stored| !stored.record.stopped);
     let mut jobs: Vec<&Job> = active.map(|stored| &stored.record.job).collect();
@@ -299,7 +308,7 @@ pub(super) fn recover(
         serde_json::from_slice::<RouteTarget>(&route.value).is_ok_and(|to| is_wanted(&to.service))
     });
     let services = Services::open(recovery)?;
-    let live = &services.before;
+    let live = &services.initial_snapshot;
     let checked = jobs.iter().try_for_each(|job| check_owner(&saved, live, &job.name));
     checked.map_err(|reason| format!("nothing was recovered: {reason}"))?;
     let dumps = services.dumps(is_wanted)?;
@@ -331,7 +340,7 @@ mod tests {
             let volumes = vec![VolumeMount { name: "data".into(), path: String::new() }];
             let job = Job { application: application.into(), volumes, ..Job::default() };
             let record = serde_json::json!({ "job": job, "submitted_ms": 1 });
-            let record: JobRecord = serde_json::from_value(record).expect("a record");
+            let record: JobRecord = serde_json::from_value(record).unwrap();
             view.jobs.insert("db".into(), stored(record));
         }
         if let Some(application) = volume {
@@ -343,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_another_application_has_taken_are_not_recovered() {
+    fn names_owned_by_another_application_are_not_recovered() {
         let (shop, blog) = (Some("shop"), Some("blog"));
         let check = |live: JobSnapshot| check_owner(&owned_by(shop, shop), &live, "db");
         assert_eq!((check(owned_by(None, None)), check(owned_by(shop, shop))), (Ok(()), Ok(())));

@@ -1,6 +1,6 @@
 //! Asks the balancers for certificates, and shows their state.
 
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::{ConnectArgs, table};
 use serde_json::json;
 use synod_client::{Change, Client, Condition, Error, SessionOptions};
@@ -8,33 +8,34 @@ use synod_diagnose::{CERTIFICATES, CertificateRecord};
 use synod_proxy::{certificate_file, certificate_key};
 use synod_supervisor::printable;
 
-fn now() -> i64 {
+fn now_secs() -> i64 {
     (synod_jobs::now_ms() / 1_000) as i64
 }
 
-/// Asks for a certificate for a route's host. If the last order failed, the next one is due at once.
-pub(crate) async fn request(client: &Client, route: &str) -> Outcome {
+/// Requests a certificate for a route's host. If the last order failed, schedules an immediate
+/// retry.
+pub(crate) async fn request(client: &Client, route: &str) -> CliResult {
     let key = certificate_key(route)?;
-    let failed = |e: Error| format!("cannot request a certificate ({key}): {e}");
-    let (_, entries) = client.read_all(&key).await.map_err(failed)?;
+    let request_error = |e: Error| format!("cannot request a certificate ({key}): {e}");
+    let (_, entries) = client.read_all(&key).await.map_err(request_error)?;
     let stored = entries.get(key.as_bytes());
     let record: Option<CertificateRecord> =
         stored.and_then(|entry| serde_json::from_slice(&entry.value).ok());
     if record.as_ref().is_some_and(|record| record.failures == 0) {
         return Ok(());
     }
-    let record = CertificateRecord { retry_at: now(), ..record.unwrap_or_default() };
-    // If the record has changed, a balancer has just worked on it.
+    let record = CertificateRecord { retry_at: now_secs(), ..record.unwrap_or_default() };
+    // If the record has changed, a balancer has just updated it.
     let unchanged = Condition::Modified(key.clone(), stored.map_or(0, |entry| entry.modified));
     let put = Change::Put(key.clone(), json!(record).to_string().into(), 0);
-    client.write_if(vec![unchanged], vec![put], None).await.map(drop).map_err(failed)
+    client.write_if(vec![unchanged], vec![put], None).await.map(drop).map_err(request_error)
 }
 
 /// Deletes the certificate of a route's host, with its private key.
-pub(super) async fn remove(client: &Client, route: &str) -> Outcome {
+pub(super) async fn remove(client: &Client, route: &str) -> CliResult {
     let key = certificate_key(route)?;
     let file = certificate_file(&key[CERTIFICATES.len()..]);
-    let removed = async {
+    let removal = async {
         client.write_if(Vec::new(), vec![Change::Delete(key)], None).await?;
         let session = client.open_session(SessionOptions::named("synod route")).await?;
         if session.files().get(&file).await?.is_some() {
@@ -42,15 +43,15 @@ pub(super) async fn remove(client: &Client, route: &str) -> Outcome {
         }
         session.close().await
     };
-    removed.await.map_err(|e: Error| e.to_string())
+    removal.await.map_err(|e: Error| e.to_string())
 }
 
-pub(super) async fn list(client: &Client, connect: &ConnectArgs) -> Outcome {
+pub(super) async fn list(client: &Client, connect: &ConnectArgs) -> CliResult {
     let mut rows = Vec::new();
     for (key, value) in client.list(CERTIFICATES).await.map_err(|e| e.to_string())? {
         let host = String::from_utf8_lossy(&key[CERTIFICATES.len()..]).into_owned();
         let record: CertificateRecord = serde_json::from_slice(&value).unwrap_or_default();
-        let problem = record.problem(now());
+        let problem = record.problem(now_secs());
         if connect.is_json() {
             let (not_after, next) =
                 ((record.generation != 0).then_some(record.not_after), record.due_at());
@@ -61,7 +62,7 @@ pub(super) async fn list(client: &Client, connect: &ConnectArgs) -> Outcome {
         } else {
             rows.push([
                 printable(&host),
-                record.validity(now()),
+                record.validity(now_secs()),
                 printable(&problem.unwrap_or_default()),
             ]);
         }

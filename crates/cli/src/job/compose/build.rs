@@ -1,6 +1,6 @@
 //! Builds an image with the user's Docker or podman, and stores it in the cluster's registry.
 
-use crate::Outcome;
+use crate::CliResult;
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
@@ -26,7 +26,7 @@ pub(super) fn find_engine() -> Option<&'static str> {
 struct Scratch(PathBuf);
 
 impl Scratch {
-    fn create() -> Outcome<Scratch> {
+    fn create() -> CliResult<Scratch> {
         let name = format!("synod-image-{}-{}", std::process::id(), synod_jobs::now_ms());
         let dir = std::env::temp_dir().join(name);
         let created = std::fs::DirBuilder::new().mode(0o700).create(&dir);
@@ -41,8 +41,8 @@ impl Drop for Scratch {
     }
 }
 
-/// Builds the image `name`. Without a platform in the file, it is built for `platform`, if given.
-fn build(engine: &str, name: &str, build: &Build, platform: Option<&str>) -> Outcome {
+/// Builds the image `name`. Uses `platform`, if given, unless the Compose file sets one.
+fn build(engine: &str, name: &str, build: &Build, platform: Option<&str>) -> CliResult {
     let mut command = Command::new(engine);
     command.args(["build", "--tag", name]).args(&build.options);
     if !build.options.iter().any(|option| option.starts_with("--platform")) {
@@ -54,13 +54,13 @@ fn build(engine: &str, name: &str, build: &Build, platform: Option<&str>) -> Out
     command.args(file.map(|file| format!("--file={file}"))).arg(&build.context);
     // Standard output is for the plan, which may be JSON.
     command.stdin(Stdio::piped()).stdout(std::io::stderr());
-    let failed = |e: std::io::Error| format!("cannot run {engine}: {e}");
-    let mut child = command.spawn().map_err(failed)?;
+    let run_error = |e: std::io::Error| format!("cannot run {engine}: {e}");
+    let mut child = command.spawn().map_err(run_error)?;
     if let Some(mut stdin) = child.stdin.take() {
-        // If the engine has already failed, its status says more.
+        // If the engine has already failed, its exit status is the more useful error.
         let _ = stdin.write_all(inline.unwrap_or_default().as_bytes());
     }
-    let status = child.wait().map_err(failed)?;
+    let status = child.wait().map_err(run_error)?;
     if status.success() { Ok(()) } else { Err(format!("`{engine} build` failed ({status})")) }
 }
 
@@ -71,7 +71,7 @@ pub(super) async fn run(
     name: &str,
     settings: &Build,
     architectures: &[String],
-) -> Outcome<Digest> {
+) -> CliResult<Digest> {
     note(&format!("building {name} with {engine}"));
     let platform = match architectures {
         [only] if only == std::env::consts::ARCH => None,
@@ -81,18 +81,18 @@ pub(super) async fn run(
     };
     build(engine, name, settings, platform)?;
     let scratch = Scratch::create()?;
-    let failed = |e: std::io::Error| format!("cannot run {engine}: {e}");
+    let run_error = |e: std::io::Error| format!("cannot run {engine}: {e}");
     // Without a tag, `docker save` would write all tags of the name.
     let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
     let tagged = if has_tag { name.to_owned() } else { format!("{name}:latest") };
     let mut command = Command::new(engine);
     let mut child =
-        command.args(["save", &tagged]).stdout(Stdio::piped()).spawn().map_err(failed)?;
-    let mut saved = child.stdout.take().ok_or("the engine has no output")?;
+        command.args(["save", &tagged]).stdout(Stdio::piped()).spawn().map_err(run_error)?;
+    let mut saved = child.stdout.take().ok_or("cannot read the container engine's output")?;
     let progress = |size| note(&format!("{name}: uploading {}", format_bytes(size)));
     let pushed = registry.push_saved(name, &mut saved, &scratch.0, &progress).await;
     // The engine waits until the archive's padding has been read.
     let _ = std::io::copy(&mut saved, &mut std::io::sink());
-    let status = child.wait().map_err(failed)?;
+    let status = child.wait().map_err(run_error)?;
     if status.success() { pushed } else { Err(format!("`{engine} save` failed ({status})")) }
 }

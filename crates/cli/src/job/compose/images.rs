@@ -1,7 +1,7 @@
 //! Finds an application's images in the cluster's registry, builds its own, and pulls the rest.
 
 use super::{ComposeArgs, build, logins};
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::with_timeout;
 use serde_json::{Value, json};
@@ -17,7 +17,8 @@ use synod_supervisor::{note, printable};
 /// The images that the cluster lacks.
 pub(super) struct Missing {
     pub names: Vec<String>,
-    /// How to push them, unless a dry run found that all of them would be pulled.
+    /// Instructions for pushing the images. `None` if a dry run found that all of them would be
+    /// pulled.
     pub advice: Option<String>,
 }
 
@@ -29,23 +30,24 @@ pub(super) async fn pin(
     view: &JobSnapshot,
     project: &mut Project,
     args: &ComposeArgs,
-) -> Outcome<Missing> {
+) -> CliResult<Missing> {
     let rights = with_timeout(connect, jobs.call::<Value>("ping", &json!({}), None)).await?;
     if rights.is_some_and(|rights| rights["reads_all_images"] == false) {
         return pin_through_node(connect, jobs, view, project).await;
     }
     let dry_run = args.dry_run;
     let timeout = Duration::from_secs(connect.timeout);
-    let late = |_| format!("the cluster's registry did not answer within {} s", connect.timeout);
+    let timed_out =
+        |_| format!("the cluster's registry did not answer within {} s", connect.timeout);
     let client = jobs.client();
     let registry = tokio::time::timeout(timeout, Registry::discover(&client, ""));
-    let registry = registry.await.map_err(late)??;
+    let registry = registry.await.map_err(timed_out)??;
     let architectures = architectures(view);
     let (mut names, mut reasons, mut commands) = (Vec::new(), Vec::new(), Vec::new());
     for (name, source) in sources(project) {
         let (finder, wanted) = (registry.clone(), name.clone());
         let found = tokio::task::spawn_blocking(move || finder.find_copy(&wanted));
-        let found = tokio::time::timeout(timeout, found).await.map_err(late)?;
+        let found = tokio::time::timeout(timeout, found).await.map_err(timed_out)?;
         let mut digest = found.map_err(|e| e.to_string())??;
         let mut failure = None;
         if let Some((engine, settings)) = builder(project, &name, args) {
@@ -70,7 +72,7 @@ pub(super) async fn pin(
                     });
                     match registry.pull(&name, &architectures, login, &progress).await {
                         Ok(pulled) => digest = Some(pulled),
-                        Err(error) => failure = Some(format!("cannot pull it: {error}")),
+                        Err(error) => failure = Some(format!("cannot pull the image: {error}")),
                     }
                 }
             }
@@ -109,7 +111,7 @@ async fn pin_through_node(
     jobs: &JobClient,
     view: &JobSnapshot,
     project: &mut Project,
-) -> Outcome<Missing> {
+) -> CliResult<Missing> {
     let (mut declared, mut names, mut reasons) = (BTreeMap::new(), Vec::new(), Vec::new());
     for name in sources(project).into_keys() {
         let request = json!({ "name": name });
@@ -125,7 +127,7 @@ async fn pin_through_node(
                 declared.insert(name, found.volumes);
             }
             Err(error) => {
-                reasons.push(crate::job::show::indented(&format!("{name}: {error}"), "  "));
+                reasons.push(crate::job::show::indent(&format!("{name}: {error}"), "  "));
                 names.push(name);
             }
         }
@@ -136,7 +138,8 @@ async fn pin_through_node(
     Ok(Missing { names, advice })
 }
 
-/// Returns the program and the settings with which to build an image, if it is to be built.
+/// Returns the container engine and build settings for an image, or `None` if it should not be
+/// built.
 fn builder(project: &Project, name: &str, args: &ComposeArgs) -> Option<(&'static str, Build)> {
     let settings = project.services.iter().find_map(|service| {
         service.job.image.as_ref().filter(|image| image.name == name).and(service.build.clone())
@@ -149,14 +152,15 @@ fn builder(project: &Project, name: &str, args: &ComposeArgs) -> Option<(&'stati
     Some((engine?, settings))
 }
 
-/// Returns the `VOLUME` paths of each pinned image, by its name. Images are read for this machine's
-/// architecture, so a failure is only reported if that `is_foreign` to the cluster.
+/// Returns the `VOLUME` paths of each pinned image, by image name. Images are read for this
+/// machine's architecture. If no node has that architecture (`is_foreign`), a failure is a finding
+/// instead of an error.
 async fn declared_volumes(
     registry: &Registry,
     project: &mut Project,
     is_foreign: bool,
     timeout: Duration,
-) -> Outcome<BTreeMap<String, Vec<String>>> {
+) -> CliResult<BTreeMap<String, Vec<String>>> {
     let mut declared = BTreeMap::new();
     for service in &project.services {
         let Some(image) = &service.job.image else { continue };
@@ -174,7 +178,10 @@ async fn declared_volumes(
                 declared.insert(image.name.clone(), paths);
             }
             Err(error) if is_foreign => {
-                let message = format!("{}; list them in `volumes` to keep them", failure(&error));
+                let message = format!(
+                    "{}; list those paths in `volumes` to keep their data",
+                    failure(&error)
+                );
                 project.findings.ignore(&format!("services.{}.image", service.name), message);
             }
             Err(error) => return Err(format!("nothing was deployed: {}", failure(&error))),

@@ -1,17 +1,17 @@
 //! Reads a project's files from the disk.
 
 use super::ComposeArgs;
-use crate::Outcome;
+use crate::CliResult;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use synod_compose::{FILE_BYTES_MAX, Input, PathKind, Project, Variables};
 use synod_supervisor::note;
 
-/// The names of the files beside which Docker Compose looks for an override file.
+/// File stems for which Docker Compose looks for an override file in the same directory.
 const DEFAULT_STEMS: [&str; 2] = ["compose", "docker-compose"];
 
 /// Reads a text file. Returns `None` if it does not exist.
-fn read_text(path: &Path) -> Outcome<Option<String>> {
+fn read_text(path: &Path) -> CliResult<Option<String>> {
     let file = match std::fs::File::open(path) {
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
         file => file.map_err(|e| e.to_string())?,
@@ -25,15 +25,15 @@ fn read_text(path: &Path) -> Outcome<Option<String>> {
 }
 
 /// Returns the name and content of each file.
-fn read_all(paths: &[PathBuf]) -> Outcome<Vec<(String, String)>> {
-    let read = |path: &PathBuf| -> Outcome<(String, String)> {
+fn read_all(paths: &[PathBuf]) -> CliResult<Vec<(String, String)>> {
+    let read = |path: &PathBuf| -> CliResult<(String, String)> {
         let text = read_text(path).and_then(|text| text.ok_or_else(|| "no such file".to_owned()));
         Ok((path.display().to_string(), text.map_err(|e| format!("{}: {e}", path.display()))?))
     };
     paths.iter().map(read).collect()
 }
 
-/// Anything that cannot be looked at counts as a file, so that reading it reports the reason.
+/// Classifies a path. An inaccessible path counts as a file, so that reading it reports the error.
 fn path_kind(path: &str) -> PathKind {
     match std::fs::read_dir(path).map(|mut entries| entries.next()) {
         Ok(Some(_)) => PathKind::Directory,
@@ -49,7 +49,7 @@ fn override_file(file: &Path) -> Option<PathBuf> {
     candidates.into_iter().find(|path| path.exists())
 }
 
-pub(super) fn load(file: &Path, args: &ComposeArgs) -> Outcome<Project> {
+pub(super) fn load(file: &Path, args: &ComposeArgs) -> CliResult<Project> {
     let mut paths = vec![file.to_owned()];
     paths.extend(args.overrides.iter().cloned());
     if paths.len() == 1
@@ -61,11 +61,11 @@ pub(super) fn load(file: &Path, args: &ComposeArgs) -> Outcome<Project> {
     }
     let files = read_all(&paths)?;
     // The directory's name must not be `..`, and a link to the file must not change it.
-    let failed = |e: std::io::Error| format!("{}: {e}", file.display());
-    let mut directory = std::path::absolute(file).map_err(failed)?;
+    let path_error = |e: std::io::Error| format!("{}: {e}", file.display());
+    let mut directory = std::path::absolute(file).map_err(path_error)?;
     directory.pop();
     if directory.iter().any(|part| part == "..") {
-        directory = directory.canonicalize().map_err(failed)?;
+        directory = directory.canonicalize().map_err(path_error)?;
     }
     let mut env_paths = args.env_files.clone();
     if env_paths.is_empty() {

@@ -1,6 +1,6 @@
 //! Finds the credentials that `docker login` or `podman login` has stored for a registry.
 
-use crate::Outcome;
+use crate::CliResult;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
 use std::io::Write;
@@ -24,25 +24,25 @@ fn config_files() -> Vec<PathBuf> {
 }
 
 /// Returns the stored login for a registry's `HOST` or `HOST:PORT`, if there is one.
-pub(super) fn find(host: &str) -> Outcome<Option<RegistryLogin>> {
+pub(super) fn find(host: &str) -> CliResult<Option<RegistryLogin>> {
     for file in config_files() {
         let Ok(text) = std::fs::read(&file) else { continue };
         // The parser's message could quote a password.
         let config: Value = serde_json::from_slice(&text)
             .map_err(|_| format!("{} is not valid JSON", file.display()))?;
-        if let Some(login) = find_in(&config, host, ask_helper)? {
+        if let Some(login) = find_in(&config, host, run_credential_helper)? {
             return Ok(Some(login));
         }
     }
     Ok(None)
 }
 
-/// Looks up a host in one file. `ask` runs a credential helper for a server's name.
+/// Looks up a host in one config file. `run_helper` runs a credential helper for a server name.
 fn find_in(
     config: &Value,
     host: &str,
-    ask: impl Fn(&str, &str) -> Outcome<Option<RegistryLogin>>,
-) -> Outcome<Option<RegistryLogin>> {
+    run_helper: impl Fn(&str, &str) -> CliResult<Option<RegistryLogin>>,
+) -> CliResult<Option<RegistryLogin>> {
     let is_hub = DOCKER_HUB.contains(&host);
     let entry = |section: &str| {
         let matches = |key: &str| {
@@ -54,7 +54,7 @@ fn find_in(
     };
     let helper = entry("credHelpers").unwrap_or(&config["credsStore"]).as_str();
     if let Some(helper) = helper.filter(|helper| !helper.is_empty())
-        && let Some(login) = ask(helper, if is_hub { DOCKER_HUB_SERVER } else { host })?
+        && let Some(login) = run_helper(helper, if is_hub { DOCKER_HUB_SERVER } else { host })?
     {
         return Ok(Some(login));
     }
@@ -65,17 +65,17 @@ fn find_in(
         .map(|(name, password)| RegistryLogin { username: name.into(), password: password.into() }))
 }
 
-fn ask_helper(helper: &str, server: &str) -> Outcome<Option<RegistryLogin>> {
+fn run_credential_helper(helper: &str, server: &str) -> CliResult<Option<RegistryLogin>> {
     let program = format!("docker-credential-{helper}");
-    let failed = |e: std::io::Error| format!("cannot run {program}: {e}");
+    let run_error = |e: std::io::Error| format!("cannot run {program}: {e}");
     let mut command = Command::new(&program);
     command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = command.spawn().map_err(failed)?;
+    let mut child = command.spawn().map_err(run_error)?;
     if let Some(mut stdin) = child.stdin.take() {
-        stdin.write_all(server.as_bytes()).map_err(failed)?;
+        stdin.write_all(server.as_bytes()).map_err(run_error)?;
     }
-    // A helper that has no login for the server prints a sentence, and fails.
-    let output = child.wait_with_output().map_err(failed)?;
+    // A helper that has no login for the server prints a plain-text message and fails.
+    let output = child.wait_with_output().map_err(run_error)?;
     let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let pair = answer["Username"].as_str().zip(answer["Secret"].as_str());
     let pair = pair.filter(|(_, password)| !password.is_empty());
@@ -97,11 +97,11 @@ mod tests {
             },
             "credHelpers": { "cloud.example": "cloud" },
         });
-        let ask = |helper: &str, server: &str| {
+        let run_helper = |helper: &str, server: &str| {
             Ok(Some(RegistryLogin { username: helper.into(), password: server.into() }))
         };
         let login = |host: &str| {
-            let found = find_in(&config, host, ask).expect("no helper fails");
+            let found = find_in(&config, host, run_helper).expect("no helper fails");
             found.map(|login| format!("{} {}", login.username, login.password)).unwrap_or_default()
         };
         let hosts = [DOCKER_HUB[0], "example.com:5000", "example.com", "cloud.example"];

@@ -41,21 +41,22 @@ pub(in crate::job) struct ComposeArgs {
     pub env_files: Vec<PathBuf>,
 }
 
-/// The given options that describe a single service. It declares no arguments of its own, and must
-/// be the first field of [`DeployArgs`], because later fields remove their values from the matches.
+/// The single-service options that were given on the command line. This type declares no arguments
+/// of its own, and must be the first field of [`DeployArgs`], because later fields remove their
+/// values from the matches.
 pub(in crate::job) struct ServiceOptions(pub Vec<String>);
 
 impl FromArgMatches for ServiceOptions {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let deploy_command = DeployArgs::augment_args(Command::new("deploy"));
         let shared = ConnectArgs::augment_args(ComposeArgs::augment_args(Command::new("deploy")));
-        let given = deploy_command.get_arguments().filter(|argument| {
+        let explicit_args = deploy_command.get_arguments().filter(|argument| {
             let id = argument.get_id();
             id.as_str() != "anyway"
                 && shared.get_arguments().all(|other| other.get_id() != id)
                 && matches.value_source(id.as_str()) == Some(ValueSource::CommandLine)
         });
-        let names = given.filter_map(|argument| argument.get_long());
+        let names = explicit_args.filter_map(|argument| argument.get_long());
         Ok(ServiceOptions(names.map(|name| format!("--{name}")).collect()))
     }
 
@@ -87,14 +88,17 @@ mod tests {
 
     #[test]
     fn finds_the_options_that_describe_a_single_service() {
-        let given = |line: &str| {
+        let flags_in = |line: &str| {
             let command = DeployArgs::augment_args(Command::new("deploy"));
             let matches = command.try_get_matches_from(line.split(' ')).expect("valid arguments");
-            ServiceOptions::from_arg_matches(&matches).expect("options").0
+            ServiceOptions::from_arg_matches(&matches).unwrap().0
         };
         assert!(
-            given("deploy compose.yaml --dry-run --profile a --output json --anyway").is_empty()
+            flags_in("deploy compose.yaml --dry-run --profile a --output json --anyway").is_empty()
         );
-        assert_eq!(given("deploy compose.yaml --count 2 --memory 1GiB"), ["--count", "--memory"]);
+        assert_eq!(
+            flags_in("deploy compose.yaml --count 2 --memory 1GiB"),
+            ["--count", "--memory"]
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! The data that a deployment stores besides jobs and images: mount contents, secrets and routes.
 
 use super::with_timeout;
-use crate::Outcome;
+use crate::CliResult;
 use crate::client::{ConnectArgs, routes};
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -13,7 +13,7 @@ use synod_jobs_containers::{Archive, Registry};
 use synod_jobs_placement::format_bytes;
 use synod_supervisor::note;
 
-/// Maximum size of a secret or a config, which is that of the cluster's files, bytes.
+/// Maximum size of a secret or config in bytes. Equals the size limit of the cluster's files.
 const FILE_BYTES_MAX: u64 = 256 << 10;
 const SESSION_NAME: &str = "synod deploy";
 
@@ -26,7 +26,7 @@ pub(super) struct Pending {
     secrets: BTreeMap<String, Vec<u8>>,
 }
 
-fn read_small(source: &Source) -> Outcome<Vec<u8>> {
+fn read_limited(source: &Source) -> CliResult<Vec<u8>> {
     let mut bytes = Vec::new();
     match source {
         Source::Text(text) => bytes.extend_from_slice(text.as_bytes()),
@@ -37,21 +37,21 @@ fn read_small(source: &Source) -> Outcome<Vec<u8>> {
         }
     }
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(format!("a secret or config has at most {} KiB", FILE_BYTES_MAX >> 10));
+        return Err(format!("a secret or config is limited to {} KiB", FILE_BYTES_MAX >> 10));
     }
     Ok(bytes)
 }
 
-fn pack(upload: &Upload) -> Outcome<Archive> {
+fn pack(upload: &Upload) -> CliResult<Archive> {
     let packed = match (&upload.source, upload.access) {
-        (Source::File(path), None) => Archive::of_path(Path::new(path)),
-        (source, Some(access)) => Archive::of_bytes(&read_small(source)?, access),
+        (Source::File(path), None) => Archive::from_path(Path::new(path)),
+        (source, Some(access)) => Archive::from_bytes(&read_limited(source)?, access),
         (Source::Text(_), None) => return Err("inline content needs an owner and a mode".into()),
     };
     packed.map_err(|e| e.to_string())
 }
 
-async fn check_route(client: &Client, service: &Service, route: &str) -> Outcome {
+async fn check_route(client: &Client, service: &Service, route: &str) -> CliResult {
     if service.wants_certificates {
         synod_proxy::certificate_key(route)?;
     }
@@ -66,24 +66,26 @@ impl Pending {
         client: &Client,
         view: &JobSnapshot,
         project: &mut Project,
-    ) -> Outcome<Pending> {
+    ) -> CliResult<Pending> {
         let mut pending = Pending::default();
         project.carry_over(view);
         for service in &mut project.services {
-            let at = format!("services.{}", service.name);
+            let service_path = format!("services.{}", service.name);
             match service.job.clone().with_zone_rules() {
                 Ok(job) => service.job = job,
-                Err(error) => project.findings.refuse(&at, error),
+                Err(error) => project.findings.refuse(&service_path, error),
             }
             for upload in std::mem::take(&mut service.uploads) {
                 match pack(&upload) {
                     Ok(archive) => pending.add_archive(service, &upload.path, archive, view),
-                    Err(error) => project.findings.refuse(&at, format!("{}: {error}", upload.path)),
+                    Err(error) => {
+                        project.findings.refuse(&service_path, format!("{}: {error}", upload.path))
+                    }
                 }
             }
             for route in &service.routes {
                 if let Err(error) = check_route(client, service, route).await {
-                    project.findings.refuse(&format!("{at}.x-synod.hosts"), error);
+                    project.findings.refuse(&format!("{service_path}.x-synod.hosts"), error);
                 }
             }
         }
@@ -107,7 +109,8 @@ impl Pending {
         }
     }
 
-    /// A secret that will be written keeps generation 0, so that the plan shows its users as changed.
+    /// Compares the local secrets with the stored ones. A secret that will be written keeps
+    /// generation 0, so that the plan shows the services that use it as changed.
     async fn compare_secrets(
         &mut self,
         client: &Client,
@@ -117,12 +120,13 @@ impl Pending {
         for (name, source) in project.secrets.clone() {
             let mut refuse =
                 |error: String| project.findings.refuse("secrets", format!("{name}: {error}"));
-            match (session.files().get(&name).await, source.as_ref().map(read_small).transpose()) {
+            match (session.files().get(&name).await, source.as_ref().map(read_limited).transpose())
+            {
                 (Err(e), _) => refuse(e.to_string()),
                 (_, Err(error)) => refuse(error),
                 (Ok(None), Ok(None)) => {
                     refuse(format!(
-                        "it is external; create it with `synod file set {name} --secret`"
+                        "declared as external, but not found in the cluster; create it with `synod file set {name} --secret`"
                     ));
                 }
                 (Ok(stored), Ok(Some(value)))
@@ -138,13 +142,14 @@ impl Pending {
         Ok(session.close().await?)
     }
 
-    /// Stores it all, and records the secrets' new generations in the jobs.
+    /// Stores the archives, secrets and routes, and records the secrets' new generations in the
+    /// jobs.
     pub async fn store(
         self,
         connect: &ConnectArgs,
         client: &Client,
         project: &mut Project,
-    ) -> Outcome {
+    ) -> CliResult {
         if !self.archives.is_empty() {
             let registry = Registry::discover(client, "").await?;
             let bytes = self.archives.values().map(|archive| archive.content.size).sum();

@@ -1,17 +1,17 @@
 //! Parses the blocks that select nodes by an attribute.
 
 use super::{text, unknown_field};
-use crate::Outcome;
+use crate::CliResult;
 use crate::job::spec_args::DEFAULT_WEIGHT;
 use hcl::{Block, Structure};
 use synod_jobs::JobConstraint;
 use synod_jobs_placement::Affinity;
 
-pub(super) fn parse_constraint(block: &Block) -> Outcome<JobConstraint> {
+pub(super) fn parse_constraint(block: &Block) -> CliResult<JobConstraint> {
     parse_condition(block, "").map(|(like, _)| like)
 }
 
-pub(super) fn parse_affinity(block: &Block) -> Outcome<Affinity> {
+pub(super) fn parse_affinity(block: &Block) -> CliResult<Affinity> {
     let (like, weight) = parse_condition(block, "weight")?;
     let weight = weight.map_or(Ok(DEFAULT_WEIGHT), |weight| {
         weight.parse().map_err(|_| format!("weight = {weight}: expected a whole number"))
@@ -19,14 +19,15 @@ pub(super) fn parse_affinity(block: &Block) -> Outcome<Affinity> {
     Ok(Affinity { to: like.into(), weight: weight? })
 }
 
-/// Parses a block's attribute constraint, and the value of the extra field named `more`.
+/// Parses a block's attribute constraint, and the value of the field named by `extra_field`.
 pub(super) fn parse_condition(
     block: &Block,
     extra_field: &str,
-) -> Outcome<(JobConstraint, Option<String>)> {
+) -> CliResult<(JobConstraint, Option<String>)> {
     let name = block.identifier();
-    let mut like = JobConstraint { attribute: String::new(), equals: true, value: String::new() };
-    let mut further = None;
+    let mut constraint =
+        JobConstraint { attribute: String::new(), equals: true, value: String::new() };
+    let mut extra_value = None;
     let known_fields: Vec<&str> = ["attribute", "operator", "value", extra_field]
         .into_iter()
         .filter(|k| !k.is_empty())
@@ -36,21 +37,23 @@ pub(super) fn parse_condition(
             return Err(unknown_field(structure, name, &known_fields));
         };
         match (a.key(), text(a)?) {
-            ("attribute", name) => like.attribute = name,
-            ("value", value) => like.value = value,
+            ("attribute", name) => constraint.attribute = name,
+            ("value", value) => constraint.value = value,
             ("operator", operator) => match &*operator {
-                "=" | "==" | "is" => like.equals = true,
-                "!=" | "not" => like.equals = false,
+                "=" | "==" | "is" => constraint.equals = true,
+                "!=" | "not" => constraint.equals = false,
                 other => {
-                    return Err(format!("{name}: operator {other:?}; expected = or !="));
+                    return Err(format!(
+                        "{name}: unsupported operator {other:?}; expected = or !="
+                    ));
                 }
             },
-            (key, value) if key == extra_field => further = Some(value),
+            (key, value) if key == extra_field => extra_value = Some(value),
             _ => return Err(unknown_field(structure, name, &known_fields)),
         }
     }
-    match like.attribute.is_empty() {
+    match constraint.attribute.is_empty() {
         true => Err(format!("{name}: attribute is required, such as node or arch")),
-        false => Ok((like, further)),
+        false => Ok((constraint, extra_value)),
     }
 }

@@ -1,7 +1,7 @@
 //! Parses a task's `resources` block.
 
 use super::{ParseNotes, label, mib, number, text, unknown_field};
-use crate::Outcome;
+use crate::CliResult;
 use hcl::{Block, Structure};
 use synod_jobs::{GpuRequest, Job, model::units};
 
@@ -9,7 +9,7 @@ use synod_jobs::{GpuRequest, Job, model::units};
 /// what it requests.
 const CORE_MHZ: u64 = 2_000;
 
-pub(super) fn parse_resources(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
+pub(super) fn parse_resources(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> CliResult {
     let known_fields = ["cores", "cpu", "memory", "memory_max", "device", "licences"];
     for structure in block.body.iter() {
         match structure {
@@ -45,7 +45,7 @@ pub(super) fn parse_resources(block: &Block, job: &mut Job, notes: &mut ParseNot
 }
 
 /// Parses a GPU device: `gpu`, `nvidia/gpu` or `nvidia/gpu/MODEL`.
-fn parse_device(block: &Block) -> Outcome<GpuRequest> {
+fn parse_device(block: &Block) -> CliResult<GpuRequest> {
     let name = label(block)?;
     let model = match name.split('/').collect::<Vec<_>>()[..] {
         ["gpu"] | ["nvidia", "gpu"] => "",

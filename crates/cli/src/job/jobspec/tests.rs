@@ -4,8 +4,8 @@ use synod_jobs::{
 };
 use synod_jobs_placement::{Affinity, Constraint, Operator};
 
-fn is(attribute: &str, value: &str) -> Constraint {
-    Constraint { attribute: attribute.into(), test: Operator::Is, value: value.into() }
+fn equals(attribute: &str, value: &str) -> Constraint {
+    Constraint { attribute: attribute.into(), operator: Operator::Is, value: value.into() }
 }
 
 const GOOD: &str = r#"
@@ -65,7 +65,7 @@ job "count" {
 fn parses_a_nomad_job_file() {
     let (job, notes) = parse(GOOD, false).expect("the input is valid");
     assert!(notes.warnings().is_empty());
-    let wanted = Job {
+    let expected = Job {
         name: "count".into(),
         command: ["sh", "-c", "echo $N"].map(String::from).into(),
         env: [("N".to_owned(), "7".to_owned())].into(),
@@ -92,14 +92,14 @@ fn parses_a_nomad_job_file() {
         },
         preferences: Preferences {
             strategy: Strategy::Fast,
-            affinities: vec![Affinity { to: is("disk", "ssd"), weight: -20 }],
+            affinities: vec![Affinity { to: equals("disk", "ssd"), weight: -20 }],
             kind: String::new(),
             work_ms: 20_000,
-            inputs: vec![Input { bytes: 1 << 30, at: is("rack", "r7") }],
+            inputs: vec![Input { bytes: 1 << 30, location: equals("rack", "r7") }],
         },
         ..Job::default()
     };
-    assert_eq!(job, wanted);
+    assert_eq!(job, expected);
     assert_eq!(job.validate(), Ok(()));
 }
 
@@ -159,7 +159,7 @@ job "shop" {
 "#;
     let (job, notes) = parse(text, true).expect("the input is valid");
     let sizes = ScalingPolicy { min: 2, max: 10, requests: 20, latency_ms: Some(9), metric: None };
-    let wanted = Job {
+    let expected = Job {
         command: vec!["web".into()],
         check_path: Some("/up".into()),
         check: CheckSettings { interval_ms: Some(10_000), ..CheckSettings::default() },
@@ -173,7 +173,7 @@ job "shop" {
     };
     assert_eq!(
         (&job, job.validate(), &notes.hosts[..]),
-        (&wanted, Ok(()), &["shop.example.com".to_owned()][..])
+        (&expected, Ok(()), &["shop.example.com".to_owned()][..])
     );
     assert_eq!(notes.warnings(), ["provider has no effect in Synod"]);
     for (old, new, reason) in [
@@ -185,8 +185,8 @@ job "shop" {
         ("max = 10", "", "max is required"),
         ("\"http\"\n        path", "\"grpc\"\n        path", "http or tcp"),
     ] {
-        let bad = parse(&text.replacen(old, new, 1), true).map(|(job, _)| job);
-        assert!(bad.as_ref().is_err_and(|e| e.contains(reason)), "{reason}: {bad:?}");
+        let result = parse(&text.replacen(old, new, 1), true).map(|(job, _)| job);
+        assert!(result.as_ref().is_err_and(|e| e.contains(reason)), "{reason}: {result:?}");
     }
 }
 
@@ -197,7 +197,7 @@ fn service_port_user_and_stop_settings_are_obeyed() {
         let service = format!("service {{ port = \"{label}\" }}\n count = 3");
         parse(&GOOD.replacen("run_time", task, 1).replacen("count = 3", &service, 1), false)
     };
-    let (job, notes) = with_port("db").expect("with_port succeeds");
+    let (job, notes) = with_port("db").unwrap();
     assert!(notes.warnings().is_empty());
     assert_eq!(job.extras.ports.iter().map(|port| &*port.name).collect::<Vec<_>>(), ["db", "web"]);
     assert_eq!((job.user.as_deref(), job.stop.signal.as_deref()), (Some("db"), Some("SIGINT")));
@@ -214,35 +214,35 @@ fn ignored_fields_are_accepted_and_reported() {
         .replacen("cores  = 0.5", "cpu = 500", 1);
     let (job, notes) = parse(&nomad_spec, false).expect("the input is valid");
     assert_eq!((job.cores_milli, job.extras.disk), (250, 100 << 20));
-    let wanted = [
+    let expected = [
         "datacenters, sticky, update have no effect in Synod",
         "cpu = 500 MHz is interpreted as cores = 0.25",
     ];
-    assert_eq!(notes.warnings(), wanted);
+    assert_eq!(notes.warnings(), expected);
 }
 
 #[test]
 fn unknown_fields_are_rejected_by_name() {
-    let deep = format!("a = {}", "[".repeat(100_000));
-    let with = |old: &str, new: &str| GOOD.replacen(old, new, 1);
+    let too_deep = format!("a = {}", "[".repeat(100_000));
+    let replace = |old: &str, new: &str| GOOD.replacen(old, new, 1);
     let cases = [
-        (with("count = 3", "volume \"v\" { }"), "the group has volume { ... }"),
-        (with("mbits = 10", "mode = \"host\""), "network has mode"),
-        (with("nvidia/gpu/V100", "fpga"), "device \"fpga\""),
-        (with("\"batch\"", "\"sysbatch\""), "type = \"sysbatch\""),
-        (with("count = 3", "count = -1"), "count = -1: expected a whole number"),
-        (with("cores  = 0.5", "cpu = \"1 GHz\""), "a whole number"),
-        (with("priority = 70", "multiregion { }"), "the job has multiregion"),
-        (with("\"exec\"", "\"docker\""), "needs an image"),
-        (with("\"exec\"", "\"java\""), "driver"),
-        (with("command = \"sh\"", "image = \"a\""), "needs driver"),
-        (with("\"arch\"", "\"${attr.cpu.arch}\""), "${...} is not supported"),
-        (with("job \"count\"", "job"), "job \"NAME\""),
+        (replace("count = 3", "volume \"v\" { }"), "the group has volume { ... }"),
+        (replace("mbits = 10", "mode = \"host\""), "network has mode"),
+        (replace("nvidia/gpu/V100", "fpga"), "device \"fpga\""),
+        (replace("\"batch\"", "\"sysbatch\""), "type = \"sysbatch\""),
+        (replace("count = 3", "count = -1"), "count = -1: expected a whole number"),
+        (replace("cores  = 0.5", "cpu = \"1 GHz\""), "a whole number"),
+        (replace("priority = 70", "multiregion { }"), "the job has multiregion"),
+        (replace("\"exec\"", "\"docker\""), "needs an image"),
+        (replace("\"exec\"", "\"java\""), "driver"),
+        (replace("command = \"sh\"", "image = \"a\""), "needs driver"),
+        (replace("\"arch\"", "\"${attr.cpu.arch}\""), "${...} is not supported"),
+        (replace("job \"count\"", "job"), "job \"NAME\""),
         ("variable \"x\" { }".into(), "variable { ... }"),
         (String::new(), "no job"),
         ("job \"a\" {".into(), "line 1 column 10: invalid HCL"),
         ("job \"a\" {\n  priority 5\n}".into(), "line 2 column 12: invalid HCL"),
-        (deep, "nested too deeply"),
+        (too_deep, "the nesting is too deep"),
     ];
     for (text, wanted) in cases {
         let reason = parse(&text, false).map(|(job, _)| job).expect_err(wanted);
@@ -275,7 +275,7 @@ fn system_job_with_check_restart_is_read() {
 }
 
 /// Parses a file with one group.
-fn parse(text: &str, is_service: bool) -> Outcome<(Job, ParseNotes)> {
+fn parse(text: &str, is_service: bool) -> CliResult<(Job, ParseNotes)> {
     parse_file(text, is_service).map(|mut groups| groups.remove(0))
 }
 

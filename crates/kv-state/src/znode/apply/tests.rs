@@ -14,7 +14,7 @@ struct Tree {
 
 impl Tree {
     fn new() -> Tree {
-        let state = StateMachine::open(MemStore::new(), StateLimits::default()).expect("a state");
+        let state = StateMachine::open(MemStore::new(), StateLimits::default()).unwrap();
         Tree { state, index: 0 }
     }
 
@@ -22,21 +22,21 @@ impl Tree {
         self.index += 1;
         let read = Command::decode(command.encode()).expect("what encodes decodes");
         assert_eq!(read, *command);
-        let done = self.state.apply(self.index, 1, &read).expect("the store works");
-        self.state.commit().expect("a commit");
+        let done = self.state.apply(self.index, 1, &read).unwrap();
+        self.state.commit().unwrap();
         done
     }
 
     /// Creates a session and its record. Returns the record's revision.
     fn session(&mut self, id: i64) -> i64 {
-        self.apply(&Command::LeaseGrant { id, ttl: 10, clock: 0 }).expect("a lease");
+        self.apply(&Command::LeaseGrant { id, ttl: 10, clock: 0 }).unwrap();
         self.attach(id)
     }
 
     fn attach(&mut self, id: i64) -> i64 {
         let key = znode_session_key(id);
         let put = PutRequest { key, lease: id, ..PutRequest::default() };
-        self.apply(&Command::Put(put)).expect("a record");
+        self.apply(&Command::Put(put)).unwrap();
         self.state.revision()
     }
 
@@ -52,36 +52,36 @@ impl Tree {
         }
     }
 
-    fn one(&mut self, op: ZnodeOp) -> Result<ZnodeOpResult, ZnodeError> {
+    fn write_one(&mut self, op: ZnodeOp) -> Result<ZnodeOpResult, ZnodeError> {
         let answers = self.write((0, 0), vec![vec![op]]).expect("nobody's session");
-        let done = answers.into_iter().next().expect("one answer").result;
-        done.map(|mut all| all.remove(0)).map_err(|(_, why)| why)
+        let done = answers.into_iter().next().unwrap().result;
+        done.map(|mut all| all.remove(0)).map_err(|(_, error)| error)
     }
 
     fn stat(&self, path: &str) -> Option<ZnodeStat> {
-        let get = |key: Bytes| self.state.live(&key).expect("the store works").map(|l| l.kv);
+        let get = |key: Bytes| self.state.live(&key).unwrap().map(|l| l.kv);
         let counts = get(znode_counts_key(path.as_bytes()));
         let acl = get(znode_acl_key(path.as_bytes()));
-        let acl = acl.map(|kv| StoredAcl::decode(kv.value).expect("an ACL"));
+        let acl = acl.map(|kv| StoredAcl::decode(kv.value).unwrap());
         get(znode_key(path.as_bytes())).map(|node| znode_stat(&node, counts.as_ref(), acl.as_ref()))
     }
 }
 
-fn closed(path: &'static str, mode: ZnodeMode, acl: Acl) -> ZnodeOp {
+fn create_with_acl(path: &'static str, mode: ZnodeMode, acl: Acl) -> ZnodeOp {
     let (path, data) = (path.into(), Some("d".into()));
     ZnodeOp::Create(NewZnode { path, data, mode, sequential: false, acl })
 }
 
-fn made(path: &'static str, life: ZnodeMode) -> ZnodeOp {
-    closed(path, life, Acl::default())
+fn create_with_mode(path: &'static str, life: ZnodeMode) -> ZnodeOp {
+    create_with_acl(path, life, Acl::default())
 }
 
 fn create(path: &'static str) -> ZnodeOp {
-    made(path, ZnodeMode::Persistent)
+    create_with_mode(path, ZnodeMode::Persistent)
 }
 
 fn ephemeral(path: &'static str) -> ZnodeOp {
-    made(path, ZnodeMode::Ephemeral)
+    create_with_mode(path, ZnodeMode::Ephemeral)
 }
 
 fn next(path: &'static str) -> ZnodeOp {
@@ -97,17 +97,17 @@ fn delete(path: &'static str) -> ZnodeOp {
 fn sequence_numbers_count_all_children_ever_created() {
     let mut tree = Tree::new();
     for op in [create("/q"), create("/q/plain"), delete("/q/plain")] {
-        tree.one(op).expect("done");
+        tree.write_one(op).unwrap();
     }
     for (prefix, path) in
         [("/q/n-", "/q/n-0000000001"), ("/q/", "/q/0000000002"), ("/q/m", "/q/m0000000003")]
     {
-        match tree.one(next(prefix)) {
-            Ok(ZnodeOpResult::Created(made, _)) => assert_eq!(made, path),
+        match tree.write_one(next(prefix)) {
+            Ok(ZnodeOpResult::Created(created, _)) => assert_eq!(created, path),
             other => panic!("{prefix}: {other:?}"),
         }
     }
-    let stat = tree.stat("/q").expect("the znode exists");
+    let stat = tree.stat("/q").unwrap();
     assert_eq!((stat.cversion, stat.children, stat.version), (5, 3, 0));
     assert_eq!(stat.pzxid, tree.state.revision());
 }
@@ -115,10 +115,10 @@ fn sequence_numbers_count_all_children_ever_created() {
 #[test]
 fn request_errors_match_zookeeper() {
     let mut tree = Tree::new();
-    tree.one(create("/a")).expect("made");
-    tree.one(create("/a/b")).expect("made");
+    tree.write_one(create("/a")).unwrap();
+    tree.write_one(create("/a/b")).unwrap();
     let set = |version| ZnodeOp::Set { path: "/a".into(), data: Some("x".into()), version };
-    for (op, why) in [
+    for (op, error) in [
         (create("/a"), ZnodeError::NodeExists),
         (create("/"), ZnodeError::NodeExists),
         (create("/x/y"), ZnodeError::NoNode),
@@ -129,10 +129,10 @@ fn request_errors_match_zookeeper() {
         (ZnodeOp::Check { path: "/a".into(), version: 7 }, ZnodeError::BadVersion),
     ] {
         let before = tree.state.revision();
-        assert_eq!(tree.one(op.clone()), Err(why), "{op:?}");
+        assert_eq!(tree.write_one(op.clone()), Err(error), "{op:?}");
         assert_eq!(tree.state.revision(), before, "nothing was written");
     }
-    let Ok(ZnodeOpResult::Set(stat)) = tree.one(set(0)) else { panic!("it has version 0") };
+    let Ok(ZnodeOpResult::Set(stat)) = tree.write_one(set(0)) else { panic!("it has version 0") };
     assert_eq!((stat.version, stat.data_length, stat.children), (1, 1, 1));
     assert!(stat.mtime > stat.ctime && stat.mzxid > stat.czxid && stat.pzxid < stat.mzxid);
 }
@@ -140,14 +140,15 @@ fn request_errors_match_zookeeper() {
 #[test]
 fn multi_is_atomic_and_sees_its_own_changes() {
     let mut tree = Tree::new();
-    let good = vec![create("/a"), create("/a/b"), delete("/a/b"), create("/a/b"), next("/a/n")];
-    let bad = vec![create("/c"), delete("/a"), create("/d")];
-    let answers = tree.write((0, 0), vec![good, bad, vec![create("/e")]]).expect("applied");
+    let valid_ops =
+        vec![create("/a"), create("/a/b"), delete("/a/b"), create("/a/b"), next("/a/n")];
+    let failing_ops = vec![create("/c"), delete("/a"), create("/d")];
+    let answers = tree.write((0, 0), vec![valid_ops, failing_ops, vec![create("/e")]]).unwrap();
     assert_eq!(answers[0].result.as_ref().map(Vec::len), Ok(5));
     assert_eq!(answers[1].result, Err((1, ZnodeError::NotEmpty)));
     assert!(answers[2].result.is_ok() && answers[2].revision == answers[0].revision + 1);
     assert!(tree.stat("/c").is_none() && tree.stat("/d").is_none());
-    let stat = tree.stat("/a").expect("made");
+    let stat = tree.stat("/a").unwrap();
     // Three children were created and one was deleted.
     assert_eq!((stat.cversion, stat.children), (4, 2));
     assert!(tree.stat("/a/n0000000002").is_some());
@@ -156,7 +157,7 @@ fn multi_is_atomic_and_sees_its_own_changes() {
 #[test]
 fn session_expiry_deletes_ephemerals_and_updates_parents() {
     let mut tree = Tree::new();
-    tree.one(create("/a")).expect("made");
+    tree.write_one(create("/a")).unwrap();
     let session = (7, tree.session(7));
     let nodes = vec![vec![ephemeral("/a/x")], vec![ephemeral("/a/y")], vec![create("/a/z")]];
     tree.write(session, nodes).expect("the session is alive");
@@ -189,22 +190,22 @@ fn late_write_from_earlier_connection_is_rejected() {
 #[test]
 fn container_is_removable_after_its_last_child_is_deleted() {
     let mut tree = Tree::new();
-    tree.one(made("/c", ZnodeMode::Container)).expect("made");
-    tree.one(create("/plain")).expect("made");
+    tree.write_one(create_with_mode("/c", ZnodeMode::Container)).unwrap();
+    tree.write_one(create("/plain")).unwrap();
     let clear = |path: &'static str| ZnodeOp::DeleteContainer { path: path.into() };
-    assert_eq!(tree.one(clear("/c")), Err(ZnodeError::NotEmptiedContainer), "it is new");
-    tree.one(create("/c/child")).expect("made");
-    assert_eq!(tree.one(clear("/c")), Err(ZnodeError::NotEmpty));
+    assert_eq!(tree.write_one(clear("/c")), Err(ZnodeError::NotEmptiedContainer), "it is new");
+    tree.write_one(create("/c/child")).unwrap();
+    assert_eq!(tree.write_one(clear("/c")), Err(ZnodeError::NotEmpty));
     for op in [delete("/c/child"), create("/plain/child"), delete("/plain/child")] {
-        tree.one(op).expect("done");
+        tree.write_one(op).unwrap();
     }
-    tree.one(ZnodeOp::Set { path: "/c".into(), data: None, version: -1 }).expect("written");
-    assert_eq!(tree.one(clear("/plain")), Err(ZnodeError::NotEmptiedContainer));
-    assert_eq!(tree.one(clear("/c")), Ok(ZnodeOpResult::Done));
+    tree.write_one(ZnodeOp::Set { path: "/c".into(), data: None, version: -1 }).unwrap();
+    assert_eq!(tree.write_one(clear("/plain")), Err(ZnodeError::NotEmptiedContainer));
+    assert_eq!(tree.write_one(clear("/c")), Ok(ZnodeOpResult::Done));
     assert!(tree.stat("/c").is_none() && tree.stat("/plain").is_some());
     // A new node with the same name is not a container.
-    tree.one(create("/c")).expect("made");
-    assert_eq!(tree.one(clear("/c")), Err(ZnodeError::NotEmptiedContainer));
+    tree.write_one(create("/c")).unwrap();
+    assert_eq!(tree.write_one(clear("/c")), Err(ZnodeError::NotEmptiedContainer));
 }
 
 #[test]
@@ -215,18 +216,19 @@ fn acl_controls_each_sessions_operations() {
     for (session, name) in [(7, "ann:x"), (8, "bob:y")] {
         let (key, value) = (znode_ids_key(session), encode_ids(&[id(name)]));
         let put = PutRequest { key, value, lease: session, ..PutRequest::default() };
-        tree.apply(&Command::Put(put)).expect("written");
+        tree.apply(&Command::Put(put)).unwrap();
     }
     let acl = |perms| {
-        let own = AclEntry { perms: perms::ALL, grantee: id("ann:x") };
-        Acl(vec![own, AclEntry { perms, grantee: AuthId::ANYONE }])
+        let owner_entry = AclEntry { perms: perms::ALL, grantee: id("ann:x") };
+        Acl(vec![owner_entry, AclEntry { perms, grantee: AuthId::ANYONE }])
     };
-    let mut does = |who, op: ZnodeOp| {
-        let done = tree.write(who, vec![vec![op]]).expect("the session is alive").remove(0).result;
-        done.map(|mut all| all.remove(0)).map_err(|(_, why)| why)
+    let mut does = |caller, op: ZnodeOp| {
+        let done =
+            tree.write(caller, vec![vec![op]]).expect("the session is alive").remove(0).result;
+        done.map(|mut all| all.remove(0)).map_err(|(_, error)| error)
     };
-    does(ann, closed("/a", ZnodeMode::Persistent, acl(perms::READ))).expect("made");
-    does(ann, create("/a/b")).expect("made");
+    does(ann, create_with_acl("/a", ZnodeMode::Persistent, acl(perms::READ))).unwrap();
+    does(ann, create("/a/b")).unwrap();
     let set = || ZnodeOp::Set { path: "/a".into(), data: None, version: -1 };
     let set_acl = |perms, version| ZnodeOp::SetAcl { path: "/a".into(), acl: acl(perms), version };
     for op in [create("/a/c"), delete("/a/b"), set(), set_acl(perms::ALL, -1)] {
@@ -240,11 +242,11 @@ fn acl_controls_each_sessions_operations() {
     does(bob, create("/a/c")).expect("he may now");
     assert_eq!(does(bob, check()), Err(ZnodeError::NoAuth));
     // An ephemeral node's ACL is deleted with it.
-    does(ann, closed("/mine", ZnodeMode::Ephemeral, acl(0))).expect("made");
-    tree.apply(&Command::LeaseRevoke { id: 7 }).expect("the lease exists");
+    does(ann, create_with_acl("/mine", ZnodeMode::Ephemeral, acl(0))).unwrap();
+    tree.apply(&Command::LeaseRevoke { id: 7 }).unwrap();
     tree.write(bob, vec![vec![create("/mine")], vec![set()]]).expect("the session is alive");
     assert_eq!(tree.stat("/mine").map(|stat| stat.aversion), Some(0));
-    assert!(tree.state.live(&znode_acl_key(b"/mine")).expect("the store works").is_none());
+    assert!(tree.state.live(&znode_acl_key(b"/mine")).unwrap().is_none());
 }
 
 #[test]
@@ -255,7 +257,7 @@ fn child_keys_form_one_range() {
             let key = znode_key(path.as_bytes());
             key >= range.key && key < range.end
         };
-        let child = String::from_utf8(join_path(path.as_bytes(), b"c").to_vec()).expect("text");
+        let child = String::from_utf8(join_path(path.as_bytes(), b"c").to_vec()).unwrap();
         assert!(is_within(&child) && is_within(&format!("{child}\u{7f}")), "{path}");
         assert!(!is_within(path) && !is_within(&format!("{child}/d")), "{path}");
         let (parent, name) = split_path(child.as_bytes()).expect("the path has a parent");
@@ -282,8 +284,8 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
     prop::collection::vec(prop_oneof![9 => write, 1 => (1..4i64).prop_map(Action::End)], 1..80)
 }
 
-fn op_of((kind, at): (u8, usize)) -> ZnodeOp {
-    let path = PATHS[at];
+fn op_of((kind, index): (u8, usize)) -> ZnodeOp {
+    let path = PATHS[index];
     match kind {
         0 | 1 => create(path),
         2 => ephemeral(path),
@@ -296,14 +298,14 @@ fn op_of((kind, at): (u8, usize)) -> ZnodeOp {
 /// Returns every node's stat by path.
 fn all_nodes(tree: &Tree) -> BTreeMap<String, ZnodeStat> {
     let request = crate::RangeRequest { range: znode_range(), ..Default::default() };
-    let found = tree.state.range(&request).expect("the store works").expect("the present");
+    let found = tree.state.range(&request).unwrap().unwrap();
     let path = |kv: &crate::KeyValue| {
         let (parent, name) = znode_of_key(&kv.key).expect("a node's key");
         let path = if name.is_empty() { Bytes::from("/") } else { join_path(parent, name) };
-        String::from_utf8(path.to_vec()).expect("text")
+        String::from_utf8(path.to_vec()).unwrap()
     };
-    let all = found.kvs.iter().map(path);
-    all.map(|path| (path.clone(), tree.stat(&path).expect("the znode exists"))).collect()
+    let paths = found.kvs.iter().map(path);
+    paths.map(|path| (path.clone(), tree.stat(&path).unwrap())).collect()
 }
 
 proptest! {
@@ -328,7 +330,7 @@ proptest! {
                     }
                 }
                 Action::End(id) => {
-                    tree.apply(&Command::LeaseRevoke { id }).expect("the lease exists");
+                    tree.apply(&Command::LeaseRevoke { id }).unwrap();
                     prop_assert!(all_nodes(&tree).values().all(|stat| stat.owner != id));
                     sessions.insert(id, tree.session(id));
                 }

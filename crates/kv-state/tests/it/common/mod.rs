@@ -12,11 +12,11 @@ pub fn state() -> StateMachine<MemStore> {
 
 /// Applies a command at the next index.
 pub fn run(state: &mut StateMachine<MemStore>, command: &Command) -> Result<Outcome, Error> {
-    state.apply(state.applied() + 1, 1, command).expect("the store works")
+    state.apply(state.applied() + 1, 1, command).unwrap()
 }
 
 /// Whether a range contains a key, implemented independently of the code under test.
-pub fn inside(range: &KeyRange, key: &Bytes) -> bool {
+pub fn range_contains(range: &KeyRange, key: &Bytes) -> bool {
     match &range.end[..] {
         b"" => range.key == key,
         b"\0" => *key >= range.key,
@@ -45,7 +45,7 @@ pub fn snapshot(p: &Arc<PublishedState<MemView>>, chunk_bytes: usize) -> Vec<Byt
     let writer = SnapshotWriter::new(Arc::clone(p), chunk_bytes);
     let mut cursor = SnapshotCursor::default();
     let mut chunks = Vec::new();
-    while let Some((chunk, next)) = writer.chunk(&cursor).expect("the store works") {
+    while let Some((chunk, next)) = writer.chunk(&cursor).unwrap() {
         assert_eq!(next.offset(), cursor.offset() + chunk.len() as u64);
         chunks.push(chunk);
         cursor = next;
@@ -55,7 +55,7 @@ pub fn snapshot(p: &Arc<PublishedState<MemView>>, chunk_bytes: usize) -> Vec<Byt
 }
 
 /// Returns a new state restored from a snapshot of the given one.
-pub fn installed(p: &Arc<PublishedState<MemView>>) -> StateMachine<MemStore> {
+pub fn restore_from_snapshot(p: &Arc<PublishedState<MemView>>) -> StateMachine<MemStore> {
     let bytes = snapshot(p, 50).concat();
     let mut copy = state();
     let mut reader = SnapshotReader::new();
@@ -65,13 +65,13 @@ pub fn installed(p: &Arc<PublishedState<MemView>>) -> StateMachine<MemStore> {
         copy.store_mut().stage_put(pairs).expect("the pairs are staged");
     }
     let head = reader.finish().expect("the snapshot is intact");
-    copy.store_mut().stage_swap().expect("the swap works");
-    copy.reload().expect("the state reloads");
+    copy.store_mut().stage_swap().unwrap();
+    copy.reload().unwrap();
     assert_eq!((head.revision, head.applied), (copy.revision(), copy.applied()));
     copy
 }
 
 /// Returns the published state after a snapshot round trip.
 pub fn snapshot_copy(p: &Arc<PublishedState<MemView>>) -> Arc<PublishedState<MemView>> {
-    installed(p).reader().published()
+    restore_from_snapshot(p).reader().published()
 }

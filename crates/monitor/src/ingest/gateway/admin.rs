@@ -18,7 +18,7 @@ impl Monitor {
     /// Lists the groups of all nodes, merging a group whose families are on different nodes.
     pub(crate) fn pushed_groups(&self, path: &str, form: &Params) -> Result<ApiResponse, ApiError> {
         let local_groups: Vec<Value> =
-            lock_ignoring_poison(&self.gateway().groups).all.iter().map(group_json).collect();
+            lock_ignoring_poison(&self.gateway().groups).by_key.iter().map(group_json).collect();
         let (others, warnings) = self.query_peers(path, form, usize::MAX)?;
         let mut groups = BTreeMap::<String, Map<String, Value>>::new();
         for group in local_groups.into_iter().chain(others) {
@@ -50,7 +50,7 @@ impl Monitor {
     /// Deletes all groups on all nodes, or only on this node with `nodes=local`.
     pub(crate) fn wipe_pushed(&self, path: &str, form: &Params) -> Result<StatusCode, ApiError> {
         let keys: Vec<GroupingKey> =
-            lock_ignoring_poison(&self.gateway().groups).all.keys().cloned().collect();
+            lock_ignoring_poison(&self.gateway().groups).by_key.keys().cloned().collect();
         for key in &keys {
             let ended = self.gateway().delete(key);
             super::append(self, key, &ended, now_ms());
@@ -75,8 +75,8 @@ impl Monitor {
 fn group_json((key, group): (&GroupingKey, &Group)) -> Value {
     let mut fields = Map::new();
     fields.insert("labels".into(), json!(key));
-    fields.insert("last_push_successful".into(), json!(group.pushed >= group.failed));
-    let pushed = UNIX_EPOCH + Duration::from_secs_f64(group.pushed.max(0.0));
+    fields.insert("last_push_successful".into(), json!(group.pushed_at >= group.failed_at));
+    let pushed = UNIX_EPOCH + Duration::from_secs_f64(group.pushed_at.max(0.0));
     let pushed = humantime::format_rfc3339_millis(pushed).to_string();
     let mut add = |name: &str, family: &Family| {
         let kind = match &*family.kind {

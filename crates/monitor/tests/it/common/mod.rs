@@ -27,17 +27,17 @@ pub struct Fixture {
 impl Fixture {
     /// Starts a monitor, with this configuration unless it is empty.
     pub fn open(config: &str) -> Fixture {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         if !config.is_empty() {
-            std::fs::write(dir.path().join("prometheus.yml"), config).expect("written");
+            std::fs::write(dir.path().join("prometheus.yml"), config).unwrap();
         }
         Fixture { monitor: start(dir.path(), ClusterContext::standalone()), dir }
     }
 
     /// Starts a monitor with this configuration and environment.
-    pub fn within(config: &str, around: ClusterContext) -> Fixture {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join("prometheus.yml"), config).expect("written");
+    pub fn with_context(config: &str, around: ClusterContext) -> Fixture {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("prometheus.yml"), config).unwrap();
         Fixture { monitor: start(dir.path(), around), dir }
     }
 
@@ -73,12 +73,12 @@ impl Fixture {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        self.monitor.handle(request.body(body.into()).expect("a request")).await
+        self.monitor.handle(request.body(body.into()).unwrap()).await
     }
 
     pub async fn get(&self, path: &str) -> (StatusCode, Value) {
         let answer = self.send(Method::GET, path, &[], Bytes::new()).await;
-        let value = serde_json::from_slice(answer.body()).expect("JSON");
+        let value = serde_json::from_slice(answer.body()).unwrap();
         (answer.status(), value)
     }
 
@@ -87,23 +87,22 @@ impl Fixture {
         let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
         let (status, body) = self.get(&format!("/api/v1/query?query={query}")).await;
         assert_eq!(status, StatusCode::OK, "{body}");
-        let found = body["data"]["result"].as_array().expect("a list");
-        let parse_sample = |s: &Value| {
-            (s["metric"].to_string(), s["value"][1].as_str().expect("a value").to_owned())
-        };
+        let found = body["data"]["result"].as_array().unwrap();
+        let parse_sample =
+            |s: &Value| (s["metric"].to_string(), s["value"][1].as_str().unwrap().to_owned());
         found.iter().map(parse_sample).collect()
     }
 
     /// Polls until the query returns the expected result.
-    pub async fn wait_for_result(&self, query: &str, wanted: &[(&str, &str)]) {
+    pub async fn wait_for_result(&self, query: &str, expected: &[(&str, &str)]) {
         let started = Instant::now();
         loop {
             let found = self.query(query).await;
             let found: Vec<(&str, &str)> = found.iter().map(|(l, v)| (&**l, &**v)).collect();
-            if found == wanted {
+            if found == expected {
                 return;
             }
-            assert!(started.elapsed() < scaled(TIMEOUT), "{query}: {found:?}, wanted {wanted:?}");
+            assert!(started.elapsed() < scaled(TIMEOUT), "{query}: {found:?}, wanted {expected:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -131,7 +130,7 @@ pub fn start_with(
     settings.sync_interval = Duration::from_millis(20);
     let config = dir.join("prometheus.yml");
     settings.config = config.exists().then_some(config);
-    let monitor = Monitor::start(settings, around).expect("start succeeds");
+    let monitor = Monitor::start(settings, around).unwrap();
     let started = Instant::now();
     while !monitor.is_ready() {
         assert!(started.elapsed() < scaled(TIMEOUT), "the log is not back");
@@ -149,8 +148,8 @@ pub fn now_ms() -> i64 {
 pub async fn serve(
     answer: impl Fn(Request<Bytes>) -> Response<Bytes> + Send + Sync + 'static,
 ) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address");
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
     let answer = Arc::new(answer);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -202,25 +201,24 @@ pub async fn serve_tls_with(
     use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
     use tokio_rustls::rustls::server::WebPkiClientVerifier;
     use tokio_rustls::rustls::{RootCertStore, ServerConfig, crypto};
-    let cert =
-        |name: &str| CertificateDer::from_pem_file(tls_dir().join(name)).expect("a certificate");
+    let cert = |name: &str| CertificateDer::from_pem_file(tls_dir().join(name)).unwrap();
     let provider = Arc::new(crypto::ring::default_provider());
     let builder = ServerConfig::builder_with_provider(provider.clone());
-    let builder = builder.with_safe_default_protocol_versions().expect("protocols");
+    let builder = builder.with_safe_default_protocol_versions().unwrap();
     let builder = if known {
         let mut roots = RootCertStore::empty();
-        roots.add(cert("ca.pem")).expect("an authority");
+        roots.add(cert("ca.pem")).unwrap();
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-        builder.with_client_cert_verifier(verifier.build().expect("a verifier"))
+        builder.with_client_cert_verifier(verifier.build().unwrap())
     } else {
         builder.with_no_client_auth()
     };
-    let key = PrivateKeyDer::from_pem_file(tls_dir().join("server.key")).expect("a key");
-    let config = builder.with_single_cert(vec![cert("server.pem")], key).expect("a pair");
+    let key = PrivateKeyDer::from_pem_file(tls_dir().join("server.key")).unwrap();
+    let config = builder.with_single_cert(vec![cert("server.pem")], key).unwrap();
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let answer = Arc::new(answer);
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address");
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let (acceptor, answer) = (acceptor.clone(), answer.clone());
@@ -236,5 +234,5 @@ pub async fn serve_tls_with(
 /// Builds a response in the text exposition format.
 pub fn page(text: impl Into<Bytes>) -> Response<Bytes> {
     let page = Response::builder().header("content-type", "text/plain; version=0.0.4");
-    page.body(text.into()).expect("a response")
+    page.body(text.into()).unwrap()
 }

@@ -47,7 +47,7 @@ pub struct Sample {
     #[prost(double, tag = "1")]
     pub value: f64,
     #[prost(int64, tag = "2")]
-    pub at: i64,
+    pub timestamp_ms: i64,
 }
 
 #[derive(Clone, Message)]
@@ -79,7 +79,7 @@ pub struct Histogram {
     #[prost(int32, tag = "14")]
     pub hint: i32,
     #[prost(int64, tag = "15")]
-    pub at: i64,
+    pub timestamp_ms: i64,
 }
 
 #[derive(Clone, Message)]
@@ -141,8 +141,8 @@ fn series(labels: &[(&str, &str)]) -> OneSeries {
 /// Returns a counter histogram at the given step. It grows, gains buckets and optionally resets
 /// once.
 fn counter(turn: i64, seed: i64, schema: i32, reset: bool) -> Histogram {
-    let full = turn + 400 + if reset && turn > 130 { -230 } else { 0 };
-    let count = |bucket: i64| full * (3 + (bucket * 7 + seed) % 11) + bucket;
+    let growth = turn + 400 + if reset && turn > 130 { -230 } else { 0 };
+    let count = |bucket: i64| growth * (3 + (bucket * 7 + seed) % 11) + bucket;
     // Two spans. The second appears later.
     let mut counts: Vec<i64> = (0..4).map(count).collect();
     let mut spans = vec![Span { offset: -2, length: 4 }];
@@ -150,7 +150,7 @@ fn counter(turn: i64, seed: i64, schema: i32, reset: bool) -> Histogram {
         counts.extend((6..9).map(count));
         spans.push(Span { offset: 2, length: 3 });
     }
-    let zero = full * 2;
+    let zero = growth * 2;
     let total = counts.iter().sum::<i64>() + zero;
     Histogram {
         count: Some(total as u64),
@@ -171,15 +171,15 @@ pub fn data(base: i64) -> Vec<Written> {
 
 fn minute_of(base: i64, minute: i64) -> Vec<OneSeries> {
     let turns = minute * 4..minute * 4 + 4;
-    let mut all = Vec::new();
+    let mut all_series = Vec::new();
     let mut add = |labels: &[(&str, &str)], of: &dyn Fn(i64) -> Histogram| {
-        let mut one = series(labels);
-        let shift = 337 + 7 * all.len() as i64;
+        let mut new_series = series(labels);
+        let shift = 337 + 7 * all_series.len() as i64;
         for turn in turns.clone() {
-            let at = base + turn * BASE_STEP + shift;
-            one.histograms.push(Histogram { at, ..of(turn) });
+            let timestamp_ms = base + turn * BASE_STEP + shift;
+            new_series.histograms.push(Histogram { timestamp_ms, ..of(turn) });
         }
-        all.push(one);
+        all_series.push(new_series);
     };
     for (i, (instance, zone)) in [("a", "x"), ("b", "x"), ("c", "y")].into_iter().enumerate() {
         let labels = [("__name__", "rpc"), ("instance", instance), ("zone", zone)];
@@ -213,33 +213,35 @@ fn minute_of(base: i64, minute: i64) -> Vec<OneSeries> {
         }
     });
     let numbers = |name: &str, instance: &str, shift: i64| {
-        let mut one = series(&[("__name__", name), ("instance", instance)]);
+        let mut new_series = series(&[("__name__", name), ("instance", instance)]);
         let sample = |turn: i64| Sample {
             value: (turn * 3 % 100) as f64,
-            at: base + turn * BASE_STEP + shift,
+            timestamp_ms: base + turn * BASE_STEP + shift,
         };
-        one.samples = turns.clone().map(sample).collect();
-        one
+        new_series.samples = turns.clone().map(sample).collect();
+        new_series
     };
-    all.push(numbers("flags", "a", 611));
+    all_series.push(numbers("flags", "a", 611));
     // A series that alternates between floats and histograms.
-    let mut both = series(&[("__name__", "both")]);
+    let mut mixed_series = series(&[("__name__", "both")]);
     for turn in turns.clone() {
-        let at = base + turn * BASE_STEP + 777;
+        let timestamp_ms = base + turn * BASE_STEP + 777;
         match turn / 40 % 2 {
-            0 => both.samples.push(Sample { value: turn as f64, at }),
-            _ => both.histograms.push(Histogram { at, ..counter(turn, 1, 0, false) }),
+            0 => mixed_series.samples.push(Sample { value: turn as f64, timestamp_ms }),
+            _ => mixed_series
+                .histograms
+                .push(Histogram { timestamp_ms, ..counter(turn, 1, 0, false) }),
         }
     }
-    all.push(both);
-    all
+    all_series.push(mixed_series);
+    all_series
 }
 
-pub fn begin(dir: &Path) -> Monitor {
+pub fn start_monitor(dir: &Path) -> Monitor {
     let mut settings = Settings::in_dir(&dir.join("series"));
     settings.sync_interval = Duration::from_millis(20);
     settings.limits.block_range = RANGE;
-    let monitor = Monitor::start(settings, ClusterContext::standalone()).expect("start succeeds");
+    let monitor = Monitor::start(settings, ClusterContext::standalone()).unwrap();
     until("the log is back", || monitor.is_ready());
     monitor
 }
@@ -257,31 +259,31 @@ pub fn now_ms() -> i64 {
         as i64
 }
 
-fn packed(request: &Written) -> Vec<u8> {
-    snap::raw::Encoder::new().compress_vec(&request.encode_to_vec()).expect("compressed")
+fn encode_request(request: &Written) -> Vec<u8> {
+    snap::raw::Encoder::new().compress_vec(&request.encode_to_vec()).unwrap()
 }
 
 pub async fn write(monitor: &Monitor, request: &Written) -> (StatusCode, String) {
     let built = Request::builder().method(Method::POST).uri("/api/v1/write");
-    let request = built.body(Bytes::from(packed(request))).expect("a request");
+    let request = built.body(Bytes::from(encode_request(request))).unwrap();
     let answer = monitor.handle(request).await;
     (answer.status(), String::from_utf8_lossy(answer.body()).into_owned())
 }
 
-pub async fn ask(monitor: &Monitor, path: &str, form: &[(&str, &str)]) -> (StatusCode, Value) {
+pub async fn call_api(monitor: &Monitor, path: &str, form: &[(&str, &str)]) -> (StatusCode, Value) {
     let mut query = form_urlencoded::Serializer::new(String::new());
     query.extend_pairs(form);
     let request = Request::builder().uri(format!("{path}?{}", query.finish()));
-    let answer = monitor.handle(request.body(Bytes::new()).expect("a request")).await;
-    (answer.status(), serde_json::from_slice(answer.body()).expect("JSON"))
+    let answer = monitor.handle(request.body(Bytes::new()).unwrap()).await;
+    (answer.status(), serde_json::from_slice(answer.body()).unwrap())
 }
 
 /// Waits until samples older than the given time have left the head.
 pub async fn leaves_the_head(monitor: &Monitor, until: i64) {
     let started = Instant::now();
     loop {
-        let (_, stats) = ask(monitor, "/api/v1/status/tsdb", &[]).await;
-        let oldest = stats["data"]["headStats"]["minTime"].as_i64().expect("a time");
+        let (_, stats) = call_api(monitor, "/api/v1/status/tsdb", &[]).await;
+        let oldest = stats["data"]["headStats"]["minTime"].as_i64().unwrap();
         if oldest >= until {
             return;
         }
@@ -291,13 +293,13 @@ pub async fn leaves_the_head(monitor: &Monitor, until: i64) {
 }
 
 fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("a directory");
-    for entry in std::fs::read_dir(from).expect("a directory") {
-        let path = entry.expect("an entry").path();
-        let target = to.join(path.file_name().expect("a name"));
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap() {
+        let path = entry.unwrap().path();
+        let target = to.join(path.file_name().unwrap());
         match path.is_dir() {
             true => copy(&path, &target),
-            false => drop(std::fs::copy(&path, &target).expect("copied")),
+            false => drop(std::fs::copy(&path, &target).unwrap()),
         }
     }
 }
@@ -320,8 +322,8 @@ pub struct Prometheus {
 impl Prometheus {
     /// Starts empty, or with copies of these blocks.
     pub fn start(blocks: Option<&Path>) -> Prometheus {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join("prometheus.yml"), "global: {}\n").expect("the settings");
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("prometheus.yml"), "global: {}\n").unwrap();
         if let Some(blocks) = blocks {
             copy(blocks, &dir.path().join("data"));
             let _ = std::fs::remove_dir_all(dir.path().join("data/wal"));
@@ -331,7 +333,7 @@ impl Prometheus {
         let packaged = root.join("target/peers/deb/prometheus/usr/bin");
         let program = newer().unwrap_or(packaged).join("prometheus");
         require_peer(&program);
-        let log = std::fs::File::create(dir.path().join("log")).expect("a log");
+        let log = std::fs::File::create(dir.path().join("log")).unwrap();
         let process = Command::new(program)
             .current_dir(dir.path())
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])
@@ -351,7 +353,7 @@ impl Prometheus {
     fn wait(&mut self) {
         let started = Instant::now();
         loop {
-            let ended = self.process.try_wait().expect("the process");
+            let ended = self.process.try_wait().unwrap();
             let ready = self.send("GET", "/-/ready", "", b"").is_ok_and(|a| a.contains("Ready"));
             if ready && ended.is_none() {
                 return;
@@ -372,7 +374,7 @@ impl Prometheus {
     pub fn write(&self, request: &Written) {
         let kind = "Content-Type: application/x-protobuf\r\nContent-Encoding: snappy\r\n\
                     X-Prometheus-Remote-Write-Version: 0.1.0\r\n";
-        let answer = self.send("POST", "/api/v1/write", kind, &packed(request)).expect("an answer");
+        let answer = self.send("POST", "/api/v1/write", kind, &encode_request(request)).unwrap();
         assert!(answer.starts_with("HTTP/1.0 204"), "{answer}");
     }
 
@@ -381,8 +383,8 @@ impl Prometheus {
         let mut body = form_urlencoded::Serializer::new(String::new());
         body.extend_pairs(form);
         let kind = "Content-Type: application/x-www-form-urlencoded\r\n";
-        let answer = self.send("POST", path, kind, body.finish().as_bytes()).expect("an answer");
-        let (_, body) = answer.split_once("\r\n\r\n").expect("a body");
+        let answer = self.send("POST", path, kind, body.finish().as_bytes()).unwrap();
+        let (_, body) = answer.split_once("\r\n\r\n").unwrap();
         serde_json::from_str(body).unwrap_or_else(|e| panic!("{e}: {answer}"))
     }
 
@@ -421,5 +423,5 @@ fn free_port() -> u16 {
     let first = std::process::id().wrapping_mul(103);
     let ports = (0..22_000).map(|i| 10_240 + (first.wrapping_add(i) % 22_000) as u16);
     let free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    ports.into_iter().find(free).expect("a free port")
+    ports.into_iter().find(free).unwrap()
 }

@@ -110,7 +110,7 @@ const DIFFERENT: &[(&str, &[&str])] = &[
     ("it would be a label's name", &["lowercase, target_label: '$1', source_labels: [b]}"]),
 ];
 
-fn differs(text: &str) -> bool {
+fn is_known_difference(text: &str) -> bool {
     let text = text.trim_end();
     DIFFERENT.iter().any(|(_, ends)| ends.iter().any(|end| text.ends_with(end)))
 }
@@ -122,7 +122,7 @@ fn promtool() -> PathBuf {
     program
 }
 
-fn all() -> Vec<String> {
+fn test_configs() -> Vec<String> {
     let job = "scrape_configs:\n- job_name: a\n  ";
     let jobs = JOBS.iter().map(|fields| format!("{job}{fields}\n"));
     let rules = RULES.iter().map(|rule| format!("{job}relabel_configs:\n  - {rule}\n"));
@@ -134,35 +134,35 @@ fn all() -> Vec<String> {
 
 #[test]
 fn config_validation_matches_promtool() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     for (name, text) in NAMED {
-        std::fs::write(dir.path().join(name), text).expect("written");
+        std::fs::write(dir.path().join(name), text).unwrap();
     }
-    let (all, next, odd) = (all(), AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let (all, next, odd) = (test_configs(), AtomicUsize::new(0), Mutex::new(Vec::new()));
     let promtool = promtool();
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
                 while let Some(text) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let file = tempfile::Builder::new().suffix(".yml").tempfile_in(dir.path());
-                    let file = file.expect("a file");
-                    std::fs::write(file.path(), text).expect("written");
+                    let file = file.unwrap();
+                    std::fs::write(file.path(), text).unwrap();
                     let mut check = Command::new(&promtool);
                     let out = check.args(["check", "config"]).arg(file.path()).output();
                     let out = out.expect("promtool runs");
                     let synod_errors = Config::lint(file.path()).errors;
-                    let same = out.status.success() == synod_errors.is_empty();
-                    if same == differs(text) {
+                    let verdicts_agree = out.status.success() == synod_errors.is_empty();
+                    if verdicts_agree == is_known_difference(text) {
                         let promtool_errors = String::from_utf8_lossy(&out.stderr).into_owned();
                         odd.lock()
-                            .expect("lock succeeds")
+                            .unwrap()
                             .push(format!("{text}\n{promtool_errors}\n{synod_errors:?}"));
                     }
                 }
             });
         }
     });
-    let odd = odd.into_inner().expect("into_inner succeeds");
+    let odd = odd.into_inner().unwrap();
     assert!(odd.is_empty(), "{} of {}:\n{}", odd.len(), all.len(), odd.join("\n----\n"));
     for end in DIFFERENT.iter().flat_map(|(_, ends)| *ends) {
         assert!(all.iter().any(|text| text.trim_end().ends_with(end)), "no such case: {end}");

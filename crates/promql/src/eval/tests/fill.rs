@@ -16,21 +16,21 @@ fn fill_supplies_missing_operands() {
         "one{i=\"1\", zone=\"z\"} | 2 2",
         "one{i=\"5\", zone=\"z\"} | 3 3",
     ]);
-    let is =
+    let check =
         |query: &str, wanted: &[&str]| assert_eq!(eval_instant(&m, 0, query), wanted, "{query}");
-    is("good + bad", &["{i=\"1\"} 6"]);
-    is("good + fill(0) bad", &["{i=\"1\"} 6", "{i=\"2\"} 7", "{i=\"3\"} 2"]);
-    is("good + fill_right(10) bad", &["{i=\"1\"} 6", "{i=\"2\"} 17"]);
-    is("good - fill_left(-1) bad", &["{i=\"1\"} 4", "{i=\"3\"} -3"]);
-    is("good - fill_right(1) fill_left(2) bad", &["{i=\"1\"} 4", "{i=\"2\"} 6", "{i=\"3\"} 0"]);
-    is("good + fill(1) none", &["{i=\"1\"} 6", "{i=\"2\"} 8"]);
-    is("none + fill(1) good", &["{i=\"1\"} 6", "{i=\"2\"} 8"]);
-    is("none + fill(1) none", &[]);
-    is("good > fill(6) bad", &["good{i=\"1\"} 5", "good{i=\"2\"} 7", "{i=\"3\"} 6"]);
-    is("good > bool fill(6) bad", &["{i=\"1\"} 1", "{i=\"2\"} 1", "{i=\"3\"} 1"]);
+    check("good + bad", &["{i=\"1\"} 6"]);
+    check("good + fill(0) bad", &["{i=\"1\"} 6", "{i=\"2\"} 7", "{i=\"3\"} 2"]);
+    check("good + fill_right(10) bad", &["{i=\"1\"} 6", "{i=\"2\"} 17"]);
+    check("good - fill_left(-1) bad", &["{i=\"1\"} 4", "{i=\"3\"} -3"]);
+    check("good - fill_right(1) fill_left(2) bad", &["{i=\"1\"} 4", "{i=\"2\"} 6", "{i=\"3\"} 0"]);
+    check("good + fill(1) none", &["{i=\"1\"} 6", "{i=\"2\"} 8"]);
+    check("none + fill(1) good", &["{i=\"1\"} 6", "{i=\"2\"} 8"]);
+    check("none + fill(1) none", &[]);
+    check("good > fill(6) bad", &["good{i=\"1\"} 5", "good{i=\"2\"} 7", "{i=\"3\"} 6"]);
+    check("good > bool fill(6) bad", &["{i=\"1\"} 1", "{i=\"2\"} 1", "{i=\"3\"} 1"]);
     // Fill the "one" side, then the "many" side, where the filled series has only the matching
     // labels.
-    is(
+    check(
         "many * on (i) group_left (zone) fill_right(0) one",
         &[
             "{c=\"x\", i=\"1\", zone=\"z\"} 20",
@@ -38,24 +38,24 @@ fn fill_supplies_missing_operands() {
             "{c=\"y\", i=\"1\", zone=\"z\"} 40",
         ],
     );
-    is(
+    check(
         "many + on (i) group_left fill_left(100) one",
         &["{c=\"x\", i=\"1\"} 12", "{c=\"y\", i=\"1\"} 22", "{i=\"5\"} 103"],
     );
-    is(
+    check(
         "one + on (i) group_right fill_right(100) many",
         &["{c=\"x\", i=\"1\"} 12", "{c=\"y\", i=\"1\"} 22", "{i=\"5\"} 103"],
     );
     // Filling applies to each step independently.
     assert_eq!(eval_instant(&m, 305, "good + fill(0) bad"), ["{i=\"1\"} 6", "{i=\"3\"} 2"]);
-    for (query, why) in [
+    for (query, expected) in [
         ("good and fill(0) bad", "not allowed for set operators"),
         ("good + fill(bad) bad", "expected number"),
         ("good + fill(1) fill_left(2) bad", "unexpected <fill_left>"),
         ("good + fill(1) 2", "only allowed between instant vectors"),
     ] {
         let message = parse(query).expect_err(query).to_string();
-        assert!(message.contains(why), "{query}: {message}");
+        assert!(message.contains(expected), "{query}: {message}");
     }
     // `fill` is not a reserved word.
     assert!(parse("good + fill").is_ok() && parse("fill * fill").is_ok());

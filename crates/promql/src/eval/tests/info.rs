@@ -14,16 +14,16 @@ fn info_joins_labels_by_job_and_instance() {
         "target_info{job=\"b\", instance=\"1\", os=\"linux\"} | 1 1 1",
         "build_info{job=\"a\", instance=\"1\", version=\"1.0\"} | 1 1 1",
     ]);
-    let all = eval_instant(&m, 20, "info(up)");
+    let result = eval_instant(&m, 20, "info(up)");
     assert_eq!(
-        all,
+        result,
         [
             "up{cluster=\"x\", instance=\"1\", job=\"a\", zone=\"own\"} 3",
             "up{instance=\"1\", job=\"b\", os=\"linux\"} 5",
             "up{instance=\"1\", job=\"none\"} 7",
         ]
     );
-    assert_eq!(eval_instant(&m, 20, "info(up, {})"), all);
+    assert_eq!(eval_instant(&m, 20, "info(up, {})"), result);
     assert_eq!(eval_instant(&m, 20, "info(alone)"), ["alone 9"]);
     // Matchers select both series and labels. A label whose matcher rejects the empty string must
     // be present.
@@ -57,30 +57,30 @@ fn info_uses_newest_series_at_each_step() {
     ]);
     assert_eq!(eval_instant(&m, 10, "info(up)"), ["up{job=\"a\", version=\"1\"} 2"]);
     assert_eq!(eval_instant(&m, 30, "info(up)"), ["up{job=\"a\", version=\"2\"} 4"]);
-    let node = parse("info(up)").expect("a query");
+    let node = parse("info(up)").unwrap();
     let query = QueryRange { start: 0, end: 30_000, step: 10_000 };
-    let answer = evaluate(&node, query, &m, Limits::default()).expect("an answer");
+    let answer = evaluate(&node, query, &m, Limits::default()).unwrap();
     let super::QueryValue::Vector(series) = answer else { panic!("{answer:?}") };
     let counts: Vec<(&str, usize)> =
         series.iter().map(|s| (s.labels.get("version"), s.samples.len())).collect();
     assert_eq!(counts, [("1", 2), ("2", 2)]);
-    for (query, why) in [
+    for (query, expected) in [
         ("info(up, {__name__=\"both\"})", "duplicate series for info metric"),
         ("info(up, {__name__=~\"target_info|more\"})", "conflicting label: version"),
     ] {
         let node = parse(query).expect(query);
         let failed = evaluate(&node, QueryRange::instant(30_000), &m, Limits::default());
         let message = failed.expect_err(query).to_string();
-        assert!(message.contains(why), "{message}");
+        assert!(message.contains(expected), "{message}");
     }
-    for (query, why) in [
+    for (query, expected) in [
         ("info()", "unexpected"),
         ("info(up, up)", "expected label selectors only"),
         ("info(up, {}, {})", "unexpected"),
         ("info(1)", "expected type instant vector"),
     ] {
         let message = parse(query).expect_err(query).to_string();
-        assert!(message.contains(why), "{query}: {message}");
+        assert!(message.contains(expected), "{query}: {message}");
     }
     for query in ["info(up)", "info(up, {})", "info(up, {a=~\".*\", __name__=\"b\"})"] {
         assert_eq!(parse(query).expect(query).to_string(), query);

@@ -8,20 +8,20 @@ use crate::native::{HistogramSample, read_histogram};
 fn memory(lines: &[&str]) -> Memory {
     let series = |line: &&str| {
         let (selector, values) = line.split_once(" | ").expect("the separator is present");
-        let matchers = crate::parse_selector(selector).expect("a selector");
+        let matchers = crate::parse_selector(selector).unwrap();
         let labels = Labels::new(matchers.iter().map(|m| (&*m.name, &*m.value)));
         let mut series = Series::new(labels, Vec::new());
         for (i, value) in values.split("; ").enumerate().filter(|(_, v)| *v != "_") {
-            let at = i as i64 * 10_000;
+            let timestamp_ms = i as i64 * 10_000;
             match value {
-                "stale" => series.samples.push(Sample { at, value: STALE }),
+                "stale" => series.samples.push(Sample { timestamp_ms, value: STALE }),
                 histogram if histogram.starts_with('{') => {
                     let value = read_histogram(histogram).expect(histogram).0.into();
-                    series.histograms.push(HistogramSample { at, value });
+                    series.histograms.push(HistogramSample { timestamp_ms, value });
                 }
                 number => {
-                    let value = number.parse().expect("a number");
-                    series.samples.push(Sample { at, value });
+                    let value = number.parse().unwrap();
+                    series.samples.push(Sample { timestamp_ms, value });
                 }
             }
         }
@@ -31,19 +31,19 @@ fn memory(lines: &[&str]) -> Memory {
 }
 
 fn format_value(answer: QueryValue) -> Vec<String> {
-    let of = |s: &Series| {
-        let mut all: Vec<(i64, String)> =
-            s.samples.iter().map(|s| (s.at, s.value.to_string())).collect();
-        all.extend(s.histograms.iter().map(|h| (h.at, h.value.to_string())));
-        all.sort();
-        let all: Vec<String> = all.into_iter().map(|(_, text)| text).collect();
-        format!("{} {}", s.labels, all.join("; "))
+    let format_series = |s: &Series| {
+        let mut points: Vec<(i64, String)> =
+            s.samples.iter().map(|s| (s.timestamp_ms, s.value.to_string())).collect();
+        points.extend(s.histograms.iter().map(|h| (h.timestamp_ms, h.value.to_string())));
+        points.sort();
+        let points: Vec<String> = points.into_iter().map(|(_, text)| text).collect();
+        format!("{} {}", s.labels, points.join("; "))
     };
     match answer {
         QueryValue::Vector(series) | QueryValue::Matrix(series) => {
-            let mut all: Vec<String> = series.iter().map(of).collect();
-            all.sort();
-            all
+            let mut lines: Vec<String> = series.iter().map(format_series).collect();
+            lines.sort();
+            lines
         }
         other => vec![format!("{other:?}")],
     }
@@ -63,10 +63,10 @@ fn eval_instant(memory: &Memory, seconds: i64, query: &str) -> Vec<String> {
 }
 
 /// Asserts that the result is empty and has this annotation.
-fn nothing(memory: &Memory, seconds: i64, query: &str, why: &str) {
+fn nothing(memory: &Memory, seconds: i64, query: &str, reason: &str) {
     let (found, notes) = annotations_of(memory, seconds, query);
     assert!(found.is_empty(), "{query}: {found:?}");
-    assert!(notes.iter().any(|n| n.contains(why)), "{query}: {notes:?}");
+    assert!(notes.iter().any(|n| n.contains(reason)), "{query}: {notes:?}");
 }
 
 const A: &str = "h{x=\"a\"} | {{count:3 sum:4 buckets:[1 2]}}; {{count:6 sum:8 buckets:[2 4]}}; \
@@ -92,9 +92,9 @@ fn selector_returns_latest_float_or_histogram() {
         eval_instant(&m, 30, "m[25s]"),
         ["m {count:1, sum:2, (0.5,1]:1}; 3; {count:2, sum:4, (0.5,1]:2}"]
     );
-    let node = parse("histogram_count(m) or m").expect("a query");
+    let node = parse("histogram_count(m) or m").unwrap();
     let range = QueryRange { start: 0, end: 30_000, step: 10_000 };
-    let found = format_value(evaluate(&node, range, &m, Limits::default()).expect("an answer"));
+    let found = format_value(evaluate(&node, range, &m, Limits::default()).unwrap());
     assert_eq!(found, ["m 1; 3", "{} 1; 2"]);
 }
 
@@ -258,7 +258,7 @@ fn computed_histograms_count_toward_sample_limit() {
     // The query reads 2 × 3 histograms of about ten numbers each, and every step creates more.
     let limits = Limits { samples: 2_500, ..Limits::default() };
     for query in ["h * 2", "sum(h)", "rate(h[5m])", "h + h", "sum_over_time(h[5m])"] {
-        let node = parse(query).expect("a query");
+        let node = parse(query).unwrap();
         let message = evaluate(&node, range, &m, limits).expect_err(query).to_string();
         assert!(message.contains("too many samples"), "{query}: {message}");
         evaluate(&node, QueryRange::instant(20_000), &m, limits).expect(query);

@@ -44,14 +44,14 @@ fn series_are_sorted_by_label_and_limited() {
     assert_eq!(eval_instant(&m, 0, "limitk(0, a)").len(), 0);
     // With 200 series, a ratio selects about that fraction, and always the same series.
     let lines: Vec<String> = (0..200).map(|i| format!("s{{i=\"{i}\"}} | 1 1")).collect();
-    let many = memory(&lines.iter().map(|l| &**l).collect::<Vec<_>>());
-    let kept = eval_instant(&many, 0, "limit_ratio(0.3, s)");
-    assert!((40..80).contains(&kept.len()), "{}", kept.len());
+    let source = memory(&lines.iter().map(|l| &**l).collect::<Vec<_>>());
+    let selected = eval_instant(&source, 0, "limit_ratio(0.3, s)");
+    assert!((40..80).contains(&selected.len()), "{}", selected.len());
     let odd = "limit_ratio(0.3, s{i=~\".*[13579]\"})";
-    assert!(eval_instant(&many, 10, odd).iter().all(|s| kept.contains(s)));
-    assert_eq!(eval_instant(&many, 0, "limit_ratio(1, s)").len(), 200);
-    assert_eq!(eval_instant(&many, 0, "limit_ratio(-1, s)").len(), 200);
-    assert_eq!(eval_instant(&many, 0, "limit_ratio(0, s)").len(), 0);
+    assert!(eval_instant(&source, 10, odd).iter().all(|s| selected.contains(s)));
+    assert_eq!(eval_instant(&source, 0, "limit_ratio(1, s)").len(), 200);
+    assert_eq!(eval_instant(&source, 0, "limit_ratio(-1, s)").len(), 200);
+    assert_eq!(eval_instant(&source, 0, "limit_ratio(0, s)").len(), 0);
     // A ratio and its complement partition the series.
     assert_eq!(eval_instant(&m, 0, "limit_ratio(0.25, a) or limit_ratio(-0.75, a)").len(), 4);
     assert!(eval_instant(&m, 0, "limit_ratio(0.25, a) and limit_ratio(-0.75, a)").is_empty());
@@ -151,7 +151,7 @@ fn expression_depth_is_bounded() {
     assert_eq!(eval_instant(&m, 0, &nested("abs", ")", 98)), ["{} 1"]);
     assert_eq!(eval_instant(&m, 0, &nested("sum", ")", 98)), ["{} 1"]);
     assert_eq!(eval_instant(&m, 0, &format!("{}{}", "-".repeat(98), "a")), ["{} 1"]);
-    let deep = [
+    let deep_queries = [
         chain(401),
         chain(100_000),
         nested("sum_over_time", "[5s:5s])", 101),
@@ -160,7 +160,7 @@ fn expression_depth_is_bounded() {
         "-".repeat(100_000) + "a",
         format!("({}){}", chain(300), " + 1".repeat(300)),
     ];
-    for query in deep {
+    for query in deep_queries {
         assert!(parse(&query).is_err(), "{:.80}", query);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{add, fill};
 
-pub fn literals(all: &mut Vec<String>) {
+pub fn literals(out: &mut Vec<String>) {
     let numbers = [
         "1",
         "1.",
@@ -30,9 +30,9 @@ pub fn literals(all: &mut Vec<String>) {
         "5x",
         "1.2.3",
     ];
-    fill(all, &["%", "% + heat{zone=\"a\"}"], &numbers);
+    fill(out, &["%", "% + heat{zone=\"a\"}"], &numbers);
     add(
-        all,
+        out,
         &[
             "\"text\"",
             "'te\"xt'",
@@ -46,10 +46,10 @@ pub fn literals(all: &mut Vec<String>) {
 }
 
 /// Adds queries that fail to parse or evaluate, and valid ones that resemble them.
-pub fn errors(all: &mut Vec<String>) {
-    add(all, &SYNTAX);
-    add(all, &KINDS);
-    add(all, &WORDS);
+pub fn errors(out: &mut Vec<String>) {
+    add(out, &SYNTAX);
+    add(out, &KINDS);
+    add(out, &WORDS);
 }
 
 const SYNTAX: [&str; 42] = [

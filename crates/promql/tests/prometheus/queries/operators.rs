@@ -2,7 +2,7 @@
 
 use super::add;
 
-pub fn arithmetic(all: &mut Vec<String>) {
+pub fn arithmetic(out: &mut Vec<String>) {
     for op in ["+", "-", "*", "/", "%%", "^", "atan2"] {
         let op = op.replace("%%", "%");
         for (left, right) in [
@@ -19,7 +19,7 @@ pub fn arithmetic(all: &mut Vec<String>) {
         ] {
             // 2.42 keeps the metric name with `atan2`: see `main.rs`.
             let nameless = if op == "atan2" { "0 + " } else { "" };
-            all.push(format!("{nameless}({left} {op} {right})"));
+            out.push(format!("{nameless}({left} {op} {right})"));
         }
     }
     for op in ["==", "!=", ">", "<", ">=", "<="] {
@@ -31,21 +31,21 @@ pub fn arithmetic(all: &mut Vec<String>) {
             ("odd", "Inf"),
             ("small", "time()"),
         ] {
-            all.push(format!("{left} {op} {right}"));
-            all.push(format!("{left} {op} bool {right}"));
+            out.push(format!("{left} {op} {right}"));
+            out.push(format!("{left} {op} bool {right}"));
         }
-        all.push(format!("2 {op} bool 2"));
-        all.push(format!("2 {op} 2"));
-        all.push(format!("small {op} on (n) small"));
-        all.push(format!("heat {op} on (host) group_left heat{{zone=\"b\"}}"));
-        all.push(format!("heat{{zone=\"b\"}} {op} on (host) group_right heat"));
-        all.push(format!("heat {op} bool on (host) group_left (zone) heat{{zone=\"b\"}}"));
-        all.push(format!(
+        out.push(format!("2 {op} bool 2"));
+        out.push(format!("2 {op} 2"));
+        out.push(format!("small {op} on (n) small"));
+        out.push(format!("heat {op} on (host) group_left heat{{zone=\"b\"}}"));
+        out.push(format!("heat{{zone=\"b\"}} {op} on (host) group_right heat"));
+        out.push(format!("heat {op} bool on (host) group_left (zone) heat{{zone=\"b\"}}"));
+        out.push(format!(
             "requests_total {op} ignoring (code, instance) group_left job_weight * 1000"
         ));
     }
     add(
-        all,
+        out,
         &[
             "-heat",
             "+heat",
@@ -76,9 +76,9 @@ pub fn arithmetic(all: &mut Vec<String>) {
     );
 }
 
-pub fn matching(all: &mut Vec<String>) {
+pub fn matching(out: &mut Vec<String>) {
     add(
-        all,
+        out,
         &[
             "heat * on (host) group_left (rack) host_info",
             "heat * on (host) group_left (rack, os) host_info",
@@ -146,10 +146,10 @@ pub fn matching(all: &mut Vec<String>) {
             ("heat > 0", "", "heat < 5"),
             ("broken{kind=\"gap\"}", "on ()", "broken{kind=\"sparse\"}"),
         ] {
-            all.push(format!("{left} {op} {on} {right}"));
+            out.push(format!("{left} {op} {on} {right}"));
         }
         add(
-            all,
+            out,
             &[
                 "heat AND heat_limit OR small UNLESS small",
                 "heat or small and nothing",

@@ -14,14 +14,14 @@ const SERIES: [&str; 7] = [
 
 /// Returns all queries, without duplicates.
 pub fn all() -> Vec<String> {
-    let mut all = Vec::new();
-    fill(&mut all, &OF_RANGES, &SERIES);
-    add(&mut all, &OF_NUMBERS);
-    add(&mut all, &DURATIONS);
-    add(&mut all, &FILLS);
-    add(&mut all, &INFOS);
-    add(&mut all, &OTHERS);
-    all
+    let mut queries = Vec::new();
+    fill(&mut queries, &OF_RANGES, &SERIES);
+    add(&mut queries, &OF_NUMBERS);
+    add(&mut queries, &DURATIONS);
+    add(&mut queries, &FILLS);
+    add(&mut queries, &INFOS);
+    add(&mut queries, &OTHERS);
+    queries
 }
 
 const OF_RANGES: [&str; 29] = [

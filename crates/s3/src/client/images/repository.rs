@@ -33,9 +33,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time limit for transferring one blob.
 const BLOB_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// The longest wait for a rate limit, which is tried once per manifest or blob.
+/// The longest wait after a rate-limit response. The client waits at most once per manifest or
+/// blob.
 const RATE_LIMIT_WAIT_MAX: Duration = Duration::from_secs(60);
-/// The size of one request's part of a local blob, bytes.
+/// The chunk size for uploading a local blob, in bytes.
 const CHUNK_BYTES: u64 = 32 << 20;
 
 /// A body in memory, or one that is passed on as it arrives.
@@ -45,7 +46,8 @@ struct Http(Client<HttpsConnector<HttpConnector>, Body>);
 
 impl Http {
     fn new(ca_bundle: Option<&Path>) -> Result<Http, String> {
-        // Requests are not retried, so none may meet a connection that the server has closed.
+        // Disable pooling: requests are not retried, so they must not reuse a connection that the
+        // server has closed.
         let mut builder = Client::builder(TokioExecutor::new());
         Ok(Http(builder.pool_max_idle_per_host(0).build(connector(ca_bundle)?)))
     }
@@ -61,7 +63,7 @@ impl Http {
         let host = request.uri().host().unwrap_or_default().to_owned();
         match tokio::time::timeout(timeout, self.0.request(request)).await {
             Ok(response) => response.map_err(|e| format!("{host}: {}", error_chain(&e))),
-            Err(_) => Err(format!("{host} did not answer within {} s", timeout.as_secs())),
+            Err(_) => Err(format!("{host} did not respond within {} s", timeout.as_secs())),
         }
     }
 }
@@ -91,7 +93,11 @@ fn is_loopback(url: &str) -> bool {
 
 /// Resolves a URL that the registry at `origin` pointed to while it served `current`. Only a
 /// registry on loopback may point to plain HTTP, and only to loopback.
-pub(super) fn follow(origin: &str, current: &str, location: &str) -> Result<String, String> {
+pub(super) fn resolve_location(
+    origin: &str,
+    current: &str,
+    location: &str,
+) -> Result<String, String> {
     let url = match location.strip_prefix('/') {
         Some(path) if !path.starts_with('/') => {
             let base: Vec<&str> = current.splitn(4, '/').take(3).collect();
@@ -133,7 +139,7 @@ fn describe_status(status: u16) -> String {
         429 => {
             "the registry's rate limit is reached; try again later, or use `docker login`".into()
         }
-        status => format!("the registry answered with status {status}"),
+        status => format!("the registry returned status {status}"),
     }
 }
 
@@ -150,8 +156,9 @@ pub(super) struct Source {
 
 impl Source {
     pub fn new(host: &str, name: &str, login: Option<RegistryLogin>) -> Result<Source, String> {
-        let plain = format!("http://{host}/");
-        let origin = if is_loopback(&plain) { plain } else { format!("https://{host}/") };
+        let http_origin = format!("http://{host}/");
+        let origin =
+            if is_loopback(&http_origin) { http_origin } else { format!("https://{host}/") };
         Ok(Source {
             http: Http::new(None)?,
             origin,
@@ -188,10 +195,10 @@ impl Source {
             match response.status().as_u16() {
                 200 => return Ok(response),
                 301..=303 | 307 | 308 => {
-                    url = follow(&self.origin, &url, header(&response, LOCATION))?;
+                    url = resolve_location(&self.origin, &url, header(&response, LOCATION))?;
                 }
                 401 if is_registry && !has_new_token => {
-                    let answer = self.answer(header(&response, WWW_AUTHENTICATE)).await?;
+                    let answer = self.answer_challenge(header(&response, WWW_AUTHENTICATE)).await?;
                     (self.authorization, has_new_token) = (Some(answer), true);
                 }
                 429 if !has_waited => {
@@ -203,16 +210,16 @@ impl Source {
                 status => return Err(describe_status(status)),
             }
         }
-        Err("the registry redirects too often".into())
+        Err("too many redirects from the registry".into())
     }
 
     /// Returns the `Authorization` header that a challenge asks for.
-    async fn answer(&self, challenge: &str) -> Result<String, String> {
+    async fn answer_challenge(&self, challenge: &str) -> Result<String, String> {
         let basic = self.login.as_ref().map(RegistryLogin::basic);
         let Some(realm) = challenge_parameter(challenge, "realm") else {
             return basic.ok_or_else(|| "the registry needs a `docker login`".into());
         };
-        let mut url = follow(&self.origin, &self.origin, realm)?;
+        let mut url = resolve_location(&self.origin, &self.origin, realm)?;
         url.push(if url.contains('?') { '&' } else { '?' });
         url += &format!("scope={}", encode(&format!("repository:{}:pull", self.name)));
         if let Some(service) = challenge_parameter(challenge, "service") {
@@ -238,7 +245,7 @@ impl Source {
 pub struct Repository {
     http: Http,
     url: String,
-    login: String,
+    authorization: String,
 }
 
 impl Repository {
@@ -249,16 +256,17 @@ impl Repository {
         Ok(Repository {
             http: Http::new(account.ca_bundle.as_deref())?,
             url: format!("{}/v2/{name}", account.endpoint.trim_end_matches('/')),
-            login: format!("Basic {pair}"),
+            authorization: format!("Basic {pair}"),
         })
     }
 
     fn request(&self, method: Method, path: &str) -> Builder {
         let request = Request::builder().method(method).uri(format!("{}/{path}", self.url));
-        request.header(AUTHORIZATION, self.login.as_str())
+        request.header(AUTHORIZATION, self.authorization.as_str())
     }
 
-    /// Returns whether the registry has a blob. A refusal counts as absence. The upload that follows reports its reason.
+    /// Returns whether the registry has a blob. An error response counts as absent, and the upload
+    /// that follows reports the reason.
     pub async fn has_blob(&self, digest: &Digest) -> Result<bool, String> {
         let request = self.request(Method::HEAD, &format!("blobs/{digest}"));
         Ok(self.http.send(request, empty(), RESPONSE_TIMEOUT).await?.status().is_success())
@@ -280,17 +288,17 @@ impl Repository {
             204 => Ok(true),
             404 => Ok(false),
             200 => Err("the registry runs an older release: upgrade all nodes".into()),
-            status => Err(format!("the cluster's registry answered with status {status}")),
+            status => Err(format!("the cluster's registry returned status {status}")),
         }
     }
 
     /// Uploads a local blob, and keeps at most one chunk of it in memory.
     pub async fn upload(&self, digest: &Digest, mut content: impl Read) -> Result<(), String> {
         let request = self.request(Method::POST, "blobs/uploads/");
-        let begun = self.http.send(request, empty(), RESPONSE_TIMEOUT).await?;
-        let id = header(&begun, LOCATION).rsplit('/').next().unwrap_or_default();
+        let started = self.http.send(request, empty(), RESPONSE_TIMEOUT).await?;
+        let id = header(&started, LOCATION).rsplit('/').next().unwrap_or_default();
         let path = format!("blobs/uploads/{id}");
-        check_success(begun).await?;
+        check_success(started).await?;
         loop {
             let mut chunk = Vec::new();
             let read = content.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk);
@@ -339,5 +347,5 @@ async fn check_success(response: Response<Incoming>) -> Result<(), String> {
     }
     let body: Value = serde_json::from_slice(&read_small(response).await?).unwrap_or_default();
     let message = body["errors"][0]["message"].as_str().unwrap_or(status.as_str());
-    Err(format!("the cluster's registry refused it: {message}"))
+    Err(format!("the cluster's registry refused the request: {message}"))
 }

@@ -1,6 +1,6 @@
 //! Copies images from a mock registry on loopback into three in-process nodes.
 
-use super::repository::{challenge_parameter, follow};
+use super::repository::{challenge_parameter, resolve_location};
 use super::{ImageCopy, RegistryLogin, digest_of};
 use crate::client::S3Account;
 use crate::test_nodes::TestCluster;
@@ -16,15 +16,15 @@ type Reply = (u16, String, String);
 
 /// Serves requests until the test ends. `reply` gets the path and the whole head of a request.
 async fn serve(reply: impl Fn(&str, &str) -> Reply + Send + 'static) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut head = String::new();
             while !head.ends_with("\r\n\r\n") {
-                head.push(char::from(stream.read_u8().await.expect("a request")));
+                head.push(char::from(stream.read_u8().await.unwrap()));
             }
-            let (status, headers, body) = reply(head.split(' ').nth(1).expect("a path"), &head);
+            let (status, headers, body) = reply(head.split(' ').nth(1).unwrap(), &head);
             let length = body.len();
             let response = format!(
                 "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {length}\r\n\
@@ -136,8 +136,8 @@ async fn an_image_is_copied_once_with_a_token_and_redirects() {
     let forged = digest_of(b"forged");
     for (reference, architecture, wanted) in [
         ("missing", "x86_64", "does not exist"),
-        ("1", "aarch64", "no image for Linux on aarch64"),
-        ("corrupt", "x86_64", "the cluster's registry refused it"),
+        ("1", "aarch64", "no image found for Linux on aarch64"),
+        ("corrupt", "x86_64", "the cluster's registry refused the request"),
         (forged.as_str(), "x86_64", "does not match its digest"),
     ] {
         let error = copy(&nodes, &host, reference, architecture).await.0.expect_err(reference);
@@ -147,7 +147,7 @@ async fn an_image_is_copied_once_with_a_token_and_redirects() {
     assert_eq!(status, 404);
 
     let (digest, transfers) = copy(&nodes, &host, "1", "x86_64").await;
-    let digest = digest.expect("a copy");
+    let digest = digest.unwrap();
     assert_eq!(transfers, 2);
     let (_, _, index) = nodes.request_unsigned("GET", "/v2/app/manifests/copy", &login, b"").await;
     assert_eq!(digest_of(index.as_bytes()), digest);
@@ -158,12 +158,12 @@ async fn an_image_is_copied_once_with_a_token_and_redirects() {
 #[test]
 fn only_a_loopback_registry_may_refer_to_plain_http() {
     let (public, local) = ("https://registry.example/", "http://127.0.0.1:5000/");
-    let relative = follow(public, "https://storage.example/a/b?c", "/d");
+    let relative = resolve_location(public, "https://storage.example/a/b?c", "/d");
     assert_eq!(relative.as_deref(), Ok("https://storage.example/d"));
-    assert!(follow(local, local, "http://localhost:1/x").is_ok());
-    assert!(follow(public, public, "http://127.0.0.1/x").is_err());
-    assert!(follow(local, local, "http://127.0.0.1.example/x").is_err());
-    assert!(follow(public, public, "").is_err());
+    assert!(resolve_location(local, local, "http://localhost:1/x").is_ok());
+    assert!(resolve_location(public, public, "http://127.0.0.1/x").is_err());
+    assert!(resolve_location(local, local, "http://127.0.0.1.example/x").is_err());
+    assert!(resolve_location(public, public, "").is_err());
 }
 
 #[test]

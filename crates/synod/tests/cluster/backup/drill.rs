@@ -35,7 +35,7 @@ fn place_orders(shop: &Shop, count: usize) -> Vec<u64> {
     let ports = free_ports(3);
     let [front, pages, dns] = [0, 1, 2].map(|i| format!("127.0.0.1:{}", ports[i]));
     let flags = ["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns];
-    let mut proxy = shell::synod(&shop.at, &flags);
+    let mut proxy = shell::synod(&shop.endpoints, &flags);
     let _proxy = Process::spawn(proxy.stdout(Stdio::null()).stderr(Stdio::null()));
     let order =
         || Shop::order(&front, "").map_err(|error| format!("{error}\n{}", shop.status("web")));
@@ -59,10 +59,10 @@ fn fill(site: &Site, storage: &Storage) {
     let mut session = zookeeper::Client::connect(&site.zookeeper, 0, &[0; 16]);
     assert_eq!(session.call(zookeeper::create(1, "/app", 0)).0, 0);
     for bucket in ["/uploads", "/busy"] {
-        storage.put(bucket, "").expect("a bucket");
+        storage.put(bucket, "").unwrap();
     }
     for_all_objects(|path, content| drop(wait_for(path, WITHIN, || storage.put(path, content))));
-    storage.push("app", b"a layer").expect("a push");
+    storage.push("app", b"a layer").unwrap();
 }
 
 /// Kills the node that the command talks to as soon as the backup has stored something.
@@ -102,9 +102,9 @@ fn check_keys_and_objects(site: &Site, storage: &Storage) {
 
 #[test]
 fn shop_and_all_data_survive_the_loss_of_all_machines() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let [key, target] = ["key", "backups"].map(|name| dir.path().join(name).display().to_string());
-    synod(&[], &["backup", "key", &key]).expect("a key");
+    synod(&[], &["backup", "key", &key]).unwrap();
     let env = [("SYNOD_BACKUP_KEY_FILE", key.as_str())];
 
     let old = Site::start(Cluster::prepare(3, &[]));
@@ -130,7 +130,7 @@ fn shop_and_all_data_survive_the_loss_of_all_machines() {
     assert_eq!(json(loaded)["recovered"], 1);
     wait_for("a new queue", WITHIN, || new.run(&[], &["volume", "remove", "queue", "--forget"]));
     check_keys_and_objects(&new, &Storage::new(&new.s3, &key_pair));
-    shop.at.clone_from(&new.endpoints);
+    shop.endpoints.clone_from(&new.endpoints);
     assert_eq!(shop.query(ORDERS), rows);
     let next = place_orders(&shop, 1)[0];
     assert!(orders.iter().all(|old| *old < next), "order {next} follows {orders:?}");

@@ -19,10 +19,10 @@ struct Target {
 
 impl Target {
     fn new() -> Target {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let [key, path] =
             ["key", "backups"].map(|name| dir.path().join(name).display().to_string());
-        synod(&[], &["backup", "key", &key]).expect("a key");
+        synod(&[], &["backup", "key", &key]).unwrap();
         Target { dir, key, path }
     }
 
@@ -38,23 +38,23 @@ impl Target {
     /// Returns the numbers `recovered`, `existing` and `skipped` of each kind.
     #[track_caller]
     fn recover(&self, endpoints: &str, flags: &str) -> Vec<[u64; 3]> {
-        let lines = self.run(endpoints, &format!("recover {flags}")).expect("a recovery");
-        let count = |line: &Value, name: &str| line[name].as_u64().expect("a number");
+        let lines = self.run(endpoints, &format!("recover {flags}")).unwrap();
+        let count = |line: &Value, name: &str| line[name].as_u64().unwrap();
         let counts = |line: &Value| ["recovered", "existing", "skipped"].map(|n| count(line, n));
         lines.iter().map(counts).collect()
     }
 
     #[track_caller]
-    fn assert_fails(&self, endpoints: &str, line: &str, wanted: &str) {
+    fn assert_fails(&self, endpoints: &str, line: &str, expected: &str) {
         let result = self.run(endpoints, line);
-        assert!(result.as_ref().is_err_and(|e| e.contains(wanted)), "{line}: {result:?}");
+        assert!(result.as_ref().is_err_and(|e| e.contains(expected)), "{line}: {result:?}");
     }
 }
 
-fn wait_for_text(what: &str, wanted: &str, read: impl Fn() -> String) {
-    wait_for(what, WITHIN, || {
+fn wait_for_text(description: &str, expected: &str, read: impl Fn() -> String) {
+    wait_for(description, WITHIN, || {
         let found = read();
-        if found.contains(wanted) { Ok(()) } else { Err(found) }
+        if found.contains(expected) { Ok(()) } else { Err(found) }
     });
 }
 
@@ -70,12 +70,14 @@ fn value(endpoints: &str, key: &str) -> String {
 fn doctor_warns_about_a_missing_or_old_backup() {
     let (target, cluster) =
         (Target::new(), Cluster::with_settings(1, &["--backup-max-age-s", "1"]));
-    let at = cluster.endpoints();
-    wait_for_text("a warning", "The cluster has no backup", || doctor(&at));
-    let backup = target.run(&at, "create").expect("a backup").remove(0);
-    let id = backup["id"].as_str().expect("an ID");
-    wait_for_text("a warning", &format!("The last good backup, {id}, is older"), || doctor(&at));
-    let (_, metrics) = http(&at, "GET", "/metrics", "");
+    let endpoints = cluster.endpoints();
+    wait_for_text("a warning", "The cluster has no backup", || doctor(&endpoints));
+    let backup = target.run(&endpoints, "create").unwrap().remove(0);
+    let id = backup["id"].as_str().unwrap();
+    wait_for_text("a warning", &format!("The last good backup, {id}, is older"), || {
+        doctor(&endpoints)
+    });
+    let (_, metrics) = http(&endpoints, "GET", "/metrics", "");
     for line in
         ["synod_backup_last_success_timestamp_seconds 1", "synod_backup_max_age_seconds 1\n"]
     {
@@ -103,7 +105,7 @@ fn cluster_backs_up_prunes_and_verifies_on_a_schedule_while_a_node_dies() {
         let listing = target.run(&at, "list")?;
         Ok(listing.iter().filter_map(|backup| backup["id"].as_str()).collect::<Vec<_>>().join(" "))
     };
-    let first = wait_for("a list", WITHIN, ids).split(' ').next().expect("an ID").to_owned();
+    let first = wait_for("a list", WITHIN, ids).split(' ').next().unwrap().to_owned();
     wait_for("the first backup to be pruned", WITHIN, || {
         ids().and_then(|ids| if ids.contains(&first) { Err(ids) } else { Ok(()) })
     });
@@ -123,60 +125,62 @@ fn cluster_backs_up_prunes_and_verifies_on_a_schedule_while_a_node_dies() {
 #[test]
 fn prefix_and_cell_are_recovered_without_overwriting() {
     let (target, cluster) = (Target::new(), Cluster::start(1));
-    let at = cluster.endpoints();
-    succeeds(&at, "cell create orders --prefix /app/orders/", &[]);
+    let endpoints = cluster.endpoints();
+    succeeds(&endpoints, "cell create orders --prefix /app/orders/", &[]);
     for key in ["/app/a", "/app/b", "/app/orders/1", "/other"] {
-        succeeds(&at, "put", &[key, "old"]);
+        succeeds(&endpoints, "put", &[key, "old"]);
     }
-    let fill = ["bench", "put", "--fill", "--keys", "250", "--endpoints", at.as_str()];
+    let fill = ["bench", "put", "--fill", "--keys", "250", "--endpoints", endpoints.as_str()];
     synod(&[], &fill).expect("the keys are written");
-    succeeds(&at, "file set config old", &[]);
-    target.run(&at, "create").expect("a backup");
-    assert_eq!(target.run(&at, "verify").expect("run succeeds")[0]["verified"], true);
+    succeeds(&endpoints, "file set config old", &[]);
+    target.run(&endpoints, "create").unwrap();
+    assert_eq!(target.run(&endpoints, "verify").unwrap()[0]["verified"], true);
     for line in
         ["del /app/a", "del /app/orders/1", "del /other", "put /app/b new", "put /app/c new"]
     {
-        succeeds(&at, line, &[]);
+        succeeds(&endpoints, line, &[]);
     }
 
-    assert_eq!(target.recover(&at, "--prefix /app/"), [[2, 1, 0]]);
-    let values = || ["/app/a", "/app/b", "/app/c", "/app/orders/1"].map(|key| value(&at, key));
+    assert_eq!(target.recover(&endpoints, "--prefix /app/"), [[2, 1, 0]]);
+    let values =
+        || ["/app/a", "/app/b", "/app/c", "/app/orders/1"].map(|key| value(&endpoints, key));
     assert_eq!(values(), ["old", "new", "new", "old"]);
-    fails_with(&at, "get /other", &[], "there is no key");
-    succeeds(&at, "put /app/orders/1 new", &[]);
-    assert_eq!(target.recover(&at, "--cell orders --replace"), [[1, 0, 0]]);
+    fails_with(&endpoints, "get /other", &[], "key \"/other\" not found");
+    succeeds(&endpoints, "put /app/orders/1 new", &[]);
+    assert_eq!(target.recover(&endpoints, "--cell orders --replace"), [[1, 0, 0]]);
     assert_eq!(values(), ["old", "new", "new", "old"]);
-    let [recovered, existing, skipped] = target.recover(&at, "--cell main")[0];
+    let [recovered, existing, skipped] = target.recover(&endpoints, "--cell main")[0];
     assert!(recovered == 1 && existing == 252 && skipped > 0, "{recovered} {existing} {skipped}");
 
-    target.assert_fails(&at, "recover --prefix synod/", "belong to a lease or to Synod itself");
-    target.assert_fails(&at, "recover --cell nowhere", "the backup has no cell");
-    let other = Cluster::start(1);
     target.assert_fails(
-        &other.endpoints(),
-        "recover --prefix /app/",
-        "there is no cell \"orders\"",
+        &endpoints,
+        "recover --prefix synod/",
+        "belong to a lease or to Synod itself",
     );
-    fails_with(&other.endpoints(), "get /app/a", &[], "there is no key");
+    target.assert_fails(&endpoints, "recover --cell nowhere", "the backup has no cell");
+    let other = Cluster::start(1);
+    target.assert_fails(&other.endpoints(), "recover --prefix /app/", "cell \"orders\" not found");
+    fails_with(&other.endpoints(), "get /app/a", &[], "key \"/app/a\" not found");
 }
 
 #[test]
 fn bucket_is_recovered_with_its_tags_and_large_objects() {
     let (target, site) = (Target::new(), Site::start(Cluster::prepare(1, &[])));
     let (at, storage) = (&site.endpoints, Storage::new(&site.s3, &site.key_pair()));
-    let large: String = (0..2_500_000).map(|n| n.to_string() + " ").collect();
-    let objects = [("a b+ü", "old"), ("changed", "old"), ("empty", ""), ("large", large.as_str())];
-    storage.put("/docs", "").expect("a bucket");
+    let large_body: String = (0..2_500_000).map(|n| n.to_string() + " ").collect();
+    let objects =
+        [("a b+ü", "old"), ("changed", "old"), ("empty", ""), ("large", large_body.as_str())];
+    storage.put("/docs", "").unwrap();
     for (name, content) in objects {
-        storage.put(&format!("/docs/{name}"), content).expect("a write");
+        storage.put(&format!("/docs/{name}"), content).unwrap();
     }
     let tags = "<Tagging><TagSet><Tag><Key>k</Key><Value>v w</Value></Tag></TagSet></Tagging>";
-    storage.s3("PUT", "/docs/large", &[("tagging", "")], tags).expect("tags");
-    target.run(at, "create").expect("a backup");
+    storage.s3("PUT", "/docs/large", &[("tagging", "")], tags).unwrap();
+    target.run(at, "create").unwrap();
     for name in ["a b+ü", "empty", "large"] {
-        storage.s3("DELETE", &format!("/docs/{name}"), &[], "").expect("a deletion");
+        storage.s3("DELETE", &format!("/docs/{name}"), &[], "").unwrap();
     }
-    storage.put("/docs/changed", "new").expect("a write");
+    storage.put("/docs/changed", "new").unwrap();
 
     assert_eq!(target.recover(at, "--bucket docs"), [[3, 1, 0]]);
     assert_eq!(storage.get("/docs/changed").as_deref(), Ok("new"));
@@ -195,29 +199,28 @@ fn bucket_is_recovered_with_its_tags_and_large_objects() {
 
 /// Returns the file in the volume `shop-data`.
 fn volume_file(cluster: &Cluster) -> PathBuf {
-    let mut volumes =
-        std::fs::read_dir(cluster.nodes[0].dir.join("jobs/volumes")).expect("volumes");
+    let mut volumes = std::fs::read_dir(cluster.nodes[0].dir.join("jobs/volumes")).unwrap();
     let name = |entry: &std::fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
     let volume = volumes.find_map(|entry| entry.ok().filter(|e| name(e).starts_with("shop-data.")));
-    volume.expect("the volume exists").path().join("data/rows")
+    volume.unwrap().path().join("data/rows")
 }
 
 #[test]
 fn volumes_are_dumped_or_named_and_an_application_is_recovered() {
     let (target, cluster) = (Target::new(), Cluster::with_settings(1, &["--jobs", "true"]));
     let (at, broken) = (cluster.endpoints(), target.dir.path().join("broken"));
-    let small = "--application shop --no-port --cores 0.01 --memory 64MiB";
+    let flags = "--application shop --no-port --cores 0.01 --memory 64MiB";
     let dump = format!(
         "--env=SYNOD_BACKUP_DUMP=test ! -e {} || {{ echo no way >&2; exit 3; }}; cat data/rows",
         broken.display()
     );
     let commands =
         [dump.as_str(), "--env=SYNOD_BACKUP_RESTORE=cat >data/rows", "--command", "sleep", "600"];
-    succeeds(&at, &format!("deploy db {small} --volume shop-data:data"), &commands);
-    succeeds(&at, &format!("deploy cache {small} --volume shop-cache --command sleep 600"), &[]);
+    succeeds(&at, &format!("deploy db {flags} --volume shop-data:data"), &commands);
+    succeeds(&at, &format!("deploy cache {flags} --volume shop-cache --command sleep 600"), &[]);
     succeeds(&at, "route set shop.example shop-cache", &[]);
     let rows: String = (0..500_000).map(|n| n.to_string() + "\n").collect();
-    std::fs::write(volume_file(&cluster), &rows).expect("a write");
+    std::fs::write(volume_file(&cluster), &rows).unwrap();
     let has_rows =
         || std::fs::read_to_string(volume_file(&cluster)).is_ok_and(|found| found == rows);
 
@@ -227,15 +230,15 @@ fn volumes_are_dumped_or_named_and_an_application_is_recovered() {
     let printed = text(&output.stdout) + &text(&output.stderr);
     assert!(output.status.success() && printed.contains("dumped: shop-data/0"), "{printed}");
     assert!(printed.contains("volume shop-cache/0 is not in the backup: service"), "{printed}");
-    let good = target.run(&at, "list").expect("a list").remove(0);
-    let (id, recorded) = (good["id"].as_str().expect("an ID"), value(&at, "synod/backup/last"));
+    let good_backup = target.run(&at, "list").unwrap().remove(0);
+    let (id, recorded) = (good_backup["id"].as_str().unwrap(), value(&at, "synod/backup/last"));
     assert!(recorded.contains(id), "{recorded}");
-    std::fs::write(&broken, "").expect("a write");
+    std::fs::write(&broken, "").unwrap();
     target.assert_fails(&at, "create", "exit code 3: no way");
     assert_eq!(value(&at, "synod/backup/last"), recorded);
-    assert_eq!(target.run(&at, "prune --keep last=1").expect("a report")[0]["kept"][0], id);
+    assert_eq!(target.run(&at, "prune --keep last=1").unwrap()[0]["kept"][0], id);
 
-    std::fs::write(volume_file(&cluster), "newer").expect("a write");
+    std::fs::write(volume_file(&cluster), "newer").unwrap();
     assert_eq!(target.recover(&at, &format!("--volumes --backup {id}")), [[0, 1, 0]]);
     assert!(!has_rows());
     let replaced = target.recover(&at, &format!("--service shop-db --replace --backup {id}"));
@@ -252,7 +255,7 @@ fn volumes_are_dumped_or_named_and_an_application_is_recovered() {
     // A machine that was restored under its old name has the volume's record, but not its data.
     succeeds(&at, "job stop shop-db", &[]);
     let data = volume_file(&cluster).with_file_name("");
-    std::fs::remove_dir_all(data).expect("the data exists");
+    std::fs::remove_dir_all(data).unwrap();
     wait_for("the stop", WITHIN, || {
         target.run(&at, &format!("recover --service shop-db --backup {id}"))
     });

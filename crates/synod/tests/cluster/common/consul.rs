@@ -62,8 +62,8 @@ impl Consul {
         let head = head.to_ascii_lowercase();
         let index = head.lines().find_map(|line| line.strip_prefix("x-consul-index: "));
         Ok(Reply {
-            status: head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status"),
-            index: index.map_or(0, |index| index.parse().expect("an index")),
+            status: head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap(),
+            index: index.map_or(0, |index| index.parse().unwrap()),
             body: body.to_owned(),
         })
     }
@@ -86,6 +86,6 @@ impl Consul {
     #[track_caller]
     pub fn session(&self, settings: &str) -> String {
         let created = self.call("PUT", "session/create", settings).json();
-        created["ID"].as_str().expect("an ID").to_owned()
+        created["ID"].as_str().unwrap().to_owned()
     }
 }

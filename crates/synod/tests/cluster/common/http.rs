@@ -16,7 +16,7 @@ pub fn http_with(
     headers: &str,
     body: &str,
 ) -> (u16, String) {
-    try_http(address, method, path, headers, body.as_bytes()).expect("an answer")
+    try_http(address, method, path, headers, body.as_bytes()).unwrap()
 }
 
 /// Sends a request, and returns I/O errors instead of panicking.

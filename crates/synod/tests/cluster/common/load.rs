@@ -41,7 +41,7 @@ impl Load {
             threads.push(std::thread::spawn(move || {
                 block_on(async move {
                     let channel = Channel::from_shared(url)
-                        .expect("a URL")
+                        .unwrap()
                         .connect_timeout(Duration::from_millis(300))
                         .timeout(Duration::from_secs(3))
                         .connect_lazy();
@@ -73,7 +73,7 @@ impl Load {
                             }
                         };
                         if let Some(op) = op {
-                            history.lock().expect("lock").entry(key).or_default().push(op);
+                            history.lock().unwrap().entry(key).or_default().push(op);
                         }
                         tokio::time::sleep(pause).await;
                     }
@@ -87,9 +87,9 @@ impl Load {
     pub fn finish(self) -> BTreeMap<u64, Vec<Op>> {
         self.stop.store(true, Ordering::Relaxed);
         for t in self.threads {
-            t.join().expect("a client");
+            t.join().unwrap();
         }
-        std::mem::take(&mut *self.history.lock().expect("lock"))
+        std::mem::take(&mut *self.history.lock().unwrap())
     }
 
     /// The number of writes acknowledged so far.
@@ -131,7 +131,7 @@ pub async fn read(kv: &mut KvClient<Channel>, key: u64) -> Result<u64, bool> {
     let get = pb::RangeRequest { key: format!("f/{key}").into(), ..Default::default() };
     let answer = kv.range(get).await.map_err(|_| false)?.into_inner();
     let value = answer.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned());
-    Ok(value.map_or(0, |v| v.parse().expect("a number")))
+    Ok(value.map_or(0, |v| v.parse().unwrap()))
 }
 
 /// Adds a final read of each key through each node, then checks that every history is linearizable
@@ -140,13 +140,13 @@ pub fn check(cluster: &Cluster, mut history: BTreeMap<u64, Vec<Op>>) {
     cluster.wait_ready();
     let writes: usize = history.values().map(Vec::len).sum();
     assert!(writes > 50, "too little happened: {writes}");
-    let late = u64::MAX / 2;
+    let final_time = u64::MAX / 2;
     for (i, _) in cluster.nodes.iter().enumerate() {
         for key in 0..KEYS {
             let value = block_on(async { read(&mut cluster.kv(i), key).await });
-            let at = late + (i as u64) * 2;
+            let start = final_time + (i as u64) * 2;
             let value = value.expect("a read after the faults");
-            let op = Op { start: at, end: Some(at + 1), parts: vec![(0, KeyAction::Read(value))] };
+            let op = Op { start, end: Some(start + 1), parts: vec![(0, KeyAction::Read(value))] };
             history.entry(key).or_default().push(op);
         }
     }
@@ -157,10 +157,10 @@ pub fn check(cluster: &Cluster, mut history: BTreeMap<u64, Vec<Op>>) {
         }
         // The checker recurses once per operation, and a long run has tens of thousands.
         let checker = std::thread::Builder::new().stack_size((2 << 20) + ops.len() * 4096);
-        let holds = std::thread::scope(|scope| {
-            checker.spawn_scoped(scope, || is_linearizable(ops)).expect("a thread").join()
+        let linearizable = std::thread::scope(|scope| {
+            checker.spawn_scoped(scope, || is_linearizable(ops)).unwrap().join()
         });
-        assert!(holds.expect("the checker ends"), "key {key} is not linearizable: {ops:?}");
+        assert!(linearizable.unwrap(), "key {key} is not linearizable: {ops:?}");
     }
     let mut hashes = Vec::new();
     let revision = block_on(async { status(cluster, 0).await });
@@ -173,8 +173,8 @@ pub fn check(cluster: &Cluster, mut history: BTreeMap<u64, Vec<Op>>) {
 
 async fn status(cluster: &Cluster, i: usize) -> i64 {
     let mut client = MaintenanceClient::new(cluster.channel(i));
-    let status = client.status(pb::StatusRequest {}).await.expect("status").into_inner();
-    status.header.expect("header").revision
+    let status = client.status(pb::StatusRequest {}).await.unwrap().into_inner();
+    status.header.unwrap().revision
 }
 
 pub fn hash(cluster: &Cluster, i: usize, revision: i64) -> u32 {

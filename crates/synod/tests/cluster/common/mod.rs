@@ -95,7 +95,7 @@ impl Cluster {
         cluster.net = Some(net);
         cluster.start_all();
         for i in 0..nodes {
-            let member = cluster.status(i).expect("status").header.expect("header").member_id;
+            let member = cluster.status(i).unwrap().header.unwrap().member_id;
             cluster.net().register_member(member, i);
         }
         cluster
@@ -128,7 +128,7 @@ impl Cluster {
 
     /// Creates a cluster without starting its nodes.
     pub fn prepare(nodes: usize, settings: &[&str]) -> Cluster {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().unwrap();
         let ports = free_ports(nodes * 2);
         let nodes = (0..nodes).map(|i| Node {
             name: format!("n{i}"),
@@ -203,14 +203,13 @@ impl Cluster {
             program = Path::new(env!("CARGO_BIN_EXE_synod"));
         }
         let mut command = match &self.wire {
-            Some(wire) => wire.inside(i, &program.to_string_lossy()),
+            Some(wire) => wire.command_in(i, &program.to_string_lossy()),
             None => Command::new(program),
         };
         let node = &mut self.nodes[i];
-        std::fs::create_dir_all(node.dir.parent().expect("a parent"))
-            .expect("the directory is created");
+        std::fs::create_dir_all(node.dir.parent().unwrap()).unwrap();
         let log_file = node.dir.with_extension("log");
-        let log = File::options().create(true).append(true).open(log_file).expect("log");
+        let log = File::options().create(true).append(true).open(log_file).unwrap();
         let child = command
             .arg("server")
             .args(["--name", &node.name, "--initial-cluster", &initial])
@@ -227,7 +226,7 @@ impl Cluster {
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
-            .expect("the server starts");
+            .unwrap();
         node.child = Some(child);
     }
 
@@ -238,23 +237,23 @@ impl Cluster {
     /// kill -9.
     pub fn kill(&mut self, i: usize) {
         if let Some(mut child) = self.nodes[i].child.take() {
-            child.kill().expect("kill");
-            child.wait().expect("wait");
+            child.kill().unwrap();
+            child.wait().unwrap();
         }
     }
 
     pub fn signal(&self, i: usize, name: &str) {
-        let id = self.nodes[i].child.as_ref().expect("running").id().to_string();
-        let done = Command::new("kill").args([name, &id]).status().expect("kill");
+        let id = self.nodes[i].child.as_ref().unwrap().id().to_string();
+        let done = Command::new("kill").args([name, &id]).status().unwrap();
         assert!(done.success());
     }
 
     /// Waits for a node to exit on its own.
-    pub fn wait_end(&mut self, i: usize, within: Duration) -> bool {
+    pub fn wait_end(&mut self, i: usize, timeout: Duration) -> bool {
         let started = Instant::now();
-        while started.elapsed() < scaled(within) {
-            let child = self.nodes[i].child.as_mut().expect("running");
-            if child.try_wait().expect("wait").is_some() {
+        while started.elapsed() < scaled(timeout) {
+            let child = self.nodes[i].child.as_mut().unwrap();
+            if child.try_wait().unwrap().is_some() {
                 self.nodes[i].child = None;
                 return true;
             }
@@ -273,7 +272,7 @@ impl Cluster {
 
     pub fn channel(&self, i: usize) -> Channel {
         Endpoint::from_shared(format!("http://{}", self.endpoint(i)))
-            .expect("a URL")
+            .unwrap()
             .connect_timeout(Duration::from_millis(500))
             .connect_lazy()
     }
@@ -331,7 +330,7 @@ impl Cluster {
                     let mut client = MaintenanceClient::new(self.channel(i));
                     if let Ok(s) = client.status(pb::StatusRequest {}).await {
                         let s = s.into_inner();
-                        if s.leader != 0 && s.leader == s.header.expect("header").member_id {
+                        if s.leader != 0 && s.leader == s.header.unwrap().member_id {
                             return Some(i);
                         }
                     }
@@ -367,7 +366,7 @@ pub struct Mounted(PathBuf);
 impl Mounted {
     pub fn new(dir: &Path, size: &str) -> Mounted {
         require_root("mount a tmpfs");
-        std::fs::create_dir_all(dir).expect("the directory is created");
+        std::fs::create_dir_all(dir).unwrap();
         let mounted = Mounted(dir.to_owned());
         mounted.mount(&format!("size={size}"));
         mounted
@@ -384,7 +383,7 @@ impl Mounted {
     fn mount(&self, options: &str) {
         let mut mount = Command::new("mount");
         let done = mount.args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(&self.0).status();
-        assert!(done.expect("mount").success(), "cannot mount a tmpfs");
+        assert!(done.unwrap().success(), "cannot mount a tmpfs");
     }
 }
 
@@ -409,12 +408,12 @@ impl Etcd {
     /// Starts etcd, optionally restored from a `snapshot save` file.
     pub fn start_from(snapshot: Option<&str>) -> Etcd {
         let program = etcd_program();
-        let (dir, ports) = (tempfile::tempdir().expect("a temporary directory"), free_ports(2));
+        let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
         let (client, peer) =
             (format!("http://127.0.0.1:{}", ports[0]), format!("http://127.0.0.1:{}", ports[1]));
         let (temp_dir, members) = (dir.path().join("n0"), format!("n0={peer}"));
         if let Some(file) = snapshot {
-            let temp_dir = temp_dir.to_str().expect("a path");
+            let temp_dir = temp_dir.to_str().unwrap();
             let identity_flags = ["--name", "n0", "--initial-advertise-peer-urls", &peer];
             let rest = ["--data-dir", temp_dir, "--initial-cluster", &members];
             let args = [&["snapshot", "restore", file][..], &identity_flags, &rest].concat();
@@ -438,7 +437,7 @@ impl Etcd {
         let started = Instant::now();
         let url = format!("http://127.0.0.1:{}", self.client);
         loop {
-            let channel = Endpoint::from_shared(url.clone()).expect("a URL").connect_lazy();
+            let channel = Endpoint::from_shared(url.clone()).unwrap().connect_lazy();
             let get = pb::RangeRequest { key: "x".into(), ..Default::default() };
             if KvClient::new(channel.clone()).range(get).await.is_ok() {
                 return channel;
@@ -457,11 +456,7 @@ impl Drop for Etcd {
 }
 
 pub fn block_on<F: Future>(future: F) -> F::Output {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .expect("a runtime")
-        .block_on(future)
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
 /// The directory of third-party binaries.
@@ -510,12 +505,12 @@ pub fn output(program: &Path, args: &[&str]) -> (bool, String, String) {
 /// go unnoticed.
 pub fn flip_bits(dir: &Path) {
     let mut segments: Vec<_> = std::fs::read_dir(dir.join("journal"))
-        .expect("journal")
-        .map(|e| e.expect("entry").path())
+        .unwrap()
+        .map(|e| e.unwrap().path())
         .filter(|p| p.extension().is_some_and(|e| e == "seg"))
         .collect();
     segments.sort();
-    let mut bytes = std::fs::read(&segments[0]).expect("segment");
+    let mut bytes = std::fs::read(&segments[0]).unwrap();
     (2_000..6_000).step_by(64).for_each(|at| bytes[at] ^= 0x10);
-    std::fs::write(&segments[0], &bytes).expect("write succeeds");
+    std::fs::write(&segments[0], &bytes).unwrap();
 }

@@ -46,14 +46,14 @@ impl Wire {
     }
 
     /// Builds a command that runs in this node's namespace.
-    pub fn inside(&self, node: usize, program: &str) -> Command {
+    pub fn command_in(&self, node: usize, program: &str) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespaces[node], program]);
         command
     }
 
     fn send_rule(&self, line: &str) {
-        let mut rules = self.rules.lock().expect("lock");
+        let mut rules = self.rules.lock().unwrap();
         writeln!(rules, "{line}").and_then(|()| rules.flush()).expect("the network takes rules");
     }
 
@@ -63,7 +63,7 @@ impl Wire {
     }
 
     /// Applies loss and delay in both directions.
-    pub fn both(&self, a: usize, b: usize, loss: f64, delay_ms: u32) {
+    pub fn rule_both(&self, a: usize, b: usize, loss: f64, delay_ms: u32) {
         self.rule(a, b, loss, delay_ms);
         self.rule(b, a, loss, delay_ms);
     }

@@ -47,7 +47,7 @@ impl Net {
         for (node, target) in peers.iter().enumerate() {
             let port = super::free_ports(1)[0];
             let listener = TcpListener::bind(("127.0.0.1", port)).expect("a port for a proxy");
-            net.ports.push(listener.local_addr().expect("bound").port());
+            net.ports.push(listener.local_addr().unwrap().port());
             let (target, rules, stop) = (*target, net.rules.clone(), net.stop.clone());
             std::thread::spawn(move || {
                 for stream in listener.incoming().flatten() {
@@ -64,11 +64,11 @@ impl Net {
 
     /// Maps a member id to a node. Traffic from unknown members passes unchanged.
     pub fn register_member(&self, member: u64, node: usize) {
-        self.rules.lock().expect("lock").nodes.insert(member, node);
+        self.rules.lock().unwrap().nodes.insert(member, node);
     }
 
     fn change(&self, from: usize, to: usize, change: impl Fn(&mut Rule)) {
-        let mut rules = self.rules.lock().expect("lock");
+        let mut rules = self.rules.lock().unwrap();
         assert!(rules.nodes.values().any(|n| *n == from), "node {from} is not known yet");
         change(rules.rules.entry((from, to)).or_default());
     }
@@ -97,7 +97,7 @@ impl Net {
 
     /// Removes all cuts and delays.
     pub fn heal(&self) {
-        self.rules.lock().expect("lock").rules.clear();
+        self.rules.lock().unwrap().rules.clear();
     }
 }
 
@@ -135,8 +135,9 @@ fn proxy_connection(mut dialer: TcpStream, node: usize, target: u16, rules: &Arc
         return;
     };
     let forward = Direction { rules: rules.clone(), member, node, towards: true };
-    let back = Direction { towards: false, ..forward.clone() };
-    let backwards = std::thread::spawn(move || back.pump(Vec::new(), &mut back_from, &mut back_to));
+    let reverse = Direction { towards: false, ..forward.clone() };
+    let backwards =
+        std::thread::spawn(move || reverse.pump(Vec::new(), &mut back_from, &mut back_to));
     forward.pump(first, &mut dialer, &mut server);
     backwards.join().expect("the task does not panic");
 }
@@ -155,7 +156,7 @@ struct Direction {
 
 impl Direction {
     fn rule(&self) -> Rule {
-        let rules = self.rules.lock().expect("lock");
+        let rules = self.rules.lock().unwrap();
         let dialer = self.member.and_then(|m| rules.nodes.get(&m));
         let Some(&dialer) = dialer else { return Rule::default() };
         let pair = if self.towards { (dialer, self.node) } else { (self.node, dialer) };
@@ -165,11 +166,11 @@ impl Direction {
     /// Copies bytes until either side closes, then closes both.
     fn pump(&self, first: Vec<u8>, from: &mut TcpStream, to: &mut TcpStream) {
         let (delayed, arrived) = channel();
-        let mut out = to.try_clone().expect("a socket");
+        let mut out = to.try_clone().unwrap();
         let writer = std::thread::spawn(move || write_delayed(&arrived, &mut out));
         self.take(first, from, &delayed);
         drop(delayed);
-        writer.join().expect("the writer");
+        writer.join().unwrap();
         let _ = from.shutdown(Shutdown::Both);
         let _ = to.shutdown(Shutdown::Both);
     }

@@ -62,7 +62,7 @@ impl Postgres {
     }
 
     fn prepare(programs: &Path, name: &'static str) -> Postgres {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         if rustix::process::getuid().is_root() {
             let owner = Command::new("chown").arg("postgres").arg(dir.path()).status();
             assert!(owner.expect("chown runs").success());
@@ -94,7 +94,7 @@ impl Postgres {
     /// Waits until the server responds, restarting it if it has exited.
     pub fn wait(&self) {
         until("PostgreSQL", || {
-            let ended = |process: &mut Process| process.0.try_wait().expect("wait").is_some();
+            let ended = |process: &mut Process| process.0.try_wait().unwrap().is_some();
             let has_ended = self.server().as_mut().is_none_or(ended);
             if has_ended {
                 self.spawn();
@@ -124,6 +124,6 @@ impl Postgres {
     pub fn query_value(&self, query: &str) -> String {
         let done = self.run(query);
         assert!(done.status.success(), "{query}: {}", String::from_utf8_lossy(&done.stderr));
-        String::from_utf8(done.stdout).expect("text").trim().to_owned()
+        String::from_utf8(done.stdout).unwrap().trim().to_owned()
     }
 }

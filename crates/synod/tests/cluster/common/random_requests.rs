@@ -34,12 +34,12 @@ const DEPTH_MAX: u32 = 2;
 pub struct Requests {
     rng: Rng,
     revision: i64,
-    made: usize,
+    generated: usize,
 }
 
 impl Requests {
     pub fn new(seed: u64) -> Requests {
-        Requests { rng: Rng::new(seed), revision: 1, made: 0 }
+        Requests { rng: Rng::new(seed), revision: 1, generated: 0 }
     }
 
     /// The highest revision seen in a response.
@@ -55,8 +55,8 @@ impl Requests {
     }
 
     pub fn next(&mut self) -> Request {
-        self.made += 1;
-        if self.made.is_multiple_of(60) {
+        self.generated += 1;
+        if self.generated.is_multiple_of(60) {
             return Request::StayingWatch(self.watch());
         }
         match self.rng.below(100) {
@@ -111,7 +111,7 @@ impl Requests {
     }
 
     /// Returns a revision: usually 0, otherwise slightly before or after the current one.
-    fn at(&mut self) -> i64 {
+    fn random_revision(&mut self) -> i64 {
         match self.rng.below(12) {
             0 => -1,
             1 => self.revision + self.rng.between(1, 3) as i64,
@@ -151,7 +151,7 @@ impl Requests {
             ..Default::default()
         };
         request.limit = [0, 0, 0, 1, 2, 3, 100, -1][self.rng.below(8) as usize];
-        request.revision = self.at();
+        request.revision = self.random_revision();
         // Only valid values: etcd 3.5.1 accepts invalid ones, but later versions and Synod reject
         // them.
         request.sort_order = self.rng.below(3) as i32;
@@ -193,8 +193,8 @@ impl Requests {
         let compare = (0..self.rng.below(3)).map(|_| self.compare()).collect();
         let list = |r: &mut Requests| {
             // Exceeding the limit rejects the whole transaction, so do it rarely.
-            let many = depth == 0 && r.rng.one_in(80);
-            let len = if many { OPS_MAX + 1 } else { r.rng.below(4) as usize };
+            let is_oversized = depth == 0 && r.rng.one_in(80);
+            let len = if is_oversized { OPS_MAX + 1 } else { r.rng.below(4) as usize };
             (0..len).map(|_| r.op(depth)).collect()
         };
         let success = list(self);
@@ -204,12 +204,12 @@ impl Requests {
 
     fn compare(&mut self) -> pb::Compare {
         use pb::compare::TargetUnion;
-        let near = (self.revision - self.rng.below(6) as i64).max(0);
+        let recent_revision = (self.revision - self.rng.below(6) as i64).max(0);
         let target = self.rng.below(5) as i32;
         let operand = match target {
             0 => TargetUnion::Version(self.rng.below(3) as i64),
-            1 => TargetUnion::CreateRevision(near),
-            2 => TargetUnion::ModRevision(near),
+            1 => TargetUnion::CreateRevision(recent_revision),
+            2 => TargetUnion::ModRevision(recent_revision),
             3 => TargetUnion::Value(self.rng.below(5).to_string().into()),
             _ => TargetUnion::Lease(self.rng.below(3) as i64),
         };

@@ -58,7 +58,10 @@ pub fn succeeds(endpoints: &str, line: &str, extra: &[&str]) -> String {
 }
 
 #[track_caller]
-pub fn fails_with(endpoints: &str, line: &str, extra: &[&str], wanted: &str) {
+pub fn fails_with(endpoints: &str, line: &str, extra: &[&str], expected: &str) {
     let result = try_synod(endpoints, line, extra);
-    assert!(result.as_ref().is_err_and(|error| error.contains(wanted)), "synod {line}: {result:?}");
+    assert!(
+        result.as_ref().is_err_and(|error| error.contains(expected)),
+        "synod {line}: {result:?}"
+    );
 }

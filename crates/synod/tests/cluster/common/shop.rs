@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// A deployed shop.
 pub struct Shop {
     /// The cluster's endpoints.
-    pub at: String,
+    pub endpoints: String,
     db_port: u16,
 }
 
@@ -54,7 +54,7 @@ impl Shop {
             format!("redis {flags} --volume queue --port redis={redis_port} --command sh -c"),
             &[&script("redis.sh"), &packages.to_string_lossy()],
         );
-        let shop = Shop { at: endpoints.to_owned(), db_port };
+        let shop = Shop { endpoints: endpoints.to_owned(), db_port };
         shop.query("SELECT 1");
 
         let variables = [
@@ -122,7 +122,8 @@ impl Shop {
 
     /// Returns a job's status and its standard error, for the message of a failure.
     pub fn status(&self, job: &str) -> String {
-        let ask = |line: &str| try_synod(&self.at, line, &[job]).unwrap_or_else(|error| error);
-        format!("{}{}", ask("job status"), ask("job logs --stderr"))
+        let output_of =
+            |line: &str| try_synod(&self.endpoints, line, &[job]).unwrap_or_else(|error| error);
+        format!("{}{}", output_of("job status"), output_of("job logs --stderr"))
     }
 }

@@ -52,9 +52,9 @@ pub struct Answer(pub Vec<u8>);
 
 impl Answer {
     pub fn take<const N: usize>(&mut self) -> [u8; N] {
-        let taken = self.0[..N].try_into().expect("the length matches");
+        let bytes = self.0[..N].try_into().unwrap();
         self.0.drain(..N);
-        taken
+        bytes
     }
 
     pub fn int(&mut self) -> i32 {
@@ -67,7 +67,7 @@ impl Answer {
 
     pub fn text(&mut self) -> String {
         let length = self.int() as usize;
-        String::from_utf8(self.0.drain(..length).collect()).expect("text")
+        String::from_utf8(self.0.drain(..length).collect()).unwrap()
     }
 }
 
@@ -84,12 +84,12 @@ impl Client {
     }
 
     pub fn with_timeout(address: &str, session: i64, password: &[u8], timeout_ms: i32) -> Client {
-        let stream = TcpStream::connect(address).expect("connect succeeds");
-        stream.set_read_timeout(Some(scaled(Duration::from_secs(20)))).expect("set");
+        let stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(scaled(Duration::from_secs(20)))).unwrap();
         let mut client = Client { stream, session: 0, password: Vec::new() };
         let hello = Message::default().int(0).long(0).int(timeout_ms).long(session);
         client.send(hello.int(password.len() as i32).bytes(password).bytes(&[0]));
-        let mut welcome = client.receive().expect("an answer");
+        let mut welcome = client.receive().unwrap();
         let (version, timeout) = (welcome.int(), welcome.int());
         client.session = welcome.long();
         assert_eq!((version, timeout), (0, if client.session == 0 { 0 } else { timeout_ms }));
@@ -100,7 +100,7 @@ impl Client {
 
     pub fn send(&mut self, message: Message) {
         let length = (message.0.len() as u32).to_be_bytes();
-        self.stream.write_all(&[&length[..], &message.0].concat()).expect("write succeeds");
+        self.stream.write_all(&[&length[..], &message.0].concat()).unwrap();
     }
 
     /// Reads the next message, or returns `None` if the connection has closed.
@@ -114,7 +114,7 @@ impl Client {
 
     /// Reads the next message, and returns its xid, zxid, error code and body.
     pub fn reply(&mut self) -> ((i32, i64, i32), Answer) {
-        let mut answer = self.receive().expect("a message");
+        let mut answer = self.receive().unwrap();
         ((answer.int(), answer.long(), answer.int()), answer)
     }
 
@@ -161,9 +161,9 @@ pub fn set_data(path: &str, data: &str) -> Message {
 
 /// Combines requests into a `multi` (14) or a `multiRead` (22).
 pub fn batch(kind: i32, requests: impl IntoIterator<Item = Message>) -> Message {
-    let mut all = Message::request(1, kind);
+    let mut message = Message::request(1, kind);
     for Message(request) in requests {
-        all = all.bytes(&request[4..8]).bytes(&[0]).int(-1).bytes(&request[8..]);
+        message = message.bytes(&request[4..8]).bytes(&[0]).int(-1).bytes(&request[8..]);
     }
-    all.int(-1).bytes(&[1]).int(-1)
+    message.int(-1).bytes(&[1]).int(-1)
 }

@@ -13,15 +13,15 @@ use synod_testkit::require_peer;
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// Returns the path of a file in an unpacked Debian package, or skips the test.
-pub fn packaged(package: &str, path: &str) -> PathBuf {
+pub fn package_file(package: &str, path: &str) -> PathBuf {
     let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers/deb");
     let file = peers.join(package).join(path);
     require_peer(&file);
-    file.canonicalize().expect("a path")
+    file.canonicalize().unwrap()
 }
 
 fn output(command: &mut Command) -> Vec<u8> {
-    let output = command.output().expect("the program runs");
+    let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", text(&output.stderr));
     output.stdout
 }
@@ -37,12 +37,12 @@ struct Root(tempfile::TempDir);
 
 impl Root {
     fn new() -> Root {
-        let root = Root(tempfile::tempdir().expect("a directory"));
-        let busybox = packaged("busybox-static", "bin/busybox");
+        let root = Root(tempfile::tempdir().unwrap());
+        let busybox = package_file("busybox-static", "bin/busybox");
         root.copy(&busybox, "bin/busybox");
         let applets = text(&output(Command::new(&busybox).arg("--list")));
         for applet in applets.lines().filter(|applet| *applet != "busybox") {
-            symlink("busybox", root.path(&format!("bin/{applet}"))).expect("a link");
+            symlink("busybox", root.path(&format!("bin/{applet}"))).unwrap();
         }
         root.write("etc/passwd", "root:x:0:0::/:/bin/sh\npostgres:x:70:70::/:/bin/sh\n");
         root.write("etc/group", "root:x:0:\npostgres:x:70:\n");
@@ -52,7 +52,7 @@ impl Root {
     /// Returns the path of a file, and creates its directory.
     fn path(&self, inside: &str) -> PathBuf {
         let path = self.0.path().join(inside.trim_start_matches('/'));
-        std::fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         path
     }
 
@@ -61,8 +61,8 @@ impl Root {
     }
 
     fn write(&self, to: &str, content: &str) {
-        std::fs::write(self.path(to), content).expect("a file");
-        std::fs::set_permissions(self.path(to), PermissionsExt::from_mode(0o755)).expect("a mode");
+        std::fs::write(self.path(to), content).unwrap();
+        std::fs::set_permissions(self.path(to), PermissionsExt::from_mode(0o755)).unwrap();
     }
 
     /// Copies a program and the shared libraries that it needs.
@@ -98,22 +98,24 @@ pub fn redis() -> Image {
     let root = Root::new();
     let directory = format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH);
     let libraries = ["liblzf1", "libjemalloc2", "libatomic1"]
-        .map(|package| packaged(package, &directory).display().to_string());
+        .map(|package| package_file(package, &directory).display().to_string());
     // Debian's `redis-server` is a link to this program, which behaves according to its name.
-    let program = packaged("redis-tools", "usr/bin/redis-check-rdb");
+    let program = package_file("redis-tools", "usr/bin/redis-check-rdb");
     root.install(&program, "bin/redis-server", &libraries.join(":"));
     root.into_image(json!({ "Cmd": ["redis-server"], "ExposedPorts": { "6379/tcp": {} } }))
 }
 
 pub fn postgres() -> Image {
     let (root, bin) = (Root::new(), postgres::programs());
-    let home = bin.parent().expect("a parent");
-    let version = home.file_name().expect("a version").to_string_lossy();
+    let install_dir = bin.parent().unwrap();
+    let version = install_dir.file_name().unwrap().to_string_lossy();
     for program in ["postgres", "initdb", "pg_isready"].map(|name| bin.join(name)) {
         root.install(&program, &program.to_string_lossy(), "");
     }
     let share = PathBuf::from(format!("/usr/share/postgresql/{version}"));
-    for path in [home.join("lib/plpgsql.so"), home.join("lib/dict_snowball.so"), share] {
+    for path in
+        [install_dir.join("lib/plpgsql.so"), install_dir.join("lib/dict_snowball.so"), share]
+    {
         root.copy(&path, &path.to_string_lossy());
     }
     root.write("entrypoint", include_str!("postgres.sh"));

@@ -1,6 +1,7 @@
 """Measures what a call between two containers adds to a direct one, beside a call through HAProxy.
 
 One client sends PING to Redis over one connection, again and again. The three ways take turns.
+The client runs on the server's machine, and then on another. Machines are network namespaces.
 """
 
 import re
@@ -8,6 +9,7 @@ import statistics
 from pathlib import Path
 
 from harness import (
+    Machine,
     build_image,
     main,
     packaged,
@@ -28,6 +30,9 @@ services:
   server:
     build: .
     command: redis-server {" ".join(SERVER)}
+    deploy:
+      placement:
+        constraints: [node.hostname == n1]
 """
 HAPROXY = """
 listen redis
@@ -36,7 +41,7 @@ listen redis
     timeout client 60s
     timeout server 60s
     bind 127.0.0.1:6380
-    server redis 127.0.0.1:6379
+    server redis {address}:6379
 """
 
 
@@ -47,7 +52,7 @@ def microseconds(output: str) -> float:
 
 
 def test() -> None:
-    start_cluster(1, "--jobs")
+    machines = start_cluster(2, "--jobs", is_apart=True)
     start_docker("--bridge=none", "--iptables=false")
     client = packaged("redis-tools", "usr/bin/redis-benchmark")
     server = packaged("redis-tools", "usr/bin/redis-check-rdb")
@@ -57,24 +62,36 @@ def test() -> None:
     Path("app/compose.yaml").write_text(COMPOSE_FILE)
     synod("deploy", "app/compose.yaml")
     Path("redis-server").symlink_to(server)
-    start("redis", "./redis-server", *SERVER)
-    Path("haproxy.cfg").write_text(HAPROXY)
-    start("haproxy", packaged("haproxy", "usr/sbin/haproxy"), "-f", "haproxy.cfg")
-    wait_for("Redis behind HAProxy", lambda: "PONG" in run(client.with_name("redis-cli"), "-p", "6380", "ping"))
+    address = machines[0].address
+    start("redis", *machines[0].enter, "./redis-server", *SERVER)
+    Path("haproxy.cfg").write_text(HAPROXY.format(address=address))
 
-    in_container = ["job", "run", "--like=latency-server", "--command", "redis-benchmark"]
-    rounds = [
-        (
-            microseconds(run(client, *BENCHMARK)),
-            microseconds(run(client, "-p", "6380", *BENCHMARK)),
-            microseconds(synod(*in_container, "-h", "server", *BENCHMARK)),
+    def measure(place: str, machine: Machine) -> None:
+        haproxy = packaged("haproxy", "usr/sbin/haproxy")
+        start(f"haproxy-{machine.name}", *machine.enter, haproxy, "-f", "haproxy.cfg")
+        ping = [*machine.enter, str(client.with_name("redis-cli")), "-p", "6380", "ping"]
+        wait_for("Redis behind HAProxy", lambda: "PONG" in run(*ping))
+        job = ["job", "run", "--like=latency-server", f"--where=node={machine.name}", "--command"]
+        rounds = [
+            (
+                microseconds(run(*machine.enter, client, "-h", address, *BENCHMARK)),
+                microseconds(run(*machine.enter, client, "-p", "6380", *BENCHMARK)),
+                microseconds(synod(*job, "redis-benchmark", "-h", "server", *BENCHMARK)),
+            )
+            for _ in range(ROUNDS)
+        ]
+        direct, proxied, relayed = map(statistics.median, zip(*rounds))
+        ratio = (relayed - direct) / (proxied - direct)
+        ratios = [(one - direct) / (other - direct) for _, other, one in rounds]
+        print(
+            f"| {place} | {direct:.0f} | {proxied - direct:.0f} | {relayed - direct:.0f} "
+            f"| **{ratio:.2f}** ({min(ratios):.2f} to {max(ratios):.2f}) | 2 |"
         )
-        for _ in range(ROUNDS)
-    ]
-    direct, haproxy, relays = map(statistics.median, zip(*rounds))
-    print(f"a direct call takes {direct:.0f} µs; HAProxy adds {haproxy - direct:.0f} µs")
-    ratio = (relays - direct) / (haproxy - direct)
-    print(f"a call between containers adds {relays - direct:.0f} µs, {ratio:.2f} times as much")
+
+    print("| client | direct call, µs | HAProxy adds | Synod adds | ratio (spread) | bar |")
+    print("|---|---|---|---|---|---|")
+    measure("on the server's machine", machines[0])
+    measure("on another machine", machines[1])
 
 
 main(test)

@@ -1,6 +1,6 @@
 //! Runs the Python scripts in this directory, which compare Synod with its peers.
 
-use super::images::packaged;
+use super::images::package_file;
 use crate::common::SYNOD;
 use std::path::Path;
 use std::process::Command;
@@ -33,7 +33,7 @@ fn applications_answer_as_under_docker_and_survive_faults() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
     crate::common::postgres::programs();
-    packaged("docker.io", "usr/sbin/dockerd");
+    package_file("docker.io", "usr/sbin/dockerd");
     run("applications.py", &[COMPOSE, "deb/docker-registry", "deb/pebble", "deb/redis-tools"], &[]);
 }
 

@@ -46,7 +46,7 @@ synod(*deploy_arguments("db", 1, "1.0", balancer, flags))
 synod(*deploy_arguments("web", 1, "1.0", balancer, flags, "db"))
 start_load(balancer, "web", 3)
 expect("web", "web -> db")
-assert "No incident is known for web" in explain("web")
+assert "No known incident for web" in explain("web")
 assert "found no incident" in synod("explain", "service", "db", "--note", NOTE, check=False)
 
 Path(flags, "db").touch()
@@ -63,7 +63,7 @@ assert "at db" in verdict and "5xx share" in verdict, verdict
 wait_for("the built-in alert", lambda: "SynodServiceIncident" in synod("alerts"))
 
 Path(flags, "db").unlink()
-expect("db", "No incident is known for db")
+expect("db", "No known incident for db")
 report = json.loads(explain("db", "--at", during, "--output", "json"))
 assert report["verdict"]["origin"] == "db", report
 assert any(row["error_share"] for row in report["usage"]["instances"]), report

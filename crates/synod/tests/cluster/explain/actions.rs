@@ -84,9 +84,9 @@ fn console_actions_require_authorization() {
         http_with(&endpoint, "GET", &format!("/synod/node/log?name=n{next}"), headers, "")
     };
     let (status, lines) = log(ROOT);
-    let whole = cluster.log(next);
+    let full_log = cluster.log(next);
     assert!(status == 200 && lines.lines().count() > 1, "{status} {lines}");
-    assert!(whole.contains(&lines), "{lines} is no part of {whole}");
+    assert!(full_log.contains(&lines), "{lines} is no part of {full_log}");
     assert_eq!(log(ANN).0, 403);
 
     assert_eq!(http_with(&endpoint, "GET", "/", "Accept: text/html\r\n", "").0, 302);
@@ -103,7 +103,7 @@ fn restart_reruns_both_running_and_finished_jobs() {
     let program = "echo >>$0; test $(wc -l <$0) -gt 1 || { trap '' TERM; sleep 60; }";
     let mut args = vec!["job", "run", "--name", "sum", "--detach", "--anyway", "--cores", "0.01"];
     args.extend(["--stop-grace-period", "1s"]);
-    args.extend(["--command", "sh", "-c", program, starts.to_str().expect("UTF-8")]);
+    args.extend(["--command", "sh", "-c", program, starts.to_str().unwrap()]);
     assert!(run(&at, &args).status.success());
     until("its first run", || count() == 1);
     let restarted = http_with(&at, "POST", "/synod/action/restart?name=sum", MARK, "");
@@ -113,5 +113,5 @@ fn restart_reruns_both_running_and_finished_jobs() {
     assert_eq!(run_json(&at, &["job", "restart", "sum"])["job"], "sum");
     until("its third run", || count() == 3 && is_done());
     let unknown = run(&at, &["job", "restart", "other"]);
-    assert!(text(&unknown.stderr).contains("there is no job"), "{}", text(&unknown.stderr));
+    assert!(text(&unknown.stderr).contains("job \"other\" not found"), "{}", text(&unknown.stderr));
 }

@@ -68,8 +68,8 @@ fn member_with_wrong_client_url_is_not_reported_stopped() {
     let found = || run_json(&endpoint, &["doctor"]);
     stop(&mut cluster, moved);
     until("its exit reason", || found()["warnings"].to_string().contains("was stopped"));
-    let elsewhere = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let url = format!("http://{}", elsewhere.local_addr().expect("its address"));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
     cluster.spawn_with(moved, &["--advertise-client-urls", &url]);
     until("its exit reason to be cleared", || {
         let found = found();

@@ -7,7 +7,7 @@ pub struct Fault {
     /// The expected cause and location. The location is `leader`, `follower`, `link` (between the
     /// followers), or a name.
     pub cause: &'static str,
-    pub place: &'static str,
+    pub location: &'static str,
     pub make: fn(&mut Stage),
     pub mend: fn(&mut Stage),
 }
@@ -18,7 +18,7 @@ const fn fault(
     inject: fn(&mut Stage),
     mend: fn(&mut Stage),
 ) -> Fault {
-    Fault { name, cause, place, make: inject, mend }
+    Fault { name, cause, location: place, make: inject, mend }
 }
 
 /// The faults that run by default.
@@ -69,7 +69,7 @@ pub const FAULTS: &[Fault] = &[
         ("packets lost", "follower"),
         |s| {
             s.link(0.1, 0);
-            s.cluster.wire().both(s.follower, s.leader, 0.1, 0);
+            s.cluster.wire().rule_both(s.follower, s.leader, 0.1, 0);
         },
         Stage::recover,
     ),
@@ -96,15 +96,15 @@ pub const FAULTS: &[Fault] = &[
         "check that flaps",
         ("check flaps", "web"),
         |s| s.service("web", "w1", "test $(($(date +%s%N) / 1300000000 % 2)) = 0", &[]),
-        Stage::quiet,
+        Stage::stop_fault,
     ),
     fault("slow link", ("slow link", "link"), |s| s.link(0.0, 90), Stage::recover),
     fault(
         "leader that is cut off",
         ("leader down", "leader"),
         |s| {
-            s.cluster.wire().both(s.leader, s.follower, 1.0, 0);
-            s.cluster.wire().both(s.leader, s.other, 1.0, 0);
+            s.cluster.wire().rule_both(s.leader, s.follower, 1.0, 0);
+            s.cluster.wire().rule_both(s.leader, s.other, 1.0, 0);
         },
         Stage::recover,
     ),
@@ -145,26 +145,31 @@ pub const FAULTS: &[Fault] = &[
         "node that may use little of a processor",
         ("short of CPU", "follower"),
         |s| s.starve_cpu(s.follower),
-        Stage::fed,
+        Stage::remove_cgroup,
     ),
     fault(
         "client that does not read",
         ("client does not read", "leader"),
         Stage::deaf,
-        Stage::quiet,
+        Stage::stop_fault,
     ),
-    fault("client that dies with its leases", ("leases ended", ""), Stage::leases, Stage::quiet),
+    fault(
+        "client that dies with its leases",
+        ("leases ended", ""),
+        Stage::leases,
+        Stage::stop_fault,
+    ),
     fault(
         "client that renews too late",
         ("leases renewed late", "client"),
-        Stage::late,
-        Stage::quiet,
+        Stage::renew_late,
+        Stage::stop_fault,
     ),
     fault(
         "many writers of one counter",
         ("writes collide", "counter"),
         Stage::collide,
-        Stage::quiet,
+        Stage::stop_fault,
     ),
     fault(
         "locks taken in different orders",
@@ -173,7 +178,7 @@ pub const FAULTS: &[Fault] = &[
             s.locks("left", "right");
             s.locks("right", "left");
         },
-        Stage::quiet,
+        Stage::stop_fault,
     ),
     fault("keyspace at its quota", ("quota used up", ""), Stage::fill, Stage::empty),
     fault(
@@ -183,7 +188,7 @@ pub const FAULTS: &[Fault] = &[
             s.service("db", "d1", "false", &[]);
             s.service("web", "w1", "false", &["--needs", "db"]);
         },
-        Stage::quiet,
+        Stage::stop_fault,
     ),
     fault(
         "bad version",
@@ -193,6 +198,6 @@ pub const FAULTS: &[Fault] = &[
             s.service("web", "w2", "false", &["--release", "1.8"]);
             s.service("web", "w3", "true", &["--release", "1.7"]);
         },
-        Stage::quiet,
+        Stage::stop_fault,
     ),
 ];

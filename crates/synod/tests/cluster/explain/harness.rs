@@ -42,18 +42,18 @@ fn group() -> (PathBuf, bool) {
 
 impl Stage {
     pub fn new() -> Stage {
-        let dir = tempfile::tempdir().expect("a directory").keep();
+        let dir = tempfile::tempdir().unwrap().keep();
         let library = dir.join("faults.so");
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/common/faults.c");
         let mut compiler = Command::new("cc");
         compiler.args(["-shared", "-fPIC", "-o"]).arg(&library).args([source, "-ldl"]);
-        assert!(compiler.status().expect("a C compiler").success());
+        assert!(compiler.status().unwrap().success());
         let disks = std::cell::RefCell::new(Vec::new());
         let settings = ["--quota-bytes", "100000000"];
         let cluster = Cluster::with_wire(3, &settings, |node| {
             disks.borrow_mut().push(Mounted::new(&node.dir, "16g"));
             let fault_settings = dir.join(&node.name);
-            std::fs::write(&fault_settings, [0; 12]).expect("a file");
+            std::fs::write(&fault_settings, [0; 12]).unwrap();
             node.vars = vec![("LD_PRELOAD", library.clone()), ("FAULTS", fault_settings)];
         });
         let disks = disks.into_inner();
@@ -71,12 +71,12 @@ impl Stage {
     pub fn inject_faults(&self, node: usize, fault_settings: [i32; 3]) {
         let file = &self.cluster.nodes[node].vars[1].1;
         let bytes: Vec<u8> = fault_settings.iter().flat_map(|n| n.to_ne_bytes()).collect();
-        let file = File::options().write(true).open(file).expect("open succeeds");
-        file.write_all_at(&bytes, 0).expect("written");
+        let file = File::options().write(true).open(file).unwrap();
+        file.write_all_at(&bytes, 0).unwrap();
     }
 
     pub fn link(&self, loss: f64, delay_ms: u32) {
-        self.cluster.wire().both(self.follower, self.other, loss, delay_ms);
+        self.cluster.wire().rule_both(self.follower, self.other, loss, delay_ms);
     }
 
     pub fn recover(&mut self) {
@@ -88,7 +88,7 @@ impl Stage {
         self.recover();
         for i in 0..3 {
             let child = self.cluster.nodes[i].child.as_mut();
-            if child.is_none_or(|child| child.try_wait().expect("wait").is_some()) {
+            if child.is_none_or(|child| child.try_wait().unwrap().is_some()) {
                 self.cluster.nodes[i].child = None;
                 self.cluster.spawn(i);
             }
@@ -99,7 +99,7 @@ impl Stage {
     /// Restarts the followers, each with its own name and data but on the other's address.
     pub fn swap(&mut self) {
         [self.follower, self.other].into_iter().for_each(|i| self.cluster.kill(i));
-        let [a, b] = self.cluster.nodes.get_disjoint_mut([self.follower, self.other]).expect("two");
+        let [a, b] = self.cluster.nodes.get_disjoint_mut([self.follower, self.other]).unwrap();
         std::mem::swap(&mut a.name, &mut b.name);
         std::mem::swap(&mut a.dir, &mut b.dir);
         [self.follower, self.other].into_iter().for_each(|i| self.cluster.spawn(i));
@@ -109,14 +109,13 @@ impl Stage {
     pub fn exhaust_inodes(&mut self) {
         self.disks[self.follower].inodes(2_000);
         let dir = self.cluster.nodes[self.follower].dir.join("litter");
-        std::fs::create_dir(&dir).expect("a directory");
-        let full = (0..2_000).find(|n| File::create(dir.join(n.to_string())).is_err());
-        assert!(full.is_some(), "there are inodes left");
+        std::fs::create_dir(&dir).unwrap();
+        let first_failure = (0..2_000).find(|n| File::create(dir.join(n.to_string())).is_err());
+        assert!(first_failure.is_some(), "there are inodes left");
     }
 
     pub fn tidy(&mut self) {
-        std::fs::remove_dir_all(self.cluster.nodes[self.follower].dir.join("litter"))
-            .expect("removed");
+        std::fs::remove_dir_all(self.cluster.nodes[self.follower].dir.join("litter")).unwrap();
         self.started_again();
     }
 
@@ -124,23 +123,23 @@ impl Stage {
         let (group, old) = group();
         std::fs::create_dir(&group).expect("a control group, which needs root");
         let limit = if old { ("cpu.cfs_quota_us", "2000") } else { ("cpu.max", "2000 100000") };
-        std::fs::write(group.join(limit.0), limit.1).expect("a limit");
-        let id = self.cluster.nodes[node].child.as_ref().expect("running").id();
-        std::fs::write(group.join("cgroup.procs"), id.to_string()).expect("moved");
+        std::fs::write(group.join(limit.0), limit.1).unwrap();
+        let id = self.cluster.nodes[node].child.as_ref().unwrap().id();
+        std::fs::write(group.join("cgroup.procs"), id.to_string()).unwrap();
     }
 
-    pub fn fed(&mut self) {
+    pub fn remove_cgroup(&mut self) {
         let (group, _) = group();
         let pids =
             std::fs::read_to_string(group.join("cgroup.procs")).expect("the file is readable");
         for id in pids.lines() {
-            std::fs::write(group.with_file_name("cgroup.procs"), id).expect("moved");
+            std::fs::write(group.with_file_name("cgroup.procs"), id).unwrap();
         }
-        std::fs::remove_dir(group).expect("removed");
+        std::fs::remove_dir(group).unwrap();
     }
 
     /// Stops the fault's processes and connections.
-    pub fn quiet(&mut self) {
+    pub fn stop_fault(&mut self) {
         for mut program in self.programs.drain(..) {
             let _ = Command::new("kill").args(["-TERM", &program.id().to_string()]).status();
             let _ = program.wait();
@@ -157,7 +156,7 @@ impl Stage {
         args.extend(extra);
         let mut agent = synod(&self.cluster.endpoints(), &args);
         let child = agent.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        self.programs.push(child.expect("startup succeeds"));
+        self.programs.push(child.unwrap());
     }
 
     /// Acquires one lock, then the other while holding the first.
@@ -167,12 +166,12 @@ impl Stage {
         let mut outer =
             synod(&self.cluster.endpoints(), &[&["lock", first, "--"], &inner[..]].concat());
         outer.env("SYNOD_ENDPOINTS", self.cluster.endpoints()).stdout(Stdio::null());
-        self.programs.push(outer.stderr(Stdio::null()).spawn().expect("the process starts"));
+        self.programs.push(outer.stderr(Stdio::null()).spawn().unwrap());
     }
 
     pub fn client(&mut self) -> &tokio::runtime::Runtime {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        let runtime = runtime.worker_threads(1).enable_all().build().expect("a runtime");
+        let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
         self.runtime.insert(runtime)
     }
 
@@ -180,14 +179,14 @@ impl Stage {
     pub fn deaf(&mut self) {
         let url = format!("http://{}", self.cluster.endpoint(self.leader));
         self.client().spawn(async move {
-            let channel = Channel::from_shared(url).expect("a URL").connect_lazy();
+            let channel = Channel::from_shared(url).unwrap().connect_lazy();
             let (mut watch, mut kv) = (WatchClient::new(channel.clone()), KvClient::new(channel));
             let create = pb::WatchCreateRequest { key: "deaf".into(), ..Default::default() };
             let create = pb::watch_request::RequestUnion::CreateRequest(create);
             let request = pb::WatchRequest { request_union: Some(create) };
             let requests = tokio_stream::iter([request]);
             let requests = tokio_stream::StreamExt::chain(requests, tokio_stream::pending());
-            let _answers = watch.watch(requests).await.expect("a stream");
+            let _answers = watch.watch(requests).await.unwrap();
             for _ in 0..200 {
                 let value = vec![b'x'; 256 << 10].into();
                 let put = pb::PutRequest { key: "deaf".into(), value, ..Default::default() };
@@ -201,21 +200,20 @@ impl Stage {
     pub fn leases(&mut self) {
         let url = format!("http://{}", self.cluster.endpoint(self.leader));
         self.client().block_on(async {
-            let channel = Channel::from_shared(url).expect("a URL").connect_lazy();
+            let channel = Channel::from_shared(url).unwrap().connect_lazy();
             let mut client = LeaseClient::new(channel);
             for _ in 0..300 {
                 let grant = pb::LeaseGrantRequest { ttl: 3, ..Default::default() };
-                client.lease_grant(grant).await.expect("a lease");
+                client.lease_grant(grant).await.unwrap();
             }
         });
     }
 
     /// Starts workers that renew two-second leases after three seconds, and then request new ones.
-    pub fn late(&mut self) {
+    pub fn renew_late(&mut self) {
         let url = format!("http://{}", self.cluster.endpoint(self.leader));
         let runtime = self.client();
-        let channel =
-            runtime.block_on(async { Channel::from_shared(url).expect("a URL").connect_lazy() });
+        let channel = runtime.block_on(async { Channel::from_shared(url).unwrap().connect_lazy() });
         for worker in 0..20 {
             let mut client = LeaseClient::new(channel.clone());
             runtime.spawn(async move {
@@ -237,8 +235,7 @@ impl Stage {
     pub fn collide(&mut self) {
         let url = format!("http://{}", self.cluster.endpoint(self.leader));
         let runtime = self.client();
-        let channel =
-            runtime.block_on(async { Channel::from_shared(url).expect("a URL").connect_lazy() });
+        let channel = runtime.block_on(async { Channel::from_shared(url).unwrap().connect_lazy() });
         let together = std::sync::Arc::new(tokio::sync::Barrier::new(30));
         for _ in 0..30 {
             let (mut kv, together) = (KvClient::new(channel.clone()), together.clone());
@@ -283,25 +280,24 @@ impl Stage {
     }
 
     pub fn empty(&mut self) {
-        let at = self.cluster.endpoints();
+        let endpoints = self.cluster.endpoints();
         let ctl = crate::common::etcdctl();
         let run = |args: &[&str]| {
-            let (ok, out, err) = output(&ctl, &[&["--endpoints", &at], args].concat());
+            let (ok, out, err) = output(&ctl, &[&["--endpoints", &endpoints], args].concat());
             assert!(ok, "{args:?}: {out}{err}");
         };
         run(&["del", "full/", "--prefix"]);
-        let revision =
-            self.cluster.status(self.leader).expect("status").header.expect("header").revision;
+        let revision = self.cluster.status(self.leader).unwrap().header.unwrap().revision;
         run(&["compact", &revision.to_string()]);
         run(&["alarm", "disarm"]);
     }
 
     /// Returns the cause and location of the most severe incident, and the full output.
-    pub fn explained(&self) -> (String, String, serde_json::Value) {
+    pub fn diagnosis(&self) -> (String, String, serde_json::Value) {
         let args = ["explain", "--output", "json", "--endpoints", &self.cluster.endpoints()];
         let (ok, out, err) = output(Path::new(SYNOD), &args);
         assert!(ok, "{out}{err}");
-        let found: serde_json::Value = serde_json::from_str(&out).expect("JSON");
+        let found: serde_json::Value = serde_json::from_str(&out).unwrap();
         let text = |name: &str| found["incidents"][0][name].as_str().unwrap_or_default().to_owned();
         (text("cause"), text("node"), found)
     }
@@ -312,7 +308,7 @@ impl Stage {
         let started = Instant::now();
         let mut last = (Instant::now(), Default::default());
         loop {
-            let (cause, node, found) = self.explained();
+            let (cause, node, found) = self.diagnosis();
             let now = (cause, node);
             if now != last.1 {
                 last = (Instant::now(), now);
@@ -330,15 +326,15 @@ impl Stage {
     }
 
     /// Resolves a location to the name that the diagnosis uses.
-    pub fn place(&self, place: &str) -> String {
+    pub fn resolve_location(&self, place: &str) -> String {
         let name = |i: usize| self.cluster.nodes[i].name.clone();
         match place {
             "leader" => name(self.leader),
             "follower" => name(self.follower),
             "link" => {
-                let mut ends = [name(self.follower), name(self.other)];
-                ends.sort();
-                ends.join("-")
+                let mut link_ends = [name(self.follower), name(self.other)];
+                link_ends.sort();
+                link_ends.join("-")
             }
             "client" => self.client_address(),
             other => other.to_owned(),
@@ -358,9 +354,9 @@ impl Stage {
 
 impl Drop for Stage {
     fn drop(&mut self) {
-        self.quiet();
+        self.stop_fault();
         if group().0.exists() {
-            self.fed();
+            self.remove_cgroup();
         }
         if let Some(dir) = self.cluster.nodes[0].vars[0].1.parent() {
             let _ = std::fs::remove_dir_all(dir);

@@ -38,7 +38,7 @@ const NOT_KNOWN: [&str; 4] = [
 struct Case {
     name: &'static str,
     /// The most severe incident must contain the location and one of the cause keywords.
-    place: &'static str,
+    location: &'static str,
     causes: &'static [&'static str],
     settings: &'static [&'static str],
     make: fn(&mut Scenario),
@@ -47,84 +47,84 @@ struct Case {
 const CASES: &[Case] = &[
     Case {
         name: "client that lists everything in a loop",
-        place: CLIENT,
+        location: CLIENT,
         causes: &["large read", "expensive", "range", "lists"],
         settings: &[],
         make: Scenario::lists,
     },
     Case {
         name: "thousands of watchers of one busy key",
-        place: CLIENT,
+        location: CLIENT,
         causes: &["watchers", "watches"],
         settings: &[],
         make: Scenario::crowd,
     },
     Case {
         name: "client that keeps a replaced key pair",
-        place: CLIENT,
+        location: CLIENT,
         causes: &["access key", "key pair", "credentials", "signature"],
         settings: &["--listen-s3-urls", "http://127.0.0.1:0"],
         make: Scenario::rotation,
     },
     Case {
         name: "attribute that a service asks for is renamed",
-        place: "router",
+        location: "router",
         causes: &["role"],
         settings: &["--jobs", "--job-attributes", "role=master"],
-        make: Scenario::renamed,
+        make: Scenario::rename_label,
     },
     Case {
         name: "client that leaks connections",
-        place: "127.0.0.2",
+        location: "127.0.0.2",
         causes: &["connections"],
         settings: &["--max-connections", "400"],
         make: Scenario::connections,
     },
     Case {
         name: "instance that passes its check and answers 500",
-        place: "broken",
+        location: "broken",
         causes: &["500", "5xx", "errors", "fail"],
         settings: &[],
         make: Scenario::liar,
     },
     Case {
         name: "two machines register as one instance",
-        place: "localhost",
+        location: "localhost",
         causes: &["same name", "twice", "duplicate", "two "],
         settings: &[],
         make: Scenario::twins,
     },
     Case {
         name: "watch that retries a compacted revision",
-        place: CLIENT,
+        location: CLIENT,
         causes: &["compacted"],
         settings: &[],
         make: Scenario::stale,
     },
     Case {
         name: "port of a service is taken",
-        place: "shop",
+        location: "shop",
         causes: &["in use", "port"],
         settings: &["--jobs"],
         make: Scenario::squatter,
     },
     Case {
         name: "label with a value for each request",
-        place: "shop_requests_total",
+        location: "shop_requests_total",
         causes: &["series"],
         settings: &["--monitor-series", "10000"],
         make: Scenario::labels,
     },
     Case {
         name: "client that never cancels its watches",
-        place: CLIENT,
+        location: CLIENT,
         causes: &["watchers", "watches"],
         settings: &[],
         make: Scenario::open_many_watches,
     },
     Case {
         name: "route to a service without instances",
-        place: "ledger",
+        location: "ledger",
         causes: &["no instance"],
         settings: &[],
         make: Scenario::nowhere,
@@ -148,7 +148,7 @@ struct Scenario {
     lasts: Arc<()>,
     clients: Runtime,
     programs: Vec<Process>,
-    taken: Option<TcpListener>,
+    port_blocker: Option<TcpListener>,
     cluster: Cluster,
 }
 
@@ -168,14 +168,20 @@ async fn pause(ms: u64) {
 impl Scenario {
     fn new(settings: &[&str]) -> Scenario {
         let mut clients = tokio::runtime::Builder::new_multi_thread();
-        let clients = clients.worker_threads(2).enable_all().build().expect("a runtime");
+        let clients = clients.worker_threads(2).enable_all().build().unwrap();
         let cluster = Cluster::with_settings(3, settings);
-        Scenario { lasts: Arc::default(), clients, programs: Vec::new(), taken: None, cluster }
+        Scenario {
+            lasts: Arc::default(),
+            clients,
+            programs: Vec::new(),
+            port_blocker: None,
+            cluster,
+        }
     }
 
     fn channel(&self) -> Channel {
         let url = format!("http://{}", self.cluster.endpoint(0));
-        self.clients.block_on(async { Channel::from_shared(url).expect("a URL").connect_lazy() })
+        self.clients.block_on(async { Channel::from_shared(url).unwrap().connect_lazy() })
     }
 
     fn run(&self, args: &[&str]) -> String {
@@ -186,7 +192,7 @@ impl Scenario {
 
     fn start(&mut self, mut program: Command) {
         let child = program.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        self.programs.push(Process(child.expect("startup succeeds")));
+        self.programs.push(Process(child.unwrap()));
     }
 
     /// Starts a server and registers it as an instance of `web`.
@@ -205,16 +211,16 @@ impl Scenario {
     /// Starts a load balancer, waits for a matching status, then sends it 20 requests a second.
     fn traffic(&mut self, path: &'static str, status: impl Fn(u16) -> bool) {
         let ports = free_ports(3).into_iter().map(|port| format!("127.0.0.1:{port}"));
-        let [listen, pages, dns] = <[String; 3]>::try_from(ports.collect::<Vec<_>>()).expect("3");
+        let [listen, pages, dns] = <[String; 3]>::try_from(ports.collect::<Vec<_>>()).unwrap();
         let args = ["proxy", "--listen", &listen, "--pages", &pages, "--dns", &dns];
         self.start(synod(&self.cluster.endpoints(), &args));
-        let ask = move || try_http(&listen, "GET", path, "", b"");
-        until("the fault", || ask().is_ok_and(|answer| status(answer.0)));
-        self.again(50, move || drop(ask()));
+        let request = move || try_http(&listen, "GET", path, "", b"");
+        until("the fault", || request().is_ok_and(|answer| status(answer.0)));
+        self.repeat_every(50, move || drop(request()));
     }
 
     /// Repeats an action in the background at this interval.
-    fn again(&self, ms: u64, mut action: impl FnMut() + Send + 'static) {
+    fn repeat_every(&self, ms: u64, mut action: impl FnMut() + Send + 'static) {
         let lasts = Arc::downgrade(&self.lasts);
         self.clients.spawn_blocking(move || {
             while lasts.strong_count() > 0 {
@@ -228,7 +234,7 @@ impl Scenario {
         let mut kv = KvClient::new(self.channel()).max_decoding_message_size(usize::MAX);
         self.clients.block_on(async {
             for pod in 0..2_000 {
-                kv.put(put(format!("pods/{pod}"), 10_000)).await.expect("written");
+                kv.put(put(format!("pods/{pod}"), 10_000)).await.unwrap();
             }
         });
         for _ in 0..8 {
@@ -250,7 +256,7 @@ impl Scenario {
             self.clients.spawn(async move {
                 let requests = tokio_stream::iter((0..100).map(|_| watch("busy".into(), 0)));
                 let answers = client.watch(requests.chain(tokio_stream::pending())).await;
-                let mut answers = answers.expect("a stream").into_inner();
+                let mut answers = answers.unwrap().into_inner();
                 while let Ok(Some(_)) = answers.message().await {}
             });
         }
@@ -283,10 +289,10 @@ impl Scenario {
             r#"{"access_key":"NEW","secret_key":"A-LONG-SECRET"}"#,
         ]);
         until("a refusal", || write("logs/today") == "403");
-        self.again(200, move || drop(write("logs/today")));
+        self.repeat_every(200, move || drop(write("logs/today")));
     }
 
-    fn renamed(&mut self) {
+    fn rename_label(&mut self) {
         let id = self.cluster.dir().join("router").display().to_string();
         let serve = format!("echo $$ >{id}; exec python3 -m http.server --bind 127.0.0.1 $PORT");
         self.run(&["deploy", "router", "--where", "role=master", "--command", "sh", "-c", &serve]);
@@ -303,11 +309,11 @@ impl Scenario {
     }
 
     fn connections(&mut self) {
-        let node = self.cluster.endpoint(0).parse().expect("an address");
+        let node = self.cluster.endpoint(0).parse().unwrap();
         self.clients.spawn(async move {
             let mut leaked = Vec::new();
             for _ in 0..700 {
-                let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+                let socket = tokio::net::TcpSocket::new_v4().unwrap();
                 socket.bind(([127, 0, 0, 2], 0).into()).expect("an address of the loopback");
                 if let Ok(mut stream) = socket.connect(node).await {
                     let _ = stream.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").await;
@@ -336,12 +342,10 @@ impl Scenario {
             let mut kv = self.cluster.kv(0);
             let mut revision = 0;
             for _ in 0..20 {
-                let written = kv.put(put("config".into(), 10)).await.expect("written");
-                revision = written.into_inner().header.expect("a header").revision;
+                let written = kv.put(put("config".into(), 10)).await.unwrap();
+                revision = written.into_inner().header.unwrap().revision;
             }
-            kv.compact(pb::CompactionRequest { revision, physical: true })
-                .await
-                .expect("compact succeeds");
+            kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
         });
         let mut client = WatchClient::new(self.channel());
         self.clients.spawn(async move {
@@ -358,7 +362,7 @@ impl Scenario {
 
     fn squatter(&mut self) {
         let port = free_ports(1)[0];
-        self.taken = Some(TcpListener::bind(("127.0.0.1", port)).expect("a free port"));
+        self.port_blocker = Some(TcpListener::bind(("127.0.0.1", port)).unwrap());
         let serve = format!("exec python3 -m http.server --bind 127.0.0.1 {port}");
         let port = format!("http={port}");
         let mut args = vec!["deploy", "shop", "--detach", "--port", &port, "--check-path", "/"];
@@ -375,7 +379,7 @@ impl Scenario {
             http(&node, "PUT", &format!("/metrics/job/shop/round/{round}"), &lines).0
         };
         assert!(push() < 300, "the first samples are taken");
-        self.again(500, move || _ = push());
+        self.repeat_every(500, move || _ = push());
     }
 
     fn open_many_watches(&mut self) {
@@ -392,7 +396,7 @@ impl Scenario {
                 std::future::pending::<()>().await;
             });
             let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
-            let mut answers = client.watch(requests).await.expect("a stream").into_inner();
+            let mut answers = client.watch(requests).await.unwrap().into_inner();
             while let Ok(Some(_)) = answers.message().await {}
         });
     }
@@ -416,8 +420,8 @@ impl Scenario {
                 .find(|incident| !is_busy(incident))
                 .map(Value::to_string)
                 .unwrap_or_default();
-            let is_named =
-                worst.contains(case.place) && case.causes.iter().any(|word| worst.contains(word));
+            let is_named = worst.contains(case.location)
+                && case.causes.iter().any(|word| worst.contains(word));
             if is_named || started.elapsed() > scaled(WAIT_TIMEOUT) {
                 return (is_named, found);
             }
@@ -427,7 +431,7 @@ impl Scenario {
 }
 
 /// Whether any case's name contains one of these comma-separated strings.
-pub fn has(names: &str) -> bool {
+pub fn has_case(names: &str) -> bool {
     CASES.iter().any(|case| names.split(',').any(|name| case.name.contains(name)))
 }
 

@@ -15,8 +15,11 @@ fn headline(endpoints: &str, cause: &str) -> Value {
         found["incidents"][0]["cause"] == cause
     });
     let worst = &found["incidents"][0];
-    let what = worst["what"].as_str().expect("a sentence");
-    assert!(found["summary"].as_str().is_some_and(|summary| summary.starts_with(what)), "{found}");
+    let description = worst["what"].as_str().unwrap();
+    assert!(
+        found["summary"].as_str().is_some_and(|summary| summary.starts_with(description)),
+        "{found}"
+    );
     worst.clone()
 }
 
@@ -30,7 +33,7 @@ fn certify(dir: &Path, days: &str) {
         } &&
         openssl x509 -req -in node.csr -CA ca.pem -CAkey ca.key -extfile names -days $1 -out new.pem &&
         mv new.pem node.pem";
-    let dir = dir.to_str().expect("UTF-8");
+    let dir = dir.to_str().unwrap();
     let (ok, out, err) = output(Path::new("sh"), &["-c", script, dir, days]);
     assert!(ok, "{out}{err}");
 }
@@ -54,22 +57,22 @@ fn certificates_that_expired_during_downtime_are_diagnosed() {
     certify(&dir, "0");
     std::thread::sleep(std::time::Duration::from_secs(2));
     (0..3).for_each(|i| cluster.spawn(i));
-    let at = cluster.endpoints();
-    until("an answer", || run(&at, &["explain"]).status.success());
-    let worst = headline(&at, "certificate ended");
+    let endpoints = cluster.endpoints();
+    until("an answer", || run(&endpoints, &["explain"]).status.success());
+    let worst = headline(&endpoints, "certificate ended");
     assert!(worst["remedy"].to_string().contains("peer-cert-file"), "{worst}");
     certify(&dir, "90");
-    until("the remedy to work", || run(&at, &["put", "a", "1"]).status.success());
+    until("the remedy to work", || run(&endpoints, &["put", "a", "1"]).status.success());
 }
 
 #[test]
 fn lost_object_is_the_top_incident() {
     let cluster = Cluster::with_settings(3, &["--listen-s3-urls", "http://127.0.0.1:0"]);
-    let (at, aws, url) = (cluster.endpoints(), Aws::of(&cluster), url(&cluster, 0));
+    let (at, aws, url) = (cluster.endpoints(), Aws::new(&cluster), url(&cluster, 0));
     let file = cluster.dir().join("photo");
-    std::fs::write(&file, vec![7; 1 << 20]).expect("written");
+    std::fs::write(&file, vec![7; 1 << 20]).unwrap();
     aws.s3(&url, &["mb", "s3://photos"]);
-    aws.s3(&url, &["cp", file.to_str().expect("UTF-8"), "s3://photos/sea"]);
+    aws.s3(&url, &["cp", file.to_str().unwrap(), "s3://photos/sea"]);
     until("all copies", || {
         text(&run(&at, &["explain", "object", "photos/sea"]).stdout)
             .contains("all copies are intact")

@@ -54,7 +54,7 @@ def definitions() -> None:
             ("a registration at a node", 256 << 10, (256 << 10) + 1, "413", register),
             ("a definition", 16_000, 16 << 10, "413", lambda n: register(Tags=["t" * n])),
             ("a node's name", 256, 257, "413", node),
-            ("pairs of Meta", 64, 65, "more than 64 pairs", pairs),
+            ("pairs of Meta", 64, 65, "more than 64 key/value pairs", pairs),
             ("a key of Meta", 128, 129, "1 to 128", lambda n: register(Meta={"k" * n: ""})),
             ("a value of Meta", 512, 513, "512 bytes", lambda n: register(Meta={"k": "v" * n})),
             ("checks of a node", 2_000, 2_001, "2000 checks", add_checks),

@@ -1,6 +1,6 @@
 //! The limits of etcd's API.
 
-use super::{MEMORY, MIB, Outcome, check, post};
+use super::{MEMORY, MIB, RequestResult, check, post};
 use crate::common::{Cluster, block_on};
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::request_op::Request;
@@ -28,7 +28,7 @@ fn txn(ops: Vec<Request>) -> pb::TxnRequest {
 }
 
 /// Runs a transaction on a new connection.
-fn run(node: &Cluster, ops: Vec<Request>) -> Outcome {
+fn run(node: &Cluster, ops: Vec<Request>) -> RequestResult {
     let count = ops.len();
     let response = block_on(async {
         let mut client = node.kv(0).max_decoding_message_size(usize::MAX);
@@ -103,10 +103,10 @@ pub fn watches(node: &Cluster) {
         block_on(async {
             let requests = tokio_stream::iter(requests).chain(tokio_stream::pending());
             let mut client = WatchClient::new(node.channel(0));
-            let mut responses = client.watch(requests).await.expect("a stream").into_inner();
+            let mut responses = client.watch(requests).await.unwrap().into_inner();
             for number in 0..=count {
-                let response = responses.message().await.expect("no error").expect("a response");
-                let refused = response.cancel_reason.contains("100000 watches, with 32 MiB");
+                let response = responses.message().await.expect("no error").unwrap();
+                let refused = response.cancel_reason.contains("100000 watches and 32 MiB");
                 assert_eq!(refused, number == count, "watch {number} of {count}");
             }
         });
@@ -120,7 +120,7 @@ pub fn large_ranges(node: &Cluster) {
     for number in 0..180 {
         assert_eq!(run(node, vec![put(&key(number), MIB)]), Ok(()));
     }
-    let list = |count: usize| -> Outcome {
+    let list = |count: usize| -> RequestResult {
         let (key, range_end) = (key(0).into(), key(count).into());
         let request = pb::RangeRequest { key, range_end, ..Default::default() };
         let response = block_on(async {

@@ -1,6 +1,6 @@
 //! The limits of `synod.v1`.
 
-use super::{Outcome, check};
+use super::{RequestResult, check};
 use crate::common::{Cluster, block_on};
 use synod_api_proto::synod::v1;
 use synod_api_proto::synod::v1::file_client::FileClient;
@@ -8,7 +8,7 @@ use synod_api_proto::synod::v1::lock_client::LockClient;
 use synod_api_proto::synod::v1::service_client::ServiceClient;
 use synod_api_proto::synod::v1::session_client::SessionClient;
 
-fn outcome<T>(response: Result<T, tonic::Status>) -> Outcome {
+fn outcome<T>(response: Result<T, tonic::Status>) -> RequestResult {
     response.map(drop).map_err(|status| status.message().to_owned())
 }
 
@@ -17,7 +17,7 @@ pub fn requests(node: &Cluster) {
         let request = v1::SessionOpenRequest { ttl_s: 60, name, ..Default::default() };
         block_on(async { SessionClient::new(node.channel(0)).open(request).await })
     };
-    let session = open("budgets".into()).expect("a session").into_inner().session;
+    let session = open("budgets".into()).unwrap().into_inner().session;
     let set = |path: String, bytes: usize| {
         let contents = "x".repeat(bytes).into();
         let request = v1::FileSetRequest { path, contents, parents: true, ..Default::default() };
@@ -25,7 +25,7 @@ pub fn requests(node: &Cluster) {
     };
     let register = |service: String, instance: String, tags: Vec<String>| {
         // A session is one instance.
-        let session = open(String::new()).expect("a session").into_inner().session;
+        let session = open(String::new()).unwrap().into_inner().session;
         let address = node.endpoint(0);
         let request = v1::ServiceRegisterRequest {
             service,
@@ -57,8 +57,8 @@ pub fn requests(node: &Cluster) {
         &[
             ("session's name", 256, 257, "at most 256 bytes", &session_name),
             ("file", 256 << 10, (256 << 10) + 1, "at most 262144 bytes", &contents),
-            ("file's path", 1_024, 1_025, "more than 1024 bytes", &path),
-            ("names in a path", 64, 65, "more than 64 names", &depth),
+            ("file's path", 1_024, 1_025, "longer than 1024 bytes", &path),
+            ("names in a path", 64, 65, "more than 64 components", &depth),
             ("lock's name", 1_024, 1_025, "1 to 1024 bytes", &lock),
             ("service's name", 128, 129, "1 to 128", &service),
             ("instance's name", 128, 129, "1 to 128", &instance),

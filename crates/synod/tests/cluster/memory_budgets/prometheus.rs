@@ -1,6 +1,6 @@
 //! The limits of Prometheus's API.
 
-use super::{MEMORY, MIB, Outcome, check, each, post};
+use super::{MEMORY, MIB, RequestResult, check, concat_map, post};
 use crate::common::Cluster;
 use prost::encoding::encode_varint;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -82,7 +82,7 @@ pub fn writes_and_reads(node: &Cluster) {
         send(WRITE, kind, &message)
     };
 
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a time").as_millis() as u64;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
     let label = |name: &str, value: &str| {
         field(1, &[field(1, name.as_bytes()), field(2, value.as_bytes())].concat())
     };
@@ -113,7 +113,7 @@ pub fn writes_and_reads(node: &Cluster) {
 }
 
 pub fn pushes(node: &Cluster) {
-    let otlp = |message: &[u8]| -> Outcome {
+    let otlp = |message: &[u8]| -> RequestResult {
         post(node, "/api/v1/otlp/v1/metrics", "Content-Type: application/x-protobuf\r\n", message)
     };
     let items = |count: usize| otlp(&field(1, b"").repeat(count));
@@ -126,7 +126,7 @@ pub fn pushes(node: &Cluster) {
     };
     // Every line repeats the job's name of 16 kB.
     let lines = |count: usize| {
-        let body = each(count, |n| format!("pushed{{n=\"{n}\"}} 1\n"));
+        let body = concat_map(count, |n| format!("pushed{{n=\"{n}\"}} 1\n"));
         post(node, &format!("/metrics/job/{}", "j".repeat(16_000)), "", body.as_bytes())
     };
     let empty_lines = |count: usize| post(node, "/metrics/job/j", "", &b"\n".repeat(count));

@@ -1,6 +1,6 @@
 //! The limits of ZooKeeper's API.
 
-use super::{MIB, Outcome, check, etcd};
+use super::{MIB, RequestResult, check, etcd};
 use crate::common::Cluster;
 use crate::common::zookeeper::{Client, Message, batch, create, get_data, set_data};
 use std::cell::RefCell;
@@ -16,7 +16,7 @@ fn connect(address: &str) -> Client {
     Client::with_timeout(address, 0, &[0; 16], 40_000)
 }
 
-fn call(client: &mut Client, request: Message) -> Outcome {
+fn call(client: &mut Client, request: Message) -> RequestResult {
     let frame = Message::default().int(request.0.len() as i32).bytes(&request.0);
     client.stream.write_all(&frame.0).map_err(|_| CLOSED)?;
     let mut response = client.receive().ok_or(CLOSED)?;
@@ -33,7 +33,7 @@ fn create_with(path: &str, scheme: &str, ids: &[String]) -> Message {
 }
 
 /// Returns a connection with `count` different ids, whose credentials have `bytes` each.
-fn authenticated(address: &str, count: usize, bytes: usize) -> Result<Client, String> {
+fn connect_with_auth(address: &str, count: usize, bytes: usize) -> Result<Client, String> {
     let mut client = connect(address);
     for number in 0..count {
         let credentials = format!("{number:0width$}:p", width = bytes - 2);
@@ -58,15 +58,15 @@ pub fn requests(node: &Cluster, address: &str) {
     let acl = |bytes: usize| {
         send(create_with(&format!("/acl{bytes}"), "digest", &["u".repeat(bytes) + ":hash"]))
     };
-    let ids = |count: usize| authenticated(address, count, 8).map(drop);
-    let credentials = |bytes: usize| authenticated(address, 1, bytes).map(drop);
+    let ids = |count: usize| connect_with_auth(address, count, 8).map(drop);
+    let credentials = |bytes: usize| connect_with_auth(address, 1, bytes).map(drop);
     let private = |path: String| create_with(&path, "auth", &[String::new()]);
-    let expanded_acl = |count: usize| -> Outcome {
-        call(&mut authenticated(address, count, 1_024)?, private(format!("/ids{count}")))
+    let expanded_acl = |count: usize| -> RequestResult {
+        call(&mut connect_with_auth(address, count, 1_024)?, private(format!("/ids{count}")))
     };
-    let expanded_multi = |count: usize| -> Outcome {
+    let expanded_multi = |count: usize| -> RequestResult {
         let creates = (0..count).map(|n| private(format!("/multi{count}-{n}")));
-        call(&mut authenticated(address, 14, 1_024)?, batch(14, creates))
+        call(&mut connect_with_auth(address, 14, 1_024)?, batch(14, creates))
     };
     check(
         node,
@@ -97,7 +97,7 @@ pub fn watches(node: &Cluster, address: &str) {
     let paths = |count: usize| call(&mut connect(address), set_watches(0..count, |_| "/w".into()));
     // Each call adds that many different paths of 16 KiB to the same connection.
     let watcher = RefCell::new((connect(address), 0));
-    let more_bytes = |count: usize| -> Outcome {
+    let more_bytes = |count: usize| -> RequestResult {
         let (client, next) = &mut *watcher.borrow_mut();
         for _ in 0..count / 32 {
             let path = |n: usize| format!("/{n:07}{}", "w".repeat((16 << 10) - 8));

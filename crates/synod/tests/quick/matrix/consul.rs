@@ -110,10 +110,10 @@ fn literals(function: &str, marker: &str) -> Vec<Vec<&'static str>> {
     let (_, rest) =
         PARSER.split_once(&start).or(CATALOG_PARSER.split_once(&start)).expect(function);
     let lines = rest.lines().take_while(|line| *line != "}").filter(|line| line.contains(marker));
-    let all: Vec<Vec<&str>> =
+    let rows: Vec<Vec<&str>> =
         lines.map(|line| line.split('"').skip(1).step_by(2).collect()).collect();
-    assert!(!all.is_empty(), "{function} has no line with {marker}");
-    all
+    assert!(!rows.is_empty(), "{function} has no line with {marker}");
+    rows
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn every_route_parameter_and_verb_has_a_row() {
         let mut paths = LISTS.into_iter().chain(CATALOG_ROWS.map(|row| row.1));
         assert!(paths.any(|path| path.starts_with(&words.join("/"))), "{words:?}");
     }
-    for words in literals("parse_kv_call", "params.has(") {
+    for words in literals("parse_kv_call", "params.contains(") {
         // The other literals on these lines are methods, and a second spelling of `separator`.
         for word in words.into_iter().filter(|word| *word != "seperator") {
             assert!(ROWS.iter().any(|row| row.0 == word || row.1.contains(word)), "{word}");
@@ -149,7 +149,7 @@ fn keys_and_sessions_follow_roles() {
     delete_users(&node);
     for caller in CALLERS {
         let created = send(&node, "owner", "PUT", "session/create", "").json();
-        let id = created["ID"].as_str().expect("an ID");
+        let id = created["ID"].as_str().unwrap();
         assert_eq!(send(&node, "root", "PUT", "kv/team/a", caller).body, "true");
         let state = || {
             ["kv/team/?recurse".to_owned(), format!("session/info/{id}")]
@@ -183,8 +183,8 @@ fn keys_and_sessions_follow_roles() {
 #[test]
 fn http_and_tcp_checks_need_a_right_of_their_own() {
     let node = node_with_users();
-    let target = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = target.local_addr().expect("an address");
+    let target = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = target.local_addr().unwrap();
     let statuses = || {
         [format!(r#""TCP": "{address}""#), format!(r#""HTTP": "http://{address}/""#)].map(|kind| {
             let check =

@@ -73,8 +73,8 @@ fn etcd_rows(caller: &str, lease: i64) -> Vec<Row> {
 
 /// `session` is the caller's own, and `of_root` is one of root's.
 fn synod_rows(caller: &str, session: i64, of_root: i64) -> Vec<Row> {
-    let own = |suffix: &str| json!({"name": base64(&format!("team/{caller}-{suffix}")), "session": session});
-    let held = |suffix: &str| json!({"sequencer": format!("1:exclusive:{session:x}:team/{caller}-{suffix}")});
+    let name_body = |suffix: &str| json!({"name": base64(&format!("team/{caller}-{suffix}")), "session": session});
+    let sequencer_body = |suffix: &str| json!({"sequencer": format!("1:exclusive:{session:x}:team/{caller}-{suffix}")});
     let (election_name, service) =
         (json!({"name": base64("team/office")}), json!({"service": "team"}));
     let (file, dir) = (json!({"path": "team/file"}), json!({"path": "team"}));
@@ -82,18 +82,18 @@ fn synod_rows(caller: &str, session: i64, of_root: i64) -> Vec<Row> {
     let report = json!({"service": "team", "instance": caller, "healthy": true});
     let cores =
         json!({"session": session, "attempt": 1, "wait_ms": 1, "needs": {"cores_milli": 1}});
-    let foreign = json!({"session": of_root});
+    let root_session = json!({"session": of_root});
     vec![
         ("/synod/v1/lock/describe", election_name.clone(), Reads),
-        ("/synod/v1/lock/acquire", own("lock"), Writes),
-        ("/synod/v1/lock/check", held("lock"), Reads),
-        ("/synod/v1/lock/release", held("lock"), Writes),
+        ("/synod/v1/lock/acquire", name_body("lock"), Writes),
+        ("/synod/v1/lock/check", sequencer_body("lock"), Reads),
+        ("/synod/v1/lock/release", sequencer_body("lock"), Writes),
         ("/synod/v1/election/observe", election_name, Reads),
-        ("/synod/v1/election/stand", own("vote"), Writes),
-        ("/synod/v1/election/campaign", own("vote"), Writes),
-        ("/synod/v1/election/proclaim", held("vote"), Writes),
-        ("/synod/v1/election/resign", held("vote"), Writes),
-        ("/synod/v1/election/withdraw", own("vote"), Writes),
+        ("/synod/v1/election/stand", name_body("vote"), Writes),
+        ("/synod/v1/election/campaign", name_body("vote"), Writes),
+        ("/synod/v1/election/proclaim", sequencer_body("vote"), Writes),
+        ("/synod/v1/election/resign", sequencer_body("vote"), Writes),
+        ("/synod/v1/election/withdraw", name_body("vote"), Writes),
         ("/synod/v1/file/set", json!({"path": "team/file", "parents": true}), Writes),
         ("/synod/v1/file/get", file.clone(), Reads),
         ("/synod/v1/file/list", dir.clone(), Reads),
@@ -109,10 +109,10 @@ fn synod_rows(caller: &str, session: i64, of_root: i64) -> Vec<Row> {
         ("/synod/v1/resource/list", json!({}), RootOnly),
         ("/synod/v1/session/open", json!({"ttl_s": 600}), AnyUser),
         ("/synod/v1/session/list", json!({}), RootOnly),
-        ("/synod/v1/session/keepalive", foreign.clone(), RootOnly),
-        (INVALIDATIONS, foreign.clone(), RootOnly),
-        ("/synod/v1/file/release", foreign.clone(), RootOnly),
-        ("/synod/v1/session/close", foreign, RootOnly),
+        ("/synod/v1/session/keepalive", root_session.clone(), RootOnly),
+        (INVALIDATIONS, root_session.clone(), RootOnly),
+        ("/synod/v1/file/release", root_session.clone(), RootOnly),
+        ("/synod/v1/session/close", root_session, RootOnly),
     ]
 }
 
@@ -126,7 +126,7 @@ fn first_response(node: &Node, caller: &str, path: &str, request: &Value) -> Ans
             .stdout(Stdio::piped()),
     );
     let mut body = String::new();
-    BufReader::new(curl.0.stdout.take().expect("a pipe")).read_line(&mut body).expect("text");
+    BufReader::new(curl.0.stdout.take().unwrap()).read_line(&mut body).unwrap();
     assert!(!body.is_empty(), "{caller} {path}: no response");
     Answer { status: 0, body }
 }
@@ -134,7 +134,7 @@ fn first_response(node: &Node, caller: &str, path: &str, request: &Value) -> Ans
 /// Opens a session or a lease, and returns its ID from `field`.
 fn open(node: &Node, caller: &str, path: &str, request: &Value, field: &str) -> i64 {
     let opened = node.call(caller, path, request).json();
-    opened[field].as_str().and_then(|id| id.parse().ok()).expect("an ID")
+    opened[field].as_str().and_then(|id| id.parse().ok()).unwrap()
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn gateway_calls_follow_roles() {
     let of_root = session_of("root");
     delete_users(&node);
 
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     for caller in CALLERS {
         if caller == "owner" {
             assert!(node.admin("get team/key").contains("old"), "a refused write took effect");
@@ -196,9 +196,9 @@ fn gateway_calls_follow_roles() {
                 node.call(caller, path, &request)
             };
             if answer.is_refused() == allowed {
-                wrong.push(format!("{caller} {path}: {answer:?}"));
+                mismatches.push(format!("{caller} {path}: {answer:?}"));
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(mismatches.is_empty(), "{mismatches:#?}");
 }

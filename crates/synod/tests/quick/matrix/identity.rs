@@ -15,7 +15,7 @@ fn watch(node: &Node, caller: &str) -> Process {
             .args(node.tls(caller))
             .args(["-sN", "-d", &request, &format!("{}/v3/watch", node.url)])
             .stdin(Stdio::null())
-            .stdout(std::fs::File::create(node.path("watch")).expect("a file")),
+            .stdout(std::fs::File::create(node.path("watch")).unwrap()),
     );
     wait_until("the watch is created", || node.read("watch").contains("created"));
     assert!(!node.read("watch").contains("permission denied"));
@@ -48,13 +48,13 @@ fn recreated_user_inherits_nothing_from_deleted_user() {
 fn certificate_revocation_closes_open_connections() {
     let node = node_with_users();
     let (_watch, mut zookeeper) = (watch(&node, "owner"), node.connect("owner"));
-    let parse = |line: String| serde_json::from_str::<Value>(&line).expect("JSON");
+    let parse = |line: String| serde_json::from_str::<Value>(&line).unwrap();
     let revoked = parse(node.admin("certificate revoke owner.pem --output json"));
     assert!(!can_read(&node, "owner"));
     assert!(zookeeper.is_closed());
     wait_until("the watch ends", || node.read("watch").contains("permission denied"));
 
-    let serial = revoked["serial"].as_str().expect("a serial number");
+    let serial = revoked["serial"].as_str().unwrap();
     node.admin(&format!("certificate revoke --serial {}", serial.to_uppercase()));
     assert_eq!(parse(node.admin("certificate revoke --list --output json")), revoked);
     node.admin("certificate owner");

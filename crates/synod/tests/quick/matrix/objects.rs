@@ -136,7 +136,7 @@ fn hmac(key: &[u8], text: &str) -> Vec<u8> {
 
 /// Returns the fields, as `NAME=VALUE`, that sign a form for any key of the team's bucket.
 fn signed_fields(pair: &str) -> Vec<String> {
-    let (access, secret) = pair.split_once(':').expect("a pair");
+    let (access, secret) = pair.split_once(':').unwrap();
     let scope = "20260101/us-east-1/s3/aws4_request";
     let credential = format!("{access}/{scope}");
     let fields = [

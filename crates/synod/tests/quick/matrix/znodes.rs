@@ -15,40 +15,40 @@ fn set_watches(opcode: i32, path: &str) -> Message {
 }
 
 fn rows() -> Vec<(Message, Effect)> {
-    let on = |opcode: i32, path: &str| Message::request(1, opcode).text(path);
+    let path_request = |opcode: i32, path: &str| Message::request(1, opcode).text(path);
     let open = |message: Message| message.int(1).int(31).text("world").text("anyone");
     vec![
-        (on(3, "/team").bytes(&[0]), Effect::Reads),
+        (path_request(3, "/team").bytes(&[0]), Effect::Reads),
         (get_data("/team"), Effect::Reads),
-        (on(6, "/team"), Effect::Reads),
-        (on(8, "/team").bytes(&[0]), Effect::Reads),
-        (on(12, "/team").bytes(&[0]), Effect::Reads),
-        (on(104, "/team"), Effect::Reads),
+        (path_request(6, "/team"), Effect::Reads),
+        (path_request(8, "/team").bytes(&[0]), Effect::Reads),
+        (path_request(12, "/team").bytes(&[0]), Effect::Reads),
+        (path_request(104, "/team"), Effect::Reads),
         // These succeed for every user. `watches_and_partial_reads_follow_roles` checks what they reveal.
-        (on(9, "/team"), Effect::AnyUser),
-        (on(17, "/team").int(3), Effect::AnyUser),
-        (on(18, "/team").int(3), Effect::AnyUser),
+        (path_request(9, "/team"), Effect::AnyUser),
+        (path_request(17, "/team").int(3), Effect::AnyUser),
+        (path_request(18, "/team").int(3), Effect::AnyUser),
         (batch(22, [get_data("/team")]), Effect::AnyUser),
         (Message::request(1, 100).int(0).text("digest").text("ann:secret"), Effect::AnyUser),
         (Message::request(1, 101).long(0).int(0).int(0).int(0), Effect::AnyUser),
         (Message::request(1, 102).text(""), Effect::AnyUser),
-        (on(103, "/team"), Effect::AnyUser),
+        (path_request(103, "/team"), Effect::AnyUser),
         (Message::request(1, 105).long(0).int(0).int(0).int(0).int(0).int(0), Effect::AnyUser),
-        (on(106, "/team/quiet").int(0), Effect::AnyUser),
+        (path_request(106, "/team/quiet").int(0), Effect::AnyUser),
         (create(1, "/team/a", 0), Effect::Writes),
-        (open(on(15, "/team/b").text("")).int(0), Effect::Writes),
-        (open(on(19, "/team/c").text("")).int(4), Effect::Writes),
-        (open(on(21, "/team/d").text("")).int(5).long(60_000), Effect::Writes),
+        (open(path_request(15, "/team/b").text("")).int(0), Effect::Writes),
+        (open(path_request(19, "/team/c").text("")).int(4), Effect::Writes),
+        (open(path_request(21, "/team/d").text("")).int(5).long(60_000), Effect::Writes),
         (set_data("/team", "new"), Effect::Writes),
-        (open(on(7, "/team")).int(-1), Effect::Writes),
+        (open(path_request(7, "/team")).int(-1), Effect::Writes),
         (batch(14, [set_data("/team", "new")]), Effect::Writes),
-        (on(2, "/team/child").int(-1), Effect::Writes),
+        (path_request(2, "/team/child").int(-1), Effect::Writes),
     ]
 }
 
 /// Returns whether the server closes the caller's connection without opening a session.
 fn is_rejected(node: &Node, caller: &str) -> bool {
-    let stream = TcpStream::connect(node.relay(caller)).expect("the relay listens");
+    let stream = TcpStream::connect(node.relay(caller)).unwrap();
     let mut client = Client { stream, session: 0, password: Vec::new() };
     client.send(Message::default().int(0).long(0).int(6_000).long(0).int(16).bytes(&[0; 17]));
     client.receive().is_none()
@@ -71,9 +71,9 @@ fn four_letter_commands_follow_roles() {
     let node = node_with_users();
     delete_users(&node);
     for caller in CALLERS {
-        let ask = |command: &str| four_letter(&node.relay(caller), command).expect("a response");
+        let probe = |command: &str| four_letter(&node.relay(caller), command).unwrap();
         let (is_user, is_root) = (Effect::AnyUser.is_allowed(caller), caller == "root");
-        assert_eq!([ask("ruok"), ask("isro")], ["imok", "rw"], "{caller}");
+        assert_eq!([probe("ruok"), probe("isro")], ["imok", "rw"], "{caller}");
         for (command, part, is_shown) in [
             ("envi", env!("CARGO_PKG_VERSION"), is_user),
             ("srvr", "Mode: standalone", is_user),
@@ -83,7 +83,7 @@ fn four_letter_commands_follow_roles() {
             ("srvr", "Node count", is_root),
             ("stat", "/127.0.0.1:", is_root),
         ] {
-            let response = ask(command);
+            let response = probe(command);
             assert_eq!(response.contains(part), is_shown, "{caller}, {command}: {response}");
             assert!(is_user || command == "envi" || response.lines().count() == 1, "{response}");
         }

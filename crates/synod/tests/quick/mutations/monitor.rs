@@ -25,7 +25,7 @@ fn fuzz_queries_and_scraped_metrics() {
 
 /// Returns a small block's index, and one group of its packed chunks.
 fn block_parts() -> (Vec<u8>, Vec<u8>) {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let range = 1_000;
     let limits = synod_tsdb::Limits { block_range: range, ..synod_tsdb::Limits::default() };
     let mut head = synod_tsdb::Head::new(limits);
@@ -33,7 +33,7 @@ fn block_parts() -> (Vec<u8>, Vec<u8>) {
         let labels = [("__name__", "m"), ("job", "j"), ("n", &format!("{n}"))];
         let id = head.series(&synod_promql::Labels::new(labels)).expect("within the limit");
         let value = f64::from(n * (at as u32 % 7)) / 10.0;
-        head.append(id, synod_promql::Sample { at, value }).expect("append succeeds");
+        head.append(id, synod_promql::Sample { timestamp_ms: at, value }).unwrap();
     };
     for at in [1, 2, 500, 501, 502, 509, 515] {
         (0..90).for_each(|n| put(n, at));
@@ -42,15 +42,15 @@ fn block_parts() -> (Vec<u8>, Vec<u8>) {
     put(0, 2_900);
     let files = Arc::new(synod_tsdb::OsFileSystem);
     let blocks = synod_tsdb::BlockSet::open(dir.path(), files, 1, Box::new(|_| {}));
-    let blocks = blocks.expect("a directory");
-    blocks.cut(&std::sync::RwLock::new(head), 1).expect("cut succeeds").expect("a block");
-    let index = std::fs::read(blocks.all()[0].dir().join("index")).expect("an index");
+    let blocks = blocks.unwrap();
+    blocks.cut(&std::sync::RwLock::new(head), 1).unwrap().unwrap();
+    let index = std::fs::read(blocks.all()[0].dir().join("index")).unwrap();
     let limits = synod_tsdb::Limits { pack_after: 1, ..limits };
-    assert!(blocks.pack(&limits, i64::MAX).expect("pack succeeds"));
-    let packed = std::fs::read(blocks.all()[0].dir().join("packed")).expect("chunks");
+    assert!(blocks.pack(&limits, i64::MAX).unwrap());
+    let packed = std::fs::read(blocks.all()[0].dir().join("packed")).unwrap();
     // The group is followed by its checksum, the table, and the table's length and checksum.
-    let (rest, _) = packed.split_last_chunk::<4>().expect("a checksum");
-    let (rest, table) = rest.split_last_chunk::<8>().expect("a length");
+    let (rest, _) = packed.split_last_chunk::<4>().unwrap();
+    let (rest, table) = rest.split_last_chunk::<8>().unwrap();
     let end = rest.len() - u64::from_be_bytes(*table) as usize - 4;
     (index, packed[8..end].to_vec())
 }
@@ -65,11 +65,13 @@ fn fuzz_block_indexes_and_chunks() {
         .iter()
         .map(|noise| {
             let value = |rng: &mut Rng| f64::from_bits(rng.below(*noise));
-            let first = synod_promql::Sample { at: 1_700_000_000_000, value: value(&mut rng) };
+            let first =
+                synod_promql::Sample { timestamp_ms: 1_700_000_000_000, value: value(&mut rng) };
             let mut chunk = synod_tsdb::Chunk::new(first);
             for round in 1..50 {
-                let at = first.at + round * 15_000 + rng.below(*noise % 4_000 + 1) as i64;
-                chunk.push(synod_promql::Sample { at, value: value(&mut rng) });
+                let timestamp_ms =
+                    first.timestamp_ms + round * 15_000 + rng.below(*noise % 4_000 + 1) as i64;
+                chunk.push(synod_promql::Sample { timestamp_ms, value: value(&mut rng) });
             }
             chunk.data().to_vec()
         })
@@ -79,16 +81,15 @@ fn fuzz_block_indexes_and_chunks() {
 
 /// Returns the ranges of an index that are followed by a checksum.
 fn summed_parts(index: &[u8]) -> Vec<std::ops::Range<usize>> {
-    let number =
-        |at: usize| u32::from_be_bytes(index[at..at + 4].try_into().expect("four")) as usize;
+    let number = |at: usize| u32::from_be_bytes(index[at..at + 4].try_into().unwrap()) as usize;
     let toc = index.len() - 52;
     let table = number(toc + 44);
     let mut parts = vec![9..9 + number(5), table + 4..table + 4 + number(table), toc..toc + 48];
-    let read = synod_tsdb::IndexReader::open(index.to_vec()).expect("an index");
-    for series in read.all().expect("the data is intact") {
+    let read = synod_tsdb::IndexReader::open(index.to_vec()).unwrap();
+    for series in read.all_postings().expect("the data is intact") {
         // Entries here are shorter than 128 bytes.
-        let at = series as usize * 16;
-        parts.push(at + 1..at + 1 + usize::from(index[at]));
+        let offset = series as usize * 16;
+        parts.push(offset + 1..offset + 1 + usize::from(index[offset]));
     }
     parts
 }
@@ -100,15 +101,15 @@ fn fuzz_block_index_with_valid_checksums() {
     let (mut rng, mut accepted) = (Rng::new(3), 0);
     for i in 0..MUTANTS / 10 {
         // Mutate the tables as often as all series combined.
-        let all = if rng.below(2) == 0 { 3 } else { parts.len() as u64 };
-        let part = parts[rng.below(all) as usize].clone();
+        let part_count = if rng.below(2) == 0 { 3 } else { parts.len() as u64 };
+        let part = parts[rng.below(part_count) as usize].clone();
         let mut mutant = index.clone();
         for _ in 0..rng.between(1, 3) {
-            let at = part.start + rng.below(part.len() as u64) as usize;
-            mutant[at] = match rng.below(3) {
+            let offset = part.start + rng.below(part.len() as u64) as usize;
+            mutant[offset] = match rng.below(3) {
                 0 => CORNERS[rng.below(8) as usize],
-                1 => mutant[at].wrapping_add(1),
-                _ => mutant[at] ^ 1 << rng.below(8),
+                1 => mutant[offset].wrapping_add(1),
+                _ => mutant[offset] ^ 1 << rng.below(8),
             };
         }
         let sum = synod_base::crc32c(&mutant[part.clone()]).to_be_bytes();
@@ -152,7 +153,7 @@ fn part(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     [out, body].concat()
 }
 
-fn whole(tag: u8, value: u64) -> Vec<u8> {
+fn varint_field(tag: u8, value: u64) -> Vec<u8> {
     let mut out = vec![tag << 3];
     prost::encoding::encode_varint(value, &mut out);
     out
@@ -167,42 +168,42 @@ fn float(tag: u8, value: f64) -> Vec<u8> {
 fn fuzz_remote_write_and_otlp() {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let now = now.expect("the clock is after 1970").as_millis() as u64;
-    let sample = part(2, &[&float(1, 1.5), &whole(2, now)]);
+    let sample = part(2, &[&float(1, 1.5), &varint_field(2, now)]);
     // Count, sum, schema, zero threshold, zero count, spans, deltas and timestamp.
     let native = [
-        &whole(1, 5)[..],
+        &varint_field(1, 5)[..],
         &float(3, 7.5),
-        &whole(4, 2),
+        &varint_field(4, 2),
         &float(5, 0.001),
-        &whole(6, 1),
-        &part(11, &[&whole(1, 2), &whole(2, 2)]),
+        &varint_field(6, 1),
+        &part(11, &[&varint_field(1, 2), &varint_field(2, 2)]),
         &part(12, &[&[2, 4]]),
-        &whole(15, now),
+        &varint_field(15, now),
     ]
     .concat();
     let label = |name: &str, value: &str| {
         part(1, &[&part(1, &[name.as_bytes()]), &part(2, &[value.as_bytes()])])
     };
-    let exemplar = part(3, &[&label("trace", "t"), &float(2, 1.0), &whole(3, now)]);
-    let about = part(3, &[&whole(1, 1), &part(2, &[b"m"]), &part(4, &[b"Things."])]);
+    let exemplar = part(3, &[&label("trace", "t"), &float(2, 1.0), &varint_field(3, now)]);
+    let metadata = part(3, &[&varint_field(1, 1), &part(2, &[b"m"]), &part(4, &[b"Things."])]);
     let first = [
         part(1, &[&label("__name__", "m"), &label("a", "b"), &sample, &exemplar]),
         part(1, &[&label("__name__", "h"), &part(4, &[&native])]),
-        about,
+        metadata,
     ]
     .concat();
     let symbols = ["", "__name__", "m2", "a", "b", "Help."].map(|s| part(4, &[s.as_bytes()]));
-    let exemplar = part(4, &[&part(1, &[&[3, 4]]), &float(2, 1.0), &whole(3, now)]);
-    let about = part(5, &[&whole(1, 1), &whole(3, 5)]);
-    let series = part(5, &[&part(1, &[&[1, 2, 3, 4]]), &sample, &exemplar, &about]);
+    let exemplar = part(4, &[&part(1, &[&[3, 4]]), &float(2, 1.0), &varint_field(3, now)]);
+    let metadata = part(5, &[&varint_field(1, 1), &varint_field(3, 5)]);
+    let series = part(5, &[&part(1, &[&[1, 2, 3, 4]]), &sample, &exemplar, &metadata]);
     let natives = part(5, &[&part(1, &[&[1, 3]]), &part(3, &[&native])]);
     let second = [symbols.concat(), series, natives].concat();
     let packed = synod_monitor::encode_write_request([(
         synod_promql::Labels::new([("__name__", "m3"), ("a", "b")]),
         vec![(now as i64, 1.0), (now as i64 + 1, 2.0)],
     )]);
-    let at = (now * 1_000_000).to_le_bytes();
-    let point = part(1, &[&[3 << 3 | 1], &at, &float(4, 0.5)]);
+    let time_bytes = (now * 1_000_000).to_le_bytes();
+    let point = part(1, &[&[3 << 3 | 1], &time_bytes, &float(4, 0.5)]);
     let attribute = part(1, &[&part(1, &[b"service.name"]), &part(2, &[&part(1, &[b"s"])])]);
     let gauge = part(2, &[&part(1, &[b"load"]), &part(5, &[&point])]);
     let otlp = part(1, &[&part(1, &[&attribute]), &part(2, &[&gauge])]);
@@ -224,7 +225,7 @@ fn fuzz_remote_write_and_otlp() {
 fn fuzz_pushgateway_bodies() {
     let metric =
         part(4, &[&part(1, &[&part(1, &[b"l"]), &part(2, &[b"v"])]), &part(3, &[&float(1, 2.5)])]);
-    let family = [&part(1, &[b"c"])[..], &part(2, &[b"h"]), &whole(3, 0), &metric].concat();
+    let family = [&part(1, &[b"c"])[..], &part(2, &[b"h"]), &varint_field(3, 0), &metric].concat();
     let bodies = [
         b"\0# TYPE took histogram\ntook_bucket{le=\"+Inf\"} 2\ntook_sum 5\ntook_count 2\ndone{l=\"1\"} 3\n".to_vec(),
         b"\x01# TYPE a counter\na_total{b=\"c\"} 1.5\n# EOF\n".to_vec(),
@@ -252,16 +253,16 @@ fn fuzz_monitor_configs() {
 fn fuzz_series_log_and_chunk_files() {
     let records = [2, 300].map(|samples| {
         let (_, disk) = entries::monitored(samples);
-        let (_, found) = Journal::open(disk, 0, entries::log_options()).expect("open succeeds");
+        let (_, found) = Journal::open(disk, 0, entries::log_options()).unwrap();
         found.records[0].bytes.to_vec()
     });
     // Use fewer mutations, because each opens a log with threads and files.
     run_some(MUTANTS / 10, "series_record", &records, entries::series_record);
     let (head, _) = entries::monitored(300);
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut spill = synod_tsdb::ChunkSpiller::open(dir.path()).expect("a directory");
-    assert!(spill.run(&std::sync::RwLock::new(head)).expect("run succeeds") > 0, "chunks are full");
-    let file = std::fs::read_dir(dir.path()).expect("a directory").next().expect("a file");
-    let file = std::fs::read(file.expect("a file").path()).expect("read succeeds");
+    let dir = tempfile::tempdir().unwrap();
+    let mut spill = synod_tsdb::ChunkSpiller::open(dir.path()).unwrap();
+    assert!(spill.run(&std::sync::RwLock::new(head)).unwrap() > 0, "chunks are full");
+    let file = std::fs::read_dir(dir.path()).unwrap().next().unwrap();
+    let file = std::fs::read(file.unwrap().path()).unwrap();
     run_some(MUTANTS / 40, "chunk_file", &[file], entries::chunk_file);
 }

@@ -37,10 +37,10 @@ impl Store {
         let on_event = Box::new(move |event: synod_tsdb::BlockEvent| {
             sink.lock().expect("the lock is not poisoned").push(event.to_string());
         });
-        let blocks = BlockSet::open(dir, files, 7, on_event).expect("a directory");
+        let blocks = BlockSet::open(dir, files, 7, on_event).unwrap();
         let mut head = Head::new(limits);
         head.raise_floor(blocks.end().unwrap_or(i64::MIN / 4));
-        let spill = ChunkSpiller::open(&dir.with_extension("head")).expect("a directory");
+        let spill = ChunkSpiller::open(&dir.with_extension("head")).unwrap();
         Store { head: RwLock::new(head), blocks, limits, spill: Mutex::new(spill), event_log }
     }
 
@@ -56,7 +56,7 @@ impl Store {
     ) -> Result<AppendOutcome, AppendError> {
         let mut head = self.head.write().expect("the lock is not poisoned");
         let id = head.series(labels)?;
-        head.append(id, Sample { at, value })
+        head.append(id, Sample { timestamp_ms: at, value })
     }
 
     /// Spills chunks to disk and returns how many.
@@ -101,14 +101,18 @@ impl Store {
             synod_tsdb::select_all(&self.head, Some(&self.blocks), matchers, from, to, usize::MAX)?;
         let mut model = Model::new();
         for series in found {
-            let samples = series.samples.iter().map(|s| (s.at, s.value.to_bits()));
-            assert!(series.samples.is_sorted_by(|a, b| a.at < b.at), "{}", series.labels);
+            let samples = series.samples.iter().map(|s| (s.timestamp_ms, s.value.to_bits()));
+            assert!(
+                series.samples.is_sorted_by(|a, b| a.timestamp_ms < b.timestamp_ms),
+                "{}",
+                series.labels
+            );
             assert!(model.insert(series.labels, samples.collect()).is_none(), "a series twice");
         }
         Ok(model)
     }
 
-    pub fn all(&self) -> Model {
+    pub fn select_all(&self) -> Model {
         self.select(&[], i64::MIN, i64::MAX).expect("the series are readable")
     }
 
@@ -119,8 +123,9 @@ impl Store {
 
 /// Filters a model by matchers and time range.
 pub fn part(model: &Model, matchers: &[Matcher], from: i64, to: i64) -> Model {
-    let taken = model.iter().filter(|(labels, _)| synod_promql::all_match(matchers, labels));
-    let part = taken.map(|(l, s)| (l.clone(), s.range(from..=to).map(|(a, v)| (*a, *v)).collect()));
+    let matching = model.iter().filter(|(labels, _)| synod_promql::all_match(matchers, labels));
+    let part =
+        matching.map(|(l, s)| (l.clone(), s.range(from..=to).map(|(a, v)| (*a, *v)).collect()));
     part.filter(|(_, s): &(_, BTreeMap<i64, u64>)| !s.is_empty()).collect()
 }
 
@@ -132,27 +137,27 @@ impl Drop for Store {
 
 /// Copies a directory recursively.
 pub fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("a directory");
-    for entry in std::fs::read_dir(from).expect("a directory") {
-        let entry = entry.expect("an entry");
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
         let to = to.join(entry.file_name());
-        if entry.file_type().expect("a kind").is_dir() {
+        if entry.file_type().unwrap().is_dir() {
             copy(&entry.path(), &to);
         } else {
-            std::fs::copy(entry.path(), to).expect("a copy");
+            std::fs::copy(entry.path(), to).unwrap();
         }
     }
 }
 
 /// Lists the files in a directory recursively.
 pub fn files(directory: &Path) -> Vec<PathBuf> {
-    let mut all = Vec::new();
-    for entry in std::fs::read_dir(directory).expect("a directory") {
-        let path = entry.expect("an entry").path();
-        if path.is_dir() { all.append(&mut files(&path)) } else { all.push(path) }
+    let mut paths = Vec::new();
+    for entry in std::fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() { paths.append(&mut files(&path)) } else { paths.push(path) }
     }
-    all.sort();
-    all
+    paths.sort();
+    paths
 }
 
 /// A disk that fills up after a given number of bytes.

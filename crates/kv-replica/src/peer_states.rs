@@ -1,18 +1,18 @@
-//! Tracks the other members' observed durable state ([`Pledge`]), to detect a member that has lost
+//! Tracks the other members' observed durable state ([`DurableState`]), to detect a member that has lost
 //! some.
 
 use synod_base::NodeId;
-use synod_consensus::{Membership, Pledge, Status};
+use synod_consensus::{DurableState, Membership, Status};
 
-/// Pledges by member. There are few enough for a linear search.
+/// Observed states by member. There are few enough for a linear search.
 #[derive(Debug, Default)]
-pub(crate) struct PledgeTracker(Vec<(NodeId, Pledge)>);
+pub(crate) struct DurableStateTracker(Vec<(NodeId, DurableState)>);
 
-impl PledgeTracker {
+impl DurableStateTracker {
     /// Records the state that a member's message proves.
-    pub fn record(&mut self, id: NodeId, observed: &Pledge) {
+    pub fn record(&mut self, id: NodeId, observed: &DurableState) {
         match self.0.iter_mut().find(|(known, _)| *known == id) {
-            Some((_, pledge)) => pledge.join(observed),
+            Some((_, state)) => state.join(observed),
             None => self.0.push((id, *observed)),
         }
     }
@@ -21,7 +21,7 @@ impl PledgeTracker {
     pub fn record_matched(&mut self, status: &Status) {
         for (id, matched) in &status.matched {
             let index = (*matched).min(status.commit);
-            self.record(*id, &Pledge { index, ..Pledge::default() });
+            self.record(*id, &DurableState { index, ..DurableState::default() });
         }
     }
 
@@ -30,7 +30,7 @@ impl PledgeTracker {
         self.0.retain(|(id, _)| members.contains(*id));
     }
 
-    pub fn all(&self) -> &[(NodeId, Pledge)] {
+    pub fn entries(&self) -> &[(NodeId, DurableState)] {
         &self.0
     }
 }

@@ -10,11 +10,11 @@
 //! that are never truncated: committed entries and, in Multi-Paxos, all accepted ones.
 
 use crate::{Message, paxos, raft, zab};
-use synod_base::planted;
+use synod_base::is_planted;
 
 /// A summary of a member's durable promises and log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Pledge {
+pub struct DurableState {
     /// The latest ballot in which it took part.
     pub ballot: u64,
     /// The stage reached in that ballot: seen, voted or promised, or (Zab) acknowledged the epoch's
@@ -29,15 +29,15 @@ pub(crate) const SEEN: u8 = 0;
 pub(crate) const VOTED: u8 = 1;
 pub(crate) const ENTERED: u8 = 2;
 
-impl Pledge {
+impl DurableState {
     /// Returns whether this state is behind the state that peers have observed (`known`).
-    pub fn is_behind(&self, known: &Pledge) -> bool {
+    pub fn is_behind(&self, known: &DurableState) -> bool {
         let is_older = (self.ballot, self.stage) < (known.ballot, known.stage);
-        (is_older || self.index < known.index) && !planted("member: lost state is not detected")
+        (is_older || self.index < known.index) && !is_planted("member: lost state is not detected")
     }
 
     /// Merges another observation, keeping the maximum.
-    pub fn join(&mut self, other: &Pledge) {
+    pub fn join(&mut self, other: &DurableState) {
         (self.ballot, self.stage) = (self.ballot, self.stage).max((other.ballot, other.stage));
         self.index = self.index.max(other.index);
     }
@@ -45,7 +45,7 @@ impl Pledge {
 
 impl Message {
     /// Returns the durable state of the sender that this message proves, if any.
-    pub fn pledge(&self) -> Option<Pledge> {
+    pub fn durable_state(&self) -> Option<DurableState> {
         let (ballot, stage, index) = match self {
             Message::Raft(raft::Message { term, body }) => {
                 use raft::Body;
@@ -82,7 +82,7 @@ impl Message {
                 (*epoch, stage, 0)
             }
         };
-        Some(Pledge { ballot, stage, index })
+        Some(DurableState { ballot, stage, index })
     }
 }
 
@@ -91,9 +91,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn state_behind_known_pledge_reveals_data_loss() {
-        let known = Pledge { ballot: 3, stage: VOTED, index: 9 };
-        let has = |ballot, stage, index| Pledge { ballot, stage, index };
+    fn state_behind_observed_state_reveals_data_loss() {
+        let known = DurableState { ballot: 3, stage: VOTED, index: 9 };
+        let has = |ballot, stage, index| DurableState { ballot, stage, index };
         for whole in [known, has(3, VOTED, 12), has(4, SEEN, 9)] {
             assert!(!whole.is_behind(&known), "{whole:?}");
         }
@@ -103,13 +103,16 @@ mod tests {
     }
 
     #[test]
-    fn messages_sent_before_persisting_carry_no_pledge() {
-        let ask = raft::VoteRequest { term: 5, last_index: 1, last_term: 1, transfer: false };
-        let of = |body| Message::Raft(raft::Message { term: 5, body }).pledge();
-        assert_eq!(of(raft::Body::PreVote(ask)), None);
-        assert_eq!(of(raft::Body::Vote(ask)), Some(Pledge { ballot: 5, stage: VOTED, index: 0 }));
+    fn messages_sent_before_persisting_prove_no_durable_state() {
+        let request = raft::VoteRequest { term: 5, last_index: 1, last_term: 1, transfer: false };
+        let state_of = |body| Message::Raft(raft::Message { term: 5, body }).durable_state();
+        assert_eq!(state_of(raft::Body::PreVote(request)), None);
+        assert_eq!(
+            state_of(raft::Body::Vote(request)),
+            Some(DurableState { ballot: 5, stage: VOTED, index: 0 })
+        );
         let refused = Some(crate::VoteRefusal::LogBehind);
         let no = raft::Body::VoteAnswer(raft::VoteResponse { term: 5, refused });
-        assert_eq!(of(no), Some(Pledge { ballot: 5, stage: SEEN, index: 0 }));
+        assert_eq!(state_of(no), Some(DurableState { ballot: 5, stage: SEEN, index: 0 }));
     }
 }
