@@ -348,6 +348,7 @@ pub enum NextStep {
 impl Connection<'_> {
     async fn run(&mut self) -> io::Result<()> {
         let mut changes = self.server.cell.changes();
+        let mut drain = self.server.counts.on_drain();
         loop {
             self.check_user()?;
             self.parse_requests()?;
@@ -372,7 +373,7 @@ impl Connection<'_> {
                 }
                 notification = self.events.recv() => notification,
                 () = self.heartbeat.wait_until_lost() => return Ok(()),
-                () = self.server.counts.on_drain() => return Ok(()),
+                () = &mut drain => return Ok(()),
                 Ok(()) = changes.changed() => continue,
             };
             let Some(notification) = notification else { return Ok(()) };

@@ -327,6 +327,9 @@ impl Dispatcher {
 
     /// Waits until `revision` has been dispatched.
     pub async fn wait_for(&self, revision: i64) {
+        if self.dispatched_revision() >= revision {
+            return;
+        }
         // Cannot fail: `self` owns the sender.
         let _ = self.dispatched.subscribe().wait_for(|dispatched| *dispatched >= revision).await;
     }

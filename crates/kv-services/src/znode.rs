@@ -377,14 +377,19 @@ impl TreeView {
 
     /// Returns the znode at `path`, if the caller may read it.
     pub async fn node(&self, path: &[u8]) -> Result<Option<Node>> {
-        let check = async {
+        let read = || {
             let Some(pair) = self.pair(znode_key(path))? else { return Ok(None) };
             let counts = self.pair(znode_counts_key(path))?;
             let acl = stored_acl(&self.published, path, 0)?;
             let stat = znode_stat(&pair, counts.as_ref(), acl.as_ref());
             Ok(Some(Node { stat, acl: acl.unwrap_or_default().acl, pair }))
         };
-        self.cell.delegate(vec![permission_for(path, KeyPermission::Read)], 0, check).await
+        // This runs on every read, so skip the delegation's allocations unless access can be denied.
+        if !self.cell.users().enabled {
+            return read();
+        }
+        let required = vec![permission_for(path, KeyPermission::Read)];
+        self.cell.delegate(required, 0, async { read() }).await
     }
 
     /// Returns the names of a znode's children. The list ends after `count_max` names, or with the

@@ -1,5 +1,5 @@
-//! A cache of recently written pairs and of missing keys. It saves a store lookup for the previous
-//! pair when a hot key is written.
+//! A cache of the pairs and missing keys that recent writes have used. It saves the store lookups
+//! for a hot key's previous pair, and for a znode's parent, ACL and session.
 //!
 //! **Invariants**
 //! - An entry matches [`Space::Latest`](crate::Space::Latest) as seen through the write buffer. A
@@ -64,9 +64,19 @@ impl HotKeyCache {
         self.insert(live.kv.key.len() + live.kv.value.len(), CacheEntry::Live(live));
     }
 
+    /// Caches a pair that was read from the store. Its value is copied, because it would keep a whole
+    /// block alive.
+    pub(crate) fn set_copy(&mut self, live: &LiveRecord) {
+        if live.kv.value.len() <= PAIR_BYTES_MAX {
+            let mut copy = live.clone();
+            copy.kv.value = Bytes::copy_from_slice(&live.kv.value);
+            self.set(copy);
+        }
+    }
+
     /// Records that the key does not exist.
-    pub(crate) fn set_missing(&mut self, key: Bytes) {
-        self.insert(key.len(), CacheEntry::Missing(key));
+    pub(crate) fn set_missing(&mut self, key: &Bytes) {
+        self.insert(key.len(), CacheEntry::Missing(key.clone()));
     }
 
     fn insert(&mut self, bytes: usize, entry: CacheEntry) {
@@ -131,7 +141,7 @@ mod tests {
         // An oversized pair is not cached, and evicts the old value.
         hot.set(live(&other, vec![3; PAIR_BYTES_MAX]));
         assert_eq!(hot.get(&other), None);
-        hot.set_missing(first_key.clone());
+        hot.set_missing(&first_key);
         assert_eq!((hot.get(&first_key), hot.get(&other)), (Some(None), None));
         hot.set(live(&first_key, vec![4]));
         hot.invalidate(&first_key);

@@ -139,6 +139,10 @@ impl<'v, V: StoreRead> ReadContext<'v, V> {
         {
             return Ok(Some(VisibleVersion::Live(live)));
         }
+        // No superseded version is visible now, and a scan cannot use the store's Bloom filters.
+        if revision >= self.revision {
+            return Ok(None);
+        }
         let from = records::version_key(key, (revision, u32::MAX));
         let to = records::version_key(key, (0, 0));
         let newest = self.view.scan(Space::Versions, &from, Some(&to), false).next();
@@ -563,5 +567,44 @@ impl Iterator for MergedVersions<'_> {
             order
         };
         if first == Ordering::Less { self.a.next() } else { self.b.next() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::interface::PairIter;
+    use std::cell::Cell;
+
+    /// An empty store that counts its scans.
+    #[derive(Default)]
+    struct ScanCounter(Cell<usize>);
+
+    impl StoreRead for ScanCounter {
+        fn get(&self, _: Space, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
+            Ok(None)
+        }
+
+        fn pairs<'a>(
+            &'a self,
+            _: Space,
+            _: &[u8],
+            _: Option<&[u8]>,
+            _: bool,
+            _: Option<&'a TombstoneBudget>,
+        ) -> PairIter<'a> {
+            self.0.set(self.0.get() + 1);
+            Box::new(std::iter::empty())
+        }
+    }
+
+    #[test]
+    fn missing_key_needs_a_scan_only_at_past_revisions() {
+        let view = ScanCounter::default();
+        let context = ReadContext { view: &view, revision: 5, compacted: 0, key_counts: None };
+        for (revision, scans) in [(5, 0), (4, 1)] {
+            assert!(context.find(&"key".into(), revision).unwrap().is_none());
+            assert_eq!(view.0.get(), scans);
+        }
     }
 }

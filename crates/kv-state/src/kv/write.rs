@@ -134,9 +134,23 @@ impl<S: Store> StateMachine<S> {
     }
 
     pub(crate) fn live(&self, key: &Bytes) -> Result<Option<LiveRecord>, StoreError> {
+        self.hot_keys.get(key).map_or_else(|| self.live_uncached(key), Ok)
+    }
+
+    /// Like [`Self::live`], but caches the result, for keys that are read more often than written.
+    pub(crate) fn live_cached(&mut self, key: &Bytes) -> Result<Option<LiveRecord>, StoreError> {
         if let Some(known) = self.hot_keys.get(key) {
             return Ok(known);
         }
+        let found = self.live_uncached(key)?;
+        match &found {
+            Some(live) => self.hot_keys.set_copy(live),
+            None => self.hot_keys.set_missing(key),
+        }
+        Ok(found)
+    }
+
+    fn live_uncached(&self, key: &Bytes) -> Result<Option<LiveRecord>, StoreError> {
         let record = self.overlay().get(Space::Latest, key)?;
         record.map(|record| LiveRecord::decode(key.clone(), record)).transpose()
     }

@@ -24,10 +24,9 @@ enum PendingWrite {
 
 /// A request's dry run: the pairs that it has read, with its own changes applied.
 struct DryRun<'s, S: Store> {
-    state: &'s StateMachine<S>,
+    /// Mutable only so that lookups can fill its cache.
+    state: &'s mut StateMachine<S>,
     pairs: BTreeMap<Bytes, Option<KeyValue>>,
-    /// Keys that were not found in the state before the request.
-    missed: Vec<Bytes>,
     pending: Vec<PendingWrite>,
     session: i64,
     /// The session's identities, loaded on first use.
@@ -61,10 +60,7 @@ impl<S: Store> DryRun<'_, S> {
         if let Some(known) = self.pairs.get(key) {
             return Ok(known.clone());
         }
-        let found = self.state.live(key)?.map(|live| live.kv);
-        if found.is_none() {
-            self.missed.push(key.clone());
-        }
+        let found = self.state.live_cached(key)?.map(|live| live.kv);
         self.pairs.insert(key.clone(), found.clone());
         Ok(found)
     }
@@ -118,7 +114,7 @@ impl<S: Store> DryRun<'_, S> {
             return Ok(());
         }
         if self.ids.is_none() {
-            let stored = self.state.live(&znode_ids_key(self.session))?;
+            let stored = self.state.live_cached(&znode_ids_key(self.session))?;
             let ids = stored.map(|live| decode_ids(live.kv.value)).transpose();
             self.ids = Some(ids.map_err(StoreError::from)?.unwrap_or_default());
         }
@@ -282,7 +278,7 @@ impl<S: Store> StateMachine<S> {
         writes: &ZnodeWrites,
     ) -> Result<Result<Outcome, Error>, StoreError> {
         if writes.session != 0 {
-            let record = self.live(&znode_session_key(writes.session))?;
+            let record = self.live_cached(&znode_session_key(writes.session))?;
             let is_own = |kv: &KeyValue| {
                 kv.lease == writes.session && kv.mod_revision == writes.session_revision
             };
@@ -290,7 +286,7 @@ impl<S: Store> StateMachine<S> {
                 return Ok(Err(Error::LeaseNotFound));
             }
         }
-        if self.live(&znode_key(ROOT_PATH.as_bytes()))?.is_none() {
+        if self.live_cached(&znode_key(ROOT_PATH.as_bytes()))?.is_none() {
             self.create_builtin_znodes(writes.at_ms)?;
         }
         let mut responses = Vec::with_capacity(writes.requests.len());
@@ -308,9 +304,8 @@ impl<S: Store> StateMachine<S> {
         writes: &ZnodeWrites,
     ) -> Result<Result<Vec<ZnodeOpResult>, (usize, ZnodeError)>, StoreError> {
         let (session, at_ms) = (writes.session, writes.at_ms);
-        let (pairs, missed, pending) = Default::default();
-        let mut dry_run =
-            DryRun { state: &*self, pairs, missed, pending, session, ids: None, at_ms };
+        let (pairs, pending) = Default::default();
+        let mut dry_run = DryRun { state: self, pairs, pending, session, ids: None, at_ms };
         let mut results = Vec::with_capacity(ops.len());
         for (i, op) in ops.iter().enumerate() {
             match dry_run.apply_op(op) {
@@ -319,9 +314,7 @@ impl<S: Store> StateMachine<S> {
                 Err(OpFailure::Store(e)) => return Err(e),
             }
         }
-        let DryRun { missed, pending, .. } = dry_run;
-        // Cache the misses: most znodes have no ACL or children, and every write looks them up.
-        missed.into_iter().for_each(|key| self.hot_keys.set_missing(key));
+        let DryRun { pending, .. } = dry_run;
         // A single operation never writes a key twice.
         let write_set =
             if ops.len() == 1 { WriteSet::default() } else { WriteSet::with_read_your_writes() };
