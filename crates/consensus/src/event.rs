@@ -325,12 +325,12 @@ pub enum Event {
 impl fmt::Display for CampaignReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            CampaignReason::LeaderSilent => "no leader was heard in time",
+            CampaignReason::LeaderSilent => "the election timeout expired",
             CampaignReason::LeaderDisconnected => "the connection to the leader dropped",
             CampaignReason::Alone => "it is the only voter",
-            CampaignReason::Transfer => "the leader hands over",
-            CampaignReason::PreVoteWon => "a quorum would vote for it",
-            CampaignReason::PeerLooks => "a peer looks for a leader",
+            CampaignReason::Transfer => "the leader is transferring leadership",
+            CampaignReason::PreVoteWon => "it won the pre-vote",
+            CampaignReason::PeerLooks => "a peer started an election",
         })
     }
 }
@@ -339,9 +339,9 @@ impl fmt::Display for VoteRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             VoteRefusal::LeaderAlive => "a leader is alive",
-            VoteRefusal::LogBehind => "its log is behind",
-            VoteRefusal::AlreadyVoted => "the vote is given to another",
-            VoteRefusal::OldTerm => "that term is over",
+            VoteRefusal::LogBehind => "the candidate's log is behind",
+            VoteRefusal::AlreadyVoted => "already voted for another candidate",
+            VoteRefusal::OldTerm => "the term is stale",
         })
     }
 }
@@ -350,23 +350,20 @@ impl fmt::Display for StandDownReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             StandDownReason::QuorumLost { silent } => {
-                write!(f, "no quorum was heard; silent: {silent:?}")
+                write!(f, "lost contact with a quorum; no response from {silent:?}")
             }
-            StandDownReason::LaterTerm { from } => write!(f, "a later term came from {from:?}"),
+            StandDownReason::LaterTerm { from } => write!(f, "{from:?} has a higher term"),
             StandDownReason::NoPromise { refused } => {
-                write!(f, "members that came to light would not promise: {refused:?}")
+                write!(f, "newly discovered members rejected its ballot: {refused:?}")
             }
             StandDownReason::RecoveryStuck { slot, missing } => {
-                write!(
-                    f,
-                    "slot {slot} and on could not be proposed again in time; missing: {missing:?}"
-                )
+                write!(f, "log recovery timed out at slot {slot}; no response from {missing:?}")
             }
             StandDownReason::HistoryReplaced { index } => {
-                write!(f, "a snapshot at {index} replaced its history")
+                write!(f, "a snapshot at index {index} replaced its history")
             }
-            StandDownReason::DiskStalled => f.write_str("the own disk is stalled"),
-            StandDownReason::Removed => f.write_str("it is a voter no more"),
+            StandDownReason::DiskStalled => f.write_str("its disk is stalled"),
+            StandDownReason::Removed => f.write_str("it is no longer a voter"),
         }
     }
 }
@@ -375,89 +372,105 @@ impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = |pre: &bool| if *pre { "pre-vote" } else { "vote" };
         match self {
+            // Released versions of `synod status` parse this line and that of `BecameLeader`.
             Event::Campaigned { term, pre, reason } => {
                 write!(f, "asks for a {} of term {term}: {reason}", kind(pre))
             }
             Event::CampaignLost { term, pre, refused } => {
-                write!(f, "lost the {} of term {term}:", kind(pre))?;
-                refused.iter().try_for_each(|(id, reason)| write!(f, " {id:?} says {reason};"))
+                write!(f, "lost the {} in term {term}", kind(pre))?;
+                refused.iter().try_for_each(|(id, reason)| write!(f, "; {id:?} refused: {reason}"))
             }
-            Event::VoteGranted { to, term } => write!(f, "votes for {to:?} in term {term}"),
+            Event::VoteGranted { to, term } => write!(f, "voted for {to:?} in term {term}"),
             Event::VoteRefused { to, term, pre, reason } => {
-                write!(f, "refuses {to:?} a {} of term {term}: {reason}", kind(pre))
+                write!(f, "rejected a {} request from {to:?} in term {term}: {reason}", kind(pre))
             }
             Event::BecameLeader { term, index } => {
                 write!(f, "leads term {term} from index {index}")
             }
-            Event::FollowsLeader { leader, term } => write!(f, "follows {leader:?} in term {term}"),
+            Event::FollowsLeader { leader, term } => {
+                write!(f, "following leader {leader:?} in term {term}")
+            }
             Event::StoodDown { term, reason } => {
-                write!(f, "stands down in term {term}: {reason}")
+                write!(f, "stepped down in term {term}: {reason}")
             }
             Event::LeaderLost { leader, silent_ms } => {
-                write!(f, "holds {leader:?} for lost after {silent_ms} ms of silence")
+                write!(f, "lost leader {leader:?}: no message for {silent_ms} ms")
             }
             Event::Starved { gap_ms, extended_ms } => {
-                write!(f, "did not run for {gap_ms} ms; waits {extended_ms} ms more")
+                write!(f, "paused for {gap_ms} ms; extending timeouts by {extended_ms} ms")
             }
             Event::DiskStalled { age_ms, leading } => {
                 let owner = if *leading { "leader's " } else { "" };
-                write!(f, "the {owner}oldest journal write is {age_ms} ms old")
+                write!(f, "the {owner}disk is stalled: a journal write has waited {age_ms} ms")
             }
-            Event::DiskRecovered => f.write_str("the journal finishes its writes again"),
+            Event::DiskRecovered => {
+                f.write_str("the disk has recovered: journal writes complete again")
+            }
             Event::TransferStarted { to, reason } => {
                 let reason = match reason {
-                    TransferReason::Asked => "asked for",
-                    TransferReason::DiskStalled => "the own disk is stalled",
+                    TransferReason::Asked => "on request",
+                    TransferReason::DiskStalled => "its disk is stalled",
                 };
-                write!(f, "hands leadership to {to:?}: {reason}")
+                write!(f, "transferring leadership to {to:?}: {reason}")
             }
-            Event::TransferDone { to } => write!(f, "{to:?} has taken over"),
-            Event::TransferAborted { to, lag: behind } => {
-                write!(f, "{to:?} did not take over in time ({behind} entries behind)")
+            Event::TransferDone { to } => write!(f, "transferred leadership to {to:?}"),
+            Event::TransferAborted { to, lag } => {
+                write!(f, "leadership transfer to {to:?} timed out; it is {lag} entries behind")
             }
             Event::SnapshotNeeded { to, reason: SnapshotReason::BelowLog { next, first } } => {
-                write!(f, "{to:?} needs a snapshot: wants {next}, the log starts at {first}")
+                write!(
+                    f,
+                    "{to:?} needs a snapshot: it needs entry {next}, but the log starts at {first}"
+                )
             }
             Event::SnapshotAdopted { index, kept_log } => {
-                let log = if *kept_log { "the log beyond it kept" } else { "the log replaced" };
-                write!(f, "starts from the snapshot at {index}, {log}")
+                let log = if *kept_log { "kept the later entries" } else { "discarded the log" };
+                write!(f, "restored the snapshot at index {index}, and {log}")
             }
-            Event::SnapshotStale { index, emitted: held } => {
-                write!(f, "ignores a snapshot at {index}: holds {held} already")
+            Event::SnapshotStale { index, emitted } => {
+                write!(f, "ignored a snapshot at index {index}: already at index {emitted}")
             }
             Event::LogTruncated { from, to, leader } => {
-                write!(f, "cuts entries {from} to {to}: {leader:?} has others")
+                write!(f, "truncated entries {from} to {to}, which conflict with leader {leader:?}")
             }
             Event::HistoryBehind { newest, last, term } => {
-                write!(f, "fetches the newer history of {newest:?}, up to {last}:{term}")
+                write!(
+                    f,
+                    "fetching newer history from {newest:?}, up to index {last} of epoch {term}"
+                )
             }
-            Event::HistoryTaken { upto } => write!(f, "has the newest history, up to {upto}"),
+            Event::HistoryTaken { upto } => {
+                write!(f, "fetched the newest history, up to index {upto}")
+            }
             Event::Synchronised { to, how, after } => {
                 let how = match how {
-                    SyncMethod::Diff => "by a diff after",
-                    SyncMethod::Trunc => "by a truncation to",
+                    SyncMethod::Diff => "sending the entries after",
+                    SyncMethod::Trunc => "truncating its log to",
                 };
-                write!(f, "brings {to:?} in line {how} {after}")
+                write!(f, "synchronising {to:?} by {how} index {after}")
             }
             Event::EpochEntered { epoch, leader } => {
-                write!(f, "enters epoch {epoch} with {leader:?}'s history")
+                write!(f, "entered epoch {epoch} with the history of leader {leader:?}")
             }
             Event::MembersChanged { .. } => self.fmt_members(f),
             Event::Recovered { term, from, to, holes, dropped } => {
-                write!(f, "proposes {from} to {to} again in {term}: {holes} holes filled, ")?;
-                write!(f, "{dropped} values dropped that cannot have been chosen")
+                write!(
+                    f,
+                    "recovering slots {from} to {to} in ballot {term}: filled {holes} gaps, "
+                )?;
+                write!(f, "dropped {dropped} uncommitted values")
             }
             Event::Borrowed { from, upto } => {
-                write!(f, "takes over entries up to {upto} from {from:?}, whose log is newer")
+                write!(f, "copied entries up to index {upto} from {from:?}, whose log is newer")
             }
             Event::Overloaded { uncommitted_bytes } => {
-                write!(f, "refuses proposals: {uncommitted_bytes} bytes are uncommitted")
+                write!(f, "rejecting proposals: {uncommitted_bytes} bytes are uncommitted")
             }
             Event::ReadsRefused { count, reason } => {
-                write!(f, "refuses {count} reads: {reason:?}")
+                write!(f, "rejected {count} reads: {reason:?}")
             }
             Event::BadMessage { from, problem } => {
-                write!(f, "drops a message of {from:?}: {problem}")
+                write!(f, "dropped a message from {from:?}: {problem}")
             }
         }
     }
@@ -468,8 +481,8 @@ impl Event {
         let Event::MembersChanged { index, voters, outgoing, learners, fell_back } = self else {
             return Ok(());
         };
-        let verb = if *fell_back { "fell back to" } else { "took" };
-        write!(f, "{verb} the membership of {index}: voters {voters:?}")?;
+        let verb = if *fell_back { "reverted to" } else { "switched to" };
+        write!(f, "{verb} the membership at index {index}: voters {voters:?}")?;
         if !outgoing.is_empty() {
             write!(f, " outgoing {outgoing:?}")?;
         }

@@ -110,7 +110,7 @@ impl fmt::Display for CellEvent {
             CellEvent::SnapshotStarted { to, index } => {
                 write!(
                     f,
-                    "sending a snapshot at index {index} to {to}: it needs entries that are no longer held"
+                    "sending a snapshot at index {index} to {to}, which needs compacted log entries"
                 )
             }
             CellEvent::SnapshotEnded { to, installed: Some(i) } => {
@@ -134,8 +134,8 @@ impl fmt::Display for CellEvent {
                 write!(f, "applied the long command at index {index} in {took_ms} ms")
             }
             CellEvent::RequestTimedOut { placed } => {
-                let where_ = if *placed { "placed in the log" } else { "never placed in the log" };
-                write!(f, "a request timed out; it was {where_}")
+                let when = if *placed { "after" } else { "before" };
+                write!(f, "a request timed out {when} it was known to be in the log")
             }
             CellEvent::Slowed { backlog, ended_ms: None } => write!(
                 f,

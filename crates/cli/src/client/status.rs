@@ -239,9 +239,9 @@ mod tests {
 
     #[test]
     fn election_reason_matches_the_given_term() {
-        let events = "1.0 s ago: holds 7 for lost after 261 ms of silence\n\
+        let events = "1.0 s ago: lost leader 7: no message for 261 ms\n\
                       3.2 s ago: leads term 6 from index 93\n\
-                      3.2 s ago: asks for a vote of term 6: a quorum would vote for it\n\
+                      3.2 s ago: asks for a vote of term 6: it won the pre-vote\n\
                       3.3 s ago: asks for a pre-vote of term 6: the connection to the leader dropped\n\
                       9.0 s ago: leads term 5 from index 80\n\
                       9.1 s ago: asks for a vote of term 5: the leader hands over\n";
