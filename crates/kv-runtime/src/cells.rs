@@ -145,7 +145,7 @@ pub(crate) async fn supervise_cells(first: MemberHandle, config: MemberConfig) {
             let first = first.clone();
             tokio::spawn(async move { first.outdated_for_cells().await });
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        crate::sleep_aligned(POLL_INTERVAL).await;
     }
     for handle in registry.all() {
         handle.stop();

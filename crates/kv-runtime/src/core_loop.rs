@@ -11,6 +11,7 @@ use crate::peer::transport::PeerLinks;
 use crate::storage::journal_writer::JournalJob;
 use crate::throttle::ThrottleTracker;
 use crate::ticks::{TICK, TickSchedule};
+use crate::timers::TickTimer;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -224,12 +225,11 @@ impl CoreLoop {
     pub async fn run(mut self, responses: UnboundedSender<ResponseBatch>) -> Result<(), String> {
         let mailbox = self.handle.0.mailbox.clone();
         let (mut inbox, mut out) = (Vec::new(), Vec::new());
-        let mut ticker = tokio::time::interval(TICK);
-        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+        let mut ticker = TickTimer::new();
         self.refresh_links();
         loop {
             let is_quiesced = self.quiescence.is_quiesced();
-            let tick_due_at = tokio::select! {
+            let mut tick_due_at = tokio::select! {
                 biased;
                 () = mailbox.wait() => None,
                 due = ticker.tick(), if !is_quiesced => Some(due),
@@ -244,14 +244,15 @@ impl CoreLoop {
             if inbox.iter().any(|item| !item.keeps_quiesced()) {
                 self.wake();
                 if self.ticks.on_activity(self.now()) {
-                    ticker.reset();
+                    ticker.restart();
                 }
             }
             if !self.handle.is_leader() && inbox.iter().any(CoreMessage::is_heartbeat) {
                 self.ticks.on_heartbeat();
+                tick_due_at = tick_due_at.or(ticker.take_postponed().filter(|_| !is_quiesced));
             }
             if is_quiesced && !self.quiescence.is_quiesced() {
-                ticker.reset();
+                ticker.restart();
             }
             let now = self.now();
             // Handle messages before the tick, so that messages queued during a process pause are
@@ -262,8 +263,8 @@ impl CoreLoop {
             }
             if let Some(due) = tick_due_at {
                 self.tick(due, now, &mut out);
-                if let Some(interval) = self.ticks.idle_interval(now) {
-                    ticker.reset_after(interval);
+                if let Some(interval) = self.ticks.idle_interval(now, self.handle.is_leader()) {
+                    ticker.postpone(interval);
                 }
             }
             self.cell.turn(&mut out);

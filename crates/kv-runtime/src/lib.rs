@@ -31,6 +31,7 @@ mod revision_feed;
 mod storage;
 mod throttle;
 mod ticks;
+mod timers;
 pub mod wire;
 
 pub use bootstrap::{ClusterState, MemberConfig, StartError, start};
@@ -45,3 +46,4 @@ pub use storage::disk::{FileDisk, sync_dir, write_atomically};
 pub use storage::identity::MemberIdentity;
 pub use storage::restore::RestoreTarget;
 pub use storage::restore_editor::StateEditor;
+pub use timers::sleep_aligned;

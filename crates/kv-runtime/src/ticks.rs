@@ -1,8 +1,9 @@
 //! Decides when the core's clock ticks next, and which periodic work is due.
 //!
 //! Wakeups are most of an idle member's CPU time, so a member that exchanges only heartbeats ticks
-//! once per heartbeat. Any other input, a missing heartbeat or a late tick restores the full rate,
-//! which elections and the detection of CPU starvation need.
+//! once per heartbeat, and a follower does so when the heartbeat wakes it. Any other input, a missing
+//! heartbeat or a late tick restores the full rate, which elections and the detection of CPU
+//! starvation need.
 
 use std::time::Duration;
 use synod_base::Tick;
@@ -11,7 +12,7 @@ pub(crate) const TICK: Duration = Duration::from_millis(5);
 /// The interval at which the full status is published.
 pub(crate) const STATUS_INTERVAL: Duration = Duration::from_millis(50);
 const LINK_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest interval between ticks, and so the most that a timer is delayed.
+/// The longest interval between a leader's ticks, and so the most that its timers are delayed.
 const IDLE_TICK_MAX: Duration = Duration::from_millis(20);
 /// How long the full rate lasts after an input.
 const BUSY_MS: u64 = 100;
@@ -55,9 +56,11 @@ impl TickSchedule {
     }
 
     /// Called after each tick. Returns the time until the next one, if that is not [`TICK`].
-    pub fn idle_interval(&mut self, now: Tick) -> Option<Duration> {
+    pub fn idle_interval(&mut self, now: Tick, is_leader: bool) -> Option<Duration> {
         let is_idle = std::mem::take(&mut self.has_heartbeat) && now >= self.full_rate_until;
-        is_idle.then_some(self.idle_interval)
+        // A follower's timer should fire only if the next heartbeat is late.
+        let slack = if is_leader { Duration::ZERO } else { TICK };
+        is_idle.then_some(self.idle_interval + slack)
     }
 
     pub fn is_status_due(&mut self, now: Tick) -> bool {
@@ -83,14 +86,16 @@ mod tests {
 
     fn interval_after_heartbeat(schedule: &mut TickSchedule, now: u64) -> Option<Duration> {
         schedule.on_heartbeat();
-        schedule.idle_interval(Tick(now))
+        schedule.idle_interval(Tick(now), true)
     }
 
     #[test]
     fn ticks_slow_down_only_while_heartbeats_arrive() {
         let mut schedule = TickSchedule::new(10);
         assert_eq!(interval_after_heartbeat(&mut schedule, 5), Some(Duration::from_millis(10)));
-        assert_eq!(schedule.idle_interval(Tick(15)), None);
+        assert_eq!(schedule.idle_interval(Tick(15), true), None);
+        schedule.on_heartbeat();
+        assert_eq!(schedule.idle_interval(Tick(20), false), Some(Duration::from_millis(15)));
         assert_eq!(interval_after_heartbeat(&mut TickSchedule::new(1_000), 5), Some(IDLE_TICK_MAX));
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use synod_kv_replica::WriteRequest;
-use synod_kv_runtime::MemberHandle;
+use synod_kv_runtime::{MemberHandle, sleep_aligned};
 use synod_kv_state::Command;
 
 /// The polling interval.
@@ -68,7 +68,7 @@ impl LeaderJob for AutoCompaction {
     async fn lead(self: Arc<Self>, cell: MemberHandle) {
         let mut last_check = Instant::now();
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            sleep_aligned(POLL_INTERVAL).await;
             let published = cell.published();
             let mut target = self.expired_revision(cell.cell());
             if self.retention_revisions > 0 && last_check.elapsed() >= self.sample_interval() {

@@ -14,7 +14,7 @@ use synod_kv_coordination::{
     HeartbeatMonitor, InstanceRecord, LivenessChange, PhiOptions, SERVICES, SILENCES, prefix_range,
 };
 use synod_kv_replica::WriteRequest;
-use synod_kv_runtime::{HostView, MemberHandle};
+use synod_kv_runtime::{HostView, MemberHandle, sleep_aligned};
 use synod_kv_state::{
     Command, DeleteRequest, KeyRange, KeyValue, PublishedState, PutRequest, RangeRequest,
 };
@@ -42,12 +42,10 @@ impl LeaderJob for SilenceDetector {
     const FIRST_CELL_ONLY: bool = true;
 
     async fn lead(self: Arc<Self>, cell: MemberHandle) {
-        let mut ticks = tokio::time::interval(POLL_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut monitor = InstanceMonitor::new(self.0.clone());
         loop {
-            ticks.tick().await;
             monitor.poll(&cell).await;
+            sleep_aligned(POLL_INTERVAL).await;
         }
     }
 }

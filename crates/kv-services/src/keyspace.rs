@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 use synod_kv_replica::WriteRequest;
-use synod_kv_runtime::{MemberHandle, RequestError};
+use synod_kv_runtime::{MemberHandle, RequestError, sleep_aligned};
 use synod_kv_state::{AuthStore, Command, FIRST_CELL, Outcome, TxnRequest, TxnResult};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -351,7 +351,7 @@ async fn follow_changes(first: MemberHandle, changes: watch::Sender<u64>) {
     };
     let mut last_sample = sample();
     while !changes.is_closed() {
-        tokio::time::sleep(CHANGE_POLL_INTERVAL).await;
+        sleep_aligned(CHANGE_POLL_INTERVAL).await;
         let current = sample();
         if current != last_sample {
             last_sample = current;
@@ -366,7 +366,7 @@ fn follow_leader(handle: MemberHandle) -> watch::Receiver<(u64, u64)> {
     let (tx, rx) = watch::channel(sample());
     tokio::spawn(async move {
         while !tx.is_closed() {
-            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            sleep_aligned(LEADER_POLL_INTERVAL).await;
             let current = sample();
             tx.send_if_modified(|known| std::mem::replace(known, current) != current);
         }

@@ -5,7 +5,7 @@ use crate::AbortOnDrop;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use synod_kv_runtime::MemberHandle;
+use synod_kv_runtime::{MemberHandle, sleep_aligned};
 use synod_metrics::{Counter, Gauge};
 use tokio::task::JoinSet;
 
@@ -82,6 +82,6 @@ async fn supervise<J: LeaderJob>(first: MemberHandle, job: Arc<J>, metrics: Arc<
             }
         }
         metrics.running.set(running.len() as i64);
-        tokio::time::sleep(POLL_INTERVAL).await;
+        sleep_aligned(POLL_INTERVAL).await;
     }
 }

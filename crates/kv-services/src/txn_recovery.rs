@@ -5,7 +5,7 @@ use crate::transactions::propose;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_kv_runtime::MemberHandle;
+use synod_kv_runtime::{MemberHandle, sleep_aligned};
 use synod_kv_state::{Outcome, TwoPhaseOutcome, TxnId, TxnPart};
 use synod_kv_twophase::{
     OrphanTracker, ProposalResult, finish_command, forget_command, resolve_command,
@@ -28,7 +28,7 @@ impl LeaderJob for TxnRecovery {
         let mut gc_task = tasks.spawn(collect_decisions(self.0.clone(), cell.clone()));
         let mut last_gc = Instant::now();
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            sleep_aligned(POLL_INTERVAL).await;
             let published = cell.published();
             for part in
                 orphans.poll(published.prepared_txns(), started.elapsed().as_millis() as u64)

@@ -8,7 +8,7 @@ use crate::handler::EtcdApi;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use synod_kv_runtime::MemberHandle;
+use synod_kv_runtime::{MemberHandle, sleep_aligned};
 
 /// The number of election timeouts that a stream survives without a leader, as in etcd.
 const GRACE_ELECTIONS: u64 = 3;
@@ -33,7 +33,7 @@ impl LeaderMonitor {
     /// Samples until the task is aborted.
     pub async fn run(self: Arc<Self>, handle: MemberHandle) {
         loop {
-            tokio::time::sleep(Duration::from_millis(SAMPLE_MS)).await;
+            sleep_aligned(Duration::from_millis(SAMPLE_MS)).await;
             self.sample(handle.leader().is_some());
         }
     }
