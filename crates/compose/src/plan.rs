@@ -59,7 +59,7 @@ pub fn plan<'a>(
         let record = view.jobs.get(name).map(|stored| &stored.record);
         let active = record.filter(|record| !view.has_ended(record));
         if active.is_some_and(|record| !belongs_to(&record.job, &project.name)) {
-            conflict(format!("job {name} is not part of this application; use --project-name"));
+            conflict(format!("job name {name} is already in use outside this application; stop that job, or choose another application name with --project-name"));
         } else if active.is_some_and(|record| record.job.is_service != service.job.is_service) {
             let change = if service.job.is_service {
                 "a one-off job, and cannot become a service"
@@ -78,7 +78,7 @@ pub fn plan<'a>(
                 && let Some(volume) = other.job.volumes.iter().find(|mount| is_mounted(&mount.name))
             {
                 conflict(format!(
-                    "job {} uses volume {}; stop it first",
+                    "job {} is using volume {}; stop that job first",
                     other.job.name, volume.name
                 ));
             }

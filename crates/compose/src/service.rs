@@ -377,7 +377,7 @@ fn parse_constraint(text: &str) -> Result<Option<JobConstraint>, String> {
     let split = |operator: &str| text.split_once(operator).map(|sides| (sides, operator == "=="));
     let invalid = || {
         format!(
-            "{text:?}: expected node.hostname, node.labels.NAME or node.platform.os or .arch, == or !=, and a value"
+            "{text:?}: expected KEY==VALUE or KEY!=VALUE, where KEY is node.hostname, node.labels.NAME, node.platform.os or node.platform.arch"
         )
     };
     let ((name, value), equals) = split("==").or_else(|| split("!=")).ok_or_else(invalid)?;

@@ -43,7 +43,7 @@ pub(crate) fn incident(nodes: &[Node]) -> Option<Incident> {
         node: names.join("-"),
         summary,
         certainty: Certainty::Certain,
-        impact: "an affected member cannot be reached by the others, so its vote is missing".into(),
+        impact: "an affected member cannot be reached by the others, so it does not count toward the quorum".into(),
         evidence: misplaced.iter().flat_map(|node| evidence(node, nodes)).collect(),
         remedy: "start each node at the address that `synod member list` shows for it, and do not delete any data directory; with a quorum, you can change the address with `synod member update` instead"
             .into(),

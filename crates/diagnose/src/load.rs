@@ -116,7 +116,7 @@ pub(crate) fn expired_leases(nodes: &[Node]) -> Option<Incident> {
             node: client.into(),
             summary: format!("{client} is losing its leases because it renews them too late"),
             evidence: vec![
-                format!("{expired} leases expired within seconds"),
+                format!("{expired} leases expired in the last few seconds"),
                 format!("{rate:.0} renewals per second come from {client} for expired leases"),
             ],
             remedy: format!(
@@ -130,7 +130,7 @@ pub(crate) fn expired_leases(nodes: &[Node]) -> Option<Incident> {
         None => (expired >= EXPIRIES_MIN).then(|| Incident {
             cause: Cause::LeasesEnded,
             node: String::new(),
-            summary: format!("{expired} leases expired within seconds"),
+            summary: format!("{expired} leases expired in the last few seconds"),
             evidence: vec!["the leases were not renewed in time".into()],
             remedy: "look for a client that died, or was cut off; otherwise use a longer TTL"
                 .into(),
@@ -329,7 +329,7 @@ mod tests {
         let nodes = [node(signals)];
         assert!(
             expired_leases(&nodes)
-                .is_some_and(|i| i.summary == "4100 leases expired within seconds")
+                .is_some_and(|i| i.summary == "4100 leases expired in the last few seconds")
         );
         assert_eq!(
             slow_watchers(&nodes)[0].summary,

@@ -164,7 +164,7 @@ fn missing_incident(name: &str, dependents: &[&str]) -> Incident {
 fn down_incident(service: &ServiceSummary, dependents: &[&str]) -> Incident {
     let name = &service.name;
     let summary = format!("The service {name} has no healthy instance");
-    let mut evidence = vec![format!("none of {} is healthy", service.instances)];
+    let mut evidence = vec![format!("0 of {} instances are healthy", service.instances)];
     if !service.failure_message.is_empty() {
         evidence.push(format!("one check reports: {}", service.failure_message));
     }

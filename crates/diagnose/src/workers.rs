@@ -94,7 +94,7 @@ fn lost_worker_incident(name: &str, duration_s: u64, count: u64) -> Incident {
 
 fn disk_full_incident(name: &str, duration_s: u64, count: u64) -> Incident {
     let mut evidence = vec![format!(
-        "its free space fell to the reserve{}, and it has no old output or images left to evict",
+        "its free space fell to the reserved minimum{}, and it has no old output or images left to evict",
         format_since(duration_s)
     )];
     if count > 1 {

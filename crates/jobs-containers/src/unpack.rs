@@ -152,7 +152,7 @@ pub fn apply_layer(
     io::copy(&mut reader, &mut io::sink())?;
     if reader.size != descriptor.size {
         return Err(invalid(format!(
-            "{} has {} bytes, not {}",
+            "size mismatch: layer {} has {} bytes, expected {}",
             descriptor.digest, reader.size, descriptor.size
         )));
     }

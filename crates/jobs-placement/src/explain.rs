@@ -473,7 +473,7 @@ impl Explanation {
     fn format_holders(&self, holders: &[Holder]) -> String {
         let describe_holder = |holder: &Holder| {
             if holder.is_reservation {
-                return format!("a grant to {}", holder.job);
+                return format!("a reservation for {}", holder.job);
             }
             let left = holder.ends_ms.map(|ends| format_duration(ends.saturating_sub(self.now_ms)));
             let left = left.map_or("no time limit".into(), |left| format!("at most {left} left"));

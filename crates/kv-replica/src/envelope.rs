@@ -55,7 +55,7 @@ impl WriteRequest {
     }
 
     pub(crate) fn decode(r: &mut Reader) -> Result<WriteRequest, DecodeError> {
-        if r.u8("kind of work")? == 0 {
+        if r.u8("kind of write request")? == 0 {
             return Ok(WriteRequest::Command(r.bytes("command")?));
         }
         let mut set = || -> Result<BTreeSet<NodeId>, DecodeError> {

@@ -437,7 +437,7 @@ fn open(config: &MemberConfig, identity: &mut MemberIdentity) -> Result<MemberDa
         config.data_dir.join("state"),
         DiskOptions { cache_bytes: config.cache_bytes, ..DiskOptions::default() },
     )
-    .map_err(with_context("cannot open the state"))?;
+    .map_err(with_context("cannot open the state store"))?;
     let limits = StateLimits { lease_ttl_min: config.lease_ttl_min };
     let mut state =
         StateMachine::open(store, limits).map_err(with_context("cannot read the state"))?;

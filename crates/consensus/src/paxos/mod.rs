@@ -309,7 +309,7 @@ impl Member<Paxos> {
 /// Checks that a leader of `round` could have sent this entry.
 fn validate_entry(entry: &Entry, round: u64) -> Result<(), &'static str> {
     if entry.term > round {
-        return Err("values of a ballot to come");
+        return Err("values from a future ballot");
     }
     let config = entry.kind == EntryKind::Config;
     if config && Membership::decode_entry(entry.data.clone()).is_err() {

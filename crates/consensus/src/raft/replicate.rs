@@ -88,7 +88,7 @@ impl Member<Raft> {
     pub(super) fn on_heartbeat_response(&mut self, from: NodeId, round: u64) {
         let Some(lead) = &mut self.lead else { return };
         if round > lead.reads.round() {
-            return self.event(Event::BadMessage { from, problem: "answers a round to come" });
+            return self.event(Event::BadMessage { from, problem: "response to a heartbeat that has not been sent" });
         }
         if let Some(p) = lead.peers.get_mut(&from) {
             p.round = p.round.max(round);
@@ -167,7 +167,7 @@ impl Member<Raft> {
         let mut term = prev_term;
         for e in entries {
             if e.term < term || e.term > self.protocol.term {
-                return Err("entries with impossible terms");
+                return Err("entries with decreasing or future terms");
             }
             term = e.term;
             if e.kind == EntryKind::Config && Membership::decode_entry(e.data.clone()).is_err() {
@@ -207,7 +207,7 @@ impl Member<Raft> {
         let Some(p) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) else { return };
         if matched > last {
             return self
-                .event(Event::BadMessage { from, problem: "acknowledges what is not there" });
+                .event(Event::BadMessage { from, problem: "acknowledgement beyond the end of the log" });
         }
         let advanced = p.on_ack(matched, start);
         if let Some(lead) = &mut self.lead {

@@ -189,7 +189,7 @@ impl Member<Zab> {
         let mut term = self.protocol.log.last_term();
         for e in entries.iter().filter(|e| e.index > self.protocol.log.last()) {
             if e.term < term || e.term > self.protocol.accepted {
-                return Err("proposals of impossible epochs");
+                return Err("proposals with decreasing or future epochs");
             }
             term = e.term;
             if e.kind == EntryKind::Config && Membership::decode_entry(e.data.clone()).is_err() {
@@ -202,7 +202,7 @@ impl Member<Zab> {
         let conflicts =
             |e: &Entry| self.protocol.log.term(e.index).is_some_and(|term| term != e.term);
         if entries[..stored_count].iter().any(conflicts) {
-            return Err("another proposal at a place that is taken");
+            return Err("proposal that conflicts with an existing log entry");
         }
         self.append(entries.skip(stored_count));
         Ok(())

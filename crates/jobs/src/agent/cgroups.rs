@@ -44,7 +44,7 @@ impl Enforcement {
                 "memory, cores and processes of each task are limited by control groups"
             }
             Enforcement::Unlimited => {
-                "memory and CPU limits of tasks are not enforced: this process may not create \
+                "memory and CPU limits of tasks are not enforced: this process is not permitted to create \
                  control groups"
             }
         }

@@ -80,7 +80,7 @@ impl ContainerSupport {
     ) -> Result<ContainerSupport, String> {
         let cgroups = match (cgroups.enforcement(), cgroups.name()) {
             (Enforcement::CgroupV1 | Enforcement::CgroupV2, Some(name)) => name,
-            _ => return Err("this process may not create control groups".into()),
+            _ => return Err("this process is not permitted to create control groups".into()),
         };
         let images = ImageCache::open(&dir.join(IMAGES_DIR)).map_err(|e| e.to_string())?;
         let runtime = ContainerRuntime::detect(&dir.join(RUNTIME_DIR), &cgroups, adopted).await?;

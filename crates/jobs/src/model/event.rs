@@ -257,9 +257,9 @@ impl fmt::Display for ScalingSignal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ScalingSignal::Requests { open, each } => {
-                write!(f, "{open} requests are open, and the target is {each} per instance")
+                write!(f, "{open} requests are in flight, and the target is {each} per instance")
             }
-            ScalingSignal::Query(count) => write!(f, "its scaling query requires {count}"),
+            ScalingSignal::Query(count) => write!(f, "its scaling query calls for {count} instances"),
             ScalingSignal::Latency { ms, target_ms } => {
                 write!(f, "its latency is {ms} ms, and the target is {target_ms} ms")
             }

@@ -200,7 +200,7 @@ impl Isolation {
         validate_name("application", &self.application)?;
         if self.all_names().count().max(self.extra_hosts.len()) > NAMES_MAX {
             return Err(format!(
-                "job {:?}: a service can have at most {NAMES_MAX} names",
+                "job {:?}: a service can have at most {NAMES_MAX} host names and {NAMES_MAX} extra hosts",
                 job.name
             ));
         }

@@ -72,7 +72,7 @@ impl Job {
         validate_name("application", &self.application)?;
         if self.application != self.application_name() {
             return Err(format!(
-                "job {:?} belongs to application {:?}, but is isolated in {:?}",
+                "job {:?} belongs to application {:?}, but its isolation settings name application {:?}",
                 self.name,
                 self.application,
                 self.application_name()
