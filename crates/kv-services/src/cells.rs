@@ -255,7 +255,7 @@ fn check_ports(cell: &Keyspace, name: &str, offset: u16) -> Result<()> {
     {
         None => Ok(()),
         Some((host, port)) => Err(Error::Invalid(format!(
-            "with the port offset {offset} a member would need {host}:{port}, which is in use or out of \
+            "port offset {offset} gives the address {host}:{port}, which is in use or out of \
              range: choose another offset"
         ))),
     }

@@ -139,8 +139,8 @@ impl Error {
                 let (session, token) = (s.session, s.token);
                 let name = String::from_utf8_lossy(&s.name);
                 let reason = format!(
-                    "the sequencer is stale: session {session:x} does not hold lock {name:?} by token \
-                     {token} any more"
+                    "the sequencer is stale: session {session:x} no longer holds lock {name:?} with token \
+                     {token}"
                 );
                 synod_status(ErrorCode::FailedPrecondition, reason)
             }
@@ -163,7 +163,7 @@ impl Error {
             }
             Error::CellClosed(reason) => {
                 let reason =
-                    format!("{reason}; the cell accepts no writes until it is removed: try again");
+                    format!("{reason}; the cell now rejects writes: retry the removal");
                 (ErrorCode::Unavailable, reason.into())
             }
             Error::Internal(reason) => (ErrorCode::Internal, reason.clone().into()),

@@ -157,7 +157,7 @@ async fn ensure_tree(cell: &Keyspace) -> Result<()> {
     // A member would halt on a command that it does not know.
     if let Some(behind) = cell.handle().outdated_for_znodes().await.first() {
         return Err(Error::Precondition(format!(
-            "ZooKeeper's tree is not available yet: {behind}"
+            "the ZooKeeper API is not available yet: {behind}"
         )));
     }
     let empty_writes = ZnodeWrites { at_ms: unix_ms(), ..ZnodeWrites::default() };

@@ -347,8 +347,8 @@ impl AuthStore {
     pub(crate) fn decode(record: Bytes) -> Result<AuthStore, DecodeError> {
         let mut r = Reader::new(record);
         let mut store = AuthStore {
-            enabled: r.u8("whether access is checked")? != 0,
-            revision: r.varint("revision of users")?,
+            enabled: r.u8("auth-enabled flag")? != 0,
+            revision: r.varint("auth revision")?,
             secret: r.bytes("secret")?,
             ..AuthStore::default()
         };
@@ -366,7 +366,7 @@ impl AuthStore {
         }
         for _ in 0..r.count("number of roles")? {
             let name = r.string("role")?;
-            let count = r.count("number of rights")?;
+            let count = r.count("number of permissions")?;
             let grants = (0..count).map(|_| read_grant(&mut r)).collect::<Result<_, _>>()?;
             store.roles.insert(name, grants);
         }
@@ -447,7 +447,7 @@ pub(crate) fn read_change(r: &mut Reader) -> Result<AuthChange, DecodeError> {
             let range = KeyRange { key: r.bytes("key")?, end: r.bytes("range end")? };
             AuthChange::RevokePermission(role, range)
         }
-        12 => AuthChange::SyncRevision(r.varint("revision of users")?),
+        12 => AuthChange::SyncRevision(r.varint("auth revision")?),
         _ => return Err(DecodeError { item: "kind of change", offset: 2 }),
     })
 }

@@ -280,7 +280,7 @@ impl CellDirectory {
         let mut r = Reader::new(record);
         let mut cells = CellDirectory {
             last_number: r.varint("last cell")? as u32,
-            closed: r.u8("whether the cell is closed")? != 0,
+            closed: r.u8("cell-closed flag")? != 0,
             by_number: BTreeMap::new(),
         };
         for _ in 0..r.count("number of cells")? {
@@ -394,7 +394,7 @@ pub(crate) fn read_change(r: &mut Reader) -> Result<CellsChange, DecodeError> {
     match r.u8("kind of change")? {
         1 => Ok(CellsChange::Add(read_cell(r)?)),
         2 => Ok(CellsChange::Remove(r.string("cell's name")?)),
-        3 => Ok(CellsChange::Close(r.u8("whether the cell is closed")? != 0)),
+        3 => Ok(CellsChange::Close(r.u8("cell-closed flag")? != 0)),
         4 => Ok(CellsChange::Set {
             name: r.string("cell's name")?,
             quota_bytes: r.varint("cell's quota")?,

@@ -165,7 +165,7 @@ impl Command {
             }
             ZNODES => Command::Znodes(layout::read_writes(&mut r, total)?),
             CHECKED if !checked => {
-                let revision = r.u64("revision of users")?;
+                let revision = r.u64("auth revision")?;
                 let command = Box::new(Command::decode_one(r.rest(), true)?);
                 return Ok(Command::Checked { revision, command });
             }

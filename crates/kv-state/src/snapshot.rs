@@ -303,7 +303,7 @@ impl SnapshotReader {
             PAIRS_FRAME => Ok(self.decode_pairs(payload, pairs)),
             FOOTER_FRAME => {
                 let mut r = Reader::new(payload);
-                match r.varint("total of pairs") {
+                match r.varint("number of key-value pairs") {
                     Ok(total) if total == self.pairs && r.is_empty() => {
                         self.complete = true;
                         Ok(Ok(()))
@@ -349,6 +349,6 @@ fn decode_header(payload: Bytes) -> Result<SnapshotHeader, DecodeError> {
         revision: r.varint("revision")? as i64,
         compacted: r.varint("compacted revision")? as i64,
     };
-    r.end("end of the snapshot's head")?;
+    r.end("end of the snapshot header")?;
     Ok(head)
 }

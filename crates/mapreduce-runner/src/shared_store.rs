@@ -342,7 +342,7 @@ fn download_partition(
     for (begin, end) in ranges {
         let mut range = s3.read(from, begin, end, tag).take(end - begin);
         if io::copy(&mut range, &mut file)? != end - begin {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{from} is too short")));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{from} is truncated")));
         }
     }
     file.write_all(&index.encode_footer(partition))?;

@@ -149,7 +149,7 @@ impl Rule {
             return Err("a source label has no name".into());
         }
         if self.action == Action::LabelMap && self.replacement.is_empty() {
-            return Err("action labelmap needs a replacement that names labels".into());
+            return Err("action labelmap needs a non-empty replacement".into());
         }
         let changes_case = matches!(self.action, Action::Lowercase | Action::Uppercase);
         if changes_case && self.replacement != default.replacement {

@@ -134,7 +134,7 @@ impl Parser {
     fn add_height(&mut self, levels: usize) -> Result<(), Error> {
         self.height += levels;
         if self.height > HEIGHT_MAX {
-            return self.fail("the expression has too many levels");
+            return self.fail("the expression has too many nested or chained operations");
         }
         Ok(())
     }

@@ -99,7 +99,7 @@ impl ProxyError {
             [] => message.push_str("; there are no services yet, see `synod service register`"),
             known => {
                 let listed: Vec<_> = known.iter().take(SHOWN).map(String::as_str).collect();
-                let _ = write!(message, "; there are: {}", listed.join(", "));
+                let _ = write!(message, "; registered services: {}", listed.join(", "));
                 if known.len() > SHOWN {
                     let _ = write!(message, " and {} more", known.len() - SHOWN);
                 }
@@ -126,7 +126,7 @@ impl ProxyError {
     /// A route points to an unregistered service.
     pub fn dangling_route(route: &str, service: &str) -> ProxyError {
         let message = format!(
-            "the route {route} leads to service {service:?}, which is not registered; see `synod \
+            "the route {route} points to service {service:?}, which is not registered; see `synod \
              route list`"
         );
         let status = StatusCode::SERVICE_UNAVAILABLE;

@@ -476,7 +476,7 @@ pub(crate) fn read_writes(r: &mut Reader, total: usize) -> Result<ZnodeWrites, D
 }
 
 fn read_data(r: &mut Reader) -> Result<Option<Bytes>, DecodeError> {
-    let is_some = r.u8("whether there are data")? != 0;
+    let is_some = r.u8("has-data flag")? != 0;
     Ok(Some(r.bytes("data")?).filter(|_| is_some))
 }
 

@@ -70,7 +70,7 @@ pub(super) fn with_unsupported_auth(
     if let Some(method) = required_methods.next() {
         if has_other_auth || required_methods.next().is_some() {
             let message =
-                format!("only one of {method} and the other authentication methods can be used");
+                format!("{method} cannot be combined with another authentication method");
             return Err(FieldError::verbatim(method, &message));
         }
         http.unsupported_auth = Some(method);

@@ -201,7 +201,7 @@ fn unique_labels<'a>(pairs: &[(&'a str, &'a str)], outcome: &mut WriteOutcome) -
     names.sort_unstable();
     if let Some(twice) = names.windows(2).find(|w| w[0] == w[1]) {
         let metric = pairs.iter().find(|(name, _)| *name == NAME).map_or("", |(_, name)| name);
-        outcome.reject(format!("a series of {metric:?} has two labels {:?}", twice[0]));
+        outcome.reject(format!("a series of {metric:?} has a duplicate label {:?}", twice[0]));
         return None;
     }
     Some(Labels::new(pairs.iter().copied()))

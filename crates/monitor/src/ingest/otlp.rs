@@ -628,7 +628,7 @@ impl DeltaSums {
         }
         let (last, sum) = sums.entry(labels.clone()).or_insert((i64::MIN, 0.0));
         if timestamp_ms <= *last {
-            return Err("a delta point is not later than the previous one".into());
+            return Err("a delta point's timestamp is not later than the previous one".into());
         }
         (*last, *sum) = (timestamp_ms, *sum + value);
         Ok(*sum)

@@ -113,7 +113,7 @@ impl ReportError {
             ),
             ReportError::TooManySeries(count) => (
                 StatusCode::TOO_MANY_REQUESTS,
-                format!("{count} new series exceed the limit of {SERIES_MAX} or `monitor-series`"),
+                format!("{count} new series were dropped: the limit of {SERIES_MAX} reported series or the `monitor-series` limit was reached"),
             ),
         };
         text_response(status, super::TEXT, reason + "\n")

@@ -116,7 +116,7 @@ pub(crate) fn visit<'a>(
     }
     if openmetrics && !seen_eof {
         let line = page.lines().count().max(1);
-        return Err(ExpositionError { line, reason: "the page does not end with # EOF".into() });
+        return Err(ExpositionError { line, reason: "the data does not end with # EOF".into() });
     }
     Ok(())
 }
@@ -158,7 +158,7 @@ fn parse_line<'a>(
 
 /// Parses an exemplar into its labels, value and timestamp (ms).
 pub(crate) fn parse_exemplar(text: &str) -> Result<(Labels, f64, Option<i64>), String> {
-    let invalid_exemplar = || format!("exemplar {text:?} is not {{LABELS}} VALUE [TIME]");
+    let invalid_exemplar = || format!("invalid exemplar {text:?}: expected {{LABELS}} VALUE [TIME]");
     let end = series_end(text)?;
     let (labels, rest) = text.split_at(end);
     if !labels.starts_with('{') {
@@ -343,7 +343,7 @@ mod tests {
             ("1abc 1", false, 1, "metric name \"1abc\" must be quoted"),
             ("foo-bar 2", false, 1, "metric name \"foo-bar\" must be quoted"),
             ("x{1=\"a\"} 1", false, 1, "label name \"1\" must be quoted"),
-            ("a 1\n", true, 1, "the page does not end with # EOF"),
+            ("a 1\n", true, 1, "the data does not end with # EOF"),
             ("a 1 2 3", false, 1, "unexpected trailing text \"3\""),
         ] {
             assert_eq!(

@@ -152,7 +152,7 @@ impl Scraper {
         }
         let Some(labels) = relabel(labels, &job.metric_relabel) else { return Ok(None) };
         if labels.get(NAME).is_empty() {
-            return Err(format!("{series}: no name is left after relabelling"));
+            return Err(format!("{series}: no metric name is left after relabelling"));
         }
         check_label_limits(&labels, &job.limits)?;
         Ok(Some(labels))
@@ -194,7 +194,7 @@ impl Scraper {
         count: &mut ScrapeCounts,
     ) -> Result<(), String> {
         let text =
-            std::str::from_utf8(&page.text).map_err(|_| "the page is not UTF-8".to_owned())?;
+            std::str::from_utf8(&page.text).map_err(|_| "the response is not valid UTF-8".to_owned())?;
         let mut collector = RowCollector {
             cache: &self.cache,
             slot: None,

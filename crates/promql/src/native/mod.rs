@@ -173,7 +173,7 @@ impl Histogram {
         if self.is_custom() {
             self.check_custom()?;
         } else if !self.bounds.is_empty() {
-            return invalid("custom bucket bounds with an exponential schema");
+            return invalid("an exponential schema cannot have custom bucket bounds");
         }
         if !(self.zero_threshold >= 0.0 && self.zero_threshold.is_finite()) {
             return invalid(format!("invalid zero bucket width {}", self.zero_threshold));
@@ -210,7 +210,7 @@ impl Histogram {
         let total: f64 = counts.sum::<f64>() + self.zero_count;
         let (excess, near) = (total - self.count, 1e-9 * total.abs().max(self.count.abs()));
         if excess > near || !self.sum.is_nan() && excess < -near {
-            return invalid(format!("{} observations, but {total} in the buckets", self.count));
+            return invalid(format!("the count is {} observations, but the buckets add up to {total}", self.count));
         }
         Ok(())
     }

@@ -289,7 +289,7 @@ async fn store_file(session: &Session, host: &str, pem: String) -> Result<i64, S
             Err(Error::Unavailable(_) | Error::Cached(_)) if attempts < STORE_ATTEMPTS => {
                 sleep(CHECK_INTERVAL).await;
             }
-            Err(e) => return Err(format!("the cluster's file {file}: {e}")),
+            Err(e) => return Err(format!("cannot store {file} in the cluster: {e}")),
         }
     }
 }
