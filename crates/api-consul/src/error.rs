@@ -55,7 +55,9 @@ impl Error {
 
     /// Creates the error for a write that conflicted with others repeatedly.
     pub fn conflict() -> Error {
-        Error::Busy("other requests keep changing these keys; nothing was written".into())
+        Error::Busy(
+            "too many conflicts with concurrent writes to these keys; nothing was written".into(),
+        )
     }
 }
 

@@ -18,7 +18,7 @@ const INLINE_PAIRS_MAX: usize = 1_000;
 const INLINE_BYTES_MAX: usize = 256 << 10;
 
 fn exhausted_status(reason: Exhausted) -> Status {
-    let message = format!("synod: {reason}; a range with a limit needs less memory");
+    let message = format!("synod: {reason}; set a limit on the range request to use less memory");
     if reason.retryable {
         Status::unavailable(message)
     } else {

@@ -12,22 +12,22 @@ pub struct Limit {
     pub max: usize,
 }
 
-pub const RESPONSE_BYTES: Limit = Limit { name: "bytes of a response", max: 8 << 20 };
+pub const RESPONSE_BYTES: Limit = Limit { name: "bytes per response", max: 8 << 20 };
 /// A response up to this size needs no [`LARGE_RESPONSES`] permit. The data of any znode fits,
 /// unless the request size limit was raised.
 pub const SMALL_RESPONSE_BYTES: usize = (1 << 20) + (64 << 10);
-pub const LARGE_RESPONSES: Limit = Limit { name: "large responses of a node", max: 8 };
+pub const LARGE_RESPONSES: Limit = Limit { name: "concurrent large responses per node", max: 8 };
 /// Timeout for a large response to get a permit.
 pub const LARGE_RESPONSE_WAIT: Duration = Duration::from_millis(500);
 pub const CHILDREN: Limit = Limit { name: "children in a list", max: 250_000 };
-pub const MULTI_READS: Limit = Limit { name: "operations of a multiRead", max: 1_000 };
-pub const MULTI_WRITES: Limit = Limit { name: "operations of a multi", max: 10_000 };
-pub const EXPANDED_BYTES: Limit = Limit { name: "bytes of a multi with its ACLs", max: 2 << 20 };
-pub const ACL_ENTRIES: Limit = Limit { name: "entries of an ACL", max: 128 };
-pub const ACL_BYTES: Limit = Limit { name: "bytes of an ACL", max: 16 << 10 };
-pub const AUTH_IDS: Limit = Limit { name: "digest ids of a connection", max: 16 };
+pub const MULTI_READS: Limit = Limit { name: "operations per multiRead", max: 1_000 };
+pub const MULTI_WRITES: Limit = Limit { name: "operations per multi", max: 10_000 };
+pub const EXPANDED_BYTES: Limit = Limit { name: "bytes per multi, including ACLs", max: 2 << 20 };
+pub const ACL_ENTRIES: Limit = Limit { name: "entries per ACL", max: 128 };
+pub const ACL_BYTES: Limit = Limit { name: "bytes per ACL", max: 16 << 10 };
+pub const AUTH_IDS: Limit = Limit { name: "digest ids per connection", max: 16 };
 pub const AUTH_BYTES: Limit = Limit { name: "bytes of credentials", max: 1 << 10 };
-pub const RESTORED_WATCHES: Limit = Limit { name: "paths of a setWatches", max: 50_000 };
+pub const RESTORED_WATCHES: Limit = Limit { name: "paths per setWatches", max: 50_000 };
 pub const WATCHED_BYTES: Limit = Limit { name: "bytes of watched paths", max: 32 << 20 };
 pub const WATCH_MEMORY: Limit = Limit { name: "memory for a node's watches", max: 256 << 20 };
 /// A connection within both of these limits is exempt from [`WATCH_MEMORY`], so that a client with
@@ -53,7 +53,7 @@ impl Limit {
             reason = self.name,
             limit = self.max,
             left_out = Some(suppressed).filter(|count| *count > 0),
-            "a ZooKeeper client exceeds a limit"
+            "a ZooKeeper client exceeded a limit"
         );
     }
 

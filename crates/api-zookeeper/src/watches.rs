@@ -231,7 +231,7 @@ impl WatchTable {
     pub fn check(&self, client: ConnectionId, count_max: usize) -> Result<(), Limit> {
         let count = self.count(client);
         let bytes = self.path_bytes.get(&client).copied().unwrap_or_default();
-        Limit { name: "watches of a connection", max: count_max }.check(count)?;
+        Limit { name: "watches per connection", max: count_max }.check(count)?;
         WATCHED_BYTES.check(bytes)?;
         if count <= EXEMPT_WATCHES && bytes <= EXEMPT_WATCHED_BYTES {
             return Ok(());

@@ -86,7 +86,7 @@ impl Checker<'_> {
     fn run(mut self, manifest: &Manifest) -> Result<Vec<Damage>> {
         if manifest.state_format != SNAPSHOT_FORMAT {
             return Err(BackupError::Unsupported(format!(
-                "the keys in this backup have format {}: restore it with release {}",
+                "this release cannot read the backup's key-value data (format {}): restore it with release {}",
                 manifest.state_format, manifest.release
             )));
         }

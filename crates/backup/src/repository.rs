@@ -65,7 +65,10 @@ impl Repository {
         let found = read_file(&target, MARKER)?;
         if let Some(bytes) = &found {
             let marker: Marker = serde_json::from_slice(bytes).map_err(|e| {
-                BackupError::damaged(MARKER, format!("{e}; the backups work without this file"))
+                BackupError::damaged(
+                    MARKER,
+                    format!("{e}; the backups remain usable if you delete this file"),
+                )
             })?;
             if marker.format != u64::from(FORMAT_VERSION) {
                 return Err(BackupError::Unsupported(format!(

@@ -221,7 +221,7 @@ fn row(node: &NodeStatus) -> [String; 6] {
     let column =
         |value: fn(&StorageStatus) -> String| node.status.as_ref().map(value).unwrap_or_default();
     let state = match &node.status {
-        _ if node.lost => "lost: other nodes recreate its replicas".into(),
+        _ if node.lost => "lost: its replicas are rebuilt on other nodes".into(),
         None => format!("does not answer: {}", node.error),
         Some(StorageStatus { unreadable: count @ 1.., .. }) => {
             format!("{count} objects cannot be read")

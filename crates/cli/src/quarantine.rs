@@ -89,7 +89,7 @@ impl Cluster<'_> {
         }
         blobs.sort_by_cached_key(|blob| (object_name(blob), blob.blob));
         let reason =
-            |(node, reason)| printable(&format!("the files of {node} are not listed: {reason}"));
+            |(node, reason)| printable(&format!("cannot list the files on {node}: {reason}"));
         Ok((blobs, combine_failures(&silent.into_iter().map(reason).collect::<Vec<_>>())))
     }
 }
@@ -236,7 +236,9 @@ fn newest_version(blobs: &[&QuarantinedBlob]) -> CliResult<Vec<BlobId>> {
         .filter_map(|(id, number, blob)| (id == upload).then_some((number, blob)))
         .collect();
     match (1..).zip(parts.keys()).find(|(wanted, number)| wanted != *number) {
-        Some((missing, _)) => Err(format!("part {missing} is missing: choose with --blob")),
+        Some((missing, _)) => Err(format!(
+            "part {missing} of the upload is missing: select the blobs explicitly with --blob"
+        )),
         None => Ok(parts.into_values().collect()),
     }
 }

@@ -151,7 +151,7 @@ fn print_summary(r: &Report, seeds: u64, started: Instant) {
     println!(
         "{seeds} seeds: {:.1} s simulated, {} faults, {} messages, {} \
          entries agreed on, {} requests answered, {} revisions watched, {} reads from caches, \
-         {} sessions survived jeopardy, {} writes lost their permission in flight",
+         {} sessions recovered from near expiry, {} writes had their permission revoked in flight",
         r.ms as f64 / 1e3,
         r.faults,
         r.messages,

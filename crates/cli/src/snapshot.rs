@@ -182,7 +182,7 @@ fn from_zookeeper(server: &str, path: &Path, auth: &[String], map_acl: &[String]
     let summary = read(&temp.0, |_| Ok(())).map_err(|reason| with_path(path, &reason))?;
     std::fs::rename(&temp.0, path).map_err(io_error)?;
     println!(
-        "saved {} nodes in {}, as of transaction {:#x}",
+        "saved {} znodes to {}, as of transaction {:#x}",
         tree.nodes,
         path.display(),
         summary.header.revision

@@ -158,7 +158,7 @@ impl Agent {
         match &stored {
             Ok(()) => {
                 let event = status.name();
-                tracing::info!(key = id, event, reason = output, "a Consul check has a new result");
+                tracing::info!(key = id, event, reason = output, "a Consul check's result changed");
             }
             Err(error) => {
                 tracing::debug!(key = id, error = %error, "cannot store a check's result")

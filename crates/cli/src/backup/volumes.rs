@@ -201,7 +201,7 @@ pub(super) fn dump_all(
         let data = match command_from_env(&view, &service, DUMP_VARIABLE) {
             None if service.is_empty() => VolumeData::Skipped("no service uses it".into()),
             None => VolumeData::Skipped(format!(
-                "service {service} has no dump command in {DUMP_VARIABLE}"
+                "service {service} has no dump command ({DUMP_VARIABLE} is not set)"
             )),
             Some(command) => {
                 let dumped = match RemoteCommand::start(

@@ -155,7 +155,11 @@ async fn list(connect: &ConnectArgs) -> CliResult {
     for group in data["groups"].as_array().into_iter().flatten() {
         let interval = group["interval"].as_f64().unwrap_or(0.0) * 1_000.0;
         let interval = format_duration(interval as i64);
-        line!("{} of {}, every {interval}", as_text(&group["name"]), as_text(&group["file"]));
+        line!(
+            "group {} in {}, evaluated every {interval}",
+            as_text(&group["name"]),
+            as_text(&group["file"])
+        );
         let rules = group["rules"].as_array().map_or(&[][..], Vec::as_slice);
         let rows: Vec<[String; 4]> = rules
             .iter()

@@ -278,7 +278,7 @@ fn diagnose_records(dir: &Path, until_ms: u64) -> CliResult<Value> {
         let last = format_date(last.at_ms);
         return Err(format!(
             "the node was not running at the requested time; \
-             to see the last earlier record, use --at '{last}'"
+             to see the last record before it, use --at '{last}'"
         ));
     }
     let last_report = records.iter().rev().find(|record| !record.nodes.is_empty());

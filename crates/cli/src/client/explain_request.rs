@@ -27,7 +27,7 @@ pub(crate) async fn explain(connect: &ConnectArgs, proxy: &str, id: &str) -> Cli
         return Err(format!("{proxy}: {}", printable(text.trim_end())));
     }
     let trace: Value = serde_json::from_str(&text).map_err(|_| {
-        format!("{proxy} is not the status address of a `synod proxy`; pass that with --proxy")
+        format!("{proxy} is not the status address of a `synod proxy`; pass the correct address with --proxy")
     })?;
     match connect.output {
         OutputFormat::Json => println!("{trace}"),

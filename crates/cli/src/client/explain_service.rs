@@ -162,7 +162,10 @@ pub(super) async fn add_note(
     if connect.is_json() {
         println!("{}", json!({"origin": origin, "since_ms": since_ms, "key": key}));
     } else {
-        line!("saved a note on the incident at {origin} since {} UTC", format_date(since_ms));
+        line!(
+            "saved a note on the incident at {origin} that began at {} UTC",
+            format_date(since_ms)
+        );
     }
     Ok(())
 }

@@ -120,7 +120,7 @@ impl LockArgs {
         let seconds = self.command.first().filter(|word| word.parse::<u64>().is_ok());
         if let (Some(None), Some(seconds)) = (self.wait, seconds) {
             print::note(&format!(
-                "--wait needs = before its value: to wait at most {seconds} s, use --wait={seconds}"
+                "--wait requires an equals sign before its value: to wait at most {seconds} s, use --wait={seconds}"
             ));
             terminal::exit(EXIT_USAGE);
         }
@@ -291,7 +291,7 @@ async fn hold(
     };
     let lock_lost = async {
         tokio::select! {
-            reason = wait_for_jeopardy(&session, "have the lock") => reason,
+            reason = wait_for_jeopardy(&session, "hold the lock now") => reason,
             () = lock.lost() => "the lock was revoked; another client may hold it now".to_owned(),
         }
     };

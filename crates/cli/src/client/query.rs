@@ -210,7 +210,7 @@ fn print_range(series: &Value, steps: &Steps) {
     let last = values.last().copied().unwrap_or(f64::NAN);
     // Start the scale at 0 for positive values, so bar heights are proportional.
     let bars = sparkline(&values, min.min(0.0), max);
-    let prefix = if series["histograms"].is_array() { "counts of histograms: " } else { "" };
+    let prefix = if series["histograms"].is_array() { "histogram counts: " } else { "" };
     line!(
         "  {bars}  {prefix}{} to {}, last {}",
         format_number(min),

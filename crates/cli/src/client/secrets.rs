@@ -48,7 +48,7 @@ impl SecretsArgs {
             let _ = tokio::time::timeout(timeout, confirm(&self.connect)).await;
             synod_supervisor::note(
                 "all earlier login tokens, S3 key pairs and presigned URLs are invalid now; \
-                 `synod object key` prints the new pair",
+                 `synod object key` prints the new S3 key pair",
             );
         }
         if self.connect.is_json() {

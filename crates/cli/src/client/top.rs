@@ -400,7 +400,7 @@ fn render_frame(metrics: &ClusterMetrics, width: usize) -> String {
         lines.push(row);
         if is_truncated {
             lines.extend(table::wrap(
-                &format!("{name} does not reach {}", unreachable_peers.join(", ")),
+                &format!("{name} cannot reach {}", unreachable_peers.join(", ")),
                 width,
                 2,
             ));
@@ -536,7 +536,7 @@ mod tests {
         assert!(narrow.contains(" 1000016971\n"), "{narrow}");
         let row = narrow.lines().find(|l| l.starts_with("n1 ")).unwrap();
         assert!(!row.contains("123"), "{row}");
-        assert!(narrow.contains("\nn1 does not reach n2\n"), "{narrow}");
+        assert!(narrow.contains("\nn1 cannot reach n2\n"), "{narrow}");
         assert!(narrow.contains("sync p99\n") && !narrow.contains("watches"), "{narrow}");
     }
 }

@@ -51,7 +51,7 @@ pub(super) fn render(usage: &ServiceUsage) -> String {
     rows.sort_by_key(|row| row[8].is_empty());
     let service = printable(&usage.service);
     let mut lines = vec![if rows.is_empty() && usage.calls.is_empty() {
-        format!("no data for {service}; `synod service list` shows the names")
+        format!("no data for {service}; check the name with `synod service list`")
     } else {
         format!("{service}, over {} s", usage.window_seconds)
     }];

@@ -63,7 +63,13 @@ async fn list(c: &ConnectArgs) -> CliResult {
             let (id, cell, home) = (&txn.id, &txn.cell, &txn.home);
             println!("{}", json!({ "id": id, "cell": cell, "home": home, "keys": keys }));
         } else {
-            println!("{}  {} waits for {}: {}", txn.id, txn.cell, txn.home, keys.join(" "));
+            println!(
+                "{}  in cell {}, waiting for cell {}: {}",
+                txn.id,
+                txn.cell,
+                txn.home,
+                keys.join(" ")
+            );
         }
     }
     Ok(())

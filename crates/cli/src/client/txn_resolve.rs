@@ -192,8 +192,7 @@ impl ResolveArgs {
             }
         } else if let (Some(id), Some(_)) = (finished.first(), identity) {
             return Err(format!(
-                "the transactions for database {} were prepared in a different database from \
-                 the one connected to: check --postgres and --name. The decision for {id} is kept",
+                "connected to the wrong database: the transactions for {} were prepared in a different one. Check --postgres and --name. The decision for {id} was kept",
                 self.name
             ));
         }

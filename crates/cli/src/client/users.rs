@@ -95,7 +95,7 @@ impl UserArgs {
                 print_result(c, c.call(auth.user_add(add)).await, &message)?;
             }
             UserCommand::Passwd { name } => {
-                let message = format!("user {name} has a new password");
+                let message = format!("the password of user {name} was changed");
                 let password = password::read(&name)?;
                 let request =
                     pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
@@ -342,8 +342,10 @@ impl AuthArgs {
         };
         match (c.is_json(), enabled) {
             (true, _) => println!("{}", json!({ "enabled": enabled })),
-            (false, true) => println!("authentication is enabled: every request needs a user"),
-            (false, false) => println!("authentication is disabled: requests need no user"),
+            (false, true) => {
+                println!("authentication is enabled: every request must be authenticated")
+            }
+            (false, false) => println!("authentication is disabled: requests need no credentials"),
         }
         Ok(())
     }

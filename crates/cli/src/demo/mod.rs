@@ -148,7 +148,7 @@ async fn set_fault(connect: &ConnectArgs, value: String) -> CliResult {
 fn run_shop(cluster: LocalCluster) -> up::Workload {
     Box::pin(async move {
         let proxy = cluster.proxy.ok_or(
-            "the demo needs port 8080 for its load balancer; use other ports with --port-offset 1000",
+            "the demo's load balancer cannot listen on port 8080; free the port, or use other ports with --port-offset 1000",
         )?;
         let client = Client::connect(cluster.endpoints.split(',')).await;
         let client = client.map_err(|e| e.to_string())?;

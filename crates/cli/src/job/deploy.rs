@@ -265,7 +265,10 @@ impl DeployArgs {
         job.env.extend(self.env.iter().cloned());
         job.env_from.extend(self.env_from.iter().cloned());
         if job.memory < MEMORY_MIN {
-            return Err(format!("{} bytes of memory are not enough for any program", job.memory));
+            return Err(format!(
+                "a memory limit of {} bytes is too small to run a program",
+                job.memory
+            ));
         }
         if let Some(name) = &self.image {
             if job.image.is_none() {
@@ -408,7 +411,7 @@ pub(super) async fn wait_healthy(
         }
         if rollout.version != version {
             return Err(format!(
-                "{name} was changed concurrently: version {} replaces this one",
+                "{name} was changed concurrently: this deployment was superseded by version {}",
                 rollout.version
             ));
         }

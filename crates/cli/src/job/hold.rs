@@ -162,7 +162,7 @@ async fn hold(
     let held = HeldResource { environment, message };
     let jeopardy = async {
         tokio::select! {
-            reason = locks::wait_for_jeopardy(&session, "have the resources") => reason,
+            reason = locks::wait_for_jeopardy(&session, "hold the resources now") => reason,
             () = grant.lost() => "the resources were revoked; another client may hold them now".to_owned(),
         }
     };

@@ -19,8 +19,7 @@ pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes
                 ("name", name) if name == job.name => {}
                 ("name", name) => {
                     return Err(format!(
-                        "service: name = {name:?} is not supported: the service is registered as \
-                         {:?}, the job's name",
+                        "service: name = {name:?} is not supported: the service name must match the job name, {:?}",
                         job.name
                     ));
                 }

@@ -292,7 +292,7 @@ impl JobFollower {
                     let (name, run) = (&self.name, task.attempts.len() + 1);
                     let node = &before.node;
                     let message = format!(
-                        "{name}/{number} restarted ({run}); previous run on {node}: {before}"
+                        "{name}/{number} restarted (run {run}); previous run on {node}: {before}"
                     );
                     report(Some(number), message);
                 }

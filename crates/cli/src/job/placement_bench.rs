@@ -39,7 +39,7 @@ impl TrialArgs {
                  second",
                 self.tasks, self.nodes
             );
-            println!("\nallocated at a demand of {DEMAND_PERCENT} % of the GPUs:");
+            println!("\nGPUs allocated when demand is {DEMAND_PERCENT} % of capacity:");
         }
         let mut rows = Vec::new();
         for (rule, name) in POLICIES {

@@ -59,7 +59,8 @@ pub(super) fn parse_periodic(block: &Block) -> CliResult<Schedule> {
             ("enabled", Expression::Bool(true)) => {}
             ("enabled", _) => {
                 return Err(
-                    "periodic: enabled must be true; `synod job stop` ends a schedule".into()
+                    "periodic: enabled must be true; to disable a schedule, use `synod job stop`"
+                        .into(),
                 );
             }
             _ => return Err(unknown_field(structure, "periodic", &known_fields)),

@@ -232,11 +232,11 @@ fn print_scaling(view: &JobSnapshot, name: &str, policy: &ScalingPolicy) {
     }
     if let Some(CustomMetric { query, target }) = metric {
         let query_result = match view.query_results.get(name) {
-            Some(value) => format!("gives {value}"),
+            Some(value) => format!("returns {value}"),
             None => "returns no value; the service will not scale down until it returns one".into(),
         };
         line!(
-            "  also one instance per {target} of {}, which {query_result}",
+            "  target {target} per instance for the query {}, which {query_result}",
             display_inline(query.as_bytes())
         );
     }

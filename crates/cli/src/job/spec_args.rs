@@ -310,13 +310,13 @@ impl JobSpecArgs {
                 let mut groups = jobspec::read(path, false)?;
                 let Some(file) = groups.pop().filter(|_| groups.is_empty()) else {
                     return Err(format!(
-                        "in {}: only `synod deploy` runs a file with several groups",
+                        "in {}: a file with several groups can only be run with `synod deploy`",
                         path.display()
                     ));
                 };
                 if let Some(host) = file.hosts.first() {
                     return Err(format!(
-                        "in {file}: host = {host:?} needs `synod deploy {file}`",
+                        "in {file}: host = {host:?} is only supported by `synod deploy {file}`",
                         file = path.display()
                     ));
                 }

@@ -78,12 +78,11 @@ pub fn run(location: &str, round: u32) -> CliResult {
         Ok(order) => {
             let submitter_version = order.plan.version;
             exit_cannot_run(format!(
-                "{node} runs synod {VERSION}, but the job was submitted by {submitter_version}"
+                "{node} runs synod {VERSION}, but the job was submitted with synod {submitter_version}"
             ))
         }
         Err(e) if s3.is_some() => exit_cannot_run(format!(
-            "{node} cannot read the job's files next to its output ({e}): nodes access buckets at \
-             the same address as you (AWS_ENDPOINT_URL)"
+            "{node} cannot read the job's files from the output bucket ({e}): the AWS_ENDPOINT_URL that the job was submitted with must be reachable from every node"
         )),
         Err(e) => exit_cannot_run(format!(
             "{node} cannot read {e}: a job on the cluster needs its input and output in \

@@ -98,7 +98,7 @@ pub(super) async fn forget(
     let state = send(client, access, worker, WorkerCommand::Forget).await?;
     let text = match state.blob_count {
         0 => "is forgotten".to_owned(),
-        held => format!("is forgotten: other nodes rebuild its {held} copies"),
+        held => format!("is forgotten: its {held} copies will be rebuilt on other nodes"),
     };
     print(connect, &state, &text);
     Ok(())

@@ -52,12 +52,12 @@ pub(super) async fn wait(
     note(&format!(
         "the copy has etcd's last revision, but etcd still renews leases: stop etcd on all of \
          its machines once every copy prints this message. If the copy keeps waiting after etcd \
-         has stopped, continue it with `kill -USR1 {}`",
+         has stopped, tell it to proceed with `kill -USR1 {}`",
         std::process::id()
     ));
     tokio::select! {
         _ = running.join_all(), if sees_all => note("every member of etcd has stopped"),
-        _ = confirmation.recv() => note("the operator confirms that etcd has stopped"),
+        _ = confirmation.recv() => note("received SIGUSR1: assuming that etcd has stopped"),
         () = wait_undone(connect, etcd, revision) => {
             return Err("the switch was undone, so this copy is out of date: run this command again".into());
         }

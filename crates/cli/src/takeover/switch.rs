@@ -22,8 +22,7 @@ pub(super) async fn run(connect: &ConnectArgs, etcd: &Connection) -> CliResult {
         println!("etcd refuses writes from now on; its last revision is {revision}")
     }
     note(
-        "if etcd has leases, the copies wait until you stop etcd: stop it once every copy asks \
-         you to",
+        "if etcd has leases, each `synod takeover follow` waits until etcd is stopped: stop etcd once all of them prompt you to",
     );
     Ok(())
 }

@@ -27,7 +27,7 @@ pub(super) async fn s3_banner_lines(nodes: &[Node]) -> Vec<String> {
         }
     };
     let keys = tokio::time::timeout(S3_KEYS_TIMEOUT, keys).await.ok().flatten();
-    let keys_hint = || format!("{} object key  shows the keys", this_program());
+    let keys_hint = || format!("run `{} object key` to see the keys", this_program());
     vec![urls.join("  "), keys.unwrap_or_else(keys_hint)]
 }
 

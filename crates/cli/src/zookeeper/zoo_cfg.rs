@@ -14,7 +14,7 @@ const PEER_PORT: u16 = 2380;
 const ADVICE: [(&str, &str); 12] = [
     ("dataDir", "set data-dir to a new directory, and fill it with `synod snapshot zookeeper`"),
     ("dataLogDir", "no effect: the journal is in data-dir"),
-    ("initLimit", "no effect: a member takes as long as it needs to catch up"),
+    ("initLimit", "no effect: there is no time limit for a member to catch up"),
     ("syncLimit", "no effect: see heartbeat-ms and election-ms"),
     ("autopurge.", "no effect: old versions are removed by auto-compaction-s"),
     ("4lw.", "no effect: ruok, isro, srvr, stat, mntr, conf and envi are always served"),
@@ -78,12 +78,12 @@ impl<'a> Property<'a> {
             "clientPort" | "clientPortAddress" | "secureClientPort" | "secureClientPortAddress" => {
                 "listen-zookeeper-urls"
             }
-            "tickTime" => "the defaults of the session timeouts",
+            "tickTime" => "determines the default session timeout limits",
             "minSessionTimeout" => "zookeeper-min-session-ms",
             "maxSessionTimeout" => "zookeeper-max-session-ms",
             "jute.maxbuffer" => "zookeeper-max-request-bytes",
             "maxClientCnxns" => {
-                "no effect: max-connections-per-address would limit all of Synod's APIs"
+                "no effect: the closest setting, max-connections-per-address, applies to all APIs"
             }
             "sessionRequireClientSASLAuth" | "enforce.auth.enabled" | "enforce.auth.schemes" => {
                 "zookeeper-require-sasl, if this setting requires SASL"
@@ -92,13 +92,13 @@ impl<'a> Property<'a> {
                 "NOT TRANSLATED: append the dynamic configuration file to this file"
             }
             _ if self.value.ends_with(".SASLAuthenticationProvider") => {
-                "zookeeper-jaas-file: put the JAAS file there; Kerberos is not supported"
+                "zookeeper-jaas-file: set it to the path of the JAAS file; Kerberos is not supported"
             }
             _ if self.value.ends_with(".X509AuthenticationProvider") => {
-                "no effect: a client certificate is always an identity"
+                "no effect: client certificates are always used for authentication"
             }
             name if name.starts_with("server.") && self.value.contains(":observer") => {
-                "NOT TRANSLATED: add it later, with `synod member add`"
+                "NOT TRANSLATED: add this observer later with `synod member add`"
             }
             name if name.starts_with("server.") => "initial-cluster",
             name => {

@@ -65,7 +65,9 @@ impl<'a> KeyWriter<'a> {
         let channel = recovery.runtime.block_on(recovery.connect.open())?;
         let flag = CellFlag { cell: (cell.number != FIRST_CELL).then(|| cell.name.clone()) };
         let request = recovery.call(flag.wrap_request(recovery.connect, &channel, ()));
-        let request = request.map_err(|e| format!("{e}; `synod cell create` adds a cell"))?;
+        let request = request.map_err(|e| {
+            format!("{e}; if the cell does not exist, create it with `synod cell create`")
+        })?;
         let (client, headers) = (KvClient::new(channel), request.metadata().clone());
         Ok(KeyWriter { recovery, client, headers, batch: Vec::new() })
     }

@@ -117,7 +117,11 @@ async fn pin_through_node(
         let request = json!({ "name": name });
         let found =
             with_timeout(connect, jobs.call::<ImageResponse>("image", &request, None)).await;
-        match found.and_then(|found| found.ok_or_else(|| "upgrade all nodes".to_owned())) {
+        match found.and_then(|found| {
+            found.ok_or_else(|| {
+                "the node is too old to look up images: upgrade all nodes".to_owned()
+            })
+        }) {
             Ok(found) => {
                 let images =
                     project.services.iter_mut().filter_map(|service| service.job.image.as_mut());
