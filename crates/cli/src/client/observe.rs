@@ -77,7 +77,7 @@ fn print_all(connect: &ConnectArgs, observation: &v1::ElectionObserveResponse) -
     };
     match &observation.leader {
         Some(l) => println!(
-            "leader     {:<24} {:>10} token {}  {}",
+            "leads    {:<24} {:>10} token {}  {}",
             format_owner(&l.owner),
             format_age(l.since_ms),
             l.token,
@@ -89,7 +89,7 @@ fn print_all(connect: &ConnectArgs, observation: &v1::ElectionObserveResponse) -
         let health = if c.failing { "failing" } else { "healthy" };
         let preempts = if c.preempts { "  preempts" } else { "" };
         println!(
-            "candidate  {:<24} {:>10} priority {}  {health}{preempts}",
+            "stands   {:<24} {:>10} priority {}  {health}{preempts}",
             format_owner(&c.owner),
             format_age(c.since_ms),
             c.priority

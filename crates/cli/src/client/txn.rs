@@ -63,13 +63,7 @@ async fn list(c: &ConnectArgs) -> CliResult {
             let (id, cell, home) = (&txn.id, &txn.cell, &txn.home);
             println!("{}", json!({ "id": id, "cell": cell, "home": home, "keys": keys }));
         } else {
-            println!(
-                "{}  in cell {}, waiting for cell {}: {}",
-                txn.id,
-                txn.cell,
-                txn.home,
-                keys.join(" ")
-            );
+            println!("{}  {} waits for {}: {}", txn.id, txn.cell, txn.home, keys.join(" "));
         }
     }
     Ok(())
