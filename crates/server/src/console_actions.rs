@@ -98,7 +98,7 @@ impl Arguments {
                 job.count = scaling.clamp_count(job.count);
             }
             (None, ..) => return Err("expected a count of at least 1".into()),
-            (Some(_), ..) => return Err("the service is autoscaled: expected min <= max".into()),
+            (Some(_), ..) => return Err("the service is autoscaled: specify min and max instead of a count, with min <= max".into()),
         }
         Ok(job)
     }

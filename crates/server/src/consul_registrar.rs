@@ -254,7 +254,7 @@ impl ConsulRegistrar {
                         target: "synod::proxy",
                         service = registration.service,
                         instance = name,
-                        "deregistering an instance: critical for longer than DeregisterCriticalServiceAfter"
+                        "deregistering an instance: its check has been critical for longer than DeregisterCriticalServiceAfter"
                     );
                     if let Err(e) = self.deregister(&registration.id) {
                         tracing::warn!(target: "synod::proxy", instance = name, error = e, "it stays");

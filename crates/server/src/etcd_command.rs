@@ -509,8 +509,8 @@ mod tests {
     #[test]
     fn documented_flag_table_is_current() {
         let mut page = String::from(
-            "# etcd's flags in `synod etcd`\n\nWritten from `crates/server/src/config/etcd_flags.rs`. Each flag is also an \
-             `ETCD_*` variable. Flags that etcd once prefixed with `experimental-` also accept that prefix. As in etcd, a quota of 0 (the default) means 2 GiB. A negative quota means \
+            "# etcd's flags in `synod etcd`\n\nThis page is generated from `crates/server/src/config/etcd_flags.rs`. Each flag can also be set as an \
+             `ETCD_*` environment variable. Flags that etcd once prefixed with `experimental-` also accept that prefix.\n\nAn *applied* flag maps to the [Synod setting](settings.md) that is named. A flag with *no effect* is accepted, and logs a warning. A *refused* flag prevents the node from starting, unless it is set to etcd's default.\n\nAs in etcd, `--quota-backend-bytes=0` (the default) means 2 GiB, and a negative value means \
              no limit.\n\n| flag | etcd's default | here |\n|---|---|---|\n",
         );
         for (name, default, handling) in FLAGS {

@@ -318,7 +318,7 @@ fn read_output(dir: &Path, query: &str) -> Response<Bytes> {
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     let (Some(from), true) = (from, task.chars().all(is_name_char) && !task.starts_with('.'))
     else {
-        return not_found("task must be JOB.NUMBER.TOKEN, and from must be a byte offset");
+        return not_found("`task` must be JOB.NUMBER.TOKEN, and `from` must be a byte offset");
     };
     if task.is_empty() {
         return not_found("the query parameter `task` is missing; expected JOB.NUMBER.TOKEN");

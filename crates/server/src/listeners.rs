@@ -34,13 +34,13 @@ pub const LISTENER_KINDS: [ListenerKind; 14] = [
     ListenerKind {
         setting: CLIENT_URLS,
         port: "2379",
-        apis: "gRPC, JSON and the pages below, for clients and other nodes",
-        audience: "authenticated users; without users, clients with a certificate signed by `trusted-ca-file`; with neither, everybody",
+        apis: "the gRPC and JSON APIs and the HTTP paths listed below, for clients and other nodes",
+        audience: "authenticated users. If the cluster has no users: clients with a certificate signed by `trusted-ca-file`, or everybody if that is not set",
     },
     ListenerKind {
         setting: HTTP_URLS,
         port: "7070",
-        apis: "the same APIs and pages, for browsers and monitoring",
+        apis: "the same APIs and paths, for browsers and monitoring",
         audience: "the same clients as `listen-client-urls`",
     },
     ListenerKind {
@@ -52,32 +52,32 @@ pub const LISTENER_KINDS: [ListenerKind; 14] = [
     ListenerKind {
         setting: PEER_URLS,
         port: "2380",
-        apis: "the peer protocol",
-        audience: "peers with a certificate signed by `peer-trusted-ca-file` or the cluster file; with neither, everybody",
+        apis: "traffic between cluster members",
+        audience: "peers with a certificate signed by the CA in `peer-trusted-ca-file` or `cluster-file`. If neither is set: everybody",
     },
     ListenerKind {
         setting: S3_URLS,
-        port: "none, 9000 is usual",
-        apis: "the [S3 API](../use/objects.md) and, below `/v2/`, the registry for \
+        port: "none (typically 9000)",
+        apis: "the [S3 API](../use/objects.md) and, under `/v2/`, the registry for \
                  [container images](../use/containers.md)",
-        audience: "requests signed with [a key pair](../use/objects.md#who-may-do-what)",
+        audience: "requests signed with [an S3 key pair](../use/objects.md#who-may-do-what)",
     },
     ListenerKind {
         setting: ZOOKEEPER_URLS,
-        port: "none, 2181 is usual",
-        apis: "[ZooKeeper's clients](../use/zookeeper.md)",
-        audience: "users, identified only by certificate; without users, as for `listen-client-urls`",
+        port: "none (typically 2181)",
+        apis: "[the ZooKeeper protocol](../use/zookeeper.md)",
+        audience: "users, who must authenticate with a client certificate. If the cluster has no users: the same clients as `listen-client-urls`",
     },
     ListenerKind {
         setting: CONSUL_URLS,
-        port: "none, 8500 is usual",
-        apis: "[Consul's clients](../use/consul.md)",
-        audience: "authenticated users; without users, as for `listen-client-urls`",
+        port: "none (typically 8500)",
+        apis: "[the Consul API](../use/consul.md)",
+        audience: "authenticated users. If the cluster has no users: the same clients as `listen-client-urls`",
     },
     ListenerKind {
         setting: "`synod cell create --port-offset`",
         port: "the client and HTTP ports plus the offset",
-        apis: "etcd's API for one [cell](../use/cells.md)",
+        apis: "etcd's API for one [cell](../use/cells.md) (a shard of the keyspace)",
         audience: "the same clients as `listen-client-urls`",
     },
     ListenerKind {
@@ -89,20 +89,20 @@ pub const LISTENER_KINDS: [ListenerKind; 14] = [
     ListenerKind {
         setting: "`synod proxy --public-listen`",
         port: "none",
-        apis: "only [routes](../use/balancing.md#a-listener-for-the-public), \
+        apis: "only services that have a [route](../use/balancing.md#a-listener-for-the-public), \
                  for untrusted clients",
         audience: "everybody",
     },
     ListenerKind {
         setting: "`synod proxy --https-listen`",
         port: "none",
-        apis: "the same routes by [HTTPS](../use/balancing.md#https)",
+        apis: "the same routes over [HTTPS](../use/balancing.md#https)",
         audience: "everybody",
     },
     ListenerKind {
         setting: "`synod proxy --pages`",
         port: "8404",
-        apis: "the status page, metrics and Consul's service API, which is read-only without `--register`",
+        apis: "the status page, metrics, and Consul's service API (read-only unless `--register` is set)",
         audience: "everybody",
     },
     ListenerKind {
@@ -114,8 +114,8 @@ pub const LISTENER_KINDS: [ListenerKind; 14] = [
     ListenerKind {
         setting: "`synod worker --listen`",
         port: "2378",
-        apis: "the output of [jobs](../use/jobs.md), for the nodes",
-        audience: "requests with a node's ticket for the task; without users, requests with the key from the task's record",
+        apis: "the output of [jobs](../use/jobs.md), which the nodes fetch from the worker",
+        audience: "requests with a ticket (an access token) that a node issued for the task. If the cluster has no users: requests with the access key that is stored with the task",
     },
 ];
 

@@ -274,14 +274,14 @@ async fn start_public(
 ) -> CliResult<Option<Proxy>> {
     let Some(address) = configured else { return Ok(None) };
     let public = Proxy::start_public(address, catalog.clone()).await.map_err(|e| e.to_string())?;
-    tracing::info!(address = %public.address(), "the public listener serves routes");
+    tracing::info!(address = %public.address(), "serving routes on the public listener");
     Ok(Some(public))
 }
 
 async fn start_https(configured: Option<&str>, catalog: &Arc<Catalog>) -> CliResult<Option<Proxy>> {
     let Some(address) = configured else { return Ok(None) };
     let https = Proxy::start_https(address, catalog.clone()).await.map_err(|e| e.to_string())?;
-    tracing::info!(address = %https.address(), "serving routes by HTTPS");
+    tracing::info!(address = %https.address(), "serving routes over HTTPS");
     Ok(Some(https))
 }
 

@@ -160,7 +160,12 @@ fn demand_signals() -> [Signal; 3] {
             )
         },
         detail_signal("the rate of requests to", requests.clone(), Unit::Number("/s"), 1.0),
-        detail_signal("the time to", format!("{seconds} / ({requests} > 0)"), Unit::Seconds, 0.05),
+        detail_signal(
+            "the latency of requests to",
+            format!("{seconds} / ({requests} > 0)"),
+            Unit::Seconds,
+            0.05,
+        ),
     ]
 }
 

@@ -168,7 +168,9 @@ impl SettingValue for AuthToken {
         let Some(options) = text.strip_prefix("jwt") else {
             return match text {
                 "simple" => Ok(AuthToken::Simple),
-                other => Err(format!("auth-token is {other:?}; expected simple or jwt,...")),
+                other => Err(format!(
+                    "auth-token is {other:?}; expected `simple` or `jwt,OPTION=VALUE,...`"
+                )),
             };
         };
         let (mut method, mut public, mut private) = (String::new(), None, None);
@@ -181,7 +183,7 @@ impl SettingValue for AuthToken {
                 Some(("ttl", value)) => ttl_ms = parse_duration_ms("auth-token", value)?,
                 _ => {
                     return Err(format!(
-                        "auth-token: {option:?} is not sign-method=, pub-key=, priv-key= or ttl="
+                        "auth-token: invalid option {option:?}; expected NAME=VALUE, where NAME is sign-method, pub-key, priv-key or ttl"
                     ));
                 }
             }
@@ -207,7 +209,7 @@ mod tests {
             ("protocol = \"viewstamped\"", "raft, paxos or zab"),
             ("initial-cluster-state = \"old\"", "new or existing"),
             ("log-format = \"xml\"", "text, json or etcd"),
-            ("auth-token = \"jwt,size=1\"", "is not sign-method="),
+            ("auth-token = \"jwt,size=1\"", "invalid option"),
         ] {
             let error = read(line).expect_err(line);
             assert!(error.contains(expected), "{line}: {error}");

@@ -91,7 +91,7 @@ settings! {
     listen_client_urls: String = "http://127.0.0.1:2379".into(), "SYNOD_LISTEN_CLIENT_URLS", "URLS";
     /// Comma-separated URLs to listen on for peer traffic [default: http://127.0.0.1:2380]
     listen_peer_urls: String = "http://127.0.0.1:2380".into(), "SYNOD_LISTEN_PEER_URLS", "URLS";
-    /// Additional comma-separated URLs that serve the same APIs, for browsers and monitoring; empty disables them [default: http://127.0.0.1:7070 or https://]
+    /// Additional comma-separated URLs that serve the same APIs, for browsers and monitoring; an empty value disables them; the default switches to https:// if all client URLs use it [default: http://127.0.0.1:7070]
     listen_http_urls: String = "http://127.0.0.1:7070".into(), "SYNOD_LISTEN_HTTP_URLS", "URLS";
     /// Comma-separated URLs that serve only /metrics, /health, /livez and /readyz, without authentication [default: none]
     listen_metrics_urls: String = String::new(), "SYNOD_LISTEN_METRICS_URLS", "URLS";
@@ -99,25 +99,25 @@ settings! {
     listen_s3_urls: String = String::new(), "SYNOD_LISTEN_S3_URLS", "URLS";
     /// Comma-separated URLs to listen on for ZooKeeper clients; use https:// for TLS [default: none]
     listen_zookeeper_urls: String = String::new(), "SYNOD_LISTEN_ZOOKEEPER_URLS", "URLS";
-    /// JAAS file whose section `Server` lists the users and passwords of ZooKeeper's SASL (DIGEST-MD5) [default: none]
+    /// JAAS file whose `Server` section lists the users and passwords for ZooKeeper SASL logins (DIGEST-MD5) [default: none]
     zookeeper_jaas_file: PathBuf = PathBuf::new(), "SYNOD_ZOOKEEPER_JAAS_FILE", "FILE";
     /// Disconnect ZooKeeper clients that do not log in with SASL [default: false]
     zookeeper_require_sasl: bool = false, "SYNOD_ZOOKEEPER_REQUIRE_SASL", "BOOL";
-    /// Shortest timeout of a ZooKeeper session [default: 4000]
+    /// Minimum ZooKeeper session timeout, in milliseconds [default: 4000]
     zookeeper_min_session_ms: u32 = ZooKeeperLimits::default().timeout_ms.0, "SYNOD_ZOOKEEPER_MIN_SESSION_MS", "MS";
-    /// Longest timeout of a ZooKeeper session [default: 40000]
+    /// Maximum ZooKeeper session timeout, in milliseconds [default: 40000]
     zookeeper_max_session_ms: u32 = ZooKeeperLimits::default().timeout_ms.1, "SYNOD_ZOOKEEPER_MAX_SESSION_MS", "MS";
     /// Maximum size of a ZooKeeper request, like jute.maxbuffer; to raise it, raise max-request-bytes too [default: 1048576]
     zookeeper_max_request_bytes: usize = ZooKeeperLimits::default().message_bytes, "SYNOD_ZOOKEEPER_MAX_REQUEST_BYTES", "BYTES";
     /// Comma-separated URLs to listen on for Consul clients; use https:// for TLS [default: none]
     listen_consul_urls: String = String::new(), "SYNOD_LISTEN_CONSUL_URLS", "URLS";
-    /// S3 URL to advertise to other nodes [default: the first http:// listen URL, or else the first listen URL]
+    /// S3 URL to advertise to other nodes [default: the first http:// URL in listen-s3-urls, or else its first URL]
     advertise_s3_url: String = String::new(), "SYNOD_ADVERTISE_S3_URL", "URL";
     /// Base domain for virtual-hosted-style bucket addressing: BUCKET.DOMAIN [default: path-style only]
     s3_domain: String = String::new(), "SYNOD_S3_DOMAIN", "DOMAIN";
-    /// Number of data and parity shards for erasure coding of large objects, such as 2+2 [default: as many as fit the number of nodes]
+    /// Number of data and parity shards for erasure coding of large objects, such as 2+2 [default: depends on the number of nodes]
     s3_parts: Parsed<Option<Redundancy>> = Parsed::default(), "SYNOD_S3_PARTS", "DATA+PARITY";
-    /// Seconds after which an unreachable storage node counts as lost, and others rebuild its objects; at least 4 [default: 600]
+    /// Seconds that a storage node may be unreachable before other nodes rebuild its objects; must be at least 4 [default: 600]
     s3_lost_after_s: u64 = 600, "SYNOD_S3_LOST_AFTER_S", "SECONDS";
     /// URLs to advertise to clients [default: the listen URLs]
     advertise_client_urls: String = String::new(), "SYNOD_ADVERTISE_CLIENT_URLS", "URLS";
@@ -129,9 +129,9 @@ settings! {
     initial_cluster_state: Parsed<ClusterState> = Parsed::new("new", ClusterState::New), "SYNOD_INITIAL_CLUSTER_STATE", "STATE";
     /// Token that distinguishes clusters with the same addresses [default: synod-cluster]
     initial_cluster_token: String = "synod-cluster".into(), "SYNOD_INITIAL_CLUSTER_TOKEN", "TOKEN";
-    /// File from `synod cluster-file`, identical on all nodes; secures a new cluster and enables TLS on all addresses [default: none]
+    /// Shared secret file from `synod cluster-file`, identical on all nodes; enables TLS on all addresses and, in a new cluster, authentication [default: none]
     cluster_file: PathBuf = PathBuf::new(), "SYNOD_CLUSTER_FILE", "FILE";
-    /// File of random keys, one per line and identical on all nodes, that seals secrets in a cluster without a cluster file [default: none]
+    /// File of random keys, one per line, that encrypt stored secrets if there is no cluster-file; must be identical on all nodes [default: none]
     sealing_key_file: PathBuf = PathBuf::new(), "SYNOD_SEALING_KEY_FILE", "FILE";
     /// TLS certificate presented to clients (PEM); required for https:// URLs [default: none]
     cert_file: PathBuf = PathBuf::new(), "SYNOD_CERT_FILE", "FILE";
@@ -175,11 +175,11 @@ settings! {
     tls_max_version: String = String::new(), "SYNOD_TLS_MAX_VERSION", "VERSION";
     /// Also accept plaintext connections on https:// URLs, while a cluster migrates to TLS [default: false]
     allow_plain: bool = false, "SYNOD_ALLOW_PLAIN", "BOOL";
-    /// Confirm that anyone who can reach this node may read and write, so that `status` does not warn about it [default: false]
+    /// Confirm that anyone who can reach this node may read and write, so that `synod status` does not warn about it [default: false]
     allow_everybody: bool = false, "SYNOD_ALLOW_EVERYBODY", "BOOL";
     /// Serve /metrics without authentication on the client URLs too [default: false]
     open_metrics: bool = false, "SYNOD_OPEN_METRICS", "BOOL";
-    /// Authentication token type: simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m [default: simple]
+    /// Authentication token type: `simple` or `jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m` [default: simple]
     auth_token: Parsed<AuthToken> = Parsed::new("simple", AuthToken::Simple), "SYNOD_AUTH_TOKEN", "KIND";
     /// Lifetime of a simple token after its last use, in seconds [default: 86400]
     auth_token_ttl_s: u64 = LoginConfig::default().token_ttl_s, "SYNOD_AUTH_TOKEN_TTL_S", "SECONDS";
@@ -187,41 +187,41 @@ settings! {
     bcrypt_cost: u32 = LoginConfig::default().bcrypt_cost, "SYNOD_BCRYPT_COST", "COST";
     /// Consecutive failed logins allowed per user and address before backoff starts [default: 3]
     password_attempts: u32 = LoginConfig::default().attempts, "SYNOD_PASSWORD_ATTEMPTS", "COUNT";
-    /// Maximum login backoff, in seconds; it starts at one second and doubles each time; 0 disables it [default: 30]
+    /// Maximum delay after failed logins, in seconds; the delay starts at one second and doubles with each failure; 0 disables it [default: 30]
     password_pause_s: u64 = LoginConfig::default().backoff_max_s, "SYNOD_PASSWORD_PAUSE_S", "SECONDS";
-    /// Consensus protocol, fixed when the cell is created: raft, paxos or zab [default: the cell's existing protocol, or raft for a new cell]
+    /// Consensus protocol: raft, paxos or zab; fixed when the cluster is created [default: raft for a new cluster, otherwise the protocol in use]
     protocol: Parsed<Option<Protocol>> = Parsed::default(), "SYNOD_PROTOCOL", "NAME";
     /// Leader heartbeat interval, in milliseconds, from 10 to 1000 [default: 20]
     heartbeat_ms: u64 = Limits::default().heartbeat_ms, "SYNOD_HEARTBEAT_MS", "MS";
-    /// Election timeout, in milliseconds: a follower campaigns after one to two times this without hearing from a leader; at least 3 heartbeats [default: 150]
+    /// Minimum time without contact from a leader before a follower starts an election, in milliseconds; the actual timeout is random, up to twice as long; must be at least 3 times heartbeat-ms [default: 150]
     election_ms: u64 = Limits::default().election_ms, "SYNOD_ELECTION_MS", "MS";
-    /// Journal write latency above which a leader transfers leadership, in milliseconds; at least election-ms [default: 1000]
+    /// Journal write latency above which a leader transfers leadership, in milliseconds; must be at least election-ms [default: 1000]
     disk_stall_ms: u64 = Limits::default().disk_stall_ms, "SYNOD_DISK_STALL_MS", "MS";
-    /// Serve linearizable reads under the leader's lease; assumes that clock rates differ by less than 10% [default: false]
+    /// Let the leader serve linearizable reads without contacting a quorum while it holds a lease; assumes that clock rates differ by less than 10% [default: false]
     lease_reads: bool = false, "SYNOD_LEASE_READS", "BOOL";
     /// Keyspace size at which writes are rejected, in bytes; 0 disables the quota [default: 0]
     quota_bytes: u64 = 0, "SYNOD_QUOTA_BYTES", "BYTES";
     /// Maximum request size, in bytes [default: 1572864]
     max_request_bytes: usize = EtcdConfig::default().request_bytes_max, "SYNOD_MAX_REQUEST_BYTES", "BYTES";
-    /// Maximum number of operations in each list of a transaction [default: 128]
+    /// Maximum number of operations in a transaction, counted separately for its conditions and for each branch [default: 128]
     max_txn_ops: usize = EtcdConfig::default().txn_ops_max, "SYNOD_MAX_TXN_OPS", "COUNT";
     /// Interval between progress notifications on idle watches that request them, in milliseconds [default: 600000]
     watch_progress_ms: u64 = EtcdConfig::default().progress_ms, "SYNOD_WATCH_PROGRESS_MS", "MS";
-    /// History to retain before automatic compaction, in seconds; 0 disables it [default: 0]
+    /// Automatically compact key history that is older than this many seconds; 0 disables it [default: 0]
     auto_compaction_s: u64 = 0, "SYNOD_AUTO_COMPACTION_S", "SECONDS";
-    /// Number of revisions to retain before automatic compaction; 0 disables it [default: 0]
+    /// Automatically compact key history, keeping this many revisions; 0 disables it [default: 0]
     auto_compaction_revisions: u64 = 0, "SYNOD_AUTO_COMPACTION_REVISIONS", "COUNT";
-    /// Interval between corruption checks that compare all members' data, in seconds; 0 checks only after elections [default: 3600]
+    /// Interval between corruption checks that compare all members' data, in seconds; with 0, checks run only after elections [default: 3600]
     corrupt_check_s: u64 = 3_600, "SYNOD_CORRUPT_CHECK_S", "SECONDS";
-    /// Size of the state cache, in bytes [default: 67108864]
+    /// Size of the in-memory cache for keys and values, in bytes [default: 67108864]
     cache_bytes: u64 = 64 << 20, "SYNOD_CACHE_BYTES", "BYTES";
-    /// Journal segment size, in bytes; must exceed the maximum request size [default: 16777216]
+    /// Size of each journal (write-ahead log) file, in bytes; must be at least 4 times max-request-bytes [default: 16777216]
     segment_bytes: u64 = 16 << 20, "SYNOD_SEGMENT_BYTES", "BYTES";
     /// Memory for buffering recent revisions for watches, in bytes [default: 33554432]
     feed_bytes: usize = 32 << 20, "SYNOD_FEED_BYTES", "BYTES";
     /// Maximum number of client connections; 0 derives it from the open file limit [default: 0]
     max_connections: usize = 0, "SYNOD_MAX_CONNECTIONS", "COUNT";
-    /// Maximum number of connections from one address, so that it cannot lock out others; 0 means half of the total [default: 0]
+    /// Maximum number of connections from one client address, so that one client cannot lock out others; 0 means half of max-connections [default: 0]
     max_connections_per_address: usize = 0, "SYNOD_MAX_CONNECTIONS_PER_ADDRESS", "COUNT";
     /// Maximum number of concurrent streams per HTTP/2 connection [default: 4294967295]
     max_concurrent_streams: u32 = u32::MAX, "SYNOD_MAX_CONCURRENT_STREAMS", "COUNT";
@@ -231,19 +231,19 @@ settings! {
     monitor: bool = true, "SYNOD_MONITOR", "BOOL";
     /// Time series retention, in seconds [default: 1296000]
     monitor_retention_s: u64 = 1_296_000, "SYNOD_MONITOR_RETENTION_S", "SECONDS";
-    /// Maximum size of time series on disk, in bytes; the oldest are dropped first; 0 means no limit [default: 1073741824]
+    /// Maximum size of time series on disk, in bytes; the oldest samples are dropped first; 0 means no limit [default: 1073741824]
     monitor_retention_bytes: u64 = 1 << 30, "SYNOD_MONITOR_RETENTION_BYTES", "BYTES";
-    /// Free disk space reserved for the keyspace, in bytes (less on disks under 10 GiB); monitoring stops ingesting samples below it; 0 reserves none [default: 1073741824]
+    /// Disk space to keep free for the key-value store, in bytes (reduced on disks under 10 GiB); when less is free, only samples from Synod's own nodes and from rules are stored; 0 disables the reserve [default: 1073741824]
     monitor_reserve_bytes: u64 = 1 << 30, "SYNOD_MONITOR_RESERVE_BYTES", "BYTES";
     /// Window for accepting out-of-order samples, in seconds; 0 rejects them [default: 0]
     monitor_out_of_order_s: u64 = 0, "SYNOD_MONITOR_OUT_OF_ORDER_S", "SECONDS";
     /// Time range of the smallest time series blocks, in seconds; change it only in tests [default: 7200]
     monitor_block_s: u64 = 7_200, "SYNOD_MONITOR_BLOCK_S", "SECONDS";
-    /// Pack a time series block to a third of its size once all its samples are this old, in seconds; Prometheus tools can read it after `synod series unpack`; 0 disables packing [default: 21600]
+    /// Age at which a time series block is packed (compressed to a third of its size), in seconds; Prometheus tools can read a packed block only after `synod series unpack`; 0 disables packing [default: 21600]
     monitor_pack_after_s: u64 = 21_600, "SYNOD_MONITOR_PACK_AFTER_S", "SECONDS";
     /// Maximum number of time series in memory; new series beyond it are rejected [default: 200000]
     monitor_series: usize = 200_000, "SYNOD_MONITOR_SERIES", "COUNT";
-    /// Time until scraped or pushed samples are durable, in milliseconds [default: 5000]
+    /// Interval at which samples are synced to disk, in milliseconds; a crash can lose the samples since the last sync [default: 5000]
     monitor_sync_ms: u64 = 5_000, "SYNOD_MONITOR_SYNC_MS", "MS";
     /// Interval at which this node scrapes itself, in milliseconds; peers are scraped at five times this interval [default: 1000]
     monitor_scrape_ms: u64 = 1_000, "SYNOD_MONITOR_SCRAPE_MS", "MS";
@@ -265,7 +265,7 @@ settings! {
     job_offer: String = String::new(), "SYNOD_JOB_OFFER", "LIST";
     /// Node attributes that jobs can select on, as comma-separated NAME=VALUE pairs [default: none]
     job_attributes: String = String::new(), "SYNOD_JOB_ATTRIBUTES", "LIST";
-    /// Seconds without contact after which this node counts as lost and its tasks are placed elsewhere, from 3 to 600 [default: 6]
+    /// Seconds that this node may be unreachable before its tasks are rescheduled on other nodes, from 3 to 600 [default: 6]
     job_session_ttl_s: u64 = synod_jobs::DEFAULT_SESSION_TTL_S, "SYNOD_JOB_SESSION_TTL_S", "SECONDS";
     /// Target of scheduled backups: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables) [default: none]
     backup_to: String = String::new(), "SYNOD_BACKUP_TO", "TARGET";
@@ -275,17 +275,17 @@ settings! {
     backup_schedule: Parsed<Option<Schedule>> = Parsed::default(), "SYNOD_BACKUP_SCHEDULE", "CRON";
     /// Retention rules that are applied after each scheduled backup, such as daily=7,weekly=4 [default: keep all]
     backup_keep: Parsed<Option<Retention>> = Parsed::default(), "SYNOD_BACKUP_KEEP", "RULES";
-    /// When to restore the latest backup into a temporary cluster and compare, as a cron expression in UTC [default: never]
+    /// When to verify the latest backup by restoring it into a temporary cluster, as a cron expression in UTC [default: never]
     backup_verify_schedule: Parsed<Option<Schedule>> = Parsed::default(), "SYNOD_BACKUP_VERIFY_SCHEDULE", "CRON";
     /// Age of the last good backup at which an alert fires and `synod doctor` warns, in seconds; 0 disables both [default: 129600]
     backup_max_age_s: u64 = 129_600, "SYNOD_BACKUP_MAX_AGE_S", "SECONDS";
-    /// Maximum size of the archived logs of jobs, in compressed bytes; the job with the most loses its oldest first; 0 disables the archive [default: 1073741824]
+    /// Maximum total size of archived job logs, in compressed bytes; when it is exceeded, the oldest logs of the job that uses the most space are deleted first; 0 disables the archive [default: 1073741824]
     job_log_bytes: u64 = 1 << 30, "SYNOD_JOB_LOG_BYTES", "BYTES";
-    /// Retention of the archived logs of jobs, in days; 0 disables the archive [default: 7]
+    /// Retention of archived job logs, in days; 0 disables the archive [default: 7]
     job_log_days: u64 = 7, "SYNOD_JOB_LOG_DAYS", "DAYS";
-    /// Threshold for reporting a slow request with a log line, an event and an exemplar, in milliseconds; 0 disables it [default: 100]
+    /// Latency above which a request is reported as slow (in the log, as an event and as a metric exemplar), in milliseconds; 0 disables reporting [default: 100]
     slow_request_ms: u64 = EtcdConfig::default().slow_ms, "SYNOD_SLOW_REQUEST_MS", "MS";
-    /// Disk space for recent per-second node reports, in bytes, capped at 1% of the disk; `synod explain` reads them when the nodes are down; 0 disables recording [default: 67108864]
+    /// Disk space for recording this node's status every second, in bytes, capped at 1% of the disk; `synod explain` reads the recording when the nodes are down; 0 disables recording [default: 67108864]
     recorder_bytes: u64 = 64 << 20, "SYNOD_RECORDER_BYTES", "BYTES";
     /// Transfer leadership when this node's disk, CPU or memory is degraded and another node's is not [default: false]
     heal: bool = false, "SYNOD_HEAL", "BOOL";
@@ -295,7 +295,7 @@ settings! {
     log_level: String = "info".into(), "SYNOD_LOG_LEVEL", "LEVEL";
     /// Log format: text, json, or etcd (JSON with etcd's field names) [default: text]
     log_format: Parsed<LogFormat> = Parsed::new("text", LogFormat::Text), "SYNOD_LOG_FORMAT", "FORMAT";
-    /// Read all local data and, if it is corrupt, move it aside and fetch everything from the peers [default: false]
+    /// Verify all local data at startup and, if it is corrupt, move it aside and fetch everything from the peers [default: false]
     rebuild: bool = false, "SYNOD_REBUILD", "BOOL";
 }
 

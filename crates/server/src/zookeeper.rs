@@ -28,7 +28,7 @@ pub(crate) fn limits(settings: &Settings) -> CliResult<Limits> {
     let timeout_ms = (settings.zookeeper_min_session_ms, settings.zookeeper_max_session_ms);
     if !(SESSION_MS_MIN..=timeout_ms.1).contains(&timeout_ms.0) || timeout_ms.1 > i32::MAX as u32 {
         return Err(format!(
-            "zookeeper-min-session-ms must be from {SESSION_MS_MIN} to zookeeper-max-session-ms, \
+            "zookeeper-min-session-ms must be between {SESSION_MS_MIN} and zookeeper-max-session-ms, \
              which must be below 2^31"
         ));
     }

@@ -68,7 +68,7 @@ pub async fn run_until(
         print::out(&resource.message);
         // Tell an interactive user why this does not exit.
         if std::io::stderr().is_terminal() {
-            print::note("no command was given; holding until Ctrl-C");
+            print::note("no command was given; holding it until you press Ctrl-C");
         }
         return Ok(tokio::select! {
             reason = in_doubt => CommandEnd::Lost(reason),

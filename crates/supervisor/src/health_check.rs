@@ -317,7 +317,9 @@ impl FromStr for Check {
                 }
                 _ => Err(invalid_check()),
             },
-            Some(("https", _)) => Err("https checks are not supported: use exec:curl".into()),
+            Some(("https", _)) => {
+                Err("https checks are not supported: use an exec: check that runs curl".into())
+            }
             _ => Err(invalid_check()),
         }
     }

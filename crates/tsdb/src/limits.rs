@@ -107,7 +107,10 @@ impl fmt::Display for AppendError {
                 write!(f, "the number or length of a series' labels exceeds the limit of {max}")
             }
             AppendError::HeadFull(max) => {
-                write!(f, "{max} bytes of samples are buffered, because a block cannot be written")
+                write!(
+                    f,
+                    "the sample buffer is full ({max} bytes), because a block cannot be written"
+                )
             }
             AppendError::DiskFull => f.write_str("not enough free disk space"),
             AppendError::SeriesGone => f.write_str("the series was dropped as too old"),

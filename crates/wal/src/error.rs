@@ -65,7 +65,10 @@ impl fmt::Display for JournalError {
                 write!(f, "journal: {file} is {reason}; check the data directory and the version")
             }
             JournalError::TooLarge { bytes, max_bytes } => {
-                write!(f, "journal: a batch of {bytes} bytes exceeds the segment's {max_bytes}")
+                write!(
+                    f,
+                    "journal: a batch of {bytes} bytes exceeds the segment limit of {max_bytes} bytes"
+                )
             }
             JournalError::Closed => write!(f, "journal: closed by an earlier error"),
         }

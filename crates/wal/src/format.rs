@@ -124,11 +124,11 @@ pub struct UnknownVersion {
 
 impl fmt::Display for UnknownVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "of format version {}", self.version)?;
+        write!(f, "in format version {}", self.version)?;
         if !self.writer.is_empty() {
             write!(f, ", written by synod {}", self.writer)?;
         }
-        write!(f, "; this program reads {VERSION_OLDEST} to {VERSION}")
+        write!(f, "; this release reads versions {VERSION_OLDEST} to {VERSION}")
     }
 }
 

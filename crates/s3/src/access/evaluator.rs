@@ -184,7 +184,7 @@ impl<'a> Evaluator<'a> {
             (Requester::User(..), Err(reason)) => {
                 format!("{reason} Neither the bucket's policy nor an ACL allows the request")
             }
-            _ => "neither the bucket's policy nor an ACL allows the request without a signature"
+            _ => "the request is not signed, and neither the bucket's policy nor an ACL allows anonymous access"
                 .into(),
         })
     }

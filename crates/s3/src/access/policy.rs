@@ -166,7 +166,7 @@ impl Statement {
             |name: &str| match (fields.get(name), fields.get(&format!("Not{name}"))) {
                 (Some(value), None) => Ok((true, value)),
                 (None, Some(value)) => Ok((false, value)),
-                _ => Err(malformed(&format!("a statement needs {name} or Not{name}"))),
+                _ => Err(malformed(&format!("a statement needs either {name} or Not{name}"))),
             };
         let allows = match fields.get("Effect").and_then(Value::as_str) {
             Some("Allow") => true,
@@ -388,7 +388,7 @@ fn check_document(document: &Value) -> S3Result<()> {
         return Err(malformed(&format!("Version must be {current} or {first}")));
     }
     if version != Some(current) && document["Statement"].to_string().contains("${") {
-        return Err(malformed(&format!("variables need the Version {current}")));
+        return Err(malformed(&format!("policy variables require Version {current}")));
     }
     let statements = &document["Statement"];
     let statements = statements.as_array().map_or(std::slice::from_ref(statements), Vec::as_slice);

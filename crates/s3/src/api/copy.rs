@@ -52,7 +52,7 @@ pub fn parse_source(call: &S3Request) -> S3Result<CopySourceName<'_>> {
     let Some((bucket, key)) =
         name.filter(|(_, key)| !key.is_empty() && id.is_none_or(is_version_id))
     else {
-        let message = format!("x-amz-copy-source is {text:?}, not BUCKET/KEY of an object.");
+        let message = format!("Invalid x-amz-copy-source {text:?}: expected BUCKET/KEY.");
         return Err(S3Error::bad_request("InvalidArgument", message));
     };
     Ok(CopySourceName { bucket: bucket.to_owned(), key: key.to_owned(), version: id })
@@ -159,7 +159,7 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
     let tags = if replace_tags { tagging::from_headers(headers)? } else { source.tags.clone() };
     if !replace_metadata && is_target && !encryption::is_requested(call) {
         let message =
-            "The copy of an object onto itself must replace its metadata or its encryption.";
+            "An object can be copied onto itself only if its metadata or encryption is replaced.";
         return Err(S3Error::bad_request("InvalidRequest", message));
     }
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;

@@ -128,7 +128,7 @@ pub fn is_requested(call: &S3Request) -> bool {
 /// Refuses a read that asks for encryption, as S3 does.
 pub fn reject_on_read(call: &S3Request) -> S3Result<()> {
     if call.head.headers.contains_key(HEADER) {
-        return Err(invalid(format!("The header {HEADER} is not valid in a read.")));
+        return Err(invalid(format!("The header {HEADER} is not allowed in a read request.")));
     }
     Ok(())
 }

@@ -177,7 +177,7 @@ impl Expiration {
                 let date = time::parse_iso(text)
                     .ok_or_else(|| malformed("The Date is not a valid ISO 8601 date."))?;
                 if date % DAY_MS != 0 {
-                    return Err(invalid("The Date is not at midnight, UTC."));
+                    return Err(invalid("The Date must be at midnight UTC."));
                 }
                 Some(Expiration::From(date))
             }
@@ -218,14 +218,18 @@ impl LifecycleRule {
                     (Filter::from_xml(and)?, FilterForm::And)
                 }
                 Some(_) => {
-                    return Err(malformed("A Filter with And cannot have other conditions."));
+                    return Err(malformed(
+                        "If a Filter has an And element, all conditions must be inside it.",
+                    ));
                 }
                 None => (Filter::from_xml(filter)?, FilterForm::One),
             },
             _ => return Err(malformed("A rule needs a Filter, which may be empty.")),
         };
         if written == FilterForm::One && filter.count() > 1 {
-            return Err(malformed("A Filter with several conditions needs And."));
+            return Err(malformed(
+                "A Filter with several conditions must wrap them in an And element.",
+            ));
         }
         let id = match element.get("ID").filter(|id| !id.is_empty()) {
             Some(id) if id.chars().count() > ID_MAX => {
@@ -244,7 +248,7 @@ impl LifecycleRule {
                 let newer = parse_positive(old, "NewerNoncurrentVersions")?.unwrap_or_default();
                 if newer > MAX_NEWER_NONCURRENT {
                     let message =
-                        format!("NewerNoncurrentVersions is more than {MAX_NEWER_NONCURRENT}.");
+                        format!("NewerNoncurrentVersions must be at most {MAX_NEWER_NONCURRENT}.");
                     return Err(invalid(message));
                 }
                 Some((days, newer))

@@ -100,7 +100,10 @@ fn parse_retention(mode: &str, until: &str) -> Result<Retention, String> {
 fn require_lock(bucket: &BucketRecord) -> S3Result<()> {
     match bucket.lock {
         Some(_) => Ok(()),
-        None => Err(S3Error::bad_request("InvalidRequest", "The bucket has no object lock.")),
+        None => Err(S3Error::bad_request(
+            "InvalidRequest",
+            "Object lock is not enabled for the bucket.",
+        )),
     }
 }
 
@@ -152,7 +155,7 @@ pub async fn put_config(
     let request = read_xml_body(call, body, verified, "ObjectLockConfiguration").await?;
     let malformed = |reason: &str| S3Error::bad_request("MalformedXML", reason);
     if request.get("ObjectLockEnabled") != Some("Enabled") {
-        return Err(malformed("ObjectLockEnabled is not Enabled."));
+        return Err(malformed("ObjectLockEnabled must be set to Enabled."));
     }
     let default = match request.child("Rule") {
         None => None,
@@ -204,7 +207,7 @@ fn parse_default_retention(element: &Element) -> S3Result<(RetentionMode, Retent
 pub async fn get_config(call: &S3Request) -> S3Result<Response<Body>> {
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
     let lock = bucket.lock.ok_or_else(|| {
-        let message = format!("The bucket {:?} has no object lock.", call.bucket);
+        let message = format!("Object lock is not enabled for the bucket {:?}.", call.bucket);
         S3Error::new(StatusCode::NOT_FOUND, "ObjectLockConfigurationNotFoundError", message)
     })?;
     let mut xml = XmlWriter::new("ObjectLockConfiguration");

@@ -211,7 +211,7 @@ fn fields_to_headers(fields: &BTreeMap<String, String>) -> S3Result<HeaderMap> {
         }
         let pair =
             name.parse::<HeaderName>().ok().zip(HeaderValue::from_bytes(value.as_bytes()).ok());
-        let message = format!("The field {name:?} cannot be a header.");
+        let message = format!("The form field {name:?} is not valid as an HTTP header.");
         let (name, value) = pair.ok_or_else(|| S3Error::bad_request("InvalidArgument", message))?;
         headers.insert(name, value);
     }
@@ -267,8 +267,9 @@ pub async fn post(
         audit::record_access_key(&head, sigv4::claimed_form_key(&fields.values).as_deref());
         let (requester, (min, limit)) = authenticate_form(&ctx, &bucket, &mut fields).await?;
         let key = fields.values.get("key").filter(|key| !key.is_empty()).cloned();
-        let key =
-            key.ok_or_else(|| S3Error::bad_request("InvalidArgument", "The form has no key."))?;
+        let key = key.ok_or_else(|| {
+            S3Error::bad_request("InvalidArgument", "The form field `key` is missing.")
+        })?;
         check_key(&key)?;
         let mut file = FormFileDecoder::new(&boundary);
         file.feed(&rest)?;

@@ -37,8 +37,8 @@ fn validate(pairs: Vec<(String, String)>, limit: usize) -> S3Result<Tags> {
         let (length, value_length) = (name.chars().count(), value.chars().count());
         if length == 0 || length > NAME_MAX || value_length > VALUE_MAX {
             return Err(invalid(format!(
-                "The tag {name:?} has a name of {length} characters and a value of {value_length}; the limits are 1 to \
-                 {NAME_MAX} and {VALUE_MAX}."
+                "The tag {name:?} has a {length}-character name and a {value_length}-character value; names must have 1 to \
+                 {NAME_MAX} characters, and values at most {VALUE_MAX}."
             )));
         }
         if !name.chars().chain(value.chars()).all(allowed) {

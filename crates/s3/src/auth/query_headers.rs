@@ -41,7 +41,7 @@ pub fn copy_to_headers(query: &Query, headers: &mut HeaderMap) -> S3Result<()> {
         };
         let header = name.parse::<HeaderName>().ok();
         let header = header.zip(HeaderValue::from_bytes(value.as_bytes()).ok());
-        let (header, value) = header.ok_or_else(|| invalid("cannot be a header"))?;
+        let (header, value) = header.ok_or_else(|| invalid("is not valid as an HTTP header"))?;
         if headers.get_all(&header).iter().any(|other| *other != value) {
             return Err(invalid("is given twice, with different values"));
         }

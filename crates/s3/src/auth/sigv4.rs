@@ -309,16 +309,17 @@ fn parse_header_auth(head: &Parts, now: u64) -> S3Result<SignatureFields> {
         let message = "The request is not signed; `synod object key` shows the keys to sign with.";
         return Err(S3Error::denied("AccessDenied", message));
     };
-    let text = text.to_str().map_err(|_| malformed("Authorization is not ASCII."))?;
+    let text = text.to_str().map_err(|_| malformed("The Authorization header is not ASCII."))?;
     let rest = text.strip_prefix(ALGORITHM).ok_or_else(|| {
-        let message =
-            format!("Authorization does not begin with {ALGORITHM}: sign with version 4.");
+        let message = format!(
+            "The Authorization header does not begin with {ALGORITHM}: use Signature Version 4."
+        );
         S3Error::bad_request("InvalidArgument", message)
     })?;
     let field = |name: &str| {
         let mut fields = rest.split(',').filter_map(|field| field.trim().split_once('='));
         let value = fields.find(|(known, _)| *known == name).map(|(_, value)| value.to_owned());
-        value.ok_or_else(|| malformed(format!("Authorization has no {name}=.")))
+        value.ok_or_else(|| malformed(format!("The Authorization header has no {name} field.")))
     };
     let credential = field("Credential")?;
     let (access_key, scope) = split_credential(&credential)?;

@@ -41,7 +41,7 @@ impl S3Account {
         let (key, secret) = (get(&["AWS_ACCESS_KEY_ID"]), get(&["AWS_SECRET_ACCESS_KEY"]));
         let (Some(access_key), Some(secret_key)) = (key, secret) else {
             return Err(
-                "buckets need a key pair: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY \
+                "S3 credentials are missing: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY \
                         (`synod object key` prints them for Synod's own objects)"
                     .into(),
             );

@@ -94,7 +94,7 @@ async fn copy_blobs(
     on_blob: &dyn Fn(&Descriptor),
 ) -> Result<(), String> {
     if matches!(image, Manifest::Index(_)) {
-        return Err("an index within an index is not supported".into());
+        return Err("nested image indexes are not supported".into());
     }
     for blob in image.required_blobs() {
         if !destination.has_blob(&blob.digest).await? {

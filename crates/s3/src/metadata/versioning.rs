@@ -188,7 +188,7 @@ pub async fn update_version(
         }
         call.ctx.keys.barrier().await?;
     }
-    let message = format!("{:?} is being written; try again.", call.key);
+    let message = format!("The object {:?} was modified concurrently; try again.", call.key);
     Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message))
 }
 

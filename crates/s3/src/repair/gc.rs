@@ -175,7 +175,7 @@ impl StoreContext {
         if adopted > 0 {
             tracing::info!(
                 count = adopted,
-                "adopted files that were recorded as belonging to other nodes"
+                "took over local replica files that the metadata assigned to other nodes"
             );
         }
         if self.repair.set_quarantine(totals).files < totals.files {

@@ -116,7 +116,10 @@ pub async fn recover(
         if *name.get_or_insert_with(|| label_name.clone()) != label_name
             || records.insert(blob, record).is_some()
         {
-            return Err(invalid("The blobs must be distinct and belong to one key.".into()));
+            return Err(invalid(
+                "All blobs must belong to the same object, and each may be listed only once."
+                    .into(),
+            ));
         }
     }
     let (origin, key, encryption) =

@@ -47,7 +47,8 @@ impl ObjectKey {
 
     fn blob_key(&self, blob: BlobId) -> S3Result<LessSafeKey> {
         let key = UnboundKey::new(&AES_256_GCM, self.derive("blob", &blob.0).as_ref());
-        key.map(LessSafeKey::new).map_err(|_| S3Error::internal("A blob's key has a wrong length."))
+        key.map(LessSafeKey::new)
+            .map_err(|_| S3Error::internal("A blob's encryption key has the wrong length."))
     }
 }
 
@@ -169,7 +170,7 @@ async fn decrypt_next(
         .open_in_place(nonce(chunk.number), Aad::empty(), &mut data)
         .is_err()
     {
-        tracing::error!(blob = %chunk.blob, "an object's data fails authentication");
+        tracing::error!(blob = %chunk.blob, "cannot decrypt an object's data: its integrity check failed");
         return Err(S3Error::internal(
             "The object's data failed its integrity check: it was altered.",
         ));

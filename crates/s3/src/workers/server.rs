@@ -64,7 +64,7 @@ pub async fn start_worker(
     let scheme = if listen.tls.is_some() { "https" } else { "http" };
     let serving = router.serve(&[listen], CONNECTION_LIMITS).await.map_err(|e| e.to_string())?;
     let bound = serving.addresses.first().map(|address| format!("{scheme}://{address}"));
-    let url = url.or(bound).ok_or("the storage has no listen address")?;
+    let url = url.or(bound).ok_or("the storage worker has no listen address")?;
     tokio::spawn(async move {
         let keys = retry_until_ok(|| RemoteKeyspace::join(&name, link.clone())).await;
         let state_created_ms = keys.welcome().state_created_ms;

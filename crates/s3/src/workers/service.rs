@@ -169,7 +169,10 @@ async fn register(
         return refuse(format!("a cluster can have at most {NODES_MAX} storage workers"));
     }
     let status = ctx.peers.status_at(worker, &record, false).await.map_err(|e| {
-        WorkerCallError::Unavailable(format!("{} cannot reach the storage address: {e}", ctx.name))
+        WorkerCallError::Unavailable(format!(
+            "{} cannot reach the worker's storage address: {e}",
+            ctx.name
+        ))
     })?;
     if let Some(old) = old.filter(|old| old.url != record.url)
         && let Ok(other) = ctx.peers.status_at(worker, &old, false).await

@@ -121,7 +121,7 @@ pub(crate) fn validate(settings: &Settings) -> CliResult {
     }
     if !(settings.backup_to.is_empty() || has_key && has_schedule) {
         return Err(
-            "backup-to needs backup-schedule, and a backup-key-file from `synod backup key`".into(),
+            "backup-to requires backup-schedule and backup-key-file; `synod backup key` creates a key".into(),
         );
     }
     Ok(())

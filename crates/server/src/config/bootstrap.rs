@@ -32,7 +32,7 @@ pub(crate) fn check(settings: &Settings) -> CliResult {
     let joins = *settings.initial_cluster_state.value() == ClusterState::Existing;
     if joins && parse_initial_cluster(&settings.initial_cluster)?.len() == 1 {
         return Err(
-            "initial-cluster-state is existing, but initial-cluster lists no other member: use \
+            "initial-cluster-state is `existing`, but initial-cluster lists no other member: use \
              the flags that `synod member add` prints"
                 .into(),
         );

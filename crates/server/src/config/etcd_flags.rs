@@ -18,17 +18,17 @@ const OWN_STORE: &str = "Synod has a different storage engine";
 const DISCOVERY: &str = "discovery services are not supported";
 const AUTO_TRUNCATED: &str = "the journal is truncated automatically";
 const LOGS: &str = "logs go to standard error";
-const HEALTH: &str = "health is checked on request";
+const HEALTH: &str = "health is checked only when a client asks for it";
 
 /// etcd's flags: name, default and handling.
 pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     ("name", "default", Applied("name")),
     ("data-dir", "NAME.etcd", Applied("data-dir")),
-    ("wal-dir", "", Ignored("the journal is in the data directory")),
+    ("wal-dir", "", Ignored("the journal (Synod's WAL) is always in the data directory")),
     ("snapshot-count", "100000", Ignored(AUTO_TRUNCATED)),
     ("heartbeat-interval", "100", Applied("heartbeat-ms")),
     ("election-timeout", "1000", Applied("election-ms")),
-    ("initial-election-tick-advance", "true", Ignored("elections do not wait for ticks")),
+    ("initial-election-tick-advance", "true", Ignored("Synod's election timer does not use ticks")),
     ("listen-peer-urls", "http://localhost:2380", Applied("listen-peer-urls")),
     ("listen-client-urls", "http://localhost:2379", Applied("listen-client-urls")),
     ("max-snapshots", "5", Ignored(OWN_STORE)),
@@ -43,8 +43,12 @@ pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     ("grpc-keepalive-min-time", "5s", Ignored("client pings are not rate-limited")),
     ("grpc-keepalive-interval", "2h", Ignored("the server pings every 30 s")),
     ("grpc-keepalive-timeout", "20s", Ignored("the timeout is fixed at 20 s")),
-    ("socket-reuse-port", "false", Rejected("two servers on one port would split the clients")),
-    ("socket-reuse-address", "false", Ignored("the address is reused as the system allows")),
+    (
+        "socket-reuse-port",
+        "false",
+        Rejected("two servers could share the port, and each would get some of the clients"),
+    ),
+    ("socket-reuse-address", "false", Ignored("address reuse is not configurable")),
     (
         "initial-advertise-peer-urls",
         "http://localhost:2380",
@@ -120,7 +124,7 @@ pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     ),
     ("corrupt-check-time", "0s", Applied("corrupt-check-s")),
     ("experimental-enable-v2v3", "", Rejected(NO_V2)),
-    ("enable-lease-checkpoint", "false", Ignored("leases always keep their remaining time")),
+    ("enable-lease-checkpoint", "false", Ignored("a lease's remaining TTL is always preserved")),
     ("compaction-batch-limit", "1000", Ignored(OWN_STORE)),
     (
         "peer-skip-client-san-verification",
@@ -149,7 +153,11 @@ pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
         "5s",
         Ignored("a node is ready as soon as it can serve requests"),
     ),
-    ("stop-grpc-service-on-defrag", "false", Ignored("a node serves while it defragments")),
+    (
+        "stop-grpc-service-on-defrag",
+        "false",
+        Ignored("a node keeps serving requests during defragmentation"),
+    ),
     ("snapshot-catchup-entries", "5000", Ignored(OWN_STORE)),
     (
         "discovery-endpoints",
@@ -190,14 +198,18 @@ pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     (
         "enable-lease-checkpoint-persist",
         "false",
-        Ignored("leases always keep their remaining time"),
+        Ignored("a lease's remaining TTL is always preserved"),
     ),
     ("compaction-sleep-interval", "0s", Ignored(OWN_STORE)),
     ("downgrade-check-time", "5s", Ignored("downgrades are not supported")),
     ("warning-unary-request-duration", "300ms", Applied("slow-request-ms")),
     ("memory-mlock", "false", Ignored(OWN_STORE)),
-    ("max-learners", "1", Ignored("there may be as many learners as voters")),
-    ("force-new-cluster", "false", Rejected("use `synod snapshot save` and `restore` instead")),
+    ("max-learners", "1", Ignored("the limit is fixed at one learner")),
+    (
+        "force-new-cluster",
+        "false",
+        Rejected("use `synod snapshot save` and `synod snapshot restore` instead"),
+    ),
     ("unsafe-no-fsync", "false", Ignored("Synod acknowledges only durable writes")),
     (
         "experimental-set-member-localaddr",
@@ -209,5 +221,9 @@ pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     ("experimental-health-check-apply-lag", "0", Ignored(HEALTH)),
     ("experimental-health-check-failure-threshold", "0", Ignored(HEALTH)),
     ("experimental-health-check-success-threshold", "0", Ignored(HEALTH)),
-    ("config-file", "", Applied("the same flags; as in etcd, the command line is then ignored")),
+    (
+        "config-file",
+        "",
+        Applied("all settings in the file; as in etcd, other flags are then ignored"),
+    ),
 ];

@@ -150,7 +150,9 @@ impl Permissions<'_> {
         if self.has_application(owner, KeyPermission::Write) {
             return Ok(());
         }
-        deny(format!("none of the user's roles may change the application of {kind} {name:?}"))
+        deny(format!(
+            "none of the user's roles may change the application that owns {kind} {name:?}"
+        ))
     }
 
     /// Checks that a caller who is limited to applications may make a change. `view` must cover
@@ -180,7 +182,7 @@ impl Permissions<'_> {
         if !self.has_application(application, KeyPermission::Write) {
             return deny(format!(
                 "none of the user's roles may change the jobs of application {application:?}; \
-                 --application NAME chooses another"
+                 use --application NAME to choose another application"
             ));
         }
         let current = view.jobs.get(&job.name).map(|stored| &stored.record);
@@ -193,7 +195,7 @@ impl Permissions<'_> {
             && query(job).is_some()
             && !self.allows(AuthAction::Call(RequiredAccess::READ_SERIES))
         {
-            return deny("scaling by a query needs READ on synod/api/series".into());
+            return deny("autoscaling on a query needs READ permission on synod/api/series".into());
         }
         view.check_claims(job).map_err(JobError::Denied)?;
         // A team may restart and resize what an administrator has deployed for it.
@@ -236,7 +238,7 @@ impl Permissions<'_> {
             let key = single_key(network_key(application, &network.name));
             if network.shared && !self.has_permission(&key, KeyPermission::Write) {
                 return deny(format!(
-                    "the shared network {0:?} needs `synod role grant-application --network {0}`",
+                    "the application may not use the shared network {0:?}: ask an administrator to run `synod role grant-application --network {0}`",
                     network.name
                 ));
             }

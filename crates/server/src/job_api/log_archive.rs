@@ -157,7 +157,7 @@ impl Archive {
         }
         if !evicted.is_empty() {
             let count = evicted.len();
-            tracing::debug!(count, "deleted log segments beyond job-log-bytes or job-log-days");
+            tracing::debug!(count, "deleted log segments to meet job-log-bytes or job-log-days");
         }
         for group in ArchiveBudget::merges(&objects, now_ms()).into_iter().take(MERGES_MAX) {
             // One unreadable segment must not hold up the other groups.
@@ -179,7 +179,7 @@ impl LeaderJob for Archive {
             if let Ok(bucket) = self.bucket()
                 && let Err(e) = self.maintain(&bucket).await
             {
-                tracing::warn!(error = %e, "cannot keep the log archive within its budget");
+                tracing::warn!(error = %e, "cannot enforce the log archive's size and age limits");
             }
         }
     }

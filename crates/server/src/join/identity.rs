@@ -219,7 +219,7 @@ impl Identity {
         let ca = load(&self.dir, CA_FILE)?.unwrap_or_default();
         if !fingerprints(&ca).iter().any(|(hash, _)| *hash == token.ca_hash) {
             return Err(format!(
-                "this worker has already joined a different cluster than the token's: remove --join, or delete {}",
+                "this worker has already joined a cluster, and the token is for a different one: remove --join to stay, or delete {} to switch",
                 self.dir.display()
             ));
         }

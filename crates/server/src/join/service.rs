@@ -108,8 +108,7 @@ fn choose_host(
 impl JoinService {
     fn authority(&self) -> Result<ClusterCa, Refusal> {
         let file = self.cluster_file.as_ref().filter(|_| self.keyspace.users().enabled);
-        let reason =
-            "joining needs a cluster with users, whose nodes use only their cluster-file for TLS";
+        let reason = "joining with a token requires that authentication is enabled, and that the nodes use only their cluster-file for TLS";
         ClusterCa::open(file.ok_or_else(|| Refusal::Conflict(reason.into()))?).map_err(|error| {
             tracing::warn!(error, "cannot sign the certificates of workers");
             Refusal::Unavailable("this node cannot read its cluster file".into())
@@ -169,7 +168,7 @@ impl JoinService {
             known.split_at(known.partition_point(|existing| existing.expires_ms <= now_ms));
         if live.iter().filter(|existing| existing.problem(now_ms).is_none()).count() >= TOKENS_MAX {
             let reason = format!(
-                "the limit of {TOKENS_MAX} valid tokens is reached: revoke some, or use --uses"
+                "the limit of {TOKENS_MAX} valid tokens is reached: revoke some, or share one token among workers with --uses"
             );
             return Err(Refusal::Conflict(reason));
         }

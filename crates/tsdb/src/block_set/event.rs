@@ -90,7 +90,7 @@ impl fmt::Display for BlockEvent {
                 write!(f, "compacted {count} blocks; no samples remained")
             }
             BlockEvent::Packed(path, before, after) => {
-                write!(f, "packed {before} bytes into {after}: {}", path.display())
+                write!(f, "packed a block from {before} to {after} bytes: {}", path.display())
             }
             BlockEvent::Unpackable(path, reason) => {
                 write!(
