@@ -59,7 +59,7 @@ cargo xtask <command>
   compare words [MB...]
                    count words beside sort | uniq -c, Hadoop and Spark; writes docs/internals/performance.md
   compare objects  measure objects beside MinIO; writes docs/internals/performance.md
-  compare older PROGRAM  measure the servers' CPU time beside an older synod; writes docs/internals/performance.md
+  compare older PROGRAM  measure the servers' CPU time beside an older synod; prints a table
   compare outages  measure what clients of the load balancer see when an instance fails; writes docs/internals/performance.md
   compare protocols  measure the three protocols in one run; writes docs/internals/protocols.md
   compare proxies  measure the load balancer beside HAProxy and nginx; writes docs/internals/performance.md

@@ -1,22 +1,25 @@
 //! Compares the cost of a request with an older Synod binary.
 
 use super::servers::Side;
-use super::{Sample, build, describe_machine, load, write_section};
+use super::{Sample, build, describe_machine, load};
 use std::path::Path;
 
 /// Pairs of runs for each load.
 const PAIRS: usize = 8;
 const SECONDS: &str = "2";
 
-/// `cargo xtask compare older PROGRAM`.
+/// `cargo xtask compare older PROGRAM`. Prints the table, and writes no page.
 pub fn older(root: &Path, program: &str) -> Result<(), String> {
     let synod = build(root)?;
     let sides = [Side::Synod(synod.clone(), "raft"), Side::Synod(program.into(), "raft")];
     let mut text = format!(
-        "Machine: {}; load and all servers on it. Three nodes, {SECONDS} s a run after a warm-up, {PAIRS} pairs, \
-         interleaved A B B A. Each cell has the medians of this build and the older one, and the middle half of the \
-         pairs' ratios.\n\n\
-         | load | server CPU s per 1,000 | TCP segments per request | context switches per request | p50 ms |\n\
+        "Machine: {}.\n\n\
+         - Each cluster has three nodes. A run lasts {SECONDS} s after a warm-up. There are {PAIRS} pairs of \
+         runs, in the order A B B A.\n\
+         - Each cell shows the median of this build, the median of the older build, and the interquartile \
+         range of the pairs' ratios.\n\n\
+         | workload | server CPU s per 1,000 requests | TCP segments per request | context switches per \
+         request | p50 ms |\n\
          |---|---|---|---|---|\n",
         describe_machine()
     );
@@ -32,11 +35,12 @@ pub fn older(root: &Path, program: &str) -> Result<(), String> {
         let figures: [fn(&Sample) -> f64; 4] =
             [|s| s.cpu_s_per_1000, |s| s.segments, |s| s.switches, |s| s.p50_ms];
         let cells = figures.map(|figure| table_cell(&samples, figure)).join(" | ");
-        let line = format!("| {what}, {clients} at once | {cells} |\n");
+        let line = format!("| {what}, concurrency {clients} | {cells} |\n");
         eprint!("{line}");
         text += &line;
     }
-    write_section(&root.join("docs/internals/performance.md"), "compare older", &text)
+    print!("{text}");
+    Ok(())
 }
 
 fn table_cell([now, older]: &[Vec<Sample>; 2], figure: fn(&Sample) -> f64) -> String {

@@ -113,11 +113,17 @@ pub fn consul(root: &Path, args: &[&str]) -> Result<(), String> {
         samples.iter_mut().zip(rows).for_each(|(row, sample)| row[side].push(sample));
     }
     let mut text = format!(
-        "Machine: {}; load and all servers on it. Peer: Consul 1.7.3 (conda-forge) with `raft_multiplier` 1. Three servers a side, \
-         10,000 keys of 256 bytes, one connection for each client and each blocking query, spread over the servers. {seconds} s a row \
-         after 1 s that is not counted, two runs a side, interleaved A B B A. A run of Synod is the median of {ROUNDS} rounds. The CPU time of a row with blocking queries includes \
-         setting them up. Both sides sync their logs before they acknowledge.\n\n\
-         | load | Synod /s | Consul /s | ratio (spread) | p99 ms: Synod, Consul | server CPU s per 1,000: Synod, Consul |\n\
+        "Machine: {}.\n\n\
+         - The peer is Consul 1.7.3 (conda-forge) with `raft_multiplier` set to 1. Each cluster has three \
+         servers and holds 10,000 keys of 256 bytes.\n\
+         - Each client and each blocking query has its own connection. The connections are spread over the \
+         servers.\n\
+         - Each row is measured for {seconds} s after a warm-up of 1 s. Each product runs twice, in the order \
+         A B B A. For Synod, a run's result is the median of {ROUNDS} rounds.\n\
+         - In rows with blocking queries, the CPU time includes setting up those queries.\n\
+         - Both products sync their logs to disk before they acknowledge a write.\n\n\
+         | workload | Synod ops/s | Consul ops/s | ratio (spread) | p99 ms: Synod, Consul | server CPU s per \
+         1,000 requests: Synod, Consul |\n\
          |---|---|---|---|---|---|\n",
         describe_machine()
     );
@@ -138,7 +144,8 @@ pub fn consul(root: &Path, args: &[&str]) -> Result<(), String> {
         let name = ROWS[without].0;
         let _ = writeln!(
             text,
-            "\nThe blocking queries change the time of a {name} by {own:+.0} % on Synod and {peer:+.0} % on Consul."
+            "\nFor the workload \"{name}\", blocking queries change the time per write by {own:+.0} % on Synod \
+             and {peer:+.0} % on Consul."
         );
     }
     eprint!("{text}");

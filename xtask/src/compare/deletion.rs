@@ -8,18 +8,20 @@ use std::path::Path;
 
 const KEYS: &str = "1000000";
 /// The most memory that a node may take for the deletion, in MiB.
-const MEMORY_BAR_MIB: u64 = 256;
+const MEMORY_TARGET_MIB: u64 = 256;
 
 /// `cargo xtask compare deletion`.
 pub fn deletion(root: &Path) -> Result<(), String> {
     let (etcd, synod) = (peers::newest_etcd_server(root)?, build(root)?);
     let mut text = format!(
-        "Machine: {}; load and all servers on it. Peer: etcd {}. Three nodes a side, values of 64 bytes, one run. \
-         Memory is the most that one node took beyond what it had while holding the keys, without mapped files. \
-         Meanwhile other clients read a key (serializable), write one and renew a lease on each node; the table has \
-         the longest time that one of them waited.\n\n\
-         | | seconds | more memory on a node, MiB (bar: {MEMORY_BAR_MIB}) | reads waited ms | writes waited ms (bar: etcd's) \
-         | renewals waited ms | elections |\n|---|---|---|---|---|---|---|\n",
+        "Machine: {}.\n\n\
+         - The peer is etcd {}. Each product runs once, with three nodes and values of 64 bytes.\n\
+         - Extra memory is the largest increase on any one node during the deletion, excluding mapped files.\n\
+         - During the workload, other clients send reads (serializable), writes and lease renewals to each \
+         node. The table shows their longest waits.\n\n\
+         | product | time, s | extra memory, MiB (target: ≤ {MEMORY_TARGET_MIB}) | longest read, ms | longest \
+         write, ms (target: ≤ etcd's) | longest renewal, ms | elections |\n\
+         |---|---|---|---|---|---|---|\n",
         describe_machine(),
         peers::NEWEST_ETCD
     );

@@ -11,12 +11,12 @@ use std::process::{Command, Stdio};
 /// The script that starts either side and sends it requests.
 const SCRIPT: &str = include_str!("deploys.py");
 const SCENARIOS: [(&str, &str); 6] = [
-    ("first answer", "from the command to the first answer"),
-    ("update", "a new version"),
-    ("bad version", "a version that ends at once"),
-    ("drain", "a machine is emptied"),
-    ("kill of a node", "a machine dies"),
-    ("a minute without quorum", "a minute without a quorum"),
+    ("first answer", "first deployment, until the first response"),
+    ("update", "update to a new version"),
+    ("bad version", "update to a version that exits immediately"),
+    ("drain", "a machine is drained"),
+    ("kill of a node", "a machine crashes"),
+    ("a minute without quorum", "quorum is lost for a minute"),
 ];
 
 /// Runs one side in its own network namespace.
@@ -81,8 +81,13 @@ pub fn deploys(root: &Path) -> Result<(), String> {
     ];
     let swarm = run(root, "swarm", &[balancers.haproxy, image(root)?], &set)?;
     let mut text = format!(
-        "Machine: {}. It plays three machines with three instances; four clients ask all the time, half of it POST. Requests that \
-         were lost, and how long the command took.\n\n| | Synod | Docker Swarm 20.10 with HAProxy 2.6 |\n|---|---|---|\n",
+        "Machine: {}.\n\n\
+         - The host simulates three machines, which run three instances of a service.\n\
+         - Four clients send requests continuously. Half of the requests are POSTs.\n\
+         - The first row shows a duration. The other rows show how many requests failed, out of how many, and \
+         how long the scenario took.\n\n\
+         | scenario | Synod | Docker Swarm 20.10 with HAProxy 2.6 |\n\
+         |---|---|---|\n",
         describe_machine()
     );
     for (scenario, name) in SCENARIOS {
@@ -106,7 +111,7 @@ pub fn containers(root: &Path) -> Result<(), String> {
         return Err(format!("{script} failed: {table}{}", String::from_utf8_lossy(&output.stderr)));
     }
     let text = format!(
-        "Machine: {}. The two machines are network namespaces on it.\n\n{table}",
+        "Machine: {}. The two machines in the table are network namespaces on this host.\n\n{table}",
         describe_machine()
     );
     eprint!("{text}");

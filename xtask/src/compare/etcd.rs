@@ -14,20 +14,20 @@ const SECONDS: &str = "3";
 type Row = (&'static str, &'static str, &'static str);
 
 const PLAIN_ROWS: [Row; 8] = [
-    ("linearizable get, 64 clients", "get --filled", "3, p99 0.5"),
-    ("linearizable get, 256 clients", "get --filled --clients 256", "3, p99 0.5"),
-    ("range of 100 keys, 16 clients", "range --filled --clients 16", "3"),
-    ("put, 64 clients", "put", "3, p99 0.5"),
-    ("put, 256 clients", "put --clients 256", "3, p99 0.5"),
-    ("lease grant and revoke, 64 clients", "lease", "3"),
-    ("one put to 100 watchers", "watch", "2"),
-    ("lock and unlock, 64 clients on one name", "lock --keys 1", "3"),
+    ("linearizable get, 64 clients", "get --filled", "≥ 3, p99 ≤ 0.5"),
+    ("linearizable get, 256 clients", "get --filled --clients 256", "≥ 3, p99 ≤ 0.5"),
+    ("range of 100 keys, 16 clients", "range --filled --clients 16", "≥ 3"),
+    ("put, 64 clients", "put", "≥ 3, p99 ≤ 0.5"),
+    ("put, 256 clients", "put --clients 256", "≥ 3, p99 ≤ 0.5"),
+    ("lease grant and revoke, 64 clients", "lease", "≥ 3"),
+    ("watch events, 100 watchers per put", "watch", "≥ 2"),
+    ("lock and unlock, 64 clients on one lock", "lock --keys 1", "≥ 3"),
 ];
 const SECURE_ROWS: [Row; 4] = [
-    ("TLS and users: linearizable get, 64 clients", "get --filled", "2.5"),
-    ("TLS and users: linearizable get, 256 clients", "get --filled --clients 256", "2.5"),
-    ("TLS and users: put, 64 clients", "put", "2.5"),
-    ("TLS and users: put, 256 clients", "put --clients 256", "2.5"),
+    ("TLS and users: linearizable get, 64 clients", "get --filled", "≥ 2.5"),
+    ("TLS and users: linearizable get, 256 clients", "get --filled --clients 256", "≥ 2.5"),
+    ("TLS and users: put, 64 clients", "put", "≥ 2.5"),
+    ("TLS and users: put, 256 clients", "put --clients 256", "≥ 2.5"),
 ];
 
 /// The etcdctl commands that create the load's user. It is not root, so its rights are checked.
@@ -126,14 +126,14 @@ impl Comparison<'_> {
     }
 }
 
-fn table_row(((name, _, bars), [own, peer]): (&Row, &[Vec<Sample>; 2])) -> String {
+fn table_row(((name, _, targets), [own, peer]): (&Row, &[Vec<Sample>; 2])) -> String {
     let means = |of: fn(&Sample) -> f64| [mean(own, of), mean(peer, of)];
     let [own_rate, peer_rate] = means(|s| s.per_second);
     let [own_p99, peer_p99] = means(|s| s.p99_ms);
     let [own_cpu, peer_cpu] = means(|s| s.cpu_s_per_1000);
     format!(
         "| {name} | {own_rate:.0} | {peer_rate:.0} | {} | {own_p99:.1}, {peer_p99:.1} | {:.2} | \
-         {own_cpu:.3}, {peer_cpu:.3} | {bars} |\n",
+         {own_cpu:.3}, {peer_cpu:.3} | {targets} |\n",
         ratio(own, peer),
         own_p99 / peer_p99,
     )
@@ -147,13 +147,17 @@ pub fn etcd(root: &Path, args: &[&str]) -> Result<(), String> {
     let sides = [Side::Synod(synod.clone(), "raft"), Side::Etcd(etcd)];
     let comparison = Comparison { root, synod: &synod, sides, seconds };
     let mut text = format!(
-        "Machine: {}; load (`synod bench`) and all servers on it. Peer: etcd {}. Three nodes a side, which take \
-         the rows one after the other; 10,000 keys of 256 bytes. {seconds} s a row after a warm-up, two runs a side, \
-         interleaved A B B A; the spread is that of the four ratios. Both sides sync their journals before they \
-         acknowledge. With TLS and users, clients and peers use TLS, and the clients log in with a password as a user \
-         who may read and write one prefix.\n\n\
-         | load | Synod /s | etcd /s | ratio (spread) | p99 ms: Synod, etcd | ratio of p99 | \
-         server CPU s per 1,000: Synod, etcd | bars |\n|---|---|---|---|---|---|---|---|\n",
+        "Machine: {}.\n\n\
+         - The peer is etcd {}. Each cluster has three nodes and holds 10,000 keys of 256 bytes. The load \
+         generator is `synod bench`.\n\
+         - A run measures the rows in order on one cluster, each for {seconds} s after a warm-up. Each \
+         product runs twice, in the order A B B A.\n\
+         - Both products sync their logs to disk before they acknowledge a write.\n\
+         - In the \"TLS and users\" rows, all connections use TLS. Clients log in with a password, as a user \
+         who can read and write one prefix.\n\n\
+         | workload | Synod ops/s | etcd ops/s | ratio (spread) | p99 ms: Synod, etcd | p99 ratio | server \
+         CPU s per 1,000 requests: Synod, etcd | target ratio |\n\
+         |---|---|---|---|---|---|---|---|\n",
         describe_machine(),
         peers::NEWEST_ETCD
     );

@@ -13,7 +13,8 @@ const KILLS: usize = 5;
 pub fn etcd_extras(root: &Path, args: &[&str]) -> Result<(), String> {
     let (seconds, etcd, synod) = (seconds(args)?, peers::newest_etcd_server(root)?, build(root)?);
     let sides = [Side::Synod(synod.clone(), "raft"), Side::Etcd(etcd)];
-    let mut text = format!("Machine: {}. Peer: etcd {}.\n", describe_machine(), peers::NEWEST_ETCD);
+    let mut text =
+        format!("Machine: {}. The peer is etcd {}.\n", describe_machine(), peers::NEWEST_ETCD);
     text += &measure_million_keys(root, &synod, &sides)?;
     text += &measure_key_spread(root, &synod, seconds)?;
     text += &measure_failover_gaps(root, &synod, &sides)?;
@@ -23,9 +24,10 @@ pub fn etcd_extras(root: &Path, args: &[&str]) -> Result<(), String> {
 /// Measures memory and restart time with a million keys on one node.
 fn measure_million_keys(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<String, String> {
     let mut text = String::from(
-        "\nA million keys of 256 bytes on one node, written once in order; then `kill -9` and a start. Memory \
-         is what the process holds by itself, and with the files that it has mapped.\n\n\
-         | | memory MiB: own, with files | ready after s |\n|---|---|---|\n",
+        "\n**Restart.** One node stores a million keys of 256 bytes, each written once, in order. The node is \
+         then killed with `kill -9` and restarted.\n\n\
+         | product | memory, MiB: without mapped files, with them | time until ready, s |\n\
+         |---|---|---|\n",
     );
     for (side, name) in sides.iter().zip(["Synod", "etcd"]) {
         let mut servers = side.start(root, 1)?;
@@ -44,8 +46,10 @@ fn measure_million_keys(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<
 /// Measures single-node throughput with random access to few and to many keys.
 fn measure_key_spread(root: &Path, synod: &Path, seconds: &str) -> Result<String, String> {
     let mut text = String::from(
-        "\nSynod alone, one node, 64 clients that choose each key by chance (bar: the same rates within 15 %):\n\n\
-         | keys | puts /s | gets /s | memory MiB |\n|---|---|---|---|\n",
+        "\n**Many keys.** 64 clients read or write random keys on one Synod node. The target is that the rates \
+         in the two rows differ by at most 15 %.\n\n\
+         | keys | puts/s | gets/s | memory, MiB |\n\
+         |---|---|---|---|\n",
     );
     for keys in [10_000, 10_000_000] {
         let servers = Side::Synod(synod.to_owned(), "raft").start(root, 1)?;
@@ -67,8 +71,9 @@ fn measure_key_spread(root: &Path, synod: &Path, seconds: &str) -> Result<String
 
 fn measure_failover_gaps(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<String, String> {
     let mut text = format!(
-        "\nThe longest time without a write after `kill -9` of the leader of three, {KILLS} kills a side, \
-         interleaved, default timings of both:\n\n"
+        "\n**Failover.** The leader of a three-node cluster is killed with `kill -9`, {KILLS} times per \
+         product. The products alternate, and both use their default timeouts.\n\
+         Each figure is the longest time during which no write succeeded:\n\n"
     );
     let mut gaps_by_side: [Vec<f64>; 2] = [Vec::new(), Vec::new()];
     for _ in 0..KILLS {

@@ -34,24 +34,29 @@ pub fn idle(root: &Path) -> Result<(), String> {
     let row = |all: &[Cost]| {
         let per_run: Vec<String> = all.iter().map(|c| format!("{:.1}", c.cpu)).collect();
         let mib = mean(all, |c| c.mib) / 3.0;
-        format!("{:.1} ({}) | {mib:.0} a node", mean(all, |c| c.cpu), per_run.join(", "))
+        format!("{:.1} ({}) | {mib:.0} per node", mean(all, |c| c.cpu), per_run.join(", "))
     };
     let overhead = |of: fn(&Cost) -> f64| mean(&watched, of) - mean(&bare, of);
     let mut text = format!(
-        "Machine: {}. Three nodes, Raft, packaged build, a minute each after 45 s of rest, two runs interleaved; \
-         CPU of all nodes together, memory without mapped files. Sessions of 12 s, 48 s with them and without, from \
-         when each was renewed once (`synod bench session`).\n\n\
-         | | % of one core | MiB | bars |\n|---|---|---|---|\n\
-         | a cluster without monitoring | {} | |\n\
-         | as it is, with monitoring, rules and alerts | {} | |\n\
-         | what monitoring costs | {:.1} | {:.0} a node | 2, 64 a node |\n",
+        "Machine: {}.\n\n\
+         - The cluster has three nodes, and uses Raft and the packaged build.\n\
+         - The clusters with and without monitoring each run twice, interleaved. A run measures one minute, \
+         after 45 s of settling. Parentheses show the two runs.\n\
+         - CPU use is the total of all nodes. Memory excludes mapped files.\n\
+         - The sessions (`synod bench session`) have a TTL of 12 s. The cluster is measured for 48 s with the \
+         sessions and 48 s without them, starting after every session has been renewed once.\n\n\
+         | measurement | CPU, % of one core | memory, MiB | target |\n\
+         |---|---|---|---|\n\
+         | cluster without monitoring | {} | |\n\
+         | default cluster, with monitoring, rules and alerts | {} | |\n\
+         | cost of monitoring | {:.1} | {:.0} per node | ≤ 2 %, ≤ 64 MiB per node |\n",
         describe_machine(),
         row(&bare),
         row(&watched),
         overhead(|c| c.cpu),
         overhead(|c| c.mib) / 3.0
     );
-    for (name, connections) in [("on 12 connections", "4"), ("with a connection each", "3334")] {
+    for (name, connections) in [("on 12 connections", "4"), ("with one connection each", "3334")] {
         let servers = with.start(root, 3)?;
         std::thread::sleep(SETTLE_TIME);
         let report = bench(&synod, &["session", "--connections", connections], 3)?;
@@ -61,7 +66,7 @@ pub fn idle(root: &Path) -> Result<(), String> {
             return Err(format!("not all sessions lived: {report}"));
         }
         text += &format!(
-            "| what 10,000 idle sessions cost {name} | {:.1} | {:.0} in all | 5, 95 (100 MB) |\n",
+            "| cost of 10,000 idle sessions {name} | {:.1} | {:.0} in total | ≤ 5 %, ≤ 95 MiB (100 MB) |\n",
             number("cpu_percent"),
             number("memory_mib")
         );
@@ -102,9 +107,12 @@ pub fn idle_up(root: &Path) -> Result<(), String> {
     let before: Vec<f64> = pids.iter().map(|pid| cpu_of(*pid)).collect();
     std::thread::sleep(MEASURE_TIME);
     let mut text = format!(
-        "Machine: {}. `synod up` without options and clients, for a minute after 45 s of rest; one run. Memory is \
-         that at the end, without mapped files.\n\n\
-         | process | % of one core | MiB | bars |\n|---|---|---|---|\n",
+        "Machine: {}.\n\n\
+         - `synod up` runs once, with default options and no clients.\n\
+         - CPU use is measured for one minute, after 45 s of settling. Memory is measured at the end, and \
+         excludes mapped files.\n\n\
+         | process | CPU, % of one core | memory, MiB | target |\n\
+         |---|---|---|---|\n",
         describe_machine()
     );
     for (at, (pid, before)) in pids.into_iter().zip(before).enumerate() {
@@ -114,7 +122,7 @@ pub fn idle_up(root: &Path) -> Result<(), String> {
             return Err(format!("a process has ended:\n{}", output()));
         }
         text += &if at < nodes.len() {
-            format!("| node {} | {cpu:.1} | {mib:.0} | 2, 32 |\n", at + 1)
+            format!("| node {} | {cpu:.1} | {mib:.0} | ≤ 2 %, ≤ 32 MiB |\n", at + 1)
         } else {
             format!("| load balancer | {cpu:.1} | {mib:.0} | |\n")
         };

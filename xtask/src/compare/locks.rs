@@ -33,16 +33,23 @@ pub fn locks(root: &Path, args: &[&str]) -> Result<(), String> {
     let synod = build(root)?;
     let context = RunContext { root, synod: &synod, zookeeper: &zookeeper, seconds };
     let mut text = format!(
-        "Machine: {}; clients and all servers on it. Peer: ZooKeeper 3.8.0 (Debian's packages, OpenJDK 17, default \
-         settings). {CLIENTS} contenders, each with a session and a connection of its own, three servers; each takes a \
-         lock, by random choice of the names, and gives it back; {seconds} s a run after {WARM_UP} s that are not counted, two \
-         runs a side, interleaved A B B A; the spread is that of the four ratios. Both sides sync their logs before they \
-         acknowledge. \"The load tool\" is `synod bench` on both sides: Synod's own calls, and ZooKeeper's lock recipe on \
-         its wire (create in order, list, watch the one before, delete). \"Python\" is kazoo 2.11.0's `Lock` against the same \
-         loop over Synod's JSON door by `http.client`, in four processes of threads (`xtask/src/compare/locks.py`): what \
-         an application in Python sees, and for the most part the cost of Python.\n\n\
-         | who asks | names | Synod pairs/s | ZooKeeper pairs/s | ratio (spread) | p99 ms: Synod, ZooKeeper | ratio of p99 | \
-         server CPU s per 1,000: Synod, ZooKeeper | bars |\n|---|---|---|---|---|---|---|---|---|\n",
+        "Machine: {}.\n\n\
+         - The peer is ZooKeeper 3.8.0 (Debian's packages, OpenJDK 17, default settings). Each cluster has \
+         three servers.\n\
+         - There are {CLIENTS} clients, each with its own session and connection. In one cycle, a client \
+         picks a lock at random, acquires it and releases it.\n\
+         - A run lasts {seconds} s after a warm-up of {WARM_UP} s. Each product runs twice, in the order A B \
+         B A.\n\
+         - Both products sync their logs to disk before they acknowledge a write.\n\
+         - `synod bench` uses Synod's lock API, and ZooKeeper's lock recipe: create a sequential znode, list \
+         the znodes, watch the predecessor, and delete.\n\
+         - The Python clients use the `Lock` of kazoo 2.11.0 for ZooKeeper, and `http.client` for Synod's \
+         JSON API.\n\
+         - They run as threads in four processes (`xtask/src/compare/locks.py`). Their rows show what a \
+         Python application sees, which is mostly Python's own overhead.\n\n\
+         | client | locks | Synod cycles/s | ZooKeeper cycles/s | ratio (spread) | p99 ms: Synod, ZooKeeper | \
+         p99 ratio | server CPU s per 1,000 cycles: Synod, ZooKeeper | target ratio |\n\
+         |---|---|---|---|---|---|---|---|---|\n",
         describe_machine()
     );
     for tool in [Tool::Bench, Tool::Python] {
@@ -71,8 +78,8 @@ fn row(context: &RunContext, tool: Tool, names: &str) -> Result<String, String> 
     let cpu = |samples: &[Sample]| mean(samples, |s| s.cpu_s_per_1000);
     Ok(format!(
         "| {} | {names} | {:.0} | {:.0} | {} | {:.1}, {:.1} | {:.2} | {:.3}, {:.3} | \
-         3, p99 0.5 |\n",
-        if tool == Tool::Bench { "the load tool" } else { "Python" },
+         ≥ 3, p99 ≤ 0.5 |\n",
+        if tool == Tool::Bench { "`synod bench`" } else { "Python" },
         rate(a),
         rate(b),
         ratio(a, b),

@@ -202,7 +202,7 @@ fn row(
     let (low, high) = ratios.iter().fold((f64::MAX, 0f64), |(l, h), r| (l.min(*r), h.max(*r)));
     let (a, b) = (mean(ours), mean(theirs));
     format!(
-        "| {workload} | {mib} | {peer} | {a:.1} | {b:.1} | **{:.2}** ({low:.2} to {high:.2}) | {target_ratio} |\n",
+        "| {workload} | {mib} | {peer} | {a:.1} | {b:.1} | **{:.2}** ({low:.2} to {high:.2}) | ≤ {target_ratio} |\n",
         a / b
     )
 }
@@ -219,11 +219,15 @@ pub fn mapreduce(root: &Path, args: &[&str]) -> Result<(), String> {
     let sides =
         Sides { synod, peers: peers::batch_tools(root)?, dir: fresh_dir(root, "mapreduce")? };
     let mut text = format!(
-        "Machine: {}. Sorting: lines of {RECORD_BYTES} bytes with random keys, without programs, and `LC_ALL=C sort \
-         --parallel=2`; both sort in {SORT_MIB} MiB, and the outputs are equal. Counting words: a job with two awk \
-         scripts, and the first examples of mrjob 0.7.4 (`-r local`) and PySpark 4.3.0 (`local[2]`); the counts are equal. \
-         Interleaved; the spread is that of all pairs.\n\n\
-         | | MiB | peer | Synod s | peer s | ratio (spread) | bar |\n|---|---|---|---|---|---|---|\n",
+        "Machine: {}.\n\n\
+         - The sort input consists of {RECORD_BYTES}-byte lines with random keys. Synod runs a job without a \
+         mapper or reducer, and the peer is `LC_ALL=C sort --parallel=2`.\n\
+         - Both sort with a buffer of {SORT_MIB} MiB, and their outputs are identical.\n\
+         - For the word count, Synod runs a job with two awk scripts. mrjob 0.7.4 (`-r local`) and PySpark \
+         4.3.0 (`local[2]`) each run the first example in their documentation. The counts are identical.\n\
+         - The runs are interleaved. The ratio is Synod's time divided by the peer's.\n\n\
+         | workload | input, MiB | peer | Synod time, s | peer time, s | ratio (spread) | target ratio |\n\
+         |---|---|---|---|---|---|---|\n",
         describe_machine()
     );
     write_records(&sides.dir.join("records"), sorted)?;

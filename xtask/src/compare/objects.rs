@@ -195,12 +195,16 @@ fn p99_ms(before: &[(f64, f64)], after: &[(f64, f64)]) -> f64 {
 pub fn objects(root: &Path) -> Result<(), String> {
     let (synod, minio) = (build(root)?, peers::minio(root)?);
     let mut text = format!(
-        "Machine: {}. All nodes, the load and the data of both sides are on it, the data on one disk. Peer: {}, \
-         by default settings: four nodes keep 2 parts with data and 2 with parity. So do Synod's (`--s3-parts \
-         {MINIO_ERASURE}`), with 3 copies of small objects. {SECONDS} s a run, two runs a side, interleaved A B B A. Memory is the most that \
-         all nodes had by themselves after a run.\n\n\
-         | nodes | load | Synod /s | MinIO /s | ratio (bar) | p99 ms: Synod, MinIO | server CPU ms each: Synod, \
-         MinIO |\n|---|---|---|---|---|---|---|\n",
+        "Machine: {}.\n\n\
+         - The peer is {}, with default settings. Both products keep all their data on one disk.\n\
+         - On four nodes, MinIO stores an object as 2 data shards and 2 parity shards.\n\
+         - Synod does the same (`--s3-parts {MINIO_ERASURE}`), except that it stores small objects as 3 \
+         copies.\n\
+         - A run lasts {SECONDS} s. Each product runs twice, in the order A B B A.\n\
+         - Memory is the highest total of all nodes at the end of a run, excluding mapped files.\n\n\
+         | nodes | workload | Synod ops/s | MinIO ops/s | ratio (minimum target) | p99 ms: Synod, MinIO | \
+         server CPU ms per request: Synod, MinIO |\n\
+         |---|---|---|---|---|---|---|\n",
         describe_machine(),
         peers::MINIO,
     );
@@ -209,7 +213,7 @@ pub fn objects(root: &Path) -> Result<(), String> {
         let dir = fresh_dir(root, "objects")?;
         let sides = [Store::synod(&synod, &dir, nodes)?, Store::minio(&minio, &dir, nodes)?];
         let mut peak_memory = [0.0_f64; 2];
-        for (name, what, bytes, clients, keys, bar) in LOADS {
+        for (name, what, bytes, clients, keys, target) in LOADS {
             let mut seen = [[0.0; 3]; 2];
             let base_args = [what, "--bytes", bytes, "--clients", clients, "--keys", keys];
             for side in &sides {
@@ -231,7 +235,7 @@ pub fn objects(root: &Path) -> Result<(), String> {
             let [own, peer] = seen;
             let _ = writeln!(
                 text,
-                "| {nodes} | {name} | {:.1} | {:.1} | **{:.2}** ({bar}) | {:.1}, {:.1} | {:.1}, {:.1} |",
+                "| {nodes} | {name} | {:.1} | {:.1} | **{:.2}** ({target}) | {:.1}, {:.1} | {:.1}, {:.1} |",
                 own[0],
                 peer[0],
                 own[0] / peer[0],
@@ -243,7 +247,8 @@ pub fn objects(root: &Path) -> Result<(), String> {
         }
         let _ = writeln!(
             memory,
-            "- Memory of {nodes}: Synod {:.0} MiB, MinIO {:.0} MiB, ratio {:.2} (bar 0.5).",
+            "- Memory of the {nodes}-node cluster: Synod {:.0} MiB, MinIO {:.0} MiB, ratio {:.2} (target: ≤ \
+             0.5).",
             peak_memory[0],
             peak_memory[1],
             peak_memory[0] / peak_memory[1]
@@ -300,10 +305,14 @@ fn journal(root: &Path, synod: &Path) -> Result<String, String> {
     let disk = [0.0, objects * 64.0].map(|mib| disk_p99_ms(&dir, mib).map_err(|e| e.to_string()));
     let [alone, beside] = disk;
     Ok(format!(
-        "- {WRITES_PER_SECOND} small writes a second on three nodes, alone and while 64 MiB objects are written: p99 of the \
-         journal's syncs up to {:.0} and {:.0} ms (bar 2 ×), of the writes {:.1} and {:.1} ms; {elections:.0} elections. The disk itself, without Synod: \
-         p99 of a small write's sync {:.1} ms alone, and {:.1} ms while three threads write and sync as much as the nodes did \
-         ({:.0} MiB a second each).\n",
+        "- To measure how uploads affect key writes, three nodes handle {WRITES_PER_SECOND} small writes per \
+         second, first alone and then during uploads of 64 MiB objects.\n\
+         - The p99 of journal syncs is at most {:.0} ms alone, and at most {:.0} ms during uploads (target: \
+         no more than double).\n\
+         - The p99 of the small writes is {:.1} ms alone, and {:.1} ms during uploads. There were \
+         {elections:.0} elections.\n\
+         - Without Synod, the p99 of a small synced write to this disk is {:.1} ms. It is {:.1} ms while \
+         three threads write and sync at the nodes' rate ({:.0} MiB/s each).\n",
         idle.0,
         busy.0,
         idle.1,
@@ -357,8 +366,8 @@ fn listings(root: &Path, synod: &Path) -> Result<String, String> {
         p99.push(store.load(synod, &args)?["p99_ms"].as_f64().unwrap_or(f64::NAN));
     }
     Ok(format!(
-        "- A page of 1,000 of {LISTED_OBJECTS} objects: p99 {:.1} ms, with a delimiter {:.1} ms (bar 20); for four clients at \
-         once {:.1} and {:.1} ms.\n",
+        "- Listing a page of 1,000 out of {LISTED_OBJECTS} objects has a p99 of {:.1} ms, or {:.1} ms with a \
+         delimiter (target: ≤ 20 ms). With four concurrent clients, the figures are {:.1} and {:.1} ms.\n",
         p99[0], p99[1], p99[2], p99[3]
     ))
 }

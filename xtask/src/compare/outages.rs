@@ -32,10 +32,10 @@ enum InstanceState {
 }
 
 const FAULTS: [(InstanceState, &str); 4] = [
-    (InstanceState::Dead, "dies"),
-    (InstanceState::Hangs, "hangs: it takes requests and does not answer"),
-    (InstanceState::Slow, "takes three times as long"),
-    (InstanceState::Refuses, "answers 503 at once, also to its checks"),
+    (InstanceState::Dead, "crashes"),
+    (InstanceState::Hangs, "hangs (accepts requests but never responds)"),
+    (InstanceState::Slow, "takes three times as long to respond"),
+    (InstanceState::Refuses, "returns 503 immediately, to health checks too"),
 ];
 
 /// A small web server with a thread for each connection.
@@ -147,9 +147,14 @@ fn format_stats(samples: &[RequestSample]) -> String {
 pub fn outages(root: &Path) -> Result<(), String> {
     let synod = build(root)?;
     let mut text = format!(
-        "Machine: {}. Three instances that work for {} ms on each request, with `--check http` every second; \
-         {CLIENTS} clients that ask without a pause; policy `least`. Times: median, 99th percentile and longest, ms.\n\n\
-         | one instance … | requests in {} s | failed | times | times before |\n|---|---|---|---|---|\n",
+        "Machine: {}.\n\n\
+         - The service has three instances, which take {} ms per request. Each has an HTTP health check \
+         (`--check`) that runs every second.\n\
+         - {CLIENTS} clients send requests continuously. The balancing policy is `least`.\n\
+         - Each latency cell shows the median, the p99 and the maximum.\n\n\
+         | fault in one instance | requests in {} s | failed requests | latency during the fault, ms | \
+         latency before the fault, ms |\n\
+         |---|---|---|---|---|\n",
         describe_machine(),
         WORK.as_millis(),
         FAILURE_PHASE.as_secs()

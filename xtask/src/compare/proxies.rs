@@ -232,11 +232,16 @@ pub fn proxies(root: &Path) -> Result<(), String> {
     let medians: BTreeMap<&str, [f64; 4]> =
         seen.into_iter().map(|(name, all)| (name, all.map(median))).collect();
     let mut text = format!(
-        "Machine: {}. Each proxy has one thread on one processor; the load tools (wrk 4.1, h2load 1.52, curl) and the \
-         server behind (nginx) have the other one. {CLIENTS} clients with connections that stay, {SECONDS} s a run, \
-         {ROUNDS} runs a side, interleaved; medians. The 99th percentile is at {RATE} requests a second for all. Bytes \
-         pass without being read as HTTP ({FILE_MIB} MiB in one answer).\n\n\
-         | | requests/s | requests per CPU second | p99 ms | MiB/s |\n|---|---|---|---|---|\n",
+        "Machine: {}.\n\n\
+         - Each proxy runs one thread, pinned to one core. The load generators (wrk 4.1, h2load 1.52, curl) \
+         and the backend (nginx) share the other core.\n\
+         - There are {CLIENTS} clients on keep-alive connections. The table shows the medians of {ROUNDS} \
+         interleaved runs per proxy, each {SECONDS} s long.\n\
+         - The p99 latency is measured at a fixed rate of {RATE} requests per second.\n\
+         - Throughput (MiB/s) is measured in TCP mode, without HTTP parsing, on a single response of \
+         {FILE_MIB} MiB.\n\n\
+         | proxy | requests/s | requests per CPU second | p99 ms | MiB/s |\n\
+         |---|---|---|---|---|\n",
         describe_machine()
     );
     for (name, [rate, per_cpu, late, bytes]) in &medians {
@@ -246,7 +251,8 @@ pub fn proxies(root: &Path) -> Result<(), String> {
     let (own, peer) = (medians["Synod"], medians["HAProxy 2.6"]);
     let _ = writeln!(
         text,
-        "\nSynod ÷ HAProxy: requests per CPU second {:.2} (bar 0.9), p99 {:.2} (bar 1), bytes {:.2} (bar 0.95).",
+        "\nThe ratio of Synod to HAProxy is {:.2} for requests per CPU second (target: ≥ 0.9), {:.2} for p99 \
+         latency (target: ≤ 1), and {:.2} for throughput (target: ≥ 0.95).",
         own[1] / peer[1],
         own[2] / peer[2],
         own[3] / peer[3]

@@ -17,8 +17,10 @@ const ROUNDS: usize = 6;
 /// The worker is measured this many times as long as one such run.
 const WORKER_FACTOR: u64 = 12;
 /// The kinds of load, each with its `Connection` header.
-const LOADS: [(&str, &str); 2] =
-    [("on 64 open connections", "keep-alive"), ("with a connection each", "close")];
+const LOADS: [(&str, &str); 2] = [
+    ("on 64 keep-alive connections", "keep-alive"),
+    ("with a new connection per request", "close"),
+];
 
 /// A node with an object store, and the processes around it.
 struct Bench {
@@ -180,19 +182,26 @@ pub fn recording(root: &Path, args: &[&str]) -> Result<(), String> {
     let worker = bench.measure_worker(WORKER_FACTOR * seconds)?;
     let sides = bench.start_balancers()?;
     let mut text = format!(
-        "Machine: {}. Two balancers, one with `--no-record`, share a core and take the same load at once, \
-         {ROUNDS} times for {seconds} s. The requests follow a route and come from the same machine, so the balancer looks for \
-         their caller among the tasks. Each task logs ten lines a second, which are counted and archived.\n\n\
-         | | cost | goal |\n|---|---|---|\n",
+        "Machine: {}.\n\n\
+         - Two load balancers share one core, and one of them runs with `--no-record`. Both receive the same \
+         load simultaneously, in {ROUNDS} runs of {seconds} s.\n\
+         - The requests match a route and come from the same machine, so the load balancer also looks up \
+         which task sent them.\n\
+         - On the worker, each task logs ten lines per second. The worker counts and archives these lines.\n\n\
+         | measurement | cost | target |\n\
+         |---|---|---|\n",
         describe_machine()
     );
     for (name, connection) in LOADS {
         let cost = bench.compare(&sides, connection, seconds)?;
-        let _ = writeln!(text, "| the balancer's requests per CPU second, {name} | {cost} | 5 % |");
+        let _ = writeln!(
+            text,
+            "| drop in the load balancer's requests per CPU second, {name} | {cost} | ≤ 5 % |"
+        );
     }
     let _ = writeln!(
         text,
-        "| the worker's process with {TASKS} tasks, including all its other work | {worker:.2} % of a core | 1 % |"
+        "| CPU use of a worker with {TASKS} tasks, including work other than recording | {worker:.2} % of a core | ≤ 1 % |"
     );
     print!("{text}");
     write_section(&root.join("docs/internals/performance.md"), "compare recording", &text)

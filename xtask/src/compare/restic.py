@@ -278,11 +278,13 @@ def measure_synod(objects: Objects, args: argparse.Namespace) -> tuple[Result, s
     shutil.rmtree("data")
     command_mib = max(cost.memory_mib for cost in result.first)
     return result, (
-        f"- Synod's memory is the command's ({command_mib:.0f} MiB) and the growth of all nodes'.\n"
+        f"- Synod's peak memory is that of the backup command ({command_mib:.0f} MiB) plus the"
+        " increase on all nodes.\n"
         f"- restic's times do not include `synod snapshot save`, which takes {snapshot.seconds:.1f}"
         " s before each of its backups.\n"
-        f"- The p99 of {WRITES_PER_SECOND} writes a second is {idle:.1f} ms without a backup, and"
-        f" {busy:.1f} ms while one full backup follows another on the same cores and disk."
+        f"- At {WRITES_PER_SECOND} writes per second, the p99 write latency is {idle:.1f} ms"
+        f" without a backup. It is {busy:.1f} ms while full backups run continuously on the same"
+        " cores and disk."
     )
 
 
@@ -308,16 +310,20 @@ def measure_restic(objects: Objects, args: argparse.Namespace) -> tuple[Result, 
 def print_table(ours: Result, theirs: Result, peer: str, objects_mib: float) -> None:
     """Prints each side's costs, and their ratios."""
     rows: list[tuple[str, Callable[[Result], float], str]] = [
-        ("first backup, s", Result.seconds, "ratio 1"),
-        ("size of the target, MiB", lambda side: side.first_mib, "ratio 1"),
-        ("peak memory, MiB", Result.memory_mib, "256"),
+        ("first backup, s", Result.seconds, "ratio ≤ 1"),
+        ("size of the first backup, MiB", lambda side: side.first_mib, "ratio ≤ 1"),
+        ("peak memory, MiB", Result.memory_mib, "≤ 256 MiB"),
         ("second backup, s", lambda side: side.second.seconds, ""),
-        ("it sends, % of the objects", lambda side: 100 * side.second_mib / objects_mib, "3"),
+        (
+            "size of the second backup, % of the objects' size",
+            lambda side: 100 * side.second_mib / objects_mib,
+            "≤ 3 %",
+        ),
     ]
-    print(f"| | Synod | {peer} | ratio | bar |\n|---|---|---|---|---|")
-    for name, figure, bar in rows:
+    print(f"| | Synod | {peer} | ratio | target |\n|---|---|---|---|---|")
+    for name, figure, target in rows:
         own, other = figure(ours), figure(theirs)
-        print(f"| {name} | {own:.1f} | {other:.1f} | **{own / other:.2f}** | {bar} |")
+        print(f"| {name} | {own:.1f} | {other:.1f} | **{own / other:.2f}** | {target} |")
 
 
 def main() -> None:
@@ -337,12 +343,15 @@ def main() -> None:
     ours, notes = measure_synod(objects, args)
     theirs, objects_mib = measure_restic(objects, args)
     print(
-        f"Nodes: {args.nodes}, with {args.keys:,} keys of 256 bytes. One of them stores"
-        f" {args.objects:,} objects of {objects_mib:,.0f} MiB in all, half random and half JSON."
-        " restic reads a snapshot of the keys and one file for each object. Both targets are"
-        " directories on the same disk. The first backup's time is the median of"
-        f" {args.runs} runs; Synod's runs come first. Before the second backup, 1 % of the objects"
-        " are written anew.\n"
+        f"- The cluster has {args.nodes} nodes and holds {args.keys:,} keys of 256 bytes.\n"
+        f"- One node also stores {args.objects:,} objects with a total size of "
+        f"{objects_mib:,.0f} MiB. Half of them are random bytes, and half are JSON.\n"
+        "- restic backs up the same data as files: a snapshot of the keys, and one file per "
+        "object.\n"
+        "- Both products write their backups to a directory on the same disk.\n"
+        f"- The time of the first backup is the median of {args.runs} runs. Synod's runs come "
+        "before restic's.\n"
+        "- Before the second backup, 1 % of the objects are overwritten.\n"
     )
     peer = " ".join(run(args.restic, "version").output.split()[:2])
     print_table(ours, theirs, peer, objects_mib)

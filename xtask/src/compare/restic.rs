@@ -22,7 +22,7 @@ pub fn restic(root: &Path, options: &[&str]) -> Result<(), String> {
         return Err(format!("the comparison failed: {}", output.status));
     }
     let table = String::from_utf8_lossy(&output.stdout);
-    let text = format!("Machine: {}. {table}", describe_machine());
+    let text = format!("Machine: {}.\n\n{table}", describe_machine());
     eprint!("{text}");
     if !options.is_empty() {
         return Ok(());

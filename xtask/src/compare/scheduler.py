@@ -231,12 +231,13 @@ def measure_deploys(args: argparse.Namespace) -> None:
                 cluster.deploy("warm-up")
             for number, side in enumerate([0, 1, 1, 0] * (args.deploys // 2)):
                 costs[side].append(clusters[side].deploy(f"web{number}"))
-    print("| placed tasks | scheduler's CPU for one deployment, ms (range) | voter's CPU meanwhile, ms |\n|---|---|---|")
+    print("| placed tasks | scheduler CPU per deployment, ms (range) | server CPU per deployment, ms |\n|---|---|---|")
     scheduler_ms = [[1_000 * cost[0] for cost in side] for side in costs]
     for size, own, runs in zip(sizes, scheduler_ms, costs, strict=True):
         voter_ms = 1_000 * statistics.median(cost[1] for cost in runs)
         print(f"| {size:,} | {statistics.median(own):.1f} ({min(own):.1f} to {max(own):.1f}) | {voter_ms:.0f} |")
-    print(f"\nThe scheduler's time changes by a factor of **{statistics.median(scheduler_ms[1]) / statistics.median(scheduler_ms[0]):.2f}**.\n")
+    growth = statistics.median(scheduler_ms[1]) / statistics.median(scheduler_ms[0])
+    print(f"\nFrom the first row to the second, the scheduler's CPU time changes by a factor of **{growth:.2f}**.\n")
 
 
 def measure_placements(args: argparse.Namespace) -> None:
@@ -254,7 +255,7 @@ def measure_placements(args: argparse.Namespace) -> None:
     own, peer = (statistics.mean(side) for side in rates)
     ratios = [one / other for one in rates[0] for other in rates[1]]
     cpu = ", ".join(f"{statistics.mean(side):.2f}" for side in cpus)
-    print("| load | Synod /s | Nomad /s | ratio (spread) | server CPU s per 1,000: Synod, Nomad |\n|---|---|---|---|---|")
+    print("| workload | Synod tasks/s | Nomad tasks/s | ratio (spread) | server CPU s per 1,000 tasks: Synod, Nomad |\n|---|---|---|---|---|")
     print(f"| place {args.placements:,} tasks | {own:.0f} | {peer:.0f} | **{own / peer:.2f}** ({min(ratios):.2f} to {max(ratios):.2f}) | {cpu} |")
 
 
@@ -271,10 +272,13 @@ def main() -> None:
         parser.error(f"use multiples of {TASKS_PER_JOB} tasks, and at least 2 deployments")
     version = subprocess.run([args.nomad, "version"], check=True, capture_output=True, text=True).stdout.splitlines()[0]
     print(
-        f"Peer: {version} (conda-forge). One server a side and {args.workers} paused workers, so tasks are placed and committed "
-        f"but never start. Those tasks belong to batch jobs of {TASKS_PER_JOB}. A deployment is `synod deploy` of three instances on a "
-        f"running worker until they are healthy; the table has the median of {args.deploys}. Placements count from the first "
-        "submission to the last commit, in two runs a side. Both measurements are interleaved A B B A.\n"
+        f"- The peer is {version} (conda-forge). Each cluster has one server and {args.workers} workers.\n"
+        "- The workers are paused, so tasks are placed and committed but never start. These tasks belong to batch jobs of "
+        f"{TASKS_PER_JOB} tasks each.\n"
+        "- A deployment runs `synod deploy` for three instances on a live worker, until they are healthy. The table shows the "
+        f"median of {args.deploys} deployments.\n"
+        "- Placement is timed from the first submission to the last commit, in two runs per product.\n"
+        "- Both measurements interleave their runs in the order A B B A.\n"
     )
     measure_deploys(args)
     measure_placements(args)

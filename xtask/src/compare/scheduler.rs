@@ -22,7 +22,7 @@ pub fn scheduler(root: &Path, options: &[&str]) -> Result<(), String> {
     }
     let _ = std::fs::remove_dir_all(&dir);
     let tables = String::from_utf8_lossy(&output.stdout);
-    let text = format!("Machine: {}. {tables}", describe_machine());
+    let text = format!("Machine: {}.\n\n{tables}", describe_machine());
     eprint!("{text}");
     if !options.is_empty() {
         return Ok(());

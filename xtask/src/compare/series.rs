@@ -125,19 +125,27 @@ pub fn series(root: &Path) -> Result<(), String> {
         });
     }
     let mut text = format!(
-        "Machine: {}; load and server on it, one server at a time. A fleet of 1,000 hosts with 100 series each \
-         (half counters, three in ten wandering gauges, two constant) and the series that a Synod cluster of three \
-         shows of itself, a sample a minute for 170 minutes, \
-         pushed by remote-write 1.0 over four connections in requests of 2,000 samples \
-         (`synod bench series`); 20 range queries over the three hours in steps of 60 s (the median of three rounds, \
-         after one that is not counted); `kill -9`, then a start until a query has its answer; a page of 100,000 samples \
-         scraped every second for half a minute, by a server that does nothing else. CPU is the server's. \
-         Memory is what the process holds half a minute after the push, without mapped files, less what it \
-         holds when it is empty. Bytes a sample: of a week of 50 hosts, a sample a minute, when the store has come to rest, \
-         with all indexes (Synod: chunks that are still in memory, and files but the log; Prometheus: a snapshot, which has all but the log; \
-         VictoriaMetrics: its data after a flush and a merge).\n\n\
-         | | samples/s | samples per CPU s | KiB a series | bytes a sample | 20 queries, s | ready after kill -9, s | \
-         samples scraped per CPU s |\n|---|---|---|---|---|---|---|---|\n",
+        "Machine: {}.\n\n\
+         - The products run one at a time. CPU time is that of the server alone.\n\
+         - **Data.** There are 1,000 simulated hosts with 100 series each: 50 % counters, 30 % fluctuating \
+         gauges and 20 % constants. The data also includes the metrics of a three-node Synod cluster.\n\
+         - **Ingestion.** `synod bench series` pushes 170 minutes of data, with one sample per series per \
+         minute. It uses remote-write 1.0 over four connections, with 2,000 samples per request.\n\
+         - **Memory per series.** The total is the server's memory 30 s after the push, minus its memory \
+         when empty. Mapped files are excluded.\n\
+         - **Bytes per sample.** The server stores a week of data from 50 hosts, at one sample per minute. \
+         Its size, including all indexes, is measured once it is stable. For Synod, the size covers the \
+         chunks still in memory and all files except the write-ahead log. For Prometheus, it covers a \
+         snapshot, which also excludes the log. For VictoriaMetrics, it covers the data after a flush and a \
+         merge.\n\
+         - **Queries.** 20 range queries cover the last three hours in steps of 60 s. The time is the median \
+         of three rounds, after one warm-up round.\n\
+         - **Restart.** The server is killed with `kill -9` and restarted. The time runs until a query \
+         returns the expected result.\n\
+         - **Scraping.** An otherwise idle server scrapes a page of 100,000 samples every second for 30 s.\n\n\
+         | product | samples/s | samples per CPU s | KiB per series | bytes per sample | 20 queries, s | \
+         ready after kill -9, s | samples scraped per CPU s |\n\
+         |---|---|---|---|---|---|---|---|\n",
         describe_machine()
     );
     for m in &measurements {
@@ -157,9 +165,13 @@ pub fn series(root: &Path) -> Result<(), String> {
     let (ours, theirs, victoria) = (&measurements[0], &measurements[1], &measurements[2]);
     let _ = writeln!(
         text,
-        "\nSynod ÷ Prometheus: ingestion per CPU second {:.2} (bar 2), memory a series {:.2} (bar 0.5), bytes a \
-         sample {:.2} (bar 1; ÷ VictoriaMetrics {:.2}, bar 1.5), queries {:.2} (bar 0.5), restart {:.2} (bar 0.5), scraping per \
-         CPU second {:.2} (bar 2).",
+        "\nThe ratios of Synod's figures to Prometheus's are:\n\n\
+         - samples ingested per CPU second: {:.2} (target: ≥ 2)\n\
+         - memory per series: {:.2} (target: ≤ 0.5)\n\
+         - bytes per sample: {:.2} (target: ≤ 1); the ratio to VictoriaMetrics is {:.2} (target: ≤ 1.5)\n\
+         - query time: {:.2} (target: ≤ 0.5)\n\
+         - restart time: {:.2} (target: ≤ 0.5)\n\
+         - samples scraped per CPU second: {:.2} (target: ≥ 2)",
         ours.per_cpu_second / theirs.per_cpu_second,
         ours.kib_per_series / theirs.kib_per_series,
         ours.bytes_per_sample / theirs.bytes_per_sample,

@@ -30,8 +30,8 @@ enum Source {
 const PROXY_COLUMNS: &[(&str, Better)] = &[("requests/s", Higher), ("MiB/s", Higher)];
 const SERIES_COLUMNS: &[(&str, Better)] = &[
     ("samples per CPU s", Higher),
-    ("KiB a series", Lower),
-    ("bytes a sample", Lower),
+    ("KiB per series", Lower),
+    ("bytes per sample", Lower),
     ("20 queries, s", Lower),
     ("ready after kill -9, s", Lower),
     ("samples scraped per CPU s", Higher),
@@ -44,20 +44,20 @@ const RESTORE_ROWS: &[(&str, &str)] = &[("`synod snapshot restore`", "`etcdutl s
 
 /// The lines of the summary: a title, the command that writes the section, and its figures.
 const COMPARISONS: [(&str, &str, Source); 14] = [
-    ("keys beside etcd", "etcd", Bold(Higher)),
-    ("a restore beside etcdutl", "takeover", Rows("etcd 3.7.0", RESTORE_ROWS)),
-    ("znodes beside ZooKeeper", "zookeeper", Bold(Higher)),
-    ("locks beside ZooKeeper", "locks", Bold(Higher)),
-    ("keys beside Consul", "consul", Bold(Higher)),
-    ("objects beside MinIO", "objects", Bold(Higher)),
-    ("backups beside restic", "restic", Bold(Lower)),
-    ("balancing beside HAProxy", "proxies", Columns("| HAProxy", PROXY_COLUMNS)),
-    ("balancing beside nginx", "proxies", Columns("| nginx", &[("requests/s", Higher)])),
-    ("series beside Prometheus", "series", Columns("| Prometheus", SERIES_COLUMNS)),
-    ("series beside VictoriaMetrics", "series", Columns("| VictoriaMetrics", SERIES_COLUMNS)),
-    ("MapReduce beside sort, mrjob, PySpark", "mapreduce", Times("Synod s", "peer s")),
-    ("word count beside Hadoop", "words", Rows("s", HADOOP_ROWS)),
-    ("word count beside Spark", "words", Rows("s", SPARK_ROWS)),
+    ("keys vs. etcd", "etcd", Bold(Higher)),
+    ("restore vs. etcdutl", "takeover", Rows("etcd 3.7.0", RESTORE_ROWS)),
+    ("znodes vs. ZooKeeper", "zookeeper", Bold(Higher)),
+    ("locks vs. ZooKeeper", "locks", Bold(Higher)),
+    ("keys vs. Consul", "consul", Bold(Higher)),
+    ("objects vs. MinIO", "objects", Bold(Higher)),
+    ("backups vs. restic", "restic", Bold(Lower)),
+    ("load balancing vs. HAProxy", "proxies", Columns("| HAProxy", PROXY_COLUMNS)),
+    ("load balancing vs. nginx", "proxies", Columns("| nginx", &[("requests/s", Higher)])),
+    ("monitoring vs. Prometheus", "series", Columns("| Prometheus", SERIES_COLUMNS)),
+    ("monitoring vs. VictoriaMetrics", "series", Columns("| VictoriaMetrics", SERIES_COLUMNS)),
+    ("MapReduce vs. sort, mrjob, PySpark", "mapreduce", Times("Synod time, s", "peer time, s")),
+    ("word count vs. Hadoop", "words", Rows("time, s", HADOOP_ROWS)),
+    ("word count vs. Spark", "words", Rows("time, s", SPARK_ROWS)),
 ];
 
 /// The ratios of one comparison, in ascending order. Above 1, Synod is better.
@@ -158,8 +158,8 @@ impl Summary {
 fn table(summaries: &[Summary]) -> String {
     let mut text = String::from(
         "![The ratios of the table below, on a logarithmic axis](../images/performance.svg)\n\n\
-         A ratio of 2 means twice the peer's rate, or half its time or size. Below 1, the peer is better.\n\n\
-         | comparison | ratios | below 1 | measured at |\n|---|---|---|---|\n",
+         A ratio of 2 means that Synod has twice the other product's rate, or half its time or size. Below 1, the other product is better.\n\n\
+         | comparison | range of ratios | ratios below 1 | measured at commit |\n|---|---|---|---|\n",
     );
     for summary in summaries {
         let Summary { title, anchor, commit, ratios } = summary;

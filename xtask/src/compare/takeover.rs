@@ -206,20 +206,24 @@ pub fn takeover(root: &Path) -> Result<(), String> {
         let _ = std::fs::remove_dir_all(&bench.dir);
     }
     let mut text = format!(
-        "Machine: {}. One node with a million keys of 256 bytes, {LEASES} leases and users; one run. Memory is the most that the \
-         command had. After each start, `etcdctl endpoint hashkv`, the leases and a user's rights were those of the first etcd.\n\n\
-         | | etcd 3.5.1 | etcd {} |\n|---|---|---|\n",
+        "Machine: {}.\n\n\
+         - One node holds a million keys of 256 bytes, {LEASES} leases, and some users.\n\
+         - Each step runs once. The table shows its duration and, for a command, its peak memory.\n\
+         - After each server start, the benchmark verifies that `etcdctl endpoint hashkv`, the leases and one \
+         user's permissions match the original etcd.\n\n\
+         | step | etcd 3.5.1 | etcd {} |\n\
+         |---|---|---|\n",
         describe_machine(),
         peers::NEWEST_ETCD,
     );
     let rows = [
         "`etcdctl snapshot save` from etcd",
         "`etcdutl snapshot restore` of that file",
-        "then etcd answers after",
+        "etcd startup after the restore",
         "`synod snapshot restore` of that file",
-        "then Synod answers after",
+        "Synod startup after the restore",
         "`synod takeover follow` until it is in sync",
-        "from `synod takeover switch` until Synod answers",
+        "from `synod takeover switch` until Synod responds",
         "`etcdctl snapshot save` from Synod",
         "`etcdutl snapshot restore` of that file",
     ];

@@ -126,8 +126,10 @@ pub fn word_count(root: &Path, args: &[&str]) -> Result<(), String> {
     let dir = fresh_dir(root, "words")?;
     let mut sides = sides(root, &dir)?;
     let mut text = format!(
-        "Machine: {}. One run of each; the counts are equal.\n\n\
-         | MB | | s | times Synod's | processor s | peak MiB |\n|---|---|---|---|---|---|\n",
+        "Machine: {}.\n\n\
+         Each tool runs once per input size. All tools produce the same counts.\n\n\
+         | input, MB | tool | time, s | time relative to Synod | CPU time, s | peak memory, MiB |\n\
+         |---|---|---|---|---|---|\n",
         describe_machine()
     );
     for mb in sizes {

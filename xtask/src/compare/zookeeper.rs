@@ -23,7 +23,7 @@ const ROWS: [(&str, &[&str]); 5] = [
     ("get, 64 sessions", &["get"]),
     ("set, 64 sessions", &["set"]),
     ("set, 1,000 sessions", &["set", "--clients", "1000"]),
-    ("a queue of 100 for one lock", &["lock", "--keys", "1", "--clients", "100"]),
+    ("lock and unlock, 100 sessions on one lock", &["lock", "--keys", "1", "--clients", "100"]),
 ];
 
 /// `cargo xtask compare zookeeper [--seconds S]`.
@@ -55,12 +55,16 @@ pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
         memory[which] += mib / 2.0;
     }
     let mut text = format!(
-        "Machine: {}; load and all servers on it. Peer: ZooKeeper 3.9.6 (Maven, default settings). Three servers a side, \
-         which take all rows one after the other; data of 256 bytes; each session has a connection of its own and one request \
-         open. {seconds} s a row after {WARM_UP} s that are not counted, two runs a side, interleaved A B B A; the spread is that of the \
-         four ratios. Both sides sync their logs before they acknowledge.\n\n\
-         | load | Synod /s | ZooKeeper /s | ratio (spread) | p99 ms: Synod, ZooKeeper | server CPU s per 1,000: Synod, ZooKeeper | \
-         bar |\n|---|---|---|---|---|---|---|\n",
+        "Machine: {}.\n\n\
+         - The peer is ZooKeeper 3.9.6 (Maven, default settings). Each cluster has three servers, and each \
+         znode holds 256 bytes.\n\
+         - Each session has its own connection and one request in flight.\n\
+         - A run measures the rows in order on one cluster, each for {seconds} s after a warm-up of {WARM_UP} \
+         s. Each product runs twice, in the order A B B A.\n\
+         - Both products sync their logs to disk before they acknowledge a write.\n\n\
+         | workload | Synod ops/s | ZooKeeper ops/s | ratio (spread) | p99 ms: Synod, ZooKeeper | server CPU \
+         s per 1,000 requests: Synod, ZooKeeper | target ratio |\n\
+         |---|---|---|---|---|---|---|\n",
         describe_machine()
     );
     for ((name, _), [own, peer]) in ROWS.iter().zip(&samples) {
@@ -69,7 +73,7 @@ pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
             (means(|s| s.per_second), means(|s| s.p99_ms), means(|s| s.cpu_s_per_1000));
         let _ = writeln!(
             text,
-            "| {name} | {:.0} | {:.0} | {} | {:.1}, {:.1} | {:.3}, {:.3} | 2 |",
+            "| {name} | {:.0} | {:.0} | {} | {:.1}, {:.1} | {:.3}, {:.3} | ≥ 2 |",
             rate.0,
             rate.1,
             ratio(own, peer),
@@ -82,8 +86,8 @@ pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
     let [own, peer] = memory;
     let _ = writeln!(
         text,
-        "\nMemory of the three servers after all rows, without mapped files: Synod {own:.0} MiB, ZooKeeper {peer:.0} MiB, ratio \
-         {:.2} (bar 0.5).",
+        "\nAt the end of a run, the three servers use {own:.0} MiB with Synod and {peer:.0} MiB with ZooKeeper, \
+         excluding mapped files. The ratio is {:.2} (target: ≤ 0.5).",
         own / peer
     );
     eprint!("{text}");

@@ -203,7 +203,7 @@ fn report(series: usize, mut timings: Vec<Timing>) {
     let ratio_at = |part: f64| timings[((timings.len() - 1) as f64 * part) as usize].ratio();
     let sum = |of: fn(&Timing) -> f64| timings.iter().map(of).sum::<f64>();
     println!(
-        "| expressions | series | median | 90 % | worst | all together |\n|---|---|---|---|---|---|"
+        "| queries | series | median ratio | p90 ratio | worst ratio | ratio of total times |\n|---|---|---|---|---|---|"
     );
     println!(
         "| {} | {series} | {:.2} | {:.2} | {:.2} | {:.2} |",
