@@ -156,7 +156,9 @@ impl Loader<'_, '_> {
         if depth == DEPTH_MAX {
             return Err(format!("`extends` forms a cycle, or a chain longer than {DEPTH_MAX}"));
         }
-        let service = extends["service"].as_str().ok_or("`extends` requires `service`, the name of the service to extend")?;
+        let service = extends["service"]
+            .as_str()
+            .ok_or("`extends` requires `service`, the name of the service to extend")?;
         let mut base = match extends["file"].as_str() {
             None => self.extend(layer, service, variables, extended, depth + 1)?,
             Some(path) => {

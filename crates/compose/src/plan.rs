@@ -59,7 +59,9 @@ pub fn plan<'a>(
         let record = view.jobs.get(name).map(|stored| &stored.record);
         let active = record.filter(|record| !view.has_ended(record));
         if active.is_some_and(|record| !belongs_to(&record.job, &project.name)) {
-            conflict(format!("job name {name} is already in use outside this application; stop that job, or choose another application name with --project-name"));
+            conflict(format!(
+                "job name {name} is already in use outside this application; stop that job, or choose another application name with --project-name"
+            ));
         } else if active.is_some_and(|record| record.job.is_service != service.job.is_service) {
             let change = if service.job.is_service {
                 "a one-off job, and cannot become a service"

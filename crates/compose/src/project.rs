@@ -162,7 +162,13 @@ fn in_start_order(mut waiting: Vec<Service>, findings: &mut Findings) -> Vec<Ser
             .partition(|service| service.dependencies.iter().all(|on| is_started(&on.service)));
         if ready.is_empty() {
             let names: Vec<&str> = blocked.iter().map(|service| service.name.as_str()).collect();
-            findings.refuse("services", format!("these services cannot start because of a dependency cycle: {}", names.join(", ")));
+            findings.refuse(
+                "services",
+                format!(
+                    "these services cannot start because of a dependency cycle: {}",
+                    names.join(", ")
+                ),
+            );
             break;
         }
         ordered.extend(ready.into_iter().map(|service| Service { stage, ..service }));

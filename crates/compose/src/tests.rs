@@ -134,7 +134,7 @@ fn settings_that_affect_data_or_exposure_are_refused() {
         ("ports: ['80:81']", "already publishes port 80"),
         ("ports: ['1000-2000:1000-2000']", "at most 15"),
         ("networks: [front]", "not declared"),
-        ("network_mode: host", "data or exposure"),
+        ("network_mode: host", "lose data or expose the service"),
         ("volume: ['data:/x']", "unknown"),
         ("privileged: true", "privileged: not supported"),
         ("secrets: [password]", "password is not declared"),

@@ -149,8 +149,10 @@ fn add_image_volume(service: &mut Service, path: &str, findings: &mut Findings) 
     let (yaml_path, subject) = (service.path(), format!("the image's VOLUME {path}"));
     let job = &mut service.job;
     if !job.is_service {
-        findings
-            .ignore(&yaml_path, format!("{subject} is not persisted, because the service runs as a one-off job"));
+        findings.ignore(
+            &yaml_path,
+            format!("{subject} is not persisted, because the service runs as a one-off job"),
+        );
         return;
     }
     // Each replica with a volume needs its own machine, so the user must ask for that explicitly.
@@ -203,7 +205,10 @@ fn check_owners(services: &[Service], findings: &mut Findings) {
         let path = format!("{}.volumes", service.path());
         for VolumeMount { name, .. } in &service.job.volumes {
             if let Some(owner) = owners.insert(name, &service.name) {
-                findings.refuse(&path, format!("{owner} already mounts volume {name}, which cannot be shared"));
+                findings.refuse(
+                    &path,
+                    format!("{owner} already mounts volume {name}, which cannot be shared"),
+                );
             }
         }
     }

@@ -144,7 +144,8 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         );
         (Cause::NodeStartsSlowly, Certainty::Likely, "has been starting for over a minute", remedy)
     } else if all_peers(is_silent) && views.iter().any(|(_, peer)| is_stalled(peer)) {
-        evidence.push("its machine accepts TCP connections, but the process does not respond".into());
+        evidence
+            .push("its machine accepts TCP connections, but the process does not respond".into());
         let remedy = format!("resume the process on {} (kill -CONT), or restart it", node.name);
         (Cause::NodeStandsStill, Certainty::Likely, "is unresponsive: it is paused or hung", remedy)
     } else if all_peers(is_silent) {
@@ -244,7 +245,8 @@ pub(crate) fn mtu_black_holes(nodes: &[Node]) -> Vec<Incident> {
             node: format!("{a}-{b}"),
             summary: format!("Large messages do not arrive between {a} and {b}"),
             certainty: Certainty::Likely,
-            impact: "heartbeats get through, but a large write or a snapshot stalls the link".into(),
+            impact: "heartbeats get through, but a large write or a snapshot stalls the link"
+                .into(),
             evidence: vec![
                 "three large responses were lost, while small ones in between arrived".into(),
             ],

@@ -99,7 +99,10 @@ fn put_id(out: &mut Vec<u8>, id: ForwardId) {
 }
 
 fn decode_id(r: &mut Reader) -> Result<ForwardId, DecodeError> {
-    Ok(ForwardId { incarnation: r.varint("life")?, number: r.varint("number of the forwarded request")? })
+    Ok(ForwardId {
+        incarnation: r.varint("life")?,
+        number: r.varint("number of the forwarded request")?,
+    })
 }
 
 impl PeerMessage {

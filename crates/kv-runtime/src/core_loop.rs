@@ -687,7 +687,8 @@ impl CoreLoop {
             if self.cell.published().alarms().contains(&(member, kind)) {
                 continue;
             }
-            let reason = "its keyspace hash differs from other members' at the same revision".to_owned();
+            let reason =
+                "its keyspace hash differs from other members' at the same revision".to_owned();
             self.handle.log(CellEvent::AlarmProposed { raise: true, member, kind, reason });
             let command = Command::Alarm { raise: true, member, kind }.encode();
             let (tx, _) = oneshot::channel();

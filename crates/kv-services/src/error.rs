@@ -162,8 +162,7 @@ impl Error {
                 synod_status(ErrorCode::InvalidArgument, reason)
             }
             Error::CellClosed(reason) => {
-                let reason =
-                    format!("{reason}; the cell now rejects writes: retry the removal");
+                let reason = format!("{reason}; the cell now rejects writes: retry the removal");
                 (ErrorCode::Unavailable, reason.into())
             }
             Error::Internal(reason) => (ErrorCode::Internal, reason.clone().into()),

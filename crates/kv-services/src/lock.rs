@@ -190,7 +190,9 @@ async fn wait_with_timeout(
             Err(Error::Expired) => {
                 // Either the session ended or another call withdrew the entry.
                 session::lookup(cell, session).await?;
-                Err(Error::Unavailable("another call removed this request from the lock's queue; try again".into()))
+                Err(Error::Unavailable(
+                    "another call removed this request from the lock's queue; try again".into(),
+                ))
             }
             done => done,
         }

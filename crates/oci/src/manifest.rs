@@ -81,7 +81,10 @@ impl Manifest {
         let document: Document = serde_json::from_slice(text)
             .map_err(|e| format!("the manifest cannot be read: {e}"))?;
         if document.schema_version != 2 {
-            return Err(format!("unsupported manifest schemaVersion {}; expected 2", document.schema_version));
+            return Err(format!(
+                "unsupported manifest schemaVersion {}; expected 2",
+                document.schema_version
+            ));
         }
         if let Some(declared) = document.media_type.filter(|declared| declared != media_type) {
             return Err(format!(

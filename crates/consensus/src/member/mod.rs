@@ -294,7 +294,10 @@ impl<R: ProtocolRules> Member<R> {
     /// Reports a message that belongs to another protocol.
     pub fn report_wrong_protocol(&mut self, input: &Input) {
         if let Input::Receive { from, .. } = input {
-            self.event(Event::BadMessage { from: *from, problem: "message from a different consensus protocol" });
+            self.event(Event::BadMessage {
+                from: *from,
+                problem: "message from a different consensus protocol",
+            });
         }
     }
 

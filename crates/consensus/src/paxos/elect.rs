@@ -92,7 +92,10 @@ impl Member<Paxos> {
 
     pub(super) fn on_prepare(&mut self, from: NodeId, round: u64, request: PrepareRequest) {
         if request.round != round {
-            return self.event(Event::BadMessage { from, problem: "prepare request with a mismatched round" });
+            return self.event(Event::BadMessage {
+                from,
+                problem: "prepare request with a mismatched round",
+            });
         }
         let verdict = if round < self.protocol.round {
             Err(VoteRefusal::OldTerm)

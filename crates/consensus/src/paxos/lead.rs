@@ -353,7 +353,10 @@ impl Member<Paxos> {
         let commit = self.protocol.slots.commit();
         let Some(lead) = &mut self.lead else { return };
         if beat > lead.reads.round() {
-            return self.event(Event::BadMessage { from, problem: "response to a heartbeat that has not been sent" });
+            return self.event(Event::BadMessage {
+                from,
+                problem: "response to a heartbeat that has not been sent",
+            });
         }
         if let Some(p) = lead.peers.get_mut(&from) {
             p.beat = p.beat.max(beat);
@@ -368,7 +371,10 @@ impl Member<Paxos> {
         let commit = self.protocol.slots.commit();
         let Some(lead) = &mut self.lead else { return };
         if last >= lead.protocol.next || first > last {
-            return self.event(Event::BadMessage { from, problem: "acceptance of slots that have not been proposed" });
+            return self.event(Event::BadMessage {
+                from,
+                problem: "acceptance of slots that have not been proposed",
+            });
         }
         let Some(p) = lead.peers.get_mut(&from) else { return };
         p.reached = p.reached.max(reached.min(commit));

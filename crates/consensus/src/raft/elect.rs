@@ -82,7 +82,8 @@ impl Member<Raft> {
 
     pub(super) fn on_vote(&mut self, from: NodeId, term: u64, request: VoteRequest) {
         if request.term != term {
-            return self.event(Event::BadMessage { from, problem: "vote request with a mismatched term" });
+            return self
+                .event(Event::BadMessage { from, problem: "vote request with a mismatched term" });
         }
         let mut verdict = Ok(());
         if term < self.protocol.term {

@@ -88,7 +88,10 @@ impl Member<Raft> {
     pub(super) fn on_heartbeat_response(&mut self, from: NodeId, round: u64) {
         let Some(lead) = &mut self.lead else { return };
         if round > lead.reads.round() {
-            return self.event(Event::BadMessage { from, problem: "response to a heartbeat that has not been sent" });
+            return self.event(Event::BadMessage {
+                from,
+                problem: "response to a heartbeat that has not been sent",
+            });
         }
         if let Some(p) = lead.peers.get_mut(&from) {
             p.round = p.round.max(round);
@@ -206,8 +209,10 @@ impl Member<Raft> {
         let (start, last) = (self.protocol.log.start(), self.protocol.log.last());
         let Some(p) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) else { return };
         if matched > last {
-            return self
-                .event(Event::BadMessage { from, problem: "acknowledgement beyond the end of the log" });
+            return self.event(Event::BadMessage {
+                from,
+                problem: "acknowledgement beyond the end of the log",
+            });
         }
         let advanced = p.on_ack(matched, start);
         if let Some(lead) = &mut self.lead {

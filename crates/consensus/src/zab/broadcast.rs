@@ -65,7 +65,10 @@ impl Member<Zab> {
     pub(super) fn on_pong(&mut self, from: NodeId, round: u64, active: u64) {
         let Some(lead) = &mut self.lead else { return };
         if round > lead.reads.round() {
-            return self.event(Event::BadMessage { from, problem: "response to a heartbeat that has not been sent" });
+            return self.event(Event::BadMessage {
+                from,
+                problem: "response to a heartbeat that has not been sent",
+            });
         }
         if let Some(p) = lead.peers.get_mut(&from) {
             p.round = p.round.max(round);
@@ -90,8 +93,10 @@ impl Member<Zab> {
         };
         let Some(peer) = lead.peers.get_mut(&from) else { return };
         if matched > last {
-            return self
-                .event(Event::BadMessage { from, problem: "acknowledgement beyond the end of the log" });
+            return self.event(Event::BadMessage {
+                from,
+                problem: "acknowledgement beyond the end of the log",
+            });
         }
         if let Some(s) = &mut peer.session {
             s.on_ack(matched, start);

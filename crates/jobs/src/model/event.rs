@@ -259,7 +259,9 @@ impl fmt::Display for ScalingSignal {
             ScalingSignal::Requests { open, each } => {
                 write!(f, "{open} requests are in flight, and the target is {each} per instance")
             }
-            ScalingSignal::Query(count) => write!(f, "its scaling query calls for {count} instances"),
+            ScalingSignal::Query(count) => {
+                write!(f, "its scaling query calls for {count} instances")
+            }
             ScalingSignal::Latency { ms, target_ms } => {
                 write!(f, "its latency is {ms} ms, and the target is {target_ms} ms")
             }

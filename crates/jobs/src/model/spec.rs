@@ -245,7 +245,10 @@ impl Job {
         if let Some(image) = &self.image {
             image.name.parse::<ImageReference>()?;
             if self.extras.gpus.is_some() {
-                return Err(format!("job {:?}: a job with an image cannot use GPUs yet", self.name));
+                return Err(format!(
+                    "job {:?}: a job with an image cannot use GPUs yet",
+                    self.name
+                ));
             }
         } else if self.command.first().is_none_or(String::is_empty) {
             return Err(format!("job {:?} has no command", self.name));

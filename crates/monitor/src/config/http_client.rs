@@ -69,8 +69,7 @@ pub(super) fn with_unsupported_auth(
         methods.iter().filter(|(_, demanded)| demanded.0).map(|(name, _)| *name);
     if let Some(method) = required_methods.next() {
         if has_other_auth || required_methods.next().is_some() {
-            let message =
-                format!("{method} cannot be combined with another authentication method");
+            let message = format!("{method} cannot be combined with another authentication method");
             return Err(FieldError::verbatim(method, &message));
         }
         http.unsupported_auth = Some(method);

@@ -113,7 +113,9 @@ impl ReportError {
             ),
             ReportError::TooManySeries(count) => (
                 StatusCode::TOO_MANY_REQUESTS,
-                format!("{count} new series were dropped: the limit of {SERIES_MAX} reported series or the `monitor-series` limit was reached"),
+                format!(
+                    "{count} new series were dropped: the limit of {SERIES_MAX} reported series or the `monitor-series` limit was reached"
+                ),
             ),
         };
         text_response(status, super::TEXT, reason + "\n")

@@ -158,7 +158,8 @@ fn parse_line<'a>(
 
 /// Parses an exemplar into its labels, value and timestamp (ms).
 pub(crate) fn parse_exemplar(text: &str) -> Result<(Labels, f64, Option<i64>), String> {
-    let invalid_exemplar = || format!("invalid exemplar {text:?}: expected {{LABELS}} VALUE [TIME]");
+    let invalid_exemplar =
+        || format!("invalid exemplar {text:?}: expected {{LABELS}} VALUE [TIME]");
     let end = series_end(text)?;
     let (labels, rest) = text.split_at(end);
     if !labels.starts_with('{') {

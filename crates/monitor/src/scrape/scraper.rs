@@ -193,8 +193,8 @@ impl Scraper {
         page: &ScrapedPage,
         count: &mut ScrapeCounts,
     ) -> Result<(), String> {
-        let text =
-            std::str::from_utf8(&page.text).map_err(|_| "the response is not valid UTF-8".to_owned())?;
+        let text = std::str::from_utf8(&page.text)
+            .map_err(|_| "the response is not valid UTF-8".to_owned())?;
         let mut collector = RowCollector {
             cache: &self.cache,
             slot: None,

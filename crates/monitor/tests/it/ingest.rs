@@ -371,7 +371,7 @@ async fn remote_write_1_stores_metadata_and_rejects_duplicate_labels() {
     let answer = fixture.send(Method::POST, "/api/v1/write", &[], body).await;
     let reason = text(answer.body());
     assert_eq!(answer.status(), StatusCode::BAD_REQUEST, "{reason}");
-    assert!(reason.contains("a series of \"bad\" has two labels \"a\""), "{reason}");
+    assert!(reason.contains("a series of \"bad\" has a duplicate label \"a\""), "{reason}");
     fixture.wait_for_result("good", &[("{\"__name__\":\"good\",\"a\":\"1\"}", "2.5")]).await;
     fixture.wait_for_result("bad", &[]).await;
     let known = text(fixture.send(Method::GET, "/api/v1/metadata", &[], "").await.body());

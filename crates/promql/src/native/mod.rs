@@ -210,7 +210,10 @@ impl Histogram {
         let total: f64 = counts.sum::<f64>() + self.zero_count;
         let (excess, near) = (total - self.count, 1e-9 * total.abs().max(self.count.abs()));
         if excess > near || !self.sum.is_nan() && excess < -near {
-            return invalid(format!("the count is {} observations, but the buckets add up to {total}", self.count));
+            return invalid(format!(
+                "the count is {} observations, but the buckets add up to {total}",
+                self.count
+            ));
         }
         Ok(())
     }

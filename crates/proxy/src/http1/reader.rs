@@ -327,7 +327,8 @@ impl MessageReader {
                         None if line.len() < LINE_MAX => return Ok(None),
                         end => end.unwrap_or(0),
                     };
-                    let size = chunk_size(&line[..end]).ok_or(Invalid("a chunk's size is missing or invalid"))?;
+                    let size = chunk_size(&line[..end])
+                        .ok_or(Invalid("a chunk's size is missing or invalid"))?;
                     self.buffer.advance(end + 1);
                     self.state =
                         if size == 0 { BodyState::Trailers } else { BodyState::Chunk(size) };

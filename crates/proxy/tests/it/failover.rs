@@ -122,8 +122,8 @@ async fn error_responses_explain_the_cause() {
     let (proxy, directory) = proxy(quick(), vec![a.instance("web"), failing]).await;
     let fetch = |host: &'static str, path: &'static str| get(proxy.address(), host, path);
     for (host, path, wanted) in [
-        ("x", "/", "specifies no service; there are: sick, web."),
-        ("x", "/nope/", "no service \"nope\" is registered; there are: sick, web."),
+        ("x", "/", "specifies no service; registered services: sick, web."),
+        ("x", "/nope/", "no service \"nope\" is registered; registered services: sick, web."),
         ("gone.service.synod", "/web", "no service \"gone\" is registered"),
         (
             "sick",

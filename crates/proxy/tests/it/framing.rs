@@ -209,7 +209,10 @@ async fn malformed_client_chunks_return_400_without_ejecting_instances() {
         let request =
             "POST / HTTP/1.1\r\nHost: web\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\nx\r\n";
         let (status, body_text) = split(&wire(proxy.address(), request).await);
-        assert!(status == 400 && body_text.contains("a chunk has no size"), "{status} {body_text}");
+        assert!(
+            status == 400 && body_text.contains("a chunk's size is missing or invalid"),
+            "{status} {body_text}"
+        );
     }
     for _ in 0..2 {
         assert_eq!(crate::backends::get(proxy.address(), "web", "/").await.0, 200);

@@ -165,7 +165,7 @@ fn builtin_and_etcd_alerts_evaluate_and_detect_node_loss() {
         if unexpected.is_empty() { Ok(()) } else { Err(format!("{unexpected:?}")) }
     });
     let listed = text(&synod(&["rules", "list", "--endpoints", &endpoint]));
-    assert!(listed.contains("synod-disk of synod.yml, every 15s"), "{listed}");
+    assert!(listed.contains("synod-disk in synod.yml, evaluated every 15s"), "{listed}");
     let listed: Vec<String> =
         listed.lines().map(|l| l.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
     let expected = "ok inactive SynodNodeDown node_status{job=~\".*synod.*\"} == 0 or on (job, instance) up{job=~\".*synod.*\"} == 0".to_owned();

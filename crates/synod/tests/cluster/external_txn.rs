@@ -183,7 +183,7 @@ fn resolver_leaves_uncertain_transactions_untouched() {
         // Nor does an empty list from a different database.
         servers[0].query_value("CREATE DATABASE another");
         let (ended, printed) = look("pay/", &conninfo.replace("dbname=postgres", "dbname=another"));
-        assert!(!ended && printed.contains("prepared in a different database"), "{printed}");
+        assert!(!ended && printed.contains("connected to the wrong database"), "{printed}");
         assert_eq!(left(&endpoints, "pay/").len(), 1, "the decision is recorded");
         let (ended, printed) = look("pay/", &conninfo);
         assert!(ended && printed.contains("committed"), "{printed}");

@@ -236,7 +236,7 @@ fn job_hold_reserves_resources_without_a_job() {
         std::thread::sleep(Duration::from_millis(20));
     }
     let reported = done(&cluster, &["plan", "--gpus", "1", "--command", "true"]);
-    assert!(reported.contains("in use by a grant to first"), "{reported}");
+    assert!(reported.contains("in use by a reservation for first"), "{reported}");
     let reported = done(&cluster, &["grants"]);
     assert!(
         reported.contains("first") && reported.contains("at n0") && reported.contains("GPU 0"),

@@ -324,7 +324,7 @@ fn native_histograms_are_shown_and_federated() {
     let output = query_output(&node, &["took_seconds"]);
     assert_eq!(output, format!("took_seconds{{job=\"shop\"}}  {fine}\n"));
     let drawn = query_output(&node, &["took_seconds", "--range", "30s", "--step", "1s"]);
-    assert!(drawn.contains("counts of histograms: 6 to 6, last 6"), "{drawn}");
+    assert!(drawn.contains("histogram counts: 6 to 6, last 6"), "{drawn}");
 
     let job = |extra: &str| {
         format!(

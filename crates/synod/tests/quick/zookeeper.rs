@@ -155,7 +155,7 @@ fn tree_needs_all_members_but_containers_do_not() {
     assert_eq!(early_client.read(&mut [0]).ok(), Some(0), "the tree waits for all members");
     let (_, found) = http(&cluster.endpoint(first), "GET", "/synod/diagnosis", "");
     assert!(
-        found.contains("zookeeper refuses") && found.contains("tree is not available yet"),
+        found.contains("zookeeper refuses") && found.contains("API is not available yet"),
         "{found}"
     );
 
@@ -267,7 +267,7 @@ fn oversized_batches_are_rejected_without_closing_connection() {
     let checks =
         |count: usize| batch(14, (0..count).map(|_| Message::request(1, 13).text("/").int(-1)));
     assert_eq!([10_000, 10_001].map(|count| client.call(checks(count)).0), [0, BAD_ARGUMENTS]);
-    wait_until("the log names the limit", || node.log(0).contains("operations of a multiRead"));
+    wait_until("the log names the limit", || node.log(0).contains("operations per multiRead"));
 }
 
 #[test]
