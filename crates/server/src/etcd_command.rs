@@ -511,15 +511,17 @@ mod tests {
         let mut page = String::from(
             "# etcd's flags in `synod etcd`\n\nThis page is generated from `crates/server/src/config/etcd_flags.rs`. Each flag can also be set as an \
              `ETCD_*` environment variable. Flags that etcd once prefixed with `experimental-` also accept that prefix.\n\nAn *applied* flag maps to the [Synod setting](settings.md) that is named. A flag with *no effect* is accepted, and logs a warning. A *refused* flag prevents the node from starting, unless it is set to etcd's default.\n\nAs in etcd, `--quota-backend-bytes=0` (the default) means 2 GiB, and a negative value means \
-             no limit.\n\n| flag | etcd's default | here |\n|---|---|---|\n",
+             no limit.\n\n| flag | etcd's default | in Synod |\n|---|---|---|\n",
         );
         for (name, default, handling) in FLAGS {
             let handling = match handling {
+                Applied(note) if note.contains(' ') => format!("applied: {note}"),
                 Applied(setting) => format!("applied: `{setting}`"),
                 Ignored(reason) => format!("no effect: {reason}"),
                 Rejected(reason) => format!("refused: {reason}"),
             };
-            page += &format!("| `--{name}` | `{default}` | {handling} |\n");
+            let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
+            page += &format!("| `--{name}` | {default} | {handling} |\n");
         }
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("../../docs/reference/etcd-flags.md");

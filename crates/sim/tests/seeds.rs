@@ -128,12 +128,9 @@ fn permissions_under_all_faults() {
 #[test]
 fn sessions_outlive_jeopardy() {
     for protocol in [Protocol::Raft, Protocol::Paxos, Protocol::Zab] {
-        let seeds = (0..40).filter(|seed| matches!(seed % 8, 4 | 5));
-        let graces = seeds
-            .map(|seed| run(&Scenario::from_seed(protocol, 3, seed)).jeopardy_recoveries)
-            .sum::<u64>();
-        println!("{protocol}: {graces} sessions went on after jeopardy");
-        assert!(graces > 0, "{protocol}");
+        let has_recovery =
+            |seed| check_scenario(Scenario::from_seed(protocol, 3, seed)).jeopardy_recoveries > 0;
+        assert!((0..40).filter(|seed| matches!(seed % 8, 4 | 5)).any(has_recovery), "{protocol}");
     }
 }
 

@@ -244,10 +244,10 @@ mod tests {
                       3.2 s ago: asks for a vote of term 6: it won the pre-vote\n\
                       3.3 s ago: asks for a pre-vote of term 6: the connection to the leader dropped\n\
                       9.0 s ago: leads term 5 from index 80\n\
-                      9.1 s ago: asks for a vote of term 5: the leader hands over\n";
+                      9.1 s ago: asks for a vote of term 5: the leader is transferring leadership\n";
         let six = "leads term 6 from index 93 since 3.2 s: the connection to the leader dropped";
         assert_eq!(find_election_reason(events, 6).as_deref(), Some(six));
-        let five = "leads term 5 from index 80 since 9.0 s: the leader hands over";
+        let five = "leads term 5 from index 80 since 9.0 s: the leader is transferring leadership";
         assert_eq!(find_election_reason(events, 5).as_deref(), Some(five));
         assert_eq!(find_election_reason(events, 4), None);
     }

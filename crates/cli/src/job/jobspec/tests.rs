@@ -180,7 +180,7 @@ job "shop" {
         (
             "\"http\"\n      provider",
             "\"http\"\n      name = \"x\"\n      provider",
-            "registered as \"shop\"",
+            "must match the job name, \"shop\"",
         ),
         ("max = 10", "", "max is required"),
         ("\"http\"\n        path", "\"grpc\"\n        path", "http or tcp"),
