@@ -44,11 +44,13 @@ const CONSUL_MODULES: [(&str, &str); 2] = [("api", "v1.32.1"), ("sdk", "v0.16.2"
 const PATRONI_CONSUL: [&str; 3] =
     ["patroni[consul]==4.1.5", "py-consul==1.8.0", "psycopg2-binary==2.9.13"];
 /// The shop application of the cluster tests, in its own virtual environment.
-const SHOP: [&str; 5] = [
+const SHOP: [&str; 6] = [
     "Django==5.2.20",
     "gunicorn==27.0.1",
     "celery==5.7.0",
     "redis==8.2.1",
+    // Celery's Redis transport imports this without declaring it.
+    "packaging==26.4",
     "psycopg[binary]==3.3.11",
 ];
 /// Spark, in its own virtual environment. It needs Java 17.
