@@ -17,6 +17,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Seeds within which a bug must be found.
 const BUDGET: u64 = 4_000;
+const TABLE_HEADER: &str = "| planted bug | protocol | seeds needed | violated invariant |";
 
 const RAFT: &[Protocol] = &[Protocol::Raft];
 const PAXOS: &[Protocol] = &[Protocol::Paxos];
@@ -176,15 +177,7 @@ fn every_planted_bug_is_found() {
     });
     results.sort_by_key(|(bug, _)| BUGS.iter().position(|(b, ..)| b == bug));
     let _ = std::panic::take_hook();
-    let mut table = String::from(
-        "# Planted bugs\n\nThe Cargo feature `planted` adds these deliberate bugs to the code. \
-         The test enables one bug at a time, and searches for it in\nsimulated clusters. It injects \
-         all kinds of faults or, for a few bugs, only the faults that expose the bug. The test fails \
-         if a bug\nis not found within 4,000 seeds (simulation runs). The last column names the \
-         simulator's check that found the bug. This command writes the table:\n`SYNOD_REWRITE=1 cargo test --profile sim -p synod-sim --features planted \
-         --test planted`.\n\n\
-         | planted bug | protocol | seeds needed | violated invariant |\n|---|---|---|---|\n",
-    );
+    let mut table = format!("{TABLE_HEADER}\n|---|---|---|---|\n");
     let mut missed = Vec::new();
     for (bug, seen) in results {
         let (mut cells, mut needed, mut rules) = (Vec::new(), Vec::new(), Vec::new());
@@ -212,9 +205,10 @@ fn every_planted_bug_is_found() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/internals/planted-bugs.md");
     let mut written = std::fs::read_to_string(&path).unwrap_or_default();
     if std::env::var_os("SYNOD_REWRITE").is_some() {
-        // Preserve the handwritten sections below the table.
+        // Preserve the handwritten text above and below the table.
+        let (introduction, _) = written.split_once(TABLE_HEADER).expect("the page has the table");
         let remainder = written.find("\n## ").map_or("", |at| &written[at..]);
-        written = format!("{table}{remainder}");
+        written = format!("{introduction}{table}{remainder}");
         std::fs::write(&path, &written).expect("the table can be written");
     }
     let names = |t: &str| -> Vec<String> {
