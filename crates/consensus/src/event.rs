@@ -433,6 +433,30 @@ impl fmt::Display for Event {
             Event::LogTruncated { from, to, leader } => {
                 write!(f, "truncated entries {from} to {to}, which conflict with leader {leader:?}")
             }
+            Event::HistoryBehind { .. }
+            | Event::HistoryTaken { .. }
+            | Event::Synchronised { .. }
+            | Event::EpochEntered { .. }
+            | Event::Recovered { .. }
+            | Event::Borrowed { .. } => self.fmt_recovery(f),
+            Event::MembersChanged { .. } => self.fmt_members(f),
+            Event::Overloaded { uncommitted_bytes } => {
+                write!(f, "rejecting proposals: {uncommitted_bytes} bytes are uncommitted")
+            }
+            Event::ReadsRefused { count, reason } => {
+                write!(f, "rejected {count} reads: {reason:?}")
+            }
+            Event::BadMessage { from, problem } => {
+                write!(f, "dropped a message from {from:?}: {problem}")
+            }
+        }
+    }
+}
+
+impl Event {
+    /// Formats the events with which Zab and Multi-Paxos recover the log for a new leader.
+    fn fmt_recovery(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
             Event::HistoryBehind { newest, last, term } => {
                 write!(
                     f,
@@ -452,7 +476,6 @@ impl fmt::Display for Event {
             Event::EpochEntered { epoch, leader } => {
                 write!(f, "entered epoch {epoch} with the history of leader {leader:?}")
             }
-            Event::MembersChanged { .. } => self.fmt_members(f),
             Event::Recovered { term, from, to, holes, dropped } => {
                 write!(
                     f,
@@ -463,20 +486,10 @@ impl fmt::Display for Event {
             Event::Borrowed { from, upto } => {
                 write!(f, "copied entries up to index {upto} from {from:?}, whose log is newer")
             }
-            Event::Overloaded { uncommitted_bytes } => {
-                write!(f, "rejecting proposals: {uncommitted_bytes} bytes are uncommitted")
-            }
-            Event::ReadsRefused { count, reason } => {
-                write!(f, "rejected {count} reads: {reason:?}")
-            }
-            Event::BadMessage { from, problem } => {
-                write!(f, "dropped a message from {from:?}: {problem}")
-            }
+            _ => Ok(()),
         }
     }
-}
 
-impl Event {
     fn fmt_members(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Event::MembersChanged { index, voters, outgoing, learners, fell_back } = self else {
             return Ok(());

@@ -256,26 +256,7 @@ impl Job {
         if let Some(isolation) = &self.isolation {
             isolation.validate(self)?;
         }
-        let variables = self.env.iter().chain(&self.env_from);
-        let variables = variables.flat_map(|(name, value)| [name, value]);
-        let strings = || self.command.iter().chain(&self.release_command).chain(variables.clone());
-        if strings().any(|text| text.contains('\0')) {
-            return Err(format!(
-                "job {:?}: the command and environment must not contain a zero byte",
-                self.name
-            ));
-        }
-        let mut names = self.env.keys().chain(self.env_from.keys());
-        if let Some(name) = names.find(|name| name.is_empty() || name.contains('=')) {
-            return Err(format!("env: {name:?} is not a valid variable name"));
-        }
-        let bytes: usize = strings().map(String::len).sum();
-        if bytes > COMMAND_BYTES_MAX {
-            return Err(format!(
-                "job {:?}: its command and environment have {bytes} bytes, over the limit of {COMMAND_BYTES_MAX}; pass the data in a file instead",
-                self.name
-            ));
-        }
+        self.validate_command()?;
         let max_tasks = if self.gang { GANG_MAX } else { TASKS_MAX };
         let together = if self.gang { " that start together" } else { "" };
         if self.count == 0 || self.count > max_tasks {
@@ -329,6 +310,31 @@ impl Job {
         self.validate_lifecycle()?;
         self.preferences.validate()?;
         self.resources().validate()
+    }
+
+    /// Checks that the commands and the environment can be passed to a process.
+    fn validate_command(&self) -> Result<(), String> {
+        let variables = self.env.iter().chain(&self.env_from);
+        let variables = variables.flat_map(|(name, value)| [name, value]);
+        let strings = || self.command.iter().chain(&self.release_command).chain(variables.clone());
+        if strings().any(|text| text.contains('\0')) {
+            return Err(format!(
+                "job {:?}: the command and environment must not contain a zero byte",
+                self.name
+            ));
+        }
+        let mut names = self.env.keys().chain(self.env_from.keys());
+        if let Some(name) = names.find(|name| name.is_empty() || name.contains('=')) {
+            return Err(format!("env: {name:?} is not a valid variable name"));
+        }
+        let bytes: usize = strings().map(String::len).sum();
+        if bytes > COMMAND_BYTES_MAX {
+            return Err(format!(
+                "job {:?}: its command and environment have {bytes} bytes, over the limit of {COMMAND_BYTES_MAX}; pass the data in a file instead",
+                self.name
+            ));
+        }
+        Ok(())
     }
 
     fn validate_lifecycle(&self) -> Result<(), String> {
