@@ -277,7 +277,7 @@ impl Registrar for ConsulRegistrar {
         self.start_agent(registration)?;
         synod_kv_runtime::write_atomically(&path, &text).map_err(|e| {
             format!(
-                "the instance is registered, but cannot be saved for the next start: {}: {e}",
+                "the instance is registered, but will be forgotten when the proxy restarts: cannot write {}: {e}",
                 path.display()
             )
         })
@@ -337,20 +337,20 @@ impl Registrar for ConsulRegistrar {
 fn run_agents(mut starts: mpsc::Receiver<AgentStart>, endpoints: Vec<String>) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(e) => return tracing::error!(error = %e, "cannot start the registration agents"),
+        Err(e) => return tracing::error!(error = %e, "cannot start the thread that keeps service instances registered"),
     };
     let agents = LocalSet::new();
     agents.block_on(&runtime, async {
         let client = match synod_supervisor::access::connect(&endpoints).await {
             Ok(client) => client,
-            Err(e) => return tracing::error!(error = e, "cannot start the registration agents"),
+            Err(e) => return tracing::error!(error = e, "cannot start the thread that keeps service instances registered"),
         };
         while let Some((config, stopped, rejection)) = starts.recv().await {
             let client = client.clone();
             let name = format!("{}/{}", config.service, config.instance);
             tokio::task::spawn_local(async move {
                 if let Err(e) = run_until(client, config, stopped).await {
-                    tracing::warn!(target: "synod::proxy", instance = name, error = e, "an instance is not registered");
+                    tracing::warn!(target: "synod::proxy", instance = name, error = e, "cannot register a service instance");
                     rejection.get_or_init(|| e);
                 }
             });

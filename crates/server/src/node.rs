@@ -447,7 +447,7 @@ async fn refresh_member_token(keyspace: Keyspace, path: PathBuf) {
             let token = secret.as_deref().map(synod_kv_services::login::member_token);
             written = Some((secret, Instant::now()));
             if let Err(e) = write_secret(&path, &token.unwrap_or_default()) {
-                tracing::warn!(file = %path.display(), error = %e, "cannot query the other nodes");
+                tracing::warn!(file = %path.display(), error = %e, "cannot write the token file that this node needs to query the other nodes");
             }
         }
         tokio::time::sleep(Duration::from_secs(2)).await;

@@ -265,7 +265,7 @@ pub(crate) fn build_runtime() -> CliResult<tokio::runtime::Runtime> {
         })
         .enable_all()
         .build()
-        .map_err(|e| format!("cannot start a runtime for objects: {e}"))
+        .map_err(|e| format!("cannot start the object store's threads: {e}"))
 }
 
 /// Starts the node's object store, if enabled.

@@ -113,7 +113,7 @@ pub(crate) fn route(router: &mut Router, monitor: &Monitor) {
                 let worker =
                     caller.identity.user().and_then(|user| user.strip_prefix(&worker_user("")));
                 if worker.is_some_and(|worker| worker != query_param(&request, "sender")) {
-                    let reason = "a worker can report only under its own name\n";
+                    let reason = "a worker can report metrics only under its own name\n";
                     return synod_http::respond(StatusCode::FORBIDDEN, "text/plain", reason);
                 }
                 let (head, body) = request.into_parts();
@@ -238,7 +238,7 @@ impl Reporter {
             failures += 1;
             if !has_warned && (is_denied || failures >= FAILURES_BEFORE_WARNING) {
                 has_warned = true;
-                tracing::warn!(error = reason, "the cluster dropped some service metrics");
+                tracing::warn!(error = reason, "cannot send service metrics to the cluster; some were dropped");
             }
             if is_denied {
                 tokio::time::sleep(DENIED_PAUSE).await;

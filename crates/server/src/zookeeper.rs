@@ -122,7 +122,7 @@ async fn page(keyspace: Keyspace, path: String) -> Response<Body> {
     let path = Some(path.trim_end_matches('/')).filter(|path| !path.is_empty()).unwrap_or("/");
     match describe_znode(&keyspace, path).await {
         Ok(Some(found)) => respond(StatusCode::OK, "application/json", found.to_string()),
-        Ok(None) => error_response(StatusCode::NOT_FOUND, format!("there is no node {path:?}")),
+        Ok(None) => error_response(StatusCode::NOT_FOUND, format!("there is no znode {path:?}")),
         Err(e) if e.kind() == ErrorCode::PermissionDenied => {
             error_response(StatusCode::FORBIDDEN, e.to_string())
         }

@@ -68,7 +68,7 @@ pub async fn run_until(
         print::out(&resource.message);
         // Tell an interactive user why this does not exit.
         if std::io::stderr().is_terminal() {
-            print::note("no command was given; holding it until you press Ctrl-C");
+            print::note("no command was given; waiting until you press Ctrl-C to release it");
         }
         return Ok(tokio::select! {
             reason = in_doubt => CommandEnd::Lost(reason),
@@ -154,7 +154,7 @@ impl StartError {
     fn from_io(program: &str, e: &std::io::Error) -> StartError {
         if e.kind() == ErrorKind::TimedOut {
             return StartError::Lost(format!(
-                "{program} was not started: the session's deadline had passed"
+                "{program} was not started: the session was not renewed in time and may have expired"
             ));
         }
         StartError::Spawn { code: exit_code_of(e), reason: format!("cannot run {program}: {e}") }

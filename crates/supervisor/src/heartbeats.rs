@@ -120,7 +120,7 @@ impl HealthReports {
     pub fn verdict(&self, ttl: Duration) -> CliResult<String> {
         let mut state = self.state();
         let Some((_, report)) = &state.last else {
-            return Err("no report received yet".into());
+            return Err("no health report received yet".into());
         };
         if !report.healthy {
             return Err(if report.message.is_empty() {
@@ -145,7 +145,7 @@ impl ReportState {
             } else if self.detector.is_suspect(now) {
                 let phi = self.detector.phi(now);
                 self.silence_message = Some(format!(
-                    "the instance has sent no report for {silence_ms} ms (phi {phi:.1})"
+                    "the instance has sent no report for {silence_ms} ms, which is unusually long (failure detector: phi {phi:.1})"
                 ));
             }
         }

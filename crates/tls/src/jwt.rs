@@ -64,7 +64,7 @@ impl JwtSigner {
             hmac_algorithms.into_iter().find(|(name, _)| *name == method)
         {
             let hmac_algorithms = read(
-                private.ok_or("this signing method requires priv-key, a file with a secret")?,
+                private.ok_or("this signing method requires the option priv-key, the path of a file that contains the secret")?,
             )?;
             if hmac_algorithms.is_empty() {
                 return Err("the priv-key file is empty".into());

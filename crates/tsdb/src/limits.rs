@@ -109,7 +109,7 @@ impl fmt::Display for AppendError {
             AppendError::HeadFull(max) => {
                 write!(
                     f,
-                    "the sample buffer is full ({max} bytes), because a block cannot be written"
+                    "the sample buffer is full ({max} bytes), because its samples cannot be written to disk"
                 )
             }
             AppendError::DiskFull => f.write_str("not enough free disk space"),

@@ -70,7 +70,7 @@ impl fmt::Display for JournalError {
                     "journal: a batch of {bytes} bytes exceeds the segment limit of {max_bytes} bytes"
                 )
             }
-            JournalError::Closed => write!(f, "journal: closed by an earlier error"),
+            JournalError::Closed => write!(f, "journal: closed because of an earlier error"),
         }
     }
 }

@@ -64,7 +64,7 @@ impl JobApi {
         };
         checked?;
         Err(JobError::Denied(format!(
-            "the repository {repository:?} has no {digest}, or none of the user's roles may read it"
+            "the repository {repository:?} has no image with the digest {digest}, or none of the user's roles may read it"
         )))
     }
 

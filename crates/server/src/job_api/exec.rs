@@ -106,7 +106,7 @@ fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Body> {
         job,
         task,
         command,
-        "a command in a task was authorized"
+        "authorized a user to run a command inside a task"
     );
     respond(StatusCode::OK, "text/plain", ticket.unwrap_or_default())
 }
@@ -171,7 +171,7 @@ pub(crate) fn route(router: &mut Router, dir: PathBuf, keyspace: Option<Keyspace
             Err(reason) => Err((StatusCode::BAD_REQUEST, reason)),
             Ok(parsed) if is_allowed(&json, &ticket) && used.admit(&ticket) => Ok(parsed),
             Ok(_) => {
-                Err((StatusCode::UNAUTHORIZED, "the ticket is invalid or was already used".into()))
+                Err((StatusCode::UNAUTHORIZED, "the one-time access ticket is invalid or was already used".into()))
             }
         };
         let dir = dir.clone();

@@ -84,7 +84,7 @@ async fn task_logs(access: &Access, task: u32, address: &str, query: String) -> 
         }
         _ => {
             let node = address_of(address);
-            json!({"task": task, "error": format!("{node} did not return the output; try `synod job logs`")})
+            json!({"task": task, "error": format!("{node} did not return the task's output; try `synod job logs`")})
         }
     }
 }

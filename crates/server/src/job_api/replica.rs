@@ -32,7 +32,7 @@ impl Replica {
             let found = state.range(&RangeRequest { range, limit, ..RangeRequest::default() });
             let found = found.ok().and_then(Result::ok);
             let found =
-                found.ok_or_else(|| unavailable("this node cannot read its state".into()))?;
+                found.ok_or_else(|| unavailable("this node cannot read its local copy of the keyspace".into()))?;
             let entry = |kv: KeyValue| {
                 let (created, modified, session) = (kv.create_revision, kv.mod_revision, kv.lease);
                 (kv.key, Entry { value: kv.value, created, modified, session })

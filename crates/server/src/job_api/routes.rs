@@ -39,7 +39,7 @@ fn check_target(
         return Ok(());
     }
     Err(JobError::Denied(format!(
-        "the host {host:?}, its current route and its new service must all belong \
+        "the host name {host:?}, the service it routes to now and the new service must all belong \
          to the user's application; see `synod role grant-application --host`"
     )))
 }

@@ -34,7 +34,7 @@ pub(crate) struct JobApi {
 pub(super) fn job_error(error: Error) -> JobError {
     match error {
         Error::Denied => {
-            JobError::Denied("none of the user's roles may write the job's keys".into())
+            JobError::Denied("none of the user's roles may write the keys that store this job".into())
         }
         Error::Learner => unavailable(error.to_string()),
         _ if matches!(error.kind(), ErrorCode::Unavailable | ErrorCode::DeadlineExceeded) => {

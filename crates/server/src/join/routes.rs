@@ -112,7 +112,7 @@ fn describe(refusal: &Refusal) -> (StatusCode, &str) {
         Refusal::BadToken(reason) => (StatusCode::UNPROCESSABLE_ENTITY, reason),
         Refusal::Paused => (
             StatusCode::TOO_MANY_REQUESTS,
-            "too many bad tokens came from this address; try again in a minute",
+            "too many invalid join tokens came from this address; try again in a minute",
         ),
         Refusal::Revoked => (StatusCode::GONE, "this worker is revoked"),
         Refusal::Invalid(reason) => (StatusCode::BAD_REQUEST, reason),

@@ -36,7 +36,7 @@ fn to_response(pair: Result<String, (StatusCode, String)>) -> Response<Body> {
     response
 }
 
-/// Returns the caller's key pair as JSON. If given, `requested_user` must be the caller.
+/// Returns the caller's S3 key pair as JSON. If given, `requested_user` must be the caller.
 async fn caller_key_pair(
     keyspace: &Keyspace,
     caller: &Caller,
@@ -45,7 +45,7 @@ async fn caller_key_pair(
     let unavailable = |reason: String| (StatusCode::SERVICE_UNAVAILABLE, reason);
     let Some(user) = caller.identity.user() else {
         let reason =
-            "this endpoint returns the caller's key pair, so the request must be authenticated";
+            "this endpoint returns the caller's S3 key pair, so the request must be authenticated";
         return Err((StatusCode::BAD_REQUEST, reason.into()));
     };
     let deny = |reason: String| {
@@ -61,7 +61,7 @@ async fn caller_key_pair(
         (StatusCode::FORBIDDEN, reason)
     };
     if let Some(other) = requested_user.filter(|requested_user| *requested_user != &**user) {
-        return Err(deny(format!("user {user:?} may not read the key pair of {other:?}")));
+        return Err(deny(format!("user {user:?} may not read the S3 key pair of {other:?}")));
     }
     // Read before the barrier: a password that changes meanwhile must not yield the new pair.
     let number = keyspace.users().users.get(&**user).map(|user| user.number);

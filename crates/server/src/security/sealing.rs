@@ -88,7 +88,7 @@ pub(crate) fn watch(keyspace: Keyspace) -> Arc<dyn Fn() -> Option<SealingProblem
 
 async fn check_keys(sealer: Sealer) {
     if let Err(e) = sealer.share_keyring().await {
-        tracing::error!(error = %e, "cannot add this node's keys to the keyring");
+        tracing::error!(error = %e, "cannot add this node's sealing keys to the cluster's keyring");
     }
     if sealer.state() == SealState::WrongKey {
         tracing::error!(

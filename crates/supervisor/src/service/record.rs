@@ -47,7 +47,7 @@ pub async fn register(
                         config,
                         &mut last_message,
                         format!(
-                            "is waiting for another instance with the same name to expire: {error}"
+                            "is waiting for the registration of another instance with the same name to expire: {error}"
                         ),
                     );
                 }

@@ -82,7 +82,7 @@ impl fmt::Display for BlockEvent {
             BlockEvent::Unreadable(path, reason) => {
                 write!(f, "the block {} cannot be read: {reason}", path.display())
             }
-            BlockEvent::Cut(path) => write!(f, "wrote the block {} from the head", path.display()),
+            BlockEvent::Cut(path) => write!(f, "wrote the block {} from the samples in memory", path.display()),
             BlockEvent::Compacted(count, Some(path)) => {
                 write!(f, "compacted {count} blocks into {}", path.display())
             }
@@ -111,11 +111,11 @@ impl fmt::Display for BlockEvent {
                 write!(f, "deleted the block {}: a packed copy exists", path.display())
             }
             BlockEvent::Expired(path) => {
-                write!(f, "dropped the block {}: it is older than the retention", path.display())
+                write!(f, "dropped the block {}: it is older than the retention period", path.display())
             }
             BlockEvent::Evicted(path, limit) => write!(
                 f,
-                "dropped the block {} before its retention time: the series use more than {limit} bytes",
+                "dropped the block {} before its retention period ended: stored metrics exceed the limit of {limit} bytes",
                 path.display()
             ),
             BlockEvent::DeleteFailed(path, reason) => {
