@@ -83,7 +83,7 @@ fn scan_journal(data_dir: &Path, dump: bool) -> CliResult {
                  truncated at the next start"
             ),
             SegmentTail::Torn { offset } => {
-                bad.push(format!("{name}: a batch is missing at byte {offset}"))
+                bad.push(format!("{name}: a batch of journal records is missing at byte {offset}"))
             }
             SegmentTail::Corrupt { offset, reason } => {
                 bad.push(format!("{name}: byte {offset}: {reason}"))

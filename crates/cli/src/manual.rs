@@ -25,7 +25,7 @@ impl CompletionArgs {
     pub fn run(&self, mut commands: Command) -> CliResult {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut commands, "synod", &mut script);
-        std::io::stdout().write_all(&script).map_err(|e| format!("cannot print the script: {e}"))
+        std::io::stdout().write_all(&script).map_err(|e| format!("cannot print the completion script: {e}"))
     }
 }
 
@@ -35,6 +35,6 @@ impl ManualArgs {
         let dir = self.dir.display();
         std::fs::create_dir_all(&self.dir).map_err(|e| format!("cannot create {dir}: {e}"))?;
         clap_mangen::generate_to(commands, &self.dir)
-            .map_err(|e| format!("cannot write the pages to {dir}: {e}"))
+            .map_err(|e| format!("cannot write the man pages to {dir}: {e}"))
     }
 }

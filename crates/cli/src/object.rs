@@ -231,7 +231,7 @@ fn row(node: &NodeStatus) -> [String; 6] {
         Some(StorageStatus { missing: 0, .. }) => "healthy".into(),
         Some(StorageStatus { missing, lost: 0, .. }) => format!("{missing} copies are missing"),
         Some(StorageStatus { missing, lost, .. }) => {
-            format!("{missing} copies are missing; {lost} could not be restored yet")
+            format!("{missing} copies are missing; {lost} of them could not be restored yet")
         }
     };
     let replicas = column(|status| status.copies.to_string());

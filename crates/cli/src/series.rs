@@ -54,7 +54,7 @@ fn unpack_all(dir: &Path, to: &Path) -> CliResult {
     match vanished {
         0 => Ok(()),
         _ => Err(format!(
-            "{vanished} blocks were deleted or compacted by the running node in the meantime: run this command again"
+            "{vanished} blocks were deleted or compacted by the running node while this command ran: run this command again"
         )),
     }
 }
@@ -69,14 +69,14 @@ fn block_dirs(dir: &Path) -> CliResult<Vec<PathBuf>> {
     let nested_dir = dir.join("series/blocks");
     let blocks_dir = if nested_dir.exists() { &nested_dir } else { dir };
     let entries = fs::read_dir(blocks_dir).map_err(|e| {
-        format!("cannot read {}: {e}; is it a directory of blocks?", blocks_dir.display())
+        format!("cannot read {}: {e}; is it a directory of time series blocks?", blocks_dir.display())
     })?;
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
     let mut blocks: Vec<PathBuf> = paths.filter(|p| BlockId::from_dir(p).is_some()).collect();
     blocks.sort();
     if blocks.is_empty() {
         return Err(format!(
-            "{} has no blocks: a node writes its first block after three hours",
+            "{} has no time series blocks: a node writes its first block after three hours",
             blocks_dir.display()
         ));
     }

@@ -324,7 +324,7 @@ fn read(path: &Path, mut on_batch: impl FnMut(Pairs) -> CliResult) -> CliResult<
     while left > 0 {
         let n = file.read(&mut buffer[..(1usize << 20).min(left as usize)]).map_err(io_error)?;
         if n == 0 {
-            return Err(invalid_snapshot("the declared length exceeds the file size"));
+            return Err(invalid_snapshot("the file is shorter than the length recorded in it"));
         }
         let pairs = reader.feed(&buffer[..n]).map_err(|e| invalid_snapshot(&e.to_string()))?;
         keys += pairs.iter().filter(|(space, _, _)| *space == Space::Latest).count() as u64;

@@ -97,7 +97,7 @@ impl Session {
                 return Ok(Outside { session: self, prefix, id, created, databases });
             }
         }
-        Err(Error::Unavailable(format!("{mark_key} was modified concurrently {TRIES_MAX} times")))
+        Err(Error::Unavailable(format!("{mark_key} was modified concurrently in each of {TRIES_MAX} attempts")))
     }
 }
 

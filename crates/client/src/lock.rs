@@ -275,7 +275,7 @@ async fn abandon(client: &Client, request: v1::LockAcquireRequest) {
                     Err(_) => return,
                 },
                 Ok(Err(e)) => Err(e),
-                Err(_) => Err(Error::Unavailable("no answer in time".into())),
+                Err(_) => Err(Error::Unavailable("the request timed out".into())),
             };
         if !matches!(result, Err(Error::Unavailable(_))) {
             return;

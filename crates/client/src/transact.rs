@@ -66,7 +66,7 @@ impl Client {
             }
             found = entries(response);
         }
-        Err(Error::Unavailable(format!("the keys were modified concurrently {TRIES_MAX} times")))
+        Err(Error::Unavailable(format!("the keys were modified concurrently in each of {TRIES_MAX} attempts")))
     }
 
     async fn run(&self, txn: pb::TxnRequest) -> Result<v1::TransactionResponse, Error> {

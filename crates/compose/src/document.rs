@@ -55,7 +55,7 @@ pub(crate) fn load(input: &Input<'_>, findings: &mut Findings) -> Option<Documen
     let Loader { findings, unset, total_bytes: total, .. } = loader;
     if total > TOTAL_BYTES_MAX {
         let message =
-            format!("the total size of the project's values exceeds {TOTAL_BYTES_MAX} bytes");
+            format!("the total size of the values in the project's Compose files exceeds {TOTAL_BYTES_MAX} bytes");
         findings.refuse(input.files.first().map_or("", |(name, _)| name.as_str()), message);
     }
     findings.refused.is_empty().then_some(Document { name, root, variables, unset })

@@ -154,7 +154,7 @@ impl Section {
                 findings.ignore(&path, "not supported");
             } else {
                 findings
-                    .refuse(&path, "unknown or not supported, and ignoring it could lose data or expose the service");
+                    .refuse(&path, "this key is unknown or not supported, and ignoring it could lose data or expose the service");
             }
         }
     }

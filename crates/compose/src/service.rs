@@ -213,7 +213,7 @@ fn apply_image(
     service.job.image = Some(PinnedImage { name, digest: None });
     let policy = section.parse("pull_policy", findings, scalar);
     if !matches!(policy.as_deref(), None | Some("missing" | "if_not_present" | "never" | "build")) {
-        let message = "the image in the cluster's registry is used if there is one";
+        let message = "the image is not pulled again if it is already in the cluster's registry";
         findings.ignore(&section.path_of("pull_policy"), message);
     }
     service.source = match policy.as_deref() {

@@ -207,7 +207,7 @@ fn print_plan(
     for name in orphans {
         match args.remove_orphans {
             true => line!("{name}: stop"),
-            false => line!("{name}: no longer in the file; --remove-orphans stops it"),
+            false => line!("{name}: no longer in the Compose file; --remove-orphans stops it"),
         }
     }
 }
@@ -243,7 +243,7 @@ async fn run_stage(
         } else {
             wait_finished(connect, jobs, &job.name).await
         };
-        ready.map_err(|error| format!("{error}\nservices of later stages were not changed"))?;
+        ready.map_err(|error| format!("{error}\nservices later in the dependency order were not changed"))?;
     }
     Ok(())
 }

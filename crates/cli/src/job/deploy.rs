@@ -490,7 +490,7 @@ impl RolloutProgress {
         }
         if healthy == desired && record.rollout.previous.is_none() {
             messages.push(format!(
-                "all instances of {name} are healthy, but the scheduler has not confirmed it: it \
+                "all instances of {name} are healthy, but the scheduler has not marked the deployment complete: the scheduler \
                  may be running an older release"
             ));
         }

@@ -62,7 +62,7 @@ impl DrainArgs {
         }
         self.wait_drained(connect, jobs).await?;
         let message =
-            format!("{name} is empty; `synod job drain {name} --off` makes it accept tasks again");
+            format!("{name} is drained; `synod job drain {name} --off` makes it accept tasks again");
         print_result(connect, &self.node, true, &message)
     }
 
@@ -126,7 +126,7 @@ fn blocked_services(view: &JobSnapshot, node: &str) -> Vec<String> {
             view.explain_pending(known).or_else(|| view.explain_blocked_drain(name, now_ms()))
         {
             let reason = show::indent(&reason.to_string(), "  ");
-            return Some(format!("{name} cannot be placed elsewhere yet\n{reason}"));
+            return Some(format!("service {name} cannot be placed on another node yet\n{reason}"));
         }
         let task = |number| view.task(name, number).filter(|task| !task.health_error.is_empty());
         let unhealthy = (0..view.shown_tasks(&known.record)).find_map(task)?;

@@ -125,7 +125,7 @@ impl LogReader {
                 from.ok_or("invalid response from the node: the output offset is missing")?;
             if from > self.offset {
                 note(&format!(
-                    "{} bytes of {} are no longer available",
+                    "{} bytes of the output of {} are no longer available",
                     from - self.offset,
                     self.run
                 ));

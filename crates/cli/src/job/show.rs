@@ -206,7 +206,7 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
     }
     if let Some(reason) = view.explain_blocked_drain(name, now_ms()) {
         let reason = indent(&reason.to_string(), "    ");
-        println!("  staying on a drained node until another node has capacity:\n{reason}");
+        println!("  instances stay on a drained node until another node has capacity:\n{reason}");
     } else if let Some(reason) = view.explain_blocked_update(name, now_ms()) {
         let reason = indent(&reason.to_string(), "    ");
         println!(

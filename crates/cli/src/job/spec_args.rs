@@ -238,7 +238,7 @@ pub(super) fn strategy(text: &str) -> Result<Strategy, String> {
     match text {
         "dense" => Ok(Strategy::Dense),
         "fast" => Ok(Strategy::Fast),
-        _ => Err(format!("{text:?}: expected dense or fast")),
+        _ => Err(format!("{text:?}: expected the strategy `dense` or `fast`")),
     }
 }
 

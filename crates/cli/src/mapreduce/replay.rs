@@ -19,7 +19,7 @@ pub fn run(output: &str, task: TaskId, print_input: bool) -> CliResult {
     let local_store = SharedStore::Dir(dir.path().to_owned());
     let plan = local_store
         .read_plan()
-        .map_err(|e| format!("{output} has no failed or running job: {e}"))?;
+        .map_err(|e| format!("no failed or running job was found for the output {output}: {e}"))?;
     dir.restage_files().map_err(|e| format!("the job's files: {e}"))?;
     let failed_at =
         local_store.read_outcome::<TaskFailure>(task, true).ok().and_then(|failure| match failure

@@ -63,7 +63,7 @@ fn is_pair_of(pair: &KeyPair, user: &str) -> bool {
 async fn rotate(client: &Client, caller: &KeyPair) -> CliResult<KeyPair> {
     let () = call(client, caller, &Method::POST, "/", ("synod-rotate", "")).await?;
     let new_pair = confirm_rotation(client).await?;
-    synod_supervisor::note("all earlier key pairs and presigned URLs are invalid now");
+    synod_supervisor::note("all earlier S3 key pairs and presigned URLs are invalid now");
     Ok(new_pair)
 }
 

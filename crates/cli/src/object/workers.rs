@@ -60,7 +60,7 @@ impl DrainArgs {
             return Ok(());
         }
         if self.detach && state.blob_count > 0 {
-            print(connect, &state, &format!("is draining: {} copies are left", state.blob_count));
+            print(connect, &state, &format!("is draining: {} object copies are left to move", state.blob_count));
             return Ok(());
         }
         let (progress, total) = (Progress::new("copies moved"), state.blob_count);
@@ -77,7 +77,7 @@ impl DrainArgs {
                 stalled_since = Some(Instant::now());
             } else if stalled_since.take_if(|since| since.elapsed() > STALL_NOTE_AFTER).is_some() {
                 note(&format!(
-                    "{before} copies have not moved for a minute. Each copy needs a reachable node that \
+                    "{before} object copies remain, and none has moved for a minute. Each copy needs a reachable node that \
                      has free space and holds no other part of the same object: see `synod object status`"
                 ));
             }
@@ -98,7 +98,7 @@ pub(super) async fn forget(
     let state = send(client, access, worker, WorkerCommand::Forget).await?;
     let text = match state.blob_count {
         0 => "is forgotten".to_owned(),
-        held => format!("is forgotten: its {held} copies will be rebuilt on other nodes"),
+        held => format!("is forgotten: its {held} object copies will be rebuilt on other nodes"),
     };
     print(connect, &state, &text);
     Ok(())

@@ -59,7 +59,7 @@ pub(super) async fn wait(
         _ = running.join_all(), if sees_all => note("every member of etcd has stopped"),
         _ = confirmation.recv() => note("received SIGUSR1: assuming that etcd has stopped"),
         () = wait_undone(connect, etcd, revision) => {
-            return Err("the switch was undone, so this copy is out of date: run this command again".into());
+            return Err("the switch was undone, so this copy of etcd's data is out of date: run this command again".into());
         }
     }
     Ok(())

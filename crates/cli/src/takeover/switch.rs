@@ -22,7 +22,7 @@ pub(super) async fn run(connect: &ConnectArgs, etcd: &Connection) -> CliResult {
         println!("etcd refuses writes from now on; its last revision is {revision}")
     }
     note(
-        "if etcd has leases, each `synod takeover follow` waits until etcd is stopped: stop etcd once all of them prompt you to",
+        "if etcd has leases, each `synod takeover follow` waits until etcd is stopped: stop etcd once every one of those commands asks you to",
     );
     Ok(())
 }
@@ -62,7 +62,7 @@ async fn raise_alarm(
     };
     let reason = match confirmed {
         Ok(Some(revision)) => return Ok(revision),
-        Ok(None) => "etcd did not confirm the alarm".to_owned(),
+        Ok(None) => "etcd did not confirm the alarm that blocks writes".to_owned(),
         Err(reason) => reason,
     };
     Err(match send(AlarmAction::Deactivate).await {

@@ -86,7 +86,7 @@ impl<'a> Property<'a> {
                 "no effect: the closest setting, max-connections-per-address, applies to all APIs"
             }
             "sessionRequireClientSASLAuth" | "enforce.auth.enabled" | "enforce.auth.schemes" => {
-                "zookeeper-require-sasl, if this setting requires SASL"
+                "set zookeeper-require-sasl if clients must authenticate with SASL"
             }
             "dynamicConfigFile" => {
                 "NOT TRANSLATED: append the dynamic configuration file to this file"

@@ -151,7 +151,7 @@ fn builder(project: &Project, name: &str, args: &ComposeArgs) -> Option<(&'stati
     let settings = settings.filter(|_| !args.no_build)?;
     let engine = build::find_engine();
     if engine.is_none() {
-        note(&format!("{name} is not built, because neither docker nor podman is installed"));
+        note(&format!("cannot build image {name}, because neither docker nor podman is installed"));
     }
     Some((engine?, settings))
 }
