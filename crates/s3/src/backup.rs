@@ -403,7 +403,7 @@ impl ObjectRecord {
         let key = String::from_utf8_lossy(name).into_owned();
         let ObjectMeta { size, mut headers, tags, pieces, encryption, .. } =
             serde_json::from_slice(value)
-                .map_err(|e| format!("the record of {key:?} cannot be read: {e}"))?;
+                .map_err(|e| format!("the metadata of the object {key:?} cannot be read: {e}"))?;
         if !tags.is_empty() {
             let tags = tags.iter().map(|(name, value)| (name.as_str(), value.as_str()));
             headers.insert("x-amz-tagging".into(), encode_pairs(tags));

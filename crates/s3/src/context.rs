@@ -119,7 +119,7 @@ impl StoreContext {
         let mut logged = false;
         while let Err(e) = self.try_register(url, location).await {
             if !std::mem::replace(&mut logged, true) {
-                tracing::info!(error = ?e, "the object store is waiting for the keyspace");
+                tracing::info!(error = ?e, "the object store is waiting for the key-value store to become available");
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }

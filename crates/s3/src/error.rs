@@ -129,14 +129,14 @@ impl From<KeyspaceError> for S3Error {
             KeyspaceError::QuotaExceeded => S3Error::new(
                 StatusCode::INSUFFICIENT_STORAGE,
                 "InsufficientStorage",
-                "The keyspace has used up its quota. Delete objects or keys, or raise quota-bytes.",
+                "The key-value store, which holds object metadata, has reached its quota. Delete objects or keys, or raise quota-bytes.",
             ),
             KeyspaceError::Forbidden => {
                 let message = "The permission was revoked during the request.";
                 S3Error::denied("AccessDenied", message)
             }
             KeyspaceError::Corrupt(reason) => {
-                S3Error::internal(format!("The keyspace is damaged: {reason}."))
+                S3Error::internal(format!("The object metadata is damaged: {reason}."))
             }
         }
     }

@@ -52,7 +52,7 @@ pub async fn listen(
                 Ok(serving) => drop(open.insert(cell.number, (cell.port_offset, serving))),
                 // Keep retrying: the port may become free.
                 Err(e) if logged.insert(cell.number) => {
-                    tracing::error!(cell = cell.number, error = %e, "cannot open a cell's listeners yet");
+                    tracing::error!(cell = cell.number, error = %e, "cannot listen on a cell's ports; will retry");
                 }
                 Err(_) => {}
             }

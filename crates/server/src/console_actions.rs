@@ -144,7 +144,7 @@ impl ConsoleActions {
         if request.method() != Method::POST || !request.headers().contains_key(CSRF_HEADER) {
             return Err((
                 StatusCode::BAD_REQUEST,
-                format!("send a POST with the header {CSRF_HEADER}"),
+                format!("this action requires a POST request with the header {CSRF_HEADER}"),
             ));
         }
         let name = query_param(&request, "name");

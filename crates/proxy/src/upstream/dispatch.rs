@@ -117,7 +117,7 @@ impl<'a> Dispatcher<'a> {
                         && !request.fields.has(Name::Upgrade) =>
                 {
                     let reason = format!(
-                        "{} switched protocols without an upgrade request",
+                        "{} responded with 101 Switching Protocols, but the client did not request an upgrade",
                         pick.target().name
                     );
                     (None, AttemptFailure { kind: FailureKind::Broken, reason })

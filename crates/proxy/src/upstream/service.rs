@@ -304,7 +304,7 @@ fn exclusion_reason(i: &Instance) -> String {
         (_, _, None) => "not health-checked yet".into(),
         (_, _, Some(true)) if i.is_active() && i.record.weight == Some(0) => "weight is 0".into(),
         (_, _, Some(true)) if i.is_active() => String::new(),
-        (_, _, Some(true)) => "the instance is passive".into(),
+        (_, _, Some(true)) => "the instance is passive (on standby)".into(),
     }
 }
 

@@ -393,7 +393,7 @@ pub async fn put_ownership(
     let ownership = parse_ownership(value)?;
     let set = |rules: &mut AccessRules| {
         if ownership == Ownership::BucketOwnerEnforced && rules.grants.is_some() {
-            let message = "The bucket's ACL grants permissions to others: make it private first.";
+            let message = "BucketOwnerEnforced disables ACLs, but the bucket's ACL grants permissions to others. Set the ACL to private first.";
             return Err(S3Error::bad_request("InvalidBucketAclWithObjectOwnership", message));
         }
         rules.ownership = Some(ownership);

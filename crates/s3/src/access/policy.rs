@@ -396,7 +396,7 @@ fn check_document(document: &Value) -> S3Result<()> {
     for pattern in allowed.filter_map(|statement| string_list(&statement["Action"])).flatten() {
         if expand_action(&pattern)? == [(actions::BYPASS_GOVERNANCE, true)] {
             let feature = format!(
-                "policies that allow s3:{}, which requires root,",
+                "policies that allow s3:{} (that action requires root)",
                 actions::BYPASS_GOVERNANCE
             );
             return Err(S3Error::not_implemented(&feature));

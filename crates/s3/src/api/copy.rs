@@ -128,7 +128,7 @@ async fn copy_range(
         }
         let blob = writer.finish().await?;
         if cipher::data_size(blob.size, blob.is_encrypted) != to - from {
-            return Err(S3Error::internal("The source ended too early."));
+            return Err(S3Error::internal("The source object's data is shorter than expected."));
         }
         written = Some(blob);
     }

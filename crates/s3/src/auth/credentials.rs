@@ -23,7 +23,7 @@ fn json_response(value: &impl serde::Serialize) -> S3Result<Response<Body>> {
 
 /// `GET /?synod-key=USER`: returns a user's key pair. Requires root.
 pub async fn get_user_key(call: &S3Request) -> S3Result<Response<Body>> {
-    call.requester.require_root(&call.ctx, "get another user's key pair")?;
+    call.requester.require_root(&call.ctx, "get another user's S3 key pair")?;
     call.ctx.keys.barrier().await?;
     let name = call.query.get("synod-key").unwrap_or_default();
     let (key_pair, _) =
@@ -57,7 +57,7 @@ pub async fn rotate(call: &S3Request) -> S3Result<Response<Body>> {
     change.conditions.push(mod_revision_eq(keys::KEY_PAIR_KEY, revision));
     change.puts.extend(new_secrets().map(|(key, value)| (key.as_bytes().to_vec(), value)));
     if !call.ctx.keys.commit(change).await? {
-        let message = "The cluster's key pair was replaced concurrently; try again.";
+        let message = "The cluster's S3 key pair was replaced concurrently; try again.";
         return Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message));
     }
     audit::log_rotation(call);

@@ -206,7 +206,7 @@ impl Requester {
             return Ok(());
         }
         let message =
-            format!("Only the cluster's key pair, or a user with the role root, can {operation}.");
+            format!("Only a request signed with the cluster's S3 key pair, or by a user with the role root, can {operation}.");
         Err(S3Error::denied("AccessDenied", message))
     }
 
@@ -220,7 +220,7 @@ impl Requester {
     pub fn check_role(&self, ctx: &StoreContext, bucket: &str, is_write: bool) -> S3Result<String> {
         let Requester::User(user, _) = self else {
             return match self {
-                Requester::Cluster => Ok("the cluster's key pair has full access".into()),
+                Requester::Cluster => Ok("the cluster's S3 key pair has full access".into()),
                 _ => {
                     let message = "The request is not signed; `synod object key` shows the keys to sign with.";
                     Err(S3Error::denied("AccessDenied", message))
@@ -235,9 +235,9 @@ impl Requester {
         let (right, keys) =
             (if is_write { "WRITE" } else { "READ" }, keys::bucket_grant_prefix(bucket));
         if allowed {
-            return Ok(format!("a role of {user:?} has {right} on the keys {keys}"));
+            return Ok(format!("a role of {user:?} has {right} permission on the key prefix {keys}"));
         }
-        let message = format!("None of the roles of {user:?} has {right} on the keys {keys}.");
+        let message = format!("None of the roles of {user:?} has {right} permission on the key prefix {keys}.");
         Err(S3Error::denied("AccessDenied", message))
     }
 
@@ -335,7 +335,7 @@ impl Keyspace for AuthorizedKeyspace {
             }
             for (key, revision) in expected_revisions {
                 if self.ctx.keys.get(key).await?.map_or(0, |pair| pair.revision) != revision {
-                    let reason = "the bucket's policy or ACL, or the object, was changed";
+                    let reason = "the bucket's policy, its ACL or the object changed during the request";
                     return Err(KeyspaceError::Unavailable(reason.into()));
                 }
             }
@@ -392,7 +392,7 @@ mod tests {
             .assert_responses(&[
                 ("GET", "/b/x", "", 200, "data"),
                 ("GET", "/b", "", 200, "<Key>x</Key>"),
-                ("PUT", "/b/x", "new", 403, "WRITE on the keys synod/s3/b/"),
+                ("PUT", "/b/x", "new", 403, "WRITE permission on the key prefix synod/s3/b/"),
                 ("DELETE", "/b/x", "", 403, "AccessDenied"),
                 ("POST", "/b?delete=", delete, 200, "AccessDenied"),
                 ("PUT", "/b?versioning=", "", 403, "AccessDenied"),

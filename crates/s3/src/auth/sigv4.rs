@@ -394,7 +394,7 @@ fn parse_query_auth(head: &Parts, query: &Query, now: u64) -> S3Result<Signature
 fn split_credential(credential: &str) -> S3Result<(String, String)> {
     let index = credential.rmatch_indices('/').nth(3).map(|(pos, _)| pos);
     let index =
-        index.ok_or_else(|| malformed(format!("The credential {credential:?} has no scope.")))?;
+        index.ok_or_else(|| malformed(format!("The credential {credential:?} has no scope: expected ACCESS_KEY/DATE/REGION/s3/aws4_request.")))?;
     Ok((credential[..index].to_owned(), credential[index + 1..].to_owned()))
 }
 

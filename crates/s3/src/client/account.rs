@@ -42,7 +42,7 @@ impl S3Account {
         let (Some(access_key), Some(secret_key)) = (key, secret) else {
             return Err(
                 "S3 credentials are missing: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY \
-                        (`synod object key` prints them for Synod's own objects)"
+                        (`synod object key` prints them for Synod's own object store)"
                     .into(),
             );
         };

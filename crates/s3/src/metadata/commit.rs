@@ -139,6 +139,6 @@ pub async fn commit_write(
             }
         }
     }
-    let message = format!("{key:?} had {MAX_ATTEMPTS} conflicting writes; try again.");
+    let message = format!("The write to {key:?} conflicted with concurrent writes {MAX_ATTEMPTS} times; try again.");
     Err(S3Error::new(StatusCode::CONFLICT, "ConditionalRequestConflict", message))
 }

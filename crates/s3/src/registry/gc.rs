@@ -144,7 +144,7 @@ async fn collect_garbage(
     }
     let nodes = ctx.statuses(false).await.map_err(S3Error::unavailable)?;
     if nodes.iter().flat_map(|node| &node.status).any(|status| status.quarantined_image_files > 0) {
-        tracing::info!("keeping unused layers while files of the registry are quarantined");
+        tracing::info!("not deleting unused image layers while any of the image registry's files are quarantined");
         return Ok(0);
     }
     let mut pending = scan.roots;

@@ -181,7 +181,7 @@ async fn dispatch(call: S3Request, route: Route, body: Incoming) -> S3Result<Res
 async fn authenticate(ctx: &StoreContext, head: &Parts) -> S3Result<Requester> {
     let error = |reason: &str| {
         let message = format!(
-            "{reason}: use `docker login` with an S3 key pair. `synod object key` prints it."
+            "{reason}: use `docker login` with an S3 access key as the user and its secret key as the password. `synod object key` prints both."
         );
         let error = S3Error::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", message);
         error.with_header(WWW_AUTHENTICATE.as_str(), "Basic realm=\"Synod's objects\"")

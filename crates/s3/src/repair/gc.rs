@@ -175,7 +175,7 @@ impl StoreContext {
         if adopted > 0 {
             tracing::info!(
                 count = adopted,
-                "took over local replica files that the metadata assigned to other nodes"
+                "found replicas on this node that the metadata assigned to other nodes; reassigned them to this node"
             );
         }
         if self.repair.set_quarantine(totals).files < totals.files {
@@ -249,7 +249,7 @@ impl StoreContext {
                 }
                 let store = self.store.clone();
                 run_blocking(move || store.remove(blob)).await.map_err(unavailable)?;
-                tracing::debug!(%blob, "deleted a surplus copy: the assigned nodes have verified their copies");
+                tracing::debug!(%blob, "deleted a surplus replica: the nodes that should store this blob have verified theirs");
                 Ok(StrayOutcome::Removed)
             }
         }

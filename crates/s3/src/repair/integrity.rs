@@ -150,7 +150,7 @@ impl StoreContext {
         change.conditions.push(mod_revision_eq(keys::blob(blob), 0));
         change.put(keys::blob(blob), &BlobRecord { size, nodes, data_shards: data, object });
         if self.keys.commit(change).await? {
-            tracing::warn!(%blob, "recreated the missing record of an object's data");
+            tracing::warn!(%blob, "recreated the missing metadata that lists which nodes store an object's data");
         }
         Ok(true)
     }

@@ -90,7 +90,7 @@ pub async fn run(ctx: Arc<StoreContext>, mut corrupt: mpsc::Receiver<BlobId>) {
                 Ok(false) => next_round = Instant::now() + RETRY_DELAY,
                 // A node that has just started may wait for a leader.
                 Err(e) => {
-                    tracing::debug!(error = ?e, "cannot reconcile files with their records; will retry")
+                    tracing::debug!(error = ?e, "cannot reconcile local replica files with the object metadata; will retry")
                 }
             }
             last_round = Instant::now();

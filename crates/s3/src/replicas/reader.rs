@@ -88,7 +88,7 @@ impl BlobRead<'_> {
         }
         // The next repair round determines whether the object was deleted or its record is lost.
         self.ctx.repair.request_round();
-        let error = "The object was deleted while it was read, or the record of its data is lost.";
+        let error = "The object was deleted during the read, or the metadata that locates its data is lost.";
         Err(ReadError::Failed(error.into()))
     }
 

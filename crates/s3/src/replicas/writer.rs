@@ -89,7 +89,7 @@ fn discard(ctx: &Arc<StoreContext>, blob: BlobId, nodes: Vec<String>) {
     let ctx = ctx.clone();
     tokio::spawn(async move {
         if let Err(e) = ctx.delete_blobs(&[blob], &nodes).await {
-            tracing::debug!(%blob, error = ?e, "files of a refused upload will be quarantined");
+            tracing::debug!(%blob, error = ?e, "cannot delete the files of a rejected upload; they will be quarantined");
         }
     });
 }

@@ -90,10 +90,10 @@ async fn run(ctx: &StoreContext, worker: &str, command: WorkerCommand) -> S3Resu
     if !change.is_empty() {
         if !ctx.keys.commit(change).await? {
             return Err(S3Error::unavailable(format!(
-                "The record of {worker} was modified concurrently."
+                "The registration of storage worker {worker} was modified concurrently; try again."
             )));
         }
-        tracing::info!(node = worker, reason = ?command, "an operator changed a storage worker");
+        tracing::info!(node = worker, reason = ?command, "an operator changed the state of a storage worker");
     }
     let blob_count = ctx.held_blobs(worker).await?.len() as u64;
     Ok(WorkerProgress { worker: worker.to_owned(), draining: state.draining, blob_count })

@@ -55,7 +55,7 @@ pub async fn start_worker(
                     Some(ctx) => peer_server::handle(&ctx, request).await,
                     None => text_response(
                         StatusCode::SERVICE_UNAVAILABLE,
-                        "this worker has not reached its cluster yet\n",
+                        "this storage worker has not connected to its cluster yet\n",
                     ),
                 }
             }

@@ -76,12 +76,12 @@ pub async fn handle(ctx: &StoreContext, user: &str, request: &[u8]) -> CallResul
     check_worker_name(&worker).map_err(WorkerCallError::Refused)?;
     if user.starts_with(&worker_user("")) && user != worker_user(&worker) {
         return refuse(format!(
-            "the user {user:?} can store objects only under the name it joined with"
+            "the user {user:?} belongs to a worker that joined under a different name: use that name as --name"
         ));
     }
     ctx.keys.barrier().await?;
     if ctx.keys.is_member(&worker) {
-        return refuse(format!("{worker} is the name of a member: choose another --name"));
+        return refuse(format!("{worker} is already the name of a cluster member: choose another --name"));
     }
     let existing = ctx.worker_record(&worker).await?;
     let state = existing.as_ref().and_then(|(record, _)| record.worker.as_ref());
@@ -185,7 +185,7 @@ async fn register(
     change.put(keys::worker(worker), &record);
     if !ctx.keys.commit(change).await? {
         return Err(WorkerCallError::Unavailable(
-            "the worker's record was modified concurrently".into(),
+            "the storage worker's registration was modified concurrently".into(),
         ));
     }
     tracing::info!(node = worker, url = record.url, "a storage worker has registered");

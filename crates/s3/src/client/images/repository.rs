@@ -109,7 +109,7 @@ pub(super) fn resolve_location(
     if url.starts_with("https://") || is_local {
         Ok(url)
     } else {
-        Err("the registry refers to an address that is not HTTPS".into())
+        Err("the registry directed the client to a URL that does not use HTTPS".into())
     }
 }
 
