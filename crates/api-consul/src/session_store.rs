@@ -251,7 +251,7 @@ impl Store {
         loop {
             let renewed = self.renew_node_leases_once().await;
             if let Err(reason) = &renewed {
-                tracing::debug!(error = %reason, "cannot renew the node checks of Consul sessions");
+                tracing::debug!(error = %reason, "cannot renew the leases of Consul sessions that depend on node health checks");
             }
             let pause = if renewed.is_ok() { NODE_RENEWAL_INTERVAL } else { RETRY_PAUSE };
             tokio::time::sleep(pause).await;

@@ -339,7 +339,7 @@ fn parse_request(
         let message = message.map_err(|_| {
             let reason = describe_mismatch(&method.input(), &value, "");
             Status::invalid_argument(
-                reason.unwrap_or_else(|| "invalid combination of fields".into()),
+                reason.unwrap_or_else(|| "the request has an invalid combination of fields".into()),
             )
         })?;
         subject = subject_of(&message);

@@ -123,7 +123,7 @@ pub async fn serve(
         return Ok(());
     };
     let connect = request::parse_connect(connect)
-        .map_err(|_| protocol_error("the first message is malformed"))?;
+        .map_err(|_| protocol_error("the client's connect request is malformed"))?;
     let ids = initial_ids(server, subject);
     let Some(session) = establish_session(server, &mut wire, &connect, &ids).await? else {
         return Ok(());

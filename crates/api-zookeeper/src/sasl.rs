@@ -177,7 +177,7 @@ impl Challenge {
     /// Checks the client's response.
     pub fn verify(self, users: &SaslUsers, token: &[u8]) -> Result<Login, LoginError> {
         let text = std::str::from_utf8(token).ok().filter(|text| text.len() < RESPONSE_BYTES_MAX);
-        let malformed = LoginError { user: None, reason: "the response is not DIGEST-MD5" };
+        let malformed = LoginError { user: None, reason: "the SASL response is not in DIGEST-MD5 format" };
         let fields = text.and_then(parse_directives).ok_or(malformed)?;
         let get = |name: &str| fields.get(name).map_or("", String::as_str);
         let unknown = LoginError { user: None, reason: "the user is not in the JAAS file" };
@@ -188,7 +188,7 @@ impl Challenge {
             && ["", "auth"].contains(&get("qop"))
             && get("digest-uri").eq_ignore_ascii_case(DIGEST_URI);
         if !is_expected {
-            return refuse("the response does not match the challenge");
+            return refuse("the SASL response does not match the challenge");
         }
         if fields.get("authzid").is_some_and(|other| other != user) {
             return refuse("the authorization ID must match the user");

@@ -48,7 +48,7 @@ struct Inventory {
 }
 
 fn cluster_error(reason: impl std::fmt::Display) -> BackupError {
-    BackupError::Cluster(format!("cannot read the cells from the node: {reason}"))
+    BackupError::Cluster(format!("cannot read the key-value data from the node: {reason}"))
 }
 
 impl Inventory {

@@ -149,7 +149,7 @@ impl Repository {
     fn read_candidate(&self, id: &str) -> Result<Manifest> {
         self.manifest(id).map_err(|e| match e {
             BackupError::Damaged { name, reason } => {
-                BackupError::damaged(&name, format!("{reason}; --backup ID selects another backup"))
+                BackupError::damaged(&name, format!("{reason}; select another backup with --backup ID"))
             }
             other => other,
         })

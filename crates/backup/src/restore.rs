@@ -47,7 +47,7 @@ impl<'a> ExtentReader<'a> {
         if from + length <= content.len() {
             Ok(content.slice(from..from + length))
         } else {
-            Err(BackupError::damaged(&extent.chunk.file_name(), "the data is too short"))
+            Err(BackupError::damaged(&extent.chunk.file_name(), "the chunk is shorter than expected"))
         }
     }
 }

@@ -323,7 +323,7 @@ fn check(source: &SourceArgs, selection: Selection<'_>) -> CliResult {
     if intact {
         return Ok(());
     }
-    Err("found damage: if the cluster still has its data, delete the listed files from the target, \
+    Err("the check found damaged files: if the cluster still has its data, delete the listed files from the target, \
          create a new backup, and check it"
         .into())
 }
@@ -357,7 +357,7 @@ fn restore(source: &SourceArgs, selection: Selection<'_>, node: &NewNodeArgs) ->
         );
     }
     if manifest.catalog.count > 0 {
-        note("the backup has objects: start every member with --listen-s3-urls");
+        note("the backup contains S3 objects: to serve them, start every member with --listen-s3-urls");
     }
     report_left_out(&manifest);
     if manifest.dumps().next().is_some() {

@@ -109,7 +109,7 @@ impl Bbolt {
             }
             if count * self.page_bytes > PAGE_BYTES_MAX {
                 let max_mib = PAGE_BYTES_MAX >> 20;
-                return Err(format!("a page of the database declares more than {max_mib} MiB"));
+                return Err(format!("a database page declares a size of more than {max_mib} MiB"));
             }
             let mut bytes = vec![0; (count * self.page_bytes) as usize];
             let read = self.file.read_exact_at(&mut bytes, id * self.page_bytes);
@@ -157,7 +157,7 @@ impl Bbolt {
             let page = self.page(id)?;
             let end = id + page.len() as u64 / self.page_bytes;
             if !(id..end).all(|part| seen.insert(part)) {
-                return Err(corrupt_error("a tree uses a page twice"));
+                return Err(corrupt_error("a B+tree references the same page twice"));
             }
             let children = visit_page(&page, &mut visit)?;
             stack.extend(children.into_iter().rev());
@@ -192,7 +192,7 @@ fn visit_page(
                 visit(&pair_bytes[..key], &pair_bytes[key..])?;
             }
             _ => {
-                return Err(corrupt_error("a tree has a page that is neither a branch nor a leaf"));
+                return Err(corrupt_error("a B+tree has a page that is neither a branch nor a leaf"));
             }
         }
     }

@@ -114,7 +114,7 @@ impl RevokeArgs {
 async fn revoke(connect: &ConnectArgs, serial: &str) -> CliResult {
     let mut auth = AuthClient::new(connect.open().await?);
     if !connect.call(auth.auth_status(pb::AuthStatusRequest {})).await?.enabled {
-        let reason = "authentication is disabled, so the revocation would have no effect: enable it, or \
+        let reason = "authentication is disabled, so the revocation would have no effect: enable authentication, or \
              list the certificate in client-crl-file";
         return Err(reason.into());
     }

@@ -51,7 +51,7 @@ pub fn convert_pair(kv: mvccpb::KeyValue) -> CliResult<KeyValue> {
     if key.len() > KEY_BYTES_MAX {
         let key_prefix = crate::client::display_inline(&key[..60]);
         return Err(format!(
-            "a key has more than {KEY_BYTES_MAX} bytes: delete {key_prefix}… first"
+            "a key exceeds the limit of {KEY_BYTES_MAX} bytes: delete {key_prefix}… from etcd first"
         ));
     }
     Ok(KeyValue { key, create_revision, mod_revision, version, value, lease })

@@ -235,7 +235,7 @@ impl Agent {
             self.edit(&node.name, mark).await?;
             tracing::info!(
                 node = node.name,
-                "a node of the Consul catalog has stopped renewing its lease"
+                "a node in the Consul catalog is presumed down: it stopped renewing its lease"
             );
         }
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -170,7 +170,7 @@ impl Prober<'_> {
             match (code.as_u16(), location) {
                 (number @ (301..=303 | 307 | 308), Some(location)) if !target.disable_redirects => {
                     uri = resolve_redirect(&uri, location)
-                        .ok_or("a redirect has an invalid Location")?;
+                        .ok_or("the redirect response has an invalid Location header")?;
                     if number <= 303 {
                         (method, body) = ("GET", "");
                     }

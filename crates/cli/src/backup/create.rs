@@ -67,7 +67,7 @@ pub(super) fn run(target: &str, key_file: &Path, connect: &ConnectArgs) -> CliRe
     let replaced = repository.replaced_chunks();
     if replaced > 0 {
         note(&format!(
-            "damaged chunks replaced: {replaced}; run `synod backup check` to look for more"
+            "damaged chunks replaced in the backup target: {replaced}; run `synod backup check` to look for more"
         ));
     }
     let manifest = result.map_err(|e| e.to_string())?;

@@ -68,7 +68,7 @@ fn summary(manifest: &Manifest, dumps: &[String]) -> String {
     );
     if !dumps.is_empty() {
         let names = dumps.join(", ");
-        text += &format!("; dumps that are intact but were not loaded into a service: {names}");
+        text += &format!("; these volume dumps are intact, but loading them into a service was not tested: {names}");
     }
     printable(&text)
 }
@@ -143,7 +143,7 @@ fn restore_and_compare(repository: &Repository, manifest: &Manifest, dir: &Path)
     });
     let main = started.map_err(|e| format!("the restored cluster failed to start: {e}"))?;
     let page = |cell: u32, from: Bytes| -> CliResult<Vec<KeyValue>> {
-        let member = main.for_cell(cell).ok_or("the cell has stopped")?;
+        let member = main.for_cell(cell).ok_or("a cell of the restored cluster has stopped")?;
         let rest = KeyRange { key: from, end: Bytes::from_static(b"\0") };
         member.published().page(&rest, PAGE_KEYS, PAGE_BYTES).map_err(|e| e.to_string())
     };
@@ -164,6 +164,6 @@ mod tests {
         let manifest = Manifest::default();
         assert!(summary(&manifest, &[]).ends_with("of objects"));
         let text = summary(&manifest, &["data/0".to_owned()]);
-        assert!(text.ends_with("were not loaded into a service: data/0"), "{text}");
+        assert!(text.ends_with("into a service was not tested: data/0"), "{text}");
     }
 }

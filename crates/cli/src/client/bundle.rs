@@ -164,7 +164,7 @@ pub(super) async fn write(connect: &ConnectArgs, file: &Path) -> CliResult {
     ));
     for name in unreachable_nodes {
         note(&format!(
-            "{name} did not respond; the file has only what the other nodes report about it"
+            "{name} did not respond; the bundle contains only what the other nodes report about it"
         ));
     }
     Ok(())

@@ -129,7 +129,7 @@ async fn fetch_with_exit_code(connect: &ConnectArgs, path: &str) -> Result<Value
     }
     let reason = format!(
         "cannot get a diagnosis, because no node responds:\n  {reasons}\nstart one of these nodes, \
-         pass other addresses with --endpoints, or read a node's recording with \
+         pass other addresses with --endpoints, or read the history on a node's disk with \
          `synod explain --data-dir DIR`"
     );
     Err((EXIT_UNAVAILABLE, reason))
@@ -271,7 +271,7 @@ fn diagnose_records(dir: &Path, until_ms: u64) -> CliResult<Value> {
         |bytes: &[u8]| serde_json::from_slice::<ClusterRecord>(bytes).map_err(|e| e.to_string());
     let records = until.map(|record| read(&record.bytes)).collect::<CliResult<Vec<_>>>()?;
     let Some(last) = records.last() else {
-        return Err(format!("{} has no record of that time", recorder.display()));
+        return Err(format!("{} has no record at or before the requested time", recorder.display()));
     };
     let is_last_record = records.len() == recorded.len();
     if !is_last_record && until_ms.saturating_sub(last.at_ms) > GAP_MS {

@@ -56,7 +56,7 @@ fn filter_by_service(diagnosis: &Value, service: &str) -> Value {
     } else if origin == service {
         format!("{service} has an incident.")
     } else {
-        format!("{service} is affected by an incident at {origin}.")
+        format!("{service} is affected by an incident that originates in {origin}.")
     };
     json!({
         "service": service,
@@ -187,7 +187,7 @@ mod tests {
             "unusual": ["the CPU use of web (instance 0) is 2 cores", "the CPU use of web2 is 2 cores"],
         });
         let web = filter_by_service(&diagnosis, "web");
-        assert_eq!(web["summary"], "web is affected by an incident at db.");
+        assert_eq!(web["summary"], "web is affected by an incident that originates in db.");
         assert_eq!(web["incidents"], json!([diagnosis["incidents"][1]]));
         assert_eq!(web["unusual"], json!([diagnosis["unusual"][0]]));
         assert_eq!(filter_by_service(&diagnosis, "wiki")["summary"], "wiki has an incident.");

@@ -309,7 +309,7 @@ impl WatchArgs {
     fn print_hint(&self) {
         if std::io::stderr().is_terminal() {
             let key = &self.key;
-            note(&format!("waiting for changes to {key}; --from 1 also shows past changes"));
+            note(&format!("waiting for changes to {key}; pass --from 1 to also see past changes"));
         }
     }
 

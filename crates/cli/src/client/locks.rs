@@ -142,7 +142,7 @@ impl LockArgs {
                 }
                 // Only the queue position was lost, so queue again with a new session.
                 Err(AcquireError::Failed(Error::SessionOver)) if !self.try_only => {
-                    print::note("the session ended while waiting; opening a new one");
+                    print::note("the session ended while waiting for the lock; opening a new session");
                     let reopen = reopen_session(&client, &self.session, &mut signals);
                     session = tokio::select! {
                         session = reopen => session?,
@@ -325,8 +325,8 @@ async fn hold(
 pub(crate) async fn wait_for_jeopardy(session: &Session, action: &str) -> String {
     session.closer_than(session.kill_margin()).await;
     match *session.state().borrow() {
-        SessionState::Expired => format!("the session has ended; others may {action}"),
-        _ => format!("the session could not be renewed in time; others may {action}"),
+        SessionState::Expired => format!("the session has ended; another client may {action}"),
+        _ => format!("the session could not be renewed in time; another client may {action}"),
     }
 }
 

@@ -445,7 +445,7 @@ impl FenceFlag {
             match locks.check(check).await {
                 Err(e) if e.code() == tonic::Code::Unimplemented => Err(tonic::Status::new(
                     e.code(),
-                    "this server does not check sequencers; nothing was written",
+                    "this server cannot check lock sequencers (fencing tokens); nothing was written",
                 )),
                 known => known,
             }

@@ -78,7 +78,7 @@ impl RouteCommand {
                 let instances = client.instances(Some(service)).await;
                 if instances.is_ok_and(|instances| instances.is_empty()) {
                     note(&format!(
-                        "service {service} has no instance yet: requests will get status 503"
+                        "service {service} has no instance yet: requests will get HTTP status 503"
                     ));
                 }
             }

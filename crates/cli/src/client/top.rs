@@ -50,7 +50,7 @@ pub struct TopArgs {
 impl TopArgs {
     pub(crate) async fn run(self) -> CliResult {
         if !(0.1..=3_600.0).contains(&self.every) {
-            return Err("--every must be from 0.1 to 3600 seconds".into());
+            return Err("--every must be between 0.1 and 3600 seconds".into());
         }
         if self.connect.is_json() {
             match &self.service {

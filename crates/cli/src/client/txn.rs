@@ -97,7 +97,7 @@ pub(super) async fn explain(c: &ConnectArgs, id: &str) -> CliResult {
         println!("in cell {}, the transaction holds locks on {}", txn.cell, keys.join(" "));
         println!(
             "  waiting for cell {} to commit or abort the transaction; if the coordinator has \
-             died, this takes at most a second, provided that {} has a leader (`synod cell list`)",
+             died, this takes at most a second, provided that cell {} has a leader (`synod cell list`)",
             txn.home, txn.home
         );
     }

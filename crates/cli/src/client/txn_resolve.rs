@@ -192,7 +192,7 @@ impl ResolveArgs {
             }
         } else if let (Some(id), Some(_)) = (finished.first(), identity) {
             return Err(format!(
-                "connected to the wrong database: the transactions for {} were prepared in a different one. Check --postgres and --name. The decision for {id} was kept",
+                "connected to the wrong database: the transactions for {} were prepared in a different one. Check --postgres and --name. The commit decision for transaction {id} was kept",
                 self.name
             ));
         }

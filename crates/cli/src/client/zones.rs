@@ -48,7 +48,7 @@ pub(super) fn format(report: &ZoneReport) -> String {
     }
     if !out.is_empty() && !report.voters_without_zone.is_empty() {
         out += &format!(
-            "\nVoters without a zone are assumed to survive: {}. Start them with --job-attributes zone=NAME.\n",
+            "\nThese voters have no zone, so they are assumed to survive: {}. To assign a zone, start them with --job-attributes zone=NAME.\n",
             printable(&report.voters_without_zone.join(", "))
         );
     }
@@ -80,7 +80,7 @@ mod tests {
             "  objects   1 unreadable and 8 with reduced redundancy, out of 9",
             "  services  instances lost: 7; down until rescheduled: a, b, c, d, e and 1 more",
             "",
-            "Voters without a zone are assumed to survive: n3. Start them with --job-attributes zone=NAME.",
+            "These voters have no zone, so they are assumed to survive: n3. To assign a zone, start them with --job-attributes zone=NAME.",
         ];
         assert_eq!(format(&report).lines().collect::<Vec<_>>(), expected);
     }

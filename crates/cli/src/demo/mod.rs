@@ -117,7 +117,7 @@ pub fn run(args: DemoArgs) -> CliResult {
             DemoCommand::Break { service, fault, connect } => {
                 set_fault(&connect, fault_value(service, fault)).await?;
                 let service = name(service);
-                print_line(&format!("Broke {service}. In half a minute, run `{synod} explain`."));
+                print_line(&format!("Injected a fault into {service}. In half a minute, run `{synod} explain`."));
             }
             DemoCommand::Repair { connect } => {
                 set_fault(&connect, String::new()).await?;

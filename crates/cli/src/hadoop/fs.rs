@@ -23,7 +23,7 @@ pub fn run(args: &[String]) -> CliResult {
     let has_flag = |names: &[&str]| flags.iter().any(|flag| names.contains(flag));
     let to_fs_path = |typed: &String| match resolve_path(typed)? {
         path if path.starts_with("s3://") => {
-            Err(format!("{typed}: for buckets, use an S3 client such as `aws s3`"))
+            Err(format!("{typed}: hadoop fs does not support S3 paths; use an S3 client such as `aws s3`"))
         }
         path => Ok(FsPath { typed: typed.clone(), path: PathBuf::from(path) }),
     };

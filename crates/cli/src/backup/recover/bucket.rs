@@ -58,7 +58,7 @@ struct ObjectWriter<'a> {
 impl ObjectWriter<'_> {
     /// Sends a request to the first node that responds.
     fn send(&mut self, request: &UnsignedRequest<'_>) -> CliResult<Response<Bytes>> {
-        let mut reason = "no node serves objects".to_owned();
+        let mut reason = "no node runs the object store".to_owned();
         for _ in 0..self.nodes.urls.len() {
             let url = &self.nodes.urls[0];
             let signed = request.sign(&self.nodes.key_pair, address_of(url))?;
@@ -113,7 +113,7 @@ impl ObjectWriter<'_> {
         let started =
             self.send(&UnsignedRequest { headers, ..request(Method::POST, path, &query) })?;
         let id = xml_text(require_success(started)?.body(), "UploadId");
-        let id = id.ok_or("the upload has no ID")?;
+        let id = id.ok_or("the server returned no ID for the multipart upload")?;
         let query = [("uploadId", id.as_str())];
         let result = self.write_parts(path, &id, object.size, data).and_then(|parts| {
             let body = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>").into();
@@ -148,7 +148,7 @@ impl ObjectWriter<'_> {
                 self.send(&UnsignedRequest { body, ..request(Method::PUT, path, &query) })?;
             let sent = require_success(sent)?;
             let etag = sent.headers().get("etag").and_then(|etag| etag.to_str().ok());
-            let etag = etag.ok_or("a part has no ETag")?;
+            let etag = etag.ok_or("the server returned no ETag for an uploaded part")?;
             list += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
         }
         Ok(list)
