@@ -94,7 +94,7 @@ fn read_current(root: &Path) -> Result<Option<u64>, StoreError> {
         Ok(text) => {
             let number = text.trim().parse();
             let not_a_number =
-                |_| StoreError::corrupt(format!("{} does not contain a number", path.display()));
+                |_| StoreError::corrupt(format!("{} does not contain a valid generation number", path.display()));
             number.map(Some).map_err(not_a_number)
         }
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -126,7 +126,7 @@ fn generations(root: &Path) -> Result<Vec<PathBuf>, StoreError> {
 fn remove_other_generations(root: &Path, number: u64) -> Result<(), StoreError> {
     let keep = generation_dir(root, number);
     for path in generations(root)?.iter().filter(|path| **path != keep) {
-        fs::remove_dir_all(path).map_err(|e| io_error("removing an old generation", root, &e))?;
+        fs::remove_dir_all(path).map_err(|e| io_error("removing an old generation directory", root, &e))?;
     }
     Ok(())
 }
@@ -204,7 +204,7 @@ impl Store for DiskStore {
         let path = generation_dir(&self.root, number);
         if path.exists() {
             fs::remove_dir_all(&path)
-                .map_err(|e| io_error("clearing the staging area", &path, &e))?;
+                .map_err(|e| io_error("clearing the snapshot staging area", &path, &e))?;
         }
         let staged = Generation::open(&self.root, number, &self.options)?;
         self.staged = Some((Workers::start(&staged)?, staged));

@@ -299,7 +299,7 @@ impl fmt::Display for SlowCause {
             ),
             SlowCause::SlowNode { node, rate, median } => write!(
                 f,
-                "{node} is slow: its maps read {} per second, compared with \
+                "{node} is slow: its map tasks read {} per second, compared with \
                  {} on other nodes; run `synod explain` to find the cause",
                 mib(*rate),
                 mib(*median)
@@ -313,19 +313,19 @@ impl fmt::Display for SlowCause {
             }
             SlowCause::Input { percent } => write!(
                 f,
-                "the maps waited for their input {percent} % of the time: the disk, the network \
+                "the map tasks waited for their input {percent} % of the time: the disk, the network \
                  or the object store is the bottleneck"
             ),
             SlowCause::Memory { maps, memory } => write!(
                 f,
-                "{maps} of the maps had too little \
+                "{maps} of the map tasks had too little \
                  memory to sort in one pass; raise `memory` \
                  above {}, or use a smaller `split`",
                 mib(*memory)
             ),
             SlowCause::Tiny { maps, usual_ms: median_ms } => write!(
                 f,
-                "{maps} maps took {} each, which is no longer than their startup time; choose a \
+                "{maps} map tasks took {} each, which is no longer than their startup time; choose a \
                  larger `split`",
                 seconds(*median_ms)
             ),
@@ -399,7 +399,7 @@ mod tests {
             timings_on("a", 900),
         ];
         let message = first(make_tasks(spilling, ["x", "y", "z"])).expect("the list is not empty");
-        assert!(message.starts_with("1 of the maps had too little memory"), "{message}");
+        assert!(message.starts_with("1 of the map tasks had too little memory"), "{message}");
         let hot = Some(HotKey { key: "the".into(), bytes: 60 << 20 });
         let message = first(vec![completed_task(
             "r-0",

@@ -94,7 +94,7 @@ impl Job {
         if self.name.is_empty() || self.name.len() > NAME_MAX || !self.name.chars().all(is_allowed)
         {
             return invalid(format!(
-                "name {:?}: use 1 to {NAME_MAX} letters, digits, '.', '_' and '-'",
+                "invalid job name {:?}: use 1 to {NAME_MAX} letters, digits, '.', '_' and '-'",
                 self.name
             ));
         }
@@ -123,7 +123,7 @@ impl Job {
         let programs = [&self.mapper, &self.combiner, &self.reducer];
         let args = programs.into_iter().flatten().chain(self.env.keys()).chain(self.env.values());
         if args.into_iter().any(|arg| arg.contains('\0')) {
-            return invalid("commands and variables cannot contain a NUL byte".into());
+            return invalid("commands and environment variables cannot contain a NUL byte".into());
         }
         if let Some(name) = self.env.keys().find(|name| name.is_empty() || name.contains('=')) {
             return invalid(format!("env: {name:?} is not a valid variable name"));

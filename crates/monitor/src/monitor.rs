@@ -209,7 +209,7 @@ impl Monitor {
             persistence::block_loop(&task_monitor, &stopped);
         });
         let blocks =
-            blocks.map_err(|e| StartError(format!("cannot start the block thread: {e}")))?;
+            blocks.map_err(|e| StartError(format!("cannot start the block maintenance thread: {e}")))?;
         *lock_ignoring_poison(&shared.threads) = vec![(stop_blocks, blocks), (stop, thread)];
         let monitor = Monitor(shared);
         monitor.0.rules.set(groups);

@@ -246,7 +246,7 @@ impl ContainerOptions {
             return Err(format!("working_dir {dir:?}: expected an absolute path"));
         }
         if let Some(name) = self.cap_add.iter().find(|name| !ContainerOptions::may_add(name)) {
-            return Err(format!("the capability {name:?} cannot be added"));
+            return Err(format!("adding the Linux capability {name:?} to a container is not allowed"));
         }
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         let is_network = |name: &&String| name.starts_with("net.") && name.chars().all(is_plain);
@@ -277,7 +277,7 @@ mod tests {
             (tmpfs("/run", "size=1,dev"), "unsupported option"),
             (tmpfs("/a/../b", "rw"), "absolute path"),
             (tmpfs("/", "rw"), "absolute path"),
-            (json!({ "cap_add": ["CAP_SYS_ADMIN"] }), "cannot be added"),
+            (json!({ "cap_add": ["CAP_SYS_ADMIN"] }), "to a container is not allowed"),
             (json!({ "sysctls": { "vm.swappiness": "0" } }), "under `net.`"),
             (json!({ "working_dir": "app" }), "absolute path"),
         ] {

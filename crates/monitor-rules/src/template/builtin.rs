@@ -69,7 +69,7 @@ pub(crate) fn call(name: &str, args: &[Value]) -> Result<Value, String> {
 
 fn check_output_size(text: String) -> Result<String, String> {
     if text.len() > OUTPUT_MAX {
-        return Err(format!("produces more than {OUTPUT_MAX} bytes"));
+        return Err(format!("the template produces more than {OUTPUT_MAX} bytes"));
     }
     Ok(text)
 }

@@ -65,7 +65,7 @@ impl Executor<'_> {
     fn step(&mut self) -> Result<(), TemplateError> {
         self.steps += 1;
         if self.steps > STEPS_MAX {
-            return Err(self.fail(format!("takes more than {STEPS_MAX} steps")));
+            return Err(self.fail(format!("template execution takes more than {STEPS_MAX} steps")));
         }
         Ok(())
     }
@@ -73,14 +73,14 @@ impl Executor<'_> {
     fn enter(&mut self) -> Result<(), TemplateError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err(self.fail(format!("nested deeper than {DEPTH_MAX}")));
+            return Err(self.fail(format!("the template is nested deeper than {DEPTH_MAX} levels")));
         }
         Ok(())
     }
 
     fn write(&mut self, text: &str) -> Result<(), TemplateError> {
         if self.out.len() + text.len() > OUTPUT_MAX {
-            return Err(self.fail(format!("produces more than {OUTPUT_MAX} bytes")));
+            return Err(self.fail(format!("the template produces more than {OUTPUT_MAX} bytes")));
         }
         self.out.push_str(text);
         Ok(())
@@ -149,7 +149,7 @@ impl Executor<'_> {
             }
             Value::Int(n) => {
                 if *n > STEPS_MAX as i64 {
-                    return Err(self.fail(format!("takes more than {STEPS_MAX} steps")).into());
+                    return Err(self.fail(format!("template execution takes more than {STEPS_MAX} steps")).into());
                 }
                 (0..*n).map(|i| (Value::Int(i), Value::Int(i))).collect()
             }
@@ -231,7 +231,7 @@ impl Executor<'_> {
         for command in &pipeline.commands {
             let value = self.command(command, last.take(), dot)?;
             if matches!(&value, Value::Text(t) if t.len() > OUTPUT_MAX) {
-                return Err(self.fail(format!("produces more than {OUTPUT_MAX} bytes")));
+                return Err(self.fail(format!("the template produces more than {OUTPUT_MAX} bytes")));
             }
             last = Some(value);
         }

@@ -347,7 +347,7 @@ fn replace_all(regex: &str, replacement: &str, text: &str) -> Result<String, Str
         found.expand(replacement, &mut out);
         from = full_match.end();
         if out.len() > OUTPUT_MAX {
-            return Err(format!("produces more than {OUTPUT_MAX} bytes"));
+            return Err(format!("the template produces more than {OUTPUT_MAX} bytes"));
         }
     }
     Ok(out + &text[from..])

@@ -102,7 +102,7 @@ impl Parser {
     fn enter(&mut self) -> Result<(), TemplateError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err(self.fail(format!("nested deeper than {DEPTH_MAX}")));
+            return Err(self.fail(format!("the template is nested deeper than {DEPTH_MAX} levels")));
         }
         Ok(())
     }
@@ -339,7 +339,7 @@ impl Parser {
             (inner, depth) = (next, depth + 1);
         }
         if depth > DEPTH_MAX {
-            return Err(self.fail(format!("nested deeper than {DEPTH_MAX}")));
+            return Err(self.fail(format!("the template is nested deeper than {DEPTH_MAX} levels")));
         }
         match inner {
             Operand::Nil | Operand::Bool(_) | Operand::Int(_) | Operand::Float(_) => {

@@ -373,7 +373,7 @@ impl Monitor {
                     serde_json::from_slice(body).map_err(|e| e.to_string())?;
                 match response["data"].take() {
                     serde_json::Value::Array(items) => Ok(items),
-                    _ => Err("the response contains no list".into()),
+                    _ => Err("the response's `data` field is not a list".into()),
                 }
             },
         );
@@ -494,7 +494,7 @@ pub(crate) fn url_encode(text: &str) -> String {
 /// Parses another node's response to `/api/v1/metadata`.
 fn parse_metadata(body: &[u8]) -> Result<Vec<(String, MetricMetadata)>, String> {
     let response: serde_json::Value = serde_json::from_slice(body).map_err(|e| e.to_string())?;
-    let data = response["data"].as_object().ok_or("the response has no data")?;
+    let data = response["data"].as_object().ok_or("the response's `data` field is not an object")?;
     let text =
         |m: &serde_json::Value, field: &str| m[field].as_str().unwrap_or_default().to_owned();
     let meta = |(name, entries): (&String, &serde_json::Value)| {

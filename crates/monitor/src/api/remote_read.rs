@@ -46,7 +46,7 @@ fn read(monitor: &Monitor, request: &Request<Bytes>) -> Result<Bytes, HttpError>
     let matcher_count: usize = decoded.queries.iter().map(|query| query.matchers.len()).sum();
     if decoded.queries.len() > QUERIES_MAX || matcher_count > MATCHERS_MAX {
         return Err(bad_request(format!(
-            "more than {QUERIES_MAX} queries or {MATCHERS_MAX} matchers"
+            "the remote read request has more than {QUERIES_MAX} queries or {MATCHERS_MAX} matchers"
         )));
     }
     let form = Params::from_request(request, &[]);

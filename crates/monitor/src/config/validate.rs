@@ -122,7 +122,7 @@ fn build_config<'a>(
         );
         let built = built.and_then(|built| {
             if jobs.iter().any(|j| j.name == built.name) {
-                Err(FieldError::new("job_name", "used by more than one job"))
+                Err(FieldError::new("job_name", "is used by more than one scrape job"))
             } else {
                 Ok(built)
             }
@@ -344,7 +344,7 @@ fn max_schema(factor: Option<f64>) -> Validated<Option<i32>> {
         None => Ok(None),
         Some(factor) if factor.is_nan() || factor < 0.0 => Err(FieldError::new(
             "native_histogram_min_bucket_factor",
-            &format!("{factor} is out of range"),
+            &format!("{factor} is out of range: expected 0 or more"),
         )),
         // Every schema grows by more than 1.
         Some(factor) if factor <= 1.0 => Ok(None),
@@ -407,7 +407,7 @@ fn build_discovery(
                 return Err(FieldError::invalid(
                     "file_sd_configs",
                     pattern,
-                    "has a * in a directory name",
+                    "has a * in a directory name; only the file name can contain one",
                 ));
             }
             let extensions = [".yml", ".yaml", ".json", ".YML", ".YAML", ".JSON"];

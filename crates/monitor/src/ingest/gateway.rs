@@ -318,7 +318,7 @@ fn parse_push(
             let grouping = key.iter().map(|(name, value)| (name.as_str(), value.as_str()));
             *labels = Labels::new(labels.iter().chain(grouping));
             if !seen.insert(labels.clone()) {
-                return Err(Rejection::invalid(format!("series {labels} is pushed twice")));
+                return Err(Rejection::invalid(format!("series {labels} is pushed twice in the same request")));
             }
         }
     }
@@ -391,7 +391,7 @@ impl Gateway {
             };
             if let Some(other) = other.into_iter().find(|o| kind(o) != kind(family)) {
                 return Err(format!(
-                    "{name} has type {:?} in this group, but type {:?} in another",
+                    "{name} has type {:?} in this push, but type {:?} in another pushed group",
                     family.kind, other.kind
                 ));
             }

@@ -90,7 +90,7 @@ fn expand_spans(
     if indices.len() != counts.len() {
         let (described, sent) = (indices.len(), counts.len());
         return Err(InvalidHistogram(format!(
-            "the spans describe {described} buckets, but {sent} were sent"
+            "the histogram's spans describe {described} buckets, but {sent} bucket counts were sent"
         )));
     }
     Ok(indices.into_iter().zip(counts).collect())
@@ -199,7 +199,7 @@ mod tests {
             decode_histogram(&invalid)
                 .expect_err("too few")
                 .0
-                .contains("3 buckets, but 1 were sent")
+                .contains("3 buckets, but 1 bucket counts were sent")
         );
         let huge_span = WireSpan { offset: 0, length: u32::MAX };
         let invalid = WireHistogram { positive_spans: vec![huge_span], ..invalid };

@@ -122,7 +122,7 @@ fn ingest_request(
     let version2 = match proto {
         VERSION1 => false,
         VERSION2 => true,
-        other => return Err(unsupported(format!("{other} is neither {VERSION1} nor {VERSION2}"))),
+        other => return Err(unsupported(format!("unsupported proto={other} in the content type: use {VERSION1} or {VERSION2}"))),
     };
     match header(header::CONTENT_ENCODING) {
         None | Some("snappy") => {}
@@ -258,13 +258,13 @@ fn decode_v2(
             .ok_or_else(|| format!("symbol reference {index} is out of range"))?;
         expanded.set(expanded.get() + found.len() + size_of::<&str>());
         if expanded.get() > EXPANDED_BYTES_MAX {
-            return Err(format!("the symbols expand to more than {EXPANDED_BYTES_MAX} bytes"));
+            return Err(format!("the request's symbol references expand to more than {EXPANDED_BYTES_MAX} bytes"));
         }
         Ok::<&str, String>(found.as_str())
     };
     let labels_of = |refs: &[u32]| {
         if !refs.len().is_multiple_of(2) {
-            return Err("a series refers to a label without a value".to_owned());
+            return Err("a series has an odd number of label references: each label needs a name and a value".to_owned());
         }
         let pair = |pair: &[u32]| Ok((symbol(pair[0])?, symbol(pair[1])?));
         refs.chunks_exact(2).map(pair).collect::<Result<Vec<(&str, &str)>, String>>()
@@ -300,7 +300,7 @@ fn append(monitor: &Monitor, batch: Vec<DecodedSeries>, outcome: &mut WriteOutco
     let (mut exemplars, mut natives) = (Vec::new(), HistogramsByTime::new());
     for DecodedSeries { labels, samples, histograms, exemplars: series_exemplars } in batch {
         if labels.get(NAME).is_empty() {
-            outcome.reject(format!("series {labels} has no name"));
+            outcome.reject(format!("series {labels} has no metric name"));
             continue;
         }
         match monitor.series(&labels) {

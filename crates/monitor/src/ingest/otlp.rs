@@ -538,7 +538,7 @@ fn add_histogram(
     if !point.bucket_counts.is_empty()
         && point.bucket_counts.len() != point.explicit_bounds.len() + 1
     {
-        batch.reject_current(|| format!("{name}: the numbers of buckets and bounds do not match"));
+        batch.reject_current(|| format!("{name}: a histogram must have exactly one more bucket count than explicit bounds"));
         return timestamp_ms;
     }
     let suffixed = |suffix: &str| labels.with(NAME, &format!("{name}{suffix}"));
@@ -623,12 +623,12 @@ impl DeltaSums {
             let oldest = now_ms() - 3_600_000;
             sums.retain(|_, (timestamp_ms, _)| *timestamp_ms > oldest);
             if sums.len() >= DELTA_SERIES_MAX {
-                return Err(format!("the limit of {DELTA_SERIES_MAX} delta series is reached"));
+                return Err(format!("the limit of {DELTA_SERIES_MAX} series with delta temporality is reached"));
             }
         }
         let (last, sum) = sums.entry(labels.clone()).or_insert((i64::MIN, 0.0));
         if timestamp_ms <= *last {
-            return Err("a delta point's timestamp is not later than the previous one".into());
+            return Err("a data point with delta temporality is not later than the previous point of its series".into());
         }
         (*last, *sum) = (timestamp_ms, *sum + value);
         Ok(*sum)

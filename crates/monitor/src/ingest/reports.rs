@@ -105,11 +105,11 @@ impl ReportError {
             ReportError::Unavailable(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason),
             ReportError::Superseded => (
                 StatusCode::CONFLICT,
-                "a newer report with the same sender name was already received".into(),
+                "a newer metrics report with the same sender name was already received".into(),
             ),
             ReportError::TooManySenders => (
                 StatusCode::TOO_MANY_REQUESTS,
-                format!("too many report senders: the limit is {SENDERS_MAX}"),
+                format!("too many senders of metrics reports: the limit is {SENDERS_MAX}"),
             ),
             ReportError::TooManySeries(count) => (
                 StatusCode::TOO_MANY_REQUESTS,
@@ -142,7 +142,7 @@ impl Envelope {
             query_param("sender").filter(|name| (1..=SENDER_NAME_MAX).contains(&name.len()));
         let Some((sender, position)) = sender.zip(number("started").zip(number("sequence"))) else {
             return Err(ReportError::Malformed(format!(
-                "a report needs `sender` (at most {SENDER_NAME_MAX} bytes), `started` and `sequence`"
+                "a metrics report needs `sender` (at most {SENDER_NAME_MAX} bytes), `started` and `sequence`"
             )));
         };
         Ok(Envelope {
@@ -173,7 +173,7 @@ impl<'a> Report<'a> {
                 ));
             }
             if samples.len() >= SAMPLES_MAX {
-                return Err(format!("a report can have at most {SAMPLES_MAX} samples"));
+                return Err(format!("a metrics report can have at most {SAMPLES_MAX} samples"));
             }
             samples.push((labels.with(kind.sender_label(), sender), line.value));
             Ok(())
@@ -298,7 +298,7 @@ impl Monitor {
     ) -> Result<(), ReportError> {
         let report = Report::parse(kind, &envelope.sender, body)?;
         if !self.is_ready() {
-            return Err(ReportError::Unavailable("this node is still loading its series".into()));
+            return Err(ReportError::Unavailable("this node is still loading its stored metrics".into()));
         }
         self.check_disk_space(false).map_err(ReportError::Unavailable)?;
         // Held until the samples are appended, so that reports are stored in order.

@@ -281,7 +281,7 @@ pub(crate) async fn manage(monitor: Monitor) {
                         tracing::error!(
                             receiver = settings.name,
                             error = reason,
-                            "remote write is disabled for this receiver"
+                            "cannot set up a remote-write receiver; no samples will be sent to it"
                         );
                     }
                     continue;

@@ -132,7 +132,7 @@ impl Monitor {
             }
         }
         if !reached {
-            let reason = "the group no longer exists; start again from the first page";
+            let reason = "the rule group no longer exists; list the rules again without the token";
             return Err(ApiError::bad_data(format!("invalid group_next_token: {reason}")));
         }
         let mut out = String::from("{\"groups\":");

@@ -233,7 +233,7 @@ impl Scraper {
             && self.monitor.head().stats().series + added > max
         {
             return Err(format!(
-                "series limit exceeded: new series would bring this node above {max}"
+                "series limit exceeded: this scrape would bring this node above {max} series"
             ));
         }
         let exemplars = exemplars.into_iter().map(|(row, text)| Ok((row, parse_exemplar(text)?)));
@@ -506,7 +506,7 @@ fn check_label_limits(labels: &Labels, limits: &ScrapeLimits) -> Result<(), Stri
         if exceeds(limits.label_value, value.len()) {
             let limit = limits.label_value;
             return Err(format!(
-                "label_value_length_limit exceeded: {name} of {labels}, limit {limit}"
+                "label_value_length_limit exceeded: the value of label {name} in {labels} is longer than {limit} bytes"
             ));
         }
     }

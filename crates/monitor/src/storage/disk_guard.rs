@@ -105,7 +105,7 @@ impl DiskGuard {
                 free_bytes = free,
                 reserve_bytes = reserve,
                 taken,
-                "free disk space has recovered; ingesting more samples"
+                "free disk space has recovered; easing the limit on the ingestion of samples"
             );
         }
     }

@@ -78,7 +78,7 @@ impl Monitor {
     /// Returns a query warning if the blocks could not be opened.
     pub(crate) fn blocks_warning(&self) -> Option<String> {
         let reason = self.blocks_failure().filter(|_| self.blocks().is_none())?;
-        Some(format!("this node's blocks cannot be opened, older samples are missing: {reason}"))
+        Some(format!("this node's metrics blocks cannot be opened, so older samples are missing: {reason}"))
     }
 
     /// Selects series from the head and the blocks.
@@ -196,7 +196,7 @@ pub(crate) fn recover(shared: &Shared) -> Option<SeriesLog<FileDisk>> {
     match spill {
         Ok(spill) => *lock_ignoring_poison(&shared.storage.spill) = Some(spill),
         Err(e) => {
-            tracing::error!(error = %e, "cannot write chunk files; keeping full chunks in memory")
+            tracing::error!(error = %e, "cannot write chunk files; keeping completed chunks of samples in memory")
         }
     }
     apply_limits(shared, &mut head);
@@ -216,7 +216,7 @@ fn open_blocks(shared: &Shared) {
         }
         Err(e) => {
             let file = dir.display();
-            tracing::error!(%file, error = %e, "cannot open the block directory; series are kept for three hours only");
+            tracing::error!(%file, error = %e, "cannot open the block directory; samples are kept for three hours only");
             *lock_ignoring_poison(&shared.storage.blocks_error) = Some(e.to_string());
         }
     }
@@ -232,7 +232,7 @@ fn apply_limits(shared: &Shared, head: &mut Head) {
         tracing::warn!(
             count,
             limit,
-            "the restored series exceed the limit; refusing new series until there are fewer"
+            "more series were restored from disk than the series limit allows; refusing new series until the count is below the limit"
         );
     }
 }
@@ -401,7 +401,7 @@ pub(crate) fn block_loop(shared: &Shared, stop: &Receiver<()>) {
         match maintain_blocks(shared, blocks) {
             Ok(()) => {
                 if failed_at.take().is_some() {
-                    tracing::info!("blocks can be written again");
+                    tracing::info!("metrics blocks can be written to disk again");
                     *lock_ignoring_poison(&shared.storage.blocks_error) = None;
                 }
             }
@@ -431,7 +431,7 @@ fn spill(shared: &Shared) {
         && let Some(spill) = &mut *lock_ignoring_poison(&shared.storage.spill)
         && let Err(e) = spill.run(&shared.head)
     {
-        tracing::debug!(error = %e, "cannot write chunk files; keeping full chunks in memory");
+        tracing::debug!(error = %e, "cannot write chunk files; keeping completed chunks of samples in memory");
     }
 }
 
@@ -475,7 +475,7 @@ fn apply_retention(shared: &Shared, blocks: &BlockSet) {
     let bytes = blocks.bytes();
     let shortfall = shared.disk_guard.take_shortfall(bytes);
     if shortfall > 0 {
-        tracing::warn!(bytes = shortfall, "the disk is nearly full: dropping the oldest series");
+        tracing::warn!(bytes = shortfall, "the disk is nearly full: dropping the oldest metrics blocks");
         let mut tighter = shared.limits();
         // A limit of 0 would mean no limit.
         tighter.retention_bytes = (bytes - shortfall).max(1);

@@ -163,7 +163,7 @@ impl Histogram {
         }
         if self.len() + self.bounds.len() > BUCKETS_MAX {
             let count = self.len() + self.bounds.len();
-            return invalid(format!("{count} buckets and bounds; the limit is {BUCKETS_MAX}"));
+            return invalid(format!("the histogram has {count} buckets and bounds; the limit is {BUCKETS_MAX}"));
         }
         for buckets in [&self.positive, &self.negative] {
             if !buckets.is_sorted_by(|a, b| a.0 < b.0) {
@@ -195,7 +195,7 @@ impl Histogram {
         let last = self.positive.last().map_or(0, |(index, _)| *index);
         let first = self.positive.first().map_or(0, |(index, _)| *index);
         if first < 0 || last as usize > self.bounds.len() {
-            return invalid("a custom bucket has no bound");
+            return invalid("a custom bucket's index is outside the list of bucket bounds");
         }
         if !self.negative.is_empty() || self.zero_count != 0.0 || self.zero_threshold != 0.0 {
             return invalid("custom buckets cannot be combined with negative or zero buckets");

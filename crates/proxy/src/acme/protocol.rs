@@ -37,7 +37,7 @@ impl Http {
         let config = match ca_file {
             None => config.with_native_roots().map_err(|e| {
                 format!(
-                    "cannot read the system's CA certificates: {e}; apt install ca-certificates"
+                    "cannot read the system's CA certificates: {e}; install them, for example with `apt install ca-certificates`"
                 )
             })?,
             Some(path) => {

@@ -193,7 +193,7 @@ async fn order_forever(
                 && decode(entry).due_at() <= now()
                 && let Err(e) = try_order(client, settings, host, entry).await
             {
-                tracing::warn!(target: "synod::proxy", host, error = %e, "cannot record a certificate order");
+                tracing::warn!(target: "synod::proxy", host, error = %e, "cannot record the state of a certificate order in the cluster");
                 sleep(RETRY_DELAY).await;
             }
         }
@@ -283,7 +283,7 @@ async fn store_file(session: &Session, host: &str, pem: String) -> Result<i64, S
         match session.files().set_secret(&file, pem.clone()).await {
             Ok((generation, true)) => return Ok(generation),
             Ok((generation, false)) => {
-                tracing::warn!(target: "synod::proxy", file, "the cluster is not sealed, so a private key is stored in clear text");
+                tracing::warn!(target: "synod::proxy", file, "the cluster's secrets are not sealed (encrypted at rest), so a private key is stored in clear text; see `synod secrets`");
                 return Ok(generation);
             }
             Err(Error::Unavailable(_) | Error::Cached(_)) if attempts < STORE_ATTEMPTS => {

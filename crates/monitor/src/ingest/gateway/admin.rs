@@ -65,7 +65,7 @@ impl Monitor {
         match fanout.warnings() {
             warnings if warnings.is_empty() => Ok(StatusCode::ACCEPTED),
             warnings => Err(ApiError::internal(format!(
-                "cannot wipe the groups on all nodes: {}",
+                "cannot wipe the pushed metrics on some nodes: {}",
                 warnings.join("; ")
             ))),
         }
