@@ -336,7 +336,7 @@ impl<S: Store> Replica<S> {
         }
         let (mut installed, mut failed) = (None, false);
         if let Some(other) = self.other_active_sender(from).filter(|_| number == 0) {
-            let reason = format!("a snapshot from {other} is being received");
+            let reason = format!("a snapshot from {other} is already being received");
             out.push(CellOutput::Event(CellEvent::SnapshotRefused { from, reason }));
             let message =
                 PeerMessage::SnapshotAck { stream, next: 0, installed: None, failed: true };

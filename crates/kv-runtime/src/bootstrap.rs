@@ -230,7 +230,7 @@ async fn prepare(
     }
     let mut data = open(&config, &mut identity)?;
     if let Some(problem) = state_check::find_lost_promises(&config, &identity, &data.0).await {
-        tracing::warn!(error = problem, "this member has lost acknowledged consensus state");
+        tracing::warn!(error = problem, "this member has lost acknowledged votes or log entries");
         drop(data);
         state_check::mark_for_rebuild(&dir, &problem)?;
         rebuild_reason = rebuild::prepare(&config)?;
@@ -303,7 +303,12 @@ async fn find_identity(
                     "waiting for a peer that has the cluster's data: this member's data was moved aside; if that happened on a majority of the members, restore a snapshot"
                 )
             } else {
-                tracing::warn!(count, url, error = silent, "waiting until enough peers answer");
+                tracing::warn!(
+                    count,
+                    url,
+                    error = silent,
+                    "waiting for enough peers to answer before starting"
+                );
             }
         }
         tokio::time::sleep(RETRY_DELAY).await;

@@ -323,7 +323,7 @@ async fn reconcile_all(first: &MemberHandle) {
         }
         // The node that changed the users notifies the cells, but it may have crashed first.
         if let Err(e) = sync_auth_revision(first, &handle).await {
-            tracing::debug!(cell = handle.cell(), error = ?e, "the cell has not applied all user changes yet");
+            tracing::debug!(cell = handle.cell(), error = ?e, "the cell has not applied all changes to users and roles yet");
         }
         let members = first.published().members().clone();
         let first_membership = first.status().consensus.membership.clone();

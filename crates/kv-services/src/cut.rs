@@ -35,7 +35,7 @@ pub async fn pin_all_cells(first: &Keyspace) -> Result<CellStates> {
             if let Some(states) = try_pin(&first, attempt > 0).await? {
                 return Ok(states);
             }
-            tracing::debug!(count = attempt + 1, "several cells changed while they were sampled");
+            tracing::debug!(count = attempt + 1, "cells changed while taking a consistent view");
             tokio::time::sleep(RETRY_DELAY).await;
         }
         let reason = format!(

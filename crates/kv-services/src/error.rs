@@ -280,9 +280,10 @@ fn state_status(reason: StateError) -> ErrorStatus {
         StateError::Corrupt => status(ErrorCode::DataLoss, "etcdserver: corrupt cluster"),
         StateError::Users(reason) => auth_status(reason),
         StateError::Cells(reason) => cells_status(reason),
-        StateError::Locked => {
-            status(ErrorCode::Unavailable, "synod: other transactions hold the keys: try again")
-        }
+        StateError::Locked => status(
+            ErrorCode::Unavailable,
+            "synod: the keys are locked by other transactions: try again",
+        ),
         StateError::WrongCell => status(
             ErrorCode::Unavailable,
             "synod: these keys do not belong to this cell. If a cell was just created or removed, try again; locks \

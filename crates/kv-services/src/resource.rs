@@ -124,7 +124,7 @@ async fn write(
             }
             Some(_) => {
                 let reason =
-                    format!("the session has already used this id for a different request: {id}");
+                    format!("the session has already used request ID {id} for a different request");
                 return Err(Error::AlreadyExists(reason));
             }
             // Serializing plain fields cannot fail.

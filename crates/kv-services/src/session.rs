@@ -245,7 +245,7 @@ pub async fn list(cell: &Keyspace, limit: i64, after: i64) -> Result<SessionList
 
 async fn list_inner(cell: &Keyspace, limit: i64, after: i64) -> Result<SessionList> {
     if limit < 0 || after < 0 {
-        return Err(Error::Invalid("limit and after must not be negative".into()));
+        return Err(Error::Invalid("`limit` and `after` must not be negative".into()));
     }
     cell.barrier().await?;
     let mut range = prefix_range(SESSIONS.as_bytes());

@@ -172,7 +172,7 @@ impl Keyspace {
             Op::Put(put) => Command::Put(put),
             Op::Delete(delete) => Command::Delete(delete),
             Op::Txn(txn) => Command::Txn(txn),
-            Op::Range(_) => return Err(Error::Internal("a read cannot be proposed".into())),
+            Op::Range(_) => return Err(Error::Internal("a read was submitted as a write".into())),
         };
         self.commit(&command).await
     }

@@ -61,7 +61,10 @@ impl ScalingPolicy {
             return Err("scaling: the latency target must be at least 1 ms".into());
         }
         match requests {
-            0 => Err("scaling: the target must be at least one request per instance".into()),
+            0 => {
+                Err("scaling: the target must be at least one in-flight request per instance"
+                    .into())
+            }
             _ => Ok(()),
         }
     }

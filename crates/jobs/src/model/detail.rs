@@ -72,7 +72,7 @@ impl JobSnapshot {
         match task.map(|task| &task.state) {
             _ if self.is_vacant(&job.job, number) => "vacant: no machine is eligible for it".into(),
             None if !job.stopped && self.awaits_peers(&job.job, number) => {
-                "pending until all instances have a machine".into()
+                "pending until all instances are assigned to a machine".into()
             }
             None | Some(TaskState::Waiting) if job.stopped => match backoff_ms {
                 Some(_) => "stopped before it restarted".into(),

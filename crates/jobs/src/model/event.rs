@@ -387,14 +387,18 @@ impl fmt::Display for JobEvent {
                 )
             }
             JobEvent::Lost { job, task, node, rescheduled } => {
-                let next = if *rescheduled { "rescheduling it" } else { "lost too many times" };
+                let next = if *rescheduled {
+                    "rescheduling it"
+                } else {
+                    "not rescheduling it, because it was lost too many times"
+                };
                 write!(f, "{job}/{task} was lost when the session of {node} ended: {next}")
             }
             JobEvent::Delayed { job, task, delay, wait_ms, .. } => {
                 let (lost, total, s) = (delay.lost_workers, delay.workers, wait_ms.div_ceil(1_000));
                 write!(
                     f,
-                    "{job}/{task} is delayed by {s} s: {lost} of {total} workers were lost at once"
+                    "rescheduling of {job}/{task} is delayed by {s} s: {lost} of {total} workers were lost at once"
                 )
             }
             JobEvent::StopRequested { job, task, node, reason } => {
@@ -413,7 +417,10 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job} scales from {from} to {to} instances: {signal}")
             }
             JobEvent::ScaleUpIneffective { job, count } => {
-                write!(f, "{job} did not get faster with {count} instances: check its dependencies")
+                write!(
+                    f,
+                    "{job} did not get faster with {count} instances: check whether a service that it calls is the bottleneck"
+                )
             }
             JobEvent::Surplus { job, task, node } => {
                 write!(f, "{job}/{task} on {node} is stopping: it is no longer needed")
@@ -442,7 +449,10 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job} now runs on {count} machines")
             }
             JobEvent::Assigned { job, task, node } => {
-                write!(f, "{job}/{task} is assigned to {node}, and waits for its peers")
+                write!(
+                    f,
+                    "{job}/{task} is assigned to {node}, and waits for the job's other instances to be assigned"
+                )
             }
             JobEvent::Started { job, task, node } => write!(f, "{job}/{task} started on {node}"),
             JobEvent::Adopted { job, task, node } => {

@@ -441,7 +441,7 @@ impl World {
     /// Checks that every past run of the schedule was submitted exactly once.
     fn check_schedule(&self) -> Result<(), String> {
         let Some(stored) = self.view.jobs.get("report") else { return Ok(()) };
-        let next_ms = stored.record.schedule.next_ms.ok_or("the schedule has ended")?;
+        let next_ms = stored.record.schedule.next_ms.ok_or("the scheduled job has no next run")?;
         for number in 1..next_ms / INTERVAL_MS {
             let run = stored.record.job.run_at(number * INTERVAL_MS).name;
             let count = self.submitted.get(&keys::job(&run)).copied().unwrap_or(0);
@@ -457,10 +457,12 @@ impl World {
         let mut machines = BTreeSet::new();
         for (task, starts) in &self.starts {
             if starts.iter().any(|start| *start != starts[0]) {
-                return Err(format!("db/{task} left its volume or its ports: {starts:?}"));
+                return Err(format!(
+                    "db/{task} restarted with a different volume or ports: {starts:?}"
+                ));
             }
             if !machines.insert(MACHINES[starts[0].0]) {
-                return Err(format!("db/{task} shares a machine with a peer"));
+                return Err(format!("db/{task} shares a machine with another instance of db"));
             }
         }
         Ok(())
@@ -499,13 +501,13 @@ impl World {
             }
         }
         if let Some((machine, cores)) = cores.iter().find(|(_, cores)| **cores > CORES) {
-            return Err(format!("{cores} thousandths of cores are in use at {machine}"));
+            return Err(format!("{machine} is overcommitted: {cores} millicores are in use"));
         }
         if let Some(((machine, id), milli)) = gpus.iter().find(|(_, milli)| **milli > WHOLE_GPU) {
-            return Err(format!("{milli} thousandths of GPU {id} are in use at {machine}"));
+            return Err(format!("GPU {id} of {machine} is overcommitted: {milli}/1000 is in use"));
         }
         match licences > LICENCES {
-            true => Err(format!("{licences} licences are in use")),
+            true => Err(format!("too many licences are in use: {licences}")),
             false => Ok(()),
         }
     }
@@ -617,7 +619,7 @@ fn runs_start_once_and_instances_stay_with_their_volumes_under_all_faults() {
 #[test]
 fn the_check_finds_planted_schedule_and_volume_bugs() {
     for (bug, symptom) in
-        [(Bug::SplitsScheduleWrite, "was submitted"), (Bug::ForgetsVolumes, "left its volume")]
+        [(Bug::SplitsScheduleWrite, "was submitted"), (Bug::ForgetsVolumes, "different volume")]
     {
         let mut errors = (0..30).filter_map(|seed| simulate_application(seed, Some(bug)).err());
         assert!(errors.any(|error| error.contains(symptom)), "{bug:?} is not found");

@@ -175,7 +175,9 @@ impl Fleet {
                     let is_wanted = grant.is_some_and(|grant| grant.stop_reason.is_none());
                     let instance = (job.clone(), task);
                     if !is_wanted && worker.instances.contains_key(&instance) {
-                        return Err(format!("{job}/{task} lost its grant on the healthy {node}"));
+                        return Err(format!(
+                            "{job}/{task} lost its resource grant on healthy node {node}"
+                        ));
                     }
                     if let Some(entry) = entry.filter(|_| !worker.is_cut_off) {
                         worker.instances.insert(instance, entry.created);
@@ -211,7 +213,7 @@ impl Fleet {
         if let JobEvent::Lost { job, task, node, .. } = event
             && self.workers[worker_index(&node)].instances.contains_key(&(job.clone(), task))
         {
-            return Err(format!("{job}/{task} was declared lost on the healthy {node}"));
+            return Err(format!("{job}/{task} was declared lost on healthy node {node}"));
         }
         Ok(())
     }
@@ -259,7 +261,10 @@ impl Fleet {
         let (placed, delayed) = (self.placed, self.delayed);
         let is_paced = 0 < placed && placed < lost / 2 && delayed > lost / 2;
         if !is_paced && self.bug.is_none() {
-            return Err(format!("of {lost} instances, {placed} were placed and {delayed} delayed"));
+            return Err(format!(
+                "{lost} lost instances were not replaced gradually: {placed} were placed at once \
+                 and {delayed} were delayed"
+            ));
         }
         Ok(())
     }
@@ -294,7 +299,9 @@ impl Fleet {
             }
         }
         match in_zone.into_iter().find(|(_, count)| *count > INSTANCES.div_ceil(ZONES)) {
-            Some(((job, zone), count)) => Err(format!("{job} has {count} in zone {zone}")),
+            Some(((job, zone), count)) => {
+                Err(format!("{job} has too many instances in zone {zone}: {count}"))
+            }
             None => Ok(()),
         }
     }
@@ -346,6 +353,6 @@ fn thousand_workers_lose_no_healthy_instance() {
 fn the_check_finds_planted_bugs() {
     for bug in [Bug::PacksAndHurries, Bug::SessionsExpireWithoutQuorum, Bug::ReloadMissesGrants] {
         let reason = simulate(40, 1, Some(bug)).expect_err("the bug loses an instance");
-        assert!(reason.contains("on the healthy"), "{bug:?}: {reason}");
+        assert!(reason.contains("on healthy node"), "{bug:?}: {reason}");
     }
 }

@@ -234,7 +234,7 @@ impl Isolation {
                 );
             }
             if job.extras.ports.iter().all(|port| port.name == RELAY_PORT) {
-                return Err("a check path needs a published port".into());
+                return Err("an HTTP health check needs a published port".into());
             }
         }
         self.health_check.validate()

@@ -117,11 +117,11 @@ impl CheckSettings {
     pub(crate) fn validate(&self) -> Result<(), String> {
         for (field, ms) in [("interval", self.interval_ms), ("timeout", self.timeout_ms)] {
             if ms.is_some_and(|ms| !CHECK_MS.contains(&ms)) {
-                return Err(format!("a check's {field} must be from 100ms to 1h"));
+                return Err(format!("a health check's {field} must be from 100ms to 1h"));
             }
         }
         if !CHECK_FAILURES.contains(&self.failure_threshold()) {
-            return Err("a check's failure count must be from 1 to 1000".into());
+            return Err("a health check's failure threshold must be from 1 to 1000".into());
         }
         let is_valid = |host: &String| {
             let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-:[]".contains(c);

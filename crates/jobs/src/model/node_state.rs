@@ -224,7 +224,7 @@ impl JobSnapshot {
             (stored.record.state == NodeState::Stopped, Reverse(stored.record.since_ms))
         });
         for (node, stored) in retained.iter().skip(ABSENT_MAX) {
-            let change = RecordChange::Forget("too many nodes are offline");
+            let change = RecordChange::Forget("the limit on records of offline nodes was reached");
             changes.push(((*node).clone(), stored.modified, change));
         }
         let deadlines = retained.iter().map(|(_, stored)| stored.record.deadline_ms());

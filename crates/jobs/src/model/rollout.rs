@@ -391,7 +391,7 @@ impl JobSnapshot {
                 task: number,
                 node: node.clone(),
                 reason: format!(
-                    "its checks did not pass within {} min: {}",
+                    "its health checks did not pass within {} min: {}",
                     HEALTHY_DEADLINE_MS / 60_000,
                     record.health_error
                 ),

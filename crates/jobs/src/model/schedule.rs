@@ -181,7 +181,9 @@ impl Schedule {
             return Err(format!("time zone {zone:?}: use a name such as Europe/Berlin"));
         }
         if zone_rules.as_ref().is_some_and(|rules| rules.transition_count() > TRANSITIONS_MAX) {
-            return Err(format!("a time zone can have at most {TRANSITIONS_MAX} transitions"));
+            return Err(format!(
+                "a time zone can have at most {TRANSITIONS_MAX} UTC offset changes"
+            ));
         }
         Ok(())
     }

@@ -291,7 +291,7 @@ impl Job {
                 ));
             }
             if !self.is_service || self.extras.ports.is_empty() {
-                return Err("only a service with a port can have a check".into());
+                return Err("only a service with a port can have a health check".into());
             }
         }
         if let Some(scaling) = &self.scaling {
@@ -342,10 +342,10 @@ impl Job {
         self.check.validate()?;
         let has_port = self.is_service && !self.extras.ports.is_empty();
         if !has_port && (self.tcp || !self.check.is_default()) {
-            return Err("only a service with a port can have a check or a protocol".into());
+            return Err("only a service with a port can have a health check or a protocol".into());
         }
         if self.check.host.is_some() && self.check_path.is_none() {
-            return Err("a check host needs a check path".into());
+            return Err("a health check with a host also needs a path".into());
         }
         for part in self.user.iter().flat_map(|user| user.splitn(2, ':')) {
             validate_name("user", part)?;

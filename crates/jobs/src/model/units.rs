@@ -44,7 +44,7 @@ pub fn parse_share(text: &str) -> Result<u32, String> {
     let share: Option<f64> = text.parse().ok().filter(|share| (0.001..=1.0).contains(share));
     share
         .map(|share| (share * 1_000.0).round() as u32)
-        .ok_or_else(|| format!("{text:?} is not a share from 0.001 to 1"))
+        .ok_or_else(|| format!("{text:?} is not a fraction from 0.001 to 1"))
 }
 
 #[cfg(test)]

@@ -79,7 +79,7 @@ async fn lead(client: &Client, leadership: &Lock, queries: &watch::Sender<Querie
         let started = Instant::now();
         let Round { transactions, timer_ms, examined } =
             off_runtime(&mut scheduler, |scheduler| scheduler.round(now_ms())).await;
-        tracing::debug!(count = examined, "a scheduling round examined these records");
+        tracing::debug!(count = examined, "examined records in a scheduling round");
         due = timer_ms.map(|ms| started + Duration::from_millis(ms));
         match commit(client, leadership, transactions).await {
             Ok(revision) => written = revision,

@@ -175,7 +175,10 @@ impl fmt::Display for RegisterError {
                 write!(f, "this session has already registered instance {instance:?}")
             }
             RegisterError::ModeMismatch(instance, mode) => {
-                write!(f, "the service is {mode}, as registered by instance {instance:?}")
+                write!(
+                    f,
+                    "mode mismatch: the service is {mode}, as registered by instance {instance:?}"
+                )
             }
         }
     }

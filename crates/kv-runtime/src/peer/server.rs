@@ -174,7 +174,7 @@ async fn handle_handshake(
                 return write_json(&mut stream, &HandshakeResponse::Removed).await;
             }
             if let Some(problem) = handle.0.incarnations.verify(&handle, from, incarnation, held) {
-                tracing::warn!(peer = %from, error = problem, "a member has lost acknowledged consensus state");
+                tracing::warn!(peer = %from, error = problem, "a peer has lost acknowledged votes or log entries");
                 return write_json(&mut stream, &HandshakeResponse::Forgotten { reason: problem })
                     .await;
             }

@@ -74,7 +74,9 @@ fn read_entries(plan: &ReadPlan, dir: &Path, node: NodeId) -> io::Result<Entries
     let entries = committed_entries(records, plan.from, plan.upto)
         .map_err(|e| io::Error::other(e.to_string()))?;
     if entries.is_empty() {
-        return Err(io::Error::other("the backlog exceeded its share of the disk"));
+        return Err(io::Error::other(
+            "the log entries kept for this member exceeded their disk space limit",
+        ));
     }
     Ok(entries)
 }
@@ -85,13 +87,13 @@ fn read_response(to: NodeId, from: u64, read: io::Result<Entries>) -> CoreMessag
             peer = %to,
             index = from,
             count = entries.len(),
-            "read a member's backlog from the journal"
+            "read the log entries that a member missed from the journal"
         ),
         Err(error) => tracing::warn!(
             peer = %to,
             index = from,
             error = %error,
-            "cannot read a member's backlog from the journal; the member needs another snapshot"
+            "cannot read the log entries that a member missed; the member needs another snapshot"
         ),
     }
     CoreMessage::JournalRead { to, from, entries: read.unwrap_or_default() }

@@ -72,7 +72,7 @@ pub async fn release(
     let release = async {
         if registrations.len() > RELEASES_MAX {
             return Err(Error::Invalid(format!(
-                "at most {RELEASES_MAX} registrations can be released at a time"
+                "at most {RELEASES_MAX} cache registrations can be released at a time"
             )));
         }
         let released = cell.commit_txn(releasing(session, registrations)).await;

@@ -43,7 +43,9 @@ pub fn path(text: &str) -> Result<FilePath> {
 pub fn node_path(text: &str) -> Result<FilePath> {
     let path = path(text)?;
     if path.is_root() {
-        return Err(Error::Invalid("the root has no contents: specify a path".into()));
+        return Err(Error::Invalid(
+            "the root directory has no contents: specify a path below it".into(),
+        ));
     }
     Ok(path)
 }

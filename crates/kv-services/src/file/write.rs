@@ -39,7 +39,7 @@ impl Drop for MarkLease {
         spawn(async move {
             // If this fails, the lease expires shortly anyway.
             if let Err(e) = lease::revoke(&cell, id).await {
-                tracing::debug!(error = %e, "cannot clear the markers of a write");
+                tracing::debug!(error = %e, "cannot revoke the lease of a file write");
             }
         });
     }
@@ -144,7 +144,7 @@ async fn stored_contents(cell: &Keyspace, path: &FilePath, r: &SetRequest) -> Re
         return Ok(r.contents.clone());
     }
     if matches!(cell.sealer().state(), SealState::NoKey | SealState::Unsealed) {
-        let reason = "the cluster is not sealed, and a secret file needs a sealed cluster: see `synod secrets`; nothing was written";
+        let reason = "a secret file needs a sealed cluster (one that encrypts stored secrets), but this cluster is not sealed: see `synod secrets`; nothing was written";
         return Err(Error::Precondition(reason.into()));
     }
     cell.sealer().seal(&path.key(), &r.contents)
@@ -299,8 +299,8 @@ async fn count_registrations(cell: &Keyspace, objects: &[CacheKey]) -> Result<(i
 fn invalidation_timeout_error(path: &FilePath, (count, session): (i64, i64)) -> Error {
     let path = path.as_str();
     Error::TimedOut(format!(
-        "{count} caches did not release {path:?} in time (including session {session:x}); nothing \
-         was written"
+        "{count} clients did not drop their cached copy of {path:?} in time (including session \
+         {session:x}); nothing was written"
     ))
 }
 
