@@ -392,7 +392,7 @@ impl Recording {
         let missing_s = at_ms.saturating_sub(record.at_ms) / 1_000;
         if missing_s > GAP_MAX_S {
             return Err(format!(
-                "this node has no record of the requested time; its last record is {missing_s} s earlier. Try another node"
+                "this node has no record of the requested time; its last record is from {missing_s} s before that time. Try another node"
             ));
         }
         let record: ClusterRecord =

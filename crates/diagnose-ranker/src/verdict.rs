@@ -139,7 +139,7 @@ impl Context<'_> {
         let runner_up =
             |candidate: &&Candidate<'_>| match self.describe_strongest(candidate).first() {
                 Some(figure) => format!("{}: {figure}", candidate.owner),
-                None => format!("{}: its own signals look normal", candidate.owner),
+                None => format!("{}: its own metrics look normal", candidate.owner),
             };
         Some(Verdict {
             origin: origin.into(),

@@ -32,8 +32,8 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let describe = |problem: &BackupProblem| match problem {
         BackupProblem::Missing => Warning {
             summary: "The cluster has no backup".into(),
-            remedy: "run `synod backup create`, or schedule it with the setting backup-to; \
-                     backup-max-age-s = 0 turns this warning off"
+            remedy: "run `synod backup create`, or schedule backups with the backup-to setting; \
+                     to turn this warning off, set backup-max-age-s = 0"
                 .into(),
         },
         BackupProblem::TooOld { id } => Warning {

@@ -64,10 +64,10 @@ impl CertificateRecord {
     /// problem.
     pub fn problem(&self, now: i64) -> Option<String> {
         if !self.error.is_empty() {
-            Some(format!("the last order failed: {}", self.error))
+            Some(format!("the last ACME order failed: {}", self.error))
         } else {
             let is_overdue = now > self.due_at().saturating_add(OVERDUE_S);
-            is_overdue.then(|| "no balancer with --https-listen is running to order it".into())
+            is_overdue.then(|| "no `synod proxy` with --https-listen is running to request it".into())
         }
     }
 
@@ -106,7 +106,7 @@ mod tests {
         assert!(
             issued
                 .report("a", due + DAY_S)
-                .is_some_and(|text| text.contains("29 days, and no balancer"))
+                .is_some_and(|text| text.contains("29 days, and no `synod proxy`"))
         );
         let fail = |record: CertificateRecord, _: u32| record.after_failure("refused".into(), due);
         let delay = |times: u32| (0..times).fold(issued.clone(), fail).due_at() - due;

@@ -63,7 +63,7 @@ fn large_reads(
         evidence: vec![format!(
             "{rate:.1} reads per second return over 4 MiB each, with {open:.1} in flight on average"
         )],
-        remedy: format!("change {client} to read these keys once, in pages, and then watch them"),
+        remedy: format!("change {client} to read these keys once, with pagination, and then watch them"),
         node: client,
         since_ms: None,
         change: None,
@@ -78,7 +78,7 @@ fn bad_credentials(ClientPattern { client, call, rate, .. }: ClientPattern) -> I
         impact: "these requests are refused".into(),
         evidence: vec![format!("{rate:.0} requests per second for {call} fail authentication")],
         remedy: format!(
-            "give {client} the current password or key pair; if it is not one of your clients, block it with a firewall"
+            "give {client} the current password or S3 key pair; if it is not one of your clients, block it with a firewall"
         ),
         node: client,
         since_ms: None,
@@ -128,7 +128,7 @@ fn connections((node, signals): (&Node, &Signals)) -> Option<Incident> {
 fn series_limit(name: &str, SeriesUsage { count, limit, metric, label }: &SeriesUsage) -> Incident {
     let ((metric, its), (label, values)) = (metric, label);
     let mut evidence =
-        vec![format!("the node has {count} of {limit} series, of which {its} belong to {metric}")];
+        vec![format!("the node has {count} time series (the limit is {limit}), of which {its} belong to {metric}")];
     let is_cause = *its * 2 > *count && *values > 1;
     evidence.extend(is_cause.then(|| format!("the label {label} of {metric} has {values} values")));
     Incident {
@@ -143,7 +143,7 @@ fn series_limit(name: &str, SeriesUsage { count, limit, metric, label }: &Series
         remedy: if is_cause {
             format!("drop the label {label} at the source of {metric}, or by relabelling")
         } else {
-            "raise monitor-series, or scrape less".into()
+            "raise the monitor-series setting, or scrape fewer metrics".into()
         },
         since_ms: None,
         change: None,
@@ -206,6 +206,6 @@ mod tests {
             series_limit("n1", &SeriesUsage { count: 1_000, limit: 1_000, metric, label }).remedy
         };
         assert!(remedy(900).starts_with("drop the label id"));
-        assert!(remedy(50).starts_with("raise monitor-series"));
+        assert!(remedy(50).starts_with("raise the monitor-series"));
     }
 }

@@ -45,7 +45,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
             Cause::NoWorkers,
             "Jobs are pending, but no node accepts jobs",
             tasks_waiting(jobs.waiting),
-            "start `synod worker` on the machines that should run them, or nodes with `--jobs`",
+            "start `synod worker` on the machines that should run the jobs, or start the nodes with `--jobs`",
         )];
     }
     if !jobs.has_scheduler {
@@ -136,7 +136,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
                 tasks_waiting(jobs.waiting),
                 jobs.oldest_wait_s / 3_600
             ),
-            remedy: "`synod job list` shows the jobs, and `synod explain job NAME` the reason"
+            remedy: "`synod job list` shows the jobs, and `synod explain job NAME` shows why one is waiting"
                 .into(),
         });
     let crashing = jobs.crashing.iter().filter(|(job, _)| !jobs.down.contains(job));

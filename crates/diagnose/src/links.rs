@@ -78,7 +78,7 @@ fn exit_incident(node: &Node, exit: &NodeExit, leadership_evidence: Option<Strin
         summary,
         certainty: Certainty::Certain,
         impact: "clients that were connected to this node must use another node".into(),
-        evidence: [format!("it reported this {ago} s ago")]
+        evidence: [format!("the node reported its exit {ago} s ago")]
             .into_iter()
             .chain(leadership_evidence)
             .collect(),
@@ -248,7 +248,7 @@ pub(crate) fn mtu_black_holes(nodes: &[Node]) -> Vec<Incident> {
             impact: "heartbeats get through, but a large write or a snapshot stalls the link"
                 .into(),
             evidence: vec![
-                "three large responses were lost, while small ones in between arrived".into(),
+                "three large responses were lost, but the small responses sent between them arrived".into(),
             ],
             remedy: format!(
                 "use the same MTU on {a}, {b} and the route between them, and allow ICMP; \

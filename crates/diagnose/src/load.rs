@@ -64,10 +64,10 @@ pub(crate) fn dominant_client(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String
     )];
     if let Some(ClientPattern { call, keys, .. }) = sum.heaviest {
         let keys_suffix = if keys.is_empty() { String::new() } else { format!(" for {keys}") };
-        evidence.push(format!("most of that is {call}{keys_suffix}"));
+        evidence.push(format!("most of its load comes from {call}{keys_suffix}"));
     }
     let remedy =
-        format!("make {client} limit its request rate, read in pages, or watch instead of polling");
+        format!("make {client} limit its request rate, paginate its reads, or watch instead of polling");
     Some((evidence, remedy))
 }
 
@@ -80,8 +80,8 @@ pub(crate) fn slow_watchers(nodes: &[Node]) -> Vec<Incident> {
         node: node.name.clone(),
         summary: format!("{client} is not reading the responses that {} sends", node.name),
         certainty: Certainty::Certain,
-        impact: "the client receives changes late; other clients are not affected".into(),
-        evidence: vec![format!("{streams} of its watch streams are full")],
+        impact: "the client's watch events are delayed; other clients are not affected".into(),
+        evidence: vec![format!("{streams} of its watch streams have a full send buffer")],
         remedy: format!("check whether {client} hangs, or make it watch fewer keys"),
         since_ms: None,
         change: None,
@@ -117,7 +117,7 @@ pub(crate) fn expired_leases(nodes: &[Node]) -> Option<Incident> {
             summary: format!("{client} is losing its leases because it renews them too late"),
             evidence: vec![
                 format!("{expired} leases expired in the last few seconds"),
-                format!("{rate:.0} renewals per second come from {client} for expired leases"),
+                format!("{rate:.0} times per second, {client} tries to renew a lease that has already expired"),
             ],
             remedy: format!(
                 "make {client} renew after a third of the TTL, or use a longer TTL; check whether it pauses or is short of CPU"
@@ -238,7 +238,7 @@ mod tests {
             ..Signals::default()
         };
         let expected = "10.0.0.7 sends 80 % of all requests (8000 per second), which take 75 % of the \
-             processing time; most of that is KV/Put for /jobs/";
+             processing time; most of its load comes from KV/Put for /jobs/";
         assert_eq!(dominant_summary(busy.clone()).as_deref(), Some(expected));
         let large_reads = Signals {
             top_requests: vec![pattern("10.0.0.7", "KV/Range", 20.0, 7.0)],

@@ -161,7 +161,7 @@ fn memory((node, signals): (&Node, &Signals)) -> Option<Incident> {
     Some(Incident {
         certainty: if is_swapping { Certainty::Certain } else { Certainty::Likely },
         evidence: vec![
-            format!("{} of its memory is available", percent(available_ratio)),
+            format!("only {} of the machine's memory is available", percent(available_ratio)),
             format!("its processes wait for memory {} of the time", percent(signals.memory_wait)),
         ],
         remedy: format!(
@@ -213,7 +213,7 @@ fn clock_skew(nodes: &[Node]) -> Vec<Incident> {
                 Cause::ClockDiffers,
                 name,
                 format!("{name}'s clock is wrong"),
-                "its samples and log lines have wrong times; certificates may appear expired",
+                "its metric samples and log lines have wrong timestamps; certificates may appear expired",
             )
         })
     };
@@ -244,7 +244,7 @@ fn clocks_back(nodes: &[Node]) -> Option<Incident> {
             Cause::ClocksWentBack,
             "",
             "The nodes' clocks went back".into(),
-            "new samples are refused as too old, so graphs and alerts are not updated; keys and leases are not affected",
+            "new metric samples are refused as too old, so graphs and alerts are not updated; keys and leases are not affected",
         )
     })
 }
@@ -261,7 +261,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         summary: format!(
             "{name}'s clock went back: the node refuses new samples for another {seconds} s"
         ),
-        remedy: "if its time is now correct, wait; the other nodes keep the series meanwhile"
+        remedy: "if its time is now correct, wait; the other nodes store the metrics in the meantime"
             .into(),
     });
     starved.chain(set_back).collect()

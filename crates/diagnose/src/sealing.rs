@@ -29,7 +29,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     if let Some(names) = nodes_with(SealingProblem::WrongKey) {
         warn(
             format!(
-                "Objects, secret files and login tokens fail at {names}: the sealing key is missing"
+                "Objects, secret files and login tokens cannot be used on {names}: the sealing key is missing"
             ),
             "restart with the cluster-file or sealing-key-file that sealed the \
              secrets; if the key is lost, run `synod secrets rotate --lost-key`",
@@ -46,7 +46,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     } else if nodes_with(SealingProblem::Unsealed).is_some() {
         warn(
             "Secrets in data directories and snapshots are not sealed yet".into(),
-            "run `synod secrets rotate` when all nodes are upgraded; it replaces all S3 key pairs",
+            "run `synod secrets rotate` when all nodes are upgraded; this replaces all S3 key pairs",
         );
     }
     warnings

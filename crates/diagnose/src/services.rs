@@ -172,17 +172,17 @@ fn down_incident(service: &ServiceSummary, dependents: &[&str]) -> Incident {
 }
 
 const FLAP_REMEDY: &str =
-    "run the check manually to see why it fails; if it is only slow, give it more time";
+    "run the health check manually to see why it fails; if it is only slow, raise its timeout";
 
 /// Builds the incident for a flapping service without a steady instance.
 fn flap_incident(service: &ServiceSummary) -> Incident {
     let name = &service.name;
     let describe = |(instance, times): &(String, u32)| {
-        format!("the check of {instance} has failed {times} times recently, and passed in between")
+        format!("the health check of {instance} has failed {times} times recently, and passed in between")
     };
     let message = (!service.failure_message.is_empty())
         .then(|| format!("one check reports: {}", service.failure_message));
-    let summary = format!("The check of the service {name} is flapping");
+    let summary = format!("The health check of the service {name} is flapping");
     Incident {
         evidence: service.flapping.iter().take(NAMED_MAX).map(describe).chain(message).collect(),
         remedy: FLAP_REMEDY.into(),
@@ -239,7 +239,7 @@ pub(crate) fn warnings(services: &[ServiceSummary]) -> Vec<Warning> {
     for service in services {
         let name = &service.name;
         if let Some((instance, _)) = service.flapping.first().filter(|_| !service.is_down()) {
-            let summary = format!("The check of {instance} of {name} is flapping");
+            let summary = format!("The health check of instance {instance} of {name} is flapping");
             found.push(Warning { summary, remedy: FLAP_REMEDY.into() });
         } else if needs.is_root_cause(service)
             && !service.is_down()
@@ -354,7 +354,7 @@ mod tests {
             assert_eq!(causes(&[flapping_service(1)]), []);
             let reports = warnings(&[flapping_service(1)]);
             assert!(
-                reports.len() == 1 && reports[0].summary.starts_with("The check of w1"),
+                reports.len() == 1 && reports[0].summary.starts_with("The health check of instance w1"),
                 "{reports:?}"
             );
         }

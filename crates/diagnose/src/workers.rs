@@ -70,7 +70,7 @@ fn lost_worker_incident(name: &str, duration_s: u64, count: u64) -> Incident {
     let mut evidence =
         vec![format!("its session ended{} without a clean stop", format_since(duration_s))];
     if count > 1 {
-        evidence.push(format!("{count} workers are lost: see whether they share a rack or a link"));
+        evidence.push(format!("{count} workers are lost: check whether they share a rack or a network link"));
     }
     // The command is meant to be pasted into a shell.
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
@@ -94,7 +94,7 @@ fn lost_worker_incident(name: &str, duration_s: u64, count: u64) -> Incident {
 
 fn disk_full_incident(name: &str, duration_s: u64, count: u64) -> Incident {
     let mut evidence = vec![format!(
-        "its free space fell to the reserved minimum{}, and it has no old output or images left to evict",
+        "its free space fell to the reserved minimum{}, and it has no old job output or unused images left to delete",
         format_since(duration_s)
     )];
     if count > 1 {

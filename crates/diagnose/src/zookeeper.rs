@@ -43,7 +43,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         node: client.into(),
         summary: format!("{client} repeatedly loses its ZooKeeper session"),
         certainty: Certainty::Certain,
-        impact: "its ephemeral nodes are deleted each time, so it loses its locks and leaderships"
+        impact: "its ephemeral znodes are deleted each time, so it loses its locks and any leader role"
             .into(),
         evidence: vec![format!("it reconnected {count} times after its session had expired")],
         remedy: session_remedy(client),

@@ -114,7 +114,7 @@ fn check_size(archive: &[u8]) -> io::Result<()> {
     if archive.len() as u64 > CONTENT_BYTES_MAX {
         let max = CONTENT_BYTES_MAX >> 20;
         return Err(io::Error::other(format!(
-            "the content is larger than {max} MiB; put it into the image"
+            "the files to upload are larger than {max} MiB; put them into the image instead"
         )));
     }
     Ok(())

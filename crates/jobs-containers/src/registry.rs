@@ -115,8 +115,8 @@ impl Registry {
                 let account = account.ok_or_else(|| {
                     format!(
                         "cannot get credentials for the object store, which holds the images: \
-                         {e}. Set AWS_ENDPOINT_URL to a node's S3 URL, and the key pair to the \
-                         one that `synod object key USER` prints"
+                         {e}. Set AWS_ENDPOINT_URL to a node's S3 URL, and AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the \
+                         values that `synod object key USER` prints"
                     )
                 })?;
                 let hosts = vec![host_of(&account.endpoint).to_owned()];

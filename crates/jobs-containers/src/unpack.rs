@@ -344,12 +344,12 @@ impl Layer<'_> {
                 self.apply_metadata(&dir, entry)
             }
             EntryType::Symlink => {
-                let target = entry.link_name()?.ok_or_else(|| invalid("the link has no target"))?;
+                let target = entry.link_name()?.ok_or_else(|| invalid("a link in the archive has no target"))?;
                 fs::symlinkat(&*target, &location.dir, name)?;
                 set_owner_and_times(&location, entry)
             }
             EntryType::Link => {
-                let to = entry.link_name()?.ok_or_else(|| invalid("the link has no target"))?;
+                let to = entry.link_name()?.ok_or_else(|| invalid("a link in the archive has no target"))?;
                 let to = normalize(&to)?;
                 let dir = self.open(to.parent().unwrap_or(Path::new("")))?;
                 let file = to.file_name().unwrap_or(OsStr::new("."));
@@ -416,7 +416,7 @@ impl Layer<'_> {
         // Other `.wh..wh.` names are metadata of the tool that built the layer.
         let removed_name = OsStr::from_bytes(&name.as_bytes()[WHITEOUT.len()..]);
         match removed_name.as_bytes() {
-            b"" | b"." | b".." => Err(invalid("the entry has no file name")),
+            b"" | b"." | b".." => Err(invalid("an entry in the archive has no file name")),
             other if other.starts_with(WHITEOUT) => Ok(()),
             _ => self.remove_lower(
                 &parent.join(removed_name),

@@ -501,7 +501,7 @@ impl fmt::Display for Explanation {
             return write!(
                 f,
                 "{lost_workers} of {workers} workers were lost at once, possibly because of a network \
-                 fault, so their instances are replaced gradually: {tasks} of this service within {left}"
+                 fault, so their instances are replaced gradually: {tasks} instance(s) of this service will be replaced within {left}"
             );
         }
         if self.reasons.is_empty() {
@@ -524,7 +524,7 @@ impl fmt::Display for Explanation {
         }
         if let Some(QueueFull { queue, usage, max }) = &self.queue {
             let (usage, max) = (*usage as f64 / 1e7, f64::from(*max) / 10.0);
-            writeln!(f, "queue {queue} has {usage:.1} % of the cluster, and its limit is {max} %")?;
+            writeln!(f, "queue {queue} uses {usage:.1} % of the cluster, and its limit is {max} %")?;
         }
         self.licences.iter().try_for_each(|shortfall| writeln!(f, "cluster-wide: {shortfall}"))?;
         if !self.licence_holders.is_empty() {

@@ -76,13 +76,13 @@ impl Preferences {
         for (field, count) in [("affinities", self.affinities.len()), ("inputs", self.inputs.len())]
         {
             if count > PREFERENCES_MAX {
-                return Err(format!("{count} {field}: the limit is {PREFERENCES_MAX}"));
+                return Err(format!("too many {field} ({count}): the limit is {PREFERENCES_MAX}"));
             }
         }
         let is_out_of_range = |affinity: &&Affinity| affinity.weight.unsigned_abs() > WEIGHT_MAX;
         match self.affinities.iter().find(is_out_of_range) {
             Some(is_out_of_range) => {
-                Err(format!("weight {}: must be -100 to 100", is_out_of_range.weight))
+                Err(format!("affinity weight {}: must be -100 to 100", is_out_of_range.weight))
             }
             None => Ok(()),
         }

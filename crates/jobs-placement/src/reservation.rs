@@ -35,13 +35,13 @@ impl ReservationRequest {
         }
         if self.constraints.len() > CONSTRAINTS_MAX {
             return Err(format!(
-                "{} constraints: the limit is {CONSTRAINTS_MAX}",
+                "too many constraints ({}): the limit is {CONSTRAINTS_MAX}",
                 self.constraints.len()
             ));
         }
         self.constraints.iter().try_for_each(|c| validate_name("attribute", &c.attribute))?;
         if self.requirements == Requirements::default() {
-            return Err("the request is empty: specify cores or another resource".into());
+            return Err("no resources are requested: specify cores or another resource".into());
         }
         self.requirements.validate()
     }

@@ -118,7 +118,7 @@ impl Namespace {
         }
         let stderr = String::from_utf8_lossy(&output.stderr);
         let reason = stderr.lines().next().unwrap_or_default();
-        Err(io::Error::other(format!("nft needs a kernel with NAT for nftables: {reason}")))
+        Err(io::Error::other(format!("`nft` failed (the kernel must support NAT in nftables): {reason}")))
     }
 }
 

@@ -96,7 +96,7 @@ impl Registry {
         let listing = fs::read(scratch.join("manifest.json")).map_err(failed)?;
         let images: Vec<SavedImage> =
             serde_json::from_slice(&listing).map_err(|e| failed(e.into()))?;
-        let image = images.first().ok_or("the saved archive has no image")?;
+        let image = images.first().ok_or("the output of `docker save` contains no image")?;
         let (name, tag) = copy_name(&self.parse_reference(name)?);
         let repository = Repository::new(self.s3.account(), &name)?;
         let config =

@@ -308,7 +308,7 @@ impl Registrar {
                                 service,
                                 instance,
                                 error = explanation,
-                                "an instance is not registered yet"
+                                "cannot register a service instance; retrying"
                             );
                             let explanation =
                                 format!("the instance is not registered: {explanation}");

@@ -43,7 +43,7 @@ impl RunAs {
         let gid = if gid == 0 && !user.contains(':') { uid } else { gid };
         // The kernel reads this ID as "leave unchanged".
         if [uid, gid].iter().chain(&groups).any(|id| *id == u32::MAX) {
-            return Err(format!("{} is not a valid ID", u32::MAX));
+            return Err(format!("{} is not a valid user or group ID", u32::MAX));
         }
         Ok(RunAs { uid, gid, groups, dirs: Vec::new() })
     }

@@ -165,7 +165,7 @@ pub fn exec_task(
         }
     }
     if let Err(e) = exec::set_controlling_terminal() {
-        return (EXIT_NOT_EXECUTABLE, format!("cannot take over the terminal: {e}"));
+        return (EXIT_NOT_EXECUTABLE, format!("cannot set the controlling terminal: {e}"));
     }
     // Unlike the node's own files, a task's files are world-readable.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));

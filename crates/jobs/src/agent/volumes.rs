@@ -157,7 +157,7 @@ pub(crate) async fn serve_removals(client: Client, settings: NodeSettings) {
             }
             let error = errors.join("; ");
             if !error.is_empty() && error != last_error {
-                tracing::warn!(error, "cannot remove a volume yet");
+                tracing::warn!(error, "cannot remove a volume; retrying");
             }
             last_error = error;
             if !errors.is_empty() {
