@@ -7,17 +7,38 @@ use synod_metrics::{Counter, Family, Gauge, MetricsPage, counter, gauge};
 
 /// The metric families of the Consul API.
 pub const METRICS: &[Family] = &[
-    counter("synod_consul_requests_total", "Requests to Consul's API, by operation and status."),
-    gauge("synod_consul_blocking_queries", "Blocking queries waiting on this node."),
-    counter("synod_consul_wakeups_total", "Times that a write woke a blocking query."),
-    counter("synod_consul_conflicts_total", "Writes retried because of a conflicting write."),
+    counter(
+        "synod_consul_requests_total",
+        "Number of requests to Consul's API, by operation and status.",
+    ),
+    gauge(
+        "synod_consul_blocking_queries",
+        "Number of Consul blocking queries waiting on this node.",
+    ),
+    counter(
+        "synod_consul_wakeups_total",
+        "Number of times that a write woke a Consul blocking query.",
+    ),
+    counter(
+        "synod_consul_conflicts_total",
+        "Number of Consul API writes retried because of a conflicting write.",
+    ),
     counter(
         "synod_consul_sessions_expired_total",
-        "Sessions that this node removed because their TTL expired or their node failed.",
+        "Number of Consul sessions that this node removed because their TTL expired or their Consul node failed.",
     ),
-    gauge("synod_consul_agent_services", "Services that are registered on this node."),
-    gauge("synod_consul_agent_checks", "Checks that are registered on this node, by status."),
-    counter("synod_consul_probes_total", "Runs of HTTP and TCP checks on this node."),
+    gauge(
+        "synod_consul_agent_services",
+        "Number of services registered with this node through the Consul agent API.",
+    ),
+    gauge(
+        "synod_consul_agent_checks",
+        "Number of Consul health checks registered with this node, by status.",
+    ),
+    counter(
+        "synod_consul_probes_total",
+        "Number of HTTP and TCP Consul health checks that this node has run.",
+    ),
 ];
 
 /// See [`METRICS`].

@@ -7,19 +7,28 @@ use synod_metrics::{Counter, Family, MetricsPage, counter, gauge};
 
 /// The metric families of the ZooKeeper API.
 pub const METRICS: &[Family] = &[
-    gauge("synod_zookeeper_sessions", "ZooKeeper client sessions connected to this node."),
-    gauge("synod_zookeeper_watches", "Watches that ZooKeeper clients have set on this node."),
-    counter("synod_zookeeper_events_total", "Watch events sent."),
-    counter("synod_zookeeper_requests_total", "ZooKeeper client requests, by operation."),
+    gauge(
+        "synod_zookeeper_sessions",
+        "Number of ZooKeeper client sessions connected to this node.",
+    ),
+    gauge(
+        "synod_zookeeper_watches",
+        "Number of watches that ZooKeeper clients have set on this node.",
+    ),
+    counter("synod_zookeeper_events_total", "Number of watch events sent to ZooKeeper clients."),
+    counter("synod_zookeeper_requests_total", "Number of ZooKeeper client requests, by operation."),
     counter(
         "synod_zookeeper_refused_total",
-        "Requests rejected because they use an unsupported feature.",
+        "Number of ZooKeeper requests rejected because they use an unsupported feature.",
     ),
     counter(
         "synod_zookeeper_expired_total",
-        "Reconnections rejected because the session had expired.",
+        "Number of ZooKeeper client reconnections rejected because the session had expired.",
     ),
-    counter("synod_zookeeper_no_session_total", "Requests for a new session that were rejected."),
+    counter(
+        "synod_zookeeper_no_session_total",
+        "Number of rejected requests for a new ZooKeeper session.",
+    ),
 ];
 
 /// See [`METRICS`].

@@ -9,7 +9,7 @@ use synod_tls::Tls;
 pub const METRICS: &[Family] = &[
     counter(
         "synod_http_requests_total",
-        "HTTP requests other than gRPC, including S3 requests, by API path and status.",
+        "Number of HTTP requests other than gRPC, including S3 requests, by API path and status.",
     ),
     counter(
         "synod_http_request_seconds_total",
@@ -17,28 +17,28 @@ pub const METRICS: &[Family] = &[
     ),
     counter(
         "synod_resource_requests_total",
-        "Requests by a service or user for a key prefix, lock or bucket.",
+        "Number of requests that each service or user made for a key prefix, lock or bucket.",
     ),
     counter(
         "synod_resource_request_seconds_total",
         "Total duration of requests for a key prefix, lock or bucket. For a lock, this is the time spent waiting for it.",
     ),
-    gauge("synod_client_connections", "Open client connections."),
+    gauge("synod_client_connections", "Number of open client connections."),
     gauge(
         "synod_client_connections_max",
-        "Maximum client connections: the open file limit minus the node's reserve.",
+        "Maximum number of client connections (max-connections, by default derived from the open file limit).",
     ),
     counter(
         "synod_client_connections_refused_total",
-        "Connections refused because a connection limit was reached.",
+        "Number of connections refused because a connection limit was reached.",
     ),
     gauge(
         "synod_client_address_connections_max",
-        "Maximum connections per address (max-connections-per-address).",
+        "Maximum number of connections from one client address (max-connections-per-address).",
     ),
     counter(
         "synod_client_address_connections_refused_total",
-        "Connections refused because of the per-address limit.",
+        "Number of connections refused because of the per-address limit.",
     ),
     gauge(
         "synod_certificate_expires_timestamp_seconds",
@@ -46,7 +46,7 @@ pub const METRICS: &[Family] = &[
     ),
     counter(
         "synod_tls_handshake_failures_total",
-        "Failed TLS handshakes with clients or peers, by reason.",
+        "Number of failed TLS handshakes with clients or peers, by reason.",
     ),
 ];
 

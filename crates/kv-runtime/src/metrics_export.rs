@@ -8,32 +8,56 @@ use synod_metrics::{Family, MetricsPage, counter, gauge};
 
 /// The metric families.
 pub const METRICS: &[Family] = &[
-    gauge("process_start_time_seconds", "Start time of the process."),
-    counter("process_cpu_seconds_total", "CPU time, user and system."),
-    gauge("process_resident_memory_bytes", "Resident memory."),
-    gauge("os_fd_used", "Open file descriptors."),
+    gauge("process_start_time_seconds", "Start time of the process, as Unix time."),
+    counter(
+        "process_cpu_seconds_total",
+        "Total user and system CPU time of the process, in seconds.",
+    ),
+    gauge("process_resident_memory_bytes", "Resident memory size of the process, in bytes."),
+    gauge("os_fd_used", "Number of open file descriptors."),
     gauge("os_fd_limit", "Maximum number of open file descriptors."),
-    gauge("process_open_fds", "Open file descriptors."),
+    gauge("process_open_fds", "Number of open file descriptors."),
     gauge("process_max_fds", "Maximum number of open file descriptors."),
     counter(
         "synod_host_pressure_seconds_total",
-        "Time that some or all tasks of the machine waited for a resource.",
+        "Total time that processes on the machine waited for CPU, memory or I/O (Linux PSI).",
     ),
-    gauge("synod_host_memory_bytes", "Memory of the machine."),
+    gauge("synod_host_memory_bytes", "Total memory of the machine, in bytes."),
     gauge("synod_host_memory_available_bytes", "Available memory of the machine."),
-    gauge("synod_host_load1", "Load average over one minute."),
-    gauge("synod_host_cpu_cores", "Logical cores that the process may use."),
-    gauge("synod_host_disk_bytes", "Size of the data disk."),
-    gauge("synod_host_disk_free_bytes", "Free space on the data disk."),
-    gauge("synod_build_info", "Build information, as labels."),
-    gauge("synod_consensus_term", "The current ballot."),
-    gauge("synod_consensus_role", "1 for this member's current role."),
-    gauge("synod_consensus_first_index", "First index of the log that is kept in memory."),
-    gauge("synod_consensus_last_index", "Last index of the log."),
-    gauge("synod_consensus_persisted_index", "Last log index that is durable on this member."),
+    gauge("synod_host_load1", "Load average of the machine over one minute."),
+    gauge("synod_host_cpu_cores", "Number of logical CPU cores that the process may use."),
+    gauge(
+        "synod_host_disk_bytes",
+        "Size of the file system that holds the data directory, in bytes.",
+    ),
+    gauge(
+        "synod_host_disk_free_bytes",
+        "Free space on the file system that holds the data directory, in bytes.",
+    ),
+    gauge(
+        "synod_build_info",
+        "Always 1. The labels hold the Synod version and the consensus protocol.",
+    ),
+    gauge(
+        "synod_consensus_term",
+        "Current consensus term (the ballot in Paxos, the epoch in Zab).",
+    ),
+    gauge(
+        "synod_consensus_role",
+        "1 for this member's current consensus role, 0 for the other roles.",
+    ),
+    gauge(
+        "synod_consensus_first_index",
+        "Index of the first consensus log entry that is kept in memory.",
+    ),
+    gauge("synod_consensus_last_index", "Index of the last entry in this member's consensus log."),
+    gauge(
+        "synod_consensus_persisted_index",
+        "Index of the last consensus log entry that this member has synced to disk.",
+    ),
     gauge(
         "synod_consensus_peer_lag_entries",
-        "On a leader: number of entries that each member is behind.",
+        "On a leader: number of log entries by which each member lags behind the leader.",
     ),
     gauge("synod_peer_connected", "Whether this member is connected to a peer."),
     gauge(
@@ -42,30 +66,45 @@ pub const METRICS: &[Family] = &[
     ),
     gauge(
         "synod_peer_phi",
-        "Phi accrual suspicion level of a peer. A peer is suspected at level 8.",
+        "Score that the phi accrual failure detector gives a peer. At 8, the peer is suspected to have failed.",
     ),
     gauge("synod_peer_suspected", "Whether a peer is suspected to have failed."),
-    counter("synod_peer_suspicions_total", "Times that a peer was suspected."),
-    counter("synod_journal_bytes_total", "Bytes of records appended."),
+    counter(
+        "synod_peer_suspicions_total",
+        "Number of times that a peer was suspected to have failed.",
+    ),
+    counter(
+        "synod_journal_bytes_total",
+        "Number of bytes written to the journal (write-ahead log).",
+    ),
     gauge(
         "synod_journal_write_age_seconds",
-        "Age of the journal write in flight, or 0 if there is none. Grows while a disk stalls.",
+        "Time that the current journal write has taken so far, or 0 if there is none. Grows while the disk stalls.",
     ),
-    counter("synod_core_turns_total", "Iterations of the core loop."),
+    counter(
+        "synod_core_turns_total",
+        "Number of iterations of the event loop that runs consensus.",
+    ),
     counter(
         "synod_core_tick_late_seconds_total",
-        "Total delay of ticks that were late by more than one interval.",
+        "Total time by which the consensus timer fired late, a sign of CPU starvation. Counts only delays longer than one timer interval.",
     ),
-    gauge("synod_store_runs", "Sorted runs in the state store that are waiting to be merged."),
+    gauge(
+        "synod_store_runs",
+        "Number of sorted runs in the state store (an LSM tree) that are waiting to be merged.",
+    ),
     gauge(
         "synod_store_sealed_buffers",
-        "Full buffers in the state store that are waiting to be written.",
+        "Number of full write buffers in the state store that are waiting to be flushed to disk.",
     ),
     counter(
         "synod_store_commits_slowed_seconds_total",
         "Total time that commits were throttled because compaction or flushing was behind.",
     ),
-    counter("synod_snapshots_installed_total", "Snapshots installed from peers."),
+    counter(
+        "synod_snapshots_installed_total",
+        "Number of snapshots that this member received from peers and installed.",
+    ),
 ];
 
 impl MemberHandle {

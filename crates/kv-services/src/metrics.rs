@@ -8,42 +8,60 @@ use synod_metrics::{Family, MetricsPage, counter, gauge};
 
 /// The metric families.
 pub const METRICS: &[Family] = &[
-    gauge("synod_leases", "Number of leases. A session has one, or two if it has a lock-delay."),
-    gauge("synod_cell_revision", "The revision of each cell on this member."),
-    gauge("synod_cell_size_bytes", "Logical bytes of each cell's keyspace."),
+    gauge(
+        "synod_leases",
+        "Number of leases. Each session holds one lease, or two if it has a lock-delay.",
+    ),
+    gauge(
+        "synod_cell_revision",
+        "Current revision of each cell (a shard of the keyspace) on this member.",
+    ),
+    gauge("synod_cell_size_bytes", "Logical size of each cell's keyspace, in bytes."),
     gauge("synod_cell_quota_bytes", "Quota of each cell in bytes, or 0 if it has none."),
-    gauge("synod_cell_has_leader", "Whether a leader of each cell is known."),
+    gauge("synod_cell_has_leader", "Whether this member knows of a leader for each cell."),
     gauge(
         "synod_cell_transactions_prepared",
-        "Cross-cell transactions that hold locks in this cell.",
+        "Number of prepared cross-cell transactions that hold locks in each cell.",
     ),
     counter(
         "synod_passwords_refused_total",
-        "Rejected logins: wrong password, during a backoff, or too many pending from one address.",
+        "Number of logins rejected because of a wrong password, a backoff after failed logins, or too many pending logins from one address.",
     ),
-    gauge("synod_leader_jobs", "Cells in which this member runs a leader-only job."),
-    counter("synod_leader_jobs_begun_total", "Times that this member started a leader-only job."),
+    gauge(
+        "synod_leader_jobs",
+        "Number of cells for which this member, as leader, runs the internal background task in the job label, such as automatic compaction.",
+    ),
+    counter(
+        "synod_leader_jobs_begun_total",
+        "Number of times that this member, as leader, started the internal background task in the job label.",
+    ),
     gauge(
         "synod_service_silent_instances",
-        "On a leader: service instances whose agents are suspected to have failed.",
+        "On a leader: number of service instances whose agents are suspected to have failed.",
     ),
-    counter("synod_service_suspicions_total", "Times that this member suspected an instance."),
+    counter(
+        "synod_service_suspicions_total",
+        "Number of times that this member suspected a service instance to have failed.",
+    ),
     counter(
         "synod_file_registrations_total",
-        "Files and listings that this node served to client caches.",
+        "Number of reads of files and directory listings that this node allowed clients to cache.",
     ),
     counter(
         "synod_file_uncached_total",
-        "Reads that could not be cached because a writer is waiting or the node is ephemeral.",
+        "Number of file reads that clients could not cache because a writer was waiting or the file is ephemeral.",
     ),
-    counter("synod_file_invalidations_total", "Cache invalidations sent by this node."),
+    counter(
+        "synod_file_invalidations_total",
+        "Number of invalidations that this node sent to clients' file caches.",
+    ),
     counter(
         "synod_file_write_waits_total",
-        "File writes on this node that waited for cache invalidation.",
+        "Number of file writes on this node that waited for clients to invalidate their caches.",
     ),
     counter(
         "synod_file_write_waits_in_vain_total",
-        "File writes that timed out waiting for caches.",
+        "Number of file writes that timed out waiting for clients to invalidate their caches.",
     ),
 ];
 

@@ -9,74 +9,98 @@ use synod_metrics::{Counter, Family, Histogram, MetricsPage, counter, gauge, his
 
 /// The monitor's metric families, in exposition order.
 pub const METRICS: &[Family] = &[
-    gauge("synod_monitor_series", "Series in memory."),
+    gauge(
+        "synod_monitor_series",
+        "Number of time series that the built-in monitor holds in memory.",
+    ),
     gauge("synod_monitor_series_limit", "Maximum number of series in memory."),
-    gauge("synod_monitor_chunk_bytes", "Bytes of samples in memory."),
-    counter("synod_monitor_samples_total", "Samples taken."),
+    gauge("synod_monitor_chunk_bytes", "Size of the sample chunks in memory, in bytes."),
+    counter("synod_monitor_samples_total", "Number of samples ingested."),
     counter(
         "synod_monitor_samples_refused_total",
-        "Samples refused because they were too old, duplicates, or over the series limit.",
+        "Number of samples refused because they were too old, duplicates, or over the series limit.",
     ),
     counter(
         "synod_monitor_series_refused_total",
-        "Times that a new series was refused: too many series, or too many labels.",
+        "Number of times that a new series was refused because of the series or label limit.",
     ),
     counter(
         "synod_monitor_recovery_skipped_samples_total",
-        "WAL samples skipped at the last startup because they were out of order.",
+        "Number of WAL samples skipped at the last startup because they were out of order.",
     ),
-    gauge("synod_monitor_disk_reserve_bytes", "Disk space reserved for the keyspace, in bytes."),
+    gauge(
+        "synod_monitor_disk_reserve_bytes",
+        "Free disk space below which only the cluster's own metrics are stored, in bytes.",
+    ),
     gauge(
         "synod_monitor_disk_short",
-        "1 if free disk space is below the reserve and only the cluster's own metrics are stored, 2 if nothing is stored.",
+        "0 if all metrics are stored, 1 if low disk space allows only the cluster's own metrics, 2 if it allows none.",
     ),
     counter(
         "synod_monitor_disk_refusals_total",
-        "Scrapes and pushes refused because free disk space is below the reserve.",
+        "Number of scrapes and pushes of samples refused because of low disk space.",
     ),
-    gauge("synod_monitor_blocks", "Blocks of series on disk."),
-    gauge("synod_monitor_block_bytes", "Bytes of blocks of series on disk."),
+    gauge("synod_monitor_blocks", "Number of time series blocks on disk."),
+    gauge("synod_monitor_block_bytes", "Size of the time series blocks on disk, in bytes."),
     counter(
         "synod_monitor_blocks_cut_short_total",
-        "Blocks deleted before their retention time because of the size limit.",
+        "Number of blocks deleted before their retention time because of the size limit.",
     ),
     gauge("synod_monitor_blocks_write", "1 if series blocks can be written, 0 after a failure."),
     gauge("synod_monitor_log_writes", "1 if the series WAL can be written, 0 after a failure."),
-    gauge("synod_monitor_targets", "Targets, by the result of their last scrape."),
-    counter("synod_monitor_requests_total", "Requests to the monitoring API, by outcome."),
+    gauge("synod_monitor_targets", "Number of scrape targets, by the result of their last scrape."),
+    counter(
+        "synod_monitor_requests_total",
+        "Number of requests to the monitoring API, by outcome.",
+    ),
     histogram("synod_monitor_request_seconds", "Time to answer a request to the monitoring API."),
-    counter("synod_monitor_sent_samples_total", "Samples accepted by a remote-write receiver."),
+    counter(
+        "synod_monitor_sent_samples_total",
+        "Number of samples accepted by a remote-write receiver.",
+    ),
     counter(
         "synod_monitor_send_refused_samples_total",
-        "Samples permanently rejected by a remote-write receiver.",
+        "Number of samples permanently rejected by a remote-write receiver.",
     ),
     counter(
         "synod_monitor_send_dropped_samples_total",
-        "Samples dropped because a receiver's queue was full.",
+        "Number of samples dropped because the queue for a remote-write receiver was full.",
     ),
-    gauge("synod_monitor_send_pending_samples", "Samples queued for a remote-write receiver."),
-    counter("synod_monitor_send_retries_total", "Retried requests to a remote-write receiver."),
-    counter("synod_monitor_rule_evaluations_total", "Evaluations of a group's rules."),
+    gauge(
+        "synod_monitor_send_pending_samples",
+        "Number of samples queued for a remote-write receiver.",
+    ),
+    counter(
+        "synod_monitor_send_retries_total",
+        "Number of retried requests to a remote-write receiver.",
+    ),
+    counter("synod_monitor_rule_evaluations_total", "Number of rule evaluations, by rule group."),
     counter(
         "synod_monitor_rule_evaluation_failures_total",
-        "Failed evaluations of a group's rules.",
+        "Number of failed rule evaluations, by rule group.",
     ),
     counter(
         "synod_monitor_rule_missed_total",
-        "Evaluations skipped because the group's previous one was still running.",
+        "Number of rule group evaluations skipped because the previous one was still running.",
     ),
-    gauge("synod_monitor_rule_last_duration_seconds", "Duration of a group's last evaluation."),
-    gauge("synod_monitor_alerts", "Alerts that are pending or firing."),
-    counter("synod_monitor_notifications_sent_total", "Alerts accepted by a receiver."),
+    gauge(
+        "synod_monitor_rule_last_duration_seconds",
+        "Duration of each rule group's last evaluation.",
+    ),
+    gauge("synod_monitor_alerts", "Number of alerts that are pending or firing."),
+    counter(
+        "synod_monitor_notifications_sent_total",
+        "Number of alerts accepted by each receiver (an Alertmanager or a webhook).",
+    ),
     counter(
         "synod_monitor_notifications_failed_total",
-        "Alerts in failed requests to a receiver, counting each attempt.",
+        "Number of alerts in failed requests to a receiver, counting each attempt.",
     ),
     counter(
         "synod_monitor_notifications_dropped_total",
-        "Alerts dropped because a receiver's queue was full or they expired.",
+        "Number of alerts dropped because they expired or the queue for a receiver was full.",
     ),
-    gauge("synod_monitor_notifications_pending", "Alerts queued for a receiver."),
+    gauge("synod_monitor_notifications_pending", "Number of alerts queued for a receiver."),
 ];
 
 /// The monitor's counters.

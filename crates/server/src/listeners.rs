@@ -172,9 +172,9 @@ pub fn log_listeners(settings: &Settings, listening: &[ListenConfig], auth_enabl
         let is_certified = settings.requires_client_certs()
             && split_list(&settings.listen_s3_urls).iter().all(|url| url.starts_with("https://"));
         let audience = if is_certified {
-            "clients with a certificate and a key pair"
+            "clients with a certificate and an S3 key pair"
         } else {
-            "clients with a key pair"
+            "clients with an S3 key pair"
         };
         log_listener(S3_URLS, &settings.listen_s3_urls, audience);
     }

@@ -34,26 +34,50 @@ pub(crate) const WORKER_PATH: &str = "/synod/objects/worker";
 
 /// The object store's metric families.
 pub const METRICS: &[Family] = &[
-    gauge("synod_object_copies", "Replica and shard files on this node."),
-    gauge("synod_object_bytes", "Size of the replica and shard files on this node."),
-    gauge("synod_object_free_bytes", "Bytes of the disk that objects may still use."),
-    gauge("synod_object_missing_copies", "Replicas and shards that this node still has to create."),
-    gauge("synod_object_quarantined_files", "Files on this node that no object refers to."),
-    gauge("synod_object_quarantined_bytes", "Bytes of data in the quarantined files."),
-    gauge("synod_object_unreadable", "Objects whose data this node has found to be lost."),
+    gauge(
+        "synod_object_copies",
+        "Number of object replicas and erasure-coded shards stored on this node.",
+    ),
+    gauge(
+        "synod_object_bytes",
+        "Size of the object replicas and shards stored on this node, in bytes.",
+    ),
+    gauge(
+        "synod_object_free_bytes",
+        "Disk space on this node that is still available for objects, in bytes.",
+    ),
+    gauge(
+        "synod_object_missing_copies",
+        "Number of object replicas and shards that this node should hold but has yet to create.",
+    ),
+    gauge(
+        "synod_object_quarantined_files",
+        "Number of object store files on this node that are quarantined because no object refers to them.",
+    ),
+    gauge(
+        "synod_object_quarantined_bytes",
+        "Size of the data in this node's quarantined files, in bytes.",
+    ),
+    gauge(
+        "synod_object_unreadable",
+        "Number of objects whose data this node has found to be lost.",
+    ),
     counter(
         "synod_object_made_copies_total",
-        "Late, lost or damaged replicas and shards that this node has repaired.",
+        "Number of missing or damaged object replicas and shards that this node has rebuilt.",
     ),
-    counter("synod_object_made_bytes_total", "Bytes that this node has repaired."),
+    counter(
+        "synod_object_made_bytes_total",
+        "Number of bytes of object replicas and shards that this node has rebuilt.",
+    ),
     counter(
         "synod_object_moved_copies_total",
-        "Replicas and shards that this node has moved to others for rebalancing.",
+        "Number of object replicas and shards that this node moved to other nodes to rebalance.",
     ),
     gauge("synod_object_worker_up", "On a leader: whether each storage worker responds."),
     gauge(
         "synod_object_worker_copies",
-        "On a leader: replica and shard files on each storage worker.",
+        "On a leader: number of replica and shard files on each storage worker.",
     ),
     gauge(
         "synod_object_worker_bytes",
@@ -61,11 +85,11 @@ pub const METRICS: &[Family] = &[
     ),
     gauge(
         "synod_object_worker_free_bytes",
-        "On a leader: bytes that objects may still use on each storage worker.",
+        "On a leader: disk space still available for objects on each storage worker, in bytes.",
     ),
     gauge(
         "synod_object_worker_missing_copies",
-        "On a leader: replicas and shards that each storage worker still has to create.",
+        "On a leader: number of replicas and shards that each storage worker still has to create.",
     ),
 ];
 

@@ -26,7 +26,7 @@ const NOTES_BYTES_MAX: usize = 128 << 10;
 /// The metric families of the ranking.
 pub(crate) const METRICS: &[Family] = &[gauge(
     "synod_service_incident",
-    "1 for each service at which an ongoing incident most likely began.",
+    "1 for each service that is the likely origin of an ongoing incident.",
 )];
 
 /// Returns the latest findings.

@@ -91,13 +91,13 @@ settings! {
     listen_client_urls: String = "http://127.0.0.1:2379".into(), "SYNOD_LISTEN_CLIENT_URLS", "URLS";
     /// Comma-separated URLs to listen on for peer traffic [default: http://127.0.0.1:2380]
     listen_peer_urls: String = "http://127.0.0.1:2380".into(), "SYNOD_LISTEN_PEER_URLS", "URLS";
-    /// Additional comma-separated URLs that serve the same APIs, for browsers and monitoring; an empty value disables them; the default switches to https:// if all client URLs use it [default: http://127.0.0.1:7070]
+    /// Additional comma-separated URLs that serve the same APIs as the client URLs, for browsers and monitoring. An empty value disables them. The default switches to https:// if all client URLs use it [default: http://127.0.0.1:7070]
     listen_http_urls: String = "http://127.0.0.1:7070".into(), "SYNOD_LISTEN_HTTP_URLS", "URLS";
     /// Comma-separated URLs that serve only /metrics, /health, /livez and /readyz, without authentication [default: none]
     listen_metrics_urls: String = String::new(), "SYNOD_LISTEN_METRICS_URLS", "URLS";
     /// Comma-separated URLs to listen on for the S3 API [default: none]
     listen_s3_urls: String = String::new(), "SYNOD_LISTEN_S3_URLS", "URLS";
-    /// Comma-separated URLs to listen on for ZooKeeper clients; use https:// for TLS [default: none]
+    /// Comma-separated URLs to listen on for ZooKeeper clients. Use https:// for TLS [default: none]
     listen_zookeeper_urls: String = String::new(), "SYNOD_LISTEN_ZOOKEEPER_URLS", "URLS";
     /// JAAS file whose `Server` section lists the users and passwords for ZooKeeper SASL logins (DIGEST-MD5) [default: none]
     zookeeper_jaas_file: PathBuf = PathBuf::new(), "SYNOD_ZOOKEEPER_JAAS_FILE", "FILE";
@@ -107,9 +107,9 @@ settings! {
     zookeeper_min_session_ms: u32 = ZooKeeperLimits::default().timeout_ms.0, "SYNOD_ZOOKEEPER_MIN_SESSION_MS", "MS";
     /// Maximum ZooKeeper session timeout, in milliseconds [default: 40000]
     zookeeper_max_session_ms: u32 = ZooKeeperLimits::default().timeout_ms.1, "SYNOD_ZOOKEEPER_MAX_SESSION_MS", "MS";
-    /// Maximum size of a ZooKeeper request, like jute.maxbuffer; to raise it, raise max-request-bytes too [default: 1048576]
+    /// Maximum size of a ZooKeeper request, like jute.maxbuffer. If you raise it, raise max-request-bytes too [default: 1048576]
     zookeeper_max_request_bytes: usize = ZooKeeperLimits::default().message_bytes, "SYNOD_ZOOKEEPER_MAX_REQUEST_BYTES", "BYTES";
-    /// Comma-separated URLs to listen on for Consul clients; use https:// for TLS [default: none]
+    /// Comma-separated URLs to listen on for Consul clients. Use https:// for TLS [default: none]
     listen_consul_urls: String = String::new(), "SYNOD_LISTEN_CONSUL_URLS", "URLS";
     /// S3 URL to advertise to other nodes [default: the first http:// URL in listen-s3-urls, or else its first URL]
     advertise_s3_url: String = String::new(), "SYNOD_ADVERTISE_S3_URL", "URL";
@@ -117,7 +117,7 @@ settings! {
     s3_domain: String = String::new(), "SYNOD_S3_DOMAIN", "DOMAIN";
     /// Number of data and parity shards for erasure coding of large objects, such as 2+2 [default: depends on the number of nodes]
     s3_parts: Parsed<Option<Redundancy>> = Parsed::default(), "SYNOD_S3_PARTS", "DATA+PARITY";
-    /// Seconds that a storage node may be unreachable before other nodes rebuild its objects; must be at least 4 [default: 600]
+    /// Seconds that a storage node may be unreachable before other nodes rebuild its objects. Must be at least 4 [default: 600]
     s3_lost_after_s: u64 = 600, "SYNOD_S3_LOST_AFTER_S", "SECONDS";
     /// URLs to advertise to clients [default: the listen URLs]
     advertise_client_urls: String = String::new(), "SYNOD_ADVERTISE_CLIENT_URLS", "URLS";
@@ -129,23 +129,23 @@ settings! {
     initial_cluster_state: Parsed<ClusterState> = Parsed::new("new", ClusterState::New), "SYNOD_INITIAL_CLUSTER_STATE", "STATE";
     /// Token that distinguishes clusters with the same addresses [default: synod-cluster]
     initial_cluster_token: String = "synod-cluster".into(), "SYNOD_INITIAL_CLUSTER_TOKEN", "TOKEN";
-    /// Shared secret file from `synod cluster-file`, identical on all nodes; enables TLS on all addresses and, in a new cluster, authentication [default: none]
+    /// Shared secret file from `synod cluster-file`. Must be identical on all nodes. Enables TLS on all addresses. In a new cluster, it also enables authentication [default: none]
     cluster_file: PathBuf = PathBuf::new(), "SYNOD_CLUSTER_FILE", "FILE";
-    /// File of random keys, one per line, that encrypt stored secrets if there is no cluster-file; must be identical on all nodes [default: none]
+    /// File of random keys, one per line, that encrypt stored secrets if there is no cluster-file. Must be identical on all nodes [default: none]
     sealing_key_file: PathBuf = PathBuf::new(), "SYNOD_SEALING_KEY_FILE", "FILE";
-    /// TLS certificate presented to clients (PEM); required for https:// URLs [default: none]
+    /// TLS certificate presented to clients (PEM). Required for https:// URLs [default: none]
     cert_file: PathBuf = PathBuf::new(), "SYNOD_CERT_FILE", "FILE";
     /// Private key for cert-file (PEM) [default: none]
     key_file: PathBuf = PathBuf::new(), "SYNOD_KEY_FILE", "FILE";
-    /// Require client certificates signed by this CA (PEM); the name in a certificate identifies the user [default: no certificate is requested]
+    /// Require client certificates signed by this CA (PEM). The name in a certificate identifies the user [default: no certificate is requested]
     trusted_ca_file: PathBuf = PathBuf::new(), "SYNOD_TRUSTED_CA_FILE", "FILE";
     /// Use the name in a client certificate as the user name [default: true]
     client_cert_users: bool = true, "SYNOD_CLIENT_CERT_USERS", "BOOL";
     /// Revocation list for client certificates (PEM or DER) [default: none]
     client_crl_file: PathBuf = PathBuf::new(), "SYNOD_CLIENT_CRL_FILE", "FILE";
-    /// Comma-separated hosts; a client certificate must be valid for one of them [default: any]
+    /// Comma-separated hosts. A client certificate must be valid for one of them [default: any]
     client_cert_allowed_hostname: List = List::default(), "SYNOD_CLIENT_CERT_ALLOWED_HOSTNAME", "HOSTS";
-    /// TLS certificate presented to peers (PEM); required for https:// URLs [default: none]
+    /// TLS certificate presented to peers (PEM). Required for https:// URLs [default: none]
     peer_cert_file: PathBuf = PathBuf::new(), "SYNOD_PEER_CERT_FILE", "FILE";
     /// Private key for peer-cert-file (PEM) [default: none]
     peer_key_file: PathBuf = PathBuf::new(), "SYNOD_PEER_KEY_FILE", "FILE";
@@ -157,13 +157,13 @@ settings! {
     peer_trusted_ca_file: PathBuf = PathBuf::new(), "SYNOD_PEER_TRUSTED_CA_FILE", "FILE";
     /// Revocation list for peer certificates (PEM or DER) [default: none]
     peer_crl_file: PathBuf = PathBuf::new(), "SYNOD_PEER_CRL_FILE", "FILE";
-    /// Comma-separated common names; a peer certificate must have one of them [default: any]
+    /// Comma-separated common names. A peer certificate must have one of them [default: any]
     peer_cert_allowed_cn: List = List::default(), "SYNOD_PEER_CERT_ALLOWED_CN", "NAMES";
-    /// Comma-separated hosts; a peer certificate must be valid for one of them [default: any]
+    /// Comma-separated hosts. A peer certificate must be valid for one of them [default: any]
     peer_cert_allowed_hostname: List = List::default(), "SYNOD_PEER_CERT_ALLOWED_HOSTNAME", "HOSTS";
     /// Generate a self-signed certificate for https:// client URLs if cert-file is not set [default: false]
     auto_tls: bool = false, "SYNOD_AUTO_TLS", "BOOL";
-    /// Generate a self-signed certificate for https:// peer URLs; this encrypts traffic, but anyone who can reach a peer port can impersonate a member [default: false]
+    /// Generate a self-signed certificate for https:// peer URLs. This encrypts traffic, but anyone who can reach a peer port can impersonate a member [default: false]
     peer_auto_tls: bool = false, "SYNOD_PEER_AUTO_TLS", "BOOL";
     /// Validity period of self-signed certificates, in years [default: 1]
     self_signed_cert_validity: u32 = 1, "SYNOD_SELF_SIGNED_CERT_VALIDITY", "YEARS";
@@ -183,23 +183,23 @@ settings! {
     auth_token: Parsed<AuthToken> = Parsed::new("simple", AuthToken::Simple), "SYNOD_AUTH_TOKEN", "KIND";
     /// Lifetime of a simple token after its last use, in seconds [default: 86400]
     auth_token_ttl_s: u64 = LoginConfig::default().token_ttl_s, "SYNOD_AUTH_TOKEN_TTL_S", "SECONDS";
-    /// bcrypt cost for password hashes, from 4 to 31; each step doubles the work [default: 10]
+    /// bcrypt cost for password hashes, from 4 to 31. Each step doubles the work [default: 10]
     bcrypt_cost: u32 = LoginConfig::default().bcrypt_cost, "SYNOD_BCRYPT_COST", "COST";
     /// Consecutive failed logins allowed per user and address before backoff starts [default: 3]
     password_attempts: u32 = LoginConfig::default().attempts, "SYNOD_PASSWORD_ATTEMPTS", "COUNT";
-    /// Maximum delay after failed logins, in seconds; the delay starts at one second and doubles with each failure; 0 disables it [default: 30]
+    /// Maximum delay after failed logins, in seconds. The delay starts at one second and doubles with each failure. 0 disables the delay [default: 30]
     password_pause_s: u64 = LoginConfig::default().backoff_max_s, "SYNOD_PASSWORD_PAUSE_S", "SECONDS";
-    /// Consensus protocol: raft, paxos or zab; fixed when the cluster is created [default: raft for a new cluster, otherwise the protocol in use]
+    /// Consensus protocol: raft, paxos or zab. Fixed when the cluster is created [default: raft for a new cluster, otherwise the protocol in use]
     protocol: Parsed<Option<Protocol>> = Parsed::default(), "SYNOD_PROTOCOL", "NAME";
     /// Leader heartbeat interval, in milliseconds, from 10 to 1000 [default: 20]
     heartbeat_ms: u64 = Limits::default().heartbeat_ms, "SYNOD_HEARTBEAT_MS", "MS";
-    /// Minimum time without contact from a leader before a follower starts an election, in milliseconds; the actual timeout is random, up to twice as long; must be at least 3 times heartbeat-ms [default: 150]
+    /// Minimum time without contact from a leader before a follower starts an election, in milliseconds. The actual timeout is random, up to twice as long. Must be at least 3 times heartbeat-ms [default: 150]
     election_ms: u64 = Limits::default().election_ms, "SYNOD_ELECTION_MS", "MS";
-    /// Journal write latency above which a leader transfers leadership, in milliseconds; must be at least election-ms [default: 1000]
+    /// Journal write latency above which a leader transfers leadership, in milliseconds. Must be at least election-ms [default: 1000]
     disk_stall_ms: u64 = Limits::default().disk_stall_ms, "SYNOD_DISK_STALL_MS", "MS";
-    /// Let the leader serve linearizable reads without contacting a quorum while it holds a lease; assumes that clock rates differ by less than 10% [default: false]
+    /// Let the leader serve linearizable reads without contacting a quorum while it holds a lease. Assumes that clock rates differ by less than 10% [default: false]
     lease_reads: bool = false, "SYNOD_LEASE_READS", "BOOL";
-    /// Keyspace size at which writes are rejected, in bytes; 0 disables the quota [default: 0]
+    /// Keyspace size at which writes are rejected, in bytes. 0 disables the quota [default: 0]
     quota_bytes: u64 = 0, "SYNOD_QUOTA_BYTES", "BYTES";
     /// Maximum request size, in bytes [default: 1572864]
     max_request_bytes: usize = EtcdConfig::default().request_bytes_max, "SYNOD_MAX_REQUEST_BYTES", "BYTES";
@@ -207,49 +207,49 @@ settings! {
     max_txn_ops: usize = EtcdConfig::default().txn_ops_max, "SYNOD_MAX_TXN_OPS", "COUNT";
     /// Interval between progress notifications on idle watches that request them, in milliseconds [default: 600000]
     watch_progress_ms: u64 = EtcdConfig::default().progress_ms, "SYNOD_WATCH_PROGRESS_MS", "MS";
-    /// Automatically compact key history that is older than this many seconds; 0 disables it [default: 0]
+    /// Automatically compact key history that is older than this many seconds. 0 disables it [default: 0]
     auto_compaction_s: u64 = 0, "SYNOD_AUTO_COMPACTION_S", "SECONDS";
-    /// Automatically compact key history, keeping this many revisions; 0 disables it [default: 0]
+    /// Automatically compact key history, keeping this many revisions. 0 disables it [default: 0]
     auto_compaction_revisions: u64 = 0, "SYNOD_AUTO_COMPACTION_REVISIONS", "COUNT";
-    /// Interval between corruption checks that compare all members' data, in seconds; with 0, checks run only after elections [default: 3600]
+    /// Interval between corruption checks that compare all members' data, in seconds. With 0, checks run only after elections [default: 3600]
     corrupt_check_s: u64 = 3_600, "SYNOD_CORRUPT_CHECK_S", "SECONDS";
     /// Size of the in-memory cache for keys and values, in bytes [default: 67108864]
     cache_bytes: u64 = 64 << 20, "SYNOD_CACHE_BYTES", "BYTES";
-    /// Size of each journal (write-ahead log) file, in bytes; must be at least 4 times max-request-bytes [default: 16777216]
+    /// Size of each journal (write-ahead log) file, in bytes. Must be at least 4 times max-request-bytes [default: 16777216]
     segment_bytes: u64 = 16 << 20, "SYNOD_SEGMENT_BYTES", "BYTES";
     /// Memory for buffering recent revisions for watches, in bytes [default: 33554432]
     feed_bytes: usize = 32 << 20, "SYNOD_FEED_BYTES", "BYTES";
-    /// Maximum number of client connections; 0 derives it from the open file limit [default: 0]
+    /// Maximum number of client connections. 0 derives it from the open file limit [default: 0]
     max_connections: usize = 0, "SYNOD_MAX_CONNECTIONS", "COUNT";
-    /// Maximum number of connections from one client address, so that one client cannot lock out others; 0 means half of max-connections [default: 0]
+    /// Maximum number of connections from one client address, so that one client cannot lock out others. 0 means half of max-connections [default: 0]
     max_connections_per_address: usize = 0, "SYNOD_MAX_CONNECTIONS_PER_ADDRESS", "COUNT";
     /// Maximum number of concurrent streams per HTTP/2 connection [default: 4294967295]
     max_concurrent_streams: u32 = u32::MAX, "SYNOD_MAX_CONCURRENT_STREAMS", "COUNT";
-    /// Number of threads that serve clients; 0 derives it from the number of cores [default: 0]
+    /// Number of threads that serve clients. 0 derives it from the number of cores [default: 0]
     door_threads: usize = 0, "SYNOD_DOOR_THREADS", "COUNT";
     /// Monitor this node and its peers: store recent time series and serve the Prometheus HTTP API [default: true]
     monitor: bool = true, "SYNOD_MONITOR", "BOOL";
     /// Time series retention, in seconds [default: 1296000]
     monitor_retention_s: u64 = 1_296_000, "SYNOD_MONITOR_RETENTION_S", "SECONDS";
-    /// Maximum size of time series on disk, in bytes; the oldest samples are dropped first; 0 means no limit [default: 1073741824]
+    /// Maximum size of time series on disk, in bytes. The oldest samples are dropped first. 0 means no limit [default: 1073741824]
     monitor_retention_bytes: u64 = 1 << 30, "SYNOD_MONITOR_RETENTION_BYTES", "BYTES";
-    /// Disk space to keep free for the key-value store, in bytes (reduced on disks under 10 GiB); when less is free, only samples from Synod's own nodes and from rules are stored; 0 disables the reserve [default: 1073741824]
+    /// Free disk space below which metrics stop being stored, in bytes. Samples from Synod's own nodes and from rules are still stored until half as much is free. The threshold is lower on disks under 10 GiB. It does not change the node's disk reserve for other data. 0 disables the threshold [default: 1073741824]
     monitor_reserve_bytes: u64 = 1 << 30, "SYNOD_MONITOR_RESERVE_BYTES", "BYTES";
-    /// Window for accepting out-of-order samples, in seconds; 0 rejects them [default: 0]
+    /// Window for accepting out-of-order samples, in seconds. 0 rejects them [default: 0]
     monitor_out_of_order_s: u64 = 0, "SYNOD_MONITOR_OUT_OF_ORDER_S", "SECONDS";
-    /// Time range of the smallest time series blocks, in seconds; change it only in tests [default: 7200]
+    /// Time range of the smallest time series blocks, in seconds. Change it only in tests [default: 7200]
     monitor_block_s: u64 = 7_200, "SYNOD_MONITOR_BLOCK_S", "SECONDS";
-    /// Age at which a time series block is packed (compressed to a third of its size), in seconds; Prometheus tools can read a packed block only after `synod series unpack`; 0 disables packing [default: 21600]
+    /// Age at which a time series block is packed, in seconds. Packing compresses a block to a third of its size. Prometheus tools can read a packed block only after `synod series unpack`. 0 disables packing [default: 21600]
     monitor_pack_after_s: u64 = 21_600, "SYNOD_MONITOR_PACK_AFTER_S", "SECONDS";
-    /// Maximum number of time series in memory; new series beyond it are rejected [default: 200000]
+    /// Maximum number of time series in memory. New series beyond it are rejected [default: 200000]
     monitor_series: usize = 200_000, "SYNOD_MONITOR_SERIES", "COUNT";
-    /// Interval at which samples are synced to disk, in milliseconds; a crash can lose the samples since the last sync [default: 5000]
+    /// Interval at which samples are synced to disk, in milliseconds. A crash can lose the samples since the last sync [default: 5000]
     monitor_sync_ms: u64 = 5_000, "SYNOD_MONITOR_SYNC_MS", "MS";
-    /// Interval at which this node scrapes itself, in milliseconds; peers are scraped at five times this interval [default: 1000]
+    /// Interval at which this node scrapes itself, in milliseconds. Peers are scraped at five times this interval [default: 1000]
     monitor_scrape_ms: u64 = 1_000, "SYNOD_MONITOR_SCRAPE_MS", "MS";
-    /// Path to a prometheus.yml with additional scrape, rule and forwarding configuration; reloaded on SIGHUP [default: none]
+    /// Path to a prometheus.yml with additional scrape, rule and forwarding configuration. Reloaded on SIGHUP [default: none]
     monitor_config: PathBuf = PathBuf::new(), "SYNOD_MONITOR_CONFIG", "FILE";
-    /// Comma-separated glob patterns of rule files; reloaded on SIGHUP [default: none]
+    /// Comma-separated glob patterns of rule files. Reloaded on SIGHUP [default: none]
     monitor_rules: List = List::default(), "SYNOD_MONITOR_RULES", "PATTERNS";
     /// Evaluate the built-in alerting rules for the cluster itself [default: true]
     monitor_shipped_rules: bool = true, "SYNOD_MONITOR_SHIPPED_RULES", "BOOL";
@@ -259,7 +259,7 @@ settings! {
     monitor_webhooks: List = List::default(), "SYNOD_MONITOR_WEBHOOKS", "URLS";
     /// Labels to add to alerts, as comma-separated NAME=VALUE pairs [default: none]
     monitor_external_labels: List = List::default(), "SYNOD_MONITOR_EXTERNAL_LABELS", "LABELS";
-    /// Schedule jobs and run them on this node; anyone who can reach the client port can run any program as this process's user [default: false]
+    /// Schedule jobs and run them on this node. Anyone who can reach the client port can run any program as this process's user [default: false]
     jobs: bool = false, "SYNOD_JOBS", "BOOL";
     /// Override the detected resources offered to jobs, as comma-separated NAME=VALUE pairs: cores, memory, disk, bandwidth, ports, gpus [default: the machine's resources]
     job_offer: String = String::new(), "SYNOD_JOB_OFFER", "LIST";
@@ -277,19 +277,19 @@ settings! {
     backup_keep: Parsed<Option<Retention>> = Parsed::default(), "SYNOD_BACKUP_KEEP", "RULES";
     /// When to verify the latest backup by restoring it into a temporary cluster, as a cron expression in UTC [default: never]
     backup_verify_schedule: Parsed<Option<Schedule>> = Parsed::default(), "SYNOD_BACKUP_VERIFY_SCHEDULE", "CRON";
-    /// Age of the last good backup at which an alert fires and `synod doctor` warns, in seconds; 0 disables both [default: 129600]
+    /// Age of the last good backup at which an alert fires and `synod doctor` warns, in seconds. 0 disables both [default: 129600]
     backup_max_age_s: u64 = 129_600, "SYNOD_BACKUP_MAX_AGE_S", "SECONDS";
-    /// Maximum total size of archived job logs, in compressed bytes; when it is exceeded, the oldest logs of the job that uses the most space are deleted first; 0 disables the archive [default: 1073741824]
+    /// Maximum total size of archived job logs, in compressed bytes. Above it, the oldest logs of the job that uses the most space are deleted first. 0 disables the archive [default: 1073741824]
     job_log_bytes: u64 = 1 << 30, "SYNOD_JOB_LOG_BYTES", "BYTES";
-    /// Retention of archived job logs, in days; 0 disables the archive [default: 7]
+    /// Retention of archived job logs, in days. 0 disables the archive [default: 7]
     job_log_days: u64 = 7, "SYNOD_JOB_LOG_DAYS", "DAYS";
-    /// Latency above which a request is reported as slow (in the log, as an event and as a metric exemplar), in milliseconds; 0 disables reporting [default: 100]
+    /// Latency above which a request is reported as slow, in milliseconds. It is reported in the log, as an event and as a metric exemplar. 0 disables reporting [default: 100]
     slow_request_ms: u64 = EtcdConfig::default().slow_ms, "SYNOD_SLOW_REQUEST_MS", "MS";
-    /// Disk space for recording this node's status every second, in bytes, capped at 1% of the disk; `synod explain` reads the recording when the nodes are down; 0 disables recording [default: 67108864]
+    /// Disk space for recording this node's status every second, in bytes. At most 1% of the disk is used. `synod explain` reads the recording when the nodes are down. 0 disables recording [default: 67108864]
     recorder_bytes: u64 = 64 << 20, "SYNOD_RECORDER_BYTES", "BYTES";
     /// Transfer leadership when this node's disk, CPU or memory is degraded and another node's is not [default: false]
     heal: bool = false, "SYNOD_HEAL", "BOOL";
-    /// Comma-separated origins allowed to make cross-origin (CORS) requests; * allows all [default: none]
+    /// Comma-separated origins allowed to make cross-origin (CORS) requests. * allows all [default: none]
     cors: List = List::default(), "SYNOD_CORS", "ORIGINS";
     /// Log level: error, warn, info, debug or trace [default: info]
     log_level: String = "info".into(), "SYNOD_LOG_LEVEL", "LEVEL";

@@ -19,17 +19,26 @@ pub const METRICS: &[Family] = &[
         "synod_backup_last_success_timestamp_seconds",
         "Start of the cluster's last successful backup, as Unix time.",
     ),
-    gauge("synod_backup_max_age_seconds", "The setting backup-max-age-s; absent if it is 0."),
+    gauge(
+        "synod_backup_max_age_seconds",
+        "Age of the last successful backup at which an alert fires (backup-max-age-s). Absent if the setting is 0.",
+    ),
     gauge("synod_backup_duration_seconds", "Duration of the last successful backup."),
-    gauge("synod_backup_added_bytes", "Bytes that the last successful backup added to its target."),
-    gauge("synod_backup_volumes_left_out", "Volumes missing from the last successful backup."),
+    gauge(
+        "synod_backup_added_bytes",
+        "Number of bytes that the last successful backup added to its target.",
+    ),
+    gauge(
+        "synod_backup_volumes_left_out",
+        "Number of volumes missing from the last successful backup.",
+    ),
     gauge(
         "synod_backup_step_failed",
-        "Whether the last scheduled run of a step failed: create, prune or verify.",
+        "Whether the last scheduled run of each backup step (create, prune or verify) failed.",
     ),
     gauge(
         "synod_backup_step_timestamp_seconds",
-        "When the last scheduled run of a step began, as Unix time.",
+        "Start of the last scheduled run of each backup step, as Unix time.",
     ),
 ];
 

@@ -31,39 +31,60 @@ const UNSCHEDULABLE_S: u64 = 15;
 
 /// Job metrics, exported by the leader.
 pub const METRICS: &[Family] = &[
-    gauge("synod_job_nodes", "On a leader: nodes that accept jobs."),
-    gauge("synod_job_node_states", "On a leader: known job nodes, by state."),
-    gauge("synod_job_placed", "On a leader: whether a scheduler is active."),
-    gauge("synod_job_tasks", "On a leader: running and pending tasks."),
+    gauge(
+        "synod_job_nodes",
+        "On a leader: number of machines that accept jobs from the scheduler.",
+    ),
+    gauge(
+        "synod_job_node_states",
+        "On a leader: number of machines known to the job scheduler, by state.",
+    ),
+    gauge("synod_job_placed", "On a leader: whether the job scheduler is active."),
+    gauge(
+        "synod_job_tasks",
+        "On a leader: number of tasks of jobs, by state (running or waiting).",
+    ),
     gauge("synod_job_waits_seconds", "On a leader: how long the oldest pending task has waited."),
-    gauge("synod_job_hopeless_tasks", "On a leader: pending tasks that no node can run."),
+    gauge(
+        "synod_job_hopeless_tasks",
+        "On a leader: number of pending tasks that no machine can run.",
+    ),
     gauge(
         "synod_job_delayed_tasks",
-        "On a leader: lost instances whose replacement is delayed because many workers were lost at once.",
+        "On a leader: number of lost service instances whose replacement is delayed because many workers were lost at once.",
     ),
     gauge(
         "synod_job_capacity",
-        "On a leader: the capacity offered to jobs, in cores, GPUs, bytes or bits per second.",
+        "On a leader: amount of each resource offered to jobs, in cores, GPUs, bytes or bits per second.",
     ),
-    gauge("synod_job_free", "On a leader: the part of that capacity that is not allocated."),
-    gauge("synod_service_instances", "On a leader: desired and healthy instances of each service."),
+    gauge(
+        "synod_job_free",
+        "On a leader: unallocated amount of each resource, in the units of synod_job_capacity.",
+    ),
+    gauge(
+        "synod_service_instances",
+        "On a leader: number of desired (wanted) and healthy (well) instances of each service.",
+    ),
     gauge(
         "synod_schedule_last_run_failed",
         "On a leader: whether the latest finished run of each scheduled job failed.",
     ),
     gauge(
         "synod_schedule_next_run_timestamp_seconds",
-        "On a leader: when each scheduled job is due next.",
+        "On a leader: time of each scheduled job's next run, as Unix time.",
     ),
     gauge(
         "synod_schedule_skipped_runs",
-        "On a leader: how often runs of each scheduled job were skipped.",
+        "On a leader: number of skipped runs of each scheduled job.",
     ),
     gauge(
         "synod_service_open_requests",
-        "On a leader: in-flight requests of each service at the balancers, averaged over 30 s.",
+        "On a leader: number of in-flight requests to each service at the load balancers, averaged over 30 s.",
     ),
-    gauge("synod_job_queue_share", "On a leader: each queue's share of the cluster, 0 to 1."),
+    gauge(
+        "synod_job_queue_share",
+        "On a leader: each job queue's current share of the cluster's resources, from 0 to 1.",
+    ),
 ];
 
 /// The result of the last scan.

@@ -32,7 +32,7 @@ const AUDITED_CHARS_MAX: usize = 200;
 /// The metrics of joining.
 pub const METRICS: &[Family] = &[counter(
     "synod_worker_joins_total",
-    "Requests to join as a worker, by result: joined, bad_token, paused or failed.",
+    "Number of requests to join as a worker, by result: joined, bad_token, paused or failed.",
 )];
 const RESULTS: [&str; 4] = ["joined", "bad_token", "paused", "failed"];
 
