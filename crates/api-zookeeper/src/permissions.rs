@@ -55,7 +55,9 @@ impl Connection<'_> {
     pub fn check_user(&self) -> io::Result<()> {
         let users = self.server.cell.users();
         if !admit(&users) || access::is_root(&users) != self.ids.contains(&AuthId::SUPER) {
-            return Err(protocol_error("the connection's user was deleted, or has gained or lost the root role"));
+            return Err(protocol_error(
+                "the connection's user was deleted, or has gained or lost the root role",
+            ));
         }
         Ok(())
     }

@@ -177,7 +177,8 @@ impl Challenge {
     /// Checks the client's response.
     pub fn verify(self, users: &SaslUsers, token: &[u8]) -> Result<Login, LoginError> {
         let text = std::str::from_utf8(token).ok().filter(|text| text.len() < RESPONSE_BYTES_MAX);
-        let malformed = LoginError { user: None, reason: "the SASL response is not in DIGEST-MD5 format" };
+        let malformed =
+            LoginError { user: None, reason: "the SASL response is not in DIGEST-MD5 format" };
         let fields = text.and_then(parse_directives).ok_or(malformed)?;
         let get = |name: &str| fields.get(name).map_or("", String::as_str);
         let unknown = LoginError { user: None, reason: "the user is not in the JAAS file" };

@@ -148,9 +148,10 @@ impl Repository {
     /// backup that the user wants.
     fn read_candidate(&self, id: &str) -> Result<Manifest> {
         self.manifest(id).map_err(|e| match e {
-            BackupError::Damaged { name, reason } => {
-                BackupError::damaged(&name, format!("{reason}; select another backup with --backup ID"))
-            }
+            BackupError::Damaged { name, reason } => BackupError::damaged(
+                &name,
+                format!("{reason}; select another backup with --backup ID"),
+            ),
             other => other,
         })
     }

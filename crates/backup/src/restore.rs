@@ -47,7 +47,10 @@ impl<'a> ExtentReader<'a> {
         if from + length <= content.len() {
             Ok(content.slice(from..from + length))
         } else {
-            Err(BackupError::damaged(&extent.chunk.file_name(), "the chunk is shorter than expected"))
+            Err(BackupError::damaged(
+                &extent.chunk.file_name(),
+                "the chunk is shorter than expected",
+            ))
         }
     }
 }

@@ -357,7 +357,9 @@ fn restore(source: &SourceArgs, selection: Selection<'_>, node: &NewNodeArgs) ->
         );
     }
     if manifest.catalog.count > 0 {
-        note("the backup contains S3 objects: to serve them, start every member with --listen-s3-urls");
+        note(
+            "the backup contains S3 objects: to serve them, start every member with --listen-s3-urls",
+        );
     }
     report_left_out(&manifest);
     if manifest.dumps().next().is_some() {

@@ -192,7 +192,9 @@ fn visit_page(
                 visit(&pair_bytes[..key], &pair_bytes[key..])?;
             }
             _ => {
-                return Err(corrupt_error("a B+tree has a page that is neither a branch nor a leaf"));
+                return Err(corrupt_error(
+                    "a B+tree has a page that is neither a branch nor a leaf",
+                ));
             }
         }
     }

@@ -25,7 +25,9 @@ impl CompletionArgs {
     pub fn run(&self, mut commands: Command) -> CliResult {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut commands, "synod", &mut script);
-        std::io::stdout().write_all(&script).map_err(|e| format!("cannot print the completion script: {e}"))
+        std::io::stdout()
+            .write_all(&script)
+            .map_err(|e| format!("cannot print the completion script: {e}"))
     }
 }
 

@@ -69,7 +69,10 @@ fn block_dirs(dir: &Path) -> CliResult<Vec<PathBuf>> {
     let nested_dir = dir.join("series/blocks");
     let blocks_dir = if nested_dir.exists() { &nested_dir } else { dir };
     let entries = fs::read_dir(blocks_dir).map_err(|e| {
-        format!("cannot read {}: {e}; is it a directory of time series blocks?", blocks_dir.display())
+        format!(
+            "cannot read {}: {e}; is it a directory of time series blocks?",
+            blocks_dir.display()
+        )
     })?;
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
     let mut blocks: Vec<PathBuf> = paths.filter(|p| BlockId::from_dir(p).is_some()).collect();

@@ -388,7 +388,8 @@ fn proxy_log(args: &UpArgs) -> PathBuf {
 
 /// Spawns this binary as a child that exits when this process does.
 fn spawn(args: &[String], log: &Path) -> CliResult<Child> {
-    let program = std::env::current_exe().map_err(|e| format!("cannot find the path of the synod executable: {e}"))?;
+    let program = std::env::current_exe()
+        .map_err(|e| format!("cannot find the path of the synod executable: {e}"))?;
     let log = File::options()
         .create(true)
         .append(true)
@@ -538,7 +539,10 @@ async fn wait_ready(nodes: &[Node], children: &mut [Child]) -> CliResult {
         if started.elapsed() > READY_TIMEOUT {
             let unready = nodes.iter().zip(&ready).filter(|(_, ready)| !**ready);
             let names: Vec<_> = unready.map(|(node, _)| &*node.name).collect();
-            return Err(format!("{} did not become ready within {READY_TIMEOUT:?}", names.join(", ")));
+            return Err(format!(
+                "{} did not become ready within {READY_TIMEOUT:?}",
+                names.join(", ")
+            ));
         }
         tokio::time::sleep(Duration::from_millis(30)).await;
     }

@@ -97,7 +97,9 @@ impl Session {
                 return Ok(Outside { session: self, prefix, id, created, databases });
             }
         }
-        Err(Error::Unavailable(format!("{mark_key} was modified concurrently in each of {TRIES_MAX} attempts")))
+        Err(Error::Unavailable(format!(
+            "{mark_key} was modified concurrently in each of {TRIES_MAX} attempts"
+        )))
     }
 }
 

@@ -492,7 +492,8 @@ async fn renew(
     };
     let (open, response) = match tokio::time::timeout(attempt_timeout, renewal).await {
         Ok(done) => done?,
-        Err(_) => client.record_outcome(number, Err(Status::unavailable("the session renewal timed out")))?,
+        Err(_) => client
+            .record_outcome(number, Err(Status::unavailable("the session renewal timed out")))?,
     };
     *stream = Some(open);
     let transition = match response.ttl_s {

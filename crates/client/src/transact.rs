@@ -66,7 +66,9 @@ impl Client {
             }
             found = entries(response);
         }
-        Err(Error::Unavailable(format!("the keys were modified concurrently in each of {TRIES_MAX} attempts")))
+        Err(Error::Unavailable(format!(
+            "the keys were modified concurrently in each of {TRIES_MAX} attempts"
+        )))
     }
 
     async fn run(&self, txn: pb::TxnRequest) -> Result<v1::TransactionResponse, Error> {

@@ -25,7 +25,8 @@ pub(crate) fn options(service: &mut Section, findings: &mut Findings) -> Contain
         if ContainerOptions::may_add(&name) {
             options.cap_add.push(name);
         } else {
-            let message = format!("capability {name} is not granted, because it gives access to the host");
+            let message =
+                format!("capability {name} is not granted, because it gives access to the host");
             findings.ignore(&service.path_of("cap_add"), message);
         }
     }

@@ -54,8 +54,9 @@ pub(crate) fn load(input: &Input<'_>, findings: &mut Findings) -> Option<Documen
         loader.combine(layers, Origin { directory: input.directory, variables: &variables }, 0);
     let Loader { findings, unset, total_bytes: total, .. } = loader;
     if total > TOTAL_BYTES_MAX {
-        let message =
-            format!("the total size of the values in the project's Compose files exceeds {TOTAL_BYTES_MAX} bytes");
+        let message = format!(
+            "the total size of the values in the project's Compose files exceeds {TOTAL_BYTES_MAX} bytes"
+        );
         findings.refuse(input.files.first().map_or("", |(name, _)| name.as_str()), message);
     }
     findings.refused.is_empty().then_some(Document { name, root, variables, unset })

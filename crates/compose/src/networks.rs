@@ -137,7 +137,10 @@ pub(crate) fn publish(section: &mut Section, service: &mut Service, findings: &m
         };
         let ports = findings.check(&path, expand(&entry)).unwrap_or_default();
         if entry.host_ip == "0.0.0.0" && is_tcp(&entry) && !ports.is_empty() {
-            let message = format!("{}: a port published on 0.0.0.0 is also reachable over IPv6", entry.target);
+            let message = format!(
+                "{}: a port published on 0.0.0.0 is also reachable over IPv6",
+                entry.target
+            );
             findings.ignore(&path, message);
         }
         published_ports.extend(ports);

@@ -312,7 +312,8 @@ fn an_ipv4_wildcard_reports_that_ipv6_is_open() {
     assert!(findings.refused.is_empty(), "{findings:?}");
     let messages: Vec<&str> =
         findings.ignored.iter().map(|finding| finding.message.as_str()).collect();
-    let expected = [80, 82].map(|port| format!("{port}: 0.0.0.0 also opens the port on IPv6"));
+    let expected = [80, 82]
+        .map(|port| format!("{port}: a port published on 0.0.0.0 is also reachable over IPv6"));
     assert_eq!(messages, expected);
 }
 

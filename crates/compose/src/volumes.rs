@@ -14,7 +14,8 @@ use synod_oci::{Mount, MountSource, VolumeSeed};
 const NAME_MAX: usize = 64;
 const NAME_KEPT: usize = NAME_MAX - 9;
 /// The finding for `order: start-first` on a service with a volume.
-pub(crate) const STOPS_FIRST: &str = "a service with a volume is always updated with `order: stop-first`";
+pub(crate) const STOPS_FIRST: &str =
+    "a service with a volume is always updated with `order: stop-first`";
 
 /// Reads the top-level `volumes`, and returns each volume's name in the cluster.
 pub(crate) fn parse_declared(

@@ -67,7 +67,8 @@ impl CertificateRecord {
             Some(format!("the last ACME order failed: {}", self.error))
         } else {
             let is_overdue = now > self.due_at().saturating_add(OVERDUE_S);
-            is_overdue.then(|| "no `synod proxy` with --https-listen is running to request it".into())
+            is_overdue
+                .then(|| "no `synod proxy` with --https-listen is running to request it".into())
         }
     }
 

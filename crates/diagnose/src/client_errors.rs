@@ -63,7 +63,9 @@ fn large_reads(
         evidence: vec![format!(
             "{rate:.1} reads per second return over 4 MiB each, with {open:.1} in flight on average"
         )],
-        remedy: format!("change {client} to read these keys once, with pagination, and then watch them"),
+        remedy: format!(
+            "change {client} to read these keys once, with pagination, and then watch them"
+        ),
         node: client,
         since_ms: None,
         change: None,
@@ -127,8 +129,9 @@ fn connections((node, signals): (&Node, &Signals)) -> Option<Incident> {
 
 fn series_limit(name: &str, SeriesUsage { count, limit, metric, label }: &SeriesUsage) -> Incident {
     let ((metric, its), (label, values)) = (metric, label);
-    let mut evidence =
-        vec![format!("the node has {count} time series (the limit is {limit}), of which {its} belong to {metric}")];
+    let mut evidence = vec![format!(
+        "the node has {count} time series (the limit is {limit}), of which {its} belong to {metric}"
+    )];
     let is_cause = *its * 2 > *count && *values > 1;
     evidence.extend(is_cause.then(|| format!("the label {label} of {metric} has {values} values")));
     Incident {

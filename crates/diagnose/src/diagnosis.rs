@@ -216,7 +216,8 @@ fn warnings(nodes: &[Node]) -> Vec<Warning> {
     if timings.iter().any(|(ms, _)| *ms != timings[0].0) {
         let timeouts: Vec<String> =
             timings.iter().map(|(ms, name)| format!("{name} {ms}")).collect();
-        let summary = format!("The nodes have different election-ms settings: {}", timeouts.join(", "));
+        let summary =
+            format!("The nodes have different election-ms settings: {}", timeouts.join(", "));
         warn(
             summary,
             "use the same value on all nodes: a node with a lower value starts elections too early",
@@ -383,7 +384,8 @@ fn slow_disk(node: &Node, nodes: &[Node]) -> Option<Incident> {
         ));
     }
     if slow {
-        evidence.push(format!("a write to its consensus log takes {:.0} ms", node_signals.write_ms));
+        evidence
+            .push(format!("a write to its consensus log takes {:.0} ms", node_signals.write_ms));
     }
     for (other, signals) in &peers {
         evidence.push(format!("on {} a log write takes {:.0} ms", other.name, signals.write_ms));

@@ -66,8 +66,9 @@ pub(crate) fn dominant_client(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String
         let keys_suffix = if keys.is_empty() { String::new() } else { format!(" for {keys}") };
         evidence.push(format!("most of its load comes from {call}{keys_suffix}"));
     }
-    let remedy =
-        format!("make {client} limit its request rate, paginate its reads, or watch instead of polling");
+    let remedy = format!(
+        "make {client} limit its request rate, paginate its reads, or watch instead of polling"
+    );
     Some((evidence, remedy))
 }
 
@@ -117,7 +118,9 @@ pub(crate) fn expired_leases(nodes: &[Node]) -> Option<Incident> {
             summary: format!("{client} is losing its leases because it renews them too late"),
             evidence: vec![
                 format!("{expired} leases expired in the last few seconds"),
-                format!("{rate:.0} times per second, {client} tries to renew a lease that has already expired"),
+                format!(
+                    "{rate:.0} times per second, {client} tries to renew a lease that has already expired"
+                ),
             ],
             remedy: format!(
                 "make {client} renew after a third of the TTL, or use a longer TTL; check whether it pauses or is short of CPU"

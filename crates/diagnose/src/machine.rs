@@ -261,8 +261,9 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         summary: format!(
             "{name}'s clock went back: the node refuses new samples for another {seconds} s"
         ),
-        remedy: "if its time is now correct, wait; the other nodes store the metrics in the meantime"
-            .into(),
+        remedy:
+            "if its time is now correct, wait; the other nodes store the metrics in the meantime"
+                .into(),
     });
     starved.chain(set_back).collect()
 }

@@ -178,7 +178,9 @@ const FLAP_REMEDY: &str =
 fn flap_incident(service: &ServiceSummary) -> Incident {
     let name = &service.name;
     let describe = |(instance, times): &(String, u32)| {
-        format!("the health check of {instance} has failed {times} times recently, and passed in between")
+        format!(
+            "the health check of {instance} has failed {times} times recently, and passed in between"
+        )
     };
     let message = (!service.failure_message.is_empty())
         .then(|| format!("one check reports: {}", service.failure_message));
@@ -354,7 +356,8 @@ mod tests {
             assert_eq!(causes(&[flapping_service(1)]), []);
             let reports = warnings(&[flapping_service(1)]);
             assert!(
-                reports.len() == 1 && reports[0].summary.starts_with("The health check of instance w1"),
+                reports.len() == 1
+                    && reports[0].summary.starts_with("The health check of instance w1"),
                 "{reports:?}"
             );
         }

@@ -321,7 +321,10 @@ impl Timeline {
         if current.version != previous.version {
             note(
                 ChangeKind::Version,
-                format!("{name} now runs version {} instead of {}", current.version, previous.version),
+                format!(
+                    "{name} now runs version {} instead of {}",
+                    current.version, previous.version
+                ),
             );
         }
         if current.certificate_expiry_s != previous.certificate_expiry_s {

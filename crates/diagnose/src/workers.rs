@@ -70,7 +70,9 @@ fn lost_worker_incident(name: &str, duration_s: u64, count: u64) -> Incident {
     let mut evidence =
         vec![format!("its session ended{} without a clean stop", format_since(duration_s))];
     if count > 1 {
-        evidence.push(format!("{count} workers are lost: check whether they share a rack or a network link"));
+        evidence.push(format!(
+            "{count} workers are lost: check whether they share a rack or a network link"
+        ));
     }
     // The command is meant to be pasted into a shell.
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);

@@ -43,8 +43,9 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         node: client.into(),
         summary: format!("{client} repeatedly loses its ZooKeeper session"),
         certainty: Certainty::Certain,
-        impact: "its ephemeral znodes are deleted each time, so it loses its locks and any leader role"
-            .into(),
+        impact:
+            "its ephemeral znodes are deleted each time, so it loses its locks and any leader role"
+                .into(),
         evidence: vec![format!("it reconnected {count} times after its session had expired")],
         remedy: session_remedy(client),
         since_ms: None,

@@ -205,7 +205,9 @@ fn evict_oldest(
         match cache.evict(&path) {
             Ok(evicted) => count += usize::from(evicted),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            Err(e) => tracing::warn!(file = %path.display(), error = %e, "cannot delete a cached file to free disk space"),
+            Err(e) => {
+                tracing::warn!(file = %path.display(), error = %e, "cannot delete a cached file to free disk space")
+            }
         }
     }
     count

@@ -344,12 +344,16 @@ impl Layer<'_> {
                 self.apply_metadata(&dir, entry)
             }
             EntryType::Symlink => {
-                let target = entry.link_name()?.ok_or_else(|| invalid("a link in the archive has no target"))?;
+                let target = entry
+                    .link_name()?
+                    .ok_or_else(|| invalid("a link in the archive has no target"))?;
                 fs::symlinkat(&*target, &location.dir, name)?;
                 set_owner_and_times(&location, entry)
             }
             EntryType::Link => {
-                let to = entry.link_name()?.ok_or_else(|| invalid("a link in the archive has no target"))?;
+                let to = entry
+                    .link_name()?
+                    .ok_or_else(|| invalid("a link in the archive has no target"))?;
                 let to = normalize(&to)?;
                 let dir = self.open(to.parent().unwrap_or(Path::new("")))?;
                 let file = to.file_name().unwrap_or(OsStr::new("."));

@@ -524,7 +524,10 @@ impl fmt::Display for Explanation {
         }
         if let Some(QueueFull { queue, usage, max }) = &self.queue {
             let (usage, max) = (*usage as f64 / 1e7, f64::from(*max) / 10.0);
-            writeln!(f, "queue {queue} uses {usage:.1} % of the cluster, and its limit is {max} %")?;
+            writeln!(
+                f,
+                "queue {queue} uses {usage:.1} % of the cluster, and its limit is {max} %"
+            )?;
         }
         self.licences.iter().try_for_each(|shortfall| writeln!(f, "cluster-wide: {shortfall}"))?;
         if !self.licence_holders.is_empty() {

@@ -131,7 +131,9 @@ impl Requirements {
         }
         for (field, count) in [("ports", self.ports.len()), ("licences", self.licences.len())] {
             if count > NAMED_MAX {
-                return Err(format!("too many {field} ({count}): the limit is {NAMED_MAX} per task"));
+                return Err(format!(
+                    "too many {field} ({count}): the limit is {NAMED_MAX} per task"
+                ));
             }
         }
         for (index, port) in self.ports.iter().enumerate() {

@@ -541,7 +541,7 @@ fn queues_honor_weight_minimum_and_maximum_share() {
     let explanation = explain(&state, &in_queue("A", 99, 1)).expect("the request is pending");
     assert_eq!(explanation.reasons, [(RejectReason::QueueLimit, 1)]);
     let text = explanation.to_string();
-    assert!(text.contains("queue A has 25.0 % of the cluster, and its limit is 25 %"), "{text}");
+    assert!(text.contains("queue A uses 25.0 % of the cluster, and its limit is 25 %"), "{text}");
     assert!(!explain(&state, &in_queue("A", 99, 4)).expect("the request is pending").fits_empty);
 }
 

@@ -93,8 +93,12 @@ fn read_current(root: &Path) -> Result<Option<u64>, StoreError> {
     match fs::read_to_string(&path) {
         Ok(text) => {
             let number = text.trim().parse();
-            let not_a_number =
-                |_| StoreError::corrupt(format!("{} does not contain a valid generation number", path.display()));
+            let not_a_number = |_| {
+                StoreError::corrupt(format!(
+                    "{} does not contain a valid generation number",
+                    path.display()
+                ))
+            };
             number.map(Some).map_err(not_a_number)
         }
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -126,7 +130,8 @@ fn generations(root: &Path) -> Result<Vec<PathBuf>, StoreError> {
 fn remove_other_generations(root: &Path, number: u64) -> Result<(), StoreError> {
     let keep = generation_dir(root, number);
     for path in generations(root)?.iter().filter(|path| **path != keep) {
-        fs::remove_dir_all(path).map_err(|e| io_error("removing an old generation directory", root, &e))?;
+        fs::remove_dir_all(path)
+            .map_err(|e| io_error("removing an old generation directory", root, &e))?;
     }
     Ok(())
 }

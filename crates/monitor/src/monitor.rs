@@ -208,8 +208,8 @@ impl Monitor {
             synod_kv_runtime::contain_panics();
             persistence::block_loop(&task_monitor, &stopped);
         });
-        let blocks =
-            blocks.map_err(|e| StartError(format!("cannot start the block maintenance thread: {e}")))?;
+        let blocks = blocks
+            .map_err(|e| StartError(format!("cannot start the block maintenance thread: {e}")))?;
         *lock_ignoring_poison(&shared.threads) = vec![(stop_blocks, blocks), (stop, thread)];
         let monitor = Monitor(shared);
         monitor.0.rules.set(groups);

@@ -246,7 +246,9 @@ impl ContainerOptions {
             return Err(format!("working_dir {dir:?}: expected an absolute path"));
         }
         if let Some(name) = self.cap_add.iter().find(|name| !ContainerOptions::may_add(name)) {
-            return Err(format!("adding the Linux capability {name:?} to a container is not allowed"));
+            return Err(format!(
+                "adding the Linux capability {name:?} to a container is not allowed"
+            ));
         }
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         let is_network = |name: &&String| name.starts_with("net.") && name.chars().all(is_plain);

@@ -103,7 +103,8 @@ impl ProxyError {
                 if known.len() > SHOWN {
                     let _ = write!(message, " and {} more", known.len() - SHOWN);
                 }
-                message.push_str(". Select a service with the Host header or the path prefix /NAME/");
+                message
+                    .push_str(". Select a service with the Host header or the path prefix /NAME/");
             }
         }
         let status = StatusCode::SERVICE_UNAVAILABLE;

@@ -337,7 +337,9 @@ impl Registrar for ConsulRegistrar {
 fn run_agents(mut starts: mpsc::Receiver<AgentStart>, endpoints: Vec<String>) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(e) => return tracing::error!(error = %e, "cannot start the thread that keeps service instances registered"),
+        Err(e) => {
+            return tracing::error!(error = %e, "cannot start the thread that keeps service instances registered");
+        }
     };
     let agents = LocalSet::new();
     agents.block_on(&runtime, async {

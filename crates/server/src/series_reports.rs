@@ -238,7 +238,10 @@ impl Reporter {
             failures += 1;
             if !has_warned && (is_denied || failures >= FAILURES_BEFORE_WARNING) {
                 has_warned = true;
-                tracing::warn!(error = reason, "cannot send service metrics to the cluster; some were dropped");
+                tracing::warn!(
+                    error = reason,
+                    "cannot send service metrics to the cluster; some were dropped"
+                );
             }
             if is_denied {
                 tokio::time::sleep(DENIED_PAUSE).await;

@@ -164,7 +164,10 @@ impl<'a> Reader<'a> {
                     Observation { signal: derived as usize, owner, instance: Some(metric), value }
                 }))
             }
-            Err(e) => self.problem = Some(format!("cannot read the metrics that the services export: {e}")),
+            Err(e) => {
+                self.problem =
+                    Some(format!("cannot read the metrics that the services export: {e}"))
+            }
         }
         let signals = tracker.signals().iter().enumerate();
         for (index, signal) in signals.filter(|(_, signal)| !signal.query.is_empty()) {
@@ -199,8 +202,12 @@ fn run_round(
     let alerts: BTreeSet<String> =
         alerts.map(|(labels, _)| labels.get("alertname").into()).collect();
     let report = tracker.observe(at_ms, values, calls);
-    let over_limit = (report.dropped > 0)
-        .then(|| format!("{} series were ignored because the limit of {SERIES_MAX} series is reached", report.dropped));
+    let over_limit = (report.dropped > 0).then(|| {
+        format!(
+            "{} series were ignored because the limit of {SERIES_MAX} series is reached",
+            report.dropped
+        )
+    });
     let mut verdicts: Vec<ServiceVerdict> = report.verdicts.into_iter().map(to_record).collect();
     for verdict in &mut verdicts {
         for (labels, _) in reader.query(&service_signals::used_resources(&verdict.origin)) {

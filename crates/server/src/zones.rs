@@ -154,7 +154,8 @@ async fn build_report(handle: MemberHandle, objects: ObjectStoreSlot) -> Result<
         None => None,
     };
     let read = tokio::task::spawn_blocking(move || read_topology(&handle, &zones)).await;
-    let topology = read.ok().flatten().ok_or("this node cannot read its local copy of the keyspace")?;
+    let topology =
+        read.ok().flatten().ok_or("this node cannot read its local copy of the keyspace")?;
     serde_json::to_string(&Topology { objects, ..topology }.report()).map_err(|e| e.to_string())
 }
 

@@ -132,7 +132,9 @@ pub fn hint_for(failure: &str) -> Option<&'static str> {
         );
     }
     if failure.contains(synod_client::WENT_AWAY) {
-        return Some("the request may or may not have been applied: check whether it took effect, or retry");
+        return Some(
+            "the request may or may not have been applied: check whether it took effect, or retry",
+        );
     }
     if failure.contains("user name is empty") {
         return Some("authentication is enabled: pass --user, or a client certificate with --cert");

@@ -28,7 +28,9 @@ fn filter_allowed(resolved: impl Iterator<Item = SocketAddr>) -> io::Result<Vec<
     let (forbidden, allowed): (Vec<_>, Vec<_>) =
         resolved.partition(|address| is_forbidden(address.ip()));
     if allowed.is_empty() && !forbidden.is_empty() {
-        return Err(io::Error::other("health checks are not allowed to connect to link-local or metadata addresses"));
+        return Err(io::Error::other(
+            "health checks are not allowed to connect to link-local or metadata addresses",
+        ));
     }
     Ok(allowed)
 }

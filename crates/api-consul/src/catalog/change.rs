@@ -161,7 +161,9 @@ impl Change {
                 Ok(())
             }
             (_, Some(node)) => self.apply_to_agent(node),
-            (_, None) => Err(Error::Rejected("this node is not registered in the Consul catalog; try again".into())),
+            (_, None) => Err(Error::Rejected(
+                "this node is not registered in the Consul catalog; try again".into(),
+            )),
         }
     }
 

@@ -204,7 +204,11 @@ impl<'a> ClusterObjects<'a> {
             reasons.push(format!("{url}: {reason}"));
             nodes.urls.rotate_left(1);
         }
-        Err(if reasons.is_empty() { "no node runs the object store".into() } else { reasons.join("; ") })
+        Err(if reasons.is_empty() {
+            "no node runs the object store".into()
+        } else {
+            reasons.join("; ")
+        })
     }
 
     /// Releases the garbage collection hold. If that fails, the hold expires.

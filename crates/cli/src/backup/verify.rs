@@ -68,7 +68,9 @@ fn summary(manifest: &Manifest, dumps: &[String]) -> String {
     );
     if !dumps.is_empty() {
         let names = dumps.join(", ");
-        text += &format!("; these volume dumps are intact, but loading them into a service was not tested: {names}");
+        text += &format!(
+            "; these volume dumps are intact, but loading them into a service was not tested: {names}"
+        );
     }
     printable(&text)
 }

@@ -59,7 +59,9 @@ impl DashboardArgs {
                     read(file).map_err(|error| format!("{}: {error}", file.display()))?;
                 let name = name.clone().unwrap_or_else(|| dashboard.default_name());
                 if name.is_empty() {
-                    return Err("cannot derive a name from the dashboard's title; pass --name".into());
+                    return Err(
+                        "cannot derive a name from the dashboard's title; pass --name".into()
+                    );
                 }
                 let client = self.client().await?;
                 self.with_timeout(dashboards::import(&client, &name, &dashboard, *replace)).await?;

@@ -87,7 +87,9 @@ impl ElectArgs {
                 Err(CandidacyError::Other(reason)) => return Err(reason),
                 // The candidate was not the leader, so it can campaign again.
                 Err(CandidacyError::SessionOver) => {
-                    print::note("the session ended while waiting for leadership; opening a new session");
+                    print::note(
+                        "the session ended while waiting for leadership; opening a new session",
+                    );
                     session = reopen_session(&client, &self.session, &mut signals).await?;
                 }
             }

@@ -271,7 +271,10 @@ fn diagnose_records(dir: &Path, until_ms: u64) -> CliResult<Value> {
         |bytes: &[u8]| serde_json::from_slice::<ClusterRecord>(bytes).map_err(|e| e.to_string());
     let records = until.map(|record| read(&record.bytes)).collect::<CliResult<Vec<_>>>()?;
     let Some(last) = records.last() else {
-        return Err(format!("{} has no record at or before the requested time", recorder.display()));
+        return Err(format!(
+            "{} has no record at or before the requested time",
+            recorder.display()
+        ));
     };
     let is_last_record = records.len() == recorded.len();
     if !is_last_record && until_ms.saturating_sub(last.at_ms) > GAP_MS {

@@ -107,7 +107,9 @@ async fn create(connect: &ConnectArgs, request: TokenRequest) -> CliResult {
     line!("{}", new.token);
     let (uses, end) = (new.info.uses, format_expiry(&new.info));
     let workers = if uses == 1 { "worker" } else { "workers" };
-    note(&format!("{uses} {workers} can join with this token until {end}, by running `synod worker --join TOKEN`"));
+    note(&format!(
+        "{uses} {workers} can join with this token until {end}, by running `synod worker --join TOKEN`"
+    ));
     Ok(())
 }
 

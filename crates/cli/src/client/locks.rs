@@ -142,7 +142,9 @@ impl LockArgs {
                 }
                 // Only the queue position was lost, so queue again with a new session.
                 Err(AcquireError::Failed(Error::SessionOver)) if !self.try_only => {
-                    print::note("the session ended while waiting for the lock; opening a new session");
+                    print::note(
+                        "the session ended while waiting for the lock; opening a new session",
+                    );
                     let reopen = reopen_session(&client, &self.session, &mut signals);
                     session = tokio::select! {
                         session = reopen => session?,

@@ -82,8 +82,9 @@ pub(super) async fn fetch_with_warnings(
     if let Some(error) = node_http::rejection_message(status, &body, "synod/api/series") {
         return Err(error);
     }
-    let response: Value = serde_json::from_str(&body)
-        .map_err(|_| format!("{endpoint} does not store metrics (is `monitor` set to false?): {body}"))?;
+    let response: Value = serde_json::from_str(&body).map_err(|_| {
+        format!("{endpoint} does not store metrics (is `monitor` set to false?): {body}")
+    })?;
     let warnings = response["warnings"].as_array().into_iter().flatten();
     let warnings = warnings.map(|w| as_text(w).to_owned()).collect();
     match response["error"].as_str() {

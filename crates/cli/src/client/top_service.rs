@@ -16,7 +16,8 @@ pub(super) async fn fetch(
     let mut params = vec![("service", service.to_owned())];
     params.extend(at_ms.map(|ms| ("at", ms.to_string())));
     let (data, _) = fetch_with_warnings(connect, USAGE_PATH, &params).await?;
-    serde_json::from_value(data).map_err(|e| format!("cannot read the resource usage of {service}: {e}"))
+    serde_json::from_value(data)
+        .map_err(|e| format!("cannot read the resource usage of {service}: {e}"))
 }
 
 fn instance_cells(row: &InstanceUsage) -> [String; 9] {

@@ -117,7 +117,9 @@ pub fn run(args: DemoArgs) -> CliResult {
             DemoCommand::Break { service, fault, connect } => {
                 set_fault(&connect, fault_value(service, fault)).await?;
                 let service = name(service);
-                print_line(&format!("Injected a fault into {service}. In half a minute, run `{synod} explain`."));
+                print_line(&format!(
+                    "Injected a fault into {service}. In half a minute, run `{synod} explain`."
+                ));
             }
             DemoCommand::Repair { connect } => {
                 set_fault(&connect, String::new()).await?;
@@ -180,7 +182,8 @@ fn run_shop(cluster: LocalCluster) -> up::Workload {
 }
 
 async fn deploy(service: Service, endpoints: &str, proxy: &str) -> CliResult {
-    let program = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
+    let program = std::env::current_exe()
+        .map_err(|e| format!("cannot find the path of the synod executable: {e}"))?;
     let service = name(service);
     let output = tokio::process::Command::new(&program)
         .args(["deploy", &service, "--count", "2", "--check-path", service::HEALTH_PATH])

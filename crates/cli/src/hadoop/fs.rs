@@ -22,9 +22,9 @@ pub fn run(args: &[String]) -> CliResult {
     let flags: Vec<&str> = rest.iter().take_while(is_flag).map(String::as_str).collect();
     let has_flag = |names: &[&str]| flags.iter().any(|flag| names.contains(flag));
     let to_fs_path = |typed: &String| match resolve_path(typed)? {
-        path if path.starts_with("s3://") => {
-            Err(format!("{typed}: hadoop fs does not support S3 paths; use an S3 client such as `aws s3`"))
-        }
+        path if path.starts_with("s3://") => Err(format!(
+            "{typed}: hadoop fs does not support S3 paths; use an S3 client such as `aws s3`"
+        )),
         path => Ok(FsPath { typed: typed.clone(), path: PathBuf::from(path) }),
     };
     let paths: Vec<FsPath> =

@@ -116,8 +116,9 @@ pub fn run(args: &[String]) -> CliResult {
 fn parse_args(args: &[String]) -> Result<StreamingArgs, String> {
     let mut parsed = StreamingArgs::default();
     let mut args = args.iter().peekable();
-    args.next()
-        .ok_or("hadoop jar: missing jar name; any name works, because Hadoop Streaming is built in")?;
+    args.next().ok_or(
+        "hadoop jar: missing jar name; any name works, because Hadoop Streaming is built in",
+    )?;
     while let Some(arg) = args.next() {
         let name = arg.strip_prefix('-').ok_or_else(|| {
             format!("{arg:?}: expected a flag; running programs from a jar is not supported")
@@ -174,7 +175,9 @@ impl StreamingArgs {
         if let Some((_, same)) = fixed.filter(|(_, same)| !same.iter().any(matches_default)) {
             return Err(match same.first() {
                 Some(default) => {
-                    format!("-D {name}={value:?} is not supported: the only supported value is {default:?}")
+                    format!(
+                        "-D {name}={value:?} is not supported: the only supported value is {default:?}"
+                    )
                 }
                 None => format!("-D {name} is not supported"),
             });

@@ -243,7 +243,9 @@ async fn run_stage(
         } else {
             wait_finished(connect, jobs, &job.name).await
         };
-        ready.map_err(|error| format!("{error}\nservices later in the dependency order were not changed"))?;
+        ready.map_err(|error| {
+            format!("{error}\nservices later in the dependency order were not changed")
+        })?;
     }
     Ok(())
 }

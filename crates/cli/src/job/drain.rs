@@ -61,8 +61,9 @@ impl DrainArgs {
             );
         }
         self.wait_drained(connect, jobs).await?;
-        let message =
-            format!("{name} is drained; `synod job drain {name} --off` makes it accept tasks again");
+        let message = format!(
+            "{name} is drained; `synod job drain {name} --off` makes it accept tasks again"
+        );
         print_result(connect, &self.node, true, &message)
     }
 

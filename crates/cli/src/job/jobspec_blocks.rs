@@ -88,7 +88,11 @@ pub(super) fn move_port_first(job: &mut Job, label: &str) -> CliResult {
         Some(index) => ports[..=index].rotate_right(1),
         // With one port at most, there is nothing to choose.
         None if ports.len() <= 1 => {}
-        None => return Err(format!("service: port = {label:?}: the network block defines no such port")),
+        None => {
+            return Err(format!(
+                "service: port = {label:?}: the network block defines no such port"
+            ));
+        }
     }
     Ok(())
 }

@@ -223,7 +223,9 @@ impl Search<'_> {
                     Err(error) => {
                         silent.insert(address);
                         if self.reported_errors.insert(error.clone()) {
-                            note(&format!("{error}; the latest log lines from that node may be missing"));
+                            note(&format!(
+                                "{error}; the latest log lines from that node may be missing"
+                            ));
                         }
                     }
                 }

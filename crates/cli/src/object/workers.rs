@@ -60,7 +60,11 @@ impl DrainArgs {
             return Ok(());
         }
         if self.detach && state.blob_count > 0 {
-            print(connect, &state, &format!("is draining: {} object copies are left to move", state.blob_count));
+            print(
+                connect,
+                &state,
+                &format!("is draining: {} object copies are left to move", state.blob_count),
+            );
             return Ok(());
         }
         let (progress, total) = (Progress::new("copies moved"), state.blob_count);

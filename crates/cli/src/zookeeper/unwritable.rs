@@ -79,7 +79,9 @@ pub fn warnings(path: &[u8], data_bytes: usize, acl: &Acl) -> Vec<String> {
     let describe = |entry: &AclEntry| {
         let id = [&entry.grantee.scheme[..], &b":"[..], &entry.grantee.id[..]].concat();
         let id = String::from_utf8_lossy(&id);
-        format!("{display_path:?}: no client can authenticate as {id:?}: use --map-acl to replace this ID in the ACL")
+        format!(
+            "{display_path:?}: no client can authenticate as {id:?}: use --map-acl to replace this ID in the ACL"
+        )
     };
     let mut lines: Vec<String> = unsupported.map(describe).collect();
     let max_bytes = Limits::default().message_bytes.saturating_sub(SET_DATA_OVERHEAD + path.len());

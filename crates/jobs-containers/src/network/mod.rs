@@ -181,7 +181,9 @@ impl Network {
 
     /// Waits until the network stops working. Must not be called again after it has returned.
     pub async fn wait_for_failure(&mut self) -> io::Error {
-        (&mut self.failure).await.unwrap_or_else(|_| io::Error::other("the container's network relay has stopped"))
+        (&mut self.failure)
+            .await
+            .unwrap_or_else(|_| io::Error::other("the container's network relay has stopped"))
     }
 
     /// Waits briefly for open connections to finish, after the container has ended.

@@ -118,7 +118,9 @@ impl Namespace {
         }
         let stderr = String::from_utf8_lossy(&output.stderr);
         let reason = stderr.lines().next().unwrap_or_default();
-        Err(io::Error::other(format!("`nft` failed (the kernel must support NAT in nftables): {reason}")))
+        Err(io::Error::other(format!(
+            "`nft` failed (the kernel must support NAT in nftables): {reason}"
+        )))
     }
 }
 

@@ -183,7 +183,8 @@ impl Container {
         spec: &mut LaunchSpec,
     ) -> Result<Option<Container>, String> {
         let Some(image) = &job.image else { return Ok(None) };
-        let containers = shared.containers.as_ref().ok_or("this node cannot run container images")?;
+        let containers =
+            shared.containers.as_ref().ok_or("this node cannot run container images")?;
         let failed = |reason: String| format!("image {}: {reason}", image.name);
         let digest = image.digest.as_ref().ok_or("the image has not been resolved to a digest")?;
         let (client, local_node) = (shared.client.clone(), shared.settings.name.clone());

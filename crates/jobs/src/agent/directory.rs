@@ -95,7 +95,9 @@ async fn poll_secret(client: Client, sender: watch::Sender<Option<String>>) {
                     sender.send_replace(secret);
                 }
             }
-            Err(e) => tracing::debug!(error = %e, "cannot fetch the secret that authenticates connections between containers"),
+            Err(e) => {
+                tracing::debug!(error = %e, "cannot fetch the secret that authenticates connections between containers")
+            }
         }
         tokio::time::sleep(SECRET_POLL_INTERVAL).await;
     }

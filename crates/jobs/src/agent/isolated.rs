@@ -52,7 +52,9 @@ impl IsolatedTask {
         let mut keeps_port = job.env.contains_key("PORT") || job.env_from.contains_key("PORT");
         for (index, port) in job.extras.ports.iter().enumerate() {
             let host = env.remove(&port.variable()).and_then(|number| number.parse::<u16>().ok());
-            let host = host.ok_or_else(|| io::Error::other("no host port was allocated for one of the task's ports"))?;
+            let host = host.ok_or_else(|| {
+                io::Error::other("no host port was allocated for one of the task's ports")
+            })?;
             if port.name == RELAY_PORT {
                 network.relay = Some(SocketAddr::new(relay_ip(node_address), host));
                 continue;
@@ -126,7 +128,8 @@ impl IsolatedTask {
         }
         // Published host ports always accept connections, so probe the container's ports through
         // the relay.
-        let mut address = relay.ok_or("the container has no network relay, so its ports cannot be checked")?;
+        let mut address =
+            relay.ok_or("the container has no network relay, so its ports cannot be checked")?;
         if address.ip().is_unspecified() {
             address.set_ip(Ipv4Addr::LOCALHOST.into());
         }

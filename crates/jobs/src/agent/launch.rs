@@ -77,7 +77,9 @@ async fn read_env(shared: &AgentContext, job: &Job) -> Result<BTreeMap<String, S
         let value = String::from_utf8(node.contents.to_vec());
         let value = value.map_err(|_| describe("is not UTF-8".into()))?;
         if value.contains('\0') {
-            return Err(describe("contains a NUL byte, which an environment variable cannot hold".into()));
+            return Err(describe(
+                "contains a NUL byte, which an environment variable cannot hold".into(),
+            ));
         }
         // Editors add a trailing newline.
         let value = value.strip_suffix('\n').unwrap_or(&value);

@@ -354,7 +354,10 @@ fn mass_loss_is_paced_until_the_workers_return() {
     assert_eq!(view.task_counts(&view.jobs["once"].record)[0], 0, "these do not run any more");
     let explanation = view.explain_pending_at(&view.jobs["web"], 3_000).unwrap().to_string();
     assert!(explanation.starts_with("5 of 8 workers were lost at once"), "{explanation}");
-    assert!(explanation.ends_with("4 of this service within 2 s"), "{explanation}");
+    assert!(
+        explanation.ends_with("4 instance(s) of this service will be replaced within 2 s"),
+        "{explanation}"
+    );
     assert_eq!((view.totals(3_000).delayed, view.next_timer_ms(3_000)), (4, Some(500)));
     assert_eq!(placed_at(&mut store, 3_500), 1);
     (4..=7).for_each(|node| join(&mut store, node, 4_000, 10 + node as i64));

@@ -149,7 +149,9 @@ impl Executor<'_> {
             }
             Value::Int(n) => {
                 if *n > STEPS_MAX as i64 {
-                    return Err(self.fail(format!("template execution takes more than {STEPS_MAX} steps")).into());
+                    return Err(self
+                        .fail(format!("template execution takes more than {STEPS_MAX} steps"))
+                        .into());
                 }
                 (0..*n).map(|i| (Value::Int(i), Value::Int(i))).collect()
             }
@@ -231,7 +233,9 @@ impl Executor<'_> {
         for command in &pipeline.commands {
             let value = self.command(command, last.take(), dot)?;
             if matches!(&value, Value::Text(t) if t.len() > OUTPUT_MAX) {
-                return Err(self.fail(format!("the template produces more than {OUTPUT_MAX} bytes")));
+                return Err(
+                    self.fail(format!("the template produces more than {OUTPUT_MAX} bytes"))
+                );
             }
             last = Some(value);
         }

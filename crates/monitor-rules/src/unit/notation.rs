@@ -100,7 +100,9 @@ fn add_histograms(item: &str, out: &mut Vec<Option<SampleValue>>) -> Result<(), 
         out.push(Some(SampleValue::Histogram(Arc::new(next.clone()))));
         if let Some(step) = &step {
             let combined = next.combine(step, subtract);
-            next = combined.ok_or("cannot add or subtract the histograms: only one of the two has custom buckets")?;
+            next = combined.ok_or(
+                "cannot add or subtract the histograms: only one of the two has custom buckets",
+            )?;
         }
     }
     Ok(())

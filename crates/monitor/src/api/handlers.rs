@@ -494,7 +494,8 @@ pub(crate) fn url_encode(text: &str) -> String {
 /// Parses another node's response to `/api/v1/metadata`.
 fn parse_metadata(body: &[u8]) -> Result<Vec<(String, MetricMetadata)>, String> {
     let response: serde_json::Value = serde_json::from_slice(body).map_err(|e| e.to_string())?;
-    let data = response["data"].as_object().ok_or("the response's `data` field is not an object")?;
+    let data =
+        response["data"].as_object().ok_or("the response's `data` field is not an object")?;
     let text =
         |m: &serde_json::Value, field: &str| m[field].as_str().unwrap_or_default().to_owned();
     let meta = |(name, entries): (&String, &serde_json::Value)| {

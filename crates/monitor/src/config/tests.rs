@@ -202,7 +202,10 @@ fn config_errors_include_line_and_column() {
     assert!(error.starts_with("line 2 column 3: global.scrape_timeout is longer"), "{error}");
     let duplicate_jobs = "scrape_configs:\n- job_name: a\n- scheme: http\n  job_name: a\n";
     let error = parse(duplicate_jobs).err().unwrap();
-    assert!(error.starts_with("line 4 column 3: scrape_configs[1] (a): job_name: used"), "{error}");
+    assert!(
+        error.starts_with("line 4 column 3: scrape_configs[1] (a): job_name: is used"),
+        "{error}"
+    );
 }
 
 #[test]

@@ -318,7 +318,9 @@ fn parse_push(
             let grouping = key.iter().map(|(name, value)| (name.as_str(), value.as_str()));
             *labels = Labels::new(labels.iter().chain(grouping));
             if !seen.insert(labels.clone()) {
-                return Err(Rejection::invalid(format!("series {labels} is pushed twice in the same request")));
+                return Err(Rejection::invalid(format!(
+                    "series {labels} is pushed twice in the same request"
+                )));
             }
         }
     }

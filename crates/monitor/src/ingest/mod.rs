@@ -122,7 +122,11 @@ fn ingest_request(
     let version2 = match proto {
         VERSION1 => false,
         VERSION2 => true,
-        other => return Err(unsupported(format!("unsupported proto={other} in the content type: use {VERSION1} or {VERSION2}"))),
+        other => {
+            return Err(unsupported(format!(
+                "unsupported proto={other} in the content type: use {VERSION1} or {VERSION2}"
+            )));
+        }
     };
     match header(header::CONTENT_ENCODING) {
         None | Some("snappy") => {}
@@ -258,7 +262,9 @@ fn decode_v2(
             .ok_or_else(|| format!("symbol reference {index} is out of range"))?;
         expanded.set(expanded.get() + found.len() + size_of::<&str>());
         if expanded.get() > EXPANDED_BYTES_MAX {
-            return Err(format!("the request's symbol references expand to more than {EXPANDED_BYTES_MAX} bytes"));
+            return Err(format!(
+                "the request's symbol references expand to more than {EXPANDED_BYTES_MAX} bytes"
+            ));
         }
         Ok::<&str, String>(found.as_str())
     };

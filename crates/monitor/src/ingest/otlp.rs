@@ -538,7 +538,11 @@ fn add_histogram(
     if !point.bucket_counts.is_empty()
         && point.bucket_counts.len() != point.explicit_bounds.len() + 1
     {
-        batch.reject_current(|| format!("{name}: a histogram must have exactly one more bucket count than explicit bounds"));
+        batch.reject_current(|| {
+            format!(
+                "{name}: a histogram must have exactly one more bucket count than explicit bounds"
+            )
+        });
         return timestamp_ms;
     }
     let suffixed = |suffix: &str| labels.with(NAME, &format!("{name}{suffix}"));
@@ -623,7 +627,9 @@ impl DeltaSums {
             let oldest = now_ms() - 3_600_000;
             sums.retain(|_, (timestamp_ms, _)| *timestamp_ms > oldest);
             if sums.len() >= DELTA_SERIES_MAX {
-                return Err(format!("the limit of {DELTA_SERIES_MAX} series with delta temporality is reached"));
+                return Err(format!(
+                    "the limit of {DELTA_SERIES_MAX} series with delta temporality is reached"
+                ));
             }
         }
         let (last, sum) = sums.entry(labels.clone()).or_insert((i64::MIN, 0.0));

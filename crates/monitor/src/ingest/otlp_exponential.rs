@@ -63,7 +63,9 @@ pub(crate) fn to_native(point: &ExponentialPoint) -> Result<Histogram, InvalidHi
         let Some(side) = side else { return Ok(Vec::new()) };
         if side.bucket_counts.len() > BUCKETS_MAX {
             let count = side.bucket_counts.len();
-            return Err(InvalidHistogram(format!("the exponential histogram has {count} buckets; the limit is {BUCKETS_MAX}")));
+            return Err(InvalidHistogram(format!(
+                "the exponential histogram has {count} buckets; the limit is {BUCKETS_MAX}"
+            )));
         }
         let first = side.offset.checked_add(1);
         let is_in_range =

@@ -298,7 +298,9 @@ impl Monitor {
     ) -> Result<(), ReportError> {
         let report = Report::parse(kind, &envelope.sender, body)?;
         if !self.is_ready() {
-            return Err(ReportError::Unavailable("this node is still loading its stored metrics".into()));
+            return Err(ReportError::Unavailable(
+                "this node is still loading its stored metrics".into(),
+            ));
         }
         self.check_disk_space(false).map_err(ReportError::Unavailable)?;
         // Held until the samples are appended, so that reports are stored in order.

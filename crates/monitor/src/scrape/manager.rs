@@ -156,7 +156,11 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
 /// Logs the job failures that are new since `before`.
 fn log_failures(failed: &JobFailures, before: &JobFailures) {
     for (job, reason) in failed.iter().filter(|f| !before.contains(f)) {
-        tracing::error!(job, error = reason, "cannot set up a scrape job; its targets are not scraped");
+        tracing::error!(
+            job,
+            error = reason,
+            "cannot set up a scrape job; its targets are not scraped"
+        );
     }
 }
 

@@ -78,7 +78,9 @@ impl Monitor {
     /// Returns a query warning if the blocks could not be opened.
     pub(crate) fn blocks_warning(&self) -> Option<String> {
         let reason = self.blocks_failure().filter(|_| self.blocks().is_none())?;
-        Some(format!("this node's metrics blocks cannot be opened, so older samples are missing: {reason}"))
+        Some(format!(
+            "this node's metrics blocks cannot be opened, so older samples are missing: {reason}"
+        ))
     }
 
     /// Selects series from the head and the blocks.
@@ -475,7 +477,10 @@ fn apply_retention(shared: &Shared, blocks: &BlockSet) {
     let bytes = blocks.bytes();
     let shortfall = shared.disk_guard.take_shortfall(bytes);
     if shortfall > 0 {
-        tracing::warn!(bytes = shortfall, "the disk is nearly full: dropping the oldest metrics blocks");
+        tracing::warn!(
+            bytes = shortfall,
+            "the disk is nearly full: dropping the oldest metrics blocks"
+        );
         let mut tighter = shared.limits();
         // A limit of 0 would mean no limit.
         tighter.retention_bytes = (bytes - shortfall).max(1);

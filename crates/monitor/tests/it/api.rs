@@ -217,7 +217,7 @@ async fn remote_write_accepts_or_rejects_with_a_reason() {
         (single_sample(now, 2.0), "duplicate sample"),
         (single_sample(now - 1, 1.0), "out of order sample"),
         (single_sample(now + 3_600_000, 1.0), "too far in the future"),
-        (vec![series(&[("a", "b")], &[(now, 1.0)])], "has no name"),
+        (vec![series(&[("a", "b")], &[(now, 1.0)])], "has no metric name"),
     ] {
         let (status, reason) = fixture.write(timeseries).await;
         assert!(status == StatusCode::BAD_REQUEST && reason.contains(words), "{status} {reason}");

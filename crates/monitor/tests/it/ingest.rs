@@ -59,7 +59,7 @@ async fn group_is_pushed_replaced_persisted_and_deleted() {
     let (status, reported) =
         push(&fixture, Method::PUT, "/metrics/job/other", "# TYPE done gauge\ndone 1\n").await;
     assert!(
-        status == StatusCode::BAD_REQUEST && reported.contains("in this group, but type"),
+        status == StatusCode::BAD_REQUEST && reported.contains("in this push, but type"),
         "{reported}"
     );
     fixture
@@ -175,7 +175,7 @@ async fn otlp_json_is_ingested_and_deltas_accumulate() {
     assert_eq!(retry.status(), StatusCode::OK);
     expect_value("sum(delta_total)", String::new(), "4").await;
     let old = fixture.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body(now)).await;
-    assert!(text(old.body()).contains("not later than the previous one"), "{old:?}");
+    assert!(text(old.body()).contains("not later than the previous point"), "{old:?}");
     expect_value("sum(delta_total)", String::new(), "4").await;
     for (kind, body, status) in [
         ("application/json", "{", StatusCode::BAD_REQUEST),
@@ -300,7 +300,7 @@ async fn remote_write_2_reports_written_sample_count() {
     assert_eq!((status, &*count), (StatusCode::BAD_REQUEST, "1"));
     assert!(reason.contains("too far in the future"), "{reason}");
     for (symbols, refs, reason) in [
-        (symbols.clone(), &[1u32, 2, 3][..], "without a value"),
+        (symbols.clone(), &[1u32, 2, 3][..], "odd number of label references"),
         (symbols.clone(), &[1, 9], "symbol reference 9 is out of range"),
         (vec!["x".into()], &[], "symbols[0]"),
     ] {

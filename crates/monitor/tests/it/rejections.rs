@@ -89,7 +89,7 @@ async fn full_head_returns_a_retryable_status() {
     let many_samples = (0..300).map(|n| (now - 300 + n, n as f64)).collect();
     let (status, message) = write(&fixture, vec![series("a", many_samples)]).await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{message}");
-    assert!(message.contains("a block cannot be written"), "{message}");
+    assert!(message.contains("its samples cannot be written to disk"), "{message}");
     // Resending an accepted sample is not an error.
     let first = vec![series("a", vec![(now - 300 + 239, 239.0)])];
     assert_eq!(write(&fixture, first).await.0, StatusCode::NO_CONTENT);

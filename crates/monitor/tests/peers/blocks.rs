@@ -230,7 +230,7 @@ async fn storage_failure_is_reported_and_retried() {
     let warnings =
         async || call_api(&monitor, "/api/v1/query", &[("query", "m")]).await.1["warnings"].take();
     let warned = warnings().await.to_string();
-    assert!(warned.contains("blocks cannot be opened, older samples are missing"), "{warned}");
+    assert!(warned.contains("blocks cannot be opened, so older samples are missing"), "{warned}");
     std::fs::remove_file(dir.path().join("series")).expect("the file is removed");
     until("both are written", || {
         monitor.log_failure().is_none() && monitor.blocks_failure().is_none()

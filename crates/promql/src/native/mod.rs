@@ -163,7 +163,9 @@ impl Histogram {
         }
         if self.len() + self.bounds.len() > BUCKETS_MAX {
             let count = self.len() + self.bounds.len();
-            return invalid(format!("the histogram has {count} buckets and bounds; the limit is {BUCKETS_MAX}"));
+            return invalid(format!(
+                "the histogram has {count} buckets and bounds; the limit is {BUCKETS_MAX}"
+            ));
         }
         for buckets in [&self.positive, &self.negative] {
             if !buckets.is_sorted_by(|a, b| a.0 < b.0) {

@@ -116,8 +116,9 @@ fn grantee_from_id(id: &str, user_exists: UserExists<'_>) -> S3Result<Grantee> {
         OWNER => Ok(Grantee::Cluster),
         id if user_exists(id) => Ok(Grantee::User(id.to_owned())),
         id => {
-            let message =
-                format!("Invalid grantee ID {id:?}: use the name of an existing user, or {OWNER} for the cluster's own account.");
+            let message = format!(
+                "Invalid grantee ID {id:?}: use the name of an existing user, or {OWNER} for the cluster's own account."
+            );
             Err(S3Error::bad_request("InvalidArgument", message))
         }
     }

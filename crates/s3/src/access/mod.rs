@@ -179,7 +179,10 @@ impl BucketAccess {
             return Ok(());
         }
         let (action, rule) = (implied.action, capitalize(&verdict.rule));
-        Err(S3Error::denied("AccessDenied", format!("The request also needs the permission s3:{action}. {rule}.")))
+        Err(S3Error::denied(
+            "AccessDenied",
+            format!("The request also needs the permission s3:{action}. {rule}."),
+        ))
     }
 
     /// Rejects an action that is denied or not allowed. Returns the object revision on which the

@@ -131,7 +131,8 @@ pub async fn write(call: &S3Request, name: &str, record: &impl Serialize) -> S3R
     change.put(keys::setting(&call.bucket, name), record);
     let length = change.puts.iter().map(|(_, value)| value.len()).max().unwrap_or_default();
     if length > SETTING_MAX {
-        let message = format!("The bucket configuration is {length} bytes; the limit is {SETTING_MAX}.");
+        let message =
+            format!("The bucket configuration is {length} bytes; the limit is {SETTING_MAX}.");
         return Err(S3Error::bad_request("InvalidRequest", message));
     }
     if call.ctx.keys.commit(change).await? {

@@ -164,7 +164,10 @@ pub async fn for_new_object(call: &S3Request) -> S3Result<Option<Unlocked>> {
         return Ok(Some(Unlocked { record, key: ObjectKey::new(&material) }));
     };
     if bucket.blocks_customer_keys == Some(true) {
-        return Err(S3Error::denied("AccessDenied", "The bucket does not allow encryption with client-provided keys (SSE-C)."));
+        return Err(S3Error::denied(
+            "AccessDenied",
+            "The bucket does not allow encryption with client-provided keys (SSE-C).",
+        ));
     }
     Ok(Some(with_customer_key(&customer, encode(&random::<KEY_BYTES>()))))
 }

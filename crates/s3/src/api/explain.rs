@@ -98,7 +98,9 @@ pub async fn explain_object(call: &S3Request) -> S3Result<Response<Body>> {
             BlobHealth::Degraded(count) => {
                 format!("readable; {count} {noun} could not be verified")
             }
-            BlobHealth::Unreadable => "unreadable until an unreachable node that stores the data is back".to_owned(),
+            BlobHealth::Unreadable => {
+                "unreadable until an unreachable node that stores the data is back".to_owned()
+            }
             BlobHealth::Lost => format!("lost: too few {noun} are intact"),
         };
         pieces.push(PieceReport { blob: blob.to_string(), size, verdict, copies: replicas });

@@ -205,8 +205,9 @@ impl Requester {
         if self.is_root(ctx) {
             return Ok(());
         }
-        let message =
-            format!("Only a request signed with the cluster's S3 key pair, or by a user with the role root, can {operation}.");
+        let message = format!(
+            "Only a request signed with the cluster's S3 key pair, or by a user with the role root, can {operation}."
+        );
         Err(S3Error::denied("AccessDenied", message))
     }
 
@@ -235,9 +236,13 @@ impl Requester {
         let (right, keys) =
             (if is_write { "WRITE" } else { "READ" }, keys::bucket_grant_prefix(bucket));
         if allowed {
-            return Ok(format!("a role of {user:?} has {right} permission on the key prefix {keys}"));
+            return Ok(format!(
+                "a role of {user:?} has {right} permission on the key prefix {keys}"
+            ));
         }
-        let message = format!("None of the roles of {user:?} has {right} permission on the key prefix {keys}.");
+        let message = format!(
+            "None of the roles of {user:?} has {right} permission on the key prefix {keys}."
+        );
         Err(S3Error::denied("AccessDenied", message))
     }
 
@@ -335,7 +340,8 @@ impl Keyspace for AuthorizedKeyspace {
             }
             for (key, revision) in expected_revisions {
                 if self.ctx.keys.get(key).await?.map_or(0, |pair| pair.revision) != revision {
-                    let reason = "the bucket's policy, its ACL or the object changed during the request";
+                    let reason =
+                        "the bucket's policy, its ACL or the object changed during the request";
                     return Err(KeyspaceError::Unavailable(reason.into()));
                 }
             }

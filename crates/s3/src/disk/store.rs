@@ -168,7 +168,9 @@ impl BlobStore {
         if length != (head + FOOTER_BYTES) as u64 + size + 4 * frames {
             return Err(corrupt_error(
                 &path,
-                format!("the footer declares {size} bytes of data, which does not match the file length {length}"),
+                format!(
+                    "the footer declares {size} bytes of data, which does not match the file length {length}"
+                ),
             ));
         }
         let data_offset = head as u64;

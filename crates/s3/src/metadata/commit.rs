@@ -139,6 +139,8 @@ pub async fn commit_write(
             }
         }
     }
-    let message = format!("The write to {key:?} conflicted with concurrent writes {MAX_ATTEMPTS} times; try again.");
+    let message = format!(
+        "The write to {key:?} conflicted with concurrent writes {MAX_ATTEMPTS} times; try again."
+    );
     Err(S3Error::new(StatusCode::CONFLICT, "ConditionalRequestConflict", message))
 }

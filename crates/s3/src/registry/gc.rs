@@ -144,7 +144,9 @@ async fn collect_garbage(
     }
     let nodes = ctx.statuses(false).await.map_err(S3Error::unavailable)?;
     if nodes.iter().flat_map(|node| &node.status).any(|status| status.quarantined_image_files > 0) {
-        tracing::info!("not deleting unused image layers while any of the image registry's files are quarantined");
+        tracing::info!(
+            "not deleting unused image layers while any of the image registry's files are quarantined"
+        );
         return Ok(0);
     }
     let mut pending = scan.roots;

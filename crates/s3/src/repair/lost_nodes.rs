@@ -106,7 +106,8 @@ async fn check_nodes(
             state.draining = true;
             change.put(key, &node_record);
             if ctx.keys.commit(change).await? {
-                let reason = "the storage worker's user account is no longer allowed to store objects";
+                let reason =
+                    "the storage worker's user account is no longer allowed to store objects";
                 tracing::warn!(node = name, reason, "draining a storage worker");
             }
             continue;

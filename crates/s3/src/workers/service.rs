@@ -81,7 +81,9 @@ pub async fn handle(ctx: &StoreContext, user: &str, request: &[u8]) -> CallResul
     }
     ctx.keys.barrier().await?;
     if ctx.keys.is_member(&worker) {
-        return refuse(format!("{worker} is already the name of a cluster member: choose another --name"));
+        return refuse(format!(
+            "{worker} is already the name of a cluster member: choose another --name"
+        ));
     }
     let existing = ctx.worker_record(&worker).await?;
     let state = existing.as_ref().and_then(|(record, _)| record.worker.as_ref());

@@ -117,7 +117,10 @@ pub(crate) fn validate(settings: &Settings) -> CliResult {
     let has_other =
         settings.backup_keep.value().is_some() || settings.backup_verify_schedule.value().is_some();
     if settings.backup_to.is_empty() && (has_schedule || has_other) {
-        return Err("backup-to must be set to use backup-schedule, backup-keep or backup-verify-schedule".into());
+        return Err(
+            "backup-to must be set to use backup-schedule, backup-keep or backup-verify-schedule"
+                .into(),
+        );
     }
     if !(settings.backup_to.is_empty() || has_key && has_schedule) {
         return Err(

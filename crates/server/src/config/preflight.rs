@@ -15,7 +15,10 @@ pub(crate) fn check(settings: &Settings) -> CliResult {
     let is_new = !settings.data_dir.join("member.json").exists()
         && *settings.initial_cluster_state.value() == ClusterState::New;
     if is_new && cluster.iter().all(|(name, _)| *name != settings.name) {
-        return Err(format!("this node's name is {:?}, but initial-cluster lists no member with that name", settings.name));
+        return Err(format!(
+            "this node's name is {:?}, but initial-cluster lists no member with that name",
+            settings.name
+        ));
     }
     let scratch = tempfile::tempdir().map_err(|e| format!("cannot create a directory: {e}"))?;
     let settings = redirect_writes(scratch.path(), settings);

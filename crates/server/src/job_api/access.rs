@@ -263,7 +263,10 @@ impl Permissions<'_> {
         if self.may_read_repository(&reference.name) {
             return Ok(());
         }
-        deny(format!("using the image {name:?} needs READ on the prefix {}", image_prefix(&reference.name)))
+        deny(format!(
+            "using the image {name:?} needs READ on the prefix {}",
+            image_prefix(&reference.name)
+        ))
     }
 
     /// Checks that the caller may read the files and the image that the worker reads for the job.

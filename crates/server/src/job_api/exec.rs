@@ -170,9 +170,10 @@ pub(crate) fn route(router: &mut Router, dir: PathBuf, keyspace: Option<Keyspace
             _ if !is_exec => Err((StatusCode::METHOD_NOT_ALLOWED, format!("use POST {EXEC_PATH}"))),
             Err(reason) => Err((StatusCode::BAD_REQUEST, reason)),
             Ok(parsed) if is_allowed(&json, &ticket) && used.admit(&ticket) => Ok(parsed),
-            Ok(_) => {
-                Err((StatusCode::UNAUTHORIZED, "the one-time access ticket is invalid or was already used".into()))
-            }
+            Ok(_) => Err((
+                StatusCode::UNAUTHORIZED,
+                "the one-time access ticket is invalid or was already used".into(),
+            )),
         };
         let dir = dir.clone();
         async move {

@@ -114,7 +114,9 @@ impl Archive {
     fn bucket(&self) -> Result<SystemBucket, Refusal> {
         let refusal = |reason: &str| (StatusCode::NOT_IMPLEMENTED, reason.to_owned());
         if self.budget.bytes == 0 || self.budget.age_ms == 0 {
-            return Err(refusal("the log archive is disabled because job-log-bytes or job-log-days is 0"));
+            return Err(refusal(
+                "the log archive is disabled because job-log-bytes or job-log-days is 0",
+            ));
         }
         let bucket = self.objects.system_bucket(BUCKET);
         bucket.ok_or_else(|| refusal("this node has no log archive: it needs --listen-s3-urls"))
@@ -157,7 +159,10 @@ impl Archive {
         }
         if !evicted.is_empty() {
             let count = evicted.len();
-            tracing::debug!(count, "deleted log segments to stay within the limits job-log-bytes and job-log-days");
+            tracing::debug!(
+                count,
+                "deleted log segments to stay within the limits job-log-bytes and job-log-days"
+            );
         }
         for group in ArchiveBudget::merges(&objects, now_ms()).into_iter().take(MERGES_MAX) {
             // One unreadable segment must not hold up the other groups.

@@ -31,8 +31,9 @@ impl Replica {
             let (range, limit) = (between(from, to), limit as i64);
             let found = state.range(&RangeRequest { range, limit, ..RangeRequest::default() });
             let found = found.ok().and_then(Result::ok);
-            let found =
-                found.ok_or_else(|| unavailable("this node cannot read its local copy of the keyspace".into()))?;
+            let found = found.ok_or_else(|| {
+                unavailable("this node cannot read its local copy of the keyspace".into())
+            })?;
             let entry = |kv: KeyValue| {
                 let (created, modified, session) = (kv.create_revision, kv.mod_revision, kv.lease);
                 (kv.key, Entry { value: kv.value, created, modified, session })

@@ -33,9 +33,9 @@ pub(crate) struct JobApi {
 /// Converts an error of the keyspace.
 pub(super) fn job_error(error: Error) -> JobError {
     match error {
-        Error::Denied => {
-            JobError::Denied("none of the user's roles may write the keys that store this job".into())
-        }
+        Error::Denied => JobError::Denied(
+            "none of the user's roles may write the keys that store this job".into(),
+        ),
         Error::Learner => unavailable(error.to_string()),
         _ if matches!(error.kind(), ErrorCode::Unavailable | ErrorCode::DeadlineExceeded) => {
             unavailable(error.to_string())

@@ -125,7 +125,11 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace) {
                 let reason = "this node does not have the key to unseal the secrets\n";
                 respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", reason)
             }
-            None => respond(StatusCode::CONFLICT, "text/plain", "this cluster has no users, so it issues no access tickets\n"),
+            None => respond(
+                StatusCode::CONFLICT,
+                "text/plain",
+                "this cluster has no users, so it issues no access tickets\n",
+            ),
         })
     });
     let verifier = keyspace.clone();

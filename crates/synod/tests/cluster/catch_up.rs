@@ -87,6 +87,6 @@ fn member_catches_up_from_one_snapshot_then_journal() {
     });
     assert_eq!(cluster.log(member).matches("installed a snapshot from").count(), 1);
     let log = cluster.log(leader);
-    assert!(log.contains("backlog from the journal"), "{log}");
+    assert!(log.contains("missed from the journal"), "{log}");
     assert!(!log.contains("needs another snapshot"), "{log}");
 }

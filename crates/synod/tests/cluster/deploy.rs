@@ -287,7 +287,7 @@ job "shop" {{
         stop.store(true, SeqCst);
         let lost: Vec<String> =
             clients.into_iter().flat_map(|client| client.join().unwrap()).collect();
-        assert!(assert_success(&empty).starts_with("n1 is empty"), "{empty:?}");
+        assert!(assert_success(&empty).starts_with("n1 is drained"), "{empty:?}");
         assert!(!status.contains(" on n1 for") && status.contains("2 to 4 instances"), "{status}");
         assert_eq!(lost, Vec::<String>::new(), "of {}", answered.load(SeqCst));
     });

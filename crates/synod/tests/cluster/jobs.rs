@@ -286,7 +286,7 @@ fn scheduler_respects_queues_and_preferences() {
     let reported = done(&cluster, &[&plan_args[..], &["--command", "true"]].concat());
     assert!(reported.contains("2 of 4 tasks would wait"), "{reported}");
     assert!(
-        reported.contains("queue batch has 50.0 % of the cluster, and its limit is 50 %"),
+        reported.contains("queue batch uses 50.0 % of the cluster, and its limit is 50 %"),
         "{reported}"
     );
     let (ok, _, err) = job(&cluster, &["queue", "batch", "--min", "60%"]);

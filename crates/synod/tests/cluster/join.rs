@@ -239,7 +239,8 @@ fn bad_tokens_names_and_hosts_are_refused() {
     assert_fails(join(&revoked, "--name w2"), "the token is unknown");
     cluster.assert_audited("refused", "WorkerJoin");
     wait_until("the rate limit", || {
-        join(&revoked, "--name w2").is_err_and(|error| error.contains("too many bad tokens"))
+        join(&revoked, "--name w2")
+            .is_err_and(|error| error.contains("too many invalid join tokens"))
     });
 }
 

@@ -362,7 +362,7 @@ fn real_etcd_supports_locks_but_not_sequencers() {
     let shared = run(&endpoint, &["lock", "l", "--shared", "--", "true"]);
     assert!(text(&shared.stderr).contains("only etcd locks"), "{shared:?}");
     let put = run(&endpoint, &["put", "k", "v", "--sequencer", "5:exclusive:1f:l"]);
-    assert!(text(&put.stderr).contains("does not check sequencers"), "{put:?}");
+    assert!(text(&put.stderr).contains("cannot check lock sequencers"), "{put:?}");
     assert_eq!(text(&run(&endpoint, &["get", "k"]).stdout), "");
     assert!(text(&run(&endpoint, &["session", "list"]).stderr).contains("it is not a Synod node"));
     assert_eq!(text(&run(&endpoint, &["elect", "e", "--show"]).stdout), "no leader\n");

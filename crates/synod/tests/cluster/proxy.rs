@@ -230,7 +230,7 @@ fn services_register_through_consul_agent_api() {
     // So does a TTL check's status, until it expires.
     status_is("job", "warning");
     assert!(health("job").contains("before"));
-    until("a report that is too old", || health("brief").contains("no report received yet"));
+    until("a report that is too old", || health("brief").contains("no health report received yet"));
     assert_eq!(put("service/deregister/a", "").ok(), Some(200));
     until("it to end", || !served());
     assert_eq!(put("service/deregister/a", "").ok(), Some(404));

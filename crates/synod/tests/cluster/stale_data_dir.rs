@@ -58,7 +58,7 @@ fn an_old_copy_is_noticed(protocol: &str) {
     cluster.spawn(old);
     cluster.wait_node(old);
     assert!(
-        cluster.log(old).contains("this member has lost acknowledged consensus state"),
+        cluster.log(old).contains("this member has lost acknowledged votes or log entries"),
         "{protocol}"
     );
 

@@ -275,7 +275,8 @@ fn workers_and_zones_wait_for_the_last_member_of_an_upgrade() {
         let log = std::fs::read_to_string(zones.cluster.dir().join("b1.log")).unwrap_or_default();
         let status = zones.json("object status");
         // The reason depends on whether the worker has asked the old member or a new one.
-        let reasons = ["members must run this release", "storage workers are not available yet"];
+        let reasons =
+            ["members must run the same release", "storage workers are not available yet"];
         if reasons.iter().any(|reason| log.contains(reason))
             && status.as_array().is_some_and(|items| items.len() == 3)
         {

@@ -82,7 +82,9 @@ impl fmt::Display for BlockEvent {
             BlockEvent::Unreadable(path, reason) => {
                 write!(f, "the block {} cannot be read: {reason}", path.display())
             }
-            BlockEvent::Cut(path) => write!(f, "wrote the block {} from the samples in memory", path.display()),
+            BlockEvent::Cut(path) => {
+                write!(f, "wrote the block {} from the samples in memory", path.display())
+            }
             BlockEvent::Compacted(count, Some(path)) => {
                 write!(f, "compacted {count} blocks into {}", path.display())
             }
@@ -111,7 +113,11 @@ impl fmt::Display for BlockEvent {
                 write!(f, "deleted the block {}: a packed copy exists", path.display())
             }
             BlockEvent::Expired(path) => {
-                write!(f, "dropped the block {}: it is older than the retention period", path.display())
+                write!(
+                    f,
+                    "dropped the block {}: it is older than the retention period",
+                    path.display()
+                )
             }
             BlockEvent::Evicted(path, limit) => write!(
                 f,

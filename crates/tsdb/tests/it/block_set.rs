@@ -239,7 +239,10 @@ fn retention_drops_blocks_by_age_and_size() {
     assert!(store.blocks.all().len() < count);
     assert!(store.blocks.all().iter().all(|b| b.meta().max_time > end - 5 * RANGE));
     let message = store.events();
-    assert!(message.iter().any(|e| e.ends_with(": it is older than the retention")), "{message:?}");
+    assert!(
+        message.iter().any(|e| e.ends_with(": it is older than the retention period")),
+        "{message:?}"
+    );
     assert_eq!(store.blocks.evicted(), 0);
     let count = store.blocks.all().len();
     let bytes = store.blocks.bytes();
@@ -247,7 +250,10 @@ fn retention_drops_blocks_by_age_and_size() {
     assert!(store.blocks.bytes() <= bytes / 2 && !store.blocks.all().is_empty());
     assert_eq!(store.blocks.end(), Some(end), "the newest stay");
     let (message, gone) = (store.events(), count - store.blocks.all().len());
-    let reason = format!("before its retention time: the series use more than {} bytes", bytes / 2);
+    let reason = format!(
+        "before its retention period ended: stored metrics exceed the limit of {} bytes",
+        bytes / 2
+    );
     assert!(message.len() == gone && message.iter().all(|e| e.ends_with(&reason)), "{message:?}");
     assert_eq!(store.blocks.evicted(), gone as u64);
     store.blocks.apply_retention(&Limits { retention_bytes: 1 << 40, ..limits() }, end, 1 << 40);

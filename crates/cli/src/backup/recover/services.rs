@@ -114,7 +114,10 @@ impl<'a> Services<'a> {
                     continue;
                 }
                 self.recovery.call(self.jobs.remove_volume(&key, stored.created, true))?;
-                note(&format!("abandoned volume {}/{} because its node {node:?} is down", key.0, key.1));
+                note(&format!(
+                    "abandoned volume {}/{} because its node {node:?} is down",
+                    key.0, key.1
+                ));
             } else if view.lacks_volume_data(&pending.volumes.service, &key) {
                 self.recovery.call(self.jobs.recreate_volume(&key, stored))?;
             } else {

@@ -46,7 +46,9 @@ fn pack(upload: &Upload) -> CliResult<Archive> {
     let packed = match (&upload.source, upload.access) {
         (Source::File(path), None) => Archive::from_path(Path::new(path)),
         (source, Some(access)) => Archive::from_bytes(&read_limited(source)?, access),
-        (Source::Text(_), None) => return Err("a secret or config given as text needs a file owner and a file mode".into()),
+        (Source::Text(_), None) => {
+            return Err("a secret or config given as text needs a file owner and a file mode".into());
+        }
     };
     packed.map_err(|e| e.to_string())
 }
@@ -182,7 +184,9 @@ async fn write_secrets(
     for (name, value) in secrets {
         let (generation, is_sealed) = session.files().set_secret(&name, value).await?;
         if !is_sealed {
-            note(&format!("{name} is stored in clear text, because sealing (encryption of secrets) is not enabled"));
+            note(&format!(
+                "{name} is stored in clear text, because sealing (encryption of secrets) is not enabled"
+            ));
         }
         project.set_generation(&name, generation);
     }

@@ -77,7 +77,7 @@ def test() -> None:
 
     point(UNREACHABLE, "127.0.2.1")
     synod("route", "set", UNREACHABLE, "web", "--certificate=auto")
-    wanted = f"The certificate for {UNREACHABLE} is not issued yet, and the last order failed"
+    wanted = f"The certificate for {UNREACHABLE} is not issued yet, and the last ACME order failed"
     report = wait_for("a warning", lambda: wanted in (out := synod("explain", check=False)) and out)
     print(report, synod("route", "certificates"))
     assert "the CA reports connection" in " ".join(str(report).split())

@@ -50,7 +50,7 @@ assert "No known incident for web" in explain("web")
 assert "found no incident" in synod("explain", "service", "db", "--note", NOTE, check=False)
 
 Path(flags, "db").touch()
-expect("web", "web is affected by an incident at db")
+expect("web", "web is affected by an incident that originates in db")
 wait_for("the record of it", lambda: "db has an incident" in explain("db", "--at", "3s"))
 during = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
 verdict = wait_for(

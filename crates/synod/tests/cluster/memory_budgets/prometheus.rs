@@ -104,7 +104,7 @@ pub fn writes_and_reads(node: &Cluster) {
         &[
             ("items", 1_000_000, 1_000_001, "more than 1000000 items", &items),
             ("body", 32 * MIB, 32 * MIB + 1, "body size limit exceeded", &decompressed),
-            ("symbols", 1_117, 1_118, "the symbols expand to more than", &symbols),
+            ("symbols", 1_117, 1_118, "symbol references expand to more than", &symbols),
             ("queries of a read", 64, 65, "more than 64 queries", &queries),
             ("matchers of a read", 256, 257, "256 matchers", &matchers),
             ("memory of a read", 8, 64, MEMORY, &wide_reads),
