@@ -375,16 +375,12 @@ impl fmt::Display for JobEvent {
             }
             JobEvent::Reserved { owner, node, extras } => {
                 let extras_text = format_extras(extras);
-                write!(
-                    f,
-                    "{owner:?} reserved resources on {node}{extras_text}: the highest-ranked node with capacity"
-                )
+                let reason = "the highest-ranked node with capacity";
+                write!(f, "{owner:?} reserved resources on {node}{extras_text}: {reason}")
             }
             JobEvent::Released { owner, node } => {
-                write!(
-                    f,
-                    "{owner:?} no longer holds resources on {node}: it released them, or its session ended"
-                )
+                let reason = "it released them, or its session ended";
+                write!(f, "{owner:?} no longer holds resources on {node}: {reason}")
             }
             JobEvent::Lost { job, task, node, rescheduled } => {
                 let next = if *rescheduled {
@@ -417,10 +413,8 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job} scales from {from} to {to} instances: {signal}")
             }
             JobEvent::ScaleUpIneffective { job, count } => {
-                write!(
-                    f,
-                    "{job} did not get faster with {count} instances: check whether a service that it calls is the bottleneck"
-                )
+                let hint = "check whether a service that it calls is the bottleneck";
+                write!(f, "{job} did not get faster with {count} instances: {hint}")
             }
             JobEvent::Surplus { job, task, node } => {
                 write!(f, "{job}/{task} on {node} is stopping: it is no longer needed")
@@ -449,20 +443,15 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job} now runs on {count} machines")
             }
             JobEvent::Assigned { job, task, node } => {
-                write!(
-                    f,
-                    "{job}/{task} is assigned to {node}, and waits for the job's other instances to be assigned"
-                )
+                let others = "the job's other instances to be assigned";
+                write!(f, "{job}/{task} is assigned to {node}, and waits for {others}")
             }
             JobEvent::Started { job, task, node } => write!(f, "{job}/{task} started on {node}"),
             JobEvent::Adopted { job, task, node } => {
                 write!(f, "{job}/{task} continues on {node}: the node reconnected in time")
             }
             JobEvent::Orphaned { job, task, node } => {
-                write!(
-                    f,
-                    "{job}/{task} on {node} is stopping: the node was disconnected for too long"
-                )
+                write!(f, "{job}/{task} on {node} is stopping: the node was disconnected too long")
             }
             JobEvent::Ended { job, task, node, end } => write!(f, "{job}/{task} on {node}: {end}"),
         }

@@ -47,7 +47,9 @@ fn pack(upload: &Upload) -> CliResult<Archive> {
         (Source::File(path), None) => Archive::from_path(Path::new(path)),
         (source, Some(access)) => Archive::from_bytes(&read_limited(source)?, access),
         (Source::Text(_), None) => {
-            return Err("a secret or config given as text needs a file owner and a file mode".into());
+            return Err(
+                "a secret or config given as text needs a file owner and a file mode".into()
+            );
         }
     };
     packed.map_err(|e| e.to_string())
