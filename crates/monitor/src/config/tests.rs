@@ -162,7 +162,7 @@ fn config_errors_name_the_invalid_field() {
         (job("relabel_configs: [{regex: '(', target_label: x}]"), "pattern \"(\""),
         (job("relabel_configs: [{source_labels: [x]}]"), "needs target_label"),
         (job("body_size_limit: 3X"), "is not a valid size"),
-        (job("bearer_token: x\n  basic_auth: {username: u}"), "cannot be combined"),
+        (job("bearer_token: x\n  basic_auth: {username: u}"), "only one of"),
         ("scrape_configs: [{scheme: http}]".into(), "scrape_configs[0]: job_name is missing"),
         ("scrape_configs: [{job_name: a}, {job_name: a}]".into(), "used by more than one job"),
         ("remote_write: [{url: x}]".into(), "remote_write[0]: url \"x\""),
