@@ -14,6 +14,8 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_client::Client;
+use synod_jobs::JobClient;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -29,6 +31,7 @@ const NODES_MAX: usize = 9;
 /// File in the data directory that stores the port offset, since member addresses depend on it.
 const OFFSET_FILE: &str = "port-offset";
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const AGENTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Arguments of `synod up`.
 #[derive(Args)]
@@ -436,6 +439,10 @@ async fn supervise(
         stop(&mut children).await;
         return if reason.is_empty() { Ok(()) } else { Err(reason) };
     }
+    if args.jobs {
+        // A node that has exited never registers, and is reported below.
+        let _ = tokio::time::timeout(AGENTS_TIMEOUT, wait_for_agents(nodes)).await;
+    }
     let mut proxy = match &proxy_plan {
         ProxyPlan::Enabled(ports) => {
             Some(spawn(&proxy_args(args, ports, nodes), &proxy_log(args))?)
@@ -546,6 +553,18 @@ async fn wait_ready(nodes: &[Node], children: &mut [Child]) -> CliResult {
         }
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
+}
+
+/// Waits until all nodes accept jobs, which is a moment after they serve requests. Returns `None` if
+/// the cluster does not say, for example because it needs credentials.
+async fn wait_for_agents(nodes: &[Node]) -> Option<()> {
+    let endpoints: Vec<_> =
+        nodes.iter().map(|node| format!("127.0.0.1:{}", node.client_port)).collect();
+    let jobs = JobClient::new(Client::connect(endpoints.iter().map(String::as_str)).await.ok()?);
+    while jobs.view().await.ok()?.offers.len() < nodes.len() {
+        tokio::time::sleep(Duration::from_millis(30)).await;
+    }
+    Some(())
 }
 
 async fn knows_leader(node: &Node) -> bool {
