@@ -549,7 +549,7 @@ fn tasks_survive_worker_upgrade_and_restart() {
     until("the allocation is released", || grants().is_empty());
     assert!(runs(&second));
     let worker = start();
-    until("it to end", || !runs(&second) && reported().contains("disconnected for too long"));
+    until("it to end", || !runs(&second) && reported().contains("disconnected too long"));
     let third = next_process(&ingress, "web", &second);
 
     // Without the worker's data directory, no worker could adopt the task.

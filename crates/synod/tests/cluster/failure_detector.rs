@@ -174,7 +174,10 @@ fn silent_instance_is_deactivated_and_recovers() {
     println!("taken out {after:?} after its agent stood still; its session lives 30 s");
     let (_, list, _) = synod(&endpoints, &["service", "list", "web"]);
     let line = list.lines().find(|l| l.contains(" b ")).unwrap_or_else(|| panic!("{list}"));
-    assert!(line.contains("passive") && line.contains("silent: its agent"), "{line}");
+    assert!(
+        line.contains("passive") && line.contains("silent: no heartbeat from its agent"),
+        "{line}"
+    );
     let (ok, _, reason) = synod(&endpoints, &["service", "failover", "web"]);
     assert!(!ok && reason.contains("active/active"), "{reason}");
     agents[1].signal("-CONT");

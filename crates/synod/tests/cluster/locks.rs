@@ -367,7 +367,7 @@ fn real_etcd_supports_locks_but_not_sequencers() {
     assert!(text(&run(&endpoint, &["session", "list"]).stderr).contains("it is not a Synod node"));
     assert_eq!(text(&run(&endpoint, &["elect", "e", "--show"]).stdout), "no leader\n");
     let agent = run(&endpoint, &["service", "register", "s"]);
-    assert!(text(&agent.stderr).contains("it is not a Synod node"), "{agent:?}");
+    assert!(text(&agent.stderr).contains("has no service registry"), "{agent:?}");
 }
 
 /// A caller that cancels a request and retries gets the lock, and keeps it.

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::kv_client::KvClient;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use synod_testkit::{require_peer, require_root, scaled};
+use synod_testkit::{require_peer, require_root, scaled, wait_until};
 use tonic::transport::{Channel, Endpoint};
 
 /// The binary under test. `TEST_PROGRAM` gives the absolute path of another build of this source,
@@ -76,6 +76,13 @@ impl Cluster {
     pub fn with_settings(nodes: usize, settings: &[&str]) -> Cluster {
         let mut cluster = Cluster::prepare(nodes, settings);
         cluster.start_all();
+        if settings.contains(&"--jobs") {
+            // A node serves requests before its agent has registered, and refuses jobs until then.
+            wait_until("all nodes to accept jobs", || {
+                shell::try_synod(&cluster.endpoints(), "job nodes --output json", &[])
+                    .is_ok_and(|listed| listed.lines().count() == nodes)
+            });
+        }
         cluster
     }
 
