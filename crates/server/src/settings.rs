@@ -233,7 +233,7 @@ settings! {
     monitor_retention_s: u64 = 1_296_000, "SYNOD_MONITOR_RETENTION_S", "SECONDS";
     /// Maximum size of time series on disk, in bytes. The oldest samples are dropped first. 0 means no limit [default: 1073741824]
     monitor_retention_bytes: u64 = 1 << 30, "SYNOD_MONITOR_RETENTION_BYTES", "BYTES";
-    /// Free disk space below which metrics stop being stored, in bytes. Samples from Synod's own nodes and from rules are still stored until half as much is free. The threshold is lower on disks under 10 GiB. It does not change the node's disk reserve for other data. 0 disables the threshold [default: 1073741824]
+    /// Free disk space below which metrics stop being stored, in bytes. Disks under 10 GiB use a lower value. For Synod's own metrics and the results of rules, the threshold is half this value. Only metrics are affected. 0 disables the threshold [default: 1073741824]
     monitor_reserve_bytes: u64 = 1 << 30, "SYNOD_MONITOR_RESERVE_BYTES", "BYTES";
     /// Window for accepting out-of-order samples, in seconds. 0 rejects them [default: 0]
     monitor_out_of_order_s: u64 = 0, "SYNOD_MONITOR_OUT_OF_ORDER_S", "SECONDS";

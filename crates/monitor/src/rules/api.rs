@@ -132,7 +132,8 @@ impl Monitor {
             }
         }
         if !reached {
-            let reason = "the rule group no longer exists; list the rules again without the token";
+            let reason =
+                "the rule group no longer exists; list the rules again from the first page";
             return Err(ApiError::bad_data(format!("invalid group_next_token: {reason}")));
         }
         let mut out = String::from("{\"groups\":");
