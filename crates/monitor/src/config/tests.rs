@@ -164,7 +164,7 @@ fn config_errors_name_the_invalid_field() {
         (job("body_size_limit: 3X"), "is not a valid size"),
         (job("bearer_token: x\n  basic_auth: {username: u}"), "only one of"),
         ("scrape_configs: [{scheme: http}]".into(), "scrape_configs[0]: job_name is missing"),
-        ("scrape_configs: [{job_name: a}, {job_name: a}]".into(), "used by more than one job"),
+        ("scrape_configs: [{job_name: a}, {job_name: a}]".into(), "more than one scrape job"),
         ("remote_write: [{url: x}]".into(), "remote_write[0]: url \"x\""),
         ("alerting: {alertmanagers: [{api_version: v1}]}".into(), "only v2"),
         (job("scrape_protocols: [Text]"), "scrape_protocols: \"Text\" is not one of"),
