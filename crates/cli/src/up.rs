@@ -573,8 +573,11 @@ async fn knows_leader(node: &Node) -> bool {
     else {
         return false;
     };
-    let status = client.status(pb::StatusRequest {}).await;
-    status.is_ok_and(|s| s.into_inner().leader != 0)
+    match client.status(pb::StatusRequest {}).await {
+        Ok(status) => status.into_inner().leader != 0,
+        // With authentication enabled, a serving node refuses this anonymous call.
+        Err(refusal) => refusal.code() == tonic::Code::InvalidArgument,
+    }
 }
 
 /// Prints a line, ignoring errors so that the nodes survive a closed stdout.
