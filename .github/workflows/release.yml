@@ -11,7 +11,8 @@ permissions:
 jobs:
   release:
     runs-on: ubuntu-24.04
-    # The binary is built with link-time optimisation, once for each architecture.
+    # The binary is built with link-time optimisation, once for each architecture and once to
+    # record the optimisation profile.
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@v4

@@ -45,13 +45,14 @@ pub use proxies::proxies;
 pub use recording::recording;
 pub use restic::restic;
 pub use scheduler::scheduler;
-pub use series::series;
+pub use series::{QUERIES, series};
 pub use sizes::sizes;
 pub use summary::summary;
 pub use takeover::takeover;
 pub use word_count::word_count;
 pub use zookeeper::zookeeper;
 
+use crate::package;
 use servers::{Servers, endpoints};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -96,22 +97,19 @@ fn seconds<'a>(args: &[&'a str]) -> Result<&'a str, String> {
     }
 }
 
-/// Environment variable that names a prebuilt binary, since a build takes half an hour.
+/// Environment variable that names a prebuilt binary, since a build takes up to an hour.
 const PROGRAM_ENV: &str = "SYNOD_PROGRAM";
 
 fn build(root: &Path) -> Result<std::path::PathBuf, String> {
     if std::env::var_os(PROGRAM_ENV).is_none() {
-        crate::run(
-            root,
-            "cargo",
-            &["build", "--profile", "dist", "--locked", "--package", "synod"],
-        )?;
+        package::build_optimised(root)?;
     }
     Ok(binary_path(root))
 }
 
 fn binary_path(root: &Path) -> std::path::PathBuf {
-    std::env::var_os(PROGRAM_ENV).map_or_else(|| root.join("target/dist/synod"), Into::into)
+    std::env::var_os(PROGRAM_ENV)
+        .map_or_else(|| package::Arch::host().binary_path(root), Into::into)
 }
 
 fn bench(synod: &Path, args: &[&str], nodes: usize) -> Result<serde_json::Value, String> {

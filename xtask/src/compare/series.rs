@@ -30,7 +30,7 @@ const PAGE_PORT: u16 = 19_191;
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A dashboard's worth of queries over the three hours.
-const QUERIES: [&str; 20] = [
+pub const QUERIES: [&str; 20] = [
     "sum(rate(fleet_things_0_total[5m]))",
     "sum by (zone) (rate(fleet_things_1_total[5m]))",
     "topk(5, sum by (instance) (rate(fleet_things_2_total[5m])))",

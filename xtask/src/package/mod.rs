@@ -4,15 +4,19 @@ mod binary;
 mod deb;
 mod image;
 mod notices;
+pub mod pgo;
 pub mod release;
 mod tar;
 mod wheel;
 mod zip;
 
+use binary::Pgo;
 use sha2::{Digest, Sha256};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+
+const OUTPUT_DIR: &str = "target/package";
 
 /// A supported CPU architecture.
 #[derive(Clone, Copy)]
@@ -36,6 +40,16 @@ impl Arch {
     fn named(name: &str) -> Result<Arch, String> {
         let known = ARCHS.into_iter().find(|arch| arch.name == name);
         known.ok_or_else(|| format!("--arch {name}: say amd64 or arm64"))
+    }
+
+    /// Returns this machine's architecture.
+    pub fn host() -> Arch {
+        ARCHS.into_iter().find(|arch| arch.is_host()).unwrap_or(ARCHS[0])
+    }
+
+    /// Returns the path of the stripped binary.
+    pub fn binary_path(self, root: &Path) -> PathBuf {
+        root.join(OUTPUT_DIR).join(format!("synod-linux-{}", self.name))
     }
 
     /// Returns whether this is the host architecture.
@@ -105,7 +119,7 @@ fn sha256(bytes: &[u8]) -> String {
 
 /// Creates and returns the output directory.
 pub fn output_dir(root: &Path) -> Result<PathBuf, String> {
-    let dir = root.join("target/package");
+    let dir = root.join(OUTPUT_DIR);
     std::fs::create_dir_all(&dir).map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
     Ok(dir)
 }
@@ -129,6 +143,7 @@ struct PackageArgs<'a> {
     arch: Arch,
     /// A prebuilt binary.
     program: Option<&'a str>,
+    pgo: Pgo<'a>,
 }
 
 impl<'a> PackageArgs<'a> {
@@ -139,14 +154,17 @@ impl<'a> PackageArgs<'a> {
             ["wheel", rest @ ..] => (PackageKinds { wheel: true, ..PackageKinds::NONE }, rest),
             rest => (PackageKinds::ALL, rest),
         };
-        let arch = ARCHS.into_iter().find(|arch| arch.is_host()).unwrap_or(ARCHS[0]);
-        let mut parsed = PackageArgs { kinds, arch, program: None };
+        let mut parsed = PackageArgs { kinds, arch: Arch::host(), program: None, pgo: Pgo::Off };
         for pair in options.chunks(2) {
             match pair {
                 ["--arch", name] => parsed.arch = Arch::named(name)?,
                 ["--binary", file] => parsed.program = Some(file),
+                ["--pgo", file] => parsed.pgo = Pgo::Use(Path::new(*file)),
                 _ => return Err(format!("{}: `cargo xtask` shows what package takes", pair[0])),
             }
+        }
+        if parsed.program.is_some() && !matches!(parsed.pgo, Pgo::Off) {
+            return Err("--pgo cannot be combined with --binary, which skips the build".into());
         }
         Ok(parsed)
     }
@@ -196,6 +214,15 @@ impl Program {
     }
 }
 
+/// Builds this machine's binary as a release does, but reuses a profile that was recorded earlier.
+pub fn build_optimised(root: &Path) -> Result<PathBuf, String> {
+    let profile = pgo::profile_path(root);
+    if !profile.exists() {
+        pgo::record(root)?;
+    }
+    binary::build(root, Arch::host(), Pgo::Use(&profile))
+}
+
 /// Runs `cargo xtask package`: builds the binary and the requested packages.
 pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
     let options = PackageArgs::parse(words)?;
@@ -203,7 +230,7 @@ pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
     let copyright = notices::collect(root, options.arch)?;
     let path = match options.program {
         Some(path) => PathBuf::from(path),
-        None => binary::build(root, options.arch)?,
+        None => binary::build(root, options.arch, options.pgo)?,
     };
     let program = Program::load(path, Some(options.arch))?;
     pack(root, &output_dir(root)?, options.kinds, (&program, &copyright), &source)
