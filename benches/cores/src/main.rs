@@ -152,7 +152,7 @@ fn main() -> Result<(), Failure> {
     }
     let dir = std::env::current_exe()?.with_file_name("journals-of-cores-bench");
     println!(
-        "{RUNS} runs of {} ms (on disk four times that) each after a warm-up of a fifth of that, interleaved; medians (least to most).",
+        "Each cell shows the median and the range of {RUNS} interleaved runs. A run lasts {} ms in memory, and four times as long on disk. The warm-up adds 20 %.",
         sweep.ms
     );
     for store in [None, Some(dir)].into_iter().take(1 + usize::from(sweep.disk)) {

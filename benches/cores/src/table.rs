@@ -64,7 +64,7 @@ pub fn add(figures: &mut String, ratios: &mut String, work: &Work, samples: &[Ve
 /// Returns the header of the failover times.
 pub fn successions(rounds: u64) -> String {
     format!(
-        "{rounds} elections each, ms of the cores' time.\n\n\
+        "Each row covers {rounds} elections. Times are in simulated milliseconds.\n\n\
          | core | the others notice | median | p99 | least to most |\n|---|---|---|---|---|\n"
     )
 }

@@ -181,7 +181,7 @@ settings! {
     open_metrics: bool = false, "SYNOD_OPEN_METRICS", "BOOL";
     /// Authentication token type: `simple` or `jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m` [default: simple]
     auth_token: Parsed<AuthToken> = Parsed::new("simple", AuthToken::Simple), "SYNOD_AUTH_TOKEN", "KIND";
-    /// Lifetime of a simple token after its last use, in seconds [default: 86400]
+    /// Lifetime of a simple token, in seconds. Using a token in the second half of its lifetime renews it on that member [default: 86400]
     auth_token_ttl_s: u64 = LoginConfig::default().token_ttl_s, "SYNOD_AUTH_TOKEN_TTL_S", "SECONDS";
     /// bcrypt cost for password hashes, from 4 to 31. Each step doubles the work [default: 10]
     bcrypt_cost: u32 = LoginConfig::default().bcrypt_cost, "SYNOD_BCRYPT_COST", "COST";
@@ -233,7 +233,7 @@ settings! {
     monitor_retention_s: u64 = 1_296_000, "SYNOD_MONITOR_RETENTION_S", "SECONDS";
     /// Maximum size of time series on disk, in bytes. The oldest samples are dropped first. 0 means no limit [default: 1073741824]
     monitor_retention_bytes: u64 = 1 << 30, "SYNOD_MONITOR_RETENTION_BYTES", "BYTES";
-    /// Free disk space below which metrics stop being stored, in bytes. Disks under 10 GiB use a lower value. For Synod's own metrics and the results of rules, the threshold is half this value. Only metrics are affected. 0 disables the threshold [default: 1073741824]
+    /// Free disk space below which metrics stop being stored, in bytes. Synod's own metrics and the results of rules are stored until half as much is free. Both thresholds are lower on disks under 10 GiB. 0 disables them [default: 1073741824]
     monitor_reserve_bytes: u64 = 1 << 30, "SYNOD_MONITOR_RESERVE_BYTES", "BYTES";
     /// Window for accepting out-of-order samples, in seconds. 0 rejects them [default: 0]
     monitor_out_of_order_s: u64 = 0, "SYNOD_MONITOR_OUT_OF_ORDER_S", "SECONDS";
@@ -259,7 +259,7 @@ settings! {
     monitor_webhooks: List = List::default(), "SYNOD_MONITOR_WEBHOOKS", "URLS";
     /// Labels to add to alerts, as comma-separated NAME=VALUE pairs [default: none]
     monitor_external_labels: List = List::default(), "SYNOD_MONITOR_EXTERNAL_LABELS", "LABELS";
-    /// Schedule jobs and run them on this node. Anyone who can reach the client port can run any program as this process's user [default: false]
+    /// Schedule jobs and run them on this node. Without authentication, anyone who can reach the client port can run any program as this process's user [default: false]
     jobs: bool = false, "SYNOD_JOBS", "BOOL";
     /// Override the detected resources offered to jobs, as comma-separated NAME=VALUE pairs: cores, memory, disk, bandwidth, ports, gpus [default: the machine's resources]
     job_offer: String = String::new(), "SYNOD_JOB_OFFER", "LIST";
@@ -291,7 +291,7 @@ settings! {
     heal: bool = false, "SYNOD_HEAL", "BOOL";
     /// Comma-separated origins allowed to make cross-origin (CORS) requests. * allows all [default: none]
     cors: List = List::default(), "SYNOD_CORS", "ORIGINS";
-    /// Log level: error, warn, info, debug or trace [default: info]
+    /// Log level: error, warn, info, debug or trace. To set the level of one target, add it as in `warn,synod::audit=info` [default: info]
     log_level: String = "info".into(), "SYNOD_LOG_LEVEL", "LEVEL";
     /// Log format: text, json, or etcd (JSON with etcd's field names) [default: text]
     log_format: Parsed<LogFormat> = Parsed::new("text", LogFormat::Text), "SYNOD_LOG_FORMAT", "FORMAT";

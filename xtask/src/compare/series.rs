@@ -131,8 +131,8 @@ pub fn series(root: &Path) -> Result<(), String> {
          gauges and 20 % constants. The data also includes the metrics of a three-node Synod cluster.\n\
          - **Ingestion.** `synod bench series` pushes 170 minutes of data, with one sample per series per \
          minute. It uses remote-write 1.0 over four connections, with 2,000 samples per request.\n\
-         - **Memory per series.** The total is the server's memory 30 s after the push, minus its memory \
-         when empty. Mapped files are excluded.\n\
+         - **Memory per series.** The server's memory growth is measured 30 s after the push, and divided by \
+         the number of series. Mapped files are excluded.\n\
          - **Bytes per sample.** The server stores a week of data from 50 hosts, at one sample per minute. \
          Its size, including all indexes, is measured once it is stable. For Synod, the size covers the \
          chunks still in memory and all files except the write-ahead log. For Prometheus, it covers a \

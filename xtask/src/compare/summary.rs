@@ -43,7 +43,7 @@ const SPARK_ROWS: &[(&str, &str)] =
 const RESTORE_ROWS: &[(&str, &str)] = &[("`synod snapshot restore`", "`etcdutl snapshot restore`")];
 
 /// The lines of the summary: a title, the command that writes the section, and its figures.
-const COMPARISONS: [(&str, &str, Source); 14] = [
+const COMPARISONS: [(&str, &str, Source); 15] = [
     ("keys vs. etcd", "etcd", Bold(Higher)),
     ("restore vs. etcdutl", "takeover", Rows("etcd 3.7.0", RESTORE_ROWS)),
     ("znodes vs. ZooKeeper", "zookeeper", Bold(Higher)),
@@ -53,6 +53,7 @@ const COMPARISONS: [(&str, &str, Source); 14] = [
     ("backups vs. restic", "restic", Bold(Lower)),
     ("load balancing vs. HAProxy", "proxies", Columns("| HAProxy", PROXY_COLUMNS)),
     ("load balancing vs. nginx", "proxies", Columns("| nginx", &[("requests/s", Higher)])),
+    ("container calls vs. HAProxy", "containers", Bold(Lower)),
     ("monitoring vs. Prometheus", "series", Columns("| Prometheus", SERIES_COLUMNS)),
     ("monitoring vs. VictoriaMetrics", "series", Columns("| VictoriaMetrics", SERIES_COLUMNS)),
     ("MapReduce vs. sort, mrjob, PySpark", "mapreduce", Times("Synod time, s", "peer time, s")),
