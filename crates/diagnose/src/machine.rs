@@ -237,8 +237,8 @@ fn clocks_back(nodes: &[Node]) -> Option<Incident> {
     (set_back.len() * 2 > reporting(nodes).count()).then(|| Incident {
         evidence: set_back.iter().map(describe).collect(),
         remedy: format!(
-            "check the time service (NTP) that the nodes share. If the new \
-             time is correct, wait {longest} s until samples are accepted again"
+            "check the time service (NTP) that the nodes share. If the clocks \
+             are now correct, wait {longest} s until samples are accepted again"
         ),
         ..incident(
             Cause::ClocksWentBack,
