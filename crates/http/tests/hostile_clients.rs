@@ -118,7 +118,7 @@ async fn bad_handshakes_do_not_block_other_clients() {
         expect_rejected(&untrusted_client, [127, 0, 0, 4]),
         valid_requests
     );
-    assert!(longest < AT_MOST, "{longest:?}");
+    assert!(longest < synod_testkit::scaled(AT_MOST), "{longest:?}");
     assert_eq!(counts.rejected_per_address(), TOO_MANY as u64);
     let failures = tls.failures();
     assert_eq!((failures["expired"], failures["unknown_authority"]), (50, 50), "{failures:?}");

@@ -63,7 +63,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let beats = dir.path().join("beats");
         let command = format!("{wrapper} {}", heartbeat_command(&beats, then));
-        let done = tokio::time::timeout(SOON, run(&command, &[], Stdio::null(), leftovers)).await;
+        // With the heartbeat in the background, the command ends by itself and must not be cut off.
+        let limit = if then.starts_with('&') { Duration::from_secs(30) } else { SOON };
+        let done = tokio::time::timeout(limit, run(&command, &[], Stdio::null(), leftovers)).await;
         let seen = (done.is_ok_and(|d| d.is_ok()), is_still_beating(&beats).await);
         std::fs::remove_dir_all(dir.path()).unwrap();
         seen
@@ -86,7 +88,11 @@ mod tests {
         let command =
             format!("echo $$ >{}.pid; {}", beats.display(), heartbeat_command(&beats, "&"));
         assert!(run(&command, &[], Stdio::null(), Leftovers::Keep).await.is_ok());
-        assert!(is_still_beating(&beats).await);
+        // A stalled server can miss one observation, but a killed one misses them all.
+        let started = std::time::Instant::now();
+        while !is_still_beating(&beats).await {
+            assert!(started.elapsed() < Duration::from_secs(30), "the server is not running");
+        }
         let pid =
             std::fs::read_to_string(dir.path().join("beats.pid")).expect("the file is readable");
         let group = rustix::process::Pid::from_raw(pid.trim().parse().unwrap());

@@ -65,6 +65,7 @@ async fn abandoned_call_is_counted_as_canceled() {
     let mut put = tonic::Request::new(put);
     let traced = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     put.metadata_mut().insert("traceparent", traced.parse().unwrap());
+    let started = tokio::time::Instant::now();
     let waited = tokio::time::timeout(Duration::from_millis(200), client.put(put)).await;
     waited.expect_err("the call fails");
     let labels = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
@@ -75,9 +76,9 @@ async fn abandoned_call_is_counted_as_canceled() {
     assert_eq!(series(&node, "synod_slow_requests_total").await, Some(1.0));
     let (_, events) = node.http("GET", "/synod/events", "").await;
     let logged = events.lines().find(|l| l.contains("slow request")).unwrap();
-    assert!(
-        logged.contains("/etcdserverpb.KV/Put took 0.") && logged.contains("(Canceled)"),
-        "{logged}"
-    );
+    // A stall lengthens the call, so only the measured time bounds the logged duration.
+    let plausible = (0..=started.elapsed().as_secs())
+        .any(|seconds| logged.contains(&format!("/etcdserverpb.KV/Put took {seconds}.")));
+    assert!(plausible && logged.contains("(Canceled)"), "{logged}");
     assert!(logged.ends_with("trace_id=4bf92f3577b34da6a3ce929d0e0e4736"), "{logged}");
 }

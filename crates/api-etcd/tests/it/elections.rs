@@ -211,11 +211,12 @@ async fn etcd_and_native_candidates_wait_for_each_other() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_delay_blocks_election_but_leftover_guard_does_not() {
     let mut clients = Clients::open().await;
+    // The TTL runs from the opening of the session, so the measurement must start before it.
+    let started = tokio::time::Instant::now();
     let (lost, next) = (clients.session("lost", 1, 2).await, clients.session("next", 60, 30).await);
     clients.stand(lost, 0, false).await;
     wait_elected(clients.campaign(lost)).await;
     clients.stand(next, 0, false).await;
-    let started = tokio::time::Instant::now();
     let leadership = wait_elected(clients.campaign(next)).await;
     assert!(started.elapsed() > Duration::from_millis(2_500), "{:?}", started.elapsed());
     // An etcd client that deletes the leader's key leaves the guard's key behind.

@@ -230,9 +230,10 @@ async fn etcd_and_native_locks_exclude_each_other() {
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_session_blocks_its_locks_for_lock_delay() {
     let mut clients = Clients::open().await;
+    // The TTL runs from the opening of the session, so the measurement must start before it.
+    let started = tokio::time::Instant::now();
     let (a, b) = (clients.session("lost", 1, 2).await, clients.session("next", 60, 0).await);
     let first = clients.locks.acquire(lock(a)).await.expect("the lock is acquired").into_inner();
-    let started = tokio::time::Instant::now();
     let next = clients.locks.acquire(lock(b)).await.expect("the lock is acquired").into_inner();
     let waited = started.elapsed();
     assert!(waited > Duration::from_millis(2_500), "{waited:?}");

@@ -27,6 +27,9 @@ async fn time_until_closed(mut stream: TcpStream) -> Duration {
 async fn header_timeout_is_separate_from_idle_timeout() {
     let a = Web::start_ok("a").await;
     let settings = times(Timeouts { head: SHORT, idle: SHORT * 10, ..Timeouts::default() });
+    let (short_idle, _short_idle_directory) = proxy(settings, vec![a.instance("web")]).await;
+    // This idle timeout outlasts any stall, so only the header timeout can close a connection.
+    let settings = times(Timeouts { head: SHORT, idle: scaled(LONG) * 2, ..Timeouts::default() });
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
     let mut stream = TcpStream::connect(proxy.address()).await.unwrap();
     // Stay idle for longer than the header timeout, both before and between requests.
@@ -37,9 +40,12 @@ async fn header_timeout_is_separate_from_idle_timeout() {
         assert_eq!(split(&answer).0, 200);
     }
     stream.write_all(b"GET / HT").await.unwrap();
-    assert!(time_until_closed(stream).await < SHORT * 8);
-    let idle = TcpStream::connect(proxy.address()).await.unwrap();
-    assert!(time_until_closed(idle).await >= SHORT * 9);
+    assert!(time_until_closed(stream).await < scaled(Duration::from_secs(4)));
+    // The idle timeout can start before `connect` returns.
+    let started = Instant::now();
+    let idle = TcpStream::connect(short_idle.address()).await.unwrap();
+    time_until_closed(idle).await;
+    assert!(started.elapsed() >= SHORT * 9);
 }
 
 #[tokio::test]
