@@ -17,6 +17,7 @@ use synod_kv_state::{
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
+use tokio::sync::mpsc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -295,6 +296,17 @@ impl Caller {
 
     /// Returns all responses and the reason the stream ended.
     async fn hear(&self, service: &str, method: &str, request: Value) -> (Vec<Value>, String) {
+        self.hear_and_signal(service, method, request, None).await
+    }
+
+    /// Like [`Self::hear`], and drops `starting` at the first response.
+    async fn hear_and_signal(
+        &self,
+        service: &str,
+        method: &str,
+        request: Value,
+        mut starting: Option<mpsc::Sender<()>>,
+    ) -> (Vec<Value>, String) {
         let method = method_of(service, method);
         let mut answers = match self.open(&method, &request).await {
             Ok(answers) => answers,
@@ -307,6 +319,7 @@ impl Caller {
                 Ok(None) => return (responses, String::new()),
                 Err(e) => return (responses, e.message().to_owned()),
             }
+            drop(starting.take());
             if let Some(why) = responses.last().and_then(|a| a["cancelReason"].as_str()) {
                 let why = why.to_owned();
                 return (responses, why);
@@ -496,12 +509,14 @@ async fn sessions_are_owned_and_revocation_ends_streams() {
     let (code, received) = list().await;
     assert!(code == 200 && received.contains("\"x\""), "{code} {received}");
     let watch = json!({"create_request": {"key": b("app/"), "range_end": b("app0")}});
+    let (file, election) = (json!({"path": "x"}), json!({"name": b("app/x")}));
+    let (starting, mut all_started) = mpsc::channel(1);
     let (events, leader_keys, watches, ()) = tokio::join!(
-        bob.hear("synod.v1.File", "Events", json!({"path": "x"})),
-        bob.hear("synod.v1.Election", "Observe", json!({"name": b("app/x")})),
-        bob.hear("etcdserverpb.Watch", "Watch", watch),
+        bob.hear_and_signal("synod.v1.File", "Events", file, Some(starting.clone())),
+        bob.hear_and_signal("synod.v1.Election", "Observe", election, Some(starting.clone())),
+        bob.hear_and_signal("etcdserverpb.Watch", "Watch", watch, Some(starting)),
         async {
-            tokio::time::sleep(BEGUN_AFTER).await;
+            all_started.recv().await;
             for keys in ["app/*", "synod/file/*"] {
                 root.must(AUTH, "RoleRevokePermission", grant("bob", keys, "READ").1).await;
             }
@@ -589,13 +604,17 @@ fn revision(answer: &Value) -> i64 {
     answer["header"]["revision"].as_str().and_then(|text| text.parse().ok()).unwrap()
 }
 
-/// Writes until permission is denied. Returns the revision of the last write.
-async fn write_on(ann: Caller, key: &str) -> i64 {
+/// Writes until permission is denied, and drops `starting` after the first write. Returns the
+/// revision of the last write.
+async fn write_on(ann: Caller, key: &str, mut starting: Option<mpsc::Sender<()>>) -> i64 {
     let put = json!({"key": b(key)});
     let mut last = 0;
     loop {
         match ann.call("etcdserverpb.KV", "Put", &put).await {
-            Ok(Some(answer)) => last = revision(&answer),
+            Ok(Some(answer)) => {
+                last = revision(&answer);
+                drop(starting.take());
+            }
             // One member may learn of the grant slightly later than the others.
             Err(e) if e.code() == Code::PermissionDenied && last == 0 => {}
             Err(e) if e.code() == Code::PermissionDenied => return last,
@@ -616,12 +635,14 @@ async fn no_write_succeeds_after_permission_is_revoked() {
         let (given, back) = grant("ann", keys, "WRITE");
         root.must(AUTH, "RoleGrantPermission", given).await;
         let mut writers = Vec::new();
+        let (starting, mut all_started) = mpsc::channel(1);
         for node in &nodes {
             let ann =
                 Caller { channel: node.channel().await, ..Caller::new(&nodes[0], "ann").await };
-            writers.push(tokio::spawn(write_on(ann, key)));
+            writers.push(tokio::spawn(write_on(ann, key, Some(starting.clone()))));
         }
-        tokio::time::sleep(BEGUN_AFTER).await;
+        drop(starting);
+        all_started.recv().await;
         root.must(AUTH, "RoleRevokePermission", back).await;
         let read = json!({"key": b(key)});
         let after = revision(&root.must("etcdserverpb.KV", "Range", read.clone()).await);
