@@ -18,7 +18,7 @@ fn evidence(node: &Node, nodes: &[Node]) -> Vec<String> {
     let at_peer_url = reporting(nodes)
         .filter(|(_, signals)| peer_view(signals, node).is_some_and(|peer| peer.wrong_member))
         .map(|(observer, _)| {
-            format!("{} reaches a different member at {name}'s peer address", observer.name)
+            format!("{} dials {name}'s peer address, but another member answers", observer.name)
         });
     at_client_url.into_iter().chain(at_peer_url).collect()
 }

@@ -312,7 +312,7 @@ fn journal(root: &Path, synod: &Path) -> Result<String, String> {
          - The p99 of the small writes is {:.1} ms alone, and {:.1} ms during uploads. There were \
          {elections:.0} elections.\n\
          - Without Synod, the p99 of a small synced write to this disk is {:.1} ms. It is {:.1} ms while \
-         three threads write and sync at the nodes' rate ({:.0} MiB/s each).\n",
+         three threads write and sync as fast as the uploads did ({:.0} MiB/s each).\n",
         idle.0,
         busy.0,
         idle.1,
