@@ -178,7 +178,7 @@ impl Context<'_> {
         let origin_series = || self.series.iter().filter(|series| series.owner == origin);
         let gaps = [
             (is_unlinked, "whether the affected services call each other".into()),
-            (self.graph.callees(origin).is_empty(), format!("what {origin} calls, if anything")),
+            (self.graph.callees(origin).is_empty(), format!("any calls that {origin} makes")),
             (
                 origin_series().all(|candidate| candidate.past.is_empty()),
                 format!("how {origin} behaves when healthy"),

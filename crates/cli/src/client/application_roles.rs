@@ -59,7 +59,7 @@ impl GrantApplicationArgs {
         let application = &self.application;
         validate_name("application", application)?;
         if application == DEFAULT_APPLICATION {
-            return Err("cannot grant the default application; name another one".into());
+            return Err("cannot grant access to the default application; name another one".into());
         }
         let kind = if self.read_only { Type::Read } else { Type::Readwrite };
         let mut permissions = Vec::new();
