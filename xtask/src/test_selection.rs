@@ -8,7 +8,7 @@ use std::path::Path;
 
 const PAGE: &str = "docs/internals/testing.md";
 /// The table's header line.
-const TABLE_HEADER: &str = "| change in | tests of these crates | suites of real processes |";
+const TABLE_HEADER: &str = "| change in | other crates to test | suites of real processes |";
 
 /// A row of the table.
 struct Row {
