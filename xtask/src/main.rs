@@ -44,35 +44,7 @@ cargo xtask <command>
   rca DIRECTORY    score the root cause ranker on recorded incidents: see docs/internals/ranker.md
   peers            fetch the real clients and servers that the tests use into target/peers
   consul-api       run the tests of Consul's Go API package against Synod
-  compare consul   measure Consul's API beside Consul; writes docs/internals/performance.md
-  compare dashboards  measure dashboards' queries beside Prometheus; writes docs/internals/performance.md
-  compare containers  the latency of a call between two containers, beside HAProxy (needs root)
-  compare deletion  measure the deletion of a million keys beside etcd; writes docs/internals/performance.md
-  compare deploys  what clients notice of updates and faults, beside Docker Swarm; writes docs/internals/performance.md
-  compare etcd     measure rates beside etcd, also with TLS and users; writes docs/internals/performance.md
-  compare etcd-extras  measure restarts, failovers and ten million keys; writes docs/internals/performance.md
-  compare recording  measure what recording costs a balancer and a worker; writes docs/internals/performance.md
-  compare idle     measure what an idle cluster, its monitoring and sessions cost; writes docs/internals/performance.md
-  compare idle up  measure only the idle nodes of `synod up`; writes docs/internals/performance.md
-  compare locks    measure Synod's locks and ZooKeeper's in one run; writes docs/internals/performance.md
-  compare mapreduce [MIB-TO-SORT MIB-TO-COUNT]
-                   measure MapReduce beside sort, mrjob and PySpark; writes docs/internals/performance.md
-  compare words [MB...]
-                   count words beside sort | uniq -c, Hadoop and Spark; writes docs/internals/performance.md
-  compare objects  measure objects beside MinIO; writes docs/internals/performance.md
-  compare older PROGRAM  measure the servers' CPU time beside an older synod; prints a table
-  compare outages  measure what clients of the load balancer see when an instance fails; writes docs/internals/performance.md
-  compare protocols  measure the three protocols in one run; writes docs/internals/protocols.md
-  compare proxies  measure the load balancer beside HAProxy and nginx; writes docs/internals/performance.md
-  compare restic [--nodes N --keys N --objects N --mib N --runs N --seconds S]
-                   measure backups beside restic; without options, writes docs/internals/performance.md
-  compare scheduler [--workers N --tasks N --deploys N --placements N]
-                   measure the job scheduler, also beside Nomad; without options, writes docs/internals/performance.md
-  compare sizes [ROW...]  measure what ten times the size costs beside etcd; writes docs/internals/performance.md
-  compare series   measure monitoring beside Prometheus and VictoriaMetrics; writes docs/internals/performance.md
-  compare summary  write the summary and the chart of docs/internals/performance.md from its tables
-  compare takeover  move a million keys from etcd and back, beside etcdutl; writes docs/internals/performance.md
-  compare zookeeper  measure ZooKeeper's protocol beside ZooKeeper; writes docs/internals/performance.md
+  compare [NAME]   run a benchmark and rewrite its table in the manual; without a name, list the benchmarks
   bench cores      measure the protocols' cores and others' in one process; writes docs/internals/cores.md
 ";
 
@@ -98,31 +70,7 @@ fn main() -> ExitCode {
         ["python"] => scripts::generate(&root()),
         ["peers"] => peers::fetch(&root()).and_then(|_| peers::docker(&root())),
         ["consul-api"] => consul_api(&root()),
-        ["compare", "consul", rest @ ..] => compare::consul(&root(), rest),
-        ["compare", "dashboards"] => compare::dashboards(&root()),
-        ["compare", "containers"] => compare::containers(&root()),
-        ["compare", "deletion"] => compare::deletion(&root()),
-        ["compare", "deploys"] => compare::deploys(&root()),
-        ["compare", "etcd", rest @ ..] => compare::etcd(&root(), rest),
-        ["compare", "etcd-extras", rest @ ..] => compare::etcd_extras(&root(), rest),
-        ["compare", "recording", rest @ ..] => compare::recording(&root(), rest),
-        ["compare", "idle"] => compare::idle(&root()),
-        ["compare", "idle", "up"] => compare::idle_up(&root()),
-        ["compare", "locks", rest @ ..] => compare::locks(&root(), rest),
-        ["compare", "words", rest @ ..] => compare::word_count(&root(), rest),
-        ["compare", "mapreduce", rest @ ..] => compare::mapreduce(&root(), rest),
-        ["compare", "older", program] => compare::older(&root(), program),
-        ["compare", "protocols", rest @ ..] => compare::protocols(&root(), rest),
-        ["compare", "objects"] => compare::objects(&root()),
-        ["compare", "outages"] => compare::outages(&root()),
-        ["compare", "proxies"] => compare::proxies(&root()),
-        ["compare", "restic", rest @ ..] => compare::restic(&root(), rest),
-        ["compare", "scheduler", rest @ ..] => compare::scheduler(&root(), rest),
-        ["compare", "series"] => compare::series(&root()),
-        ["compare", "sizes", rows @ ..] => compare::sizes(&root(), rows),
-        ["compare", "summary"] => compare::summary(&root()),
-        ["compare", "takeover"] => compare::takeover(&root()),
-        ["compare", "zookeeper", rest @ ..] => compare::zookeeper(&root(), rest),
+        ["compare", rest @ ..] => compare::run(&root(), rest),
         ["bench", "cores", rest @ ..] => compare::cores(&root(), rest),
         _ => {
             print!("{HELP}");

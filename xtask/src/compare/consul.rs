@@ -2,7 +2,7 @@
 
 use super::servers::{CONSUL_PORTS, ChildGuard, Side, cpu_of, fresh_dir, spawn, wait_until};
 use super::zookeeper::run_json;
-use super::{Sample, build, describe_machine, mean, ratio, seconds, write_section};
+use super::{Sample, build, describe_machine, mean, publish, ratio, seconds};
 use crate::peers;
 use serde_json::json;
 use std::fmt::Write;
@@ -149,5 +149,5 @@ pub fn consul(root: &Path, args: &[&str]) -> Result<(), String> {
         );
     }
     eprint!("{text}");
-    write_section(&root.join("docs/internals/performance.md"), "compare consul", &text)
+    publish(root, "consul", &text)
 }

@@ -1,7 +1,7 @@
 //! Measures what the deletion of a million keys costs each node and the other clients.
 
 use super::servers::Side;
-use super::{bench, build, describe_machine, write_section};
+use super::{bench, build, describe_machine, publish};
 use crate::peers;
 use serde_json::Value;
 use std::path::Path;
@@ -44,5 +44,5 @@ pub fn deletion(root: &Path) -> Result<(), String> {
         eprint!("{row}");
         text += &row;
     }
-    write_section(&root.join("docs/internals/performance.md"), "compare deletion", &text)
+    publish(root, "deletion", &text)
 }

@@ -1,7 +1,7 @@
 //! Compares services with Docker Swarm and HAProxy: the client impact of updates and failures.
 
 use super::servers::fresh_dir;
-use super::{build, describe_machine, write_section};
+use super::{build, describe_machine, publish};
 use crate::peers;
 use serde_json::Value;
 use std::fmt::Write;
@@ -94,7 +94,7 @@ pub fn deploys(root: &Path) -> Result<(), String> {
         let _ =
             writeln!(text, "| {name} | {} | {} |", row(&synod, scenario), row(&swarm, scenario));
     }
-    write_section(&root.join("docs/internals/performance.md"), "compare deploys", &text)
+    publish(root, "deploys", &text)
 }
 
 /// `cargo xtask compare containers`.
@@ -115,5 +115,5 @@ pub fn containers(root: &Path) -> Result<(), String> {
         describe_machine()
     );
     eprint!("{text}");
-    write_section(&root.join("docs/internals/performance.md"), "compare containers", &text)
+    publish(root, "containers", &text)
 }

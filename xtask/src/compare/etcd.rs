@@ -1,7 +1,7 @@
 //! Compares Synod's rates and latencies with etcd's, without and with TLS and users.
 
 use super::servers::{PORTS, Side, fresh_dir};
-use super::{Sample, bench, build, describe_machine, load, mean, ratio, seconds, write_section};
+use super::{Sample, bench, build, describe_machine, load, mean, publish, ratio, seconds};
 use crate::peers;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -120,13 +120,16 @@ impl Comparison<'_> {
             let run = run.map_err(|e| format!("{}: {e}", ["Synod", "etcd"][which]))?;
             samples.iter_mut().zip(run).for_each(|(row, sample)| row[which].push(sample));
         }
-        let lines: String = rows.iter().zip(&samples).map(table_row).collect();
+        let rows = rows.iter().zip(&samples);
+        let lines: String =
+            rows.map(|((name, _, targets), row)| table_row(name, row, targets)).collect();
         eprint!("{lines}");
         Ok(lines)
     }
 }
 
-fn table_row(((name, _, targets), [own, peer]): (&Row, &[Vec<Sample>; 2])) -> String {
+/// Formats the rates, latencies and CPU times of Synod's runs and the peer's.
+pub(super) fn table_row(name: &str, [own, peer]: &[Vec<Sample>; 2], targets: &str) -> String {
     let means = |of: fn(&Sample) -> f64| [mean(own, of), mean(peer, of)];
     let [own_rate, peer_rate] = means(|s| s.per_second);
     let [own_p99, peer_p99] = means(|s| s.p99_ms);
@@ -163,5 +166,5 @@ pub fn etcd(root: &Path, args: &[&str]) -> Result<(), String> {
     );
     text += &comparison.table(&PLAIN_ROWS, None)?;
     text += &comparison.table(&SECURE_ROWS, Some(&security))?;
-    write_section(&root.join("docs/internals/performance.md"), "compare etcd", &text)
+    publish(root, "etcd", &text)
 }

@@ -1,7 +1,7 @@
 //! The slow comparisons with etcd: restarts, many keys and failovers.
 
 use super::servers::Side;
-use super::{bench, build, describe_machine, failover_gap, load, seconds, write_section};
+use super::{bench, build, describe_machine, failover_gap, load, publish, seconds};
 use crate::peers;
 use std::fmt::Write;
 use std::path::Path;
@@ -18,20 +18,20 @@ pub fn etcd_extras(root: &Path, args: &[&str]) -> Result<(), String> {
     text += &measure_million_keys(root, &synod, &sides)?;
     text += &measure_key_spread(root, &synod, seconds)?;
     text += &measure_failover_gaps(root, &synod, &sides)?;
-    write_section(&root.join("docs/internals/performance.md"), "compare etcd-extras", &text)
+    publish(root, "etcd-extras", &text)
 }
 
 /// Measures memory and restart time with a million keys on one node.
 fn measure_million_keys(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<String, String> {
     let mut text = String::from(
-        "\n**Restart.** One node stores a million keys of 256 bytes, each written once, in order. The node is \
+        "\n**Restart.** One node stores a million keys of 256 bytes, written in transactions of 100. The node is \
          then killed with `kill -9` and restarted.\n\n\
          | product | memory, MiB: without mapped files, with them | time until ready, s |\n\
          |---|---|---|\n",
     );
     for (side, name) in sides.iter().zip(["Synod", "etcd"]) {
         let mut servers = side.start(root, 1)?;
-        let fill = ["put", "--fill", "--keys", "1000000", "--clients", "256", "--seconds", "300"];
+        let fill = ["batch", "--fill", "--keys", "10000", "--clients", "16"];
         bench(synod, &fill, 1)?;
         let (own, all) = servers.memory_mib();
         servers.kill_all();

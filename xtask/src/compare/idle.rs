@@ -1,7 +1,7 @@
-//! Measures the cost of an idle cluster, its monitoring, and idle sessions.
+//! Measures the cost of an idle cluster and of idle sessions.
 
 use super::servers::{ChildGuard, Side, cpu_of, fresh_dir, spawn, status_kib, wait_until};
-use super::{bench, build, describe_machine, write_section};
+use super::{bench, build, describe_machine, publish};
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,70 +9,35 @@ use std::time::Duration;
 const SETTLE_TIME: Duration = Duration::from_secs(45);
 const MEASURE_TIME: Duration = Duration::from_secs(60);
 
-/// CPU (percent of one core) and memory (MiB, excluding mapped files) of all nodes.
-struct Cost {
-    cpu: f64,
-    mib: f64,
-}
-
-/// `cargo xtask compare idle`.
-pub fn idle(root: &Path) -> Result<(), String> {
+/// `cargo xtask compare sessions`.
+pub fn sessions(root: &Path) -> Result<(), String> {
     let synod = build(root)?;
-    let (with, without) = (Side::Synod(synod.clone(), "raft"), Side::Unmonitored(synod.clone()));
-    let (mut watched, mut bare) = (Vec::new(), Vec::new());
-    for (side, costs) in [(&with, 0), (&without, 1), (&without, 1), (&with, 0)] {
-        let servers = side.start(root, 3)?;
-        std::thread::sleep(SETTLE_TIME);
-        let before = servers.cpu();
-        std::thread::sleep(MEASURE_TIME);
-        let cpu = (servers.cpu() - before) * 100.0 / MEASURE_TIME.as_secs_f64();
-        let cost = Cost { cpu, mib: servers.memory_mib().0 };
-        eprintln!("{:.2} % of a core, {:.1} MiB", cost.cpu, cost.mib);
-        [&mut watched, &mut bare][costs].push(cost);
-    }
-    let mean = |all: &[Cost], of: fn(&Cost) -> f64| all.iter().map(of).sum::<f64>() / 2.0;
-    let row = |all: &[Cost]| {
-        let per_run: Vec<String> = all.iter().map(|c| format!("{:.1}", c.cpu)).collect();
-        let mib = mean(all, |c| c.mib) / 3.0;
-        format!("{:.1} ({}) | {mib:.0} per node", mean(all, |c| c.cpu), per_run.join(", "))
-    };
-    let overhead = |of: fn(&Cost) -> f64| mean(&watched, of) - mean(&bare, of);
     let mut text = format!(
         "Machine: {}.\n\n\
-         - The cluster has three nodes, and uses Raft and the packaged build.\n\
-         - The clusters with and without monitoring each run twice, interleaved. A run measures one minute, \
-         after 45 s of settling. Parentheses show the two runs.\n\
-         - CPU use is the total of all nodes. Memory excludes mapped files.\n\
-         - The sessions (`synod bench session`) have a TTL of 12 s. The cluster is measured for 48 s with the \
-         sessions and 48 s without them, starting after every session has been renewed once.\n\n\
-         | measurement | CPU, % of one core | memory, MiB | target |\n\
-         |---|---|---|---|\n\
-         | cluster without monitoring | {} | |\n\
-         | default cluster, with monitoring, rules and alerts | {} | |\n\
-         | cost of monitoring | {:.1} | {:.0} per node | ≤ 2 %, ≤ 64 MiB per node |\n",
-        describe_machine(),
-        row(&bare),
-        row(&watched),
-        overhead(|c| c.cpu),
-        overhead(|c| c.mib) / 3.0
+         - `synod bench session` opens 10,000 sessions with a TTL of 12 s on a three-node cluster.\n\
+         - The cluster is measured for 48 s without the sessions, and for 48 s after each has been renewed once.\n\
+         - The table shows the increase, summed over all nodes. Memory excludes mapped files.\n\n\
+         | sessions | CPU, % of one core | memory, MiB | target |\n\
+         |---|---|---|---|\n",
+        describe_machine()
     );
     for (name, connections) in [("on 12 connections", "4"), ("with one connection each", "3334")] {
-        let servers = with.start(root, 3)?;
+        let servers = Side::Synod(synod.clone(), "raft").start(root, 3)?;
         std::thread::sleep(SETTLE_TIME);
         let report = bench(&synod, &["session", "--connections", connections], 3)?;
         drop(servers);
         let number = |name: &str| report[name].as_f64().unwrap_or(f64::NAN);
         if number("unsafe_sessions") != 0.0 {
-            return Err(format!("not all sessions lived: {report}"));
+            return Err(format!("some sessions were not renewed in time: {report}"));
         }
         text += &format!(
-            "| cost of 10,000 idle sessions {name} | {:.1} | {:.0} in total | ≤ 5 %, ≤ 95 MiB (100 MB) |\n",
+            "| {name} | {:.1} | {:.0} | ≤ 5 %, ≤ 95 MiB (100 MB) |\n",
             number("cpu_percent"),
             number("memory_mib")
         );
     }
     eprint!("{text}");
-    write_section(&root.join("docs/internals/performance.md"), "compare idle", &text)
+    publish(root, "sessions", &text)
 }
 
 /// Returns the children of `parent` that run this subcommand, in the order of their IDs.
@@ -87,8 +52,8 @@ fn children(parent: u32, subcommand: &str) -> Vec<u32> {
     pids.filter(is_child).filter(runs_subcommand).collect()
 }
 
-/// `cargo xtask compare idle up`.
-pub fn idle_up(root: &Path) -> Result<(), String> {
+/// `cargo xtask compare idle`.
+pub fn idle(root: &Path) -> Result<(), String> {
     let (synod, dir) = (build(root)?, fresh_dir(root, "up")?);
     let args = ["up".to_owned(), format!("--data-dir={}", dir.join("data").display())];
     let log = dir.join("log");
@@ -115,7 +80,7 @@ pub fn idle_up(root: &Path) -> Result<(), String> {
          |---|---|---|---|\n",
         describe_machine()
     );
-    for (at, (pid, before)) in pids.into_iter().zip(before).enumerate() {
+    for (at, (pid, before)) in pids.iter().copied().zip(before).enumerate() {
         let cpu = (cpu_of(pid) - before) * 100.0 / MEASURE_TIME.as_secs_f64();
         let mib = status_kib(pid, "RssAnon:") / 1024.0;
         if mib <= 0.0 {
@@ -128,5 +93,8 @@ pub fn idle_up(root: &Path) -> Result<(), String> {
         };
     }
     eprint!("{text}");
-    write_section(&root.join("docs/internals/performance.md"), "compare idle up", &text)
+    // The nodes shut down after their parent, and the next benchmark needs their ports.
+    drop(cluster);
+    wait_until("the nodes to stop", || pids.iter().all(|pid| status_kib(*pid, "VmRSS:") <= 0.0))?;
+    publish(root, "idle", &text)
 }

@@ -2,6 +2,7 @@
 //! written to pages under `docs/`.
 
 mod baseline;
+mod catalog;
 mod consul;
 mod cores;
 mod dashboards;
@@ -12,6 +13,7 @@ mod etcd_extras;
 mod idle;
 mod locks;
 mod mapreduce;
+mod metrics_server;
 mod objects;
 mod outages;
 mod protocols;
@@ -22,41 +24,23 @@ mod scheduler;
 mod series;
 mod servers;
 mod sizes;
+mod standby;
 mod summary;
 mod takeover;
 mod word_count;
 mod zookeeper;
 
-pub use baseline::older;
-pub use consul::consul;
+pub use catalog::run;
 pub use cores::cores;
-pub use dashboards::dashboards;
-pub use deletion::deletion;
-pub use deploys::{containers, deploys};
-pub use etcd::etcd;
-pub use etcd_extras::etcd_extras;
-pub use idle::{idle, idle_up};
-pub use locks::locks;
-pub use mapreduce::mapreduce;
-pub use objects::objects;
-pub use outages::outages;
-pub use protocols::protocols;
-pub use proxies::proxies;
-pub use recording::recording;
-pub use restic::restic;
-pub use scheduler::scheduler;
-pub use series::{QUERIES, series};
-pub use sizes::sizes;
-pub use summary::summary;
-pub use takeover::takeover;
-pub use word_count::word_count;
-pub use zookeeper::zookeeper;
+pub use series::QUERIES;
 
 use crate::package;
 use servers::{Servers, endpoints};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
+
+const PAGE: &str = "docs/internals/performance.md";
 
 /// The result of one `synod bench` run.
 #[derive(Default)]
@@ -90,14 +74,11 @@ fn seconds<'a>(args: &[&'a str]) -> Result<&'a str, String> {
     match args {
         ["--seconds", s] => Ok(s),
         [] => Ok("5"),
-        _ => {
-            Err("usage: compare consul|etcd|locks|protocols|recording|zookeeper [--seconds S]"
-                .into())
-        }
+        _ => Err("this benchmark takes only the option --seconds S".into()),
     }
 }
 
-/// Environment variable that names a prebuilt binary, since a build takes up to an hour.
+/// Environment variable that names a prebuilt binary, since a build can take over an hour.
 const PROGRAM_ENV: &str = "SYNOD_PROGRAM";
 
 fn build(root: &Path) -> Result<std::path::PathBuf, String> {
@@ -167,7 +148,7 @@ fn failover_gap(synod: &Path, servers: &mut Servers) -> Result<f64, String> {
     let out = child.wait_with_output().map_err(|e| e.to_string())?;
     let line: serde_json::Value =
         serde_json::from_slice(&out.stdout).map_err(|e| format!("bench failover: {e}"))?;
-    line["longest_gap_ms"].as_f64().ok_or_else(|| "bench failover told no gap".into())
+    line["longest_gap_ms"].as_f64().ok_or_else(|| "bench failover reported no gap".into())
 }
 
 /// Describes the hardware, kernel and Synod version.
@@ -191,12 +172,17 @@ fn describe_machine() -> String {
     )
 }
 
+/// Replaces a benchmark's section of the performance page.
+fn publish(root: &Path, benchmark: &str, text: &str) -> Result<(), String> {
+    write_section(&root.join(PAGE), &format!("compare {benchmark}"), text)
+}
+
 /// Replaces the text between the `name` markers on a page.
 fn write_section(path: &Path, name: &str, text: &str) -> Result<(), String> {
     let (begin, end) = (format!("<!-- {name}: begin -->"), format!("<!-- {name}: end -->"));
     let old = std::fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
     let (Some(a), Some(b)) = (old.find(&begin), old.find(&end)) else {
-        return Err(format!("{} lacks the marks of {name:?}", path.display()));
+        return Err(format!("{} has no markers for {name:?}", path.display()));
     };
     let page = format!("{}{begin}\n{text}{}", &old[..a], &old[b..]);
     std::fs::write(path, page).map_err(|e| format!("{}: {e}", path.display()))

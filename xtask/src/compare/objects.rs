@@ -5,7 +5,7 @@
 use super::servers::{
     ChildGuard, cpu_of, fetch_metrics, free_port, fresh_dir, spawn, status_kib, wait_until,
 };
-use super::{build, describe_machine, write_section};
+use super::{build, describe_machine, publish};
 use crate::peers;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -255,7 +255,7 @@ pub fn objects(root: &Path) -> Result<(), String> {
         );
     }
     let _ = write!(text, "\n{memory}{}{}", journal(root, &synod)?, listings(root, &synod)?);
-    write_section(&root.join("docs/internals/performance.md"), "compare objects", &text)
+    publish(root, "objects", &text)
 }
 
 /// Measures how large uploads affect small writes.
@@ -366,7 +366,7 @@ fn listings(root: &Path, synod: &Path) -> Result<String, String> {
         p99.push(store.load(synod, &args)?["p99_ms"].as_f64().unwrap_or(f64::NAN));
     }
     Ok(format!(
-        "- Listing a page of 1,000 out of {LISTED_OBJECTS} objects has a p99 of {:.1} ms, or {:.1} ms with a \
+        "- In a bucket of {LISTED_OBJECTS} objects, listing 1,000 has a p99 of {:.1} ms, or {:.1} ms with a \
          delimiter (target: ≤ 20 ms). With four concurrent clients, the figures are {:.1} and {:.1} ms.\n",
         p99[0], p99[1], p99[2], p99[3]
     ))

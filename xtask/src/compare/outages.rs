@@ -2,7 +2,7 @@
 //! fails.
 
 use super::servers::{ChildGuard, PORTS, Side, fresh_dir, spawn};
-use super::{build, describe_machine, write_section};
+use super::{build, describe_machine, publish};
 use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -210,5 +210,5 @@ pub fn outages(root: &Path) -> Result<(), String> {
         let times = format_stats(&before).rsplit("| ").next().unwrap_or_default().to_owned();
         let _ = writeln!(text, "| {name} | {row} | {times} |");
     }
-    write_section(&root.join("docs/internals/performance.md"), "compare outages", &text)
+    publish(root, "outages", &text)
 }

@@ -2,7 +2,7 @@
 //! Each proxy has one thread on one core. The load generator and backend share the other core.
 
 use super::servers::{ChildGuard, PORTS, Side, cpu_of, free_port, fresh_dir, spawn};
-use super::{build, describe_machine, write_section};
+use super::{build, describe_machine, publish};
 use crate::peers::{self, Balancers};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -257,5 +257,5 @@ pub fn proxies(root: &Path) -> Result<(), String> {
         own[2] / peer[2],
         own[3] / peer[3]
     );
-    write_section(&root.join("docs/internals/performance.md"), "compare proxies", &text)
+    publish(root, "proxies", &text)
 }

@@ -2,7 +2,7 @@
 
 use super::proxies::{nginx_config, spawn_pinned, wait_for_port, write};
 use super::servers::{ChildGuard, cpu_of, free_port, fresh_dir, spawn, wait_until};
-use super::{build, describe_machine, write_section};
+use super::{build, describe_machine, publish};
 use crate::peers::{self, Balancers};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -204,5 +204,5 @@ pub fn recording(root: &Path, args: &[&str]) -> Result<(), String> {
         "| CPU use of a worker with {TASKS} tasks, including work other than recording | {worker:.2} % of a core | ≤ 1 % |"
     );
     print!("{text}");
-    write_section(&root.join("docs/internals/performance.md"), "compare recording", &text)
+    publish(root, "recording", &text)
 }

@@ -1,7 +1,7 @@
 //! Compares `synod backup` with restic.
 
 use super::servers::fresh_dir;
-use super::{build, describe_machine, write_section};
+use super::{build, describe_machine, publish};
 use crate::peers;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -10,7 +10,7 @@ const SCRIPT: &str = include_str!("restic.py");
 
 /// `cargo xtask compare restic [OPTIONS]`. Only a run without options writes the page.
 pub fn restic(root: &Path, options: &[&str]) -> Result<(), String> {
-    let (restic, synod) = (peers::restic(root)?, build(root)?);
+    let (restic, synod) = (peers::debian_program(root, "restic", "0.14.")?, build(root)?);
     let synod = synod.canonicalize().map_err(|e| format!("{}: {e}", synod.display()))?;
     let dir = fresh_dir(root, "restic")?;
     let mut script = Command::new("python3");
@@ -27,5 +27,5 @@ pub fn restic(root: &Path, options: &[&str]) -> Result<(), String> {
     if !options.is_empty() {
         return Ok(());
     }
-    write_section(&root.join("docs/internals/performance.md"), "compare restic", &text)
+    publish(root, "restic", &text)
 }

@@ -1,7 +1,7 @@
 //! Measures the job scheduler: its cost for one deployment, and its placements beside Nomad's.
 
 use super::servers::fresh_dir;
-use super::{build, describe_machine, write_section};
+use super::{build, describe_machine, publish};
 use crate::peers;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -27,5 +27,5 @@ pub fn scheduler(root: &Path, options: &[&str]) -> Result<(), String> {
     if !options.is_empty() {
         return Ok(());
     }
-    write_section(&root.join("docs/internals/performance.md"), "compare scheduler", &text)
+    publish(root, "scheduler", &text)
 }

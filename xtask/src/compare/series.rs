@@ -1,14 +1,14 @@
 //! Compares monitoring with Prometheus and VictoriaMetrics, using the same pushed samples, scrape
 //! target and queries.
 
-use super::servers::{cpu_of, fresh_dir, spawn, status_kib};
-use super::{build, describe_machine, write_section};
+use super::metrics_server::{
+    READY_TIMEOUT, ScrapeTargets, Server, ServerKind, http_get, percent_encode, post,
+};
+use super::{build, describe_machine, publish};
 use crate::peers;
 use std::fmt::Write;
-use std::io::{Read, Write as _};
-use std::net::TcpStream;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// The fleet: 1,000 hosts with 100 series each, sampled every minute for 170 minutes. It cannot be
@@ -26,8 +26,6 @@ const SCRAPE_DURATION: Duration = Duration::from_secs(30);
 /// Delay between the push and the memory reading, since allocators retain freed memory for a while.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
 const PAGE_PORT: u16 = 19_191;
-/// The readiness timeout.
-const READY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A dashboard's worth of queries over the three hours.
 pub const QUERIES: [&str; 20] = [
@@ -53,38 +51,6 @@ pub const QUERIES: [&str; 20] = [
     "sum(fleet_level_27) by (zone) > bool 0",
 ];
 
-#[derive(Clone, Copy, PartialEq)]
-enum ServerKind {
-    Synod,
-    Prometheus,
-    Victoria,
-}
-
-/// The targets that a server scrapes.
-#[derive(Clone, Copy)]
-enum ScrapeTargets<'a> {
-    /// Its defaults: Synod scrapes itself.
-    Defaults,
-    /// The defaults and the metrics page at this address.
-    Page(&'a str),
-    /// Nothing, so that historical samples can be pushed.
-    Nothing,
-}
-
-struct Server {
-    kind: ServerKind,
-    program: PathBuf,
-    dir: PathBuf,
-    child: Option<Child>,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.kill();
-        let _ = std::fs::remove_dir_all(&self.dir);
-    }
-}
-
 /// The results for one server.
 struct Measured {
     name: &'static str,
@@ -99,12 +65,9 @@ struct Measured {
 
 /// `cargo xtask compare series`.
 pub fn series(root: &Path) -> Result<(), String> {
-    let dir = peers::fetch(root)?;
-    // Fetched here because no test needs it.
-    peers::debian(&dir, "victoria-metrics", "1.79.")?;
+    let prometheus = peers::debian_program(root, "prometheus", "2.42.")?;
+    let victoria = peers::debian_program(root, "victoria-metrics", "1.79.")?;
     let synod = build(root)?;
-    let prometheus = dir.join("deb/prometheus/usr/bin/prometheus");
-    let victoria = dir.join("deb/victoria-metrics/usr/bin/victoria-metrics");
     let sides = [
         (ServerKind::Synod, "Synod", synod.clone()),
         (ServerKind::Prometheus, "Prometheus 2.42", prometheus),
@@ -113,20 +76,29 @@ pub fn series(root: &Path) -> Result<(), String> {
     let synod_server = Server::start(root, ServerKind::Synod, &synod, ScrapeTargets::Defaults)?;
     let page = http_get(synod_server.port(), "/metrics")?;
     let page = page.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+    // `synod bench series` overwrites `job`, which would merge series that differ only in it.
+    let page = page.replace("{job=", "{exported_job=");
     std::fs::write(synod_server.dir.with_file_name("cluster.metrics"), page)
         .map_err(|e| e.to_string())?;
     drop(synod_server);
+    // These runs measure only sizes, and mostly wait, so they can share the machine.
+    let weeks = std::thread::scope(|scope| {
+        let runs = sides
+            .each_ref()
+            .map(|(kind, _, program)| scope.spawn(|| measure_week(root, &synod, *kind, program)));
+        runs.map(|run| run.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    });
     let mut measurements = Vec::new();
-    for (kind, name, program) in sides {
+    for ((kind, name, program), week) in sides.into_iter().zip(weeks) {
         eprintln!("{name}");
         measurements.push(Measured {
-            bytes_per_sample: measure_week(root, &synod, kind, &program)?,
+            bytes_per_sample: week?,
             ..measure(root, &synod, kind, name, &program)?
         });
     }
     let mut text = format!(
         "Machine: {}.\n\n\
-         - The products run one at a time. CPU time is that of the server alone.\n\
+         - For times and memory, the products run one at a time. CPU time is that of the server alone.\n\
          - **Data.** There are 1,000 simulated hosts with 100 series each: 50 % counters, 30 % fluctuating \
          gauges and 20 % constants. The data also includes the metrics of a three-node Synod cluster.\n\
          - **Ingestion.** `synod bench series` pushes 170 minutes of data, with one sample per series per \
@@ -180,7 +152,7 @@ pub fn series(root: &Path) -> Result<(), String> {
         ours.ready_s / theirs.ready_s,
         ours.scraped_per_cpu_second / theirs.scraped_per_cpu_second,
     );
-    write_section(&root.join("docs/internals/performance.md"), "compare series", &text)
+    publish(root, "series", &text)
 }
 
 fn measure(
@@ -237,7 +209,7 @@ fn measure_week(
     let (started, mut changed, mut bytes) = (Instant::now(), Instant::now(), 0);
     while changed.elapsed() < STABLE_FOR {
         if started.elapsed() > STABLE_TIMEOUT {
-            return Err(format!("{} does not come to rest", program.display()));
+            return Err(format!("the data size of {} did not stabilise", program.display()));
         }
         std::thread::sleep(Duration::from_secs(1));
         let now = dir_bytes(&server.dir.join("data"));
@@ -277,82 +249,6 @@ fn measure_scraping(
 }
 
 impl Server {
-    fn start(
-        root: &Path,
-        kind: ServerKind,
-        program: &Path,
-        targets: ScrapeTargets<'_>,
-    ) -> Result<Server, String> {
-        let dir = fresh_dir(root, "series")?;
-        let program = program.to_owned();
-        let mut server = Server { kind, program, dir, child: None };
-        server.launch(targets)?;
-        Ok(server)
-    }
-
-    fn port(&self) -> u16 {
-        match self.kind {
-            ServerKind::Synod => 12_379,
-            ServerKind::Prometheus => 19_090,
-            ServerKind::Victoria => 18_428,
-        }
-    }
-
-    fn launch(&mut self, looks: ScrapeTargets<'_>) -> Result<(), String> {
-        let scrape = match looks {
-            ScrapeTargets::Page(at) => format!(
-                "scrape_configs:\n- job_name: page\n  scrape_interval: 1s\n  scrape_timeout: 1s\n  \
-                 static_configs: [{{targets: [\"{at}\"]}}]\n"
-            ),
-            _ => String::new(),
-        };
-        let config = self.dir.join("prometheus.yml");
-        std::fs::write(&config, scrape).map_err(|e| e.to_string())?;
-        let (config, data) = (config.display(), self.dir.join("data"));
-        let (data, port) = (data.display(), self.port());
-        let mut args: Vec<String> = match self.kind {
-            ServerKind::Synod => vec![
-                "server".into(),
-                format!("--data-dir={data}"),
-                format!("--listen-client-urls=http://127.0.0.1:{port}"),
-                format!("--listen-peer-urls=http://127.0.0.1:{}", port + 1),
-                format!("--initial-advertise-peer-urls=http://127.0.0.1:{}", port + 1),
-                format!("--initial-cluster=default=http://127.0.0.1:{}", port + 1),
-                "--listen-http-urls=".into(),
-                "--monitor-series=300000".into(),
-                format!("--monitor-config={config}"),
-            ],
-            ServerKind::Prometheus => vec![
-                format!("--config.file={config}"),
-                format!("--storage.tsdb.path={data}"),
-                format!("--web.listen-address=127.0.0.1:{port}"),
-                "--web.enable-remote-write-receiver".into(),
-                "--web.enable-admin-api".into(),
-            ],
-            ServerKind::Victoria => vec![
-                format!("-storageDataPath={data}"),
-                format!("-httpListenAddr=127.0.0.1:{port}"),
-                format!("-promscrape.config={config}"),
-                "-promscrape.maxScrapeSize=268435456".into(),
-                "-search.latencyOffset=0s".into(),
-            ],
-        };
-        if matches!((looks, self.kind), (ScrapeTargets::Nothing, ServerKind::Synod)) {
-            let idle_flags = ["--monitor-scrape-ms=86400000", "--monitor-shipped-rules=false"];
-            args.extend(idle_flags.map(str::to_owned));
-        }
-        self.child = Some(spawn(&self.program, &args, &self.dir.join("log"))?);
-        let started = Instant::now();
-        let page = if self.kind == ServerKind::Victoria { "/health" } else { "/-/ready" };
-        while !http_get(self.port(), page).is_ok_and(|a| a.starts_with("HTTP/1.1 200")) {
-            if started.elapsed() > READY_TIMEOUT {
-                return Err(format!("{} does not start", self.program.display()));
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        Ok(())
-    }
-
     /// Pushes samples that end at the current time and returns the load generator's report.
     fn push(&self, synod: &Path, hosts: &str, samples: &str) -> Result<serde_json::Value, String> {
         let url = format!("http://127.0.0.1:{}/api/v1/write", self.port());
@@ -365,25 +261,6 @@ impl Server {
             .output()
             .map_err(|e| e.to_string())?;
         serde_json::from_slice(&pushed.stdout).map_err(|e| format!("bench series: {url}: {e}"))
-    }
-
-    fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-
-    fn id(&self) -> u32 {
-        self.child.as_ref().map_or(0, Child::id)
-    }
-
-    fn cpu(&self) -> f64 {
-        cpu_of(self.id())
-    }
-
-    fn memory_kib(&self) -> f64 {
-        status_kib(self.id(), "RssAnon:")
     }
 
     fn json(&self, path: &str) -> Result<serde_json::Value, String> {
@@ -445,7 +322,7 @@ impl Server {
                 Ok(bytes as f64 / samples)
             }
             ServerKind::Prometheus => {
-                post(self.port(), "/api/v1/admin/tsdb/snapshot")?;
+                post(self.port(), "/api/v1/admin/tsdb/snapshot", &[])?;
                 blocks(&data.join("snapshots")).map(|(bytes, held)| bytes / held)
             }
             ServerKind::Synod => {
@@ -491,27 +368,4 @@ fn dir_bytes(dir: &Path) -> u64 {
         };
     }
     bytes
-}
-
-fn percent_encode(text: &str) -> String {
-    text.bytes().map(|b| format!("%{b:02X}")).collect()
-}
-
-fn http_get(port: u16, path: &str) -> Result<String, String> {
-    request(port, "GET", path)
-}
-
-fn post(port: u16, path: &str) -> Result<String, String> {
-    request(port, "POST", path)
-}
-
-fn request(port: u16, method: &str, path: &str) -> Result<String, String> {
-    let report = |e: std::io::Error| format!("127.0.0.1:{port}{path}: {e}");
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).map_err(report)?;
-    stream.set_read_timeout(Some(Duration::from_secs(120))).map_err(report)?;
-    let head = format!("{method} {path} HTTP/1.0\r\nHost: 127.0.0.1\r\nContent-Length: 0\r\n\r\n");
-    stream.write_all(head.as_bytes()).map_err(report)?;
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response).map_err(report)?;
-    Ok(String::from_utf8_lossy(&response).replacen("HTTP/1.0", "HTTP/1.1", 1))
 }

@@ -32,8 +32,6 @@ pub fn endpoints(nodes: usize) -> String {
 pub enum Side {
     /// Synod with the given protocol.
     Synod(PathBuf, &'static str),
-    /// Synod without monitoring.
-    Unmonitored(PathBuf),
     /// Synod with its ZooKeeper API enabled.
     AsZooKeeper(PathBuf),
     /// Synod with its Consul API enabled.
@@ -76,7 +74,7 @@ pub fn wait_until(description: &str, mut works: impl FnMut() -> bool) -> Result<
     let started = Instant::now();
     while !works() {
         if started.elapsed() > Duration::from_secs(300) {
-            return Err(format!("waited five minutes in vain for {description}"));
+            return Err(format!("timed out after five minutes waiting for {description}"));
         }
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -177,7 +175,8 @@ impl Servers {
     /// Kills the leader with `kill -9`.
     pub fn kill_leader(&mut self) -> Result<(), String> {
         let is_leader = |port: &u16| fetch_metrics(*port).contains("\netcd_server_is_leader 1");
-        let leader = PORTS[..self.nodes].iter().position(is_leader).ok_or("nobody leads")?;
+        let leader =
+            PORTS[..self.nodes].iter().position(is_leader).ok_or("the cluster has no leader")?;
         let child = &mut self.children[leader];
         child.kill().and_then(|()| child.wait()).map(drop).map_err(|e| e.to_string())
     }
@@ -249,9 +248,7 @@ impl Side {
         certificates: Option<&Path>,
     ) -> Result<Servers, String> {
         let name = match self {
-            Side::Synod(..) | Side::Unmonitored(_) | Side::AsZooKeeper(_) | Side::AsConsul(_) => {
-                "synod"
-            }
+            Side::Synod(..) | Side::AsZooKeeper(_) | Side::AsConsul(_) => "synod",
             Side::Etcd(_) => "etcd",
         };
         let dir = fresh_dir(root, name)?;
@@ -265,10 +262,6 @@ impl Side {
         match self {
             Side::Synod(program, protocol) => {
                 let extra_flags = ["server", "--listen-http-urls=", "--protocol", protocol];
-                (program, extra_flags.map(str::to_owned).into_iter().chain(flags).collect())
-            }
-            Side::Unmonitored(program) => {
-                let extra_flags = ["server", "--listen-http-urls=", "--monitor=false"];
                 (program, extra_flags.map(str::to_owned).into_iter().chain(flags).collect())
             }
             Side::AsZooKeeper(program) => {

@@ -1,12 +1,11 @@
 //! Summarises the tables of the performance page in a short table and a chart.
 
-use super::write_section;
+use super::{PAGE, publish};
 use Better::{Higher, Lower};
-use Source::{Bold, Columns, Rows, Times};
+use Source::{Bold, Columns, Rows};
 use std::fmt::Write;
 use std::path::Path;
 
-const PAGE: &str = "docs/internals/performance.md";
 const CHART: &str = "docs/images/performance.svg";
 
 #[derive(Clone, Copy)]
@@ -19,8 +18,6 @@ enum Better {
 enum Source {
     /// Each row's bold ratio.
     Bold(Better),
-    /// Each row's times, in Synod's column and the peer's.
-    Times(&'static str, &'static str),
     /// These columns of Synod's row and of the peer's.
     Columns(&'static str, &'static [(&'static str, Better)]),
     /// The times in one column, for pairs of Synod's row and the peer's.
@@ -45,7 +42,7 @@ const RESTORE_ROWS: &[(&str, &str)] = &[("`synod snapshot restore`", "`etcdutl s
 /// The lines of the summary: a title, the command that writes the section, and its figures.
 const COMPARISONS: [(&str, &str, Source); 15] = [
     ("keys vs. etcd", "etcd", Bold(Higher)),
-    ("restore vs. etcdutl", "takeover", Rows("etcd 3.7.0", RESTORE_ROWS)),
+    ("restore vs. etcdutl", "takeover", Rows("cost", RESTORE_ROWS)),
     ("znodes vs. ZooKeeper", "zookeeper", Bold(Higher)),
     ("locks vs. ZooKeeper", "locks", Bold(Higher)),
     ("keys vs. Consul", "consul", Bold(Higher)),
@@ -56,7 +53,7 @@ const COMPARISONS: [(&str, &str, Source); 15] = [
     ("container calls vs. HAProxy", "containers", Bold(Lower)),
     ("monitoring vs. Prometheus", "series", Columns("| Prometheus", SERIES_COLUMNS)),
     ("monitoring vs. VictoriaMetrics", "series", Columns("| VictoriaMetrics", SERIES_COLUMNS)),
-    ("MapReduce vs. sort, mrjob, PySpark", "mapreduce", Times("Synod time, s", "peer time, s")),
+    ("MapReduce vs. sort", "sort", Bold(Lower)),
     ("word count vs. Hadoop", "words", Rows("time, s", HADOOP_ROWS)),
     ("word count vs. Spark", "words", Rows("time, s", SPARK_ROWS)),
 ];
@@ -96,10 +93,6 @@ fn read_ratios(table: &[&str], source: &Source) -> Option<Vec<f64>> {
     let ratios: Option<Vec<f64>> = match *source {
         Bold(better) => {
             let ratio = |row: &&str| Some(advantage(number(row.split_once("**")?.1)?, better));
-            table.iter().skip(2).map(ratio).collect()
-        }
-        Times(own, peer) => {
-            let ratio = |row: &&str| Some(cell(table, row, peer)? / cell(table, row, own)?);
             table.iter().skip(2).map(ratio).collect()
         }
         Columns(peer, columns) => {
@@ -231,7 +224,7 @@ pub fn summary(root: &Path) -> Result<(), String> {
     std::fs::write(root.join(CHART), chart(&summaries)).map_err(|e| format!("{CHART}: {e}"))?;
     let text = table(&summaries);
     eprint!("{text}");
-    write_section(&root.join(PAGE), "compare summary", &text)
+    publish(root, "summary", &text)
 }
 
 #[cfg(test)]
@@ -247,7 +240,6 @@ mod tests {
             "| Peer 1.0 | 100 | 1.0 s | **4.00** |",
         ];
         assert_eq!(read_ratios(&table, &Bold(Lower)), Some(vec![2.0, 0.25]));
-        assert_eq!(read_ratios(&table, &Times("s", "rate")), Some(vec![75.0, 100.0]));
         let columns = Columns("| Peer", &[("rate", Higher), ("s", Lower)]);
         assert_eq!(read_ratios(&table, &columns), Some(vec![3.0, 0.25]));
         assert_eq!(read_ratios(&table, &Rows("s", &[("Synod", "Peer")])), Some(vec![0.25]));

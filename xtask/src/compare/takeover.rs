@@ -2,7 +2,7 @@
 //! live follower. After each step, the new server must have etcd's hash, leases and users.
 
 use super::servers::{ChildGuard, free_port, fresh_dir, spawn, status_kib, wait_until};
-use super::{build, describe_machine, write_section};
+use super::{build, describe_machine, publish};
 use crate::peers;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -198,21 +198,18 @@ impl Bench {
 
 /// `cargo xtask compare takeover`.
 pub fn takeover(root: &Path) -> Result<(), String> {
-    let (synod, old) = (build(root)?, peers::etcd_server(root)?);
-    let mut columns = Vec::new();
-    for etcd in [old.parent().unwrap_or(root).to_owned(), peers::newest_etcd(root)?] {
-        let bench = Bench { synod: synod.clone(), etcd, dir: fresh_dir(root, "takeover")? };
-        columns.push(bench.round_trip()?);
-        let _ = std::fs::remove_dir_all(&bench.dir);
-    }
+    let (synod, etcd) = (build(root)?, peers::newest_etcd(root)?);
+    let bench = Bench { synod, etcd, dir: fresh_dir(root, "takeover")? };
+    let costs = bench.round_trip()?;
+    let _ = std::fs::remove_dir_all(&bench.dir);
     let mut text = format!(
         "Machine: {}.\n\n\
-         - One node holds a million keys of 256 bytes, {LEASES} leases, and some users.\n\
+         - The peer is etcd {}. One node holds a million keys of 256 bytes, {LEASES} leases, and some users.\n\
          - Each step runs once. The table shows its duration and, for a command, its peak memory.\n\
          - After each server start, the benchmark verifies that `etcdctl endpoint hashkv`, the leases and one \
          user's permissions match the original etcd.\n\n\
-         | step | etcd 3.5.1 | etcd {} |\n\
-         |---|---|---|\n",
+         | step | cost |\n\
+         |---|---|\n",
         describe_machine(),
         peers::NEWEST_ETCD,
     );
@@ -227,9 +224,9 @@ pub fn takeover(root: &Path) -> Result<(), String> {
         "`etcdctl snapshot save` from Synod",
         "`etcdutl snapshot restore` of that file",
     ];
-    for (at, name) in rows.iter().enumerate() {
-        let _ = writeln!(text, "| {name} | {} | {} |", columns[0][at], columns[1][at]);
+    for (name, cost) in rows.iter().zip(costs) {
+        let _ = writeln!(text, "| {name} | {cost} |");
     }
     eprint!("{text}");
-    write_section(&root.join("docs/internals/performance.md"), "compare takeover", &text)
+    publish(root, "takeover", &text)
 }

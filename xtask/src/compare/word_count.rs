@@ -1,9 +1,9 @@
-//! Compares word count on one machine: wall time, CPU time and memory of Synod, a shell pipeline,
-//! Hadoop's local runner and Spark.
+//! Compares word count on one machine: wall time, CPU time and memory of Synod, Hadoop's local
+//! runner and Spark.
 
-use super::mapreduce::{AWK_MAPPER, AWK_REDUCER, counts, io_error, spark, write_text};
+use super::mapreduce::{io_error, write_text};
 use super::servers::{fresh_dir, status_kib};
-use super::{build, describe_machine, write_section};
+use super::{build, describe_machine, publish};
 use crate::peers;
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -14,9 +14,10 @@ use std::time::{Duration, Instant};
 
 /// The memory sampling interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// The shell pipeline. `sort` gets as much memory as two Synod tasks.
-const PIPELINE: &str = "mkdir out && tr ' ' '\\n' <words | sort -S 1G -T . | uniq -c \
-                        | awk '{ print $2 \"\\t\" $1 }' >out/part-00000";
+/// An awk mapper that counts in its own table, as a shell user would write it.
+const AWK_MAPPER: &str =
+    "{ for (i = 1; i <= NF; i++) n[$i]++ } END { for (w in n) print w \"\\t\" n[w] }";
+const AWK_REDUCER: &str = "{ n[$1] += $2 } END { for (w in n) print w \"\\t\" n[w] }";
 /// Uses DataFrames, so that no word passes through Python.
 const SPARK: &str = "from pyspark.sql import SparkSession, functions as f
 lines = SparkSession.builder.getOrCreate().read.text('words')
@@ -86,8 +87,30 @@ fn measure(command: &mut Command, dir: &Path) -> Result<ResourceUsage, String> {
     })
 }
 
-/// Returns each side's command, which counts the file `word_count` into the directory `out`.
-fn sides(root: &Path, dir: &Path) -> Result<[(&'static str, Command); 4], String> {
+/// Returns a `spark-submit` command without the job arguments.
+fn spark(peers: &Path, master: &str) -> Command {
+    let bin = peers.join("spark/bin");
+    let mut submit = Command::new(bin.join("spark-submit"));
+    submit.args(["--master", master, "--conf", "spark.ui.enabled=false"]);
+    submit.env("PYSPARK_PYTHON", bin.join("python3")).env("SPARK_LOCAL_IP", "127.0.0.1");
+    submit
+}
+
+/// Reads a side's word counts, sorted.
+fn counts(dir: &Path) -> Result<Vec<String>, String> {
+    let mut lines = Vec::new();
+    for entry in std::fs::read_dir(dir).map_err(io_error(dir))?.flatten() {
+        if entry.file_name().to_string_lossy().starts_with("part-") {
+            let text = std::fs::read_to_string(entry.path()).map_err(io_error(dir))?;
+            lines.extend(text.lines().map(str::to_owned));
+        }
+    }
+    lines.sort();
+    Ok(lines)
+}
+
+/// Returns each side's command, which counts the file `words` into the directory `out`.
+fn sides(root: &Path, dir: &Path) -> Result<[(&'static str, Command); 3], String> {
     let peers = peers::batch_tools(root)?;
     for (name, text) in [("count.awk", AWK_MAPPER), ("sum.awk", AWK_REDUCER), ("spark.py", SPARK)] {
         std::fs::write(dir.join(name), text).map_err(io_error(dir))?;
@@ -99,8 +122,6 @@ fn sides(root: &Path, dir: &Path) -> Result<[(&'static str, Command); 4], String
     };
     let mut synod = Command::new(build(root)?);
     synod.args(["hadoop", "jar", "streaming.jar"]);
-    let mut pipeline = Command::new("sh");
-    pipeline.args(["-c", PIPELINE]);
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut hadoop = Command::new("java");
     hadoop.arg("-cp").arg(peers.join("hadoop/lib/*"));
@@ -109,18 +130,13 @@ fn sides(root: &Path, dir: &Path) -> Result<[(&'static str, Command); 4], String
     hadoop.arg(format!("-Dhadoop.tmp.dir={}/hadoop", dir.display()));
     let mut submit = spark(&peers, &format!("local[{cores}]"));
     submit.arg("spark.py");
-    Ok([
-        ("Synod", job(synod)),
-        ("`sort \\| uniq -c`", pipeline),
-        ("Hadoop", job(hadoop)),
-        ("Spark", submit),
-    ])
+    Ok([("Synod", job(synod)), ("Hadoop", job(hadoop)), ("Spark", submit)])
 }
 
 /// `cargo xtask compare words [MB...]`
 pub fn word_count(root: &Path, args: &[&str]) -> Result<(), String> {
     let size =
-        |text: &&str| text.parse::<u64>().map_err(|_| format!("{text:?} is no number of MB"));
+        |text: &&str| text.parse::<u64>().map_err(|_| format!("{text:?} is not a number of MB"));
     let sizes = if args.is_empty() { &["200", "2000"] } else { args };
     let sizes: Vec<u64> = sizes.iter().map(size).collect::<Result<_, _>>()?;
     let dir = fresh_dir(root, "words")?;
@@ -141,7 +157,7 @@ pub fn word_count(root: &Path, args: &[&str]) -> Result<(), String> {
             let counted = counts(&dir.join("out"))?;
             let (own_s, wanted) = baseline.get_or_insert_with(|| (seconds, counted.clone()));
             if counted.is_empty() || counted != *wanted {
-                return Err(format!("{name} counts otherwise: see {}", dir.display()));
+                return Err(format!("{name}'s counts differ from Synod's; see {}", dir.display()));
             }
             let times = seconds / *own_s;
             let row =
@@ -151,5 +167,5 @@ pub fn word_count(root: &Path, args: &[&str]) -> Result<(), String> {
         }
     }
     std::fs::remove_dir_all(&dir).map_err(io_error(&dir))?;
-    write_section(&root.join("docs/internals/performance.md"), "compare words", &text)
+    publish(root, "words", &text)
 }

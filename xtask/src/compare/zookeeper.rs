@@ -1,7 +1,7 @@
 //! Compares Synod with ZooKeeper over the ZooKeeper protocol.
 
 use super::servers::{Side, ZOOKEEPER_PORTS, cpu_of, fresh_dir, spawn, status_kib};
-use super::{Sample, build, describe_machine, mean, ratio, seconds, write_section};
+use super::{Sample, build, describe_machine, mean, publish, ratio, seconds};
 use crate::peers;
 use std::fmt::Write;
 use std::io::{Read, Write as _};
@@ -48,7 +48,7 @@ pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
             let addresses = ZOOKEEPER_PORTS.map(|port| format!("127.0.0.1:{port}")).join(",");
             (all_rows(&addresses, &|| servers.cpu())?, servers.memory_mib().0)
         } else {
-            let servers = Ensemble::start(root, Path::new("java"), &jars)?;
+            let servers = Ensemble::start(root, &jars)?;
             (all_rows(&ensemble_addresses(), &|| servers.cpu())?, servers.memory_mib())
         };
         samples.iter_mut().zip(rows).for_each(|(row, sample)| row[which].push(sample));
@@ -91,7 +91,7 @@ pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
         own / peer
     );
     eprint!("{text}");
-    write_section(&root.join("docs/internals/performance.md"), "compare zookeeper", &text)
+    publish(root, "zookeeper", &text)
 }
 
 pub(super) struct Ensemble {
@@ -115,7 +115,7 @@ pub(super) fn ensemble_addresses() -> String {
 
 impl Ensemble {
     /// Starts three fresh servers with default settings, apart from addresses and paths.
-    pub fn start(root: &Path, java: &Path, jars: &str) -> Result<Ensemble, String> {
+    pub fn start(root: &Path, jars: &str) -> Result<Ensemble, String> {
         let mut ensemble = Ensemble { children: Vec::new(), dir: fresh_dir(root, "zookeeper")? };
         for (i, [client, ..]) in PORTS.iter().enumerate() {
             let dir = ensemble.dir.join(format!("n{i}"));
@@ -134,7 +134,8 @@ impl Ensemble {
             written.map_err(|e| format!("{}: {e}", dir.display()))?;
             let main = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
             let args = ["-cp", jars, main, &file.to_string_lossy()].map(str::to_owned);
-            ensemble.children.push(spawn(java, &args, &ensemble.dir.join(format!("log{i}")))?);
+            let log = ensemble.dir.join(format!("log{i}"));
+            ensemble.children.push(spawn(Path::new("java"), &args, &log)?);
         }
         ensemble.ready()?;
         Ok(ensemble)

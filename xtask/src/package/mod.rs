@@ -214,10 +214,10 @@ impl Program {
     }
 }
 
-/// Builds this machine's binary as a release does, but reuses a profile that was recorded earlier.
+/// Builds this machine's binary as a release does. It reuses a profile that is still current.
 pub fn build_optimised(root: &Path) -> Result<PathBuf, String> {
     let profile = pgo::profile_path(root);
-    if !profile.exists() {
+    if !pgo::is_current(root, &profile) {
         pgo::record(root)?;
     }
     binary::build(root, Arch::host(), Pgo::Use(&profile))

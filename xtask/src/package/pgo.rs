@@ -55,6 +55,19 @@ pub fn profile_path(root: &Path) -> PathBuf {
     Arch::host().binary_path(root).with_extension("profdata")
 }
 
+/// Returns whether a profile was recorded after the last commit that changed the product. The
+/// compiler ignores the counts of functions that have changed since.
+pub fn is_current(root: &Path, profile: &Path) -> bool {
+    let last_change = || {
+        let args = ["log", "-1", "--format=%ct", "--", "crates", "Cargo.lock", "Cargo.toml"];
+        let log = Command::new("git").args(args).current_dir(root).output().ok()?;
+        let seconds = String::from_utf8_lossy(&log.stdout).trim().parse().ok()?;
+        Some(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))
+    };
+    let recorded = profile.metadata().and_then(|file| file.modified());
+    recorded.is_ok_and(|recorded| last_change().is_none_or(|changed| changed <= recorded))
+}
+
 /// `cargo xtask pgo`: records a profile for this machine's architecture, and returns its path.
 pub fn record(root: &Path) -> Result<PathBuf, String> {
     let merger = binary::toolchain_bin_dir(root)?.join("llvm-profdata");
@@ -166,4 +179,32 @@ fn get_repeatedly(url: &str, count: u32) -> Command {
 fn finish(command: &mut Command) -> Result<(), String> {
     let status = command.status().map_err(|e| format!("cannot run {command:?}: {e}"))?;
     if status.success() { Ok(()) } else { Err(format!("{command:?} failed")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn profile_is_stale_after_a_commit_to_the_product() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, profile) = (dir.path(), dir.path().join("profile"));
+        let commit = |file: &str, date: &str| {
+            std::fs::write(root.join(file), date).unwrap();
+            let commit = "-c user.name=test -c user.email=test commit -q --no-gpg-sign -m change";
+            for line in ["init -q", &format!("add {file}"), commit] {
+                let mut git = Command::new("git");
+                git.args(line.split(' ')).current_dir(root).env("GIT_COMMITTER_DATE", date);
+                finish(&mut git).unwrap();
+            }
+        };
+        commit("Cargo.lock", "2001-01-01T00:00:00Z");
+        assert!(!is_current(root, &profile));
+        let year_2023 = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000);
+        File::create(&profile).unwrap().set_modified(year_2023).unwrap();
+        commit("README.md", "2024-01-01T00:00:00Z");
+        assert!(is_current(root, &profile));
+        commit("Cargo.lock", "2025-01-01T00:00:00Z");
+        assert!(!is_current(root, &profile));
+    }
 }

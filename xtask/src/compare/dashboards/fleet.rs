@@ -1,6 +1,9 @@
 //! The series that the dashboards query: hosts, containers and a service.
 
-use synod_promql::{Labels, NAME};
+use std::collections::BTreeMap;
+
+/// Sorted by name, as remote write requires.
+pub type Labels = BTreeMap<String, String>;
 
 /// A label's name and its values.
 type Dimensions<'a> = &'a [(&'a str, Vec<String>)];
@@ -108,10 +111,16 @@ fn add(series: &mut Vec<Labels>, names: &[&str], dimensions: Dimensions<'_>) {
     let mut label_sets = vec![Labels::default()];
     for (name, values) in dimensions {
         let expand =
-            |labels: &Labels| values.iter().map(|v| labels.with(name, v)).collect::<Vec<_>>();
+            |labels: &Labels| values.iter().map(|v| with(labels, name, v)).collect::<Vec<_>>();
         label_sets = label_sets.iter().flat_map(expand).collect();
     }
     for name in names {
-        series.extend(label_sets.iter().map(|labels| labels.with(NAME, name)));
+        series.extend(label_sets.iter().map(|labels| with(labels, "__name__", name)));
     }
+}
+
+fn with(labels: &Labels, name: &str, value: &str) -> Labels {
+    let mut labels = labels.clone();
+    labels.insert(name.into(), value.into());
+    labels
 }
