@@ -52,8 +52,8 @@ pub struct ContainerTask {
     pub volumes: Vec<(PathBuf, String)>,
     /// Environment variables in addition to the image's.
     pub env: BTreeMap<String, String>,
-    /// The cgroup path, relative to this process's cgroup.
-    pub cgroup: String,
+    /// The cgroup path: absolute, or relative to this process's cgroup.
+    pub cgroup: PathBuf,
     /// Further settings.
     pub options: ContainerOptions,
     /// The contents of the cluster's files that `options` mounts, by name.
@@ -65,6 +65,11 @@ pub struct ContainerTask {
 pub(crate) fn search_path() -> String {
     let own_path = std::env::var("PATH").unwrap_or_default();
     if own_path.is_empty() { EXTRA_PATH.into() } else { format!("{own_path}:{EXTRA_PATH}") }
+}
+
+/// Returns whether the machine uses cgroup v2 alone.
+fn has_cgroup_v2() -> bool {
+    Path::new("/sys/fs/cgroup/cgroup.controllers").exists()
 }
 
 /// Builds a minimal ELF executable for this architecture that exits immediately.
@@ -99,18 +104,18 @@ fn probe_executable() -> Option<Vec<u8>> {
 
 impl ContainerRuntime {
     /// Finds a working runtime by starting a probe container. `dir` holds the runtime's state. The
-    /// probe's cgroup is created under `parent_cgroup`, relative to this process's cgroup.
+    /// probe's cgroup is created under `parent_cgroup`.
     /// Containers left by an earlier process are removed, except those in `adopted`.
     pub async fn detect(
         dir: &Path,
-        parent_cgroup: &str,
+        parent_cgroup: &Path,
         adopted: &BTreeSet<String>,
     ) -> Result<ContainerRuntime, String> {
         let mut errors = Vec::new();
         for program in RUNTIMES {
             let runtime = ContainerRuntime { program, state_dir: dir.join(program) };
             runtime.delete_leftovers(adopted).await;
-            match runtime.probe(&dir.join(PROBE), &format!("{parent_cgroup}/{PROBE}")).await {
+            match runtime.probe(&dir.join(PROBE), &parent_cgroup.join(PROBE)).await {
                 Ok(()) => return Ok(runtime),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => errors.push(format!("{program} does not work on this machine: {e}")),
@@ -123,7 +128,7 @@ impl ContainerRuntime {
         }
     }
 
-    async fn probe(&self, bundle: &Path, cgroup: &str) -> io::Result<()> {
+    async fn probe(&self, bundle: &Path, cgroup: &Path) -> io::Result<()> {
         let version = self.run(&["--version"]).await?;
         let program =
             probe_executable().ok_or_else(|| io::Error::other("unsupported CPU architecture"))?;
@@ -139,7 +144,8 @@ impl ContainerRuntime {
             env: BTreeMap::new(),
             working_dir: "/".into(),
             user: User { uid: 0, gid: 0, groups: Vec::new(), home: "/".into() },
-            cgroup: self.joins_cgroup().then(|| cgroup.into()),
+            cgroup: self.joins_cgroup().then(|| cgroup.display().to_string()),
+            cgroup_namespace: has_cgroup_v2(),
             mounts: Vec::new(),
             options: ContainerOptions::default(),
         };
@@ -222,7 +228,8 @@ impl ContainerRuntime {
             env: config.env(&task.env, &user.home),
             working_dir: options.working_dir.clone().unwrap_or_else(|| config.working_dir()),
             user,
-            cgroup: self.joins_cgroup().then(|| task.cgroup.clone()),
+            cgroup: self.joins_cgroup().then(|| task.cgroup.display().to_string()),
+            cgroup_namespace: has_cgroup_v2(),
             mounts,
             options: options.clone(),
         };

@@ -16,6 +16,10 @@ use std::fmt;
 pub const IMAGES_ATTRIBUTE: (&str, &str) = ("synod.images", "1");
 /// The attribute by which a node advertises that it can isolate containers.
 pub const ISOLATION_ATTRIBUTE: (&str, &str) = ("synod.isolation", "1");
+/// The attribute in which a node says why it cannot run or isolate containers.
+pub const CONTAINER_ERROR_ATTRIBUTE: &str = "synod.container-error";
+/// Maximum distinct container errors listed.
+const CONTAINER_ERRORS_MAX: usize = 3;
 /// Maximum blocking tasks listed.
 const HOLDERS_MAX: usize = 5;
 
@@ -146,6 +150,15 @@ pub struct Pacing {
     pub workers: usize,
 }
 
+/// A node's own account of why it cannot run or isolate containers.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct ContainerError {
+    /// The node's name.
+    pub node: String,
+    /// The error, and what to do about it.
+    pub error: String,
+}
+
 /// An explanation of why a request is pending.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Explanation {
@@ -168,6 +181,9 @@ pub struct Explanation {
     /// Set if the tasks do not lack capacity, but are held back by pacing until `free_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pacing: Option<Pacing>,
+    /// The distinct reasons why nodes cannot run the request's container, each with one such node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub container_errors: Vec<ContainerError>,
     /// The time of this explanation.
     pub now_ms: u64,
 }
@@ -226,8 +242,25 @@ pub fn explain(state: &ClusterState, request: &PlacementRequest) -> Option<Expla
         licences,
         free_ms: pool.earliest_fit(request).map(|(at_ms, _)| at_ms),
         pacing: None,
+        container_errors: container_errors(state, request),
         now_ms: state.now_ms,
     })
+}
+
+/// Collects the errors of the nodes that reject a request for lack of container support.
+fn container_errors(state: &ClusterState, request: &PlacementRequest) -> Vec<ContainerError> {
+    let mut errors: Vec<ContainerError> = Vec::new();
+    for offer in &state.offers {
+        let Some(error) = offer.attributes.get(CONTAINER_ERROR_ATTRIBUTE) else { continue };
+        let violated = request.constraints.iter().find(|c| !c.matches(&offer.attributes));
+        let lacks_support = violated
+            .is_some_and(|c| [IMAGES_ATTRIBUTE.0, ISOLATION_ATTRIBUTE.0].contains(&&*c.attribute));
+        let is_new = errors.iter().all(|known| known.error != *error);
+        if lacks_support && is_new && errors.len() < CONTAINER_ERRORS_MAX {
+            errors.push(ContainerError { node: offer.node.clone(), error: error.clone() });
+        }
+    }
+    errors
 }
 
 /// Explains why a request that fits is not placed: earlier requests take the resources, or it
@@ -406,10 +439,7 @@ impl fmt::Display for RejectReason {
             RejectReason::Violates(constraint)
                 if (&*constraint.attribute, &*constraint.value) == IMAGES_ATTRIBUTE =>
             {
-                write!(
-                    f,
-                    "that cannot run images: runc is missing or does not work (apt install runc)"
-                )
+                write!(f, "that cannot run images")
             }
             RejectReason::Violates(constraint) if *constraint == crate::disk_not_full() => {
                 write!(f, "with a full disk (see `synod job nodes`)")
@@ -466,6 +496,7 @@ impl Explanation {
             licence_holders: Vec::new(),
             free_ms: Some(until_ms),
             pacing: Some(pacing),
+            container_errors: Vec::new(),
             now_ms,
         }
     }
@@ -538,6 +569,9 @@ impl fmt::Display for Explanation {
             count => format!("{count} nodes {reason}"),
         };
         write!(f, "{}", self.reasons.iter().map(format_reason).collect::<Vec<_>>().join("\n"))?;
+        for ContainerError { node, error } in &self.container_errors {
+            write!(f, "\n{node}: {error}")?;
+        }
         if let Some(help) = self.suggested_flags() {
             let condition = if self.fits_empty { "now" } else { "on an empty node" };
             write!(f, "\nwould start {condition} with: {help}")?;

@@ -19,7 +19,6 @@ mod capacity;
 mod explain;
 mod fair_share;
 mod health;
-mod limits;
 mod machine;
 mod plan;
 mod pool;
@@ -34,12 +33,11 @@ mod state;
 
 pub use capacity::{ClusterCapacity, NodeCapacity, free_capacity, unschedulable};
 pub use explain::{
-    ClosestNode, Explanation, Holder, IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE, Pacing, QueueFull,
-    RejectReason, Resource, Shortfall, explain,
+    CONTAINER_ERROR_ATTRIBUTE, ClosestNode, ContainerError, Explanation, Holder, IMAGES_ATTRIBUTE,
+    ISOLATION_ATTRIBUTE, Pacing, QueueFull, RejectReason, Resource, Shortfall, explain,
 };
 pub use fair_share::QueueShare;
 pub use health::{DISK_FULL_ATTRIBUTE, RECOVERING_ATTRIBUTE, disk_not_full};
-pub use limits::memory_high;
 pub use plan::{BackfillReservation, Placement, Plan, Preemption, plan};
 pub use preempt::PRIORITY_GAP;
 pub use ranking::{Affinity, Input, Preferences, Strategy};

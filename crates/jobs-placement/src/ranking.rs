@@ -1,5 +1,6 @@
 //! Node ranking: the order in which feasible nodes are tried.
 
+use crate::explain::CONTAINER_ERROR_ATTRIBUTE;
 use crate::{ClusterState, Constraint, Offer, PlacementRequest, validate_name};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -124,7 +125,8 @@ fn unused_capabilities(offer: &Offer, request: &PlacementRequest) -> usize {
         request.constraints.iter().any(|c| c.attribute == *name)
             || request.preferences.affinities.iter().any(|a| a.to.attribute == *name)
     };
-    let attributes = offer.attributes.keys().filter(|name| !is_used(name)).count();
+    let capabilities = offer.attributes.keys().filter(|name| *name != CONTAINER_ERROR_ATTRIBUTE);
+    let attributes = capabilities.filter(|name| !is_used(name)).count();
     attributes + usize::from(request.requirements.gpus.is_none() && !offer.gpus.is_empty())
 }
 

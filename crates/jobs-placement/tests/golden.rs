@@ -1,9 +1,9 @@
 //! Examples whose results were worked out by hand.
 
 use synod_jobs_placement::{
-    Affinity, ClusterState, Constraint, Gpu, GpuRequest, Input, Offer, Operator, PlacementRequest,
-    Preferences, QueueShare, RejectReason, Requirements, Resources, RunningTask, Strategy,
-    WHOLE_GPU, explain, plan,
+    Affinity, CONTAINER_ERROR_ATTRIBUTE, ClusterState, Constraint, Gpu, GpuRequest,
+    IMAGES_ATTRIBUTE, Input, Offer, Operator, PlacementRequest, Preferences, QueueShare,
+    RejectReason, Requirements, Resources, RunningTask, Strategy, WHOLE_GPU, explain, plan,
 };
 
 const GIB: u64 = 1 << 30;
@@ -277,6 +277,26 @@ fn pending_job_explains_the_missing_resources() {
     let explanation = explain(&state, &pending).expect("the request is pending");
     assert_eq!(explanation.reasons[0], (RejectReason::Violates(ssd), 2));
     assert!(explain(&state, &request("fits", 1, amounts(1, 1))).is_none());
+}
+
+#[test]
+fn explanation_quotes_each_container_error_once() {
+    let failing = |(name, error): (&str, &str)| {
+        let mut offer = node(name, amounts(8, 8));
+        offer.attributes.insert(CONTAINER_ERROR_ATTRIBUTE.into(), error.into());
+        offer
+    };
+    let errors = [("n1", "needs root"), ("n2", "needs root"), ("n3", "runc is missing")];
+    let state = ClusterState { offers: errors.map(failing).into(), ..ClusterState::default() };
+    let (attribute, value) = (IMAGES_ATTRIBUTE.0.into(), IMAGES_ATTRIBUTE.1.into());
+    let constraints = vec![Constraint { attribute, operator: Operator::Is, value }];
+    let image = PlacementRequest { constraints, ..request("web", 1, amounts(1, 1)) };
+    assert_eq!(
+        explain(&state, &image).expect("no node runs images").to_string(),
+        "3 nodes that cannot run images\nn1: needs root\nn3: runc is missing"
+    );
+    let process = explain(&state, &request("large", 1, amounts(64, 1))).expect("it is too large");
+    assert_eq!(process.container_errors, []);
 }
 
 /// Returns a node with 64 cores and these GPUs, numbered from 0.

@@ -17,7 +17,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use synod_client::{Access, Client, Error, Session, SessionOptions};
-use synod_jobs_placement::{IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE};
+use synod_jobs_placement::{CONTAINER_ERROR_ATTRIBUTE, IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE};
 use tokio::task::JoinSet;
 
 /// The default and the allowed range of [`NodeSettings::session_ttl`], in seconds.
@@ -195,18 +195,32 @@ async fn detect_machine(
     let NodeSettings { name, address, dir, overrides, .. } = settings;
     let offer = fingerprint::build_offer(name, address, groups, dir, overrides);
     let (mut offer, containers) = tokio::join!(offer, ContainerSupport::detect(dir, groups, runs));
+    let mut advertise = |(name, value): (&str, &str)| {
+        offer.attributes.insert(name.into(), value.into());
+    };
     match &containers {
-        Ok(_) => offer.attributes.extend([(IMAGES_ATTRIBUTE.0.into(), IMAGES_ATTRIBUTE.1.into())]),
-        Err(reason) => tracing::info!(error = reason, "this node cannot run container images"),
-    }
-    if containers.is_ok() {
-        let (name, value) = ISOLATION_ATTRIBUTE;
-        match ContainerSupport::detect_isolation(dir).await {
-            Ok(()) => offer.attributes.extend([(name.into(), value.into())]),
-            Err(e) => tracing::info!(error = %e, "this node cannot isolate containers"),
+        Ok(_) => {
+            advertise(IMAGES_ATTRIBUTE);
+            match ContainerSupport::detect_isolation(dir).await {
+                Ok(()) => advertise(ISOLATION_ATTRIBUTE),
+                Err(e) => {
+                    tracing::info!(error = %e, "this node cannot isolate containers");
+                    advertise((CONTAINER_ERROR_ATTRIBUTE, &one_line(&e.to_string())));
+                }
+            }
+        }
+        Err(reason) => {
+            tracing::info!(error = reason, "this node cannot run container images");
+            advertise((CONTAINER_ERROR_ATTRIBUTE, &one_line(reason)));
         }
     }
     (offer, containers.ok())
+}
+
+/// Shortens a program's error output to one line for the node's offer. The log has all of it.
+fn one_line(error: &str) -> String {
+    const CHARACTERS_MAX: usize = 300;
+    error.chars().map(|c| if c.is_control() { ' ' } else { c }).take(CHARACTERS_MAX).collect()
 }
 
 /// Retries until the node has a session that holds the grants of `runs` ([`adopt::take_over`]).

@@ -77,9 +77,12 @@ pub struct RuntimeSpec {
     pub working_dir: String,
     /// The user to run as.
     pub user: User,
-    /// The cgroup path, relative to the runtime's cgroup. With `None`, the container stays in the
-    /// runtime's cgroup, where nothing limits its access to devices.
+    /// The cgroup path: absolute, or relative to the runtime's cgroup. With `None`, the container
+    /// stays in the runtime's cgroup, where nothing limits its access to devices.
     pub cgroup: Option<String>,
+    /// Whether the container sees its own cgroup as the root. Programs look for their limits there.
+    /// As in Docker, this is for cgroup v2: with v1, the runtime's mounts have the same effect.
+    pub cgroup_namespace: bool,
     /// Mounts besides the standard ones. If two have the same path, the later one shadows the
     /// earlier.
     pub mounts: Vec<RuntimeMount>,
@@ -146,6 +149,20 @@ impl RuntimeSpec {
             .collect()
     }
 
+    fn all_namespaces(&self) -> Vec<Value> {
+        let create = |kind: &str| json!({ "type": kind });
+        let mut all = vec![create("mount"), create("ipc")];
+        if let Some(Namespaces { network, .. }) = &self.namespaces {
+            all.extend([
+                create("pid"),
+                create("uts"),
+                json!({ "type": "network", "path": network }),
+            ]);
+        }
+        all.extend(self.cgroup_namespace.then(|| create("cgroup")));
+        all
+    }
+
     /// Returns the contents of `config.json`.
     pub fn to_json(&self) -> Value {
         let env = self.env.iter().map(|(name, value)| format!("{name}={value}"));
@@ -175,7 +192,7 @@ impl RuntimeSpec {
             "root": { "path": self.root, "readonly": self.options.read_only },
             "mounts": self.all_mounts(),
             "linux": {
-                "namespaces": [{ "type": "mount" }, { "type": "ipc" }],
+                "namespaces": self.all_namespaces(),
                 "maskedPaths": MASKED,
                 "readonlyPaths": READ_ONLY,
                 "seccomp": seccomp::profile(),
@@ -187,15 +204,8 @@ impl RuntimeSpec {
             document["linux"]["resources"] =
                 json!({ "devices": [{ "allow": false, "access": "rwm" }] });
         }
-        if let Some(Namespaces { hostname, network }) = &self.namespaces {
+        if let Some(Namespaces { hostname, .. }) = &self.namespaces {
             document["hostname"] = json!(hostname);
-            document["linux"]["namespaces"] = json!([
-                { "type": "mount" },
-                { "type": "ipc" },
-                { "type": "pid" },
-                { "type": "uts" },
-                { "type": "network", "path": network },
-            ]);
             let mut sysctls = self.options.sysctls.clone();
             // Images whose user is not root expect to listen on port 80, as under Docker.
             sysctls.entry("net.ipv4.ip_unprivileged_port_start".into()).or_insert("0".into());
@@ -218,6 +228,7 @@ mod tests {
             working_dir: "/srv".into(),
             user: User { uid: 33, gid: 34, groups: vec![40], home: "/srv".into() },
             cgroup: Some("jobs/web.0.7".into()),
+            cgroup_namespace: false,
             mounts: Vec::new(),
             options: ContainerOptions::default(),
         }
@@ -237,6 +248,19 @@ mod tests {
         assert_eq!(isolated["hostname"], "web-0");
         assert_eq!(isolated["linux"]["namespaces"][2]["type"], "pid");
         assert_eq!(isolated["linux"]["namespaces"][4]["path"], "/b/netns");
+    }
+
+    #[test]
+    fn cgroup_namespace_does_not_depend_on_isolation() {
+        let isolated = Namespaces { hostname: "web-0".into(), network: "/b/netns".into() };
+        for namespaces in [None, Some(isolated)] {
+            for cgroup_namespace in [false, true] {
+                let spec =
+                    RuntimeSpec { namespaces: namespaces.clone(), cgroup_namespace, ..spec() };
+                let listed = spec.to_json()["linux"]["namespaces"].to_string();
+                assert_eq!(listed.contains("cgroup"), cgroup_namespace, "{listed}");
+            }
+        }
     }
 
     #[test]

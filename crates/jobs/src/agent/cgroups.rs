@@ -3,12 +3,12 @@
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_base::hash64;
-use synod_jobs_placement::memory_high;
 
 /// Maximum processes and threads per task.
 const PROCESSES_MAX: u64 = 4_096;
@@ -77,18 +77,23 @@ const SERVER_CGROUP: &str = "synod-server";
 /// The controllers in use.
 const CONTROLLERS: [&str; 3] = ["memory", "cpu", "pids"];
 
-/// Returns this process's cgroup directory for a v1 controller, or for v2 if `None`.
-fn own_cgroup_dir(controller: Option<&str>) -> Option<PathBuf> {
+/// Returns the mount point of a v1 controller's hierarchy, or of v2 if `None`.
+fn mount_point(controller: Option<&str>) -> Option<PathBuf> {
     let mounts = std::fs::read_to_string("/proc/self/mounts").ok()?;
-    let mount = mounts.lines().find_map(|line| {
+    mounts.lines().find_map(|line| {
         let mut fields = line.split(' ');
         let (dir, kind, options) = (fields.nth(1)?, fields.next()?, fields.next()?);
         let found = match controller {
             Some(name) => kind == "cgroup" && options.split(',').any(|option| option == name),
             None => kind == "cgroup2",
         };
-        found.then_some(dir)
-    })?;
+        found.then(|| dir.into())
+    })
+}
+
+/// Returns this process's cgroup directory for a v1 controller, or for v2 if `None`.
+fn own_cgroup_dir(controller: Option<&str>) -> Option<PathBuf> {
+    let mount = mount_point(controller)?;
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
     let group = groups.lines().find_map(|line| {
         let (_, rest) = line.split_once(':')?;
@@ -99,9 +104,9 @@ fn own_cgroup_dir(controller: Option<&str>) -> Option<PathBuf> {
         };
         found.then_some(group)
     })?;
-    let dir = Path::new(mount).join(group.trim_start_matches('/'));
+    let dir = mount.join(group.trim_start_matches('/'));
     // Inside a container, the path may be relative to the host's root.
-    Some(if dir.exists() { dir } else { mount.into() })
+    Some(if dir.exists() { dir } else { mount })
 }
 
 fn read_number(file: &Path) -> Option<u64> {
@@ -126,7 +131,11 @@ impl ParentCgroup {
         });
         let v2_memory_limit =
             own_dir.as_ref().and_then(|own_dir| read_number(&own_dir.join("memory.max")));
-        if let Some(dir) = own_dir.and_then(|own_dir| create_v2_parent(&own_dir, &name).ok()) {
+        let delegated = own_dir.and_then(|own_dir| create_delegated_parent(&own_dir, &name).ok());
+        // A login shell's cgroup holds other processes, so it cannot have limited children. The top
+        // of the hierarchy also outlives the session, so a restarted node finds its tasks there.
+        let at_top = || create_v2_parent(&mount_point(None)?, &name).ok();
+        if let Some(dir) = delegated.or_else(at_top) {
             return ParentCgroup {
                 enforcement: Enforcement::CgroupV2,
                 dirs: vec![dir],
@@ -157,8 +166,20 @@ impl ParentCgroup {
     }
 
     /// Returns the name of the parent cgroup, if there is one.
-    pub fn name(&self) -> Option<String> {
-        Some(self.dirs.first()?.file_name()?.to_string_lossy().into_owned())
+    fn name(&self) -> Option<&OsStr> {
+        self.dirs.first()?.file_name()
+    }
+
+    /// Returns the parent cgroup's path in the form of an OCI runtime's `cgroupsPath`, if there is
+    /// one. It is absolute with v2. With v1 it is relative to this process's cgroup, which can differ
+    /// between the hierarchies.
+    pub(crate) fn runtime_path(&self) -> Option<PathBuf> {
+        match self.enforcement {
+            Enforcement::CgroupV2 => {
+                Some(Path::new("/").join(self.dirs[0].strip_prefix(mount_point(None)?).ok()?))
+            }
+            _ => self.name().map(PathBuf::from),
+        }
     }
 
     /// Returns the memory limit of this process and its descendants in bytes, if any.
@@ -212,45 +233,53 @@ impl Drop for ParentCgroup {
             let controller =
                 controllers.split(',').next().filter(|controller_name| !controller_name.is_empty());
             let _ =
-                own_cgroup_dir(controller).map(|own_dir| std::fs::remove_dir(own_dir.join(&name)));
+                own_cgroup_dir(controller).map(|own_dir| std::fs::remove_dir(own_dir.join(name)));
         }
     }
 }
 
 /// Creates the tasks' parent cgroup below this process's own v2 cgroup, if permitted.
-fn create_v2_parent(own_dir: &Path, name: &str) -> io::Result<PathBuf> {
-    let available = std::fs::read_to_string(own_dir.join("cgroup.controllers"))?;
+fn create_delegated_parent(own_dir: &Path, name: &str) -> io::Result<PathBuf> {
+    let dir = create_v2_parent(own_dir, name)?;
+    // A task's `memory.low` is capped by its parent's. At the top of the hierarchy, this setting
+    // would favour the tasks' page cache over the rest of the machine.
+    write(&dir, "memory.low", "max")?;
+    Ok(dir)
+}
+
+/// Creates the tasks' parent cgroup below the v2 cgroup `base`, which may hold no process but this
+/// one.
+fn create_v2_parent(base: &Path, name: &str) -> io::Result<PathBuf> {
+    let available = std::fs::read_to_string(base.join("cgroup.controllers"))?;
     if !CONTROLLERS.iter().all(|wanted| available.split_whitespace().any(|c| c == *wanted)) {
         return Err(io::ErrorKind::Unsupported.into());
     }
     // A cgroup that enables controllers for its children cannot contain processes. The root, which
     // has no `cgroup.type`, is exempt.
-    if own_dir.join("cgroup.type").exists() {
-        let pids = std::fs::read_to_string(own_dir.join("cgroup.procs"))?;
+    if base.join("cgroup.type").exists() {
+        let pids = std::fs::read_to_string(base.join("cgroup.procs"))?;
         let own_pid = std::process::id().to_string();
         if pids.lines().any(|pid| pid != own_pid) {
             // Never move other processes.
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        let server = own_dir.join(SERVER_CGROUP);
-        std::fs::create_dir_all(&server)?;
-        write(&server, "cgroup.procs", 0)?;
+        if !pids.is_empty() {
+            let server = base.join(SERVER_CGROUP);
+            std::fs::create_dir_all(&server)?;
+            write(&server, "cgroup.procs", 0)?;
+        }
     }
-    write(own_dir, "cgroup.subtree_control", "+memory +cpu +pids")?;
-    let dir = own_dir.join(name);
+    write(base, "cgroup.subtree_control", "+memory +cpu +pids")?;
+    let dir = base.join(name);
     std::fs::create_dir_all(&dir)?;
     write(&dir, "cgroup.subtree_control", "+memory +cpu +pids")?;
-    // A task's `memory.low` is capped by its parent's.
-    write(&dir, "memory.low", "max")?;
     Ok(dir)
 }
 
 fn set_limits_v2(dir: &Path, limits: &ResourceLimits) -> io::Result<()> {
+    // `memory.high` stays unset: without swap, it stalls a task that is still within its limit.
     write(dir, "memory.max", limits.memory_max)?;
     write(dir, "memory.low", limits.memory)?;
-    if let Some(high) = memory_high(limits.memory, limits.memory_max) {
-        write(dir, "memory.high", high)?;
-    }
     // An OOM kill takes the whole task, not just one process.
     write(dir, "memory.oom.group", 1)?;
     // Swapped memory would escape the limit. Without swap, the file does not exist.
@@ -282,11 +311,9 @@ impl Cgroup {
         self.dirs.iter().map(|dir| dir.join("cgroup.procs")).collect()
     }
 
-    /// Returns the path relative to this process's cgroup; empty without cgroups.
-    pub fn path(&self) -> String {
-        let names = self.dirs.first().into_iter().flat_map(|dir| dir.iter().rev().take(2));
-        let names: Vec<_> = names.map(|name| name.to_string_lossy()).collect();
-        names.into_iter().rev().collect::<Vec<_>>().join("/")
+    /// Returns the name within the parent cgroup; empty without cgroups.
+    pub(crate) fn name(&self) -> &OsStr {
+        self.dirs.first().and_then(|dir| dir.file_name()).unwrap_or_default()
     }
 
     /// Returns whether the OOM killer killed a process in this cgroup.

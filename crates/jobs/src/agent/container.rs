@@ -1,6 +1,6 @@
 //! Tasks that run in container images.
 
-use crate::agent::cgroups::{Cgroup, Enforcement, ParentCgroup};
+use crate::agent::cgroups::{Cgroup, ParentCgroup};
 use crate::agent::directory::Directory;
 use crate::agent::isolated::IsolatedTask;
 use crate::agent::shim::{LaunchSpec, WORK_DIR};
@@ -68,6 +68,8 @@ pub(crate) fn bundle_dir(run_dir: &Path) -> PathBuf {
 pub(crate) struct ContainerSupport {
     images: Arc<ImageCache>,
     runtime: ContainerRuntime,
+    /// The tasks' parent cgroup, as the runtime names it.
+    parent_cgroup: PathBuf,
     directory: Directory,
 }
 
@@ -78,13 +80,18 @@ impl ContainerSupport {
         cgroups: &ParentCgroup,
         adopted: &BTreeSet<String>,
     ) -> Result<ContainerSupport, String> {
-        let cgroups = match (cgroups.enforcement(), cgroups.name()) {
-            (Enforcement::CgroupV1 | Enforcement::CgroupV2, Some(name)) => name,
-            _ => return Err("this process is not permitted to create control groups".into()),
-        };
+        if !rustix::process::geteuid().is_root() {
+            return Err("containers need root: start the node as root".into());
+        }
+        let parent_cgroup = cgroups.runtime_path().ok_or(
+            "the node cannot create cgroups: it needs a writable /sys/fs/cgroup with the memory, \
+             cpu and pids controllers",
+        )?;
         let images = ImageCache::open(&dir.join(IMAGES_DIR)).map_err(|e| e.to_string())?;
-        let runtime = ContainerRuntime::detect(&dir.join(RUNTIME_DIR), &cgroups, adopted).await?;
-        Ok(ContainerSupport { images: Arc::new(images), runtime, directory: Directory::default() })
+        let runtime =
+            ContainerRuntime::detect(&dir.join(RUNTIME_DIR), &parent_cgroup, adopted).await?;
+        let (images, directory) = (Arc::new(images), Directory::default());
+        Ok(ContainerSupport { images, runtime, parent_cgroup, directory })
     }
 
     /// Checks that a node that can run containers can also isolate them.
@@ -220,7 +227,7 @@ impl Container {
             user: job.user.clone(),
             volumes,
             env,
-            cgroup: cgroup.path(),
+            cgroup: containers.parent_cgroup.join(cgroup.name()),
             files: read_mounted_files(shared, &options).await?,
             options,
             registry,

@@ -21,7 +21,7 @@ pub fn explanation_json(explanation: &Explanation) -> Value {
     let reason = |(reason, count): &(RejectReason, usize)| json!({ "nodes": count, "reason": reason.to_string() });
     json!({
         "ever": explanation.fits_empty, "nearest": nearest, "free_ms": explanation.free_ms,
-        "pacing": explanation.pacing,
+        "pacing": explanation.pacing, "container_errors": explanation.container_errors,
         "nodes": explanation.reasons.iter().map(reason).collect::<Vec<_>>(),
         "licences": explanation.licences.iter().map(shortfall_json).collect::<Vec<_>>(),
         "licences_held_by": explanation.licence_holders.iter().map(holder).collect::<Vec<_>>(),

@@ -49,7 +49,7 @@ fn cgroup_v2_enforces_task_limits() {
         "large/0 on default: out of memory: its limit is 100 MiB",
         "it fits\nsmall ends with 0",
         "daemons left: 0",
-        "/image.0.",
+        "it sees 104857600",
         "image ends with 3",
     ] {
         assert!(reported.contains(words), "no {words:?} in:\n{reported}");

@@ -18,10 +18,10 @@ run() { name=$1; shift; "$PROGRAM" job run --name "$name" "$@"; echo "$name ends
   # A daemon in its own session, whose parent has exited.
   run daemon --command sh -c 'setsid sh -c "sleep 4242 & sleep 4243" >/dev/null 2>&1 & sleep 0.5'
   sleep 1; echo "daemons left: $(pgrep -f 'sleep 424' | wc -l)"
-  # A container runs in the same control groups.
+  # A container finds its limit at the root of its cgroup namespace.
   export $("$PROGRAM" object key)
   python3 "$PUSH" http://127.0.0.1:9000 tools:1 "$BUSYBOX"
-  run image --image tools:1 --command 'read group </proc/self/cgroup; echo "its group is $group"; exit 3'
+  run image --image tools:1 --memory 100MiB --command 'read max </sys/fs/cgroup/memory.max; echo "it sees $max"; exit 3'
   # Both tasks compete for the only CPU. Their CPU times are compared over the same interval.
   spin='echo $$ >"$0.pid"; until [ -e "${0%/*}/stop" ]; do :; done'
   run tenth --cores 0.1 --memory 64MiB --command sh -c "$spin" "$FOLDER/tenth" & tenth=$!
