@@ -11,8 +11,7 @@ permissions:
 jobs:
   release:
     runs-on: ubuntu-24.04
-    # The binary is built with link-time optimisation, once for each architecture and once to
-    # record the optimisation profile.
+    # The binary is built with link-time optimisation, once for each architecture.
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@v4

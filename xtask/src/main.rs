@@ -33,9 +33,8 @@ cargo xtask <command>
   tidy             layers, banned calls, the map, links, sizes, licences (also a part of the tests)
   scripts          linters and type checkers of the console's pages and of Python programs
   proto            write crates/api-proto/src/generated after a change of a .proto file
-  package [image|deb|wheel] [--arch amd64|arm64] [--binary FILE | --pgo PROFILE]
+  package [image|deb|wheel] [--arch amd64|arm64] [--binary FILE]
                    build a static program; a container image, a Debian package and a Python wheel of it
-  pgo              record a profile for profile-guided optimisation in target/package
   release [--tag vVERSION] [--arch amd64|arm64]... [--binary FILE]...
                    make all files of a release page in target/package/release; without options for both machines
   python           write the generated part of python/synod after a change of a .proto file or of python/synod/aio
@@ -64,7 +63,6 @@ fn main() -> ExitCode {
         ["manual"] => manual::write(&root(), false),
         ["dashboards"] => dashboards::write(&root(), false),
         ["package", rest @ ..] => package::run(&root(), rest),
-        ["pgo"] => package::pgo::record(&root()).map(drop),
         ["release", rest @ ..] => package::release::run(&root(), rest),
         ["rca", directory] => rca::run(Path::new(directory)),
         ["python"] => scripts::generate(&root()),

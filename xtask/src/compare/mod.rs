@@ -34,7 +34,7 @@ pub use catalog::run;
 pub use cores::cores;
 pub use series::QUERIES;
 
-use crate::package;
+use crate::package::PROGRAM_ENV;
 use servers::{Servers, endpoints};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -78,19 +78,18 @@ fn seconds<'a>(args: &[&'a str]) -> Result<&'a str, String> {
     }
 }
 
-/// Environment variable that names a prebuilt binary, since a build can take over an hour.
-const PROGRAM_ENV: &str = "SYNOD_PROGRAM";
-
+/// Builds Synod with the `release` profile, unless [`PROGRAM_ENV`] names a binary.
 fn build(root: &Path) -> Result<std::path::PathBuf, String> {
     if std::env::var_os(PROGRAM_ENV).is_none() {
-        package::build_optimised(root)?;
+        let args =
+            ["build", "--release", "--locked", "--package", "synod", "--target-dir", "target"];
+        crate::run(root, "cargo", &args)?;
     }
     Ok(binary_path(root))
 }
 
 fn binary_path(root: &Path) -> std::path::PathBuf {
-    std::env::var_os(PROGRAM_ENV)
-        .map_or_else(|| package::Arch::host().binary_path(root), Into::into)
+    std::env::var_os(PROGRAM_ENV).map_or_else(|| root.join("target/release/synod"), Into::into)
 }
 
 fn bench(synod: &Path, args: &[&str], nodes: usize) -> Result<serde_json::Value, String> {
@@ -162,8 +161,9 @@ fn describe_machine() -> String {
     let kernel: Vec<_> = kernel.split(['.', '-']).take(2).collect();
     let commit = Command::new("git").args(["rev-parse", "--short", "HEAD"]).output();
     let commit = commit.map_or(String::new(), |o| String::from_utf8_lossy(&o.stdout).into_owned());
+    let profile = if std::env::var_os(PROGRAM_ENV).is_some() { "" } else { ", `release` profile" };
     format!(
-        "{cores} cores, {}, {} GiB, Linux {}; Synod {} at {}",
+        "{cores} cores, {}, {} GiB, Linux {}; Synod {} at {}{profile}",
         model.trim_start_matches([' ', '\t', ':']),
         (kib + (1 << 19)) >> 20,
         kernel.join("."),

@@ -6,37 +6,13 @@ use crate::{clear_cargo_env, run};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A build's part in profile-guided optimisation.
-#[derive(Clone, Copy)]
-pub enum Pgo<'a> {
-    Off,
-    /// Counts how often each branch is taken.
-    Instrument,
-    /// Optimises with the profile in this file.
-    Use(&'a Path),
-}
-
-impl Pgo<'_> {
-    fn rustc_flag(self) -> Result<Option<String>, String> {
-        Ok(match self {
-            Pgo::Off => None,
-            Pgo::Instrument => Some("-Cprofile-generate".into()),
-            Pgo::Use(file) => {
-                // Cargo compiles each dependency in that dependency's directory.
-                let file = file.canonicalize().map_err(|e| format!("{}: {e}", file.display()))?;
-                Some(format!("-Cprofile-use={}", file.display()))
-            }
-        })
-    }
-}
-
 /// Builds and strips the binary, and returns its path.
-pub fn build(root: &Path, arch: Arch, pgo: Pgo) -> Result<PathBuf, String> {
-    strip(root, &compile(root, arch, pgo)?, arch)
+pub fn build(root: &Path, arch: Arch) -> Result<PathBuf, String> {
+    strip(root, &compile(root, arch)?, arch)
 }
 
 /// Builds the binary, and returns its path in Cargo's target directory.
-pub fn compile(root: &Path, arch: Arch, pgo: Pgo) -> Result<PathBuf, String> {
+fn compile(root: &Path, arch: Arch) -> Result<PathBuf, String> {
     ensure_target(root, arch)?;
     let cargo_home = std::env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| {
         let home = std::env::var_os("HOME")?;
@@ -56,7 +32,6 @@ pub fn compile(root: &Path, arch: Arch, pgo: Pgo) -> Result<PathBuf, String> {
         format!("--remap-path-prefix={}=synod", root.display()),
         format!("--remap-path-prefix={}=crates", registry.display()),
     ];
-    flags.extend(pgo.rustc_flag()?);
     let args = ["build", "--profile", "dist", "--locked", "-p", "synod", "--bin", "synod"];
     eprintln!("+ cargo {} --target {}  (the first time takes long)", args.join(" "), arch.target);
     let mut cargo = Command::new("cargo");
@@ -82,16 +57,11 @@ pub fn compile(root: &Path, arch: Arch, pgo: Pgo) -> Result<PathBuf, String> {
     Ok(target_dir(root)?.join(arch.target).join("dist/synod"))
 }
 
-/// Returns the directory of the toolchain's LLVM tools.
-pub fn toolchain_bin_dir(root: &Path) -> Result<PathBuf, String> {
-    let out = Command::new("rustc").args(["--print", "target-libdir"]).current_dir(root).output();
-    let out = out.map_err(|e| format!("cannot run rustc: {e}"))?;
-    Ok(Path::new(String::from_utf8_lossy(&out.stdout).trim()).join("../bin"))
-}
-
 /// Returns the directory of the toolchain's bundled linker.
 fn linker_dir(root: &Path) -> Result<PathBuf, String> {
-    let dir = toolchain_bin_dir(root)?.join("gcc-ld");
+    let out = Command::new("rustc").args(["--print", "target-libdir"]).current_dir(root).output();
+    let out = out.map_err(|e| format!("cannot run rustc: {e}"))?;
+    let dir = Path::new(String::from_utf8_lossy(&out.stdout).trim()).join("../bin/gcc-ld");
     match dir.join("ld.lld").exists() {
         true => Ok(dir),
         false => Err(format!("{} is missing: install Rust by rustup", dir.display())),

@@ -4,19 +4,19 @@ mod binary;
 mod deb;
 mod image;
 mod notices;
-pub mod pgo;
 pub mod release;
 mod tar;
 mod wheel;
 mod zip;
 
-use binary::Pgo;
 use sha2::{Digest, Sha256};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 const OUTPUT_DIR: &str = "target/package";
+/// Names an existing binary for benchmarks and for tests of the packages, in place of a long build.
+pub const PROGRAM_ENV: &str = "SYNOD_PROGRAM";
 
 /// A supported CPU architecture.
 #[derive(Clone, Copy)]
@@ -143,7 +143,6 @@ struct PackageArgs<'a> {
     arch: Arch,
     /// A prebuilt binary.
     program: Option<&'a str>,
-    pgo: Pgo<'a>,
 }
 
 impl<'a> PackageArgs<'a> {
@@ -154,17 +153,13 @@ impl<'a> PackageArgs<'a> {
             ["wheel", rest @ ..] => (PackageKinds { wheel: true, ..PackageKinds::NONE }, rest),
             rest => (PackageKinds::ALL, rest),
         };
-        let mut parsed = PackageArgs { kinds, arch: Arch::host(), program: None, pgo: Pgo::Off };
+        let mut parsed = PackageArgs { kinds, arch: Arch::host(), program: None };
         for pair in options.chunks(2) {
             match pair {
                 ["--arch", name] => parsed.arch = Arch::named(name)?,
                 ["--binary", file] => parsed.program = Some(file),
-                ["--pgo", file] => parsed.pgo = Pgo::Use(Path::new(*file)),
                 _ => return Err(format!("{}: `cargo xtask` shows what package takes", pair[0])),
             }
-        }
-        if parsed.program.is_some() && !matches!(parsed.pgo, Pgo::Off) {
-            return Err("--pgo cannot be combined with --binary, which skips the build".into());
         }
         Ok(parsed)
     }
@@ -214,15 +209,6 @@ impl Program {
     }
 }
 
-/// Builds this machine's binary as a release does. It reuses a profile that is still current.
-pub fn build_optimised(root: &Path) -> Result<PathBuf, String> {
-    let profile = pgo::profile_path(root);
-    if !pgo::is_current(root, &profile) {
-        pgo::record(root)?;
-    }
-    binary::build(root, Arch::host(), Pgo::Use(&profile))
-}
-
 /// Runs `cargo xtask package`: builds the binary and the requested packages.
 pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
     let options = PackageArgs::parse(words)?;
@@ -230,7 +216,7 @@ pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
     let copyright = notices::collect(root, options.arch)?;
     let path = match options.program {
         Some(path) => PathBuf::from(path),
-        None => binary::build(root, options.arch, options.pgo)?,
+        None => binary::build(root, options.arch)?,
     };
     let program = Program::load(path, Some(options.arch))?;
     pack(root, &output_dir(root)?, options.kinds, (&program, &copyright), &source)

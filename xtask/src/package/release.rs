@@ -1,8 +1,8 @@
 //! `cargo xtask release`: builds all release assets into one directory.
 
 use super::{
-    ARCHS, Arch, PackageKinds, Pgo, Program, SourceRevision, binary, notices, output_dir, pack,
-    pgo, read, sha256, write,
+    ARCHS, Arch, PackageKinds, Program, SourceRevision, binary, notices, output_dir, pack, read,
+    sha256, write,
 };
 use std::fmt::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -56,12 +56,8 @@ pub fn run(root: &Path, describe: &[&str]) -> Result<(), String> {
     for path in &options.programs {
         programs.push(Program::load(PathBuf::from(path), None)?);
     }
-    // A profile applies only to the architecture that recorded it.
-    let builds_for_host = options.archs.iter().any(|arch| arch.is_host());
-    let profile = builds_for_host.then(|| pgo::record(root)).transpose()?;
     for arch in &options.archs {
-        let pgo = profile.as_deref().filter(|_| arch.is_host()).map_or(Pgo::Off, Pgo::Use);
-        programs.push(Program::load(binary::build(root, *arch, pgo)?, Some(*arch))?);
+        programs.push(Program::load(binary::build(root, *arch)?, Some(*arch))?);
     }
     for (number, program) in programs.iter().enumerate() {
         check_program(program, &programs[..number], &source)?;
@@ -78,7 +74,7 @@ pub fn run(root: &Path, describe: &[&str]) -> Result<(), String> {
         pack(root, &into, PackageKinds::ALL, (program, &copyright), &source)?;
         write_standalone(&into, program, &copyright)?;
     }
-    for file in VERBATIM_FILES.map(Path::new).into_iter().chain(profile.as_deref()) {
+    for file in VERBATIM_FILES.map(Path::new) {
         write(&into.join(file.file_name().unwrap_or_default()), &read(&root.join(file))?)?;
     }
     write(&into.join(NOTES), notes(&changes, &source).as_bytes())?;
