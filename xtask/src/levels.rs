@@ -1,15 +1,17 @@
 //! The levels of tests. `docs/internals/testing.md` says what each proves and when to run it.
 
-use crate::runner::{Runner, Test, discover};
-use crate::{package, peers, previous_release, root, run, run_with, tidy};
-use std::time::Instant;
+use crate::package::{self, Arch, PROGRAM_ENV};
+use crate::runner::{ALL_TARGETS, Runner, Test, check_schedule, discover};
+use crate::{peers, previous_release, root, run, tidy};
+use std::path::{Path, PathBuf};
 
 /// Test targets that the quick level leaves out.
-const DEEP_TARGETS: [&str; 3] = ["cluster", "packages", "peers"];
+const DEEP_TARGETS: [&str; 4] = ["cluster", "debian", "packages", "peers"];
 
 /// One short test with real processes for each subsystem. The quick level runs them all, and fails
-/// if one no longer exists. They need neither root nor any peer but etcdctl.
-const END_TO_END: [(&str, &str); 10] = [
+/// if one no longer exists. Only the test of Compose needs root, and programs that `.ci/run`
+/// installs.
+const END_TO_END: [(&str, &str); 13] = [
     ("keys", "faults::killing_all_nodes_loses_no_writes"),
     ("locks", "locks::command_runs_while_lock_is_held"),
     ("ZooKeeper", "zookeeper::watch_event_precedes_response_that_shows_the_change"),
@@ -20,23 +22,10 @@ const END_TO_END: [(&str, &str); 10] = [
     ("the balancer", "proxy::round_robin_drops_no_requests_when_instance_dies"),
     ("monitoring", "monitor::every_node_scrapes_all_and_serves_without_quorum"),
     ("MapReduce", "mapreduce::local_and_cluster_output_match_shell_pipeline"),
+    ("Compose", "compose::compose_file_runs_with_names_volumes_and_updates"),
+    ("backups", "backup::operations::prefix_and_cell_are_recovered_without_overwriting"),
+    ("joining", "join::worker_joins_runs_tasks_restarts_and_is_revoked"),
 ];
-
-/// Selects the cluster tests whose result depends on the consensus protocol.
-const PER_PROTOCOL: [&str; 9] = [
-    "partitions",
-    "faults",
-    "members",
-    "snapshots",
-    "starts",
-    "clients",
-    "explain",
-    "--skip",
-    "mapreduce",
-];
-
-/// Makes the diagnosis tests inject every fault of their catalogue.
-const ALL_FAULTS: (&str, &str) = ("SYNOD_FAULTS", "all");
 
 /// `cargo xtask test`, the README's command. Random cases are the same each time, so that a change is
 /// not held up by a bug that another one brought.
@@ -48,13 +37,19 @@ pub fn quick(args: &[&str]) -> Result<(), String> {
 /// `cargo xtask test --cluster`: real processes, real clients and faults.
 pub fn cluster(args: &[&str]) -> Result<(), String> {
     let (runner, filters) = parse(args)?;
-    run_cluster(runner, &filters)
+    run_cluster(runner, &cluster_tests(&filters)?)
 }
 
 /// `cargo xtask test --packages`: builds the release packages, and starts them.
 pub fn packages(args: &[&str]) -> Result<(), String> {
     let (runner, filters) = parse(args)?;
     run_packages(runner, &filters)
+}
+
+/// `cargo xtask test --debian`: installs the Debian package on current Linux, in a virtual machine.
+pub fn debian(args: &[&str]) -> Result<(), String> {
+    let (runner, filters) = parse(args)?;
+    run_debian(runner, &filters)
 }
 
 /// Returns whether the test belongs to the quick level.
@@ -79,17 +74,28 @@ fn parse<'a>(args: &[&'a str]) -> Result<(Runner<'static>, Vec<&'a str>), String
     Ok((runner, filters))
 }
 
-fn tests_of(target: &str, filters: &[&str]) -> Result<Vec<Test>, String> {
-    let mut tests = discover(&root(), &["--workspace"])?;
-    tests.retain(|test| test.target == target && test.matches(filters));
+/// Builds only the test executables named `target`, and lists their tests that match. Selecting the
+/// whole workspace gives the dependencies the same features as in other builds.
+pub fn tests_of(target: &str, filters: &[&str]) -> Result<Vec<Test>, String> {
+    let mut tests = discover(&root(), &["--workspace", "--test", target])?;
+    tests.retain(|test| test.matches(filters));
     Ok(tests)
 }
 
-fn run_quick(runner: Runner, filters: &[&str]) -> Result<(), String> {
+/// Builds the cluster tests, and lists those that match.
+pub fn cluster_tests(filters: &[&str]) -> Result<Vec<Test>, String> {
+    let mut tests = tests_of("cluster", &[])?;
+    check_schedule(&tests)?;
+    tests.retain(|test| test.matches(filters));
+    Ok(tests)
+}
+
+pub fn run_quick(runner: Runner, filters: &[&str]) -> Result<(), String> {
     let root = root();
     tidy::run(&root)?;
-    peers::etcdctl(&root)?;
-    let mut tests = discover(&root, &["--workspace"])?;
+    peers::quick(&root)?;
+    let mut tests = discover(&root, &[&["--workspace"], &ALL_TARGETS[..]].concat())?;
+    check_schedule(&tests)?;
     for (subsystem, name) in END_TO_END {
         if !tests.iter().any(|test| test.package == "synod" && test.name == name) {
             return Err(format!("the end-to-end test of {subsystem} is missing: {name}"));
@@ -99,11 +105,14 @@ fn run_quick(runner: Runner, filters: &[&str]) -> Result<(), String> {
     runner.run(&tests)
 }
 
-fn run_cluster(runner: Runner, filters: &[&str]) -> Result<(), String> {
+pub fn run_cluster(runner: Runner, tests: &[Test]) -> Result<(), String> {
     let root = root();
-    peers::fetch(&root)?;
-    peers::docker(&root)?;
-    let tests = tests_of("cluster", filters)?;
+    if tests.iter().all(is_quick) {
+        peers::quick(&root)?;
+    } else {
+        peers::fetch(&root)?;
+        peers::docker(&root)?;
+    }
     let upgrades = tests.iter().any(|test| {
         ["upgrade::", "storage_workers::"].iter().any(|module| test.name.starts_with(module))
     });
@@ -113,64 +122,48 @@ fn run_cluster(runner: Runner, filters: &[&str]) -> Result<(), String> {
         previous = previous_release::binary(&root)?.display().to_string();
         env.push(("SYNOD_OLDER", &previous));
     }
-    Runner { env: &env, ..runner }.run(&tests)
+    Runner { env: &env, ..runner }.run(tests)
 }
 
-fn run_packages(runner: Runner, filters: &[&str]) -> Result<(), String> {
+pub fn run_packages(runner: Runner, filters: &[&str]) -> Result<(), String> {
     let root = root();
-    package::run(&root, &[])?;
+    package::run(&root, &["--binary", &static_binary(&root)?.to_string_lossy()])?;
     peers::etcdctl(&root)?;
     runner.run(&tests_of("packages", filters)?)
 }
 
-/// `cargo xtask test --all`: everything, for hours. A missing prerequisite is a failure, and a part
-/// that fails stops no other.
-pub fn run_all() -> Result<(), String> {
-    fn strict<'a>(env: &'a [(&'a str, &'a str)]) -> Runner<'a> {
-        Runner { env, strict: true, show_output: false }
-    }
+pub fn run_debian(runner: Runner, filters: &[&str]) -> Result<(), String> {
     let root = root();
-    let cargo = |args: &[&str]| run(&root, "cargo", args);
-    let protocol =
-        |name: &str| run_cluster(strict(&[("SYNOD_PROTOCOL", name), ALL_FAULTS]), &PER_PROTOCOL);
-    let sim = ["test", "--profile", "sim", "--locked", "-p", "synod-sim"];
-    let seeds = [&sim[..], &["--test", "seeds", "--test", "cells"]].concat();
-    let planted = ["--features", "planted", "--test", "planted", "--test", "cells"];
-    let txn = ["test", "-p", "synod-kv-twophase", "--features", "planted", "--test", "it"];
-    let jobs = ["test", "-p", "synod-jobs", "--features", "planted", "--lib"];
-    // The simulation of a thousand workers is ignored at the other levels.
-    let jobs = [&jobs[..], &["--", "--include-ignored"]].concat();
-    let explorer = ["-p", "synod-consensus", "--features", "planted", "--test", "explore_planted"];
-    let explorer = [&["test", "--profile", "sim", "--locked"], &explorer[..]].concat();
-    let arch = if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" };
-    let shipped = format!("target/package/synod-linux-{arch}");
-    let long_examples = [("SYNOD_PROGRAM", &*shipped), ("TEST_LONG", "1")];
-    type Part<'a> = (&'a str, &'a dyn Fn() -> Result<(), String>);
-    let parts: [Part; 11] = [
-        // Streams 10 GiB through the HTTP server.
-        ("quick", &|| run_quick(strict(&[("SYNOD_STREAM_MIB", "10240")]), &[])),
-        ("cluster", &|| run_cluster(strict(&[ALL_FAULTS]), &["--skip", "wheel::"])),
-        ("packages", &|| run_packages(strict(&[]), &[])),
-        ("the wheel and the manual", &|| run_cluster(strict(&long_examples), &["wheel::"])),
-        ("peers", &|| strict(&[]).run(&tests_of("peers", &[])?)),
-        ("Multi-Paxos", &|| protocol("paxos")),
-        ("Zab", &|| protocol("zab")),
-        ("seeds", &|| run_with(&root, "cargo", &seeds, &[("SYNOD_SEEDS", "200")])),
-        ("planted bugs: clusters", &|| cargo(&[&sim[..], &planted[..]].concat())),
-        ("planted bugs: transactions, services and message orders", &|| {
-            cargo(&txn).and_then(|()| cargo(&jobs)).and_then(|()| cargo(&explorer))
-        }),
-        ("documentation", &|| {
-            cargo(&["test", "--workspace", "--doc", "--locked"])?;
-            cargo(&["doc", "--workspace", "--no-deps", "--locked"])
-        }),
-    ];
-    let (mut timings, mut failed) = (Vec::new(), Vec::new());
-    for (name, part) in parts {
-        let started = Instant::now();
-        failed.extend(part().err().map(|error| format!("{name}: {error}")));
-        timings.push(format!("  {:5.1} min  {name}", started.elapsed().as_secs_f64() / 60.0));
+    let program = match std::env::var_os(PROGRAM_ENV) {
+        Some(program) => root.join(program),
+        None => debug_binary(&root)?,
+    };
+    package::run(&root, &["deb", "--binary", &program.to_string_lossy()])?;
+    runner.run(&tests_of("debian", filters)?)
+}
+
+/// Builds the binary that the cluster tests run, and returns a copy without symbols, which would
+/// double the time for packaging and installing it.
+fn debug_binary(root: &Path) -> Result<PathBuf, String> {
+    let built =
+        tests_of("cluster", &[])?.first().ok_or("there is no cluster test")?.binary("synod");
+    let stripped = package::output_dir(root)?.join("synod-debug");
+    run(root, "strip", &[&built.to_string_lossy(), "-o", &stripped.to_string_lossy()])?;
+    Ok(stripped)
+}
+
+/// Puts the release's binary where the tests of the packages look for it, and returns that path. It
+/// is built unless [`PROGRAM_ENV`] names one.
+pub fn static_binary(root: &Path) -> Result<PathBuf, String> {
+    let Some(program) = std::env::var_os(PROGRAM_ENV) else {
+        return package::build(root, Arch::host());
+    };
+    let (program, expected) = (root.join(program), Arch::host().binary_path(root));
+    let failed = |error: std::io::Error| format!("{PROGRAM_ENV}: {}: {error}", program.display());
+    package::output_dir(root)?;
+    // Copying a file onto itself would empty it.
+    if expected.canonicalize().ok() != Some(program.canonicalize().map_err(failed)?) {
+        std::fs::copy(&program, &expected).map_err(failed)?;
     }
-    println!("\nparts:\n{}", timings.join("\n"));
-    if failed.is_empty() { Ok(()) } else { Err(failed.join("\n")) }
+    Ok(expected)
 }

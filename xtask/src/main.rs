@@ -6,6 +6,7 @@ mod levels;
 mod licences;
 mod log_lint;
 mod manual;
+mod nightly;
 mod package;
 mod peers;
 mod previous_release;
@@ -26,9 +27,11 @@ cargo xtask <command>
   test -p CRATE    the tests that fit a change in that crate, by the table in docs/internals/testing.md
   test --cluster [FILTERS]  all suites with real processes and real clients
   test --packages [FILTERS]  build the packages, and start what is in them
+  test --debian [FILTERS]  install the Debian package in a virtual machine with Debian 13, and run containers
                    FILTERS are words of test names, `--skip WORD`, `--nocapture` (show the output of
                    passed tests) and `--strict` (a skipped test fails)
-  test --all       everything: peers, all protocols, planted bugs, many seeds; strict, and takes hours
+  test --all [PARTS]  everything: peers, all protocols, planted bugs, many seeds; strict, and takes hours.
+                   docs/internals/testing.md lists the parts
   verify           the gate: format, linters, clippy, and `test`
   tidy             layers, banned calls, the map, links, sizes, licences (also a part of the tests)
   scripts          linters and type checkers of the console's pages and of Python programs
@@ -51,7 +54,8 @@ fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let argv: Vec<&str> = args.iter().map(String::as_str).collect();
     let done = match argv.as_slice() {
-        ["test", "--all"] => levels::run_all(),
+        ["test", "--all", parts @ ..] => nightly::run_parts(parts),
+        ["test", "--debian", rest @ ..] => levels::debian(rest),
         ["test", "--cluster", rest @ ..] => levels::cluster(rest),
         ["test", "--packages", rest @ ..] => levels::packages(rest),
         ["test", "-p", name] => test_selection::run(&root(), name),

@@ -74,19 +74,19 @@ const DOCKER_COMPOSE: &str = "docker-compose=5.5.1";
 /// The Go module of the OCI distribution specification's conformance suite.
 const OCI_CONFORMANCE: &str =
     "github.com/opencontainers/distribution-spec/conformance@v0.0.0-20260831232431-97274622c111";
-/// Docker, its runtimes and registry, BusyBox for images, and Let's Encrypt's test server.
-const DOCKER: [(&str, &str); 8] = [
+/// Docker and its registry, the second runtime crun, and Let's Encrypt's test server.
+const DOCKER: [(&str, &str); 6] = [
     ("crun", "1.8."),
     ("libyajl2", "2.1."),
     ("docker-registry", "2.8."),
     ("pebble", "2.4."),
     ("docker.io", "20.10."),
     ("containerd", "1.6."),
+];
+/// runc, and for images BusyBox, Redis and the libraries that Redis needs beyond Debian's base system.
+const CONTAINERS: [(&str, &str); 6] = [
     ("runc", "1.1."),
     ("busybox-static", "1%3a1.35."),
-];
-/// Redis and the libraries that it needs beyond Debian's base system, for an image.
-const REDIS: [(&str, &str); 4] = [
     ("redis-tools", "5%3a7.0."),
     ("liblzf1", "3.6"),
     ("libjemalloc2", "5.3."),
@@ -156,7 +156,13 @@ fn create_dir(root: &Path) -> Result<PathBuf, String> {
     Ok(dir)
 }
 
-/// Fetches the one client that the quick tests use.
+/// Fetches what the quick tests use: etcdctl, and the programs that make and run images.
+pub fn quick(root: &Path) -> Result<(), String> {
+    etcdctl(root)?;
+    CONTAINERS.iter().try_for_each(|(name, version)| debian(&dir(root), name, version))
+}
+
+/// Fetches etcd's command line client.
 pub fn etcdctl(root: &Path) -> Result<(), String> {
     let dir = create_dir(root)?;
     debian(&dir, DEBIAN[0].0, DEBIAN[0].1)
@@ -278,7 +284,7 @@ pub fn reference_zookeeper(root: &Path) -> Result<String, String> {
 /// Fetches Docker and the programs for test images, if they are missing.
 pub fn docker(root: &Path) -> Result<(), String> {
     let dir = create_dir(root)?;
-    DOCKER.iter().chain(&REDIS).try_for_each(|(name, version)| debian(&dir, name, version))?;
+    DOCKER.iter().chain(&CONTAINERS).try_for_each(|(name, version)| debian(&dir, name, version))?;
     // Without micromamba or Go, the tests that need these are skipped.
     let has = |program: &str| Command::new(program).arg("--help").output().is_ok();
     if has("micromamba") {

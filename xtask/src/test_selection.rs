@@ -2,7 +2,7 @@
 //! table in `docs/internals/testing.md`.
 
 use crate::levels;
-use crate::runner::{Runner, discover};
+use crate::runner::{ALL_TARGETS, Runner, discover};
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -74,7 +74,9 @@ pub fn run(root: &Path, name: &str) -> Result<(), String> {
     let packages: BTreeSet<String> = crates.map(package).collect();
     // With these two, dependencies have the features of a workspace build, and are not rebuilt.
     let built = packages.iter().map(String::as_str).chain(["synod", "synod-testkit"]);
-    let mut tests = discover(root, &built.flat_map(|name| ["-p", name]).collect::<Vec<_>>())?;
+    let selection: Vec<&str> = built.flat_map(|name| ["-p", name]).chain(ALL_TARGETS).collect();
+    crate::peers::quick(root)?;
+    let mut tests = discover(root, &selection)?;
     tests.retain(|test| packages.contains(&test.package) && levels::is_quick(test));
     Runner::default().run(&tests)?;
     let suites: Vec<String> = row.suites.iter().map(|suite| format!("{suite}::")).collect();

@@ -9,6 +9,8 @@ mod tar;
 mod wheel;
 mod zip;
 
+pub use binary::build;
+
 use sha2::{Digest, Sha256};
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -20,6 +20,10 @@ const EXCLUSIVE: [&str; 7] = [
 /// Prefixes of tests that take many minutes. They start first, so that a run does not end with them.
 const LONGEST: [&str; 2] = ["wheel::", "etcd_export::"];
 
+/// Cargo's flags for every test target. Unlike `--tests`, the pattern includes the targets that have
+/// `test = false`.
+pub const ALL_TARGETS: [&str; 4] = ["--lib", "--bins", "--test", "*"];
+
 /// One test function.
 #[derive(Clone)]
 pub struct Test {
@@ -47,6 +51,11 @@ impl Test {
         wanted.is_empty() || wanted.iter().any(|word| self.name.contains(word))
     }
 
+    /// Returns the path of a binary that Cargo built together with this test.
+    pub fn binary(&self, name: &str) -> PathBuf {
+        self.executable.with_file_name("..").join(name)
+    }
+
     pub(super) fn is_cpu_bound(&self) -> bool {
         self.package.strip_prefix("synod-").is_some_and(|name| tidy::PURE.contains(&name))
     }
@@ -68,10 +77,9 @@ impl fmt::Display for Test {
     }
 }
 
-/// Builds every test target of the packages that `selection` gives to Cargo, and lists the tests.
+/// Builds the packages and targets that `selection` gives to Cargo, and lists their tests.
 pub fn discover(root: &Path, selection: &[&str]) -> Result<Vec<Test>, String> {
-    // Unlike `--tests`, the pattern includes the targets that have `test = false`.
-    let args = [&["test", "--locked", "--no-run", "--lib", "--bins", "--test", "*"], selection];
+    let args = [&["test", "--locked", "--no-run"], selection];
     eprintln!("+ cargo {}", args.concat().join(" "));
     let mut cargo = Command::new("cargo");
     clear_cargo_env(&mut cargo);
@@ -82,17 +90,21 @@ pub fn discover(root: &Path, selection: &[&str]) -> Result<Vec<Test>, String> {
         let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
         tests.extend(names.map(|name| Test { name: name.to_owned(), ..executable.clone() }));
     }
-    // A renamed test would otherwise lose its place in the schedule unnoticed.
-    let is_stale = |prefix: &&&str| !tests.iter().any(|test| test.name.starts_with(**prefix));
-    let has_cluster_tests = tests.iter().any(|test| test.target == "cluster");
-    if let Some(prefix) =
-        EXCLUSIVE.iter().chain(&LONGEST).find(is_stale).filter(|_| has_cluster_tests)
-    {
-        return Err(format!("xtask/src/runner/discover.rs lists {prefix}, which matches no test"));
-    }
     let is_long = |test: &Test| LONGEST.iter().any(|prefix| test.name.starts_with(prefix));
     tests.sort_by_cached_key(|test| (!is_long(test), test.to_string()));
     Ok(tests)
+}
+
+/// Checks that each prefix in the schedule matches one of the workspace's cluster tests. A renamed
+/// test would otherwise lose its place unnoticed.
+pub fn check_schedule(tests: &[Test]) -> Result<(), String> {
+    let is_stale = |prefix: &&&str| !tests.iter().any(|test| test.name.starts_with(**prefix));
+    match EXCLUSIVE.iter().chain(&LONGEST).find(is_stale) {
+        Some(stale) => {
+            Err(format!("xtask/src/runner/discover.rs lists {stale}, which matches no test"))
+        }
+        None => Ok(()),
+    }
 }
 
 fn stdout_of(command: &mut Command) -> Result<String, String> {

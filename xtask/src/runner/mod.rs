@@ -8,7 +8,7 @@ mod admission;
 mod discover;
 mod outcome;
 
-pub use discover::{Test, discover};
+pub use discover::{ALL_TARGETS, Test, check_schedule, discover};
 
 use outcome::Outcome;
 use std::io::{Read, Seek};
