@@ -61,7 +61,9 @@ impl Test {
     }
 
     pub(super) fn is_exclusive(&self) -> bool {
-        self.target == "cluster" && EXCLUSIVE.iter().any(|prefix| self.name.starts_with(prefix))
+        let is_listed = EXCLUSIVE.iter().any(|prefix| self.name.starts_with(prefix));
+        // A virtual machine takes a whole core, and several GiB.
+        self.target == "debian" || self.target == "cluster" && is_listed
     }
 
     #[cfg(test)]
