@@ -1,5 +1,5 @@
 //! A real application: Django under gunicorn, PostgreSQL, Redis, a Celery worker and a nightly job.
-//! Its sources are in `shop/`.
+//! This is the reference application's code without containers. The scripts in `shop/` start it.
 //!
 //! The jobs are named `db`, `redis`, `web`, `worker` and `nightly`, and the volumes `pg` and
 //! `queue`. Together they ask for 1.5 cores, 1.5 GiB and a few dynamic ports.
@@ -23,11 +23,12 @@ pub struct Shop {
 }
 
 fn sources() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/common/shop")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/reference/app")
 }
 
 fn script(name: &str) -> String {
-    std::fs::read_to_string(sources().join(name)).expect("the shop has this script")
+    let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/common/shop");
+    std::fs::read_to_string(scripts.join(name)).expect("the shop has this script")
 }
 
 impl Shop {

@@ -10,16 +10,29 @@ DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.postgresql",
-        "HOST": "127.0.0.1",
-        "PORT": os.environ["DB_PORT"],
+        "HOST": os.environ.get("DB_HOST", "127.0.0.1"),
+        "PORT": os.environ.get("DB_PORT", "5432"),
         "NAME": "postgres",
         "USER": "postgres",
+        "PASSWORD": os.environ.get("DB_PASSWORD", ""),
     }
 }
 # The number of the migration that this release needs.
 SCHEMA = int(os.environ["SCHEMA"])
+RELEASE = os.environ.get("RELEASE", "1")
+MEDIA_ROOT = "/uploads"
+# Without a provider, orders are only marked as shipped.
+PROVIDER_URL = os.environ.get("PROVIDER_URL")
+# By default, Django logs a view's exceptions only with DEBUG.
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "handlers": {"stderr": {"class": "logging.StreamHandler"}},
+    "loggers": {"django.request": {"handlers": ["stderr"], "level": "ERROR"}},
+}
 
-CELERY_BROKER_URL = f"redis://127.0.0.1:{os.environ['REDIS_PORT']}"
+REDIS_HOST = os.environ.get("REDIS_HOST", "127.0.0.1")
+CELERY_BROKER_URL = f"redis://{REDIS_HOST}:{os.environ.get('REDIS_PORT', '6379')}"
 CELERY_WORKER_ENABLE_REMOTE_CONTROL = False
 # A task stays in Redis until it is done, and the next worker takes over those of a killed one.
 CELERY_TASK_ACKS_LATE = True
