@@ -64,7 +64,7 @@ IMAGES = (
     ),
     Image(
         "app",
-        ("python3",),
+        ("python3", "tzdata"),
         ("python3", "-m", "gunicorn", "django.core.wsgi:get_wsgi_application()"),
         8000,
         environment=(
