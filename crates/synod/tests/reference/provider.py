@@ -6,16 +6,17 @@
 import sys
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-SHIPMENTS: list[bytes] = []
+# A set, because the queue may deliver a task twice.
+SHIPMENTS: set[bytes] = set()
 
 
 class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
-        SHIPMENTS.append(self.rfile.read(int(self.headers["Content-Length"])))
+        SHIPMENTS.add(self.rfile.read(int(self.headers["Content-Length"])))
         self.reply(b"booked")
 
     def do_GET(self) -> None:
-        self.reply(b" ".join(SHIPMENTS))
+        self.reply(b" ".join(sorted(SHIPMENTS, key=int)))
 
     def reply(self, body: bytes) -> None:
         self.send_response(200)

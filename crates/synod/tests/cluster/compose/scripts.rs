@@ -37,6 +37,30 @@ fn applications_answer_as_under_docker_and_survive_faults() {
     run("applications.py", &[COMPOSE, "deb/docker-registry", "deb/pebble", "deb/redis-tools"], &[]);
 }
 
+/// Plays a scenario of `scenarios.py` with the reference application, under Docker and under Synod.
+fn compare_with_docker(scenario: &str) {
+    require_program("iptables", "apt-get install iptables");
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    let needs = [COMPOSE, "deb/docker.io", "deb/containerd", "deb/runc"];
+    run("scenarios.py", &needs, &[scenario.to_owned()]);
+}
+
+#[test]
+fn reference_application_ships_an_order_as_under_docker() {
+    compare_with_docker("order");
+}
+
+#[test]
+fn reference_application_keeps_an_upload_as_under_docker() {
+    compare_with_docker("upload");
+}
+
+#[test]
+fn reference_application_sees_its_memory_limit_as_under_docker() {
+    compare_with_docker("memory_limit");
+}
+
 #[test]
 fn containers_run_under_crun_within_their_limits() {
     run("crun.py", &["deb/crun", "deb/libyajl2", "deb/docker.io"], &[]);
