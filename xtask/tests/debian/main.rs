@@ -1,0 +1,51 @@
+//! Tests of the Debian package on Debian 13 in QEMU: `cargo xtask test --debian`. Each test runs
+//! one script of `scenarios`.
+
+use std::path::Path;
+use std::process::Command;
+use std::sync::{Mutex, PoisonError};
+use synod_testkit::{require_program, require_root};
+
+/// Guests run one at a time, because each takes a whole core and up to 4 GiB.
+static GUEST: Mutex<()> = Mutex::new(());
+
+fn play(scenario: &str) {
+    require_root("build the guest's disk");
+    require_program("mmdebstrap", "apt install mmdebstrap");
+    require_program("mke2fs", "apt install e2fsprogs");
+    require_program("qemu-system-x86_64", "apt install qemu-system-x86");
+    let _turn = GUEST.lock().unwrap_or_else(PoisonError::into_inner);
+    let output = Command::new("python3")
+        .args(["-B", "xtask/tests/debian/run.py", scenario])
+        .args(["--deb", "target/package/synod-amd64.deb", "--cache", "target/debian"])
+        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap())
+        .output()
+        .unwrap();
+    let text = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&text));
+}
+
+#[test]
+fn containers_run_from_a_root_shell() {
+    play("shell");
+}
+
+#[test]
+fn containers_run_under_the_units() {
+    play("units");
+}
+
+#[test]
+fn other_users_are_told_that_containers_need_root() {
+    play("unprivileged");
+}
+
+#[test]
+fn reference_application_runs_from_a_root_shell() {
+    play("reference-shell");
+}
+
+#[test]
+fn reference_application_runs_under_the_units() {
+    play("reference-units");
+}

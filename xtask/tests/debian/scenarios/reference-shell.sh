@@ -1,0 +1,6 @@
+# shellcheck shell=bash
+# The reference application, on a cluster that root starts in a login shell.
+. /mnt/guest/reference.sh
+
+start_from_shell
+check_reference
