@@ -8,7 +8,7 @@ const JS_TOOLS: [&str; 2] = ["typescript@5.9.3", "eslint@9.39.1"];
 const PYTHON_TOOLS: [&str; 2] = ["ruff==0.14.5", "mypy==1.18.2"];
 
 const PAGES: &str = "crates/console/pages/console.js";
-const PROGRAMS: [&str; 24] = [
+const PROGRAMS: [&str; 25] = [
     "crates/cli/src/mapreduce/buckets.py",
     "crates/cli/src/mapreduce/spark.py",
     "crates/synod/tests/cluster/common/counting.py",
@@ -31,6 +31,7 @@ const PROGRAMS: [&str; 24] = [
     "xtask/src/compare/restic.py",
     "xtask/src/compare/scheduler.py",
     "xtask/src/consul_api.py",
+    "xtask/tests/debian",
     "xtask/tests/manual",
     "xtask/trial",
 ];

@@ -32,7 +32,6 @@ mod zookeeper;
 
 pub use catalog::run;
 pub use cores::cores;
-pub use series::QUERIES;
 
 use crate::package::PROGRAM_ENV;
 use servers::{Servers, endpoints};

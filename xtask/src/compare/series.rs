@@ -28,7 +28,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(30);
 const PAGE_PORT: u16 = 19_191;
 
 /// A dashboard's worth of queries over the three hours.
-pub const QUERIES: [&str; 20] = [
+const QUERIES: [&str; 20] = [
     "sum(rate(fleet_things_0_total[5m]))",
     "sum by (zone) (rate(fleet_things_1_total[5m]))",
     "topk(5, sum by (instance) (rate(fleet_things_2_total[5m])))",

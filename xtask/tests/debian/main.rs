@@ -3,18 +3,13 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 use synod_testkit::{require_program, require_root};
-
-/// Guests run one at a time, because each takes a whole core and up to 4 GiB.
-static GUEST: Mutex<()> = Mutex::new(());
 
 fn play(scenario: &str) {
     require_root("build the guest's disk");
     require_program("mmdebstrap", "apt install mmdebstrap");
     require_program("mke2fs", "apt install e2fsprogs");
     require_program("qemu-system-x86_64", "apt install qemu-system-x86");
-    let _turn = GUEST.lock().unwrap_or_else(PoisonError::into_inner);
     let output = Command::new("python3")
         .args(["-B", "xtask/tests/debian/run.py", scenario])
         .args(["--deb", "target/package/synod-amd64.deb", "--cache", "target/debian"])
