@@ -49,8 +49,9 @@ fn has_prefix(key: &[u8], prefixes: &[Vec<u8>]) -> bool {
 }
 
 /// Checks that the files of an object's record exist, which does not rely on the catalog.
-fn check_references(blobs: &RestoredBlobs, pair: &KeyValue) -> Result<()> {
-    for blob in referenced_blobs(&pair.key, &pair.value).map_err(BackupError::Differs)? {
+fn check_references(manifest: &Manifest, blobs: &RestoredBlobs, pair: &KeyValue) -> Result<()> {
+    let referenced = referenced_blobs(&pair.key, &pair.value).map_err(BackupError::Differs)?;
+    for blob in referenced.iter().filter(|blob| !manifest.lacks_blob(blob.blob)) {
         let object = format!("{}/{}", blob.bucket, blob.key.escape_debug());
         if blobs.size(blob.blob).map_err(|e| mismatch(&object, e))? != blob.size {
             return Err(mismatch(&object, "the length has changed"));
@@ -61,6 +62,7 @@ fn check_references(blobs: &RestoredBlobs, pair: &KeyValue) -> Result<()> {
 
 fn compare_cell(
     repository: &Repository,
+    manifest: &Manifest,
     cell: &CellManifest,
     page: PageFn<'_>,
     blobs: &RestoredBlobs,
@@ -85,7 +87,7 @@ fn compare_cell(
                 return Err(key_differs(saved, "missing or changed"));
             }
             if is_main && may_refer_to_blobs(&saved.key) {
-                check_references(blobs, saved)?;
+                check_references(manifest, blobs, saved)?;
             }
             done += (saved.key.len() + saved.value.len()) as u64;
         }
@@ -109,7 +111,7 @@ pub fn compare(
 ) -> Result<()> {
     let blobs = RestoredBlobs::open(&data_dir.join("objects")).map_err(BackupError::local)?;
     for cell in &manifest.cells {
-        compare_cell(repository, cell, page, &blobs, progress)?;
+        compare_cell(repository, manifest, cell, page, &blobs, progress)?;
     }
     let (mut reader, mut done) = (ExtentReader::new(repository), 0);
     for entry in read_catalog(repository, &manifest.catalog) {

@@ -7,7 +7,7 @@ use crate::objects::{ObjectSource, copy_blobs};
 use crate::records::RecordWriter;
 use crate::sorter::Sorter;
 use crate::stream::{CellHeader, StateHeader, read_frame};
-use crate::{BackupError, ProgressFn, Repository, Result};
+use crate::{BackupError, History, ProgressFn, Repository, Result};
 use bytes::Bytes;
 use std::io::Read;
 use std::time::{Duration, SystemTime};
@@ -37,8 +37,20 @@ pub trait ClusterSource: ObjectSource {
     fn open_cells(&mut self) -> Result<Box<dyn Read + '_>, String>;
 }
 
+/// A new backup.
+#[derive(Debug)]
+pub struct Created {
+    /// Its manifest.
+    pub manifest: Manifest,
+    /// The reasons to doubt that it protects the cluster's data.
+    pub warnings: Vec<String>,
+}
+
 /// The state collected so far by the pass over the cells.
 struct Inventory {
+    /// The name of this backup's lock file, and whether it is among the cluster's objects.
+    lock: String,
+    stores_target: bool,
     cluster: String,
     cells: Vec<CellManifest>,
     blobs: Sorter,
@@ -59,6 +71,7 @@ impl Inventory {
         if !may_refer_to_blobs(key) {
             return Ok(());
         }
+        self.stores_target |= key.ends_with(self.lock.as_bytes());
         let value = live_value(record).map_err(cluster_error)?;
         for blob in referenced_blobs(key, &value).map_err(BackupError::Cluster)? {
             self.blob_bytes += blob.size;
@@ -107,11 +120,14 @@ fn copy_cell(
 fn copy_cells(
     repository: &Repository,
     stream: &mut dyn Read,
+    lock: &str,
     progress: ProgressFn<'_>,
 ) -> Result<Inventory> {
     let header = read_frame(stream).map_err(cluster_error)?;
     let header: StateHeader = serde_json::from_slice(&header).map_err(cluster_error)?;
     let mut inventory = Inventory {
+        lock: lock.to_owned(),
+        stores_target: false,
         cluster: header.cluster,
         cells: Vec::new(),
         blobs: Sorter::new(SORT_RUN_BYTES),
@@ -133,7 +149,7 @@ pub fn create(
     source: &mut dyn ClusterSource,
     started_at: SystemTime,
     progress: ProgressFn<'_>,
-) -> Result<Manifest> {
+) -> Result<Created> {
     repository.initialize()?;
     let lock = repository.lock(LockKind::Backup)?;
     while lock.is_held_by_others(LockKind::Prune)? {
@@ -146,15 +162,20 @@ pub fn create(
     let mut attempts = 1;
     let inventory = loop {
         let mut stream = source.open_cells().map_err(BackupError::Cluster)?;
-        match copy_cells(repository, &mut *stream, progress) {
+        match copy_cells(repository, &mut *stream, lock.name(), progress) {
             Err(BackupError::Cluster(_)) if attempts < STREAM_ATTEMPTS_MAX => attempts += 1,
             done => break done?,
         }
     };
-    let Inventory { cluster, cells, blobs, blob_bytes: total, sealed, .. } = inventory;
-    let previous = repository.previous_catalog(&cluster);
+    let Inventory { cluster, cells, blobs, blob_bytes: total, sealed, stores_target, .. } =
+        inventory;
+    let mut backups = repository.readable_manifests();
+    // A restored cluster has a new ID and the old blobs, so any cluster's catalog may save work.
+    let previous = backups.iter().rfind(|backup| backup.cluster == cluster).or(backups.last());
+    let previous = previous.map(|backup| backup.catalog.clone()).unwrap_or_default();
     let report = |done: u64| progress("saving objects", done, Some(total));
-    let (catalog, blob_bytes) = copy_blobs(repository, blobs, &previous, source, &report)?;
+    let (catalog, blob_bytes, unreadable) =
+        copy_blobs(repository, blobs, &previous, source, &report)?;
     let created = humantime::format_rfc3339_millis(started_at).to_string();
     let manifest = Manifest {
         id: format!("{}-{}", created.replace(['-', ':'], ""), hex(&random::<4>()?)),
@@ -168,7 +189,20 @@ pub fn create(
         blob_bytes,
         added_bytes: repository.take_added_bytes(),
         volumes,
+        unreadable,
     };
     repository.commit(&manifest, &lock)?;
-    Ok(manifest)
+    backups.retain(|backup| backup.cluster == manifest.cluster);
+    backups.push(manifest.clone());
+    let mut warnings =
+        compare_with_earlier(&History::new(backups, manifest.created_ms()), &manifest);
+    if stores_target {
+        warnings.push("the target is a bucket of this cluster, and would be lost with it".into());
+    }
+    Ok(Created { manifest, warnings })
+}
+
+fn compare_with_earlier(history: &History, new: &Manifest) -> Vec<String> {
+    let shrinkages = history.shrinkages().into_iter().filter(|found| found.smaller.id == new.id);
+    shrinkages.map(|shrinkage| shrinkage.to_string()).collect()
 }

@@ -26,8 +26,6 @@ pub enum BackupError {
     SeveralClusters(Vec<(String, String)>),
     /// The cluster did not deliver its state.
     Cluster(String),
-    /// The data of these objects could not be read. Each has its reason.
-    Unreadable(Vec<String>),
     /// Another command considered this one dead and broke its lock in the target.
     LockLost,
     /// A restored cluster differs from its backup.
@@ -41,6 +39,13 @@ impl BackupError {
         BackupError::Damaged { name: name.to_owned(), reason: reason.to_string() }
     }
 
+    pub(crate) fn no_backup(cluster: Option<&str>) -> BackupError {
+        BackupError::NotFound(match cluster {
+            Some(id) => format!("no backup found for cluster {id:?}: see `synod backup list`"),
+            None => "the target holds no complete backup".into(),
+        })
+    }
+
     pub(crate) fn local(reason: impl fmt::Display) -> BackupError {
         BackupError::Local(reason.to_string())
     }
@@ -51,6 +56,9 @@ impl fmt::Display for BackupError {
         match self {
             BackupError::WrongKey => {
                 f.write_str("wrong key: the backups in this target were made with another key file")
+            }
+            BackupError::Target(e) if e.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+                write!(f, "{e}; under systemd, add the target to the unit's ReadWritePaths")
             }
             BackupError::Target(e) => write!(f, "{e}"),
             BackupError::Damaged { name, reason } => {
@@ -73,11 +81,6 @@ impl fmt::Display for BackupError {
                 write!(f, "the restored cluster differs from the backup: {reason}")
             }
             BackupError::Cluster(reason) => write!(f, "no backup was made: {reason}"),
-            BackupError::Unreadable(objects) => write!(
-                f,
-                "no backup was created, because these objects (and possibly more) cannot be read:\n  {}",
-                objects.join("\n  ")
-            ),
             BackupError::KeyFile(reason)
             | BackupError::Unsupported(reason)
             | BackupError::NotFound(reason)

@@ -29,6 +29,13 @@ pub fn read_keys(
     })
 }
 
+impl Manifest {
+    /// Returns whether an object was readable when the backup was made.
+    pub fn has_data_of(&self, object: &ObjectRecord) -> bool {
+        !object.blobs.iter().any(|blob| self.lacks_blob(*blob))
+    }
+}
+
 /// The current objects of one bucket in a backup.
 pub struct BucketReader<'a> {
     reader: ExtentReader<'a>,
@@ -37,7 +44,7 @@ pub struct BucketReader<'a> {
 
 impl<'a> BucketReader<'a> {
     /// Lists a bucket's objects in the order in which they are stored, and checks the data of those
-    /// that are not encrypted.
+    /// that are not encrypted. The list includes the objects whose data the backup lacks.
     pub fn open(
         repository: &'a Repository,
         manifest: &Manifest,
@@ -69,7 +76,9 @@ impl<'a> BucketReader<'a> {
             }
         }
         let mut this = BucketReader { reader: ExtentReader::new(repository), extents };
-        for object in objects.iter().filter(|object| !object.is_encrypted) {
+        for object in
+            objects.iter().filter(|object| !object.is_encrypted && manifest.has_data_of(object))
+        {
             let lengths = this.read(object).map(|piece| piece.map(|data| data.len() as u64));
             if lengths.sum::<Result<u64>>()? != object.size {
                 let name = format!("{bucket}/{}", object.key.escape_debug());

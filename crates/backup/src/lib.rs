@@ -21,7 +21,9 @@ mod create;
 mod dump;
 mod error;
 mod extract;
+mod history;
 mod key;
+mod location;
 mod lock;
 mod manifest;
 mod objects;
@@ -40,19 +42,20 @@ mod upload;
 
 pub use check::{Damage, check};
 pub use compare::{PageFn, compare};
-pub use create::{ClusterSource, create};
+pub use create::{ClusterSource, Created, create};
 pub use dump::DumpWriter;
 pub use error::BackupError;
 pub use extract::{BucketReader, read_keys};
+pub use history::{CLOCK_SKEW_MAX_MS, History, Shrinkage, VolumeCopy};
 pub use key::BackupKey;
 pub use manifest::{
-    CellManifest, ChunkId, Dump, InstanceVolumes, Manifest, RecordList, VolumeData,
+    CellManifest, ChunkId, Dump, InstanceVolumes, Manifest, RecordList, UnreadableBlob, VolumeData,
 };
-pub use objects::ObjectSource;
-pub use prune::{PruneReport, prune};
+pub use objects::{ObjectSource, ReadError};
+pub use prune::{PRUNE_DEFERRED_EXIT_CODE, PruneReport, prune};
 pub use repository::{Repository, Selection};
-pub use restore::{NewMember, restore};
-pub use retention::Retention;
+pub use restore::{NewMember, detach, restore};
+pub use retention::{KeepReason, Retention};
 pub use target::Target;
 
 /// The version of the stored format.

@@ -7,6 +7,7 @@
 use crate::key::random;
 use crate::manifest::hex;
 use crate::{BackupError, Result, Target};
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
@@ -61,8 +62,16 @@ fn remove(target: &Target, name: &str) -> Result<()> {
 
 impl TargetLock {
     pub fn acquire(target: &Arc<Target>, kind: LockKind) -> Result<TargetLock> {
-        let name = format!("{LOCKS}/{}{}", kind.prefix(), hex(&random::<8>()?));
-        write_time(target, &name)?;
+        let name = format!("{LOCKS}/{}{}-{}", kind.prefix(), hex(&random::<8>()?), now());
+        match write_time(target, &name) {
+            // An empty file needs no space, and pruning must work on a full disk.
+            Err(BackupError::Target(e))
+                if matches!(e.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) =>
+            {
+                target.put(&name, Vec::new()).map_err(BackupError::Target)?;
+            }
+            written => written?,
+        }
         let (stop, stopped) = mpsc::channel();
         let (shared, renewal) = (target.clone(), renewal_file_name(&name));
         let renew = move || {
@@ -86,7 +95,8 @@ impl TargetLock {
             }
             let name = format!("{LOCKS}/{file}");
             let renewed = read_time(&self.target, &renewal_file_name(&name))?;
-            let renewed = renewed.max(read_time(&self.target, &name)?);
+            let named_time = file.splitn(3, '-').nth(2).and_then(|time| time.parse().ok());
+            let renewed = renewed.max(read_time(&self.target, &name)?).max(named_time.unwrap_or(0));
             if now().saturating_sub(renewed) < LOCK_TTL_MS {
                 is_held = true;
             } else {
@@ -94,6 +104,11 @@ impl TargetLock {
             }
         }
         Ok(is_held)
+    }
+
+    /// Returns the lock's path in the target, which no other file anywhere has.
+    pub fn name(&self) -> &str {
+        &self.name
     }
 
     /// Fails if the lock has been broken.

@@ -1,6 +1,8 @@
 //! The stored descriptions of a backup: its manifest, and the entries of its catalog of blobs.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::UNIX_EPOCH;
 use synod_s3::BlobId;
 use synod_s3::backup::{BlobEncryption, BlobRef};
 
@@ -104,6 +106,9 @@ pub struct InstanceVolumes {
     pub instance: u32,
     /// The volumes' names.
     pub names: Vec<String>,
+    /// The creation time of each volume by name, which tells it from its namesakes.
+    #[serde(default)]
+    pub created_ms: BTreeMap<String, u64>,
     /// Their data, or why it is missing.
     pub data: VolumeData,
 }
@@ -114,6 +119,14 @@ impl InstanceVolumes {
         self.names.iter().map(|name| format!("{name}/{}", self.instance)).collect()
     }
 
+    /// Returns the dump, unless the volumes were left out.
+    pub fn dump(&self) -> Option<&Dump> {
+        match &self.data {
+            VolumeData::Dump(dump) => Some(dump),
+            VolumeData::Skipped(_) | VolumeData::Failed(_) => None,
+        }
+    }
+
     /// Returns why the volumes are missing from the backup, or `None` if they are included.
     pub fn omission_reason(&self) -> Option<&str> {
         match &self.data {
@@ -121,6 +134,17 @@ impl InstanceVolumes {
             VolumeData::Skipped(reason) | VolumeData::Failed(reason) => Some(reason),
         }
     }
+}
+
+/// A blob whose data the cluster could not read.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct UnreadableBlob {
+    /// The blob.
+    pub blob: BlobId,
+    /// A description of its object.
+    pub object: String,
+    /// The cluster's error.
+    pub reason: String,
 }
 
 /// The root of a complete backup.
@@ -149,6 +173,9 @@ pub struct Manifest {
     /// All volumes of the cluster, including those that were left out.
     #[serde(default)]
     pub volumes: Vec<InstanceVolumes>,
+    /// The blobs that the keys refer to, but that are not in the catalog.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreadable: Vec<UnreadableBlob>,
 }
 
 impl Manifest {
@@ -158,11 +185,28 @@ impl Manifest {
     }
 
     /// Returns the dumps, each with its instance.
-    pub fn dumps(&self) -> impl Iterator<Item = (&InstanceVolumes, &Dump)> {
-        self.volumes.iter().filter_map(|volumes| match &volumes.data {
-            VolumeData::Dump(dump) => Some((volumes, dump)),
-            VolumeData::Skipped(_) | VolumeData::Failed(_) => None,
-        })
+    pub fn dumps(&self) -> impl Iterator<Item = (&InstanceVolumes, &Dump)> + Clone {
+        self.volumes.iter().filter_map(|volumes| Some((volumes, volumes.dump()?)))
+    }
+
+    /// Returns when the backup began, in Unix ms.
+    pub fn created_ms(&self) -> u64 {
+        let created = humantime::parse_rfc3339(&self.created).unwrap_or(UNIX_EPOCH);
+        created.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+    }
+
+    /// Returns the revision of the cell `main`.
+    pub fn revision(&self) -> i64 {
+        self.cells.first().map_or(0, |main| main.revision)
+    }
+
+    /// Returns whether no dump has failed, and every object was readable.
+    pub fn is_good(&self) -> bool {
+        !self.has_failed_dump() && self.unreadable.is_empty()
+    }
+
+    pub(crate) fn lacks_blob(&self, blob: BlobId) -> bool {
+        self.unreadable.iter().any(|unreadable| unreadable.blob == blob)
     }
 
     /// Returns whether a volume is missing although its service names a dump command.

@@ -3,7 +3,7 @@
 //! Blobs are immutable, so a blob that is in the previous backup is not read again. Both lists are
 //! sorted by ID, so a merge join finds these blobs. Small blobs share chunks.
 
-use crate::manifest::{CatalogEntry, ChunkId, Extent, RecordList};
+use crate::manifest::{CatalogEntry, ChunkId, Extent, RecordList, UnreadableBlob};
 use crate::records::{RecordWriter, is_boundary, read_catalog};
 use crate::sorter::Sorter;
 use crate::upload::{Upload, Uploader};
@@ -20,12 +20,21 @@ const PACK_WEIGHT_MIN: u64 = 8 << 10;
 /// The number of entries that may wait behind a chunk that is still being stored.
 const QUEUED_MAX: usize = 10_000;
 /// A backup gives up after this many unreadable blobs.
-const UNREADABLE_MAX: usize = 10;
+const UNREADABLE_MAX: usize = 1_000;
+
+/// Why the data of blobs could not be read.
+#[derive(Debug)]
+pub enum ReadError {
+    /// The store answered that it can read no copy. The backup goes on without the blob.
+    Lost(String),
+    /// The store did not answer. The backup fails.
+    Unavailable(String),
+}
 
 /// The cluster's object store.
 pub trait ObjectSource {
     /// Returns the concatenation of the ranges. An error is final: retries are up to the source.
-    fn read(&mut self, ranges: &[BlobRange]) -> Result<Vec<u8>, String>;
+    fn read(&mut self, ranges: &[BlobRange]) -> Result<Vec<u8>, ReadError>;
     /// Keeps the data of deleted objects readable. Called for every blob and every chunk.
     fn keep_alive(&mut self);
 }
@@ -77,29 +86,33 @@ struct Copier<'a> {
     /// The chunk that was most recently found in the target, and the length of its file.
     confirmed: Option<(ChunkId, u64)>,
     done_bytes: u64,
-    unreadable: Vec<String>,
+    unreadable: Vec<UnreadableBlob>,
 }
 
 impl Copier<'_> {
-    fn read(&mut self, ranges: &[BlobRange]) -> Result<Vec<u8>, String> {
+    /// Reads ranges. The inner error is the reason why a blob among them is lost.
+    fn read(&mut self, ranges: &[BlobRange]) -> Result<Result<Vec<u8>, String>> {
         self.source.keep_alive();
-        let data = self.source.read(ranges)?;
         let expected_len: u64 = ranges.iter().map(|range| range.to - range.from).sum();
-        if data.len() as u64 == expected_len {
-            Ok(data)
-        } else {
-            Err(format!("the cluster sent {} bytes instead of {expected_len}", data.len()))
-        }
+        let reason = match self.source.read(ranges) {
+            Ok(data) if data.len() as u64 == expected_len => return Ok(Ok(data)),
+            Err(ReadError::Lost(reason)) => return Ok(Err(reason)),
+            Ok(data) => format!("the cluster sent {} bytes instead of {expected_len}", data.len()),
+            Err(ReadError::Unavailable(reason)) => reason,
+        };
+        Err(BackupError::Cluster(format!("cannot read objects: {reason}")))
     }
 
-    /// Records an unreadable blob. The backup continues, so that its error can list several.
-    fn fail(&mut self, entry: &CatalogEntry, reason: &str) -> Result<()> {
-        self.unreadable.push(format!("{}: {reason}", entry.describe()));
-        if self.unreadable.len() < UNREADABLE_MAX {
-            Ok(())
-        } else {
-            Err(BackupError::Unreadable(std::mem::take(&mut self.unreadable)))
+    /// Leaves out a blob that is lost.
+    fn leave_out(&mut self, entry: &CatalogEntry, reason: String) -> Result<()> {
+        let object = entry.describe();
+        if self.unreadable.len() >= UNREADABLE_MAX {
+            return Err(BackupError::Cluster(format!(
+                "more than {UNREADABLE_MAX} objects cannot be read, such as {object}: {reason}"
+            )));
         }
+        self.unreadable.push(UnreadableBlob { blob: entry.blob, object, reason });
+        Ok(())
     }
 
     /// Returns whether the extents' chunks exist and have the recorded lengths.
@@ -152,9 +165,9 @@ impl Copier<'_> {
     ) -> Result<bool> {
         for from in (0..entry.size).step_by(READ_BYTES_MAX as usize) {
             let to = entry.size.min(from + READ_BYTES_MAX);
-            let data = match self.read(&[range(entry, from, to)]) {
+            let data = match self.read(&[range(entry, from, to)])? {
                 Ok(data) => data,
-                Err(reason) => return self.fail(entry, &reason).map(|()| false),
+                Err(reason) => return self.leave_out(entry, reason).map(|()| false),
             };
             parts.push((self.uploader.submit(data)?, 0, (to - from) as u32));
             (self.report)(self.done_bytes + to);
@@ -162,35 +175,40 @@ impl Copier<'_> {
         Ok(true)
     }
 
-    /// Reads small blobs in one request. If that fails, reads them one by one to find the
-    /// unreadable ones. Returns `None` if any is unreadable.
-    fn read_pack(&mut self, entries: &[&mut Queued]) -> Result<Option<Vec<u8>>> {
-        let ranges: Vec<BlobRange> =
-            entries.iter().map(|queued| range(&queued.entry, 0, queued.entry.size)).collect();
+    /// Reads the small blobs that lack data in one request. If one is lost, reads them one by one,
+    /// and removes the lost ones from `entries`.
+    fn read_pack(&mut self, entries: &mut Vec<Queued>) -> Result<Vec<u8>> {
+        let whole = |queued: &Queued| range(&queued.entry, 0, queued.entry.size);
+        let ranges: Vec<BlobRange> = entries.iter().filter(|q| q.lacks_data()).map(whole).collect();
         if ranges.len() > 1
-            && let Ok(data) = self.read(&ranges)
+            && let Ok(data) = self.read(&ranges)?
         {
-            return Ok(Some(data));
+            return Ok(data);
         }
-        let (mut data, failures) = (Vec::new(), self.unreadable.len());
-        for (queued, range) in entries.iter().zip(ranges) {
-            match self.read(&[range]) {
-                Ok(bytes) => data.extend(bytes),
-                Err(reason) => self.fail(&queued.entry, &reason)?,
+        let mut data = Vec::new();
+        for queued in std::mem::take(entries) {
+            match queued.lacks_data().then(|| self.read(&[whole(&queued)])).transpose()? {
+                Some(Err(reason)) => {
+                    self.done_bytes -= queued.entry.size;
+                    self.leave_out(&queued.entry, reason)?;
+                    continue;
+                }
+                Some(Ok(bytes)) => data.extend(bytes),
+                None => {}
             }
+            entries.push(queued);
         }
-        Ok((self.unreadable.len() == failures).then_some(data))
+        Ok(data)
     }
 
     /// Starts storing the open chunk of small blobs.
     fn flush(&mut self) -> Result<()> {
         let mut pending = std::mem::take(&mut self.pending);
         self.pack_bytes = 0;
-        let packed: Vec<&mut Queued> = pending.iter_mut().filter(|q| q.lacks_data()).collect();
-        if !packed.is_empty() {
-            let Some(data) = self.read_pack(&packed)? else { return Ok(()) };
+        let data = self.read_pack(&mut pending)?;
+        if !data.is_empty() {
             let (upload, mut offset) = (self.uploader.submit(data)?, 0);
-            for queued in packed {
+            for queued in pending.iter_mut().filter(|queued| queued.lacks_data()) {
                 let length = queued.entry.size as u32;
                 queued.parts.push((upload.clone(), offset, length));
                 offset += length;
@@ -216,15 +234,15 @@ impl Copier<'_> {
     }
 }
 
-/// Copies the blobs whose entries are in `required`. Returns the catalog and the blobs' total
-/// length.
+/// Copies the blobs whose entries are in `required`. Returns the catalog, its blobs' total
+/// length, and the blobs that are lost.
 pub(crate) fn copy_blobs(
     repository: &Repository,
     required: Sorter,
     previous: &RecordList,
     source: &mut dyn ObjectSource,
     report: &dyn Fn(u64),
-) -> Result<(RecordList, u64)> {
+) -> Result<(RecordList, u64, Vec<UnreadableBlob>)> {
     let mut previous = read_catalog(repository, previous).filter_map(Result::ok).peekable();
     let mut copier = Copier {
         repository,
@@ -253,8 +271,5 @@ pub(crate) fn copy_blobs(
     copier.flush()?;
     copier.uploader.wait()?;
     copier.write_catalog()?;
-    if !copier.unreadable.is_empty() {
-        return Err(BackupError::Unreadable(copier.unreadable));
-    }
-    Ok((copier.catalog.finish()?, copier.done_bytes))
+    Ok((copier.catalog.finish()?, copier.done_bytes, copier.unreadable))
 }

@@ -6,10 +6,12 @@
 use crate::lock::LockKind;
 use crate::manifest::{ChunkId, Manifest};
 use crate::records::read_catalog;
-use crate::{Repository, Result, Retention};
+use crate::{BackupError, History, KeepReason, Repository, Result, Retention};
 use serde::Serialize;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
+/// The exit code of `synod backup prune` while a backup runs: `EX_TEMPFAIL` of `sysexits.h`.
+pub const PRUNE_DEFERRED_EXIT_CODE: i32 = 75;
 /// The number of chunks that are deleted after each confirmation of the lock.
 const DELETE_BATCH_SIZE: usize = 100;
 
@@ -19,6 +21,8 @@ pub struct PruneReport {
     /// The IDs of the backups that remain.
     #[serde(rename = "kept")]
     pub retained: Vec<String>,
+    /// The backups that remain although no rule selects them, by ID.
+    pub protected: BTreeMap<String, KeepReason>,
     /// The IDs of the backups that were deleted.
     pub removed: Vec<String>,
     /// The number of chunks that were deleted.
@@ -52,7 +56,7 @@ pub fn prune(
 ) -> Result<PruneReport> {
     // Without a manifest, nothing shows that the key is right or that this is a target at all.
     if repository.list()?.is_empty() {
-        return Ok(PruneReport::default());
+        return Err(BackupError::no_backup(None));
     }
     let lock = if dry_run { None } else { Some(repository.lock(LockKind::Prune)?) };
     if let Some(lock) = &lock
@@ -66,16 +70,32 @@ pub fn prune(
     }
     let ids = repository.list()?;
     let backups: Result<Vec<_>> = ids.iter().map(|id| repository.strict_manifest(id)).collect();
-    let backups = backups?;
-    let keep = rules.keep(&backups);
-    let (kept, removed): (Vec<&Manifest>, Vec<&Manifest>) = backups.iter().partition(|backup| {
-        keep.contains(backup.id.as_str()) || cluster.is_some_and(|only| only != backup.cluster)
-    });
+    let histories = History::by_cluster(backups?, synod_s3::now());
+    if cluster.is_some_and(|cluster| !histories.contains_key(cluster)) {
+        return Err(BackupError::no_backup(cluster));
+    }
+    let (mut kept, mut removed, mut protected) = (Vec::new(), Vec::new(), BTreeMap::new());
+    for (id, history) in &histories {
+        if cluster.is_some_and(|only| only != id) {
+            kept.extend(history.backups());
+            continue;
+        }
+        let reasons = rules.keep(history);
+        for backup in history.backups() {
+            let reason = reasons.get(backup.id.as_str()).copied();
+            if reason.is_some() { &mut kept } else { &mut removed }.push(backup);
+            let exception = reason.filter(|reason| *reason != KeepReason::Rule);
+            protected.extend(exception.map(|reason| (backup.id.clone(), reason)));
+        }
+    }
     let needed = needed_chunks(repository, &kept)?;
-    let ids_of =
-        |manifests: &[&Manifest]| manifests.iter().map(|b| b.id.clone()).collect::<Vec<_>>();
-    let mut report =
-        PruneReport { retained: ids_of(&kept), removed: ids_of(&removed), ..Default::default() };
+    let ids_of = |backups: &[&Manifest]| {
+        let mut ids: Vec<String> = backups.iter().map(|backup| backup.id.clone()).collect();
+        ids.sort();
+        ids
+    };
+    let (retained, removed) = (ids_of(&kept), ids_of(&removed));
+    let mut report = PruneReport { retained, protected, removed, ..Default::default() };
     if let Some(lock) = &lock {
         lock.confirm()?;
         repository.remove_manifests(&report.removed)?;

@@ -1,13 +1,12 @@
 //! A target together with its key: chunks and manifests.
 
 use crate::lock::{LockKind, TargetLock};
-use crate::manifest::{ChunkId, Manifest, RecordList, parse_hex};
+use crate::manifest::{ChunkId, Manifest, parse_hex};
 use crate::target::FILE_BYTES_MAX;
-use crate::{BackupError, BackupKey, FORMAT_VERSION, Result, Target};
+use crate::{BackupError, BackupKey, FORMAT_VERSION, History, Result, Target};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -114,34 +113,46 @@ impl Repository {
 
     /// Reads the manifest of the selected backup.
     pub fn select(&self, selection: Selection<'_>) -> Result<Manifest> {
-        match selection {
-            Selection::Backup(id) => self.manifest(id),
-            Selection::LatestOf(cluster) => {
-                for id in self.list()?.iter().rev() {
-                    let manifest = self.read_candidate(id)?;
-                    if manifest.cluster == cluster {
-                        return Ok(manifest);
-                    }
-                }
-                Err(BackupError::NotFound(format!(
-                    "no backup found for cluster {cluster:?}: see `synod backup list`"
-                )))
+        if let Selection::Backup(id) = selection {
+            return self.manifest(id);
+        }
+        let history = self.history(selection)?;
+        history.backups().last().cloned().ok_or_else(|| BackupError::no_backup(None))
+    }
+
+    /// Reads the selected backup, and the earlier backups of its cluster.
+    pub fn history(&self, selection: Selection<'_>) -> Result<History> {
+        let now_ms = synod_s3::now();
+        let cluster = match selection {
+            Selection::Backup(id) => {
+                let selected = self.manifest(id)?;
+                let mut backups = self.readable_manifests();
+                backups.retain(|backup| backup.cluster == selected.cluster && backup.id != id);
+                backups.push(selected);
+                return Ok(History::new(backups, now_ms).ending_with(id));
             }
-            Selection::Latest => {
-                let (mut clusters, mut latest) = (BTreeMap::new(), None);
-                for id in self.list()? {
-                    let manifest = self.read_candidate(&id)?;
-                    clusters.insert(manifest.cluster.clone(), id);
-                    latest = Some(manifest);
-                }
-                if clusters.len() > 1 {
-                    return Err(BackupError::SeveralClusters(clusters.into_iter().collect()));
-                }
-                latest.ok_or_else(|| {
-                    BackupError::NotFound("the target holds no complete backup".into())
-                })
+            Selection::LatestOf(cluster) => Some(cluster),
+            Selection::Latest => None,
+        };
+        let mut backups: Vec<Manifest> = Vec::new();
+        for id in self.list()?.iter().rev() {
+            let is_later = |b: &Manifest| Some(&*b.cluster) == cluster && b.created_ms() <= now_ms;
+            match self.read_candidate(id) {
+                Ok(backup) => backups.push(backup),
+                Err(BackupError::Damaged { .. }) if backups.iter().any(is_later) => {}
+                // A prune has deleted it meanwhile.
+                Err(BackupError::NotFound(_)) => {}
+                Err(e) => return Err(e),
             }
         }
+        let mut histories = History::by_cluster(backups, now_ms);
+        histories.retain(|id, _| cluster.is_none_or(|cluster| cluster == id));
+        if histories.len() > 1 {
+            let latest = histories.values().filter_map(|history| history.backups().last());
+            let latest = latest.map(|backup| (backup.cluster.clone(), backup.id.clone()));
+            return Err(BackupError::SeveralClusters(latest.collect()));
+        }
+        histories.into_values().next().ok_or_else(|| BackupError::no_backup(cluster))
     }
 
     /// Reads a manifest during a search. A damaged one ends the search, because it may be the
@@ -156,18 +167,10 @@ impl Repository {
         })
     }
 
-    /// Returns the catalog of the cluster's latest backup. Without one, it returns that of any
-    /// cluster, since a restored cluster has a new ID and the old blobs. The catalog only saves
-    /// work, so unreadable manifests are skipped.
-    pub(crate) fn previous_catalog(&self, cluster: &str) -> RecordList {
-        let (ids, mut fallback) = (self.list().unwrap_or_default(), None);
-        for manifest in ids.iter().rev().filter_map(|id| self.manifest(id).ok()) {
-            if manifest.cluster == cluster {
-                return manifest.catalog;
-            }
-            fallback = fallback.or(Some(manifest.catalog));
-        }
-        fallback.unwrap_or_default()
+    /// Returns the manifests of all clusters, oldest first, without those that cannot be read.
+    pub fn readable_manifests(&self) -> Vec<Manifest> {
+        let ids = self.list().unwrap_or_default();
+        ids.iter().filter_map(|id| self.manifest(id).ok()).collect()
     }
 
     /// Reads the manifest of a backup.
@@ -178,13 +181,14 @@ impl Repository {
     /// Reads a manifest. Fails if it has fields that this release does not know, because they may
     /// reference chunks.
     pub(crate) fn strict_manifest(&self, id: &str) -> Result<Manifest> {
-        let known_fields = serde_json::to_value(Manifest::default()).map_err(BackupError::local)?;
+        let manifest = self.manifest(id)?;
+        let known_fields = serde_json::to_value(&manifest).map_err(BackupError::local)?;
         let fields: serde_json::Map<String, serde_json::Value> = self.read_manifest(id)?;
         match fields.keys().find(|field| known_fields.get(field.as_str()).is_none()) {
             Some(field) => Err(BackupError::Unsupported(format!(
                 "backup {id} has the unknown field {field:?}: prune with the release that wrote it"
             ))),
-            None => self.manifest(id),
+            None => Ok(manifest),
         }
     }
 

@@ -3,11 +3,13 @@
 use crate::check::verify;
 use crate::manifest::{CellManifest, ChunkId, Extent, Manifest};
 use crate::records::{Record, read_batches, read_catalog};
+use crate::status::ROOT;
 use crate::{BackupError, ProgressFn, Repository, Result};
 use bytes::Bytes;
 use std::path::PathBuf;
+use synod_kv_coordination::{JOB_RECORDS, JOBS, keys_of_service, prefix_range};
 use synod_kv_runtime::{RestoreTarget, StartError, StateEditor};
-use synod_kv_state::{FIRST_CELL, REVISION_BUMP, Space, StagedPairs};
+use synod_kv_state::{FIRST_CELL, Space, StagedPairs};
 use synod_s3::backup::{BlobRestorer, placement_prefixes};
 
 /// The number of blob records per transaction.
@@ -23,6 +25,10 @@ pub struct NewMember {
     pub name: String,
     /// The names of all members of the new cluster.
     pub members: Vec<String>,
+    /// The amount by which the cells' revisions are raised.
+    pub revision_bump: i64,
+    /// Whether the cluster is only compared with the backup, and so is not [detached](detach).
+    pub is_temporary: bool,
 }
 
 /// Reads extents through a cache of the most recently used chunks.
@@ -127,6 +133,19 @@ fn restore_objects(
     restorer.sync().map_err(failed)
 }
 
+/// Cuts a restored cluster's ties to the original, which may still be running. The copy forgets the
+/// original's backups, so it gets an identity of its own and cannot prune them. It also ends the
+/// sessions of the original's workers and instances, so it sends them no command and no request.
+pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
+    editor.delete_prefix(ROOT.as_bytes())?;
+    editor.revoke_leases(prefix_range(JOBS.as_bytes()))?;
+    for key in editor.keys(prefix_range(JOB_RECORDS.as_bytes()))? {
+        let job = String::from_utf8_lossy(&key[JOB_RECORDS.len()..]);
+        editor.revoke_leases(keys_of_service(&job))?;
+    }
+    Ok(())
+}
+
 /// Restores one member of a new cluster, and returns the revision at which `main` starts.
 /// `create_data_dir` is called only if the whole backup is intact.
 pub fn restore(
@@ -144,18 +163,24 @@ pub fn restore(
     };
     let mut target = create_data_dir().map_err(BackupError::Local)?;
     // Members restored from different backups must not form one cluster.
-    target.salt_token(synod_base::hash64(&[manifest.id.as_bytes()]));
+    target.salt_token(synod_base::hash64(&[
+        manifest.id.as_bytes(),
+        &member.revision_bump.to_le_bytes(),
+    ]));
     fill(main, &mut target)?;
     let names: Vec<&str> = others.iter().map(|cell| cell.name.as_str()).collect();
     let to_start_error = |e: BackupError| StartError(e.to_string());
     let result = target.finish_with_edit(
-        REVISION_BUMP,
+        member.revision_bump,
         &names,
         |name, target| {
             let mut cells = others.iter().filter(|cell| cell.name == name);
             cells.try_for_each(|cell| fill(cell, target)).map_err(to_start_error)
         },
         |editor| {
+            if !member.is_temporary {
+                detach(editor)?;
+            }
             restore_objects(repository, manifest, member, editor, progress).map_err(to_start_error)
         },
     );

@@ -1,11 +1,17 @@
-//! Retention rules: which backups to keep.
+//! Retention: which backups to keep, and why.
+//!
+//! **Invariant**: whatever the rules, the last copy of a volume that still exists is kept.
 
-use crate::Manifest;
+use crate::{History, Manifest};
+use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::str::FromStr;
-use std::time::UNIX_EPOCH;
+use synod_base::is_planted;
 
-const DAY_SECONDS: u64 = 86_400;
+const DAY_MS: u64 = 86_400_000;
+const DEFAULT_MIN_AGE_MS: u64 = DAY_MS;
+const DEFAULT_BEFORE_SHRINK_MS: u64 = 30 * DAY_MS;
 /// The Unix epoch was a Thursday, and weeks begin on Monday.
 const EPOCH_WEEKDAY: u64 = 3;
 
@@ -29,11 +35,7 @@ impl Period {
             Period::Day => prefix("2026-03-01".len()),
             Period::Month => prefix("2026-03".len()),
             Period::Year => prefix("2026".len()),
-            Period::Week => {
-                let created = humantime::parse_rfc3339(&backup.created).unwrap_or(UNIX_EPOCH);
-                let seconds = created.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-                ((seconds / DAY_SECONDS + EPOCH_WEEKDAY) / 7).to_string()
-            }
+            Period::Week => ((backup.created_ms() / DAY_MS + EPOCH_WEEKDAY) / 7).to_string(),
         }
     }
 }
@@ -41,99 +43,254 @@ impl Period {
 /// Rules such as `daily=7,weekly=4`. Each keeps the newest backup of that many periods, counting only
 /// periods that have one. There is at least one rule, so a cluster's latest backup is always kept.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Retention(Vec<(Period, usize)>);
+pub struct Retention {
+    periods: Vec<(Period, usize)>,
+    /// The age below which no backup is deleted.
+    min_age_ms: u64,
+    /// How long the backups that precede a much smaller one are not displaced.
+    before_shrink_ms: u64,
+}
 
-impl FromStr for Retention {
-    type Err = String;
+/// Why a backup is kept.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum KeepReason {
+    /// A rule such as `daily=7` selects it.
+    Rule,
+    /// The rules select it among the backups in which nothing failed.
+    Good,
+    /// It holds the last copy of a volume that still exists.
+    LastCopy,
+    /// The rules select it among the backups that precede a much smaller one.
+    BeforeShrink,
+    /// It has the cluster's highest revision, so it may be the latest despite its date.
+    HighestRevision,
+    /// It is dated in the future.
+    FutureDate,
+    /// It is younger than `min-age`.
+    Young,
+}
 
-    fn from_str(text: &str) -> Result<Retention, String> {
-        let parse = |rule: &str| {
-            let (name, count) = rule.trim().split_once('=')?;
-            let period = match name {
-                "last" => Period::Backup,
-                "hourly" => Period::Hour,
-                "daily" => Period::Day,
-                "weekly" => Period::Week,
-                "monthly" => Period::Month,
-                "yearly" => Period::Year,
-                _ => return None,
-            };
-            Some((period, count.parse::<usize>().ok().filter(|count| *count > 0)?))
-        };
-        text.split(',').map(parse).collect::<Option<Vec<_>>>().map(Retention).ok_or_else(|| {
-            format!(
-                "{text:?} is not a list of retention rules such as daily=7,weekly=4: the rules are \
-                 last, hourly, daily, weekly, monthly and yearly, each with a count of at least 1"
-            )
+impl fmt::Display for KeepReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            KeepReason::Rule => "a rule selects it",
+            KeepReason::Good => "later backups are incomplete",
+            KeepReason::LastCopy => "it holds the last copy of a volume",
+            KeepReason::BeforeShrink => "a later backup is much smaller (before-shrink)",
+            KeepReason::HighestRevision => "it has newer keys than the backups with later dates",
+            KeepReason::FutureDate => "it is dated in the future: check the clocks",
+            KeepReason::Young => "it is too young (min-age)",
         })
     }
 }
 
 impl Retention {
-    /// Returns the IDs of the backups to keep. `backups` is sorted oldest first.
-    ///
-    /// The rules apply to each cluster separately. They apply a second time to the backups without a
-    /// failed dump, so that a run of failed dumps does not push out the last good ones.
-    pub(crate) fn keep<'a>(&self, backups: &'a [Manifest]) -> BTreeSet<&'a str> {
-        let mut groups: BTreeMap<(&str, bool), Vec<&Manifest>> = BTreeMap::new();
-        for backup in backups.iter().rev() {
-            groups.entry((backup.cluster.as_str(), false)).or_default().push(backup);
-            if !backup.has_failed_dump() {
-                groups.entry((backup.cluster.as_str(), true)).or_default().push(backup);
+    fn add_rule(&mut self, rule: &str) -> Option<()> {
+        let (name, value) = rule.trim().split_once('=')?;
+        let millis = || u64::try_from(humantime::parse_duration(value).ok()?.as_millis()).ok();
+        let period = match name {
+            "min-age" => return millis().map(|ms| self.min_age_ms = ms),
+            "before-shrink" => return millis().map(|ms| self.before_shrink_ms = ms),
+            "last" => Period::Backup,
+            "hourly" => Period::Hour,
+            "daily" => Period::Day,
+            "weekly" => Period::Week,
+            "monthly" => Period::Month,
+            "yearly" => Period::Year,
+            _ => return None,
+        };
+        self.periods.push((period, value.parse().ok().filter(|count| *count > 0)?));
+        Some(())
+    }
+
+    /// Applies the rules to backups that are sorted oldest first.
+    fn select<'a>(&self, backups: &[&'a Manifest]) -> Vec<&'a Manifest> {
+        let select_by = |(period, count): &(Period, usize)| {
+            let mut seen = BTreeSet::new();
+            let newest = backups.iter().rev().filter(|b| seen.insert(period.label(b)));
+            newest.take(*count).copied().collect::<Vec<_>>()
+        };
+        self.periods.iter().flat_map(select_by).collect()
+    }
+
+    /// Returns the IDs of the backups to keep, each with the first reason that applies.
+    pub fn keep<'a>(&self, history: &'a History) -> BTreeMap<&'a str, KeepReason> {
+        let mut kept = BTreeMap::new();
+        let mut keep = |reason: KeepReason, backups: Vec<&'a Manifest>| {
+            for backup in backups {
+                kept.entry(backup.id.as_str()).or_insert(reason);
+            }
+        };
+        let all = history.backups();
+        let (future, past): (Vec<&Manifest>, Vec<&Manifest>) =
+            all.iter().partition(|backup| history.is_in_future(backup));
+        let select_among = |is_counted: &dyn Fn(&Manifest) -> bool| {
+            self.select(&Vec::from_iter(past.iter().copied().filter(|b| is_counted(b))))
+        };
+        keep(KeepReason::Rule, self.select(&past));
+        keep(KeepReason::Good, select_among(&Manifest::is_good));
+        let highest = all.iter().max_by_key(|backup| backup.revision());
+        if !is_planted("backup: the last copy of a volume is pruned") {
+            // If a date is wrong, any of these may list the volumes that exist now.
+            for latest in [all.last(), past.last().copied(), highest].into_iter().flatten() {
+                keep(KeepReason::LastCopy, last_copies(history, latest));
             }
         }
-        let mut retained = BTreeSet::new();
-        for group in groups.values() {
-            for (period, count) in &self.0 {
-                let mut seen = BTreeSet::new();
-                let newest = group.iter().copied().filter(|b| seen.insert(period.label(b)));
-                retained.extend(newest.take(*count).map(|backup| backup.id.as_str()));
+        let mut held = BTreeSet::new();
+        for shrinkage in history.shrinkages().iter().filter(|_| self.before_shrink_ms > 0) {
+            let (larger, smaller) = (shrinkage.larger, shrinkage.smaller);
+            let is_latest = all.last().is_some_and(|latest| latest.id == smaller.id);
+            if (is_latest || history.age_ms(larger) < self.before_shrink_ms)
+                && held.insert(&larger.id)
+            {
+                keep(KeepReason::BeforeShrink, select_among(&|backup| backup.id <= larger.id));
             }
         }
-        retained
+        keep(KeepReason::FutureDate, future);
+        keep(KeepReason::HighestRevision, Vec::from_iter(highest));
+        let young = all.iter().filter(|backup| history.age_ms(backup) < self.min_age_ms);
+        keep(KeepReason::Young, young.collect());
+        kept
+    }
+}
+
+/// Returns the backups that hold the last copies of the volumes that `latest` lists.
+fn last_copies<'a>(history: &'a History, latest: &Manifest) -> Vec<&'a Manifest> {
+    let copies = latest.volumes.iter().flat_map(|volumes| {
+        volumes.names.iter().filter_map(|name| {
+            history.last_copy(name, volumes.instance, volumes.created_ms.get(name).copied())
+        })
+    });
+    copies.map(|copy| copy.backup).collect()
+}
+
+impl FromStr for Retention {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Retention, String> {
+        let mut rules = Retention {
+            periods: Vec::new(),
+            min_age_ms: DEFAULT_MIN_AGE_MS,
+            before_shrink_ms: DEFAULT_BEFORE_SHRINK_MS,
+        };
+        if text.split(',').all(|rule| rules.add_rule(rule).is_some()) && !rules.periods.is_empty() {
+            return Ok(rules);
+        }
+        Err(format!(
+            "{text:?} is not a list of retention rules such as daily=7,weekly=4: give at least one \
+             of last, hourly, daily, weekly, monthly and yearly, each with a count of at least 1, \
+             and optionally min-age and before-shrink, each with a duration such as 12h"
+        ))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{InstanceVolumes, VolumeData};
+    use crate::{CellManifest, Dump, InstanceVolumes, RecordList, VolumeData};
 
     fn backup(time: &str) -> Manifest {
         Manifest { id: time.into(), created: format!("2026-{time}:00:00Z"), ..Manifest::default() }
     }
 
-    fn retained_ids(rules: &str, backups: &[Manifest]) -> String {
+    fn with_volume(time: &str, data: VolumeData) -> Manifest {
+        let (service, names, created_ms) = ("db".into(), vec!["data".into()], BTreeMap::new());
+        let volumes = vec![InstanceVolumes { service, instance: 0, names, created_ms, data }];
+        Manifest { volumes, ..backup(time) }
+    }
+
+    fn with_dump(time: &str, bytes: u64) -> Manifest {
+        with_volume(time, VolumeData::Dump(Dump { bytes, chunks: Vec::new() }))
+    }
+
+    fn with_revision(time: &str, revision: i64) -> Manifest {
+        let (name, state) = ("main".into(), RecordList::default());
+        let cells = vec![CellManifest { name, number: 1, revision, keys: 0, state }];
+        Manifest { cells, ..backup(time) }
+    }
+
+    fn history(backups: &[Manifest], now: &str) -> History {
+        History::new(backups.to_vec(), backup(now).created_ms())
+    }
+
+    fn kept_at(now: &str, rules: &str, backups: &[Manifest]) -> String {
         let rules: Retention = rules.parse().expect("valid rules");
-        Vec::from_iter(rules.keep(backups)).join(" ")
+        Vec::from_iter(rules.keep(&history(backups, now)).into_keys()).join(" ")
     }
 
     #[test]
     fn each_rule_keeps_the_newest_backup_of_its_periods() {
         // 1 March 2026 is a Sunday.
         let backups = ["01-31T03", "02-28T03", "03-01T03", "03-02T03", "03-02T15"].map(backup);
-        assert_eq!(retained_ids("last=2", &backups), "03-02T03 03-02T15");
-        assert_eq!(retained_ids("hourly=2", &backups), "03-02T03 03-02T15");
-        assert_eq!(retained_ids("daily=3", &backups), "02-28T03 03-01T03 03-02T15");
-        assert_eq!(retained_ids("weekly=3", &backups), "01-31T03 03-01T03 03-02T15");
-        assert_eq!(retained_ids("monthly=2, last=2", &backups), "02-28T03 03-02T03 03-02T15");
-        assert_eq!(retained_ids("yearly=9", &backups), "03-02T15");
+        let kept = |rules: &str| kept_at("03-09T00", rules, &backups);
+        assert_eq!(kept("last=2"), "03-02T03 03-02T15");
+        assert_eq!(kept("hourly=2"), "03-02T03 03-02T15");
+        assert_eq!(kept("daily=3"), "02-28T03 03-01T03 03-02T15");
+        assert_eq!(kept("weekly=3"), "01-31T03 03-01T03 03-02T15");
+        assert_eq!(kept("monthly=2, last=2"), "02-28T03 03-02T03 03-02T15");
+        assert_eq!(kept("yearly=9"), "03-02T15");
     }
 
     #[test]
-    fn other_clusters_and_failed_dumps_do_not_evict_backups() {
-        let mut backups = ["03-01T03", "03-02T03", "03-03T03", "03-04T03"].map(backup);
-        backups[0].cluster = "other".into();
-        for failed in &mut backups[2..] {
-            let (service, data) = ("db".into(), VolumeData::Failed("exit code 1".into()));
-            failed.volumes.push(InstanceVolumes { service, instance: 0, names: Vec::new(), data });
-        }
-        assert_eq!(retained_ids("last=1", &backups), "03-01T03 03-02T03 03-04T03");
+    fn young_backups_are_kept() {
+        let backups = ["03-01T03", "03-02T03", "03-02T15"].map(backup);
+        assert_eq!(kept_at("03-02T16", "last=1", &backups), "03-02T03 03-02T15");
+        assert_eq!(kept_at("03-02T16", "last=1,min-age=12h", &backups), "03-02T15");
+    }
+
+    #[test]
+    fn failed_dumps_do_not_displace_good_backups() {
+        let failed = |time| with_volume(time, VolumeData::Failed("exit code 1".into()));
+        let backups =
+            [backup("03-01T03"), backup("03-02T03"), failed("03-03T03"), failed("03-04T03")];
+        assert_eq!(kept_at("03-09T00", "last=1", &backups), "03-02T03 03-04T03");
+    }
+
+    #[test]
+    fn last_copy_is_kept_until_its_volume_is_removed() {
+        let unused = |time| with_volume(time, VolumeData::Skipped("no service uses it".into()));
+        let mut backups =
+            vec![with_dump("01-01T03", 5_000), with_dump("01-02T03", 5_000), unused("03-03T03")];
+        assert_eq!(kept_at("12-01T00", "last=1", &backups), "01-02T03 03-03T03");
+        backups.extend(["03-04T03", "03-05T03"].map(backup));
+        assert_eq!(kept_at("12-01T00", "last=1", &backups), "03-05T03");
+    }
+
+    #[test]
+    fn much_smaller_backups_displace_nothing_for_a_month() {
+        let sizes =
+            [("03-01T03", 9_000), ("03-02T03", 8_000), ("03-03T03", 900), ("03-04T03", 900)];
+        let backups = sizes.map(|(time, bytes)| with_dump(time, bytes));
+        assert_eq!(kept_at("03-31T00", "last=2", &backups), "03-01T03 03-02T03 03-03T03 03-04T03");
+        assert_eq!(kept_at("04-02T00", "last=2", &backups), "03-03T03 03-04T03");
+        assert_eq!(kept_at("03-31T00", "last=1,before-shrink=0s", &backups), "03-04T03");
+        // The first smaller backup never displaces, however old its predecessor is.
+        assert_eq!(kept_at("12-01T00", "last=1", &backups[..3]), "03-02T03 03-03T03");
+        let history = history(&backups, "03-31T00");
+        let warnings = Vec::from_iter(history.shrinkages().iter().map(ToString::to_string));
+        let expected =
+            "the dump of volume data/0 shrank from 8000 to 900 bytes since backup 03-02T03";
+        assert_eq!(warnings, [expected]);
+    }
+
+    #[test]
+    fn wrong_clock_displaces_nothing() {
+        let dates = [("03-01T03", 1), ("12-31T03", 2), ("03-02T03", 3), ("03-03T03", 4)];
+        let mut backups = Vec::from(dates.map(|(time, revision)| with_revision(time, revision)));
+        assert_eq!(kept_at("03-09T00", "last=2", &backups), "03-02T03 03-03T03 12-31T03");
+        let latest = |now| history(&backups, now).backups().last().unwrap().id.clone();
+        assert_eq!(latest("03-09T00"), "03-03T03");
+        // Without the proof of a higher revision, it may be the reader's clock that is wrong.
+        assert_eq!(latest("03-01T04"), "12-31T03");
+        backups.push(with_revision("01-01T03", 5));
+        assert_eq!(kept_at("03-09T00", "last=1", &backups), "01-01T03 03-03T03 12-31T03");
     }
 
     #[test]
     fn rules_that_keep_nothing_are_refused() {
-        for text in ["", "last=0", "daily", "daily=7,", "days=7", "last=-1"] {
+        let texts = ["", "last=0", "daily", "daily=7,", "days=7", "last=-1", "min-age=1h"];
+        for text in texts.into_iter().chain(["last=1,min-age=1"]) {
             assert!(text.parse::<Retention>().is_err(), "{text:?}");
         }
     }

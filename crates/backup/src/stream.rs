@@ -20,7 +20,7 @@ const PIECE_BYTES: usize = 256 << 10;
 /// The contents of a stream.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StateHeader {
-    /// The cluster's ID in hex.
+    /// The ID of the cluster's [identity](crate::status::Identity).
     pub cluster: String,
     /// The cells in the order in which they follow, beginning with `main`.
     pub cells: Vec<CellHeader>,
@@ -45,12 +45,15 @@ pub struct StateWriter {
 
 impl StateWriter {
     /// Begins a stream of these cells, which must include the first cell.
-    pub fn new(cluster: u64, states: BTreeMap<u32, Arc<PublishedState<HostView>>>) -> StateWriter {
+    pub fn new(
+        cluster: String,
+        states: BTreeMap<u32, Arc<PublishedState<HostView>>>,
+    ) -> StateWriter {
         let directory = states[&FIRST_CELL].cells().clone();
         let cells = states
             .keys()
             .map(|number| CellHeader { name: directory.name(*number).to_owned(), number: *number });
-        let header = StateHeader { cluster: format!("{cluster:016x}"), cells: cells.collect() };
+        let header = StateHeader { cluster, cells: cells.collect() };
         let cells = states.into_values().map(|state| SnapshotWriter::new(state, PIECE_BYTES));
         StateWriter {
             header: Some(header),

@@ -27,6 +27,8 @@ struct Cluster {
     id: u64,
     objects: BTreeMap<u64, (BlobId, Vec<u8>)>,
     lost: Option<BlobId>,
+    /// A blob at which the store stops answering.
+    unavailable: Option<BlobId>,
     alarm: Option<AlarmKind>,
     read_bytes: u64,
     clock: u64,
@@ -50,7 +52,8 @@ impl ClusterSource for Cluster {
         let mut writer = DumpWriter::new(repository);
         writer.write(&self.dump)?;
         let (names, data) = (vec!["data".into()], VolumeData::Dump(writer.finish()?));
-        Ok(vec![InstanceVolumes { service: "db".into(), instance: 0, names, data }])
+        let (service, created_ms) = ("db".into(), BTreeMap::new());
+        Ok(vec![InstanceVolumes { service, instance: 0, names, created_ms, data }])
     }
 
     fn open_cells(&mut self) -> Result<Box<dyn io::Read + '_>, String> {
@@ -73,11 +76,14 @@ fn noise(seed: u64, size: usize) -> Vec<u8> {
 }
 
 impl ObjectSource for Cluster {
-    fn read(&mut self, ranges: &[BlobRange]) -> Result<Vec<u8>, String> {
+    fn read(&mut self, ranges: &[BlobRange]) -> Result<Vec<u8>, ReadError> {
         let mut data = Vec::new();
         for range in ranges {
             if Some(range.blob) == self.lost {
-                return Err("no copy is left".into());
+                return Err(ReadError::Lost("no copy is left".into()));
+            }
+            if Some(range.blob) == self.unavailable {
+                return Err(ReadError::Unavailable("connection refused".into()));
             }
             let (_, bytes) = self.objects.values().find(|(id, _)| *id == range.blob).unwrap();
             data.extend_from_slice(&bytes[range.from as usize..range.to as usize]);
@@ -137,7 +143,7 @@ impl Cluster {
         self.clock += 1;
         self.read_bytes = 0;
         let began = UNIX_EPOCH + Duration::from_secs(self.clock);
-        create(repository, self, began, &no_progress)
+        create(repository, self, began, &no_progress).map(|created| created.manifest)
     }
 }
 
@@ -153,7 +159,13 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn restore_into(repository: &Repository, dir: &Path) -> Result<i64> {
-    let member = NewMember { data_dir: dir.into(), name: "a".into(), members: vec!["a".into()] };
+    let member = NewMember {
+        data_dir: dir.into(),
+        name: "a".into(),
+        members: vec!["a".into()],
+        revision_bump: synod_kv_state::REVISION_BUMP,
+        is_temporary: false,
+    };
     let members = [("a".to_owned(), "http://127.0.0.1:1".to_owned())];
     let create_target = || {
         RestoreTarget::create(dir, "a", &members, "t", Protocol::Raft).map_err(|e| e.to_string())
@@ -192,21 +204,42 @@ fn second_backup_reads_and_sends_only_what_changed() {
 }
 
 #[test]
-fn failed_backup_names_the_object_and_is_resumed() {
+fn failed_backup_is_resumed() {
     let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::populated_cluster());
     let repository = open(dir.path(), 1).unwrap();
     cluster.broken_streams = 5;
     assert!(matches!(cluster.back_up(&repository), Err(BackupError::Cluster(_))));
     // The next run succeeds in reading the cells at its third attempt.
     assert_eq!(cluster.broken_streams, 2);
-    cluster.lost = Some(cluster.objects[&42].0);
-    let error = cluster.back_up(&repository).expect_err("an object is lost").to_string();
-    assert!(error.contains("b/42 ") && !error.contains("b/43 "), "{error}");
+    cluster.unavailable = Some(cluster.objects[&300].0);
+    assert!(matches!(cluster.back_up(&repository), Err(BackupError::Cluster(_))));
     assert!(repository.list().unwrap().is_empty());
-    cluster.lost = None;
+    cluster.unavailable = None;
     let resumed = cluster.back_up(&repository).unwrap();
-    assert!(resumed.added_bytes < resumed.blob_bytes / 2, "{}", resumed.added_bytes);
+    assert!(resumed.added_bytes < resumed.blob_bytes - (1 << 20), "{}", resumed.added_bytes);
     verify(&repository, &resumed, &no_progress).expect("the backup is intact");
+}
+
+#[test]
+fn lost_object_is_named_and_the_rest_is_saved() {
+    for lost in [42, 300] {
+        let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::populated_cluster());
+        let repository = open(dir.path(), 1).unwrap();
+        cluster.lost = Some(cluster.objects[&lost].0);
+        let backup = cluster.back_up(&repository).unwrap();
+        let names = Vec::from_iter(backup.unreadable.iter().map(|blob| &blob.object));
+        assert!(names.len() == 1 && names[0].starts_with(&format!("b/{lost} ")), "{names:?}");
+        assert!(!backup.is_good() && repository.strict_manifest(&backup.id).is_ok());
+        restore_into(&repository, &dir.path().join("a")).unwrap();
+        assert_eq!(files(&dir.path().join("a/objects")).len(), 300);
+        let (mut reader, objects) = BucketReader::open(&repository, &backup, "b").unwrap();
+        for object in objects.iter().filter(|object| backup.has_data_of(object)) {
+            let data = reader.read(object).collect::<Result<Vec<_>>>().unwrap().concat();
+            assert!(data == cluster.objects[&object.key.parse().unwrap()].1, "{}", object.key);
+        }
+        cluster.lost = None;
+        assert!(cluster.back_up(&repository).unwrap().is_good());
+    }
 }
 
 #[test]

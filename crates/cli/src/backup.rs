@@ -2,7 +2,11 @@
 
 mod cluster;
 mod create;
+mod dump;
+mod load;
 mod recover;
+mod saved;
+mod trial;
 mod verify;
 mod volumes;
 
@@ -14,14 +18,17 @@ use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_backup::{
-    BackupError, BackupKey, Damage, Manifest, NewMember, Repository, Retention, Selection, Target,
-    VolumeData,
+    BackupError, BackupKey, Damage, History, Manifest, NewMember, PRUNE_DEFERRED_EXIT_CODE,
+    Repository, Retention, Selection, Target, VolumeCopy,
 };
 use synod_jobs_placement::format_bytes;
-use synod_supervisor::{note, printable};
+use synod_kv_state::REVISION_BUMP;
+use synod_supervisor::{note, printable, terminal};
 
 /// The interval between lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of unreadable objects that are named in messages.
+const UNREADABLE_SHOWN: usize = 10;
 
 /// Arguments of `synod backup`.
 #[derive(Args)]
@@ -60,21 +67,16 @@ enum BackupCommand {
         selection: SelectionArgs,
     },
     /// Restore a backup into a temporary cluster, and compare every key and object; dumps of
-    /// volumes are checked, but not loaded
-    Verify {
-        #[command(flatten)]
-        source: SourceArgs,
-        #[command(flatten)]
-        selection: SelectionArgs,
-        /// Directory in which the temporary cluster is created [default: TMPDIR]
-        #[arg(long, value_name = "DIR")]
-        dir: Option<PathBuf>,
-    },
+    /// volumes are checked, and with --load also loaded
+    Verify(Box<verify::VerifyArgs>),
+    /// Write the last dump of one volume to a file, without a cluster
+    Dump(dump::DumpArgs),
     /// Delete the backups that retention rules do not keep, and the data that only they need
     Prune {
         #[command(flatten)]
         source: SourceArgs,
-        /// Retention rules, such as daily=7,weekly=4; from last, hourly, daily, weekly, monthly, yearly
+        /// Retention rules, such as daily=7,weekly=4; from last, hourly, daily, weekly, monthly, yearly.
+        /// min-age=24h keeps young backups, and before-shrink=30d those before a much smaller one
         #[arg(long, value_name = "RULES")]
         keep: Retention,
         /// Delete only backups of this cluster [default: apply the rules to each cluster]
@@ -94,6 +96,10 @@ enum BackupCommand {
         selection: SelectionArgs,
         #[command(flatten)]
         node: NewNodeArgs,
+        /// Amount to increase the revisions by, so that none that clients have seen is reused; give
+        /// the same on all members
+        #[arg(long, default_value_t = REVISION_BUMP, value_parser = clap::value_parser!(i64).range(1..=1 << 60))]
+        bump_revision: i64,
     },
 }
 
@@ -144,15 +150,14 @@ pub fn run(args: BackupArgs) -> CliResult {
         BackupCommand::Create { to, key, connect } => create::run(&to, &key.key_file, &connect),
         BackupCommand::List(source) => list(&source),
         BackupCommand::Check { source, selection } => check(&source, selection.get()),
-        BackupCommand::Verify { source, selection, dir } => {
-            verify::run(&source, selection.get(), dir.as_deref())
-        }
+        BackupCommand::Verify(args) => verify::run(&args),
+        BackupCommand::Dump(args) => dump::run(&args),
         BackupCommand::Prune { source, keep, cluster, dry_run } => {
             prune(&source, &keep, cluster.as_deref(), dry_run)
         }
         BackupCommand::Recover(args) => recover::run(&args),
-        BackupCommand::Restore { source, selection, node } => {
-            restore(&source, selection.get(), &node)
+        BackupCommand::Restore { source, selection, node, bump_revision } => {
+            restore(&source, selection.get(), &node, bump_revision)
         }
     }
 }
@@ -170,10 +175,17 @@ fn generate_key(file: &Path, output: OutputFormat) -> CliResult {
     Ok(())
 }
 
-fn open(target: &str, key_file: &Path) -> CliResult<Repository> {
+fn parse_target(target: &str) -> CliResult<Target> {
+    Target::parse(target, |name| std::env::var(name).ok())
+}
+
+fn open_target(target: Target, key_file: &Path) -> CliResult<Repository> {
     let key = BackupKey::read(key_file).map_err(|e| e.to_string())?;
-    let target = Target::parse(target, |name| std::env::var(name).ok())?;
     Repository::open(target, key).map_err(|e| e.to_string())
+}
+
+fn open(target: &str, key_file: &Path) -> CliResult<Repository> {
+    open_target(parse_target(target)?, key_file)
 }
 
 /// Returns a progress callback that prints whole lines, so the output also suits a nightly job's
@@ -197,10 +209,7 @@ fn to_json(manifest: &Manifest) -> serde_json::Value {
     });
     let cells: Vec<serde_json::Value> = cells.collect();
     let volumes = manifest.volumes.iter().map(|volumes| {
-        let bytes = match &volumes.data {
-            VolumeData::Dump(dump) => Some(dump.bytes),
-            VolumeData::Skipped(_) | VolumeData::Failed(_) => None,
-        };
+        let bytes = volumes.dump().map(|dump| dump.bytes);
         serde_json::json!({
             "service": volumes.service, "instance": volumes.instance, "names": volumes.names,
             "dump_bytes": bytes, "left_out": volumes.omission_reason(),
@@ -219,19 +228,41 @@ fn to_json(manifest: &Manifest) -> serde_json::Value {
         "object_bytes": manifest.blob_bytes,
         "added_bytes": manifest.added_bytes,
         "volumes": volumes,
+        "unreadable": manifest.unreadable,
     })
 }
 
-/// Prints a warning for each volume that is missing from the backup.
+/// Prints warnings about the volumes and objects that are missing from the backup.
 fn report_left_out(manifest: &Manifest) {
-    manifest.volumes.iter().for_each(warn_if_left_out);
+    let warn = |subject: &str, reason: &str| {
+        note(&printable(&format!("warning: {subject} is not in the backup: {reason}")));
+    };
+    for volumes in &manifest.volumes {
+        if let Some(reason) = volumes.omission_reason() {
+            warn(&format!("volume {}", volumes.labels().join(", ")), reason);
+        }
+    }
+    for blob in manifest.unreadable.iter().take(UNREADABLE_SHOWN) {
+        warn(&blob.object, &blob.reason);
+    }
+    if manifest.unreadable.len() > UNREADABLE_SHOWN {
+        note("`synod backup list --output json` lists the other unreadable objects");
+    }
 }
 
-fn warn_if_left_out(volumes: &synod_backup::InstanceVolumes) {
-    if let Some(reason) = volumes.omission_reason() {
-        let names = volumes.labels().join(", ");
-        note(&printable(&format!("warning: volume {names} is not in the backup: {reason}")));
-    }
+/// Formats a duration in its two largest units.
+fn format_age(ms: u64) -> String {
+    let unit = match ms / 1_000 {
+        0..3_600 => 1,
+        3_600..86_400 => 60,
+        _ => 3_600,
+    };
+    synod_promql::format_duration((ms / 1_000 / unit * unit * 1_000) as i64)
+}
+
+fn describe_copy(history: &History, copy: &VolumeCopy<'_>) -> String {
+    let (size, age) = (format_bytes(copy.dump.bytes), format_age(history.age_ms(copy.backup)));
+    format!("the dump in backup {} ({size}, {age} old)", copy.backup.id)
 }
 
 fn new_runtime() -> CliResult<tokio::runtime::Runtime> {
@@ -245,15 +276,20 @@ fn prune(source: &SourceArgs, keep: &Retention, cluster: Option<&str>, dry_run: 
     let report = report.map_err(|e| e.to_string())?;
     if source.output == OutputFormat::Json {
         println!("{}", serde_json::json!(report));
-    } else if report.deferred {
-        println!("nothing was deleted, because a backup is running: prune again after it finishes");
-    } else {
+    } else if !report.deferred {
+        for (id, reason) in &report.protected {
+            println!("keeping backup {id}, because {reason}");
+        }
         let verb = if dry_run { "would delete" } else { "deleted" };
         for id in &report.removed {
             println!("{verb} backup {id}");
         }
         let freed = format_bytes(report.freed_bytes);
         println!("{verb} {freed} of data; backups kept: {}", report.retained.len());
+    }
+    if report.deferred {
+        note("nothing was deleted, because a backup is running: prune again after it finishes");
+        terminal::exit(PRUNE_DEFERRED_EXIT_CODE);
     }
     Ok(())
 }
@@ -328,13 +364,36 @@ fn check(source: &SourceArgs, selection: Selection<'_>) -> CliResult {
         .into())
 }
 
-fn restore(source: &SourceArgs, selection: Selection<'_>, node: &NewNodeArgs) -> CliResult {
+/// Warns if a cluster has reached the revision at which this one would start, as one that was
+/// restored earlier does.
+fn warn_of_lower_revision(repository: &Repository, restored: &Manifest, bump: i64) {
+    let highest = repository.readable_manifests().into_iter().max_by_key(Manifest::revision);
+    let Some(other) = highest.filter(|other| other.revision() - restored.revision() >= bump) else {
+        return;
+    };
+    let needed = ((other.revision() - restored.revision()) / REVISION_BUMP + 2) * REVISION_BUMP;
+    note(&format!(
+        "warning: cluster {} has reached revision {}. If its clients will use the new cluster, \
+         restore every member with --bump-revision {needed}",
+        other.cluster,
+        other.revision()
+    ));
+}
+
+fn restore(
+    source: &SourceArgs,
+    selection: Selection<'_>,
+    node: &NewNodeArgs,
+    revision_bump: i64,
+) -> CliResult {
     let settings = node.settings();
     let members = synod_server::settings::parse_initial_cluster(&settings.initial_cluster)?;
     let member = NewMember {
         data_dir: settings.data_dir.clone(),
         name: settings.name.clone(),
         members: members.into_iter().map(|(name, _)| name).collect(),
+        revision_bump,
+        is_temporary: false,
     };
     // Checking the backup may take hours, so the usual mistakes are caught first.
     if !member.members.contains(&member.name) {
@@ -347,6 +406,7 @@ fn restore(source: &SourceArgs, selection: Selection<'_>, node: &NewNodeArgs) ->
     let repository = open(&source.from, &source.key.key_file)?;
     let manifest = repository.select(selection).map_err(|e| e.to_string())?;
     note(&format!("restoring {}", describe(&manifest)));
+    warn_of_lower_revision(&repository, &manifest, revision_bump);
     let progress = progress_printer();
     let result =
         synod_backup::restore(&repository, &manifest, &member, || node.create_target(), &progress);
@@ -362,7 +422,7 @@ fn restore(source: &SourceArgs, selection: Selection<'_>, node: &NewNodeArgs) ->
         );
     }
     report_left_out(&manifest);
-    if manifest.dumps().next().is_some() {
+    if !manifest.volumes.is_empty() {
         note(&format!(
             "the backup has volumes: once the cluster and its workers are running, \
              load the volumes with `synod backup recover --volumes --backup {}`",

@@ -61,7 +61,7 @@ enum ObjectCommand {
     Scrub,
     /// Move a storage worker's replicas and shards to other nodes, without losing redundancy
     Drain(workers::DrainArgs),
-    /// Remove a stopped storage worker; other nodes rebuild what it still held
+    /// Remove a stopped storage worker; other nodes rebuild what they can of its data
     Forget {
         /// Name of the storage worker
         worker: String,

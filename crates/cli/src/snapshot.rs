@@ -405,7 +405,7 @@ fn restore(args: &RestoreArgs) -> CliResult {
         Ok(())
     };
     let saved: Vec<&str> = files.keys().copied().collect();
-    let result = target.finish_with_cells(args.bump_revision, &saved, fill);
+    let result = target.finish_with_edit(args.bump_revision, &saved, fill, synod_backup::detach);
     args.node.report(result.map_err(|e| e.to_string())?, keys, args.output);
     Ok(())
 }

@@ -3,9 +3,10 @@
 
 use crate::canonical::RELATIVE;
 use crate::findings::Section;
-use crate::volumes::anonymous;
-use crate::{Findings, Input, PathKind, Service, Source, Upload};
+use crate::volumes::{anonymous, shortened};
+use crate::{Findings, Input, PathKind, Project, Service, Source, Upload};
 use std::path::Path;
+use synod_jobs::{JobSnapshot, VolumeMount};
 use synod_oci::{Content, Mount, MountSource, VolumeSeed};
 
 /// Files outside the project that are often mounted, and that mean the same on every machine.
@@ -18,6 +19,54 @@ pub(crate) struct Bind {
     pub source: String,
     pub target: String,
     pub read_only: bool,
+}
+
+/// Returns the name of a writable directory's volume. It depends only on the directory's place in
+/// the project, so the data follows the directory when a service is renamed.
+fn volume_name(application: &str, source: &str, project_dir: &str) -> String {
+    let ancestors = Path::new(project_dir).ancestors().enumerate();
+    let mut below =
+        ancestors.filter_map(|(up, dir)| Some((up, Path::new(source).strip_prefix(dir).ok()?)));
+    let (up, rest) = below.next().unwrap_or((0, Path::new(source)));
+    let relative = "../".repeat(up) + &rest.to_string_lossy();
+    let readable = relative.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+    // The checksum tells the directory `data` from the volume `data`, and `a-b` from `a/b`.
+    shortened(format!("{application}_{readable}-{:08x}", synod_base::crc32c(relative.as_bytes())))
+}
+
+impl Project {
+    /// Keeps the volumes that older releases created for writable directories, which are named
+    /// after a service and a mount path. Such a volume does not say which directory it was, so a
+    /// service that may be the renamed owner of one is refused.
+    pub(crate) fn keep_bind_volumes(&mut self, view: &JobSnapshot) {
+        let names: Vec<String> = self.services.iter().map(|s| s.job.name.clone()).collect();
+        let exists = |name: &str| view.volumes.contains_key(&(name.to_owned(), 0));
+        for service in self.services.iter_mut().filter(|service| service.job.is_service) {
+            let (yaml_path, job) = (format!("{}.volumes", service.path()), &mut service.job);
+            for Bind { source, target, .. } in service.binds.iter().filter(|bind| !bind.read_only) {
+                let Some(volume) = job.volumes.iter_mut().find(|v| v.path == *target) else {
+                    continue;
+                };
+                if !exists(&volume.name) && exists(&anonymous(&job.name, target).name) {
+                    *volume = anonymous(&job.name, target);
+                }
+                let removed = view.jobs.values().map(|stored| &stored.record.job).filter(|other| {
+                    other.application_name() == self.name && !names.contains(&other.name)
+                });
+                let mut earlier =
+                    removed.map(|other| (&other.name, anonymous(&other.name, target).name));
+                let name = &volume.name;
+                if let Some((owner, old)) = earlier.find(|(_, old)| exists(old) && !exists(name)) {
+                    let message = format!(
+                        "{owner} has left its data at {target} in volume {old}, and {source} may be \
+                         older. To go on with that data, declare a volume with `name: {old}` and \
+                         mount it at {target}; to start without it, mount a new named volume"
+                    );
+                    self.findings.refuse(&yaml_path, message);
+                }
+            }
+        }
+    }
 }
 
 /// Adds a bind mount to a service. `entry` has the rest of its settings.
@@ -70,7 +119,15 @@ pub(crate) fn mount(
         });
     }
     if !bind.read_only {
-        service.job.volumes.push(anonymous(&service.job.name, &path));
+        let name = volume_name(service.job.application_name(), &bind.source, input.directory);
+        let is_mounted = service.job.volumes.iter().any(|volume| volume.name == name);
+        let volume = VolumeMount { name, path: path.clone() };
+        // A service cannot mount one volume twice.
+        service.job.volumes.push(if is_mounted {
+            anonymous(&service.job.name, &path)
+        } else {
+            volume
+        });
     }
     service.add_mount(mount);
     service.binds.push(bind);
@@ -90,7 +147,14 @@ pub(crate) fn resolve_writable(services: &mut [Service], findings: &mut Findings
             service.binds.clone().iter().filter(|bind| !bind.read_only)
         {
             let other = users.iter().find(|(name, path)| *name != service.name && path == source);
-            if !service.job.is_service {
+            if service.job.schedule.is_some() {
+                let message = format!(
+                    "{source} is writable, but a scheduled service has no volumes, so its files \
+                     would be lost: add `:ro`, or store the results in a bucket"
+                );
+                findings.refuse(&volumes_path, message);
+                service.job.volumes.retain(|volume| volume.path != *target);
+            } else if !service.job.is_service {
                 if copy_instead_of_volume(service, target) {
                     findings.ignore(&volumes_path, format!("writes to {target} are not persisted"));
                 }
@@ -102,10 +166,9 @@ pub(crate) fn resolve_writable(services: &mut [Service], findings: &mut Findings
                 );
                 findings.refuse(&volumes_path, message);
             } else {
-                let volume = anonymous(&service.job.name, target).name;
                 let message = format!(
-                    "{source} is writable, so it becomes the volume {volume}. The files are copied \
-                     only when the volume is empty; add `:ro` to update them on every deployment"
+                    "{source} is writable, so it becomes a volume. The files are copied only when \
+                     the volume is empty; add `:ro` to update them on every deployment"
                 );
                 findings.ignore(&volumes_path, message);
             }

@@ -70,8 +70,9 @@ impl Service {
 
 impl Project {
     /// Copies from the cluster the values that a deployment must not change: the instance count of
-    /// an autoscaled service, and the seeds of existing volumes.
+    /// an autoscaled service, and the names and seeds of existing volumes.
     pub fn carry_over(&mut self, view: &JobSnapshot) {
+        self.keep_bind_volumes(view);
         for service in &mut self.services {
             service.keep_seeds(view);
             if let Some(stored) =

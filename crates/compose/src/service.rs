@@ -341,7 +341,8 @@ fn apply_deploy(service: &mut Section, job: &mut Job, findings: &mut Findings) {
     if starts_first == Some(true) && job.stop_first {
         findings.ignore(&update.path_of("order"), volumes::STOPS_FIRST);
     }
-    let pacing = ["delay", "failure_action", "max_failure_ratio", "monitor", "parallelism"];
+    job.min_healthy_ms = update.parse("monitor", findings, duration_ms);
+    let pacing = ["delay", "failure_action", "max_failure_ratio", "parallelism"];
     update.finish(&pacing, findings);
 
     let mut placement = deploy.section("placement", findings);

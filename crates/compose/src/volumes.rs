@@ -101,11 +101,16 @@ pub(crate) fn mount(
 /// Returns the mount of an anonymous volume. Docker Compose keeps such volumes across updates, so
 /// the name must be stable.
 pub(crate) fn anonymous(job_name: &str, path: &str) -> VolumeMount {
-    let mut name = job_name.to_owned() + &path.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-    if name.len() > NAME_MAX {
-        name = format!("{name:.NAME_KEPT$}-{:08x}", synod_base::crc32c(name.as_bytes()));
+    let name = job_name.to_owned() + &path.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+    VolumeMount { name: shortened(name), path: path.to_owned() }
+}
+
+/// Shortens a generated volume name to the maximum length.
+pub(crate) fn shortened(name: String) -> String {
+    if name.len() <= NAME_MAX {
+        return name;
     }
-    VolumeMount { name, path: path.to_owned() }
+    format!("{name:.NAME_KEPT$}-{:08x}", synod_base::crc32c(name.as_bytes()))
 }
 
 fn is_anonymous(job: &Job, mount: &VolumeMount) -> bool {

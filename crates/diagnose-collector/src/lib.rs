@@ -68,6 +68,8 @@ pub struct CollectorConfig {
     pub sealing: Arc<dyn Fn() -> Option<synod_diagnose::SealingProblem> + Send + Sync>,
     /// See [`synod_diagnose::Signals::backups`].
     pub backups: Arc<dyn Fn() -> Vec<synod_diagnose::BackupProblem> + Send + Sync>,
+    /// Returns the warnings of the last good backup.
+    pub backup_warnings: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     /// See [`synod_diagnose::Signals::open_addresses`].
     pub open_addresses: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
 }

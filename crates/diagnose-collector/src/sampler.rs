@@ -428,6 +428,7 @@ impl SignalSampler {
             lost_copies: (self.config.lost_replicas)(),
             sealing: (self.config.sealing)(),
             backups: (self.config.backups)(),
+            backup_warnings: (self.config.backup_warnings)(),
             open_addresses: (self.config.open_addresses)(),
             exposed_proxies: exposed_proxies(handle),
             certificate_problems: certificate_problems(handle),

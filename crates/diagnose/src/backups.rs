@@ -46,5 +46,11 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
             remedy: format!("see the log of {node} for the reason"),
         },
     };
-    problems.into_iter().map(describe).collect()
+    let doubts: BTreeSet<&String> =
+        reporting(nodes).flat_map(|(_, signals)| &signals.backup_warnings).collect();
+    let doubts = doubts.into_iter().map(|doubt| Warning {
+        summary: format!("The last backup has a warning: {doubt}"),
+        remedy: "check that this is intended; `synod backup list` shows the earlier backups".into(),
+    });
+    problems.into_iter().map(describe).chain(doubts).collect()
 }

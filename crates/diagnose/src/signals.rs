@@ -86,6 +86,9 @@ pub struct Signals {
     /// The problems with the cluster's backups.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub backups: Vec<crate::BackupProblem>,
+    /// The reasons to doubt that the last good backup protects the cluster's data.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub backup_warnings: Vec<String>,
     /// Bytes of the first cell's keyspace, of the old versions in it, and of its quota (0 if it has
     /// none).
     pub used_bytes: u64,

@@ -26,7 +26,7 @@ pub use content::Archive;
 pub use image_cache::{Image, ImageCache};
 pub use network::{Calls, Endpoint, NameTable, Network, NetworkSpec, Services};
 pub use registry::{PinnedImage, Registry};
-pub use rootfs::exec_in_rootfs;
+pub use rootfs::{exec_in_rootfs, has_written};
 pub use runtime::{ContainerRuntime, ContainerTask};
 pub use synod_s3::client::RegistryLogin;
 pub use volumes::expose_dirs;

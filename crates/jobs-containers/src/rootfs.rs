@@ -31,6 +31,36 @@ pub fn exec_in_rootfs(image: &Path, bundle: &Path, command: &[String]) -> (i32, 
     (NOT_RUNNABLE, format!("cannot run {program}: {e}"))
 }
 
+/// Returns whether the container in `bundle` has written a file at or below an absolute path.
+pub fn has_written(bundle: &Path, path: &str) -> bool {
+    let Ok(started) = bundle.join("config.json").metadata().and_then(|file| file.modified()) else {
+        return false;
+    };
+    let layers = [UPPER, ROOT].map(|layer| bundle.join(layer));
+    layers.into_iter().any(|mut dir| {
+        let is_copy = dir.ends_with(ROOT);
+        // The container may have replaced any part of the path with a link to the machine's files.
+        for part in Path::new(path).iter().skip(1) {
+            dir.push(part);
+            if !dir.symlink_metadata().is_ok_and(|entry| entry.is_dir()) {
+                return false;
+            }
+        }
+        let mut dirs = vec![dir];
+        while let Some(dir) = dirs.pop() {
+            for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+                match entry.metadata() {
+                    Ok(file) if file.is_dir() => dirs.push(entry.path()),
+                    // A copy of the image also has the files that the container did not touch.
+                    Ok(file) if is_copy && file.modified().is_ok_and(|time| time < started) => {}
+                    _ => return true,
+                }
+            }
+        }
+        false
+    })
+}
+
 #[allow(unsafe_code)]
 fn mount_overlay(image: &Path, bundle: &Path) -> io::Result<()> {
     // SAFETY: this thread unshares only its mount namespace, and keeps its file descriptor table.

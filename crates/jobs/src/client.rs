@@ -8,7 +8,8 @@ use crate::api::{ChangeResponse, ErrorResponse, JOB_API_PATH, ReadRequest, ReadR
 use crate::model::records::encode;
 use crate::{
     BalancerLoad, Drain, DryRun, Entries, Job, JobChange, JobError, JobRecord, JobSnapshot,
-    LicencePool, PAGE_JOBS_MAX, Scope, Stored, Visibility, VolumeKey, model::keys, now_ms,
+    JobWrite, LicencePool, PAGE_JOBS_MAX, Scope, Stored, Visibility, VolumeKey, model::keys,
+    now_ms,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -29,19 +30,26 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct JobClient {
     client: Client,
     pub(crate) scope: Scope,
+    take_over: bool,
 }
 
 impl JobClient {
     /// Wraps a cluster client. Its snapshots cover all jobs until [`JobClient::scoped`] narrows
     /// them.
     pub fn new(client: Client) -> JobClient {
-        JobClient { client, scope: Scope::All }
+        JobClient { client, scope: Scope::All, take_over: false }
     }
 
     /// Returns a client whose snapshots and watches are limited to `scope`. The scope does not
     /// affect changes.
     pub fn scoped(&self, scope: Scope) -> JobClient {
-        JobClient { client: self.client.clone(), scope }
+        JobClient { scope, ..self.clone() }
+    }
+
+    /// Sets whether this client's jobs may replace the services, and mount the volumes, of other
+    /// applications.
+    pub fn with_take_over(self, take_over: bool) -> JobClient {
+        JobClient { take_over, ..self }
     }
 
     /// Returns a client whose snapshots and watches are limited to one job.
@@ -167,9 +175,7 @@ impl JobClient {
         for _ in 0..ATTEMPTS_MAX {
             let write = self.read(Scope::All, false).await?.prepare(&change, now_ms())?;
             let version = write.version();
-            if write.changes.is_empty()
-                || self.client.write_if(write.conditions, write.changes, None).await?.is_some()
-            {
+            if write.changes.is_empty() || self.commit(write).await? {
                 return Ok(version);
             }
         }
@@ -178,7 +184,8 @@ impl JobClient {
 
     /// Submits a job, replacing a finished or a scheduled job of the same name.
     pub async fn submit(&self, job: &Job) -> Result<(), JobError> {
-        self.change(JobChange::Submit { job: Box::new(job.clone()), anyway: true }).await.map(drop)
+        let (job, take_over) = (Box::new(job.clone()), self.take_over);
+        self.change(JobChange::Submit { job, anyway: true, take_over }).await.map(drop)
     }
 
     /// Creates or updates a service, and returns its version. `change` maps the current spec, if
@@ -195,7 +202,8 @@ impl JobClient {
             let current = stored.map(|stored| &stored.record.job).filter(|job| job.is_service);
             let job = Box::new(change(current).map_err(JobError::Invalid)?);
             let revision = Some(stored.map_or(0, |stored| stored.modified));
-            let deploy = JobChange::Deploy { job, anyway: true, restart: force_restart, revision };
+            let (restart, take_over) = (force_restart, self.take_over);
+            let deploy = JobChange::Deploy { job, anyway: true, restart, revision, take_over };
             match self.change(deploy).await {
                 Err(JobError::Contended(_)) => {}
                 done => return done,
@@ -298,18 +306,10 @@ impl JobClient {
         self.change(JobChange::RemoveVolume { volume, instance, created, forget }).await.map(drop)
     }
 
-    /// Lets a volume's node recreate its directory if it is missing. It deletes nothing.
-    pub async fn recreate_volume(
-        &self,
-        (name, number): &VolumeKey,
-        stored: &Stored<crate::VolumeRecord>,
-    ) -> Result<(), JobError> {
-        let key = keys::volume(name, *number);
-        let record = crate::VolumeRecord { initialized: false, ..stored.record.clone() };
-        let unchanged = synod_client::Condition::Modified(key.clone(), stored.modified);
-        let put = Change::Put(key, encode(&record), 0);
-        let written = self.client.write_if(vec![unchanged], vec![put], None).await?;
-        written.map(drop).ok_or_else(|| JobError::Contended(name.clone()))
+    /// Commits a write that a snapshot has built, and returns whether its conditions held. It needs
+    /// the permission to write the job keys.
+    pub async fn commit(&self, write: JobWrite) -> Result<bool, JobError> {
+        Ok(self.client.write_if(write.conditions, write.changes, None).await?.is_some())
     }
 
     /// Writes a cluster-wide scheduling setting.

@@ -54,6 +54,7 @@ pub use model::dry_run::DryRun;
 pub use model::error::JobError;
 pub use model::event::{JobEvent, ScalingSignal};
 pub use model::isolation::{CommandCheck, Isolation, NetworkMembership, RELAY_PORT};
+pub use model::keys::label as volume_label;
 pub use model::lifecycle::{CheckSettings, StopSettings};
 pub use model::locality::{DataLocality, S3_URL_VARIABLE};
 pub use model::mass_loss::ReplacementDelay;
@@ -76,6 +77,11 @@ pub use model::snapshot::{JobSnapshot, Stored};
 pub use model::spec::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
 pub use model::status_json::explanation_json;
 pub use model::volume::{VolumeKey, VolumeRecord};
+pub use model::volume_load::{
+    DUMP_VARIABLE, DumpAction, DumpTarget, LoadRequest, LoadStep, PendingLoad, RESTORE_VARIABLE,
+    VolumeCondition,
+};
+pub use model::volume_orphans::VolumeId;
 pub use model::volume_spec::VolumeMount;
 pub use node::{
     AgentStop, DEFAULT_SESSION_TTL_S, NodeSettings, run_node, run_scheduler, session_ttl,

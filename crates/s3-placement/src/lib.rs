@@ -15,7 +15,9 @@ mod spread;
 mod stray;
 
 pub use rebalance::{RebalanceStep, plan_rebalance};
-pub use stray::{StrayAction, classify_stray_replica, classify_stray_shard};
+pub use stray::{
+    StrayAction, classify_shard_of_replicas, classify_stray_replica, classify_stray_shard,
+};
 use synod_base::hash64;
 
 /// The replication factor, if the cluster has enough nodes.

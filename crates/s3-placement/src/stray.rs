@@ -58,6 +58,16 @@ pub fn classify_stray_shard(
     StrayAction::Adopt(next)
 }
 
+/// Decides what to do with a shard of a blob that is now stored as full replicas, as after a restore
+/// from a backup. The shard occupies the place of a replica. `states` has one entry per holder.
+pub fn classify_shard_of_replicas(states: &[ReplicaState]) -> StrayAction {
+    if states.contains(&ReplicaState::Whole) {
+        StrayAction::Surplus
+    } else {
+        StrayAction::Undecided
+    }
+}
+
 fn is_missing_or_damaged(state: ReplicaState) -> bool {
     matches!(state, ReplicaState::Missing | ReplicaState::Damaged)
 }
@@ -82,6 +92,15 @@ mod tests {
         assert_eq!(classify("abc", &[Whole, Whole, Damaged]), StrayAction::Adopt(names("abx")));
         assert_eq!(classify("ab", &[Whole, Whole]), StrayAction::Adopt(names("abx")));
         assert_eq!(classify("", &[]), StrayAction::Adopt(names("x")));
+    }
+
+    #[test]
+    fn shard_gives_way_only_to_an_intact_replica() {
+        assert_eq!(classify_shard_of_replicas(&[Missing, Whole]), StrayAction::Surplus);
+        assert_eq!(
+            classify_shard_of_replicas(&[Missing, Unknown, Damaged]),
+            StrayAction::Undecided
+        );
     }
 
     #[test]

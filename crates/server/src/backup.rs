@@ -1,6 +1,7 @@
 //! The endpoint `/synod/backup`, which streams a point-in-time snapshot of all cells. The stream's
 //! format is in [`synod_backup::stream`]. The submodules run scheduled backups and report on them.
 
+mod identity;
 pub(crate) mod schedule;
 pub(crate) mod status;
 
@@ -41,13 +42,15 @@ async fn handle(keyspace: Keyspace, is_get: bool) -> Response<Body> {
         let reason = format!("{STREAMS_MAX} backups are reading from this node: try again later");
         return refuse(StatusCode::TOO_MANY_REQUESTS, &reason);
     };
-    match pin_all_cells(&keyspace).await {
-        Ok(states) => stream(keyspace.handle().cluster_id(), states, permit),
-        Err(e) => refuse(StatusCode::SERVICE_UNAVAILABLE, &e.to_string()),
-    }
+    let opened = async {
+        let cluster = identity::cluster_id(&keyspace).await?;
+        let states = pin_all_cells(&keyspace).await.map_err(|e| e.to_string())?;
+        Ok(stream(cluster, states, permit))
+    };
+    opened.await.unwrap_or_else(|reason: String| refuse(StatusCode::SERVICE_UNAVAILABLE, &reason))
 }
 
-fn stream(cluster: u64, states: CellStates, permit: SemaphorePermit<'static>) -> Response<Body> {
+fn stream(cluster: String, states: CellStates, permit: SemaphorePermit<'static>) -> Response<Body> {
     let export = Export { writer: StateWriter::new(cluster, states), _permit: permit };
     let frames = futures_util::stream::try_unfold(export, next_frame);
     let body = Body::stream(http_body_util::StreamBody::new(frames));

@@ -163,7 +163,7 @@ async fn serve(settings: &Settings) -> CliResult {
     let objects = object_store::start(settings, &keyspace, &clients, &object_slot).await?;
     let jobs = job_agent::start(settings, &handle, &listening, serving.in_process(), offered)?;
     let scheduler = job_agent::start_scheduler(settings, &keyspace, serving.in_process());
-    crate::backup::schedule::start(settings, &handle, &listening, serving.in_process())?;
+    crate::backup::schedule::start(settings, &keyspace, &listening, serving.in_process())?;
     let (mut ready, mut stop) = (false, synod_jobs::AgentStop::Shutdown);
     let member_exit = loop {
         tokio::select! {
@@ -372,6 +372,10 @@ fn collector_config(
         backups: {
             let status = BackupStatus::new(settings, handle);
             Arc::new(move || status.problems())
+        },
+        backup_warnings: {
+            let status = BackupStatus::new(settings, handle);
+            Arc::new(move || status.warnings())
         },
         open_addresses: {
             let (settings, handle) = (settings.clone(), handle.clone());

@@ -4,7 +4,7 @@ use super::*;
 use crate::lock::LockKind;
 
 fn keep_last(repository: &Repository, dry_run: bool) -> Result<PruneReport> {
-    prune(repository, &"last=1".parse().unwrap(), None, dry_run)
+    prune(repository, &"last=1,before-shrink=0s".parse().unwrap(), None, dry_run)
 }
 
 fn stored_bytes(dir: &Path) -> u64 {
@@ -33,8 +33,10 @@ fn pruning_frees_only_what_no_kept_backup_needs() {
     std::fs::write(&foreign_file, "").unwrap();
     let before = stored_bytes(dir.path());
     let rule = "last=1".parse().unwrap();
-    let other = prune(&repository, &rule, Some("another cluster"), false).unwrap();
-    assert_eq!((other.removed.len(), other.removed_chunks), (0, 0));
+    let unknown = prune(&repository, &rule, Some("another cluster"), false);
+    assert!(matches!(unknown, Err(BackupError::NotFound(_))));
+    let held = prune(&repository, &rule, None, false).unwrap();
+    assert_eq!(held.protected, [(first.id.clone(), KeepReason::BeforeShrink)].into());
     let planned = keep_last(&repository, true).unwrap();
     assert_eq!(stored_bytes(dir.path()), before);
     verify(&repository, &first, &no_progress).expect("a dry run deletes nothing");
@@ -87,11 +89,33 @@ fn backup_whose_lock_was_broken_leaves_no_manifest() {
     cluster.dump = noise(8, 1_000);
     cluster.meanwhile = Some(Box::new(move || {
         // The backup seems to have been dead since 1970, so its new dump is deleted.
-        std::fs::write(&files(&locks)[0], "1").unwrap();
+        let lock = files(&locks).remove(0);
+        std::fs::remove_file(&lock).unwrap();
+        std::fs::write(lock.with_file_name("backup-0123456789abcdef-1"), "1").unwrap();
         assert!(!keep_last(&other, false).unwrap().deferred);
     }));
     assert!(matches!(cluster.back_up(&repository), Err(BackupError::LockLost)));
     assert_eq!(repository.list().unwrap(), [second.id]);
+}
+
+#[test]
+fn other_clusters_backups_are_not_displaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let (repository, _, [first, second]) = two_backups(dir.path());
+    let other = Cluster { id: 1, clock: 100, ..Cluster::default() }.back_up(&repository).unwrap();
+    let rule = "last=1,before-shrink=0s".parse().unwrap();
+    assert!(prune(&repository, &rule, Some("1"), false).unwrap().removed.is_empty());
+    let report = keep_last(&repository, false).unwrap();
+    assert_eq!((report.removed, report.retained), (vec![first.id], vec![second.id, other.id]));
+}
+
+#[test]
+fn empty_lock_is_held_since_the_time_in_its_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let (repository, ..) = two_backups(dir.path());
+    let lock = format!("target/locks/backup-0123456789abcdef-{}", synod_s3::now());
+    std::fs::write(dir.path().join(lock), "").unwrap();
+    assert!(keep_last(&repository, false).unwrap().deferred);
 }
 
 #[test]

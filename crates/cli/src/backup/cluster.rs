@@ -10,8 +10,8 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use std::io::{self, Read};
 use std::time::{Duration, Instant};
-use synod_backup::ObjectSource;
 use synod_backup::stream::STATE_PATH;
+use synod_backup::{ObjectSource, ReadError};
 use synod_client::address_of;
 use synod_s3::backup::{BACKUP_PARAM, BackupRequest, BlobRange, HOLD_TTL_MS};
 use synod_s3::{BlobId, KeyPair, NODES, NodeRecord};
@@ -36,8 +36,18 @@ pub(super) fn block_on<T>(
     done.map_err(|_| format!("no answer within {} s", timeout.as_secs()))?
 }
 
+/// Runs one request to the cluster.
+pub(super) fn call<T, E: ToString>(
+    runtime: &Runtime,
+    connect: &ConnectArgs,
+    request: impl Future<Output = Result<T, E>>,
+) -> CliResult<T> {
+    let request = async { request.await.map_err(|e| e.to_string()) };
+    block_on(runtime, Duration::from_secs(connect.timeout), request)
+}
+
 /// Retries `work` with backoff for as long as a leader election may take.
-pub(super) fn with_retries<T>(mut work: impl FnMut() -> CliResult<T>) -> CliResult<T> {
+pub(super) fn with_retries<T, E>(mut work: impl FnMut() -> Result<T, E>) -> Result<T, E> {
     for delay in RETRY_DELAYS_MS {
         if let Ok(done) = work() {
             return Ok(done);
@@ -168,6 +178,8 @@ pub(super) struct ClusterObjects<'a> {
     hold: BlobId,
     /// When the hold was last requested.
     hold_renewed_at: Option<Instant>,
+    /// Whether a blob has stayed unreadable through all retries.
+    has_lost_blob: bool,
 }
 
 impl<'a> ClusterObjects<'a> {
@@ -175,23 +187,33 @@ impl<'a> ClusterObjects<'a> {
     /// moment on.
     pub(super) fn new(runtime: &'a Runtime, connect: &'a ConnectArgs) -> ClusterObjects<'a> {
         let (started_at, hold) = (Instant::now(), BlobId::new(synod_s3::now()));
-        ClusterObjects { runtime, connect, nodes: None, started_at, hold, hold_renewed_at: None }
+        ClusterObjects {
+            runtime,
+            connect,
+            nodes: None,
+            started_at,
+            hold,
+            hold_renewed_at: None,
+            has_lost_blob: false,
+        }
     }
 
     /// Tries each node once. After a failure, the next call looks up the nodes and the key pair
     /// again, because both may have changed.
-    fn send(&mut self, request: &BackupRequest) -> CliResult<Vec<u8>> {
-        let body = serde_json::to_vec(request).map_err(|e| e.to_string())?;
-        let timeout = Duration::from_secs(self.connect.timeout);
+    fn send(&mut self, request: &BackupRequest) -> Result<Vec<u8>, ReadError> {
+        let body =
+            serde_json::to_vec(request).map_err(|e| ReadError::Unavailable(e.to_string()))?;
         let mut nodes = match self.nodes.take() {
             Some(nodes) => nodes,
-            None => block_on(self.runtime, timeout, find_storage_nodes(self.connect))?,
+            None => call(self.runtime, self.connect, find_storage_nodes(self.connect))
+                .map_err(ReadError::Unavailable)?,
         };
-        let (method, mut reasons) = (Method::POST, Vec::new());
+        let (method, mut reasons, mut is_lost) = (Method::POST, Vec::new(), false);
         for _ in 0..nodes.urls.len() {
             let url = nodes.urls[0].clone();
             let call = call_node(&nodes.key_pair, &url, &method, "/", (BACKUP_PARAM, ""), &body);
             let response = block_on(self.runtime, TRANSFER_TIMEOUT, call);
+            is_lost |= matches!(response, Ok((500, _)));
             let reason = match response {
                 Ok((200, data)) => {
                     self.nodes = Some(nodes);
@@ -204,11 +226,12 @@ impl<'a> ClusterObjects<'a> {
             reasons.push(format!("{url}: {reason}"));
             nodes.urls.rotate_left(1);
         }
-        Err(if reasons.is_empty() {
+        let reason = if reasons.is_empty() {
             "no node runs the object store".into()
         } else {
             reasons.join("; ")
-        })
+        };
+        Err(if is_lost { ReadError::Lost(reason) } else { ReadError::Unavailable(reason) })
     }
 
     /// Releases the garbage collection hold. If that fails, the hold expires.
@@ -220,9 +243,15 @@ impl<'a> ClusterObjects<'a> {
 }
 
 impl ObjectSource for ClusterObjects<'_> {
-    fn read(&mut self, ranges: &[BlobRange]) -> CliResult<Vec<u8>> {
+    fn read(&mut self, ranges: &[BlobRange]) -> Result<Vec<u8>, ReadError> {
         let request = BackupRequest::Read { ranges: ranges.to_vec() };
-        with_retries(|| self.send(&request))
+        // Retrying each of many lost blobs would take hours.
+        let read = with_retries(|| match self.send(&request) {
+            Err(lost @ ReadError::Lost(_)) if self.has_lost_blob => Ok(Err(lost)),
+            sent => sent.map(Ok),
+        });
+        self.has_lost_blob |= matches!(read, Err(ReadError::Lost(_)));
+        read?
     }
 
     fn keep_alive(&mut self) {
@@ -232,7 +261,8 @@ impl ObjectSource for ClusterObjects<'_> {
         self.hold_renewed_at = Some(Instant::now());
         let age_ms = self.started_at.elapsed().as_millis() as u64;
         // A cluster that is over its quota rejects the write, and must still be backed up.
-        if let Err(reason) = self.send(&BackupRequest::Hold { id: self.hold, age_ms }) {
+        let held = self.send(&BackupRequest::Hold { id: self.hold, age_ms });
+        if let Err(ReadError::Lost(reason) | ReadError::Unavailable(reason)) = held {
             note(&format!(
                 "cannot pause garbage collection, so objects deleted during the backup are \
                  readable for only an hour: {reason}"

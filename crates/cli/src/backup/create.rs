@@ -1,20 +1,23 @@
 //! `synod backup create`.
 
 use super::cluster::{self, ClusterObjects, StateStream};
-use super::{new_runtime, open, progress_printer, report_left_out, to_json, volumes};
+use super::{
+    new_runtime, open_target, parse_target, progress_printer, report_left_out, to_json, volumes,
+};
 use crate::CliResult;
 use crate::client::{ConnectArgs, OutputFormat};
 use std::io::Read;
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 use synod_backup::status::{LAST_BACKUP_KEY, LastBackup};
 use synod_backup::{
-    BackupError, ClusterSource, InstanceVolumes, Manifest, ObjectSource, ProgressFn, Repository,
+    BackupError, ClusterSource, Created, InstanceVolumes, Manifest, ObjectSource, ProgressFn,
+    ReadError, Repository,
 };
 use synod_jobs_placement::format_bytes;
 use synod_s3::backup::BlobRange;
 use synod_supervisor::access::connect as connect_client;
-use synod_supervisor::note;
+use synod_supervisor::{note, printable};
 use tokio::runtime::Runtime;
 
 struct RunningCluster<'a> {
@@ -24,7 +27,7 @@ struct RunningCluster<'a> {
 }
 
 impl ObjectSource for RunningCluster<'_> {
-    fn read(&mut self, ranges: &[BlobRange]) -> CliResult<Vec<u8>> {
+    fn read(&mut self, ranges: &[BlobRange]) -> Result<Vec<u8>, ReadError> {
         self.objects.read(ranges)
     }
 
@@ -48,7 +51,10 @@ impl ClusterSource for RunningCluster<'_> {
 }
 
 pub(super) fn run(target: &str, key_file: &Path, connect: &ConnectArgs) -> CliResult {
-    let repository = open(target, key_file)?;
+    let location = parse_target(target)?;
+    let (fingerprint, mut warnings) =
+        (location.fingerprint(), Vec::from_iter(location.check_location()?));
+    let repository = open_target(location, key_file)?;
     if let (Ok(key), Ok(dir)) = (key_file.canonicalize(), Path::new(target).canonicalize())
         && key.starts_with(dir)
     {
@@ -60,6 +66,15 @@ pub(super) fn run(target: &str, key_file: &Path, connect: &ConnectArgs) -> CliRe
     }
     let runtime = new_runtime()?;
     cluster::check_access(&runtime, connect)?;
+    if let Some(last) =
+        read_last_backup(&runtime, connect).filter(|last| last.target == fingerprint)
+        && repository.list().is_ok_and(|backups| backups.is_empty())
+    {
+        warnings.push(format!(
+            "the target was empty, although it held backup {}: is it mounted?",
+            last.id
+        ));
+    }
     let (started_at, objects) = (SystemTime::now(), ClusterObjects::new(&runtime, connect));
     let mut source = RunningCluster { runtime: &runtime, connect, objects };
     let result = synod_backup::create(&repository, &mut source, started_at, &progress_printer());
@@ -70,16 +85,36 @@ pub(super) fn run(target: &str, key_file: &Path, connect: &ConnectArgs) -> CliRe
             "damaged chunks replaced in the backup target: {replaced}; run `synod backup check` to look for more"
         ));
     }
-    let manifest = result.map_err(|e| e.to_string())?;
+    let Created { manifest, warnings: found } = result.map_err(|e| e.to_string())?;
+    warnings.extend(found);
     match connect.output {
-        OutputFormat::Json => println!("{}", to_json(&manifest)),
+        OutputFormat::Json => {
+            let mut json = to_json(&manifest);
+            json["warnings"] = warnings.clone().into();
+            println!("{json}");
+        }
         OutputFormat::Text => println!("{}", summary(&manifest)),
     }
     report_left_out(&manifest);
-    if manifest.has_failed_dump() {
-        return Err("a volume dump failed; the rest of the backup is complete".into());
+    warnings.iter().for_each(|warning| note(&printable(&format!("warning: {warning}"))));
+    if !manifest.is_good() {
+        let failure = if manifest.has_failed_dump() {
+            "a volume dump failed"
+        } else {
+            "objects are unreadable"
+        };
+        return Err(format!("{failure}; the rest of the backup is complete"));
     }
-    if let Err(reason) = record_last_backup(&runtime, connect, &manifest, started_at) {
+    let last = LastBackup {
+        id: manifest.id.clone(),
+        began_ms: manifest.created_ms(),
+        took_ms: started_at.elapsed().unwrap_or_default().as_millis() as u64,
+        added_bytes: manifest.added_bytes,
+        volumes_left_out: omitted_volumes(&manifest),
+        target: fingerprint,
+        warnings,
+    };
+    if let Err(reason) = record_last_backup(&runtime, connect, &last) {
         note(&format!(
             "cannot record the backup in the cluster, so its backup alerts will be out of date: \
              {reason}"
@@ -107,28 +142,20 @@ fn summary(manifest: &Manifest) -> String {
             text += &format!("; volumes {heading}: {}", labels.join(", "));
         }
     }
-    synod_supervisor::printable(&text)
+    printable(&text)
 }
 
-/// Records this backup in the cluster as its last good backup.
-fn record_last_backup(
-    runtime: &Runtime,
-    connect: &ConnectArgs,
-    manifest: &Manifest,
-    started_at: SystemTime,
-) -> CliResult {
-    let last = LastBackup {
-        id: manifest.id.clone(),
-        began_ms: started_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
-        took_ms: started_at.elapsed().unwrap_or_default().as_millis() as u64,
-        added_bytes: manifest.added_bytes,
-        volumes_left_out: omitted_volumes(manifest),
-    };
-    let json = serde_json::to_vec(&last).map_err(|e| e.to_string())?;
+fn read_last_backup(runtime: &Runtime, connect: &ConnectArgs) -> Option<LastBackup> {
+    let client = cluster::call(runtime, connect, connect_client(&connect.endpoints)).ok()?;
+    serde_json::from_slice(&cluster::call(runtime, connect, client.get(LAST_BACKUP_KEY)).ok()??)
+        .ok()
+}
+
+/// Records a backup in the cluster as its last good one.
+fn record_last_backup(runtime: &Runtime, connect: &ConnectArgs, last: &LastBackup) -> CliResult {
+    let json = serde_json::to_vec(last).map_err(|e| e.to_string())?;
     cluster::with_retries(|| {
-        cluster::block_on(runtime, Duration::from_secs(connect.timeout), async {
-            let client = connect_client(&connect.endpoints).await?;
-            client.put(LAST_BACKUP_KEY, json.clone(), 0).await.map_err(|e| e.to_string())
-        })
+        let client = cluster::call(runtime, connect, connect_client(&connect.endpoints))?;
+        cluster::call(runtime, connect, client.put(LAST_BACKUP_KEY, json.clone(), 0))
     })
 }

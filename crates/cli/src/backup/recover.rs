@@ -1,19 +1,20 @@
 //! `synod backup recover`: writes part of a backup into a running cluster.
 //!
-//! It deletes nothing, and overwrites only with `--replace`. Each kind reads and authenticates its data
-//! before it writes.
+//! It deletes nothing, and overwrites only with `--replace`. Each kind says what it will overwrite,
+//! and authenticates its data, before it writes.
 
 mod bucket;
+mod dumps;
 mod keys;
 mod services;
 
-use super::{KeyFileArg, SelectionArgs, describe, new_runtime, open};
+use super::{KeyFileArg, SelectionArgs, describe, format_age, new_runtime, open};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use clap::{ArgGroup, Args};
-use std::time::Duration;
-use synod_backup::{Manifest, Repository};
-use synod_supervisor::note;
+use std::io::{IsTerminal, Write};
+use synod_backup::{History, Manifest, Repository};
+use synod_supervisor::{note, printable};
 use tokio::runtime::Runtime;
 
 #[derive(Args)]
@@ -54,6 +55,12 @@ pub(super) struct RecoverArgs {
     /// Overwrite existing keys, objects and volume data
     #[arg(long)]
     replace: bool,
+    /// Show what would be written and overwritten, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask before overwriting or abandoning data. Without a terminal, nothing is asked
+    #[arg(long, short)]
+    yes: bool,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -64,34 +71,90 @@ struct Counts {
     recovered: u64,
     /// Items that already exist and were left unchanged.
     existing: u64,
-    /// Keys that belong to a lease or to Synod itself.
+    /// Items that cannot be recovered, such as keys that belong to a lease or to Synod itself.
     skipped: u64,
+    /// The reasons why the command fails, after it has recovered the rest.
+    failures: Vec<String>,
+    /// For dumps: the copy that each instance got.
+    details: Vec<serde_json::Value>,
+}
+
+impl Counts {
+    fn new(recovered: u64, existing: u64) -> Counts {
+        Counts { recovered, existing, ..Counts::default() }
+    }
 }
 
 /// The state shared by all kinds of recovery.
 struct Recovery<'a> {
-    repository: Repository,
-    manifest: Manifest,
+    repository: &'a Repository,
+    /// The selected backup, and the history that it ends.
+    manifest: &'a Manifest,
+    history: &'a History,
     runtime: Runtime,
     connect: &'a ConnectArgs,
     replace: bool,
+    dry_run: bool,
+    /// Whether to ask before destroying anything.
+    asks: bool,
 }
 
 impl Recovery<'_> {
     /// Runs one request to the cluster.
     fn call<T, E: ToString>(&self, request: impl Future<Output = Result<T, E>>) -> CliResult<T> {
-        let timeout = Duration::from_secs(self.connect.timeout);
-        let request = async { request.await.map_err(|e| e.to_string()) };
-        super::cluster::block_on(&self.runtime, timeout, request)
+        super::cluster::call(&self.runtime, self.connect, request)
+    }
+
+    /// Prints a plan, and asks for approval if it is destructive. Returns false in a dry run.
+    fn review(&self, plan: &[String], is_destructive: bool) -> CliResult<bool> {
+        plan.iter().for_each(|line| note(&printable(line)));
+        if self.dry_run || !(is_destructive && self.asks) {
+            return Ok(!self.dry_run);
+        }
+        let _ = write!(
+            std::io::stderr(),
+            "Data that is newer than the backup will be lost. Continue? [y/N] "
+        );
+        let mut answer = String::new();
+        std::io::stdin()
+            .read_line(&mut answer)
+            .map_err(|e| format!("cannot read the answer: {e}"))?;
+        let is_approved = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
+        if is_approved { Ok(true) } else { Err("nothing was changed".into()) }
+    }
+
+    /// Reviews the recovery of keys or objects, of which `count` returns how many are missing and
+    /// how many exist. Counting takes long, so it is skipped if nobody would read the result.
+    /// Returns the counts of a dry run.
+    fn review_counts(
+        &self,
+        kind: &str,
+        count: impl FnOnce() -> CliResult<(u64, u64)>,
+    ) -> CliResult<Option<Counts>> {
+        if !(self.dry_run || self.replace && self.asks) {
+            return Ok(None);
+        }
+        let (missing, existing) = count()?;
+        let replaced = if self.replace { existing } else { 0 };
+        let age = format_age(self.history.age_ms(self.manifest));
+        let plan = format!(
+            "{kind}: create {missing}, and overwrite {replaced} with copies that are {age} old"
+        );
+        let goes_on = self.review(&[plan], replaced > 0)?;
+        Ok((!goes_on).then(|| Counts::new(missing + replaced, existing - replaced)))
     }
 }
 
 pub(super) fn run(args: &RecoverArgs) -> CliResult {
-    let repository = open(&args.from, &args.key.key_file)?;
-    let manifest = repository.select(args.selection.get()).map_err(|e| e.to_string())?;
-    note(&format!("recovering from {}", describe(&manifest)));
-    let (runtime, connect, replace) = (new_runtime()?, &args.connect, args.replace);
-    let recovery = Recovery { repository, manifest, runtime, connect, replace };
+    let repository = &open(&args.from, &args.key.key_file)?;
+    let history = &repository.history(args.selection.get()).map_err(|e| e.to_string())?;
+    let manifest = history.backups().last().ok_or("the target holds no complete backup")?;
+    note(&format!("recovering from {}", describe(manifest)));
+    let RecoverArgs { ref connect, replace, dry_run, yes, .. } = *args;
+    let asks = !yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+    let runtime = new_runtime()?;
+    let recovery =
+        Recovery { repository, manifest, history, runtime, connect, replace, dry_run, asks };
     let counts = if let Some(bucket) = &args.bucket {
         let into = args.into.as_ref().unwrap_or(bucket);
         vec![("objects", bucket::recover(&recovery, bucket, into)?)]
@@ -103,18 +166,29 @@ pub(super) fn run(args: &RecoverArgs) -> CliResult {
     } else {
         services::recover(&recovery, args.application.as_deref(), args.service.as_deref())?
     };
-    for (kind, Counts { recovered, existing, skipped }) in &counts {
+    for (kind, Counts { recovered, existing, skipped, details, .. }) in &counts {
         if connect.is_json() {
-            let line = serde_json::json!({
+            let mut line = serde_json::json!({
                 "kind": kind, "recovered": recovered, "existing": existing, "skipped": skipped,
+                "dry_run": dry_run,
             });
+            if *kind == "dumps" {
+                line["volumes"] = details.clone().into();
+            }
             println!("{line}");
-            continue;
-        }
-        println!("{kind}: {recovered} recovered, {existing} already exist and were not changed");
-        if *skipped > 0 {
-            note(&format!("skipped {skipped} {kind} that belong to a lease or to Synod itself"));
+        } else if dry_run {
+            println!("{kind}: {recovered} would be recovered, {existing} already exist");
+        } else {
+            println!(
+                "{kind}: {recovered} recovered, {existing} already exist and were not changed"
+            );
         }
     }
-    Ok(())
+    let failures: Vec<String> =
+        counts.into_iter().flat_map(|(_, counts)| counts.failures).collect();
+    if failures.is_empty() {
+        return Ok(());
+    }
+    let verb = if dry_run { "would be" } else { "was" };
+    Err(format!("not everything {verb} recovered:\n  {}", failures.join("\n  ")))
 }

@@ -4,19 +4,25 @@
 //! exposes no data, runs none of the restored jobs, and expires neither leases nor objects.
 
 use super::cluster::block_on;
-use super::{SourceArgs, describe, new_runtime, open, progress_printer, report_left_out, to_json};
+use super::load::Loader;
+use super::saved::Saved;
+use super::{
+    KeyFileArg, SelectionArgs, describe, new_runtime, open, progress_printer, report_left_out,
+    to_json, trial,
+};
 use crate::CliResult;
-use crate::client::OutputFormat;
+use crate::client::{ConnectArgs, OutputFormat};
 use bytes::Bytes;
+use clap::Args;
 use serde_json::json;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
-use synod_backup::{Manifest, NewMember, Repository, Selection};
+use synod_backup::{Manifest, NewMember, Repository, VolumeCopy};
 use synod_consensus::Protocol;
 use synod_jobs_placement::format_bytes;
 use synod_kv_runtime::{MemberConfig, MemberHandle, RestoreTarget};
-use synod_kv_state::{KeyRange, KeyValue};
+use synod_kv_state::{KeyRange, KeyValue, REVISION_BUMP};
 use synod_server::settings::Settings;
 use synod_supervisor::{note, printable};
 
@@ -29,10 +35,62 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PAGE_KEYS: usize = 1_000;
 const PAGE_BYTES: usize = 4 << 20;
 
-pub(super) fn run(source: &SourceArgs, selection: Selection<'_>, dir: Option<&Path>) -> CliResult {
-    let repository = open(&source.from, &source.key.key_file)?;
-    let manifest = repository.select(selection).map_err(|e| e.to_string())?;
-    let parent = dir.map_or_else(std::env::temp_dir, Path::to_path_buf);
+#[derive(Args)]
+pub(super) struct VerifyArgs {
+    /// Backup location: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
+    #[arg(long, value_name = "TARGET")]
+    from: String,
+    #[command(flatten)]
+    key: KeyFileArg,
+    #[command(flatten)]
+    selection: SelectionArgs,
+    /// Directory in which the temporary cluster is created [default: TMPDIR]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Also load each dump of a container into a temporary copy of its service, in the cluster at
+    /// --endpoints
+    #[arg(long)]
+    load: bool,
+    #[command(flatten)]
+    connect: ConnectArgs,
+}
+
+/// Loads the dumps into temporary services, and returns the volumes whose dumps were loaded.
+fn load_dumps(
+    repository: &Repository,
+    backup: &Manifest,
+    connect: &ConnectArgs,
+) -> CliResult<Vec<String>> {
+    let (runtime, saved) = (new_runtime()?, Saved::read(repository, backup)?.jobs);
+    let loader = Loader::connect(repository, &runtime, connect)?;
+    let (mut loaded, mut failures) = (Vec::new(), Vec::new());
+    for (volumes, dump) in backup.dumps() {
+        let service = saved.jobs.get(&volumes.service).map(|stored| &stored.record.job);
+        let service = service.ok_or_else(|| "the backup has no spec of its service".to_owned());
+        let copy = VolumeCopy { backup, volumes, dump };
+        match service.and_then(|service| trial::run(&loader, service, copy)) {
+            Ok(true) => loaded.extend(volumes.labels()),
+            Ok(false) => {}
+            Err(reason) => {
+                failures.push(format!("volume {}: {reason}", volumes.labels().join(", ")))
+            }
+        }
+    }
+    if !failures.is_empty() {
+        return Err(format!("these dumps could not be loaded:\n  {}", failures.join("\n  ")));
+    }
+    if loaded.is_empty() && backup.dumps().next().is_some() {
+        return Err("no dump was loaded: --load needs services that are isolated containers".into());
+    }
+    Ok(loaded)
+}
+
+pub(super) fn run(
+    VerifyArgs { from, key, selection, dir, load, connect }: &VerifyArgs,
+) -> CliResult {
+    let repository = open(from, &key.key_file)?;
+    let manifest = repository.select(selection.get()).map_err(|e| e.to_string())?;
+    let parent = dir.clone().unwrap_or_else(std::env::temp_dir);
     let failed = |e: std::io::Error| format!("{}: {e}", parent.display());
     std::fs::create_dir_all(&parent).map_err(failed)?;
     check_space(&parent, &manifest)?;
@@ -43,29 +101,34 @@ pub(super) fn run(source: &SourceArgs, selection: Selection<'_>, dir: Option<&Pa
     restore_and_compare(&repository, &manifest, dir.path())?;
     dir.close().map_err(failed)?;
     report_left_out(&manifest);
+    let loaded = if *load { load_dumps(&repository, &manifest, connect)? } else { Vec::new() };
     let dumps = manifest.dumps().flat_map(|(volumes, _)| volumes.labels());
-    let dumps: Vec<String> = dumps.collect();
-    match source.output {
-        OutputFormat::Json => {
-            let backup = to_json(&manifest);
-            println!(
-                "{}",
-                json!({ "backup": backup, "verified": true, "dumps_not_loaded": dumps })
-            );
-        }
-        OutputFormat::Text => println!("{}", summary(&manifest, &dumps)),
+    let dumps: Vec<String> = dumps.filter(|label| !loaded.contains(label)).collect();
+    match connect.output {
+        OutputFormat::Json => println!(
+            "{}",
+            json!({
+                "backup": to_json(&manifest), "verified": true, "dumps_loaded": loaded,
+                "dumps_not_loaded": dumps,
+            })
+        ),
+        OutputFormat::Text => println!("{}", summary(&manifest, &loaded, &dumps)),
     }
     Ok(())
 }
 
-/// Describes a successful verification. `dumps` lists the volumes that have a dump.
-fn summary(manifest: &Manifest, dumps: &[String]) -> String {
+/// Describes a successful verification. `loaded` and `dumps` list the volumes whose dumps were,
+/// and were not, loaded.
+fn summary(manifest: &Manifest, loaded: &[String], dumps: &[String]) -> String {
     let mut text = format!(
         "verified backup {}: the restored cluster has all {} keys and {} of objects",
         manifest.id,
         manifest.keys(),
         format_bytes(manifest.blob_bytes)
     );
+    if !loaded.is_empty() {
+        text += &format!("; these volume dumps were loaded: {}", loaded.join(", "));
+    }
     if !dumps.is_empty() {
         let names = dumps.join(", ");
         text += &format!(
@@ -124,7 +187,13 @@ async fn wait_until_ready(main: &MemberHandle, manifest: &Manifest) -> CliResult
 fn restore_and_compare(repository: &Repository, manifest: &Manifest, dir: &Path) -> CliResult {
     let (config, progress) = (member_config(dir)?, progress_printer());
     let name = MEMBER_NAME.to_owned();
-    let member = NewMember { data_dir: dir.to_owned(), members: vec![name.clone()], name };
+    let member = NewMember {
+        data_dir: dir.to_owned(),
+        members: vec![name.clone()],
+        name,
+        revision_bump: REVISION_BUMP,
+        is_temporary: true,
+    };
     let create_target = || {
         let MemberConfig { initial_cluster, token, protocol, .. } = &config;
         RestoreTarget::create(
@@ -164,8 +233,8 @@ mod tests {
     #[test]
     fn summary_says_that_dumps_were_not_loaded() {
         let manifest = Manifest::default();
-        assert!(summary(&manifest, &[]).ends_with("of objects"));
-        let text = summary(&manifest, &["data/0".to_owned()]);
+        assert!(summary(&manifest, &[], &[]).ends_with("of objects"));
+        let text = summary(&manifest, &[], &["data/0".to_owned()]);
         assert!(text.ends_with("into a service was not tested: data/0"), "{text}");
     }
 }

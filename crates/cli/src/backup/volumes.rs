@@ -4,21 +4,17 @@ use super::cluster::{block_on, with_retries};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::exec;
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use synod_backup::{
     BackupError, Dump, DumpWriter, InstanceVolumes, ProgressFn, Repository, VolumeData,
 };
 use synod_jobs::agent::exec::{FRAME_BYTES_MAX, FrameKind};
-use synod_jobs::{JobClient, JobSnapshot};
+use synod_jobs::{DumpAction, DumpTarget, JobClient, JobSnapshot};
 use synod_supervisor::access::connect as connect_client;
 use tokio::io::DuplexStream;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 
-/// The variables in a service's environment that hold its commands.
-const DUMP_VARIABLE: &str = "SYNOD_BACKUP_DUMP";
-pub(super) const RESTORE_VARIABLE: &str = "SYNOD_BACKUP_RESTORE";
 /// How long a command may go without reading or writing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// How long a node may be silent. It sends pings while a command runs.
@@ -30,14 +26,19 @@ const VIEW_MAX_AGE: Duration = Duration::from_secs(1);
 /// The capacity of the frame queue in each direction.
 const QUEUE_MAX: usize = 16;
 
-/// Returns the command in one of a service's environment variables.
-pub(super) fn command_from_env<'a>(
-    view: &'a JobSnapshot,
-    service: &str,
-    variable: &str,
-) -> Option<&'a str> {
-    let command = view.jobs.get(service)?.record.job.env.get(variable)?;
-    Some(command.trim()).filter(|command| !command.is_empty())
+/// Runs its first argument with `pipefail`, without which `pg_dump | gzip` would hide a failure.
+/// Some versions of dash lack that option.
+const WITH_PIPEFAIL: &str = r#"for shell in sh bash; do
+    if $shell -o pipefail -c : 2>/dev/null; then exec $shell -o pipefail -c "$1"; fi
+done
+exec sh -c "$1""#;
+
+/// Returns the arguments that run a shell command.
+fn shell_argv(command: &str) -> Vec<String> {
+    let has_pipe = command.split("||").any(|part| part.contains('|'));
+    let argv: &[&str] =
+        if has_pipe { &["sh", "-c", WITH_PIPEFAIL, "sh", command] } else { &["sh", "-c", command] };
+    argv.iter().map(|&arg| arg.to_owned()).collect()
 }
 
 /// Forwards a command's stdout, and fails unless the command exits with 0.
@@ -87,7 +88,7 @@ impl RemoteCommand {
         let runtime = super::new_runtime()?;
         let ((input, frames), (sender, stdout)) =
             (mpsc::channel(QUEUE_MAX), mpsc::channel(QUEUE_MAX));
-        let argv = ["sh", "-c", command].map(str::to_owned).to_vec();
+        let argv = shell_argv(command);
         let output =
             runtime.block_on(exec::start(connect, view, service, instance, argv, frames))?;
         let result = runtime.spawn(receive(output, sender));
@@ -186,38 +187,48 @@ pub(super) fn dump_all(
     };
     let mut view = with_retries(read_view).map_err(BackupError::Cluster)?;
     let mut read_at = Instant::now();
-    let mut instances: BTreeMap<(String, u32), Vec<String>> = BTreeMap::new();
-    for (key, _) in view.volumes.iter().filter(|(_, volume)| !volume.record.removing) {
-        let service = view.volume_user(key).unwrap_or_default().to_owned();
-        instances.entry((service, key.1)).or_default().push(key.0.clone());
-    }
     let mut volumes = Vec::new();
-    for ((service, instance), names) in instances {
+    for DumpTarget { service, instance, volumes: created_ms, mut action } in view.dump_targets() {
         // An instance may have restarted during the previous dump.
         if read_at.elapsed() > VIEW_MAX_AGE {
             view = with_retries(read_view).map_err(BackupError::Cluster)?;
             read_at = Instant::now();
         }
-        let data = match command_from_env(&view, &service, DUMP_VARIABLE) {
-            None if service.is_empty() => VolumeData::Skipped("no service uses it".into()),
-            None => VolumeData::Skipped(format!(
-                "service {service} has no dump command ({DUMP_VARIABLE} is not set)"
-            )),
-            Some(command) => {
-                let dumped = match RemoteCommand::start(
-                    connect,
-                    &view,
-                    (service.as_str(), instance),
-                    command,
-                ) {
-                    Ok(running) => running.dump(repository, progress)?,
-                    Err(reason) => Err(reason),
-                };
+        if matches!(action, DumpAction::Run(_)) {
+            action = view.dump_action(&service, instance);
+        }
+        let data = match action {
+            DumpAction::Skip(reason) => VolumeData::Skipped(reason),
+            DumpAction::Fail(reason) => VolumeData::Failed(reason),
+            DumpAction::Run(command) => {
+                let dumped =
+                    match RemoteCommand::start(connect, &view, (&service, instance), &command) {
+                        Ok(running) => running.dump(repository, progress)?,
+                        Err(reason) => Err(reason),
+                    };
                 let failed = |reason| format!("the dump of service {service} failed: {reason}");
                 dumped.map_err(failed).map_or_else(VolumeData::Failed, VolumeData::Dump)
             }
         };
-        volumes.push(InstanceVolumes { service, instance, names, data });
+        let names = created_ms.keys().cloned().collect();
+        volumes.push(InstanceVolumes { service, instance, names, created_ms, data });
     }
     Ok(volumes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_inside_a_pipe_fails_the_command() {
+        let run = |command: &str| {
+            let argv = shell_argv(command);
+            let output = std::process::Command::new(&argv[0]).args(&argv[1..]).output().unwrap();
+            (output.status.code(), String::from_utf8(output.stdout).unwrap())
+        };
+        assert_eq!(run("(echo half; exit 3) | cat"), (Some(3), "half\n".into()));
+        assert_eq!(run("echo 'a \"b' | tr a c"), (Some(0), "c \"b\n".into()));
+        assert_eq!(run("false || echo ok"), (Some(0), "ok\n".into()));
+    }
 }

@@ -9,7 +9,7 @@ mod release;
 
 pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
 
-use super::deploy::wait_healthy;
+use super::deploy::{Until, follow_rollout, print_deployed};
 use super::logs::{wait_ended, watch_views};
 use super::{show, with_timeout};
 use crate::CliResult;
@@ -25,13 +25,21 @@ use synod_supervisor::{line, note, printable};
 /// Delay before reporting why a one-off service has not finished.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
 
-/// Deploys or stops an application. With `allow_unplaceable`, services that fit no node are
-/// submitted too.
+/// The options of `synod deploy` that apply to Compose files as well as to single services.
+pub(super) struct DeployOptions {
+    /// Whether services that fit no node are submitted too.
+    pub allow_unplaceable: bool,
+    pub take_over: bool,
+    /// The value for the services that set none.
+    pub min_healthy_ms: Option<u64>,
+}
+
+/// Deploys or stops an application.
 pub(super) async fn run(
     file: &Path,
     args: &ComposeArgs,
     connect: &ConnectArgs,
-    allow_unplaceable: bool,
+    DeployOptions { allow_unplaceable, take_over, min_healthy_ms }: DeployOptions,
 ) -> CliResult {
     let mut project = load::load(file, args)?;
     if args.print_config {
@@ -48,10 +56,18 @@ pub(super) async fn run(
     if args.down {
         return down(connect, &jobs, &project, &view, args.dry_run).await;
     }
-    let client = jobs.client();
+    let (client, jobs) = (jobs.client(), jobs.with_take_over(take_over));
+    for job in project.services.iter_mut().map(|service| &mut service.job) {
+        job.min_healthy_ms = job.min_healthy_ms.or(min_healthy_ms).filter(|_| job.is_service);
+    }
     let pending = release::Pending::find(connect, &client, &view, &mut project).await?;
     let conflicts = synod_compose::plan(&project, &view, now_ms()).err();
     project.findings.refused.extend(conflicts.unwrap_or_default());
+    for service in project.services.iter().filter(|_| !take_over) {
+        if let Err(reason) = view.check_namesakes(&service.job) {
+            project.findings.refuse(&format!("services.{}", service.name), reason);
+        }
+    }
     if !allow_unplaceable {
         refuse_unplaceable(&mut project, &view);
     }
@@ -91,8 +107,15 @@ pub(super) async fn run(
     if args.remove_orphans {
         stop_all(connect, &jobs, &orphans).await?;
     }
+    let mut versions = Vec::new();
     for stage in steps.chunk_by(|a, b| a.service.stage == b.service.stage) {
-        run_stage(connect, &jobs, &view, stage).await?;
+        versions.extend(run_stage(connect, &jobs, &view, stage).await?);
+    }
+    // New services prove themselves together, instead of one stage after the other.
+    for (step, version) in
+        steps.iter().zip(versions).filter(|(step, _)| step.service.job.is_service)
+    {
+        follow_rollout(connect, &jobs, &step.service.job.name, version, Until::Complete).await?;
     }
     print_ports(connect, &project, &with_timeout(connect, jobs.view()).await?);
     Ok(())
@@ -213,12 +236,13 @@ fn print_plan(
 }
 
 /// Submits services that do not depend on each other, and waits until all of them are ready.
+/// Returns their versions.
 async fn run_stage(
     connect: &ConnectArgs,
     jobs: &JobClient,
     view: &JobSnapshot,
     stage: &[Step<'_>],
-) -> CliResult {
+) -> CliResult<Vec<u64>> {
     let mut versions = Vec::new();
     for step in stage {
         let job = &step.service.job;
@@ -234,10 +258,11 @@ async fn run_stage(
             0
         });
     }
-    for (step, version) in stage.iter().zip(versions) {
+    for (step, &version) in stage.iter().zip(&versions) {
         let job = &step.service.job;
         let ready = if job.is_service {
-            wait_healthy(connect, jobs, &job.name, version).await
+            let nodes = follow_rollout(connect, jobs, &job.name, version, Until::Usable).await;
+            nodes.map(|nodes| print_deployed(connect, &job.name, version, &nodes))
         } else if job.schedule.is_some() {
             Ok(())
         } else {
@@ -247,7 +272,7 @@ async fn run_stage(
             format!("{error}\nservices later in the dependency order were not changed")
         })?;
     }
-    Ok(())
+    Ok(versions)
 }
 
 /// Waits until a one-off service has ended, and fails unless all its tasks succeeded.

@@ -2,7 +2,7 @@
 
 use super::compose::{self, ComposeArgs, ServiceOptions};
 use super::jobspec_blocks::scaling_metric;
-use super::lifecycle_args::{ProcessArgs, ServiceArgs};
+use super::lifecycle_args::{ProcessArgs, ServiceArgs, parse_millis};
 use super::logs::watch_views;
 use super::scaling::{self, InstanceCount, ScalingTargets, apply_scaling};
 use super::spec_args::{ResourceArgs, parse_variable};
@@ -91,6 +91,13 @@ pub struct DeployArgs {
     /// Submit even if no current node can run it, in case a suitable node joins
     #[arg(long)]
     anyway: bool,
+    /// Replace a service, or mount a volume, that has the same name in another application
+    #[arg(long)]
+    take_over: bool,
+    /// How long a new version must stay healthy before it counts as deployed. In a Compose file,
+    /// deploy.update_config.monitor takes precedence [default: 10s]
+    #[arg(long, env = "SYNOD_MIN_HEALTHY_TIME", value_parser = parse_millis, value_name = "DURATION")]
+    min_healthy_time: Option<u64>,
     /// Return immediately instead of waiting for all instances to become healthy
     #[arg(long)]
     detach: bool,
@@ -125,7 +132,12 @@ pub fn run(args: DeployArgs) -> CliResult {
             return Err(format!("{option} does not apply to a Compose file"));
         }
         let file = Path::new(&args.name);
-        return runtime.block_on(compose::run(file, &args.compose, &args.connect, args.anyway));
+        let options = compose::DeployOptions {
+            allow_unplaceable: args.anyway,
+            take_over: args.take_over,
+            min_healthy_ms: args.min_healthy_time,
+        };
+        return runtime.block_on(compose::run(file, &args.compose, &args.connect, options));
     }
     if args.compose != ComposeArgs::default() {
         return Err(format!(
@@ -175,11 +187,15 @@ impl DeployArgs {
             self.name = qualified_name(application, &self.name);
         }
         let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
-        let jobs = JobClient::new(client.clone()).for_job(&self.name);
+        let jobs =
+            JobClient::new(client.clone()).for_job(&self.name).with_take_over(self.take_over);
         let change = |current: Option<&Job>| self.job(file.as_ref(), current);
         let view = with_timeout(&self.connect, jobs.view()).await?;
         let current = view.jobs.get(&self.name).map(|known| &known.record.job);
         let job = change(current.filter(|job| job.is_service))?;
+        if !self.take_over {
+            view.check_namesakes(&job)?;
+        }
         if !self.anyway
             && let Some(reason) = view.explain_unplaceable(&job).filter(|reason| !reason.fits_empty)
         {
@@ -255,6 +271,7 @@ impl DeployArgs {
             self.count,
             ScalingTargets { requests: self.requests, latency_ms: self.latency, metric },
         )?;
+        job.min_healthy_ms = self.min_healthy_time.or(job.min_healthy_ms);
         job.at_most_once = self.once.unwrap_or(job.at_most_once);
         // A variable may be in `env` or `env_from`, but not both.
         let env_names = self.env.iter().chain(&self.env_from).map(|(name, _)| name);
@@ -368,7 +385,7 @@ fn absolute_command(command: &[String]) -> CliResult<Vec<String>> {
     Ok(command)
 }
 
-fn print_deployed(connect: &ConnectArgs, name: &str, version: u64, nodes: &[String]) {
+pub(super) fn print_deployed(connect: &ConnectArgs, name: &str, version: u64, nodes: &[String]) {
     match (connect.is_json(), nodes.len()) {
         (true, _) => println!("{}", json!({ "job": name, "version": version, "nodes": nodes })),
         (false, 0) => println!("{name}"),
@@ -379,13 +396,36 @@ fn print_deployed(connect: &ConnectArgs, name: &str, version: u64, nodes: &[Stri
     }
 }
 
-/// Waits until all instances run `version` and are healthy. Fails if the rollout does.
-pub(super) async fn wait_healthy(
+/// Waits until all instances run `version` and have stayed healthy, and prints their nodes. Fails
+/// if the rollout does.
+async fn wait_healthy(
     connect: &ConnectArgs,
     jobs: &JobClient,
     name: &str,
     version: u64,
 ) -> CliResult {
+    let nodes = follow_rollout(connect, jobs, name, version, Until::Complete).await?;
+    print_deployed(connect, name, version, &nodes);
+    Ok(())
+}
+
+/// The point of a rollout to wait for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Until {
+    /// Dependent services may follow: the instances are healthy, and no rollback can come.
+    Usable,
+    /// The instances have stayed healthy.
+    Complete,
+}
+
+/// Reports the progress of a rollout, and returns the instances' nodes. Fails if the rollout does.
+pub(super) async fn follow_rollout(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    name: &str,
+    version: u64,
+    until: Until,
+) -> CliResult<Vec<String>> {
     let mut views = watch_views(connect, &jobs.for_job(name)).await?;
     let mut progress =
         RolloutProgress { started: Instant::now(), reported: BTreeSet::new(), healthy: 0 };
@@ -415,9 +455,10 @@ pub(super) async fn wait_healthy(
                 rollout.version
             ));
         }
-        if !rollout.in_progress && view.healthy_count(record) == view.desired_count(&record.job) {
-            print_deployed(connect, name, version, &instance_nodes(&view, record));
-            return Ok(());
+        let is_final = !rollout.in_progress
+            || until == Until::Usable && rollout.previous.is_none() && rollout.release.is_none();
+        if is_final && view.healthy_count(record) == view.desired_count(&record.job) {
+            return Ok(instance_nodes(&view, record));
         }
         // If there is a previous version, the scheduler decides whether to roll back.
         if rollout.previous.is_none()
@@ -488,7 +529,12 @@ impl RolloutProgress {
                 messages.push(format!("{name}/{number} is not healthy yet: {}", task.health_error));
             }
         }
-        if healthy == desired && record.rollout.previous.is_none() {
+        let trial = Duration::from_millis(record.job.min_healthy_millis());
+        if healthy == desired && self.started.elapsed() < trial + REPORT_DELAY {
+            let trial = humantime::format_duration(trial);
+            messages
+                .push(format!("{name} counts as deployed once it has stayed healthy for {trial}"));
+        } else if healthy == desired && record.rollout.previous.is_none() {
             messages.push(format!(
                 "all instances of {name} are healthy, but the scheduler has not marked the deployment complete: the scheduler \
                  may be running an older release"

@@ -62,8 +62,13 @@ impl ExecArgs {
         }
         let stdin = input.clone();
         // A read of stdin cannot be cancelled, so it gets a thread that ends with the process.
-        std::thread::spawn(move || send_stdin(&stdin));
-        let code = print_output(output).await;
+        let (read, has_read) = tokio::sync::oneshot::channel();
+        std::thread::spawn(move || read.send(send_stdin(&stdin)));
+        let code = tokio::select! {
+            code = print_output(output) => code,
+            // Hanging up kills the command, which must not take a part of its input for the whole.
+            Ok(Err(e)) = has_read => return Err(format!("cannot read stdin: {e}")),
+        };
         // Ending the request body signals a hangup, so keep it open until the command has finished.
         drop(input);
         code.map_err(|e| format!("the connection closed before the command finished: {e}"))
@@ -177,13 +182,19 @@ async fn open(
     Err(String::from_utf8_lossy(&reason).trim_end().to_owned())
 }
 
-fn send_stdin(frames: &mpsc::Sender<Vec<u8>>) {
-    let mut bytes = vec![0; FRAME_BYTES_MAX];
+fn send_stdin(frames: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {
+    let (mut bytes, mut has_sent) = (vec![0; FRAME_BYTES_MAX], false);
     loop {
-        let count = io::stdin().read(&mut bytes).unwrap_or(0);
+        let count = match io::stdin().read(&mut bytes) {
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
+            // `nohup` leaves a stdin that cannot be read.
+            Err(_) if !has_sent => 0,
+            read => read?,
+        };
         if frames.blocking_send(FrameKind::Stdin.encode(&bytes[..count])).is_err() || count == 0 {
-            return;
+            return Ok(());
         }
+        has_sent = true;
     }
 }
 

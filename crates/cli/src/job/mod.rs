@@ -350,6 +350,7 @@ async fn submit(
     force: bool,
 ) -> CliResult<Job> {
     let view = with_timeout(connect, jobs.view()).await?;
+    spec.check_like(&view)?;
     let job = locality::add_hints(spec.job(&view)?).await;
     if !force
         && let Some(reason) = view.explain_unplaceable(&job).filter(|reason| !reason.fits_empty)

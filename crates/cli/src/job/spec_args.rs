@@ -6,6 +6,7 @@ use super::{deploy, jobspec};
 use crate::CliResult;
 use clap::Args;
 use std::hash::{BuildHasher, RandomState};
+use std::io::IsTerminal;
 use std::path::PathBuf;
 use synod_jobs::model::units::{self, parse_bytes};
 use synod_jobs::{
@@ -13,6 +14,7 @@ use synod_jobs::{
     Strategy,
 };
 use synod_jobs_placement::{Affinity, Input};
+use synod_supervisor::note;
 
 /// A job from a file, or from the command line.
 #[derive(Args)]
@@ -34,8 +36,8 @@ pub(super) struct JobSpecArgs {
     /// Container image from Synod's registry, such as shop:1.8
     #[arg(long, value_name = "IMAGE", conflicts_with = "file")]
     image: Option<String>,
-    /// Use the image, environment and resources of this service, for example to run a command on
-    /// its data
+    /// Use the image, environment and resources of this service. The job gets neither its volumes
+    /// nor stdin; `synod job exec` has both
     #[arg(long, value_name = "SERVICE", requires = "command", conflicts_with = "file")]
     like: Option<String>,
     #[command(flatten)]
@@ -290,6 +292,27 @@ impl JobSpecArgs {
         synod_jobs::Scope::Job(self.like_name().unwrap_or_default())
     }
 
+    /// Fails if the job would silently go without the input that the user has redirected to it.
+    /// Warns if it goes without its service's volumes.
+    pub fn check_like(&self, view: &JobSnapshot) -> CliResult {
+        let Some(service) = self.like_name().and_then(|name| view.jobs.get(&name)) else {
+            return Ok(());
+        };
+        let Job { name, volumes, .. } = &service.record.job;
+        if has_redirected_input() {
+            return Err(format!(
+                "a job cannot read stdin: run the command in the service with `synod job exec {name} \
+                 -- COMMAND`, or add `</dev/null` if it needs no input"
+            ));
+        }
+        if !volumes.is_empty() {
+            note(&format!(
+                "warning: the job does not get the volumes of {name}; `synod job exec {name}` does"
+            ));
+        }
+        Ok(())
+    }
+
     fn like_name(&self) -> Option<String> {
         let application = self.application.as_deref().unwrap_or(synod_jobs::DEFAULT_APPLICATION);
         self.like.as_ref().map(|name| synod_jobs::qualified_name(application, name))
@@ -373,12 +396,28 @@ impl JobSpecArgs {
     }
 }
 
+/// Returns whether stdin is an unread file, or a pipe with data.
+fn has_redirected_input() -> bool {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+    /// The time that the first program of a pipeline gets to write something.
+    const PIPE_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 300_000_000 };
+    let stdin = std::io::stdin();
+    // A shell loop that reads its lines from a file has already read some.
+    if stdin.is_terminal() || rustix::fs::tell(&stdin).is_ok_and(|offset| offset > 0) {
+        return false;
+    }
+    let _ = poll(&mut [PollFd::new(&stdin, PollFlags::IN)], Some(&PIPE_WAIT));
+    rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0)
+}
+
 /// Returns a one-off job with a service's image, environment, user, resources and constraints.
 fn one_off_job(service: &Job) -> Job {
     let Job { cores_milli, memory, memory_max, .. } = *service;
     let (env, env_from) = (service.env.clone(), service.env_from.clone());
     let (image, constraints) = (service.image.clone(), service.constraints.clone());
     let user = service.user.clone();
+    let mounts = service.volumes.iter().filter(|_| image.is_some());
+    let absent_volumes = mounts.map(|mount| mount.path.clone()).collect();
     let isolation = service.isolation.as_ref().map(synod_jobs::Isolation::for_one_off);
     Job {
         application: service.application.clone(),
@@ -391,6 +430,7 @@ fn one_off_job(service: &Job) -> Job {
         isolation,
         constraints,
         user,
+        absent_volumes,
         ..Job::default()
     }
 }

@@ -1,4 +1,4 @@
-//! `synod volume`: lists and removes the local volumes of services.
+//! `synod volume`: lists, removes and reattaches the local volumes of services.
 
 use super::logs::watch_views;
 use super::with_timeout;
@@ -7,7 +7,10 @@ use crate::client::{ConnectArgs, table};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::time::Duration;
-use synod_jobs::{JobClient, JobSnapshot, Stored, VolumeKey, VolumeRecord};
+use synod_jobs::{
+    ATTEMPTS_MAX, JobClient, JobSnapshot, JobWrite, Stored, VolumeCondition, VolumeId, VolumeKey,
+    VolumeRecord, now_ms, volume_label as label,
+};
 use synod_supervisor::line;
 
 /// Arguments of `synod volume`.
@@ -21,7 +24,7 @@ pub struct VolumeArgs {
 
 #[derive(Subcommand)]
 enum VolumeCommand {
-    /// List all volumes, with their nodes and the services that use them
+    /// List all volumes, with their nodes and the services that use them, and the orphans
     List,
     /// Delete a volume and its data. Refused while a service uses it
     Remove {
@@ -32,6 +35,28 @@ enum VolumeCommand {
         /// one. The files on that machine are not deleted
         #[arg(long)]
         forget: bool,
+    },
+    /// Reattach orphans: the volume directories on a node that was renamed, or whose volumes were
+    /// abandoned while it was down. Deletes nothing
+    Adopt {
+        /// Node that has the orphans
+        node: String,
+        /// Volume to reattach [default: those that their services are waiting for]
+        #[arg(value_name = "NAME[/NUMBER]")]
+        volume: Option<String>,
+        /// If several orphans have that name: the one with this creation time, as listed
+        #[arg(long, value_name = "MS", requires = "volume")]
+        created: Option<u64>,
+        /// Switch the service to the orphan even if the volume has other data now. That data
+        /// becomes an orphan
+        #[arg(long, requires = "volume")]
+        replace: bool,
+    },
+    /// Let clients reach a volume as it is, although the load of its dump has not succeeded
+    CancelLoad {
+        /// Volume: NAME for all instances, or NAME/NUMBER for one instance
+        #[arg(value_name = "NAME[/NUMBER]")]
+        volume: String,
     },
 }
 
@@ -53,12 +78,20 @@ pub fn run(VolumeArgs { command, connect }: VolumeArgs) -> CliResult {
             VolumeCommand::Remove { volume, forget } => {
                 remove(&connect, &jobs, &view, &volume, forget).await
             }
+            VolumeCommand::Adopt { node, volume, created, replace } => {
+                let orphans = select_orphans(&view, &node, volume.as_deref(), created)?;
+                adopt(&connect, &jobs, &node, &orphans, replace).await
+            }
+            VolumeCommand::CancelLoad { volume } => {
+                cancel_load(&connect, &jobs, &view, &volume).await
+            }
         }
     })
 }
 
-fn label((name, number): &VolumeKey) -> String {
-    format!("{name}/{number}")
+/// Returns whether a volume is the one that the user wrote as `NAME` or `NAME/NUMBER`.
+fn is_named(key: &VolumeKey, volume: &str) -> bool {
+    key.0 == volume || label(key) == volume
 }
 
 /// Returns a volume's state as one word.
@@ -67,6 +100,8 @@ fn state(view: &JobSnapshot, key: &VolumeKey, volume: &VolumeRecord) -> &'static
         "removing"
     } else if !view.offers.contains_key(&volume.node) {
         "node-down"
+    } else if view.pending_loads.contains_key(key) {
+        "unloaded"
     } else if view.volume_user(key).is_some() {
         "in-use"
     } else {
@@ -76,18 +111,29 @@ fn state(view: &JobSnapshot, key: &VolumeKey, volume: &VolumeRecord) -> &'static
 
 fn list(connect: &ConnectArgs, view: &JobSnapshot) {
     let mut rows = Vec::new();
-    for (key, Stored { record, .. }) in &view.volumes {
-        let (state, service) = (state(view, key, record), view.volume_user(key));
+    let mut add = |key: &VolumeKey, node: &str, state: &str, service: Option<&str>, created_ms| {
         if connect.is_json() {
             let volume = json!({
-                "volume": key.0, "instance": key.1, "node": record.node, "state": state,
-                "service": service, "created_ms": record.created_ms,
+                "volume": key.0, "instance": key.1, "node": node, "state": state,
+                "service": service, "created_ms": created_ms,
             });
             println!("{volume}");
         } else {
-            let service = service.unwrap_or_default().to_owned();
-            rows.push([label(key), record.node.clone(), state.to_owned(), service]);
+            let service = match state {
+                "orphan" => format!("(created {created_ms})"),
+                _ => service.unwrap_or_default().to_owned(),
+            };
+            rows.push([label(key), node.to_owned(), state.to_owned(), service]);
         }
+    };
+    for (key, Stored { record, .. }) in &view.volumes {
+        add(key, &record.node, state(view, key, record), view.volume_user(key), record.created_ms);
+    }
+    for key in view.pending_loads.keys().filter(|key| !view.volumes.contains_key(*key)) {
+        add(key, "", "unloaded", view.volume_user(key), 0);
+    }
+    for (node, orphan) in view.orphaned_volumes() {
+        add(&orphan.key(), node, "orphan", None, orphan.created_ms);
     }
     table::print(["VOLUME", "NODE", "STATE", "SERVICE"], &rows);
 }
@@ -96,13 +142,117 @@ fn list(connect: &ConnectArgs, view: &JobSnapshot) {
 pub(super) fn print_for_job(view: &JobSnapshot, job: &str) {
     for (key, Stored { record, .. }) in &view.volumes {
         if view.volume_user(key) == Some(job) {
-            let down_note = match view.offers.contains_key(&record.node) {
-                true => "",
-                false => ", which is down: the instance is waiting for that node",
+            let remark = match view.volume_condition(job, key) {
+                VolumeCondition::NodeDown(_) => {
+                    ", which is down: the instance is waiting for that node".into()
+                }
+                VolumeCondition::Stranded(node) => {
+                    format!(
+                        ", but its data is on {node}: `synod volume adopt {node}` reattaches it"
+                    )
+                }
+                VolumeCondition::Unloaded => {
+                    ", which waits for `synod backup recover` to load it".into()
+                }
+                _ => String::new(),
             };
-            line!("  volume {} on {}{down_note}", label(key), record.node);
+            line!("  volume {} on {}{remark}", label(key), record.node);
         }
     }
+}
+
+/// Commits the write that `build` makes from the latest state.
+async fn commit(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    build: impl Fn(&JobSnapshot) -> CliResult<JobWrite>,
+) -> CliResult {
+    let jobs = jobs.scoped(synod_jobs::Scope::All);
+    for _ in 0..ATTEMPTS_MAX {
+        let write = build(&with_timeout(connect, jobs.view()).await?)?;
+        if with_timeout(connect, jobs.commit(write)).await? {
+            return Ok(());
+        }
+    }
+    Err("the jobs kept changing: try again".into())
+}
+
+fn select_orphans(
+    view: &JobSnapshot,
+    node: &str,
+    volume: Option<&str>,
+    created_ms: Option<u64>,
+) -> CliResult<Vec<VolumeId>> {
+    let is_selected = |orphan: &VolumeId| {
+        let key = orphan.key();
+        match volume {
+            Some(volume) => {
+                is_named(&key, volume) && created_ms.is_none_or(|ms| ms == orphan.created_ms)
+            }
+            None => view.volumes.get(&key).is_some_and(|stored| orphan.is(&key, &stored.record)),
+        }
+    };
+    let on_node = view.orphaned_volumes().filter(|(holder, _)| *holder == node);
+    let mut orphans: Vec<VolumeId> =
+        on_node.map(|(_, id)| id.clone()).filter(is_selected).collect();
+    orphans.sort();
+    if let Some([first, _]) = orphans.windows(2).find(|pair| pair[0].key() == pair[1].key()) {
+        return Err(format!(
+            "{node} has several orphans named {}: choose one with --created, from `synod volume list`",
+            label(&first.key())
+        ));
+    }
+    if orphans.is_empty() {
+        let wanted =
+            volume.map_or("that a service is waiting for".into(), |name| format!("named {name:?}"));
+        return Err(format!("node {node:?} has no orphan {wanted}; see `synod volume list`"));
+    }
+    Ok(orphans)
+}
+
+async fn adopt(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    node: &str,
+    orphans: &[VolumeId],
+    replace: bool,
+) -> CliResult {
+    for orphan in orphans {
+        commit(connect, jobs, |view| view.adopt_volume(node, orphan, replace, now_ms())).await?;
+        match connect.is_json() {
+            true => println!(
+                "{}",
+                json!({ "volume": orphan.name, "instance": orphan.instance, "node": node })
+            ),
+            false => line!("adopted {} on {node}", label(&orphan.key())),
+        }
+    }
+    Ok(())
+}
+
+async fn cancel_load(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    view: &JobSnapshot,
+    volume: &str,
+) -> CliResult {
+    let marks = view.pending_loads.iter().filter(|(key, _)| is_named(key, volume));
+    let marks: Vec<_> = marks.filter(|(_, mark)| !mark.record.is_trial).collect();
+    if marks.is_empty() {
+        return Err(format!(
+            "volume {volume:?} is not waiting for a load; see `synod volume list`"
+        ));
+    }
+    for (key, _) in marks {
+        commit(connect, jobs, |view| Ok(view.cancel_load(key))).await?;
+        match connect.is_json() {
+            true => {
+                println!("{}", json!({ "volume": key.0, "instance": key.1, "cancelled": true }))
+            }
+            false => line!("cancelled the load of {}", label(key)),
+        }
+    }
+    Ok(())
 }
 
 async fn remove(
@@ -112,7 +262,7 @@ async fn remove(
     volume: &str,
     forget: bool,
 ) -> CliResult {
-    let matching = view.volumes.iter().filter(|(key, _)| key.0 == volume || label(key) == volume);
+    let matching = view.volumes.iter().filter(|(key, _)| is_named(key, volume));
     let matching: Vec<(&VolumeKey, &Stored<VolumeRecord>)> = matching.collect();
     if matching.is_empty() {
         return Err(format!("volume {volume:?} not found; see `synod volume list`"));

@@ -102,7 +102,10 @@ pub(super) async fn forget(
     let state = send(client, access, worker, WorkerCommand::Forget).await?;
     let text = match state.blob_count {
         0 => "is forgotten".to_owned(),
-        held => format!("is forgotten: its {held} object copies will be rebuilt on other nodes"),
+        held => format!(
+            "is forgotten: other nodes rebuild those of its {held} object copies whose data they \
+             have; `synod object status` names the objects that are lost"
+        ),
     };
     print(connect, &state, &text);
     Ok(())

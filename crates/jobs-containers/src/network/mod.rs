@@ -80,6 +80,9 @@ pub struct NetworkSpec {
     /// Whether the container may connect only to services.
     #[serde(default)]
     pub is_internal: bool,
+    /// A file whose existence makes the published TCP ports refuse connections.
+    #[serde(default)]
+    pub closed_while: Option<PathBuf>,
 }
 
 impl NetworkSpec {

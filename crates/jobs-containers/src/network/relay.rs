@@ -245,6 +245,9 @@ impl Relay {
                 (called, _handoff) = (Some(callee), connection.handoff);
                 connection.stream
             }
+            Source::Published(_) if self.spec.closed_while.as_ref().is_some_and(|f| f.exists()) => {
+                return Err(ErrorKind::ConnectionRefused.into());
+            }
             Source::Published(port) => self.connect_to_container(port).await?,
             Source::Relay => {
                 let key = self.spec.current_key();

@@ -3,6 +3,7 @@
 use crate::agent::cgroups::{Cgroup, ParentCgroup};
 use crate::agent::directory::Directory;
 use crate::agent::isolated::IsolatedTask;
+use crate::agent::load_gate;
 use crate::agent::shim::{LaunchSpec, WORK_DIR};
 use crate::agent::task_runner::{AgentContext, TaskCommand};
 use crate::agent::volumes::DATA_DIR;
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_client::Client;
 use synod_jobs_containers::{
-    ContainerRuntime, ContainerTask, Image, ImageCache, Network, PinnedImage, Registry,
+    ContainerRuntime, ContainerTask, Image, ImageCache, Network, NetworkSpec, PinnedImage, Registry,
 };
 use synod_oci::{ContainerOptions, MountSource};
 use tokio::sync::mpsc;
@@ -238,7 +239,9 @@ impl Container {
         if let Some(((isolated, services), isolation)) = isolated.zip(job.isolation.as_ref()) {
             let saved = isolated.save(isolation, &services);
             saved.map_err(|e| format!("{}: {e}", dir.display()))?;
-            spec.network = Some(Box::new(isolated.network));
+            // The instances of a replicated service need each other's ports to become ready.
+            let closed_while = load_gate::closed_marker(&spec.dir).filter(|_| job.count == 1);
+            spec.network = Some(Box::new(NetworkSpec { closed_while, ..isolated.network }));
         }
         let _names = containers.publish_names(&shared.client, job, &dir);
         let path_string = |path: &Path| path.display().to_string();
@@ -270,8 +273,17 @@ impl Container {
     }
 
     /// Translates the runtime's exit status into that of the contained program.
-    pub fn translate_outcome(&self, run: RunOutcome) -> RunOutcome {
+    pub fn translate_outcome(&self, job: &Job, run: RunOutcome) -> RunOutcome {
         let RunOutcome::Ended { end, stderr } = run else { return run };
+        let has_written = |path: &&String| synod_jobs_containers::has_written(&self.dir, path);
+        if let Some(path) = job.absent_volumes.iter().filter(|_| end.is_success()).find(has_written)
+        {
+            let stderr = format!(
+                "{stderr}the files that the task wrote to {path} are discarded, because only the \
+                 service has that volume: run the command with `synod job exec`\n"
+            );
+            return RunOutcome::Ended { end: RunEnd::Exited { code: 1 }, stderr };
+        }
         RunOutcome::Ended { end: self.translate_end(end), stderr }
     }
 

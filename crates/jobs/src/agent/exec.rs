@@ -4,6 +4,9 @@
 //! command must end with the task. The shim listens on a socket in the task's directory, and the
 //! node authorizes every connection to it. A shim outlives an upgrade, so frame types can only be
 //! added.
+//!
+//! **Invariant**: a command sees the end of its input only if the client has sent it. If the client
+//! disconnects earlier, the command is killed first, or it might commit half of a dump.
 
 use crate::agent::shim::LaunchSpec;
 use crate::agent::shim_handle::with_short_path;
@@ -236,7 +239,9 @@ impl Session {
 
     /// Returns the exit code, or an error if the client disconnected first.
     async fn run(self, reader: OwnedReadHalf, client: &Client) -> io::Result<i32> {
-        let Session { program, input, stdout, stderr, terminal } = self;
+        // Declared first, so that it is closed last if this future is dropped.
+        let mut input = Some(self.input);
+        let Session { program, stdout, stderr, terminal, .. } = self;
         let finished = async {
             tokio::try_join!(
                 copy_output(Some(stdout), FrameKind::Stdout, &program, client),
@@ -246,10 +251,14 @@ impl Session {
         };
         let status = tokio::select! {
             status = finished => status,
-            error = copy_input(reader, input, terminal) => Err(error),
+            error = copy_input(reader, &mut input, terminal.as_ref()) => Err(error),
             error = ping(client) => Err(error),
         };
         if status.is_err() {
+            // A container runtime forwards a signal only to the command's first process.
+            if input.is_some() && terminal.is_none() {
+                program.kill();
+            }
             program.terminate(Signal::HUP);
             program.wait_for_exit().await?;
         }
@@ -294,25 +303,24 @@ async fn copy_output(
     }
 }
 
-/// Forwards the client's frames until it disconnects.
+/// Forwards the client's frames until it disconnects. Closes `input` at the client's EOF.
 async fn copy_input(
     mut reader: OwnedReadHalf,
-    input: pipe::Sender,
-    terminal: Option<OwnedFd>,
+    input: &mut Option<pipe::Sender>,
+    terminal: Option<&OwnedFd>,
 ) -> io::Error {
-    let mut input = Some(input);
     loop {
         let (kind, data) = match FrameKind::read(&mut reader).await {
             Ok(frame) => frame,
             Err(e) => return e,
         };
-        if let (FrameKind::Resize, Some(terminal), &[a, b, c, d]) = (kind, &terminal, &data[..]) {
+        if let (FrameKind::Resize, Some(terminal), &[a, b, c, d]) = (kind, terminal, &data[..]) {
             let _ = resize(terminal, (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d])));
         } else if kind == FrameKind::Stdin
-            && let Some(pipe) = &mut input
+            && let Some(pipe) = input
             && (data.is_empty() || pipe.write_all(&data).await.is_err())
         {
-            input = None;
+            *input = None;
         }
     }
 }

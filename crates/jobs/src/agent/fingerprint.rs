@@ -88,6 +88,7 @@ pub(crate) async fn build_offer(
         BUILTIN_ATTRIBUTES.into_iter().zip(builtin).chain([SERVICES_ATTRIBUTE, VOLUMES_ATTRIBUTE]);
     let builtin = builtin.map(|(name, value)| (name.into(), value.into()));
     NodeOffer {
+        orphaned_volumes: Vec::new(),
         address: address.to_owned(),
         machine: format!("{} {}", boot_id.trim(), pid_namespace.display()),
         cores_milli: overrides.cores_milli.unwrap_or_else(cores),

@@ -174,14 +174,16 @@ pub(crate) struct IsolatedInstance {
 
 impl IsolatedInstance {
     /// Starts checking the task in `run_dir`. Returns `None` if it is not an isolated service.
+    /// `instead_of_http` replaces the regular HTTP check, which needs a published port.
     pub fn start(
         shared: &AgentContext,
         run_dir: &Path,
         is_healthy: bool,
+        instead_of_http: Option<ContainerCheck>,
     ) -> Option<IsolatedInstance> {
         let task = IsolatedTask::load(&bundle_dir(run_dir)).ok()?;
         let tags = vec![relay_tag(task.network.relay?.port(), &task.relay_id)];
-        let Some(check) = task.check.clone() else {
+        let Some(check) = task.check.clone().or(instead_of_http) else {
             return Some(IsolatedInstance { tags, check_results: None });
         };
         let runtime = shared.containers.as_ref()?.runtime().clone();

@@ -1,11 +1,11 @@
 //! Completes a task's launch spec by looking up its secrets, volumes and user.
 
 use crate::Job;
-use crate::agent::peers;
 use crate::agent::run_as::RunAs;
 use crate::agent::shim::{LaunchSpec, WORK_DIR};
 use crate::agent::task_runner::{AgentContext, TaskRunner};
 use crate::agent::volumes::{self, DATA_DIR};
+use crate::agent::{load_gate, peers};
 use std::collections::BTreeMap;
 use std::os::unix::fs::{chown, symlink};
 use std::path::{Path, PathBuf};
@@ -29,6 +29,7 @@ pub(crate) async fn complete(
         spec.env.insert(mount.variable(), path);
         spec.volumes.push(dir);
     }
+    load_gate::close_if_unloaded(runner, job, &spec.dir).await?;
     // The container runtime handles an image's mounts and user.
     if job.image.is_some() || !job.needs_volume_support() {
         return Ok(());

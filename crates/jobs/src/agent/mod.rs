@@ -9,6 +9,7 @@ pub(crate) mod fingerprint;
 pub(crate) mod health;
 pub(crate) mod isolated;
 pub(crate) mod launch;
+pub(crate) mod load_gate;
 pub(crate) mod machine_settings;
 pub(crate) mod main_process;
 pub mod output;

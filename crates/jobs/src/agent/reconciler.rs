@@ -74,7 +74,8 @@ impl Agent {
         let (sender, mut states) = watch::channel(None);
         let mut background = JoinSet::new();
         background.spawn(health::monitor(shared.settings.dir.clone(), recovering_until, sender));
-        background.spawn(volumes::serve_removals(shared.client.clone(), shared.settings.clone()));
+        let (sender, mut orphans) = watch::channel(Vec::new());
+        background.spawn(volumes::maintain(shared.client.clone(), shared.settings.clone(), sender));
         // When the node entered its current state. No offer is published before the disk has been
         // measured.
         let mut since_ms: Option<u64> = None;
@@ -89,6 +90,12 @@ impl Agent {
                         since_ms = Some(now_ms());
                     }
                     // A new mirror triggers a comparison with the stored offer.
+                    offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                    Ok(())
+                }
+                Ok(()) = orphans.changed() => {
+                    let found = orphans.borrow_and_update().clone();
+                    shared.offer.lock().unwrap_or_else(PoisonError::into_inner).orphaned_volumes = found;
                     offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                     Ok(())
                 }

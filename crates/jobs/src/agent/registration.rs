@@ -50,6 +50,36 @@ pub(crate) struct InstanceSpec {
     pub is_tcp: bool,
 }
 
+impl InstanceSpec {
+    fn address(&self) -> String {
+        format!("{}:{}", self.host, self.port)
+    }
+
+    /// Starts the instance's health check, unless its container's check supplies the `verdicts`.
+    pub fn run_checks(
+        &self,
+        verdicts: Option<mpsc::Receiver<CheckResult>>,
+    ) -> (mpsc::Receiver<CheckResult>, HealthTracker) {
+        if let Some(verdicts) = verdicts {
+            return (verdicts, HealthTracker::new(1, 1));
+        }
+        let (address, settings) = (self.address(), &self.check);
+        let check = match self.path.clone() {
+            Some(path) => {
+                let host = settings.host.clone().unwrap_or_else(|| address.clone());
+                Check::HttpHost { authority: address, host, path }
+            }
+            None => Check::Tcp(address),
+        };
+        let checks = CheckFlags::with_defaults(vec![check]).with_timing(
+            Duration::from_millis(settings.interval_millis()),
+            Duration::from_millis(settings.timeout_millis()),
+            settings.failure_threshold(),
+        );
+        (checks.run(None, None), checks.health())
+    }
+}
+
 /// Returns an instance name that is valid in the registry.
 pub(crate) fn instance_name(task: u32, node: &str) -> String {
     let sanitize = |c: char| if c.is_ascii_graphic() && c != '/' { c } else { '-' };
@@ -99,29 +129,13 @@ impl Registration {
         was_healthy: bool,
         isolated: Option<IsolatedInstance>,
     ) -> Registration {
-        let IsolatedInstance { tags, check_results: verdicts } = isolated.unwrap_or_default();
-        let (port, address) = (spec.port, format!("{}:{}", spec.host, spec.port));
-        let (is_tcp, settings) = (spec.is_tcp, &spec.check);
-        let check = match spec.path.clone() {
-            Some(path) => {
-                let host = settings.host.clone().unwrap_or_else(|| address.clone());
-                Check::HttpHost { authority: address.clone(), host, path }
-            }
-            None => Check::Tcp(address.clone()),
-        };
-        let checks = CheckFlags::with_defaults(vec![check]).with_timing(
-            Duration::from_millis(settings.interval_millis()),
-            Duration::from_millis(settings.timeout_millis()),
-            settings.failure_threshold(),
-        );
+        let IsolatedInstance { tags, check_results } = isolated.unwrap_or_default();
+        let (port, address, is_tcp) = (spec.port, spec.address(), spec.is_tcp);
         let (mode, version) = (ServiceMode::ActiveActive, spec.version.to_string());
         let record = InstanceRecord { address, mode, version, tags, ..Default::default() };
         let (status, health) = watch::channel(None);
         let (stop, stopped) = watch::channel(Directive::Run);
-        let (results, checked) = match verdicts {
-            Some(verdicts) => (verdicts, HealthTracker::new(1, 1)),
-            None => (checks.run(None, None), checks.health()),
-        };
+        let (results, checked) = spec.run_checks(check_results);
         let registrar = Registrar {
             client,
             spec,

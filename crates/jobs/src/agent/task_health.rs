@@ -20,6 +20,8 @@ pub(crate) struct TaskHealth {
     pub since_ms: Option<u64>,
     /// The health check's error.
     pub error: String,
+    /// Whether its volumes are unloaded, and it is ready for its restore command.
+    pub accepts_load: bool,
     /// The time it became unhealthy, if it is.
     failing_since: Option<Instant>,
     was_healthy: bool,
@@ -29,7 +31,13 @@ impl TaskHealth {
     /// Returns the health that a previous agent recorded.
     pub fn from_record(record: &TaskRecord) -> TaskHealth {
         let (since_ms, error) = (record.healthy_ms, record.health_error.clone());
-        TaskHealth { since_ms, error, failing_since: None, was_healthy: since_ms.is_some() }
+        TaskHealth { since_ms, error, was_healthy: since_ms.is_some(), ..TaskHealth::default() }
+    }
+
+    /// Returns the health of an instance whose volumes are unloaded.
+    pub fn unloaded(accepts_load: bool) -> TaskHealth {
+        let error = "it gets no clients until `synod backup recover` has loaded its dump".into();
+        TaskHealth { error, accepts_load, ..TaskHealth::default() }
     }
 
     pub fn with_check(&self, status: CheckStatus) -> TaskHealth {
@@ -39,6 +47,7 @@ impl TaskHealth {
             since_ms: is_healthy.then(|| self.since_ms.unwrap_or_else(now_ms)),
             failing_since: error.is_some().then(|| self.failing_since.unwrap_or_else(Instant::now)),
             error: error.unwrap_or_default(),
+            accepts_load: false,
             was_healthy: self.was_healthy || is_healthy,
         }
     }

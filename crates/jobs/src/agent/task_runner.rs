@@ -5,11 +5,13 @@ use crate::agent::cgroups::{Cgroup, ParentCgroup, ResourceLimits};
 use crate::agent::container::{Container, ContainerSupport, Prepared};
 use crate::agent::isolated::IsolatedInstance;
 use crate::agent::launch;
+use crate::agent::load_gate::{self, GateEvent, LoadGate};
 use crate::agent::registration::{InstanceSpec, Registration, host_of, instance_name};
 use crate::agent::shim::{LaunchSpec, ShimCommand, ShimReport, WORK_DIR};
 use crate::agent::shim_handle::ShimHandle;
 use crate::agent::start_queue;
 use crate::agent::task_health::{TaskHealth, next_health};
+use crate::model::container_check::ContainerCheck;
 use crate::model::lifecycle::DRAIN_TIMEOUT;
 use crate::model::records::{decode, encode};
 use crate::model::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
@@ -274,7 +276,7 @@ impl TaskRunner {
         let oom_killed = cgroup.was_oom_killed();
         let done = done.map(|done| match (&container, done) {
             (Some(container), Outcome::Finished(run)) => {
-                Outcome::Finished(container.translate_outcome(run))
+                Outcome::Finished(container.translate_outcome(job, run))
             }
             (_, done) => done,
         });
@@ -380,7 +382,8 @@ impl TaskRunner {
         let (mut started, mut health) = self.recorded_status(previous);
         // A task adopted without a grant only needs to be stopped.
         let had_grant = !commands.is_closed();
-        let mut instance = started.filter(|_| had_grant).and_then(|_| self.register(job, &health));
+        let (mut instance, mut gate) =
+            if started.is_some() && had_grant { self.expose(job, &health) } else { (None, None) };
         let (mut shutting_down, mut is_dirty, mut is_granted) = (false, false, true);
         // The pending status write. A slow cluster must not block supervision.
         let mut status_write: PendingFuture<'_> = None;
@@ -399,7 +402,8 @@ impl TaskRunner {
                 shim.send(&ShimCommand::Deadline(deadline_ms)).await;
             }
             let remaining = Duration::from_millis(deadline_ms.saturating_sub(since_boot_ms()));
-            let is_portless = job.is_service && self.grant.extras.ports.is_empty();
+            let is_portless =
+                job.is_service && self.grant.extras.ports.is_empty() && gate.is_none();
             let starting = started.filter(|_| is_portless && health.since_ms.is_none());
             tokio::select! {
                 report = shim.recv() => match report {
@@ -408,7 +412,7 @@ impl TaskRunner {
                         self.log_start();
                         (started, is_dirty) = (Some(now_ms()), true);
                         if !shutting_down && stop_reason.is_none() {
-                            instance = self.register(job, &health);
+                            (instance, gate) = self.expose(job, &health);
                         }
                     }
                     Some(ShimReport::OutputLost(error)) => {
@@ -420,6 +424,13 @@ impl TaskRunner {
                 () = await_pending(&mut status_write) => status_write = None,
                 checked = next_health(&mut instance, starting) => {
                     (health, is_dirty) = (health.with_check(checked), true);
+                }
+                event = load_gate::next_event(&mut gate) => {
+                    (health, is_dirty) = (TaskHealth::default(), true);
+                    match event {
+                        GateEvent::Ready(is_ready) => health = TaskHealth::unloaded(is_ready),
+                        GateEvent::Opened => (instance, gate) = self.expose(job, &health),
+                    }
                 }
                 () = health.wait_until_hung(job, &self.shared.session), if instance.is_some() => {
                     hung = Some(RunEnd::Unhealthy { error: health.error.clone() });
@@ -435,6 +446,7 @@ impl TaskRunner {
                         // The task may already be placed elsewhere. Allow a short drain.
                         is_granted = !commands.is_closed();
                         shutting_down |= command == TaskCommand::Shutdown;
+                        gate = None;
                         // A stopping node cannot wait long.
                         let timeout = if shutting_down { SHUTDOWN_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
                         if instance.is_some() {
@@ -548,11 +560,30 @@ impl TaskRunner {
         JobEvent::Started { job, task, node: self.shared.settings.name.clone() }.log();
     }
 
-    /// Registers the task if it is a service with a port.
-    fn register(&self, job: &Job, health: &TaskHealth) -> Option<Registration> {
+    /// Registers the task if it is a service with a port. If its volumes are unloaded, returns its
+    /// gate instead.
+    fn expose(&self, job: &Job, health: &TaskHealth) -> (Option<Registration>, Option<LoadGate>) {
+        let (client, dir, spec) = (self.shared.client.clone(), self.dir(), self.instance_spec(job));
+        let Some(marker) = load_gate::closed_marker(&dir) else {
+            let was_healthy = health.since_ms.is_some();
+            let register = |spec| {
+                let isolated = IsolatedInstance::start(&self.shared, &dir, was_healthy, None);
+                Registration::start(client, spec, was_healthy, isolated)
+            };
+            return (spec.map(register), None);
+        };
+        let checks = spec.map(|spec| {
+            let ports = Some(ContainerCheck::of_ports(job));
+            let isolated = IsolatedInstance::start(&self.shared, &dir, false, ports);
+            spec.run_checks(isolated.and_then(|isolated| isolated.check_results)).0
+        });
+        (None, Some(LoadGate::watch(client, marker, job.volume_keys(self.task).collect(), checks)))
+    }
+
+    fn instance_spec(&self, job: &Job) -> Option<InstanceSpec> {
         let port = *self.grant.extras.ports.first().filter(|_| job.is_service)?;
         let settings = &self.shared.settings;
-        let spec = InstanceSpec {
+        Some(InstanceSpec {
             service: self.job.clone(),
             instance: instance_name(self.task, &settings.name),
             version: self.grant.version,
@@ -561,10 +592,7 @@ impl TaskRunner {
             path: job.check_path.clone(),
             check: job.check.clone(),
             is_tcp: job.tcp,
-        };
-        let was_healthy = health.since_ms.is_some();
-        let isolated = IsolatedInstance::start(&self.shared, &self.dir(), was_healthy);
-        Some(Registration::start(self.shared.client.clone(), spec, was_healthy, isolated))
+        })
     }
 
     /// Records that the task is running, and its health.
@@ -580,6 +608,7 @@ impl TaskRunner {
         let record = TaskRecord {
             healthy_ms: health.since_ms,
             health_error: health.error,
+            accepts_load: health.accepts_load,
             ..TaskRecord::transition(previous, running)
         };
         let record = encode(&record);

@@ -9,7 +9,7 @@ use crate::agent::task_runner::{AgentContext, TaskRunner};
 use crate::model::keys;
 use crate::model::records::encode;
 use crate::model::volume::DATA_MISSING;
-use crate::{JobSnapshot, NodeSettings, Stored, VolumeKey, VolumeRecord};
+use crate::{JobSnapshot, NodeSettings, Stored, VolumeId, VolumeKey, VolumeRecord};
 use rustix::io::{FdFlags, fcntl_setfd};
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -17,6 +17,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use synod_client::{Change, Client, Condition, Error};
+use tokio::sync::watch;
 
 /// The directory of all volumes, next to the task directories.
 const VOLUMES_DIR: &str = "volumes";
@@ -25,9 +26,13 @@ pub(crate) const DATA_DIR: &str = "data";
 const LOCK_FILE: &str = "lock";
 /// Delay before retrying a cluster request or a removal.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often the directory is searched for orphans while no record changes.
+const SCAN_INTERVAL: Duration = Duration::from_secs(30);
+/// The maximum number of orphans in a node's offer.
+const ORPHANS_MAX: usize = 200;
 
-fn volume_dir(jobs_dir: &Path, (name, number): &VolumeKey, record: &VolumeRecord) -> PathBuf {
-    jobs_dir.join(VOLUMES_DIR).join(format!("{name}.{number}.{}", record.created_ms))
+fn volume_dir(jobs_dir: &Path, key: &VolumeKey, record: &VolumeRecord) -> PathBuf {
+    jobs_dir.join(VOLUMES_DIR).join(VolumeId::new(key, record).dir_name())
 }
 
 /// Returns the directory of a task's volume, and creates it on first use.
@@ -90,8 +95,8 @@ fn ensure_dir(dir: &Path, initialized: bool) -> io::Result<()> {
     let data = dir.join(DATA_DIR);
     if initialized && !data.try_exists()? {
         return Err(io::Error::other(format!(
-            "{DATA_MISSING}. Restore the directory, run `synod backup recover --volumes`, or stop \
-             the service and run `synod volume remove`"
+            "{DATA_MISSING}. Put the directory back, or load its dump with `synod backup recover \
+             --volumes`"
         )));
     }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&data)?;
@@ -141,16 +146,35 @@ fn delete_dir(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Deletes this node's volumes when they are marked for removal. Runs until dropped.
-pub(crate) async fn serve_removals(client: Client, settings: NodeSettings) {
+/// Lists the volume directories that no record assigns to this node, newest first.
+fn find_orphans(settings: &NodeSettings, view: &JobSnapshot) -> Vec<VolumeId> {
+    let dirs = fs::read_dir(settings.dir.join(VOLUMES_DIR)).into_iter().flatten().flatten();
+    let ids = dirs.filter_map(|dir| VolumeId::from_dir_name(dir.file_name().to_str()?));
+    let mut orphans: Vec<VolumeId> =
+        ids.filter(|id| !view.is_assigned(&settings.name, id)).collect();
+    orphans.sort_by(|a, b| b.created_ms.cmp(&a.created_ms).then(a.cmp(b)));
+    orphans.truncate(ORPHANS_MAX);
+    orphans
+}
+
+/// Deletes this node's volumes when they are marked for removal, and reports its orphans. Runs
+/// until dropped.
+pub(crate) async fn maintain(
+    client: Client,
+    settings: NodeSettings,
+    orphans: watch::Sender<Vec<VolumeId>>,
+) {
     let mut last_error = String::new();
     loop {
         // A new mirror yields the current records at once, which retries what failed.
         let mut mirror = client.mirror(keys::VOLUMES);
-        while mirror.changed().await.is_ok() {
-            let volumes = JobSnapshot::from_entries(mirror.entries()).volumes;
+        let mut changed = mirror.changed().await;
+        while changed.is_ok() {
+            let view = JobSnapshot::from_entries(mirror.entries());
+            let found = find_orphans(&settings, &view);
+            orphans.send_if_modified(|sent| std::mem::replace(sent, found) != *sent);
             let mut errors = Vec::new();
-            for (key, stored) in volumes {
+            for (key, stored) in view.volumes {
                 if stored.record.removing && stored.record.node == settings.name {
                     errors.extend(remove(&client, &settings.dir, &key, &stored).await.err());
                 }
@@ -163,6 +187,7 @@ pub(crate) async fn serve_removals(client: Client, settings: NodeSettings) {
             if !errors.is_empty() {
                 break;
             }
+            changed = tokio::time::timeout(SCAN_INTERVAL, mirror.changed()).await.unwrap_or(Ok(()));
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

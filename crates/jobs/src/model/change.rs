@@ -17,6 +17,9 @@ pub enum JobChange {
         /// Whether to accept a job that no current node can run.
         #[serde(default)]
         anyway: bool,
+        /// Whether to replace a service, or mount a volume, of another application.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        take_over: bool,
     },
     /// Creates or updates a service.
     Deploy {
@@ -31,6 +34,9 @@ pub enum JobChange {
         /// The revision of the record on which the spec is based; 0 if there was none.
         #[serde(default)]
         revision: Option<i64>,
+        /// Whether to replace a service, or mount a volume, of another application.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        take_over: bool,
     },
     /// Rolls a service back.
     Revert {
@@ -128,16 +134,16 @@ impl JobSnapshot {
     /// Checks a change against this state, and returns its write.
     pub fn prepare(&self, change: &JobChange, now_ms: u64) -> Result<JobWrite, JobError> {
         match change {
-            JobChange::Submit { job, anyway } => {
-                self.check_spec(job, *anyway, now_ms)?;
+            JobChange::Submit { job, anyway, take_over } => {
+                self.check_spec(job, *anyway, *take_over, now_ms)?;
                 self.prepare_submit(job, now_ms)
             }
-            JobChange::Deploy { job, anyway, restart, revision } => {
+            JobChange::Deploy { job, anyway, restart, revision, take_over } => {
                 let current = self.jobs.get(&job.name).map_or(0, |stored| stored.modified);
                 if revision.is_some_and(|revision| revision != current) {
                     return Err(JobError::Contended(job.name.clone()));
                 }
-                self.check_spec(job, *anyway, now_ms)?;
+                self.check_spec(job, *anyway, *take_over, now_ms)?;
                 self.prepare_deploy(job, *restart, now_ms)
             }
             JobChange::Revert { name, version } => self.prepare_revert(name, *version, now_ms),
@@ -160,8 +166,17 @@ impl JobSnapshot {
         }
     }
 
-    fn check_spec(&self, job: &Job, allow_unplaceable: bool, now_ms: u64) -> Result<(), JobError> {
+    fn check_spec(
+        &self,
+        job: &Job,
+        allow_unplaceable: bool,
+        take_over: bool,
+        now_ms: u64,
+    ) -> Result<(), JobError> {
         job.validate().map_err(JobError::Invalid)?;
+        if !take_over {
+            self.check_namesakes(job).map_err(JobError::Invalid)?;
+        }
         if !allow_unplaceable
             && let Some(explanation) =
                 self.explain_unplaceable_at(job, now_ms).filter(|w| !w.fits_empty)

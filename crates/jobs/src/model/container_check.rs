@@ -38,6 +38,18 @@ fn command_of(test: &[String]) -> Vec<String> {
 }
 
 impl ContainerCheck {
+    /// Returns a check that probes the container's published ports.
+    pub fn of_ports(job: &Job) -> ContainerCheck {
+        ContainerCheck {
+            command: Vec::new(),
+            timeout_ms: job.check.timeout_millis(),
+            interval_ms: job.check.interval_millis(),
+            start_period_ms: 0,
+            start_interval_ms: PORT_START_INTERVAL_MS,
+            retries: job.check.failure_threshold(),
+        }
+    }
+
     /// Returns the check of an isolated service, or `None` if it uses the standard HTTP check.
     pub fn for_job(job: &Job, image: &ImageHealthCheck) -> Option<ContainerCheck> {
         let health_check =
@@ -45,14 +57,7 @@ impl ContainerCheck {
         let command =
             command_of(if health_check.test.is_empty() { &image.test } else { &health_check.test });
         if command.is_empty() {
-            return Some(ContainerCheck {
-                command,
-                timeout_ms: job.check.timeout_millis(),
-                interval_ms: job.check.interval_millis(),
-                start_period_ms: 0,
-                start_interval_ms: PORT_START_INTERVAL_MS,
-                retries: job.check.failure_threshold(),
-            });
+            return Some(ContainerCheck::of_ports(job));
         }
         // As in Docker, 0 means unset.
         let resolve_ms = |health_check: Option<u64>, image_ns: i64| {

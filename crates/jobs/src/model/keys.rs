@@ -24,6 +24,8 @@ const DRAINS: &str = "synod/job/drain/";
 const LOADS: &str = "synod/job/load/";
 /// The prefix of the volume records.
 pub(crate) const VOLUMES: &str = "synod/job/volume/";
+/// The prefix of the marks of unloaded volumes.
+pub(crate) const PENDING_LOADS: &str = "synod/job/unloaded/";
 
 /// A parsed key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -56,6 +58,8 @@ pub(crate) enum Key {
     Reservation(String),
     /// A volume, by name and instance number.
     Volume(String, u32),
+    /// The mark of an unloaded volume.
+    PendingLoad(String, u32),
 }
 
 pub(crate) fn offer(node: &str) -> String {
@@ -108,6 +112,15 @@ pub(crate) fn volume(name: &str, number: u32) -> String {
     format!("{VOLUMES}{name}/{number}")
 }
 
+pub(crate) fn pending_load(name: &str, number: u32) -> String {
+    format!("{PENDING_LOADS}{name}/{number}")
+}
+
+/// Returns a volume's name as users write it, `NAME/NUMBER`.
+pub fn label((name, number): &crate::VolumeKey) -> String {
+    format!("{name}/{number}")
+}
+
 pub(crate) fn reservation_request(id: &str) -> String {
     format!("{RESOURCE_REQUESTS}{id}")
 }
@@ -156,6 +169,10 @@ pub(crate) fn parse(key: &[u8]) -> Option<Key> {
         let (name, number) = rest.rsplit_once('/')?;
         return Some(Key::Volume(name.into(), number.parse().ok()?));
     }
+    if let Some(rest) = key.strip_prefix(PENDING_LOADS) {
+        let (name, number) = rest.rsplit_once('/')?;
+        return Some(Key::PendingLoad(name.into(), number.parse().ok()?));
+    }
     if let Some(rest) = key.strip_prefix(TASKS) {
         let (job, number) = rest.rsplit_once('/')?;
         return Some(Key::Task(job.into(), number.parse().ok()?));
@@ -181,6 +198,7 @@ mod tests {
             (super::grant("rack/7", "a", 3), grant),
             (licences("x"), Key::Licences("x".into())),
             (volume("data", 2), Key::Volume("data".into(), 2)),
+            (pending_load("data", 2), Key::PendingLoad("data".into(), 2)),
             (queue("x"), Key::Queue("x".into())),
             (drain("rack/7"), Key::Drain("rack/7".into())),
             (load("a:80"), Key::Load("a:80".into())),

@@ -52,6 +52,10 @@ pub(crate) mod stateful;
 pub(crate) mod status_json;
 pub mod units;
 pub(crate) mod volume;
+pub(crate) mod volume_load;
+#[cfg(test)]
+mod volume_load_tests;
+pub(crate) mod volume_orphans;
 pub(crate) mod volume_spec;
 #[cfg(test)]
 mod volume_tests;

@@ -4,7 +4,7 @@
 //! created it. Names are unique across the cluster, so they are prefixed with the application's
 //! name.
 
-use crate::{Isolation, Job, VolumeRecord};
+use crate::{Isolation, Job, JobRecord, JobSnapshot, VolumeRecord};
 use synod_jobs_placement::validate_name;
 
 /// The application of jobs that name none.
@@ -82,6 +82,35 @@ impl Job {
     }
 }
 
+impl JobSnapshot {
+    /// Checks that a spec does not replace another application's service, or get that application's
+    /// data, merely because the names are equal.
+    pub fn check_namesakes(&self, job: &Job) -> Result<(), String> {
+        let advice = "choose another name, or pass --take-over to `synod deploy`";
+        let current = self.jobs.get(&job.name).map(|stored| &stored.record);
+        let is_foreign = |owner: &str| owner != job.application_name();
+        if let Some(JobRecord { job: other, .. }) = current
+            && (other.is_service || other.schedule.is_some())
+            && is_foreign(other.application_name())
+        {
+            let owner = other.application_name();
+            return Err(format!("job {} belongs to application {owner}: {advice}", job.name));
+        }
+        // The service may have taken the volume over earlier.
+        let specs = || current.into_iter().flat_map(JobRecord::specs);
+        let had = |name: &str| specs().flat_map(|spec| &spec.volumes).any(|v| v.name == name);
+        for mount in job.volumes.iter().filter(|mount| !had(&mount.name)) {
+            let name = &mount.name;
+            let volumes = self.volumes.range((name.clone(), 0)..=(name.clone(), u32::MAX));
+            let mut owners = volumes.map(|(_, stored)| stored.record.application_name());
+            if let Some(owner) = owners.find(|owner| is_foreign(owner)) {
+                return Err(format!("volume {name} has the data of application {owner}: {advice}"));
+            }
+        }
+        Ok(())
+    }
+}
+
 impl VolumeRecord {
     /// Returns the application that owns the volume.
     pub fn application_name(&self) -> &str {
@@ -93,7 +122,7 @@ impl VolumeRecord {
 mod tests {
     use super::*;
     use crate::model::records::encode;
-    use crate::{JobRecord, PinnedImage};
+    use crate::{PinnedImage, Stored, VolumeMount};
 
     #[test]
     fn names_get_the_prefix_once() {
@@ -113,6 +142,29 @@ mod tests {
         job.isolate_in_application();
         assert_eq!((job.validate(), job.to_stored().application_name()), (Ok(()), "shop"));
         assert_eq!(job.isolation.unwrap().names, ["web"]);
+    }
+
+    #[test]
+    fn namesakes_in_other_applications_are_refused() {
+        fn stored<T>(record: T) -> Stored<T> {
+            Stored { record, created: 1, modified: 1, session: 0 }
+        }
+        let service = |application: &str, name: &str| {
+            let volumes = vec![VolumeMount { name: "data".into(), path: String::new() }];
+            let mut job = Job { name: name.into(), is_service: true, volumes, ..Job::default() };
+            job.set_application(application);
+            job
+        };
+        let (first, mut view) = (service("wiki-test", "db"), JobSnapshot::default());
+        let record = JobRecord { stopped: true, ..JobRecord::from_submission(&first, None, 0) };
+        view.jobs.insert(first.name.clone(), stored(record));
+        let volume = VolumeRecord { application: "wiki-test".into(), ..VolumeRecord::default() };
+        view.volumes.insert(("data".into(), 0), stored(volume));
+        assert_eq!(view.check_namesakes(&first), Ok(()));
+        assert_eq!(view.check_namesakes(&service("wiki-test", "renamed")), Ok(()));
+        let refusal = |job: Job| view.check_namesakes(&job).unwrap_err();
+        assert!(refusal(service("wiki", "test-db")).starts_with("job wiki-test-db belongs to"));
+        assert!(refusal(service("shop", "db")).starts_with("volume data has the data of"));
     }
 
     #[test]

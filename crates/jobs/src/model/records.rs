@@ -4,6 +4,7 @@ use crate::model::drain::DRAIN_PREEMPTOR;
 use crate::model::rollout::VERSION_SEPARATOR;
 use crate::model::runs::run_name;
 use crate::model::spec::is_zero;
+use crate::model::volume_load::VOLUME_PREEMPTOR;
 use crate::{Job, ReplacementDelay, RestartBackoff, Rollout, ScheduleState};
 use serde::de::DeserializeOwned;
 use serde::ser::SerializeStruct;
@@ -40,6 +41,9 @@ pub struct NodeOffer {
     /// The start time of the node's process; 0 if unknown.
     #[serde(rename = "begun_ms", default, skip_serializing_if = "is_zero")]
     pub started_ms: u64,
+    /// The volume directories on the node that no record assigns to it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub orphaned_volumes: Vec<crate::VolumeId>,
 }
 
 /// A cluster-wide licence pool.
@@ -249,6 +253,9 @@ impl fmt::Display for RunEnd {
             RunEnd::Preempted { preemptor } if preemptor == DRAIN_PREEMPTOR => {
                 write!(f, "its node was drained")
             }
+            RunEnd::Preempted { preemptor } if preemptor == VOLUME_PREEMPTOR => {
+                write!(f, "restarted for {VOLUME_PREEMPTOR}")
+            }
             RunEnd::Preempted { preemptor } => match preemptor.split_once(VERSION_SEPARATOR) {
                 Some((_, version)) => write!(f, "version {version} replaced it"),
                 None => write!(f, "preempted by job {preemptor}"),
@@ -330,6 +337,9 @@ pub struct TaskRecord {
     /// The reason a running task's health checks fail, if they do.
     #[serde(rename = "unwell", default, skip_serializing_if = "String::is_empty")]
     pub health_error: String,
+    /// Whether a running task whose volumes are unloaded is ready for its restore command.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_load: bool,
 }
 
 /// A task's lifecycle state.
@@ -391,6 +401,7 @@ impl TaskRecord {
             delay: None,
             healthy_ms: None,
             health_error: String::new(),
+            accepts_load: false,
         }
     }
 

@@ -3,7 +3,8 @@
 //! A service with N instances has tasks 0 to N-1. During a rollout, an extra task N runs the new
 //! version as a canary. Once the canary is healthy, the others are replaced one by one, each when N
 //! others are healthy. A service that cannot have an extra task is updated stop-first instead: each
-//! instance stops before its replacement starts.
+//! instance stops before its replacement starts. A rollout is complete only when the new version
+//! has stayed healthy for a while, because a program that is about to crash passes its first checks.
 
 use crate::model::canary::CanaryComparison;
 use crate::model::decide::{Transaction, request_stop};
@@ -33,10 +34,12 @@ const CRASHING_MAX: usize = 5;
 pub(crate) const HEALTHY_DEADLINE_MS: u64 = 300_000;
 /// An instance whose checks fail this long after starting is reported.
 const UNHEALTHY_REPORT_MS: u64 = 30_000;
-/// Time the canary must be healthy before other instances are replaced.
-const MIN_HEALTHY_MS: u64 = 5_000;
-/// Replaces `MIN_HEALTHY_MS` while the canary's error rate is suspicious.
-const SUSPECT_HEALTHY_MS: u64 = 30_000;
+/// The least time that the canary must be healthy before other instances are replaced.
+const CANARY_MS: u64 = 5_000;
+/// Replaces `CANARY_MS` while the canary's error rate is suspicious.
+const SUSPECT_CANARY_MS: u64 = 30_000;
+/// A time that is further in the future comes from a wrong clock, and starts no timer.
+const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 
 /// A service's desired version and rollout progress.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug, Default)]
@@ -116,6 +119,11 @@ impl Rollout {
         self.past.truncate(retained.count());
     }
 
+    /// Returns whether the desired version is the target of a rollback, and so was healthy before.
+    fn is_rollback(&self) -> bool {
+        self.failed.as_ref().is_some_and(|failed| failed.version > self.version)
+    }
+
     /// Returns the next version number. Numbers are never reused.
     fn next_version(&self) -> u64 {
         self.version.max(self.failed.as_ref().map_or(0, |failed| failed.version)) + 1
@@ -156,10 +164,8 @@ impl JobRecord {
             return JobRecord { job, ..self.clone() };
         }
         let rollout = &self.rollout;
-        // The target of a rollback in progress was healthy before, so it remains the rollback
-        // target.
-        let is_rollback = rollout.failed.as_ref().is_some_and(|f| f.version > rollout.version);
-        let previous = if rollout.in_progress && !is_rollback {
+        // The target of a rollback in progress remains the rollback target.
+        let previous = if rollout.in_progress && !rollout.is_rollback() {
             rollout.previous.clone()
         } else {
             Some(Box::new(ServiceVersion { number: rollout.version, job: self.job.clone() }))
@@ -258,10 +264,10 @@ impl Instance<'_> {
     }
 }
 
-/// Returns the time left until `since_ms + duration_ms`. Clock skew cannot extend it beyond `duration_ms`.
+/// Returns the time left until `since_ms + duration_ms`, where another node's clock gave `since_ms`.
 fn remaining_ms(since_ms: u64, duration_ms: u64, now_ms: u64) -> u64 {
     let remaining = since_ms.saturating_add(duration_ms).saturating_sub(now_ms);
-    if remaining > duration_ms { 0 } else { remaining }
+    if since_ms > now_ms.saturating_add(CLOCK_SKEW_MAX_MS) { 0 } else { remaining }
 }
 
 impl JobSnapshot {
@@ -453,16 +459,17 @@ impl JobSnapshot {
             stored.record.rollout.in_progress || by_service.iter().any(|i| i.draining)
         };
         let by_service = self.instances();
-        let of_job = self.services().filter_map(|(name, stored)| {
-            by_service.get(&**name).filter(|instances| is_replacing(stored, instances))
+        let replacing = self.services().filter_map(|(name, stored)| {
+            let instances = by_service.get(&**name).filter(|found| is_replacing(stored, found))?;
+            Some(instances.iter().map(move |instance| (&stored.record.job, instance)))
         });
-        let of_job = of_job.flatten();
-        let due = of_job.filter_map(|instance| {
+        let due = replacing.flatten().filter_map(|(job, instance)| {
             match (&instance.record?.state, instance.healthy_since()) {
-                (_, Some(since)) => [MIN_HEALTHY_MS, SUSPECT_HEALTHY_MS]
+                (_, Some(since)) => [job.min_healthy_millis(), CANARY_MS, SUSPECT_CANARY_MS]
                     .into_iter()
                     .map(|duration_ms| remaining_ms(since, duration_ms, now_ms))
-                    .find(|remaining| *remaining > 0),
+                    .filter(|remaining| *remaining > 0)
+                    .min(),
                 (TaskState::Running { since_ms, .. }, None) => {
                     Some(remaining_ms(*since_ms, HEALTHY_DEADLINE_MS, now_ms))
                 }
@@ -548,6 +555,20 @@ pub(crate) fn update_job(
     }
 }
 
+/// Returns whether the desired version has been healthy for long enough to count as deployed.
+fn has_stayed_healthy(record: &JobRecord, instances: &[Instance<'_>], now_ms: u64) -> bool {
+    let JobRecord { job, rollout, .. } = record;
+    let has_stayed = |instance: &Instance<'_>| {
+        let since = instance.healthy_since();
+        since.is_some_and(|since| remaining_ms(since, job.min_healthy_millis(), now_ms) == 0)
+    };
+    let current = || instances.iter().filter(|instance| is_current(record, instance));
+    // In an update, the first instance has been on trial for the others.
+    rollout.is_rollback()
+        || current().filter(|instance| instance.number < job.count).all(has_stayed)
+        || rollout.previous.is_some() && current().any(has_stayed)
+}
+
 /// Completes or rolls back a rollout, and removes surplus tasks and their records.
 fn advance(
     view: &JobSnapshot,
@@ -570,7 +591,9 @@ fn advance(
         let healthy = |i: &&Instance<'_>| {
             i.number < count && is_current(record, i) && i.healthy_since().is_some()
         };
-        if instances.iter().filter(healthy).count() == view.desired_count(&record.job) {
+        if instances.iter().filter(healthy).count() == view.desired_count(&record.job)
+            && has_stayed_healthy(record, instances, now_ms)
+        {
             let mut done = record.clone();
             done.rollout.complete(&record.job);
             return vec![update_job(
@@ -620,7 +643,8 @@ fn replace_next_instance(
 ) -> Option<Transaction> {
     let record = &stored.record;
     let suspicious = view.compare_canary(record).is_some_and(|compared| compared.is_suspicious());
-    let steady_ms = if suspicious { SUSPECT_HEALTHY_MS } else { MIN_HEALTHY_MS };
+    let canary_ms = if suspicious { SUSPECT_CANARY_MS } else { CANARY_MS };
+    let steady_ms = canary_ms.max(record.job.min_healthy_millis());
     let is_stable = |i: &Instance<'_>| {
         is_settled(record, i)
             && i.healthy_since().is_some_and(|since| remaining_ms(since, steady_ms, now_ms) == 0)

@@ -24,6 +24,8 @@ const TICK_MS: u64 = 200;
 enum Program {
     Good,
     Crashes,
+    /// Passes its health checks, and exits three seconds after its start.
+    CrashesLate,
     /// Exits with code 0.
     Succeeds,
     /// Runs, but never passes its health checks.
@@ -62,6 +64,7 @@ impl World {
         let mut by_name: BTreeMap<String, Program> =
             programs.into_iter().map(|(name, program)| (name.to_owned(), program)).collect();
         by_name.insert("succeeds".into(), Program::Succeeds);
+        by_name.insert("crashes late".into(), Program::CrashesLate);
         by_name.insert("sick".into(), Program::NeverHealthy);
         let mut keys = FakeKeyspace::default();
         for node in 0..NODES {
@@ -121,6 +124,9 @@ impl World {
             (_, Some(_)) => Some(RunEnd::Signalled { signal: 15 }),
             (Program::Succeeds, _) => Some(RunEnd::Exited { code: 0 }),
             (Program::Crashes, _) => Some(RunEnd::Exited { code: 7 }),
+            (Program::CrashesLate, _) if self.now >= since_ms + 3_000 => {
+                Some(RunEnd::Exited { code: 7 })
+            }
             _ => None,
         };
         let key = keys::task(&name, task);
@@ -143,7 +149,8 @@ impl World {
                 .1
             }
             None => {
-                let healthy = program == Program::Good && self.now >= since_ms + HEALTHY_AFTER_MS;
+                let healthy =
+                    program != Program::NeverHealthy && self.now >= since_ms + HEALTHY_AFTER_MS;
                 let healthy_since = before.as_ref().and_then(|before| before.healthy_ms);
                 let healthy_ms = healthy.then(|| healthy_since.unwrap_or(self.now));
                 let state = TaskState::Running { node, address: String::new(), token, since_ms };
@@ -322,6 +329,34 @@ fn a_bad_version_goes_and_the_good_one_stays() {
     }
 }
 
+#[test]
+fn version_that_crashes_soon_after_it_is_healthy_does_not_count() {
+    for stop_first in [false, true] {
+        let mut world = World::new();
+        let spec = |command: &str| Job { stop_first, ..job(command, 1) };
+        world.deploy(&spec("crashes late"), false);
+        for _ in 0..100 {
+            world.step();
+            assert!(world.record().rollout.in_progress);
+        }
+        world.deploy(&spec("v1"), false);
+        world.settle();
+        world.deploy(&spec("crashes late"), false);
+        world.settle();
+        assert_eq!(world.commands(), ["v1"]);
+        assert_eq!(world.record().rollout.failed.map(|failed| failed.version), Some(3));
+    }
+}
+
+#[test]
+fn agent_whose_clock_is_slightly_ahead_does_not_shorten_the_trial() {
+    let mut world = World::new();
+    world.deploy(&job("v1", 1), false);
+    while world.step() == 0 {}
+    let decided = crate::model::decide::decide(&world.keys.snapshot(), world.now - 500);
+    assert_eq!(decided, []);
+}
+
 /// A new deployment or a rollback supersedes a stuck rollout at once.
 #[test]
 fn a_later_version_does_not_wait_for_an_update_that_hangs() {
@@ -419,7 +454,7 @@ fn a_first_version_that_crashes_is_tried_again() {
     world.deploy(&job("v1", 1), false);
     let started_ms = world.now;
     world.settle();
-    assert!(world.now - started_ms < 3_000, "{}", world.now - started_ms);
+    assert!(world.now - started_ms < 13_000, "{}", world.now - started_ms);
 }
 
 /// Instances on a draining node stop only after their replacements run.

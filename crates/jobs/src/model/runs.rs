@@ -1,5 +1,6 @@
 //! Run names, and the grants that belong to runs.
 
+use crate::JobSnapshot;
 use crate::model::keys::{self, Key};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,6 +9,13 @@ use synod_client::{Change, Condition, Entry};
 /// Returns the unique name of a run, based on its fencing token.
 pub(crate) fn run_name(job: &str, task: u32, token: i64) -> String {
     format!("{job}.{task}.{token}")
+}
+
+impl JobSnapshot {
+    /// Returns whether a run still has its grant.
+    pub fn has_grant_for(&self, run: &str) -> bool {
+        self.grants.iter().any(|((_, job, task), grant)| run_name(job, *task, grant.created) == run)
+    }
 }
 
 /// Yields the run name, key and entry of each grant that belongs to `runs`.

@@ -6,7 +6,7 @@
 use crate::model::keys::{self, Key};
 use crate::model::records::{decode, encode};
 use crate::{BalancerLoad, Job, JobError, JobRecord, JobSnapshot, TaskRecord, TaskState};
-use crate::{VolumeRecord, is_named_after};
+use crate::{NodeOffer, PendingLoad, VolumeRecord, is_named_after};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -186,21 +186,31 @@ impl Selection<'_> {
         let is_node_scope = matches!(scope, Scope::Node(_) | Scope::Capacity);
         let mounted: BTreeSet<&str> = self.jobs.values().flat_map(mounts).collect();
         let is_selected = |service: &String| self.jobs.contains_key(service);
+        let visibility = self.visibility;
+        let wants_volume = |name: &str, owner: &str| {
+            let is_wanted = match scope {
+                Scope::Volumes => true,
+                Scope::Application(application) if application == owner => true,
+                _ => is_node_scope || mounted.contains(name),
+            };
+            is_wanted && visibility.includes(owner)
+        };
         for (key, mut entry) in context {
             let is_wanted = match keys::parse(&key) {
+                // Orphans have no owner, and their names may be those of any application.
+                Some(Key::Offer(_)) if !matches!(self.visibility, Visibility::All) => {
+                    let offer: NodeOffer = decode(&entry.value).unwrap_or_default();
+                    if !offer.orphaned_volumes.is_empty() {
+                        entry.value = encode(&NodeOffer { orphaned_volumes: Vec::new(), ..offer });
+                    }
+                    true
+                }
                 Some(Key::Offer(_) | Key::Node(_) | Key::Drain(_)) => true,
                 Some(Key::Licences(_) | Key::Queue(_)) => true,
-                Some(Key::Volume(name, _)) => {
-                    decode::<VolumeRecord>(&entry.value).is_some_and(|volume| {
-                        let owner = volume.application_name();
-                        let is_wanted = match scope {
-                            Scope::Volumes => true,
-                            Scope::Application(application) if application == owner => true,
-                            _ => is_node_scope || mounted.contains(name.as_str()),
-                        };
-                        is_wanted && self.visibility.includes(owner)
-                    })
-                }
+                Some(Key::Volume(name, _)) => decode::<VolumeRecord>(&entry.value)
+                    .is_some_and(|volume| wants_volume(&name, volume.application_name())),
+                Some(Key::PendingLoad(name, _)) => decode::<PendingLoad>(&entry.value)
+                    .is_some_and(|load| wants_volume(&name, &load.application)),
                 Some(Key::Load(_)) => {
                     let mut load: BalancerLoad = decode(&entry.value).unwrap_or_default();
                     load.in_flight.retain(|service, _| is_selected(service));

@@ -76,6 +76,8 @@ pub struct JobSnapshot {
     pub reservations: BTreeMap<String, Stored<GrantedReservation>>,
     /// Volumes by name and instance number.
     pub volumes: BTreeMap<VolumeKey, Stored<VolumeRecord>>,
+    /// The marks of the volumes whose dumps have not been loaded.
+    pub pending_loads: BTreeMap<VolumeKey, Stored<crate::PendingLoad>>,
     /// Why each job is blocked, as computed by a node. Set if the snapshot holds only some jobs.
     pub blocked_reasons: Option<BTreeMap<String, crate::Obstacles>>,
     /// The resources of the settled jobs that the scheduler has left out of its snapshot.
@@ -129,6 +131,9 @@ impl JobSnapshot {
             }
             Key::Reservation(id) => set(&mut self.reservations, id, decode_stored(entry)),
             Key::Volume(name, n) => set(&mut self.volumes, (name, n), decode_stored(entry)),
+            Key::PendingLoad(name, n) => {
+                set(&mut self.pending_loads, (name, n), decode_stored(entry))
+            }
         }
     }
 

@@ -22,6 +22,9 @@ pub(crate) const SERVICES_ATTRIBUTE: (&str, &str) = ("synod.services", "1");
 const CHECK_PATH_MAX: usize = 1_024;
 /// Maximum time that an instance may be unhealthy before it is restarted, ms.
 const RESTART_UNHEALTHY_MS_MAX: u64 = 24 * 3_600_000;
+/// The default and the maximum of [`Job::min_healthy_ms`]. The default is Nomad's.
+const DEFAULT_MIN_HEALTHY_MS: u64 = 10_000;
+const MIN_HEALTHY_MS_MAX: u64 = 3_600_000;
 /// Maximum combined size of a job's command and environment, bytes.
 const COMMAND_BYTES_MAX: usize = 256 << 10;
 
@@ -117,6 +120,14 @@ pub struct Job {
     /// Restarts a service instance that has been unhealthy for this long, ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart_unhealthy_ms: Option<u64>,
+    /// How long a new version must stay healthy before it counts as deployed, ms. See
+    /// [`Job::min_healthy_millis`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_healthy_ms: Option<u64>,
+    /// The mount paths of the volumes of the service that this job was derived from. The job does
+    /// not have these volumes, and fails if it writes there.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub absent_volumes: Vec<String>,
     /// A service's autoscaling policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<ScalingPolicy>,
@@ -219,6 +230,8 @@ impl Default for Job {
             release_command: Vec::new(),
             every_node: false,
             restart_unhealthy_ms: None,
+            min_healthy_ms: None,
+            absent_volumes: Vec::new(),
             scaling: None,
             isolation: None,
             env_from: BTreeMap::new(),
@@ -359,10 +372,18 @@ impl Job {
                 );
             }
         }
+        if self.min_healthy_millis() > MIN_HEALTHY_MS_MAX {
+            return Err("--min-healthy-time must be at most 1h".into());
+        }
         self.validate_schedule()?;
         self.validate_release_command()?;
         self.validate_every_node()?;
         self.validate_volumes()
+    }
+
+    /// Returns how long a new version must stay healthy before it counts as deployed, ms.
+    pub fn min_healthy_millis(&self) -> u64 {
+        self.min_healthy_ms.unwrap_or(DEFAULT_MIN_HEALTHY_MS)
     }
 
     /// Returns this job with the count and autoscaling policy of `other`.

@@ -2,7 +2,8 @@
 //! and removing them.
 //!
 //! **Invariants**
-//! - A volume is recorded in the transaction that first places its instance, and never moves.
+//! - A volume is recorded in the transaction that first places its instance, and moves only
+//!   when a user adopts its directory on another node.
 //! - Placements and removals both write the placement fence, so neither acts on a stale view of
 //!   the other.
 //! - Data is deleted only after a user has marked its record for removal.
@@ -56,6 +57,9 @@ pub struct VolumeRecord {
     /// The application of the job that created it; empty for the default one.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub application: String,
+    /// The backup whose dump was last loaded into it, if any.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub loaded_from: String,
 }
 
 impl Job {
@@ -232,7 +236,7 @@ impl JobSnapshot {
     /// Checks that a volume can be removed. With `forget`, its node must be lost, and a service may
     /// be waiting for the volume.
     pub fn check_volume_removal(&self, key: &VolumeKey, forget: bool) -> Result<(), String> {
-        let label = format!("{}/{}", key.0, key.1);
+        let label = keys::label(key);
         let Some(stored) = self.volumes.get(key) else {
             return Err(format!("volume {label:?} not found; see `synod volume list`"));
         };
@@ -260,6 +264,7 @@ impl JobSnapshot {
         now_ms: u64,
     ) -> Result<Transaction, String> {
         self.check_volume_removal(key, forget)?;
+        let unmark = Change::Delete(keys::pending_load(&key.0, key.1));
         let (stored, key) = (&self.volumes[key], keys::volume(&key.0, key.1));
         let marked = VolumeRecord { removing: true, ..stored.record.clone() };
         let change = match forget {
@@ -272,7 +277,11 @@ impl JobSnapshot {
                 Condition::Modified(key, stored.modified),
                 Condition::Modified(keys::PLACEMENT_FENCE.into(), self.fence_revision),
             ],
-            changes: vec![change, Change::Put(keys::PLACEMENT_FENCE.into(), encode(&now_ms), 0)],
+            changes: vec![
+                change,
+                unmark,
+                Change::Put(keys::PLACEMENT_FENCE.into(), encode(&now_ms), 0),
+            ],
         })
     }
 }

@@ -134,25 +134,14 @@ impl RestoreTarget {
         self.token = format!("{}-{salt:016x}", self.token);
     }
 
-    /// Completes the restore, leaving all other cells empty. See [`Self::finish_with_cells`].
+    /// Completes the restore, leaving all other cells empty. See [`Self::finish_with_edit`].
     pub fn finish(self, bump: i64) -> Result<(i64, Vec<(String, Bytes)>), StartError> {
-        self.finish_with_cells(bump, &[], |_, _| Ok(()))
+        self.finish_with_edit(bump, &[], |_, _| Ok(()), |_| Ok(()))
     }
 
     /// Completes the restore and creates the cells that the snapshot lists. Calls `fill` with the
-    /// name and target of each cell in `saved`. Returns the new cluster's initial revision, and the
-    /// names and prefixes of the cells that start empty.
-    pub fn finish_with_cells(
-        self,
-        bump: i64,
-        saved: &[&str],
-        fill: impl FnMut(&str, &mut RestoreTarget) -> Result<(), StartError>,
-    ) -> Result<(i64, Vec<(String, Bytes)>), StartError> {
-        self.finish_with_edit(bump, saved, fill, |_| Ok(()))
-    }
-
-    /// Like [`Self::finish_with_cells`], but lets `edit` change the first cell's keys before the
-    /// directory is complete.
+    /// name and target of each cell in `saved`, and lets `edit` change the first cell's keys. Returns
+    /// the new cluster's initial revision, and the names and prefixes of the cells that start empty.
     pub fn finish_with_edit(
         mut self,
         bump: i64,

@@ -11,6 +11,7 @@ use crate::api::objects::set;
 use crate::api::router::{S3Request, xml_response};
 use crate::api::xml::XmlWriter;
 use crate::auth::sigv4::VerifiedSignature;
+use crate::context::StoreContext;
 use crate::disk::blob_id::random;
 use crate::error::{S3Error, S3Result};
 use crate::registry;
@@ -49,6 +50,16 @@ impl Encryption {
                 Encryption::Managed { key: String::new() }
             }
             other => other.clone(),
+        }
+    }
+
+    /// Returns whether this cluster has what it needs to obtain the key.
+    pub fn can_unlock(&self, ctx: &StoreContext) -> bool {
+        match self {
+            Encryption::Managed { key } => {
+                decode(key).is_some_and(|sealed| ctx.keys.open_key(&sealed).is_ok())
+            }
+            Encryption::Customer { .. } => true,
         }
     }
 

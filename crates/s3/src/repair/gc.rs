@@ -19,7 +19,10 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 use synod_kv_coordination::txn::{mod_revision_eq, single_key};
-use synod_s3_placement::{Redundancy, StrayAction, classify_stray_replica, classify_stray_shard};
+use synod_s3_placement::{
+    Redundancy, StrayAction, classify_shard_of_replicas, classify_stray_replica,
+    classify_stray_shard,
+};
 
 /// The age in ms after which a blob can no longer get a record. Twice the upload limit, to allow
 /// for clock skew.
@@ -64,7 +67,13 @@ pub fn unavailable(e: io::Error) -> KeyspaceError {
 impl StoreContext {
     /// Returns whether no upload in progress can still write a record for this blob.
     pub fn is_settled(&self, blob: BlobId) -> bool {
-        blob.created_ms() < self.state_created_ms.max(time::now().saturating_sub(SETTLE_AGE_MS))
+        blob.created_ms() < self.state_created_ms().max(time::now().saturating_sub(SETTLE_AGE_MS))
+    }
+
+    /// Returns when the keyspace was created or restored. A storage worker outlives a restore, so
+    /// it uses the time that a member told it last.
+    fn state_created_ms(&self) -> u64 {
+        self.keys.as_remote().map_or(self.state_created_ms, |keys| keys.welcome().state_created_ms)
     }
 
     /// Tells `nodes` to delete blobs that the caller knows to be dead.
@@ -194,7 +203,8 @@ impl StoreContext {
         let is_image = label.is_some_and(|label| label.bucket == registry::BUCKET);
         totals.files += 1;
         totals.bytes += size.unwrap_or(0);
-        totals.restored_images += u64::from(is_image && blob.created_ms() < self.state_created_ms);
+        totals.restored_images +=
+            u64::from(is_image && blob.created_ms() < self.state_created_ms());
     }
 
     /// Adopts or deletes a file that the blob's record does not list on this node, or lists as
@@ -203,8 +213,8 @@ impl StoreContext {
         self.resolve_stray_after(blob, SURPLUS_GRACE).await
     }
 
-    /// Prepares for a shard that is moving to this node, which may still hold a different shard of
-    /// the same blob.
+    /// Prepares for a shard or a replica that is coming to this node, which may still hold a
+    /// different shard of the same blob.
     pub async fn clear_stray_shard(&self, blob: BlobId) -> Result<(), KeyspaceError> {
         let store = self.store.clone();
         if run_blocking(move || store.label(blob)).await.is_ok_and(|label| label.part.is_some()) {
@@ -262,9 +272,10 @@ impl StoreContext {
     ) -> Result<Option<(BlobRecord, i64)>, KeyspaceError> {
         Ok(self.blob_record(file.blob).await?.filter(|(record, _)| {
             let position = record.nodes.iter().position(|node| *node == file.node);
-            let is_listed =
-                position.is_some() && (record.data_shards == 1 || position == file.shard());
-            !is_listed && (record.data_shards > 1) == file.shard().is_some()
+            match file.shard() {
+                Some(shard) => record.data_shards == 1 || position != Some(shard),
+                None => record.data_shards == 1 && position.is_none(),
+            }
         }))
     }
 
@@ -314,13 +325,16 @@ impl StoreContext {
         record: &BlobRecord,
         depth: ProbeDepth,
     ) -> Result<StrayAction, KeyspaceError> {
-        if let Some(shard) = file.shard() {
+        if let Some(shard) = file.shard().filter(|_| record.data_shards > 1) {
             let state = self.holder_state((file.blob, record), shard, depth).await;
             return Ok(classify_stray_shard(&file.node, &record.nodes, shard, state));
         }
         let mut states = Vec::new();
         for position in 0..record.nodes.len() {
             states.push(self.holder_state((file.blob, record), position, depth).await);
+        }
+        if file.shard().is_some() {
+            return Ok(classify_shard_of_replicas(&states));
         }
         let replicas = |nodes| Redundancy::default_for(nodes, None).total_shards();
         let mut target_count = replicas(usize::MAX);

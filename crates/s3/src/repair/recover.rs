@@ -110,6 +110,12 @@ pub async fn recover(
                  which is missing. Restore a newer backup."
             )));
         }
+        if label.encryption.as_ref().is_some_and(|encryption| !encryption.can_unlock(ctx)) {
+            return Err(conflict(format!(
+                "Cannot decrypt the blob {blob}: its key was sealed after a `synod secrets rotate` \
+                 that this cluster does not know of. Restore a newer backup."
+            )));
+        }
         let label_name = (label.bucket, label.key, label.encryption);
         head.size += record.size;
         head.pieces.push((blob, record.size));

@@ -453,6 +453,7 @@ impl Repairer {
             self.ctx.repair.record_rebuilt(size);
             return Ok(RepairOutcome::Rebuilt(size));
         }
+        self.ctx.clear_stray_shard(blob).await.map_err(|e| format!("{e:?}"))?;
         let other_nodes: Vec<String> =
             record.nodes.iter().filter(|node| **node != self.ctx.name).cloned().collect();
         let mut errors = Vec::new();

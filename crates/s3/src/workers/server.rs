@@ -67,10 +67,8 @@ pub async fn start_worker(
     let url = url.or(bound).ok_or("the storage worker has no listen address")?;
     tokio::spawn(async move {
         let keys = retry_until_ok(|| RemoteKeyspace::join(&name, link.clone())).await;
-        let state_created_ms = keys.welcome().state_created_ms;
-        let (mut ctx, corrupt) =
+        let (ctx, corrupt) =
             StoreContext::new(&name, Arc::new(keys.clone()), PeerConnector(None), store);
-        ctx.state_created_ms = state_created_ms;
         let ctx = slot.get_or_init(|| Arc::new(ctx)).clone();
         retry_until_ok(|| keys.register(&url, &location)).await;
         tracing::info!(url, "ready to store objects");

@@ -14,10 +14,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
+use synod_backup::{CLOCK_SKEW_MAX_MS, PRUNE_DEFERRED_EXIT_CODE};
 use synod_client::{Access, Change, Client, Condition, SessionOptions};
 use synod_http::{InProcess, ListenConfig};
 use synod_jobs::{Schedule, now_ms};
-use synod_kv_runtime::MemberHandle;
+use synod_kv_services::Keyspace;
 use tokio::process::Command;
 
 /// The key of the [`Runs`].
@@ -83,6 +84,14 @@ pub(super) struct Run {
 /// The last run of each step, by step name.
 pub(super) type Runs = BTreeMap<String, Run>;
 
+/// Dates the runs that a clock far ahead has recorded back to `seen_ms`. They would otherwise
+/// suspend the schedule until that date.
+fn correct_future_times(runs: &mut Runs, seen_ms: u64) {
+    for run in runs.values_mut().filter(|run| run.ended_ms > seen_ms + CLOCK_SKEW_MAX_MS) {
+        (run.began_ms, run.ended_ms) = (seen_ms, seen_ms);
+    }
+}
+
 /// Returns when a step is due on this node, if ever. A step that has never run is due immediately,
 /// so that misconfiguration shows up right away. Scheduled times that pass during a run are
 /// skipped.
@@ -132,7 +141,9 @@ pub(crate) fn validate(settings: &Settings) -> CliResult {
 
 struct Scheduler {
     settings: Settings,
-    handle: MemberHandle,
+    keyspace: Keyspace,
+    /// The revision of the [`Runs`], and when this node first saw it, in Unix ms.
+    runs_seen: (i64, u64),
     access: Access,
     program: PathBuf,
     /// This node's client URL.
@@ -142,7 +153,7 @@ struct Scheduler {
 /// Starts running the schedule, if this node has one.
 pub(crate) fn start(
     settings: &Settings,
-    handle: &MemberHandle,
+    keyspace: &Keyspace,
     listening: &[ListenConfig],
     in_process: InProcess,
 ) -> CliResult {
@@ -151,9 +162,10 @@ pub(crate) fn start(
     }
     let listener =
         listening.first().ok_or("backup-to needs a TCP address in listen-client-urls")?;
-    let scheduler = Scheduler {
+    let mut scheduler = Scheduler {
         settings: settings.clone(),
-        handle: handle.clone(),
+        keyspace: keyspace.clone(),
+        runs_seen: (0, 0),
         access: Access::default().with_inside(move || in_process.connect()),
         program: std::env::current_exe()
             .map_err(|e| format!("cannot find the current executable: {e}"))?,
@@ -174,17 +186,23 @@ pub(crate) fn start(
 }
 
 impl Scheduler {
-    async fn run_due_step(&self) -> CliResult {
-        let stored = read_key(&self.handle, RUNS_KEY).unwrap_or_default();
+    async fn run_due_step(&mut self) -> CliResult {
+        let handle = self.keyspace.handle();
+        let stored = read_key(handle, RUNS_KEY).unwrap_or_default();
         let mut runs: Runs = serde_json::from_slice(&stored.value).unwrap_or_default();
+        if self.runs_seen.0 != stored.mod_revision {
+            self.runs_seen = (stored.mod_revision, now_ms());
+        }
+        correct_future_times(&mut runs, self.runs_seen.1);
         let is_due =
             |step: &Step| due_ms(*step, &runs, &self.settings).is_some_and(|due| due <= now_ms());
         let Some(step) = Step::configured_steps(&self.settings).into_iter().find(is_due) else {
             return Ok(());
         };
-        if self.handle.leader().is_none() || read_key(&self.handle, RUNNING_KEY).is_some() {
+        if handle.leader().is_none() || read_key(handle, RUNNING_KEY).is_some() {
             return Ok(());
         }
+        let cluster = super::identity::cluster_id(&self.keyspace).await?;
         let (node, message) = (&self.settings.name, |e: synod_client::Error| e.to_string());
         let client =
             Client::connect_as([self.endpoint.clone()], &self.access).await.map_err(message)?;
@@ -194,7 +212,7 @@ impl Scheduler {
         let conditions = vec![unchanged.clone(), Condition::Created(RUNNING_KEY.into(), 0)];
         let claim = Change::Put(RUNNING_KEY.into(), node.clone().into(), session.id());
         if client.write_if(conditions, vec![claim], None).await.map_err(message)?.is_some() {
-            let run = self.run(step).await;
+            let run = self.run(step, &cluster).await;
             runs.insert(step.name().into(), run);
             let json = serde_json::to_vec(&runs).map_err(|e| e.to_string())?;
             let record = Change::Put(RUNS_KEY.into(), json.into(), 0);
@@ -203,10 +221,10 @@ impl Scheduler {
         session.close().await.map_err(message)
     }
 
-    async fn run(&self, step: Step) -> Run {
+    async fn run(&self, step: Step, cluster: &str) -> Run {
         let (name, began_ms) = (step.name(), now_ms());
         tracing::info!(step = name, "running a scheduled backup step");
-        let result = self.execute(step).await;
+        let result = self.execute(step, cluster).await;
         self.remove_verify_dir().await;
         let ended_ms = now_ms();
         let took_ms = ended_ms.saturating_sub(began_ms);
@@ -221,9 +239,8 @@ impl Scheduler {
         Run { node: self.settings.name.clone(), began_ms, ended_ms, failed: result.is_err() }
     }
 
-    fn command(&self, step: Step) -> Command {
+    fn command(&self, step: Step, cluster: &str) -> Command {
         let Settings { backup_to, backup_key_file, cluster_file, data_dir, .. } = &self.settings;
-        let cluster = format!("{:016x}", self.handle.cluster_id());
         let mut command = Command::new(&self.program);
         // The program acts as etcd if it is called by that name.
         command.arg0("synod").args(["backup", step.name(), "--key-file"]).arg(backup_key_file);
@@ -244,8 +261,8 @@ impl Scheduler {
     }
 
     /// Runs a step's command, and returns what it printed.
-    async fn execute(&self, step: Step) -> CliResult<String> {
-        let mut command = self.command(step);
+    async fn execute(&self, step: Step, cluster: &str) -> CliResult<String> {
+        let mut command = self.command(step, cluster);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let child = command.kill_on_drop(true).spawn();
         let child = child.map_err(|e| format!("cannot run {}: {e}", self.program.display()))?;
@@ -257,8 +274,9 @@ impl Scheduler {
             let tail = &bytes[bytes.len().saturating_sub(OUTPUT_BYTES_MAX)..];
             String::from_utf8_lossy(tail).trim().to_owned()
         };
-        if output.status.success() {
-            Ok(text(&output.stdout))
+        // The next backup is followed by another prune.
+        if output.status.success() || output.status.code() == Some(PRUNE_DEFERRED_EXIT_CODE) {
+            Ok(text(&[output.stderr, output.stdout].concat()))
         } else {
             Err(format!("{}: {}", output.status, text(&output.stderr)))
         }
@@ -304,6 +322,14 @@ mod tests {
         assert_eq!(after(Step::Verify, 2, "a", false), [hours(3), None, hours(5)]);
         assert_eq!(after(Step::Create, 4, "b", false), [hours(27), hours(4), hours(5)]);
         assert_eq!(due_ms(Step::Create, &Runs::new(), &settings), Some(0));
+    }
+
+    #[test]
+    fn run_with_a_future_date_does_not_suspend_the_schedule() {
+        let run = Run { ended_ms: 10_000 * HOUR_MS, ..Run::default() };
+        let mut runs = Runs::from([(Step::Create.name().into(), run)]);
+        correct_future_times(&mut runs, HOUR_MS);
+        assert_eq!(due_ms(Step::Create, &runs, &settings()), Some(3 * HOUR_MS));
     }
 
     #[test]

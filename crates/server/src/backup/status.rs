@@ -33,6 +33,10 @@ pub const METRICS: &[Family] = &[
         "Number of volumes missing from the last successful backup.",
     ),
     gauge(
+        "synod_backup_warnings",
+        "Number of warnings of the last successful backup, such as data that has shrunk.",
+    ),
+    gauge(
         "synod_backup_step_failed",
         "Whether the last scheduled run of each backup step (create, prune or verify) failed.",
     ),
@@ -90,11 +94,16 @@ impl BackupStatus {
             failed.map(|(step, run)| BackupProblem::Failed { step, node: run.node }).collect();
         let last: Option<LastBackup> = read_record(&self.handle, LAST_BACKUP_KEY);
         let since_ms = last.as_ref().map_or(self.created_ms, |last| last.began_ms);
-        if self.max_age_s > 0 && now_ms().saturating_sub(since_ms) / 1_000 > self.max_age_s {
+        if self.max_age_s > 0 && now_ms().abs_diff(since_ms) / 1_000 > self.max_age_s {
             problems
                 .push(last.map_or(BackupProblem::Missing, |l| BackupProblem::TooOld { id: l.id }));
         }
         problems
+    }
+
+    /// Returns the warnings of the last good backup.
+    pub fn warnings(&self) -> Vec<String> {
+        read_record::<LastBackup>(&self.handle, LAST_BACKUP_KEY).unwrap_or_default().warnings
     }
 
     pub fn write_metrics(&self, page: &mut MetricsPage) {
@@ -107,6 +116,7 @@ impl BackupStatus {
             page.scalar("synod_backup_duration_seconds", last.took_ms as f64 / 1e3);
             page.scalar("synod_backup_added_bytes", last.added_bytes);
             page.scalar("synod_backup_volumes_left_out", last.volumes_left_out.len());
+            page.scalar("synod_backup_warnings", last.warnings.len());
         }
         let runs = self.runs();
         if !runs.is_empty() {

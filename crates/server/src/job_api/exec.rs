@@ -80,8 +80,19 @@ fn authorize(keyspace: &Keyspace, caller: &Caller, job: &str, run: &str) -> Resu
     })
 }
 
+/// Returns whether this cluster has granted a run. The task records of a restored copy name runs
+/// on the original's workers, which share the copy's secrets and would accept its tickets.
+async fn is_granted(keyspace: &Keyspace, job: &str, run: &str) -> bool {
+    let has_grant = || {
+        let view = Replica::from_keyspace(keyspace).view(&Scope::Job(job.into()), Visibility::All);
+        view.is_ok_and(|view| view.has_grant_for(run))
+    };
+    // This node may not have applied a new grant yet.
+    has_grant() || keyspace.barrier().await.is_ok() && has_grant()
+}
+
 /// Audits a command and returns its ticket, which is empty in a cluster without users.
-fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Body> {
+async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Body> {
     // A role change after this point invalidates the ticket.
     let signer = TicketSigner::from_keyspace(keyspace).for_commands();
     let (request, job, task) = match parse_request(json) {
@@ -90,6 +101,10 @@ fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Body> {
     };
     if let Err(rejection) = authorize(keyspace, caller, &job, &request.run) {
         return rejection.to_response();
+    }
+    if !is_granted(keyspace, &job, &request.run).await {
+        let reason = format!("task {task} of job {job} is not running in this cluster\n");
+        return respond(StatusCode::CONFLICT, "text/plain", reason);
     }
     let ticket = tickets::issue(&signer, json, now_ms());
     if ticket.is_none() && signer.has_users() {
@@ -124,7 +139,7 @@ pub(crate) fn route_tickets(router: &mut Router, keyspace: &Keyspace) {
         let issuer = issuer.clone();
         async move {
             match read_body(request.into_body(), REQUEST_BYTES_MAX).await {
-                Ok(body) => issue(&issuer, &caller, &String::from_utf8_lossy(&body)),
+                Ok(body) => issue(&issuer, &caller, &String::from_utf8_lossy(&body)).await,
                 Err(reason) => reason.into(),
             }
         }

@@ -161,11 +161,34 @@ pub(super) fn recover(recovery: &Recovery<'_>, bucket: &str, into: &str) -> CliR
         return Err(format!("{into:?} is not a valid bucket name"));
     }
     let nodes = recovery.call(find_storage_nodes(recovery.connect))?;
-    let opened = BucketReader::open(&recovery.repository, &recovery.manifest, bucket);
+    let opened = BucketReader::open(recovery.repository, recovery.manifest, bucket);
     let (mut reader, objects) = opened.map_err(|e| e.to_string())?;
     let (encrypted, objects): (Vec<ObjectRecord>, Vec<ObjectRecord>) =
         objects.into_iter().partition(|object| object.is_encrypted);
+    let (objects, lost): (Vec<ObjectRecord>, Vec<ObjectRecord>) =
+        objects.into_iter().partition(|object| recovery.manifest.has_data_of(object));
+    let mut failures = Vec::new();
+    for (skipped, reason) in [
+        (&encrypted, "have server-side encryption, and only `synod backup restore` restores them"),
+        (&lost, "were unreadable when the backup was made"),
+    ] {
+        let describe = |first: &ObjectRecord| {
+            format!("{} objects, such as {:?}, {reason}", skipped.len(), first.key)
+        };
+        failures.extend(skipped.first().map(describe));
+    }
+    let skipped = (encrypted.len() + lost.len()) as u64;
     let (mut writer, root) = (ObjectWriter { recovery, nodes }, format!("/{into}"));
+    let count = || {
+        let mut existing = 0;
+        for object in &objects {
+            existing += u64::from(writer.exists(&format!("{root}/{}", object.key))?);
+        }
+        Ok((objects.len() as u64 - existing, existing))
+    };
+    if let Some(counts) = recovery.review_counts("objects", count)? {
+        return Ok(Counts { skipped, failures, ..counts });
+    }
     if !writer.exists(&root)? {
         require_success(writer.send(&request(Method::PUT, &root, &[]))?)?;
     }
@@ -184,14 +207,5 @@ pub(super) fn recover(recovery: &Recovery<'_>, bucket: &str, into: &str) -> CliR
         done += object.size;
         progress("recovering objects", done, Some(total));
     }
-    if let Some(first) = encrypted.first() {
-        return Err(format!(
-            "recovered {} objects, but skipped {} with server-side encryption, \
-             such as {:?}: only `synod backup restore` can restore encrypted objects",
-            counts.recovered,
-            encrypted.len(),
-            first.key
-        ));
-    }
-    Ok(counts)
+    Ok(Counts { skipped, failures, ..counts })
 }

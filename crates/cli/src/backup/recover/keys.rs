@@ -12,6 +12,7 @@ use synod_api_proto::etcdserverpb::response_op::Response;
 use synod_backup::{BackupError, CellManifest, read_keys};
 use synod_client::Connection;
 use synod_kv_state::{FIRST_CELL, KeyValue};
+use synod_supervisor::note;
 
 /// The prefix of Synod's internal records. They are consistent only as a set, so they are never
 /// recovered individually.
@@ -57,6 +58,8 @@ struct KeyWriter<'a> {
     /// The headers that select the cell.
     headers: tonic::metadata::MetadataMap,
     batch: Vec<KeyValue>,
+    /// Whether to only count the keys: the missing ones as recovered, and the others as existing.
+    only_counts: bool,
 }
 
 impl<'a> KeyWriter<'a> {
@@ -69,7 +72,7 @@ impl<'a> KeyWriter<'a> {
             format!("{e}; if the cell does not exist, create it with `synod cell create`")
         })?;
         let (client, headers) = (KvClient::new(channel), request.metadata().clone());
-        Ok(KeyWriter { recovery, client, headers, batch: Vec::new() })
+        Ok(KeyWriter { recovery, client, headers, batch: Vec::new(), only_counts: false })
     }
 
     fn push(&mut self, pair: KeyValue, counts: &mut Counts) -> CliResult {
@@ -84,7 +87,11 @@ impl<'a> KeyWriter<'a> {
     fn flush(&mut self, counts: &mut Counts) -> CliResult {
         let Recovery { runtime, connect, replace, .. } = self.recovery;
         while !self.batch.is_empty() {
-            let mut request = tonic::Request::new(write_txn(&self.batch, *replace));
+            let mut txn = write_txn(&self.batch, *replace && !self.only_counts);
+            if self.only_counts {
+                txn.success.clear();
+            }
+            let mut request = tonic::Request::new(txn);
             request.metadata_mut().clone_from(&self.headers);
             let response = runtime.block_on(connect.call(self.client.txn(request)))?;
             let before = self.batch.len();
@@ -110,7 +117,7 @@ pub(super) fn recover(
     prefix: &str,
 ) -> CliResult<Counts> {
     let Recovery { repository, manifest, .. } = recovery;
-    let (mut counts, mut writers, mut total) = (Counts::default(), Vec::new(), 0);
+    let (mut skipped, mut writers, mut total) = (0, Vec::new(), 0);
     let cells = manifest.cells.iter().filter(|cell| cell_name.is_none_or(|name| name == cell.name));
     let cells: Vec<&CellManifest> = cells.collect();
     if cells.is_empty() {
@@ -123,7 +130,7 @@ pub(super) fn recover(
                 if is_recoverable(pair, cell) {
                     total += size(pair) as u64;
                 } else {
-                    counts.skipped += 1;
+                    skipped += 1;
                 }
             }
             Ok(())
@@ -135,22 +142,34 @@ pub(super) fn recover(
     }
     if writers.is_empty() {
         return Err(format!(
-            "the backup has no matching keys, except {} that belong to a lease or to Synod itself",
-            counts.skipped
+            "the backup has no matching keys, except {skipped} that belong to a lease or to Synod itself"
         ));
     }
-    let (progress, mut done) = (progress_printer(), 0);
-    for (cell, mut writer) in writers {
-        let written = read_keys(repository, cell, prefix.as_bytes(), |pairs| {
-            for pair in pairs.into_iter().filter(|pair| is_recoverable(pair, cell)) {
-                done += size(&pair) as u64;
-                writer.push(pair, &mut counts).map_err(BackupError::Local)?;
-            }
-            progress("recovering keys", done, Some(total));
-            Ok(())
-        });
-        written.map_err(|e| e.to_string())?;
-        writer.flush(&mut counts)?;
+    let mut write_all = |only_counts: bool| -> CliResult<Counts> {
+        let (progress, mut done, mut counts) = (progress_printer(), 0, Counts::default());
+        for (cell, writer) in &mut writers {
+            writer.only_counts = only_counts;
+            let written = read_keys(repository, cell, prefix.as_bytes(), |pairs| {
+                for pair in pairs.into_iter().filter(|pair| is_recoverable(pair, cell)) {
+                    done += size(&pair) as u64;
+                    writer.push(pair, &mut counts).map_err(BackupError::Local)?;
+                }
+                progress(
+                    if only_counts { "counting keys" } else { "recovering keys" },
+                    done,
+                    Some(total),
+                );
+                Ok(())
+            });
+            written.map_err(|e| e.to_string())?;
+            writer.flush(&mut counts)?;
+        }
+        Ok(counts)
+    };
+    let count = || write_all(true).map(|counts| (counts.recovered, counts.existing));
+    let counts = recovery.review_counts("keys", count)?.map_or_else(|| write_all(false), Ok)?;
+    if skipped > 0 {
+        note(&format!("skipped {skipped} keys that belong to a lease or to Synod itself"));
     }
-    Ok(counts)
+    Ok(Counts { skipped, ..counts })
 }

@@ -11,6 +11,8 @@ pub use synod_testkit::wait_until as until;
 #[allow(unsafe_code)]
 pub fn foreground_command(program: &str) -> Command {
     let mut command = Command::new(program);
+    // Tests that are about the wait ask for it. The others would only get slower.
+    command.env("SYNOD_MIN_HEALTHY_TIME", "0s");
     let reset = || {
         for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTERM] {
             // SAFETY: the default disposition runs no code in this process.

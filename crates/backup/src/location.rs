@@ -1,0 +1,88 @@
+//! Checks that a directory is a safe place for backups.
+
+use crate::Target;
+use std::path::{Path, PathBuf};
+
+/// Resolves the links in a path whose last parts may not exist yet.
+fn resolve(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let resolved = path.ancestors().find_map(|existing| {
+        Some(existing.canonicalize().ok()?.join(path.strip_prefix(existing).ok()?))
+    });
+    resolved.unwrap_or_else(|| path.clone())
+}
+
+/// Returns the mount points in a table with the format of `/etc/fstab`.
+fn mount_points(table: &str) -> impl Iterator<Item = PathBuf> {
+    let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let points = entries.filter_map(|line| line.split_whitespace().nth(1));
+    points.filter(|point| point.starts_with('/')).map(|point| point.replace("\\040", " ").into())
+}
+
+/// Returns a mount point at or above `dir` that `fstab` lists and `mounts` does not.
+fn missing_mount(dir: &Path, fstab: &str, mounts: &str) -> Option<PathBuf> {
+    mount_points(fstab).map(|point| resolve(&point)).find(|point| {
+        point.parent().is_some()
+            && dir.starts_with(point)
+            && mount_points(mounts).all(|mounted| mounted != *point)
+    })
+}
+
+impl Target {
+    /// Returns a hash of the target's location.
+    pub fn fingerprint(&self) -> u64 {
+        match self {
+            Target::Directory(dir) => {
+                let dir: PathBuf = resolve(dir).components().collect();
+                synod_base::hash64(&[dir.as_os_str().as_encoded_bytes()])
+            }
+            Target::S3(_, url) => synod_base::hash64(&[url.bucket.as_bytes(), url.key.as_bytes()]),
+        }
+    }
+
+    /// Fails if the target's file system is not mounted. Returns a warning if the target would be
+    /// lost together with a node.
+    pub fn check_location(&self) -> Result<Option<String>, String> {
+        let Target::Directory(dir) = self else { return Ok(None) };
+        let dir = resolve(dir);
+        if let [Ok(fstab), Ok(mounts)] = ["/etc/fstab", "/proc/mounts"].map(std::fs::read_to_string)
+            && let Some(point) = missing_mount(&dir, &fstab, &mounts)
+        {
+            return Err(format!(
+                "the target is in {0}, which /etc/fstab lists but is not mounted: run `mount {0}`",
+                point.display()
+            ));
+        }
+        let is_data_dir =
+            |dir: &Path| ["member.json", "jobs/volumes"].iter().any(|name| dir.join(name).exists());
+        let warning = "the target is in a node's data directory, and would be lost with it";
+        Ok(dir.ancestors().any(is_data_dir).then(|| warning.to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unmounted_file_system_is_found() {
+        let fstab = "# nas:/old /no/such nfs\n/dev/sda1 / ext4 defaults 0 1\n/swap none swap sw\n\
+                     nas:/backups /no/such/my\\040nas/ nfs nofail 0 0\n";
+        let missing = |dir: &str, mounts| missing_mount(Path::new(dir), fstab, mounts);
+        assert_eq!(missing("/no/such/my nas/synod", ""), Some("/no/such/my nas".into()));
+        assert_eq!(
+            missing("/no/such/my nas/synod", "nas:/backups /no/such/my\\040nas nfs rw"),
+            None
+        );
+        assert_eq!(missing("/no/such/other", ""), None);
+    }
+
+    #[test]
+    fn target_in_a_data_directory_gets_a_warning() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = Target::Directory(dir.path().join("new/backups"));
+        assert_eq!(target.check_location(), Ok(None));
+        std::fs::write(dir.path().join("member.json"), "{}").unwrap();
+        assert!(target.check_location().unwrap().is_some());
+    }
+}

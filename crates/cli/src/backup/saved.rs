@@ -1,0 +1,36 @@
+//! Reads the jobs and the routes in a backup.
+
+use crate::CliResult;
+use synod_backup::{Manifest, Repository, read_keys};
+use synod_client::Entry;
+use synod_jobs::{Entries, JobSnapshot};
+use synod_kv_coordination::JOBS;
+use synod_kv_state::KeyValue;
+use synod_proxy::ROUTES;
+
+/// The state of the applications when a backup was made.
+pub(super) struct Saved {
+    pub jobs: JobSnapshot,
+    pub routes: Vec<KeyValue>,
+}
+
+impl Saved {
+    pub fn read(repository: &Repository, manifest: &Manifest) -> CliResult<Saved> {
+        let main = manifest.cells.first().ok_or("the backup has no cells")?;
+        let (mut entries, mut routes) = (Entries::new(), Vec::new());
+        let read = read_keys(repository, main, b"", |pairs| {
+            for pair in pairs {
+                if pair.key.starts_with(JOBS.as_bytes()) {
+                    let (created, modified) = (pair.create_revision, pair.mod_revision);
+                    let entry = Entry { value: pair.value, created, modified, session: pair.lease };
+                    entries.insert(pair.key, entry);
+                } else if pair.key.starts_with(ROUTES.as_bytes()) {
+                    routes.push(pair);
+                }
+            }
+            Ok(())
+        });
+        read.map_err(|e| e.to_string())?;
+        Ok(Saved { jobs: JobSnapshot::from_entries(&entries), routes })
+    }
+}

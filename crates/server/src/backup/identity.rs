@@ -1,0 +1,36 @@
+//! Reads the cluster's [`Identity`], and stores it on first use.
+
+use super::schedule::RUNS_KEY;
+use super::status::read_key;
+use crate::CliResult;
+use synod_backup::status::{IDENTITY_KEY, Identity, LAST_BACKUP_KEY};
+use synod_kv_coordination::txn::{change_if, mod_revision_eq, put};
+use synod_kv_services::Keyspace;
+use synod_kv_state::{Command, Outcome};
+
+/// Returns the ID of the cluster's backups. Call it before writing any other key about backups,
+/// which would pass for the trace of an older release.
+pub(super) async fn cluster_id(keyspace: &Keyspace) -> CliResult<String> {
+    let handle = keyspace.handle();
+    loop {
+        keyspace.barrier().await.map_err(|e| e.to_string())?;
+        let has_backups =
+            [LAST_BACKUP_KEY, RUNS_KEY].iter().any(|key| read_key(handle, key).is_some());
+        let stored = read_key(handle, IDENTITY_KEY).unwrap_or_default();
+        let identity = serde_json::from_slice(&stored.value).ok();
+        if let Some(id) = Identity::existing_id(identity, handle.cluster_id(), has_backups) {
+            return Ok(id);
+        }
+        let new = Identity::generate(handle.cluster_id()).map_err(|e| e.to_string())?;
+        let json = serde_json::to_vec(&new).map_err(|e| e.to_string())?;
+        let unchanged = mod_revision_eq(IDENTITY_KEY, stored.mod_revision);
+        let write = Command::Txn(change_if(vec![unchanged], vec![put(IDENTITY_KEY, json, 0)]));
+        match keyspace.commit_if_permitted(&write, |_| Ok(())).await {
+            Ok((Outcome::Txn(result), _)) if !result.succeeded => {}
+            Ok(_) => return Ok(new.id),
+            // A cluster that is over its quota must still be backed up.
+            Err(e) if e.is_no_space() => return Ok(new.id),
+            Err(e) => return Err(e.to_string()),
+        }
+    }
+}
