@@ -382,7 +382,7 @@ fn the_expansion_of_aliases_is_bounded() {
 fn bind_mounts_become_content_or_volumes() {
     let project = read_service("volumes: ['./src:/a:ro', './src:/b', './new:/c', './app.conf:/d']");
     assert!(project.findings.refused.is_empty(), "{:?}", project.findings);
-    assert_eq!(mounts(&project), ["myshop-a_b:/b", "myshop-a_c:/c"]);
+    assert_eq!(mounts(&project), ["myshop_src-3643e1b1:/b", "myshop_new-d743fc2e:/c"]);
     let container = &project.services[0].job.isolation.as_ref().unwrap().container.mounts;
     let found: Vec<_> =
         container.iter().map(|mount| (mount.source.clone(), mount.read_only)).collect();
@@ -391,6 +391,31 @@ fn bind_mounts_become_content_or_volumes() {
     let empty = MountSource::Volume(VolumeSeed::Empty);
     assert_eq!(found, [(content(), true), (seeded, false), (empty, false), (content(), true)]);
     assert_eq!(project.services[0].uploads.len(), 3);
+}
+
+#[test]
+fn writable_directory_keeps_its_volume_when_its_service_is_renamed() {
+    let named = |name: &str, view: &JobSnapshot| {
+        let mut project =
+            read(&format!("services: {{ {name}: {{ image: a, volumes: ['./src:/b'] }} }}"));
+        project.carry_over(view);
+        project
+    };
+    let empty = JobSnapshot::default();
+    assert_eq!(mounts(&named("a", &empty)), mounts(&named("renamed", &empty)));
+
+    // Release 0.2 names the volume after the service and the mount path.
+    let mut view = cluster([named("a", &empty).services.remove(0).job]);
+    let volume = Stored { record: Default::default(), created: 1, modified: 1, session: 0 };
+    view.volumes.insert(("myshop-a_b".into(), 0), volume);
+    assert_eq!(mounts(&named("a", &view)), ["myshop-a_b:/b"]);
+    assert!(only_refusal(&named("renamed", &view)).contains("`name: myshop-a_b`"));
+}
+
+#[test]
+fn scheduled_service_cannot_write_to_a_directory() {
+    let project = read_service("volumes: ['./backups:/b'], x-synod: { schedule: '@daily' }");
+    assert!(only_refusal(&project).contains("its files would be lost"));
 }
 
 #[test]

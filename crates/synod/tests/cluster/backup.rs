@@ -1,7 +1,10 @@
 //! The backup drill: a busy cluster is backed up, destroyed, and restored under other names.
 
 mod drill;
+mod identity;
 mod operations;
+mod target;
+mod volumes;
 
 use crate::common::shell::{foreground_command, text};
 use crate::common::{Cluster, SYNOD, block_on, free_ports, zookeeper};

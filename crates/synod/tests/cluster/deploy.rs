@@ -224,6 +224,25 @@ fn earlier_runs_keep_their_logs_and_version() {
     );
 }
 
+#[test]
+fn release_that_crashes_after_a_while_is_rolled_back() {
+    let cluster = Cluster::with_settings(1, &["--jobs"]);
+    let at = cluster.endpoints();
+    until("its offer", || text(&run(&at, &["job", "nodes"]).stdout).contains("n0"));
+    // With a volume, the old instance stops first, and no canary is on trial.
+    for (name, flags) in [("worker", &[][..]), ("db", &["--volume", "data"][..])] {
+        let deploy = |script: &str| {
+            let args = [&["deploy", name, "--no-port"], flags, &["--command", "sh", "-c", script]];
+            crate::common::shell::synod(&at, &args.concat())
+        };
+        assert_success(&deploy("sleep 600").output().unwrap());
+        let mut update = deploy("sleep 3; exit 1");
+        let update = update.env_remove("SYNOD_MIN_HEALTHY_TIME").output().unwrap();
+        let error = text(&update.stderr);
+        assert!(!update.status.success() && error.contains("rolled back"), "{update:?}");
+    }
+}
+
 /// The job file defines routing and scaling limits. The service scales up under load, and draining
 /// a node drops no requests.
 #[test]

@@ -51,7 +51,7 @@ fn restore(cluster: &Cluster, args: &[&str]) -> String {
 }
 
 /// The files of objects in a data directory, relative to it.
-fn files(dir: &Path) -> BTreeSet<PathBuf> {
+pub fn files(dir: &Path) -> BTreeSet<PathBuf> {
     let dirs = std::fs::read_dir(dir.join("objects")).unwrap().flatten();
     let dirs = dirs.filter(|temp_dir| temp_dir.file_name() != "unfinished");
     let files = dirs.flat_map(|temp_dir| std::fs::read_dir(temp_dir.path()).unwrap());

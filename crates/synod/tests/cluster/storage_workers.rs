@@ -265,6 +265,55 @@ fn objects_survive_the_loss_of_a_zone_and_the_drain_of_a_worker() {
 }
 
 #[test]
+fn workers_that_outlive_a_restore_regain_redundancy_and_list_newer_objects() {
+    let mut zones = start_members(None);
+    (0..6).for_each(|i| zones.start_worker(i));
+    until_registered(&zones, 9);
+    let (client, dir) = (zones.client(), zones.cluster.dir().display().to_string());
+    create_bucket(&client);
+    (0..OBJECTS).for_each(|number| client.put(&object(number), content(number)).unwrap());
+    let backup = |line: &str| {
+        let mut command = std::process::Command::new(crate::common::SYNOD);
+        command.arg("backup").args(line.split(' ')).current_dir(&dir);
+        command.env("SYNOD_ENDPOINTS", zones.cluster.endpoints()).env("SYNOD_USER", ROOT[1]);
+        let output = command.env("SYNOD_BACKUP_KEY_FILE", "key").output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+    };
+    backup("key key");
+    backup("create --to backups");
+    client.put(&object(OBJECTS + 1), content(OBJECTS + 1)).unwrap();
+    let member = |i: usize| format!("n{i}={}", zones.cluster.peer_url(i));
+    let members = (0..3).map(member).collect::<Vec<_>>().join(",");
+    (0..3).for_each(|i| zones.cluster.signal(i, "-KILL"));
+    for i in 0..3 {
+        backup(&format!(
+            "restore --from backups --name n{i} --data-dir restored{i} --initial-cluster {members}"
+        ));
+    }
+    for i in 0..3 {
+        zones.cluster.kill(i);
+        zones.cluster.nodes[i].dir = zones.cluster.dir().join(format!("restored{i}"));
+        zones.start_member(i);
+    }
+    until_registered(&zones, 9);
+    zones.until("three replicas of each object, and no old shards", || {
+        for number in 0..OBJECTS {
+            let report = zones.json(&format!("object explain data/{number}"));
+            let copies = report["pieces"][0]["copies"].as_array().cloned().unwrap_or_default();
+            if copies.len() < 3 || copies.iter().any(|copy| copy["state"] != "whole") {
+                return Err(report.to_string());
+            }
+        }
+        Ok(())
+    });
+    read_all(&zones.client());
+    zones.until("the newer object is listed", || {
+        let list = zones.json("object quarantine list").to_string();
+        if list.contains(&format!("\"{}\"", OBJECTS + 1)) { Ok(()) } else { Err(list) }
+    });
+}
+
+#[test]
 fn workers_and_zones_wait_for_the_last_member_of_an_upgrade() {
     let Some(previous) = std::env::var_os("SYNOD_OLDER").map(PathBuf::from) else {
         skip("needs the previous release in SYNOD_OLDER (cargo xtask test --cluster builds it)");

@@ -8,7 +8,7 @@ x-service: &service
 x-app: &app
   <<: *service
   image: reference/app:1
-  environment:
+  environment: &environment
     RELEASE: ${RELEASE:-1}
     SCHEMA: ${SCHEMA:-2}
     DB_HOST: db
@@ -40,6 +40,10 @@ services:
     command: >-
       python3 -m gunicorn --bind 0.0.0.0:8000 --threads 4 --timeout 300
       "django.core.wsgi:get_wsgi_application()"
+    environment:
+      <<: *environment
+      SYNOD_BACKUP_DUMP: tar -c -C /uploads .
+      SYNOD_BACKUP_RESTORE: find /uploads -mindepth 1 -delete && tar -x -C /uploads
     volumes: ["uploads:/uploads"]
     mem_limit: 512m
     healthcheck:
@@ -64,6 +68,11 @@ services:
     image: reference/postgres:1
     environment:
       POSTGRES_PASSWORD: *password
+      SYNOD_BACKUP_DUMP: >-
+        pg_dumpall -U postgres --roles-only
+        | sed "s/^CREATE ROLE .*/DO 'BEGIN & EXCEPTION WHEN duplicate_object THEN END';/"
+        && pg_dump -U postgres --clean --if-exists postgres
+      SYNOD_BACKUP_RESTORE: psql -U postgres -v ON_ERROR_STOP=1 -1 postgres
     volumes: ["db:/var/lib/postgresql/data"]
     healthcheck:
       <<: *check

@@ -1,62 +1,14 @@
 //! Schedules, warnings, volumes, and the recovery of parts into a running cluster.
 
-use super::{Site, json, synod};
+use super::target::{Target, wait_for_text};
+use super::{Site, synod};
 use crate::common::Cluster;
 use crate::common::SYNOD;
 use crate::common::http::http;
 use crate::common::shell::{self, fails_with, succeeds, text, try_synod};
 use crate::storage_client::{Reply, Storage, WITHIN};
-use serde_json::Value;
 use std::path::PathBuf;
 use synod_testkit::wait_for;
-
-/// A key file and a directory for backups.
-struct Target {
-    dir: tempfile::TempDir,
-    key: String,
-    path: String,
-}
-
-impl Target {
-    fn new() -> Target {
-        let dir = tempfile::tempdir().unwrap();
-        let [key, path] =
-            ["key", "backups"].map(|name| dir.path().join(name).display().to_string());
-        synod(&[], &["backup", "key", &key]).unwrap();
-        Target { dir, key, path }
-    }
-
-    /// Runs a subcommand of `synod backup`, and returns its lines of JSON.
-    fn run(&self, endpoints: &str, line: &str) -> Result<Vec<Value>, String> {
-        let flag = if line == "create" { "--to" } else { "--from" };
-        let rest = [flag, &self.path, "--key-file", &self.key, "-o", "json"];
-        let args: Vec<&str> = ["backup"].into_iter().chain(line.split(' ')).chain(rest).collect();
-        let output = synod(&[("SYNOD_ENDPOINTS", endpoints)], &args)?;
-        Ok(output.lines().map(|line| json(Ok(line.to_owned()))).collect())
-    }
-
-    /// Returns the numbers `recovered`, `existing` and `skipped` of each kind.
-    #[track_caller]
-    fn recover(&self, endpoints: &str, flags: &str) -> Vec<[u64; 3]> {
-        let lines = self.run(endpoints, &format!("recover {flags}")).unwrap();
-        let count = |line: &Value, name: &str| line[name].as_u64().unwrap();
-        let counts = |line: &Value| ["recovered", "existing", "skipped"].map(|n| count(line, n));
-        lines.iter().map(counts).collect()
-    }
-
-    #[track_caller]
-    fn assert_fails(&self, endpoints: &str, line: &str, expected: &str) {
-        let result = self.run(endpoints, line);
-        assert!(result.as_ref().is_err_and(|e| e.contains(expected)), "{line}: {result:?}");
-    }
-}
-
-fn wait_for_text(description: &str, expected: &str, read: impl Fn() -> String) {
-    wait_for(description, WITHIN, || {
-        let found = read();
-        if found.contains(expected) { Ok(()) } else { Err(found) }
-    });
-}
 
 fn doctor(endpoints: &str) -> String {
     text(&shell::run(endpoints, &["doctor"]).stdout)
@@ -92,7 +44,7 @@ fn cluster_backs_up_prunes_and_verifies_on_a_schedule_while_a_node_dies() {
         ["--backup-to", &target.path],
         ["--backup-key-file", &target.key],
         ["--backup-schedule", "@every 2s"],
-        ["--backup-keep", "last=2"],
+        ["--backup-keep", "last=2,min-age=0s"],
         ["--backup-verify-schedule", "@every 5s"],
     ];
     let mut cluster = Cluster::with_settings(3, &settings.concat());
@@ -236,7 +188,7 @@ fn volumes_are_dumped_or_named_and_an_application_is_recovered() {
     std::fs::write(&broken, "").unwrap();
     target.assert_fails(&at, "create", "exit code 3: no way");
     assert_eq!(value(&at, "synod/backup/last"), recorded);
-    assert_eq!(target.run(&at, "prune --keep last=1").unwrap()[0]["kept"][0], id);
+    assert_eq!(target.run(&at, "prune --keep last=1,min-age=0s").unwrap()[0]["kept"][0], id);
 
     std::fs::write(volume_file(&cluster), "newer").unwrap();
     assert_eq!(target.recover(&at, &format!("--volumes --backup {id}")), [[0, 1, 0]]);
