@@ -567,6 +567,14 @@ groups:
           summary: 'The scheduled synod backup {{ $labels.step }} fails'
           description: >-
             synod doctor names the node that ran it. See that node's log for the reason.
+      - alert: SynodBackupWarning
+        expr: max by (cluster) (synod_backup_warnings) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The last backup may not protect the data'
+          description: >-
+            The data has shrunk, or the target is unsafe. synod doctor shows the warning.
   - name: synod-zookeeper
     interval: 1m
     rules:

@@ -529,6 +529,18 @@ tests:
           - {labels: '{alertname="SynodBackupTooOld", cluster="c"}', value: 1}
           - {labels: '{alertname="SynodBackupFails", cluster="c"}', value: 1}
 
+  - name: a backup has a warning, and the next one has none
+    interval: 1m
+    input_series:
+      - series: 'synod_backup_warnings{job="synod-etcd",cluster="c",node="a"}'
+        values: '1x10 0x10'
+    promql_expr_test:
+      - expr: 'count by (alertname, cluster) (ALERTS{alertname=~"SynodBackup.*",alertstate="firing"})'
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="SynodBackupWarning", cluster="c"}', value: 1}
+      - {expr: 'ALERTS{alertname="SynodBackupWarning"}', eval_time: 15m}
+
   - name: monitoring gets no more samples
     interval: 15s
     input_series:
