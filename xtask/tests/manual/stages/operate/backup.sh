@@ -6,6 +6,8 @@ systemctl start synod
 eventually synod put greeting hello
 ## after: backup list
 synod put greeting later
+BACKUP=$(ls /srv/backups/backups)
+## sample: SYNOD_BACKUP_DUMP
 ## before: systemctl start
 members=n1=https://10.0.0.1:2380,n2=https://10.0.0.2:2380,n3=https://10.0.0.3:2380
 service_settings 1 $members
@@ -15,6 +17,7 @@ for n in 2 3; do
 done
 ## after: systemctl start
 eventually 'synod get greeting | grep hello'
+## after: --volumes
 systemctl stop synod
 stop_all
 rm -r /var/lib/synod
@@ -22,7 +25,7 @@ rm -r /var/lib/synod
 ## after: systemctl enable
 eventually 'synod get greeting --endpoints 10.0.0.4:2379 | grep hello'
 export SYNOD_ENDPOINTS=10.0.0.4:2379
-## after: backup recover
+## after: --prefix greeting
 synod get greeting | grep hello
 export SYNOD_ENDPOINTS=10.0.0.1:2379
 systemctl stop synod
