@@ -12,19 +12,37 @@ fn resolve(path: &Path) -> PathBuf {
     resolved.unwrap_or_else(|| path.clone())
 }
 
-/// Returns the mount points in a table with the format of `/etc/fstab`.
-fn mount_points(table: &str) -> impl Iterator<Item = PathBuf> {
-    let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let points = entries.filter_map(|line| line.split_whitespace().nth(1));
-    points.filter(|point| point.starts_with('/')).map(|point| point.replace("\\040", " ").into())
+/// A line of `/etc/fstab` or `/proc/mounts`.
+struct Mount<'a> {
+    source: &'a str,
+    point: PathBuf,
+    /// Whether it is meant to show a part of a file system that is also mounted elsewhere.
+    is_partial: bool,
+}
+
+fn parse_mounts(table: &str) -> impl Iterator<Item = Mount<'_>> {
+    table.lines().filter(|line| !line.trim_start().starts_with('#')).filter_map(|line| {
+        let mut fields = line.split_whitespace();
+        let (source, point) = (fields.next()?, fields.next().filter(|p| p.starts_with('/'))?);
+        let is_partial = fields.any(|field| field.contains("bind") || field.contains("subvol"));
+        Some(Mount { source, point: point.replace("\\040", " ").into(), is_partial })
+    })
 }
 
 /// Returns a mount point at or above `dir` that `fstab` lists and `mounts` does not.
 fn missing_mount(dir: &Path, fstab: &str, mounts: &str) -> Option<PathBuf> {
-    mount_points(fstab).map(|point| resolve(&point)).find(|point| {
-        point.parent().is_some()
-            && dir.starts_with(point)
-            && mount_points(mounts).all(|mounted| mounted != *point)
+    let mounts: Vec<Mount<'_>> = parse_mounts(mounts).collect();
+    let source_at = |point: &Path| Some(mounts.iter().rfind(|m| m.point == point)?.source);
+    parse_mounts(fstab).find_map(|listed| {
+        let point = resolve(&listed.point);
+        let parent = point.parent().filter(|_| dir.starts_with(&point))?;
+        // systemd's `ReadWritePaths` mounts an empty mount point onto itself.
+        let is_own_disk = |source: &str| {
+            listed.is_partial
+                || !source.starts_with("/dev/")
+                || parent.ancestors().find_map(source_at) != Some(source)
+        };
+        (!source_at(&point).is_some_and(is_own_disk)).then_some(point)
     })
 }
 
@@ -75,6 +93,10 @@ mod tests {
             None
         );
         assert_eq!(missing("/no/such/other", ""), None);
+        let onto_itself = "/dev/sda1 / ext4 rw\n/dev/sda1 /no/such/my\\040nas ext4 rw";
+        assert!(missing("/no/such/my nas", onto_itself).is_some());
+        let bound = "/home/backups /no/such/my\\040nas none defaults,bind 0 0";
+        assert_eq!(missing_mount(Path::new("/no/such/my nas"), bound, onto_itself), None);
     }
 
     #[test]

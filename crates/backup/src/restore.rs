@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use synod_kv_coordination::{JOB_RECORDS, JOBS, keys_of_service, prefix_range};
 use synod_kv_runtime::{RestoreTarget, StartError, StateEditor};
 use synod_kv_state::{FIRST_CELL, Space, StagedPairs};
-use synod_s3::backup::{BlobRestorer, placement_prefixes};
+use synod_s3::backup::{BlobRestorer, node_prefixes, placement_prefixes, without_url};
 
 /// The number of blob records per transaction.
 const RECORD_BATCH_SIZE: usize = 1_000;
@@ -135,13 +135,19 @@ fn restore_objects(
 
 /// Cuts a restored cluster's ties to the original, which may still be running. The copy forgets the
 /// original's backups, so it gets an identity of its own and cannot prune them. It also ends the
-/// sessions of the original's workers and instances, so it sends them no command and no request.
+/// sessions of the original's workers and instances, and forgets the addresses of its storage nodes,
+/// so it sends them no command and no request.
 pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
     editor.delete_prefix(ROOT.as_bytes())?;
     editor.revoke_leases(prefix_range(JOBS.as_bytes()))?;
-    for key in editor.keys(prefix_range(JOB_RECORDS.as_bytes()))? {
-        let job = String::from_utf8_lossy(&key[JOB_RECORDS.len()..]);
+    for record in editor.pairs(prefix_range(JOB_RECORDS.as_bytes()))? {
+        let job = String::from_utf8_lossy(&record.key[JOB_RECORDS.len()..]);
         editor.revoke_leases(keys_of_service(&job))?;
+    }
+    for prefix in node_prefixes() {
+        let nodes = editor.pairs(prefix_range(&prefix))?.into_iter();
+        let cleared = nodes.filter_map(|node| Some((node.key.into(), without_url(&node.value)?)));
+        editor.put_all(cleared.collect())?;
     }
     Ok(())
 }

@@ -34,10 +34,16 @@ fn volume_name(application: &str, source: &str, project_dir: &str) -> String {
     shortened(format!("{application}_{readable}-{:08x}", synod_base::crc32c(relative.as_bytes())))
 }
 
+/// Returns whether a volume's name ends as those from [`volume_name`] do.
+fn is_of_directory(volume: &str) -> bool {
+    let checksum = volume.rsplit_once('-').map_or("", |(_, checksum)| checksum);
+    checksum.len() == 8 && checksum.bytes().all(|digit| digit.is_ascii_hexdigit())
+}
+
 impl Project {
     /// Keeps the volumes that older releases created for writable directories, which are named
     /// after a service and a mount path. Such a volume does not say which directory it was, so a
-    /// service that may be the renamed owner of one is refused.
+    /// service that may be the renamed owner of one is refused. So is a renamed directory.
     pub(crate) fn keep_bind_volumes(&mut self, view: &JobSnapshot) {
         let names: Vec<String> = self.services.iter().map(|s| s.job.name.clone()).collect();
         let exists = |name: &str| view.volumes.contains_key(&(name.to_owned(), 0));
@@ -50,11 +56,19 @@ impl Project {
                 if !exists(&volume.name) && exists(&anonymous(&job.name, target).name) {
                     *volume = anonymous(&job.name, target);
                 }
-                let removed = view.jobs.values().map(|stored| &stored.record.job).filter(|other| {
-                    other.application_name() == self.name && !names.contains(&other.name)
+                let deployed = view.jobs.values().map(|stored| &stored.record.job);
+                let deployed = deployed.filter(|other| other.application_name() == self.name);
+                let mut earlier = deployed.filter_map(|other| {
+                    let old = if other.name == job.name {
+                        let mut mounts = other.volumes.iter();
+                        mounts.find(|v| v.path == *target && is_of_directory(&v.name))?.name.clone()
+                    } else if !names.contains(&other.name) {
+                        anonymous(&other.name, target).name
+                    } else {
+                        return None;
+                    };
+                    Some((&other.name, old))
                 });
-                let mut earlier =
-                    removed.map(|other| (&other.name, anonymous(&other.name, target).name));
                 let name = &volume.name;
                 if let Some((owner, old)) = earlier.find(|(_, old)| exists(old) && !exists(name)) {
                     let message = format!(

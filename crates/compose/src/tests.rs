@@ -404,9 +404,16 @@ fn writable_directory_keeps_its_volume_when_its_service_is_renamed() {
     let empty = JobSnapshot::default();
     assert_eq!(mounts(&named("a", &empty)), mounts(&named("renamed", &empty)));
 
-    // Release 0.2 names the volume after the service and the mount path.
-    let mut view = cluster([named("a", &empty).services.remove(0).job]);
+    let job = named("a", &empty).services.remove(0).job;
+    let (name, mut view) = (job.volumes[0].name.clone(), cluster([job]));
     let volume = Stored { record: Default::default(), created: 1, modified: 1, session: 0 };
+    view.volumes.insert((name.clone(), 0), volume.clone());
+    let mut moved = read_service("volumes: ['./moved:/b']");
+    moved.carry_over(&view);
+    assert!(only_refusal(&moved).contains(&format!("`name: {name}`")));
+
+    // Release 0.2 names the volume after the service and the mount path.
+    view.volumes.clear();
     view.volumes.insert(("myshop-a_b".into(), 0), volume);
     assert_eq!(mounts(&named("a", &view)), ["myshop-a_b:/b"]);
     assert!(only_refusal(&named("renamed", &view)).contains("`name: myshop-a_b`"));

@@ -247,6 +247,17 @@ pub fn placement_prefixes() -> [Vec<u8>; 4] {
     ]
 }
 
+/// Returns the key prefixes of the records of members and of storage workers.
+pub fn node_prefixes() -> [Vec<u8>; 2] {
+    [crate::NODES.into(), keys::worker("")]
+}
+
+/// Removes the address from a node's record. The node stores it again when it registers.
+pub fn without_url(record: &[u8]) -> Option<Vec<u8>> {
+    let record: NodeRecord = serde_json::from_slice(record).ok()?;
+    serde_json::to_vec(&NodeRecord { url: String::new(), ..record }).ok()
+}
+
 /// Places the blobs of a backup on the members of a new cluster, and writes one member's files.
 pub struct BlobRestorer {
     dir: PathBuf,

@@ -238,9 +238,12 @@ impl JobArgs {
         let jobs = jobs.scoped(self.command.scope());
         match self.command {
             JobCommand::Run { spec, detach, anyway: force } => {
+                let like = spec.like_name();
                 let job = submit(&connect, &jobs, *spec, force).await?;
                 schedule::describe_next_run(&job).iter().for_each(|text| note(text));
-                follow_job(&connect, &jobs, &job.name, detach || job.schedule.is_some()).await
+                follow_job(&connect, &jobs, &job.name, detach || job.schedule.is_some()).await?;
+                // A slow pipe may have been silent when the job was submitted.
+                like.map_or(Ok(()), |service| spec_args::check_no_input(&service))
             }
             JobCommand::Trigger { job, detach } => {
                 let run = schedule::run_now(&with_timeout(&connect, jobs.view()).await?, &job)?;

@@ -299,12 +299,7 @@ impl JobSpecArgs {
             return Ok(());
         };
         let Job { name, volumes, .. } = &service.record.job;
-        if has_redirected_input() {
-            return Err(format!(
-                "a job cannot read stdin: run the command in the service with `synod job exec {name} \
-                 -- COMMAND`, or add `</dev/null` if it needs no input"
-            ));
-        }
+        check_no_input(name)?;
         if !volumes.is_empty() {
             note(&format!(
                 "warning: the job does not get the volumes of {name}; `synod job exec {name}` does"
@@ -313,7 +308,7 @@ impl JobSpecArgs {
         Ok(())
     }
 
-    fn like_name(&self) -> Option<String> {
+    pub fn like_name(&self) -> Option<String> {
         let application = self.application.as_deref().unwrap_or(synod_jobs::DEFAULT_APPLICATION);
         self.like.as_ref().map(|name| synod_jobs::qualified_name(application, name))
     }
@@ -394,6 +389,17 @@ impl JobSpecArgs {
             ..requested
         }
     }
+}
+
+/// Fails if the user has redirected input to a job that is like this service.
+pub(super) fn check_no_input(service: &str) -> CliResult {
+    if !has_redirected_input() {
+        return Ok(());
+    }
+    Err(format!(
+        "a job cannot read stdin: run the command in the service with `synod job exec {service} -- \
+         COMMAND`, or add `</dev/null` if it needs no input"
+    ))
 }
 
 /// Returns whether stdin is an unread file, or a pipe with data.

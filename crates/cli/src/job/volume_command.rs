@@ -31,8 +31,8 @@ enum VolumeCommand {
         /// Volume to delete: NAME for all instances, or NAME/NUMBER for one instance
         #[arg(value_name = "NAME[/NUMBER]")]
         volume: String,
-        /// Abandon a volume whose node is lost, so that its instance starts elsewhere with an empty
-        /// one. The files on that machine are not deleted
+        /// Abandon a volume whose node or directory is lost, so that its instance starts with an
+        /// empty one. No files are deleted
         #[arg(long)]
         forget: bool,
     },

@@ -233,8 +233,8 @@ impl JobSnapshot {
         Ok(())
     }
 
-    /// Checks that a volume can be removed. With `forget`, its node must be lost, and a service may
-    /// be waiting for the volume.
+    /// Checks that a volume can be removed. With `forget`, its node or its directory must be lost,
+    /// and a service may be waiting for the volume.
     pub fn check_volume_removal(&self, key: &VolumeKey, forget: bool) -> Result<(), String> {
         let label = keys::label(key);
         let Some(stored) = self.volumes.get(key) else {
@@ -242,9 +242,10 @@ impl JobSnapshot {
         };
         let node = &stored.record.node;
         let user = if forget { self.volume_holder(&key.0, key.1) } else { self.volume_user(key) };
+        let is_missing = self.volume_user(key).is_some_and(|job| self.lacks_volume_data(job, key));
         match (self.offers.contains_key(node), forget, user) {
-            (true, true, _) => Err(format!(
-                "volume {label} is on {node:?}, which is up: --forget is only for a lost node"
+            (true, true, _) if !is_missing => Err(format!(
+                "volume {label} is on {node:?}, which is up: --forget is only for a lost node or a lost directory"
             )),
             (false, false, _) => Err(format!(
                 "volume {label} is on {node:?}, which is down. Start that node, or abandon the data with `synod volume remove {label} --forget`"

@@ -1,7 +1,6 @@
 //! Changes the keys of a restored state before its node starts.
 
 use crate::bootstrap::StartError;
-use bytes::Bytes;
 use std::collections::BTreeSet;
 use synod_kv_coordination::prefix_range;
 use synod_kv_coordination::txn::{between, change_if, delete, put};
@@ -46,10 +45,10 @@ impl StateEditor<'_> {
         }
     }
 
-    /// Returns the keys in a range.
-    pub fn keys(&self, range: KeyRange) -> Result<Vec<Bytes>, StartError> {
-        let mut keys = Vec::new();
-        self.scan(range, |pair| keys.push(pair.key)).map(|()| keys)
+    /// Returns the pairs in a range.
+    pub fn pairs(&self, range: KeyRange) -> Result<Vec<KeyValue>, StartError> {
+        let mut pairs = Vec::new();
+        self.scan(range, |pair| pairs.push(pair)).map(|()| pairs)
     }
 
     /// Revokes the leases of the keys in a range, which deletes all keys that have these leases.

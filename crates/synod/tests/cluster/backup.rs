@@ -273,7 +273,12 @@ fn busy_cluster_is_restored_from_a_directory_and_from_s3() {
     assert!(refused.as_ref().is_err_and(|e| e.contains("root role")), "{refused:?}");
     assert!(!Path::new(&directory).exists());
     let [first, second, remote] = under_load(&old, &storage, || {
-        [directory.as_str(), directory.as_str(), bucket].map(|to| json(create(&old, ROOT, to)))
+        [directory.as_str(), directory.as_str(), bucket].map(|to| {
+            let mut created = json(create(&old, ROOT, to));
+            let warnings = created.as_object_mut().unwrap().remove("warnings");
+            assert_eq!(warnings, Some(serde_json::json!([])));
+            created
+        })
     });
     assert!(first["object_bytes"].as_u64() > Some(5 << 20) && first["sealed"] == true, "{first}");
     assert_eq!(second["cells"][1]["name"], "orders", "{second}");

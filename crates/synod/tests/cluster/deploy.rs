@@ -233,13 +233,13 @@ fn release_that_crashes_after_a_while_is_rolled_back() {
     for (name, flags) in [("worker", &[][..]), ("db", &["--volume", "data"][..])] {
         let deploy = |script: &str| {
             let args = [&["deploy", name, "--no-port"], flags, &["--command", "sh", "-c", script]];
-            crate::common::shell::synod(&at, &args.concat())
+            let mut command = crate::common::shell::synod(&at, &args.concat());
+            command.env_remove("SYNOD_MIN_HEALTHY_TIME").output().unwrap()
         };
-        assert_success(&deploy("sleep 600").output().unwrap());
-        let mut update = deploy("sleep 3; exit 1");
-        let update = update.env_remove("SYNOD_MIN_HEALTHY_TIME").output().unwrap();
+        assert_success(&deploy("sleep 600"));
+        let update = deploy("sleep 3; exit 1");
         let error = text(&update.stderr);
-        assert!(!update.status.success() && error.contains("rolled back"), "{update:?}");
+        assert!(!update.status.success() && error.contains("previous version"), "{update:?}");
     }
 }
 

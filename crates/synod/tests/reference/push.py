@@ -1,4 +1,4 @@
-"""push.py HOST:PORT ARCHIVE...: pushes archives from `images.py` to a cluster's registry, by HTTP.
+"""push.py [https://]HOST:PORT ARCHIVE...: pushes archives from `images.py` to a cluster's registry.
 
 It needs no Docker. Standard input is the output of `synod object key --output=json`.
 """
@@ -16,12 +16,14 @@ MEDIA_TYPE = "application/vnd.oci.image"
 
 class Registry:
     def __init__(self, address: str, user: str, password: str) -> None:
-        self.address = address
+        self.address = address.removeprefix("https://")
+        is_plain = self.address == address
+        self.connect = http.client.HTTPConnection if is_plain else http.client.HTTPSConnection
         self.login = base64.b64encode(f"{user}:{password}".encode()).decode()
 
     def send(self, method: str, path: str, body: bytes, media_type: str) -> str:
         """Returns the response's location."""
-        connection = http.client.HTTPConnection(self.address, timeout=600)
+        connection = self.connect(self.address, timeout=600)
         headers = {"Authorization": f"Basic {self.login}", "Content-Type": media_type}
         connection.request(method, path, body, headers)
         response = connection.getresponse()

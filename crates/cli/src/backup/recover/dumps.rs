@@ -208,6 +208,9 @@ impl<'a> Plan<'a> {
                 VolumeCondition::NodeDown(node) => format!(
                     "start its node {node}, or let it start empty with `synod volume remove {label} --forget`"
                 ),
+                VolumeCondition::Missing => format!(
+                    "put its directory back, or let it start empty with `synod volume remove {label} --forget`"
+                ),
                 _ if condition.needs_load() => format!("see `synod job status {}`", job.name),
                 _ => return None,
             })
@@ -218,6 +221,7 @@ impl<'a> Plan<'a> {
             Some(advice) if has_command => return Err(format!("no backup has its dump; {advice}")),
             Some(advice) => {
                 self.has_lost_volume = true;
+                self.counts.skipped += 1;
                 note(&printable(&format!("warning: {label} is lost, and has no dump; {advice}")));
             }
             None if has_command && self.recovery.replace => {
@@ -225,7 +229,6 @@ impl<'a> Plan<'a> {
             }
             None => note(&format!("warning: {label} has no dump")),
         }
-        self.counts.skipped += 1;
         Ok(())
     }
 

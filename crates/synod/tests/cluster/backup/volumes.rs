@@ -2,9 +2,9 @@
 
 use super::target::{Target, wait_for_text};
 use super::{restored_site, synod};
-use crate::common::Cluster;
 use crate::common::machine::Machine;
 use crate::common::shell::{self, fails_with, succeeds, try_synod};
+use crate::common::{Cluster, free_ports};
 use crate::storage_client::WITHIN;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -19,15 +19,25 @@ while [ -e "$switch.hold" ]; do echo $$ >"$switch.pid"; sleep 0.1; done
 cat >>data/new && mv data/new data/rows"#;
 
 /// Deploys a service whose data is the file `rows` in a volume with the service's name.
-fn deploy(at: &str, target: &Target, name: &str) {
+fn deploy_with(at: &str, target: &Target, name: &str, port: &str, program: &str) {
     let line = format!(
-        "deploy {name} --volume {name}:data --no-port --cores 0.01 --memory 64MiB --env NAME={name} \
+        "deploy {name} --volume {name}:data {port} --cores 0.01 --memory 64MiB --env NAME={name} \
          --env SWITCHES={}",
         target.dir.path().display()
     );
     let restore = format!("--env=SYNOD_BACKUP_RESTORE={RESTORE}");
     let dump = "--env=SYNOD_BACKUP_DUMP=cat data/rows 2>/dev/null || true";
-    succeeds(at, &line, &[dump, &restore, "--command", "sleep", "600"]);
+    succeeds(at, &line, &[dump, &restore, "--command", "sh", "-c", program]);
+}
+
+fn deploy(at: &str, target: &Target, name: &str) {
+    deploy_with(at, target, name, "--no-port", "exec sleep 600");
+}
+
+/// Deploys a service that has a port, and so is registered for its clients.
+fn deploy_server(at: &str, target: &Target, name: &str) {
+    let port = format!("--tcp --port db={}", free_ports(1)[0]);
+    deploy_with(at, target, name, &port, "exec python3 -m http.server --bind 127.0.0.1 $PORT");
 }
 
 fn exec(at: &str, name: &str, script: &str) -> String {
@@ -48,7 +58,7 @@ fn switch(target: &Target, name: &str) -> PathBuf {
 }
 
 fn has_clients(at: &str, name: &str) -> bool {
-    succeeds(at, "service list", &[]).contains(name)
+    succeeds(at, "get --prefix --keys-only", &[&format!("synod/service/{name}/")]).contains(name)
 }
 
 fn volume_states(at: &str, name: &str) -> Vec<String> {
@@ -74,7 +84,7 @@ fn failed_load_gets_no_clients_and_is_repeated_without_touching_other_services()
     let at = cluster.endpoints();
     let mut east = Machine::start(&cluster, "east");
     for name in ["orders", "users"] {
-        deploy(&at, &target, name);
+        deploy_server(&at, &target, name);
         write(&at, name, "saved");
     }
     let good = create(&target, &at);
@@ -111,7 +121,7 @@ fn failed_load_gets_no_clients_and_is_repeated_without_touching_other_services()
 #[test]
 fn interrupted_load_commits_nothing() {
     let (target, _cluster, at) = start();
-    deploy(&at, &target, "db");
+    deploy_server(&at, &target, "db");
     // More than the pipes and the sockets hold.
     let saved = exec(&at, "db", "seq 4000000 >data/rows; cksum <data/rows");
     create(&target, &at);
@@ -216,6 +226,21 @@ fn renamed_worker_gets_its_volume_back() {
     assert_eq!(rows(&at, "db"), "intact");
     assert_eq!(volume_states(&at, "db"), ["west in-use"]);
     fails_with(&at, "volume adopt west", &[], "has no orphan");
+}
+
+#[test]
+fn volume_without_directory_or_dump_can_start_empty() {
+    let (target, cluster, at) = start();
+    create(&target, &at);
+    deploy(&at, &target, "db");
+    std::fs::remove_dir_all(cluster.nodes[0].dir.join("jobs/volumes")).unwrap();
+    try_synod(&at, "job restart db", &[]).expect_err("the data is missing");
+    let forget = "volume remove db/0 --forget";
+    wait_for_text("the advice", forget, || {
+        target.run(&at, "recover --volumes").err().unwrap_or_default()
+    });
+    wait_for("the removal", WITHIN, || try_synod(&at, forget, &[]));
+    assert_eq!(rows(&at, "db"), "");
 }
 
 #[test]

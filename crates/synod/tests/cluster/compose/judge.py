@@ -99,10 +99,10 @@ class Docker(Site):
 
 
 class Synod(Site):
-    def __init__(self, host: str, archives: list[str]) -> None:
+    def __init__(self, host: str, archives: list[str], scheme: str = "") -> None:
         super().__init__(host, 7002)
         key = synod("object", "key", "--output=json")
-        run(sys.executable, REFERENCE / "push.py", f"{host}:9000", *archives, input=key)
+        run(sys.executable, REFERENCE / "push.py", f"{scheme}{host}:9000", *archives, input=key)
 
     def compose(self, *args: str) -> str:
         environment = os.environ | self.environment
@@ -141,10 +141,14 @@ def play(scenario: Scenario, site: Site) -> list[object]:
     return seen
 
 
+def build_images() -> list[str]:
+    """Returns the images' archives. Call it before `main`, whose namespaces have no network."""
+    return run(sys.executable, REFERENCE / "images.py", PEERS.parent / "reference").splitlines()
+
+
 def judge(scenario: Scenario) -> None:
     """Fails unless the scenario completes under both engines, and yields the same values."""
-    # The first call builds the images, before the script loses the network in its namespaces.
-    archives = run(sys.executable, REFERENCE / "images.py", PEERS.parent / "reference").splitlines()
+    archives = build_images()
 
     def test() -> None:
         [machine] = start_cluster(1, "--jobs", "--job-offer=cores=4,memory=8GiB", is_apart=True)

@@ -61,6 +61,23 @@ fn reference_application_sees_its_memory_limit_as_under_docker() {
     compare_with_docker("memory_limit");
 }
 
+fn drill(name: &str) {
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    require_program("curl", "apt-get install curl");
+    run("drill.py", &["deb/runc"], &[name.to_owned()]);
+}
+
+#[test]
+fn reference_application_is_restored_as_the_manual_says() {
+    drill("restore");
+}
+
+#[test]
+fn reference_application_keeps_its_rows_through_mistakes() {
+    drill("mistakes");
+}
+
 #[test]
 fn containers_run_under_crun_within_their_limits() {
     run("crun.py", &["deb/crun", "deb/libyajl2", "deb/docker.io"], &[]);
