@@ -257,7 +257,7 @@ fn format_age(ms: u64) -> String {
         3_600..86_400 => 60,
         _ => 3_600,
     };
-    synod_promql::format_duration((ms / 1_000 / unit * unit * 1_000) as i64)
+    synod_promql::format_duration((ms / 1_000 / unit * unit).max(1) as i64 * 1_000)
 }
 
 fn describe_copy(history: &History, copy: &VolumeCopy<'_>) -> String {
@@ -425,7 +425,7 @@ fn restore(
     if !manifest.volumes.is_empty() {
         note(&format!(
             "the backup has volumes: once the cluster and its workers are running, \
-             load the volumes with `synod backup recover --volumes --backup {}`",
+             load the volumes with `synod backup recover`, with the same --from and `--volumes --backup {}`",
             manifest.id
         ));
     }

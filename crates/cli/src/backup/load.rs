@@ -27,7 +27,7 @@ pub(super) struct Load<'a> {
     pub request: LoadRequest,
     pub copy: VolumeCopy<'a>,
     is_verified: bool,
-    /// Whether the volumes are marked as unloaded.
+    /// Whether the volumes have this load's mark.
     pub has_begun: bool,
     /// Whether the dump was loaded or the data was kept, once that is known.
     pub result: Option<CliResult<bool>>,
@@ -40,7 +40,7 @@ impl<'a> Load<'a> {
             backup: copy.backup.id.clone(),
             attempt: RandomState::new().hash_one(&job.name),
             application: job.application_name().to_owned(),
-            is_trial: false,
+            ..PendingLoad::default()
         };
         let request =
             LoadRequest { job: job.clone(), instance, load, replace: false, abandon: Vec::new() };
@@ -116,13 +116,16 @@ impl<'a> Loader<'a> {
                 LoadStep::Wait => break,
                 LoadStep::Load => return self.load(&view, load).map(|()| Some(true)),
                 LoadStep::Keep => return Ok(Some(false)),
-                LoadStep::Refuse(reason) => return Err(reason),
+                LoadStep::Refuse(reason) => {
+                    load.has_begun &= view.finish_load(&load.request).is_some();
+                    return Err(reason);
+                }
             }
         }
         Ok(None)
     }
 
-    fn load(&self, view: &JobSnapshot, load: &Load<'_>) -> CliResult {
+    fn load(&self, view: &JobSnapshot, load: &mut Load<'_>) -> CliResult {
         let LoadRequest { job, instance, .. } = &load.request;
         note(&format!("loading the dump of {}", load.label()));
         let command = load.restore_command()?;
@@ -138,6 +141,7 @@ impl<'a> Loader<'a> {
                 return Ok(());
             }
         }
+        load.has_begun = false;
         Err("another command has changed the volume meanwhile".into())
     }
 

@@ -68,6 +68,9 @@ pub(super) async fn run(
             project.findings.refuse(&format!("services.{}", service.name), reason);
         }
     }
+    for service in &project.services {
+        super::volume_command::warn_about_orphans(&view, &service.job);
+    }
     if !allow_unplaceable {
         refuse_unplaceable(&mut project, &view);
     }

@@ -196,6 +196,7 @@ impl DeployArgs {
         if !self.take_over {
             view.check_namesakes(&job)?;
         }
+        super::volume_command::warn_about_orphans(&view, &job);
         if !self.anyway
             && let Some(reason) = view.explain_unplaceable(&job).filter(|reason| !reason.fits_empty)
         {

@@ -8,10 +8,10 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use std::time::Duration;
 use synod_jobs::{
-    ATTEMPTS_MAX, JobClient, JobSnapshot, JobWrite, Stored, VolumeCondition, VolumeId, VolumeKey,
-    VolumeRecord, now_ms, volume_label as label,
+    ATTEMPTS_MAX, Job, JobClient, JobSnapshot, JobWrite, Stored, VolumeCondition, VolumeId,
+    VolumeKey, VolumeRecord, now_ms, volume_label as label,
 };
-use synod_supervisor::line;
+use synod_supervisor::{line, note, printable};
 
 /// Arguments of `synod volume`.
 #[derive(Args)]
@@ -44,7 +44,8 @@ enum VolumeCommand {
         /// Volume to reattach [default: those that their services are waiting for]
         #[arg(value_name = "NAME[/NUMBER]")]
         volume: Option<String>,
-        /// If several orphans have that name: the one with this creation time, as listed
+        /// The orphan's creation time, as listed. Needed if several orphans have that name, or if
+        /// the orphan is newer than the volume
         #[arg(long, value_name = "MS", requires = "volume")]
         created: Option<u64>,
         /// Switch the service to the orphan even if the volume has other data now. That data
@@ -151,13 +152,20 @@ pub(super) fn print_for_job(view: &JobSnapshot, job: &str) {
                         ", but its data is on {node}: `synod volume adopt {node}` reattaches it"
                     )
                 }
-                VolumeCondition::Unloaded => {
+                VolumeCondition::Unloaded | VolumeCondition::Doubtful => {
                     ", which waits for `synod backup recover` to load it".into()
                 }
                 _ => String::new(),
             };
             line!("  volume {} on {}{remark}", label(key), record.node);
         }
+    }
+}
+
+/// Warns if a job is about to start with an empty volume, although an orphan may have its data.
+pub(super) fn warn_about_orphans(view: &JobSnapshot, job: &Job) {
+    for orphan in view.describe_namesake_orphans(job) {
+        note(&printable(&format!("warning: {orphan}")));
     }
 }
 
@@ -202,6 +210,18 @@ fn select_orphans(
             label(&first.key())
         ));
     }
+    // Otherwise a repeated command would switch back to the data that the first one displaced.
+    let is_newer = |orphan: &&VolumeId| {
+        view.volumes.get(&orphan.key()).is_some_and(|v| v.record.created_ms < orphan.created_ms)
+    };
+    if let Some(orphan) = orphans.iter().find(is_newer).filter(|_| created_ms.is_none()) {
+        return Err(format!(
+            "the orphan {} was created after the volume that is in use: to switch to it, add \
+             `--created {}`",
+            label(&orphan.key()),
+            orphan.created_ms
+        ));
+    }
     if orphans.is_empty() {
         let wanted =
             volume.map_or("that a service is waiting for".into(), |name| format!("named {name:?}"));
@@ -222,7 +242,7 @@ async fn adopt(
         match connect.is_json() {
             true => println!(
                 "{}",
-                json!({ "volume": orphan.name, "instance": orphan.instance, "node": node })
+                json!({ "volume": orphan.name, "instance": orphan.instance, "node": node, "created_ms": orphan.created_ms })
             ),
             false => line!("adopted {} on {node}", label(&orphan.key())),
         }

@@ -89,6 +89,7 @@ pub(crate) async fn build_offer(
     let builtin = builtin.map(|(name, value)| (name.into(), value.into()));
     NodeOffer {
         orphaned_volumes: Vec::new(),
+        missing_volumes: None,
         address: address.to_owned(),
         machine: format!("{} {}", boot_id.trim(), pid_namespace.display()),
         cores_milli: overrides.cores_milli.unwrap_or_else(cores),

@@ -74,7 +74,7 @@ impl Agent {
         let (sender, mut states) = watch::channel(None);
         let mut background = JoinSet::new();
         background.spawn(health::monitor(shared.settings.dir.clone(), recovering_until, sender));
-        let (sender, mut orphans) = watch::channel(Vec::new());
+        let (sender, mut scans) = watch::channel(volumes::Scan::default());
         background.spawn(volumes::maintain(shared.client.clone(), shared.settings.clone(), sender));
         // When the node entered its current state. No offer is published before the disk has been
         // measured.
@@ -93,9 +93,10 @@ impl Agent {
                     offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                     Ok(())
                 }
-                Ok(()) = orphans.changed() => {
-                    let found = orphans.borrow_and_update().clone();
-                    shared.offer.lock().unwrap_or_else(PoisonError::into_inner).orphaned_volumes = found;
+                Ok(()) = scans.changed() => {
+                    let volumes::Scan { orphans, missing } = scans.borrow_and_update().clone();
+                    let mut offer = shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
+                    (offer.orphaned_volumes, offer.missing_volumes) = (orphans, missing);
                     offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                     Ok(())
                 }

@@ -26,10 +26,12 @@ pub(crate) const DATA_DIR: &str = "data";
 const LOCK_FILE: &str = "lock";
 /// Delay before retrying a cluster request or a removal.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How often the directory is searched for orphans while no record changes.
-const SCAN_INTERVAL: Duration = Duration::from_secs(30);
-/// The maximum number of orphans in a node's offer.
-const ORPHANS_MAX: usize = 200;
+/// How often the directory is compared with the records while none of them changes.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// Replaces `SCAN_INTERVAL` while a directory is missing, because a load would abandon it.
+const RESCAN_INTERVAL: Duration = Duration::from_millis(200);
+/// The maximum number of orphans, and of missing volumes, in a node's offer.
+const REPORTED_MAX: usize = 200;
 
 fn volume_dir(jobs_dir: &Path, key: &VolumeKey, record: &VolumeRecord) -> PathBuf {
     jobs_dir.join(VOLUMES_DIR).join(VolumeId::new(key, record).dir_name())
@@ -146,24 +148,35 @@ fn delete_dir(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Lists the volume directories that no record assigns to this node, newest first.
-fn find_orphans(settings: &NodeSettings, view: &JobSnapshot) -> Vec<VolumeId> {
+/// The differences between a node's volume directories and the records.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub(crate) struct Scan {
+    /// The directories that no record assigns to this node, newest first.
+    pub orphans: Vec<VolumeId>,
+    /// The volumes whose directories are gone. `None` before the first scan.
+    pub missing: Option<Vec<VolumeId>>,
+}
+
+fn scan(settings: &NodeSettings, view: &JobSnapshot) -> Scan {
     let dirs = fs::read_dir(settings.dir.join(VOLUMES_DIR)).into_iter().flatten().flatten();
     let ids = dirs.filter_map(|dir| VolumeId::from_dir_name(dir.file_name().to_str()?));
     let mut orphans: Vec<VolumeId> =
         ids.filter(|id| !view.is_assigned(&settings.name, id)).collect();
     orphans.sort_by(|a, b| b.created_ms.cmp(&a.created_ms).then(a.cmp(b)));
-    orphans.truncate(ORPHANS_MAX);
-    orphans
+    orphans.truncate(REPORTED_MAX);
+    let missing = view.volumes.iter().filter(|(key, Stored { record, .. })| {
+        let data = || volume_dir(&settings.dir, key, record).join(DATA_DIR);
+        record.node == settings.name
+            && record.initialized
+            && matches!(data().try_exists(), Ok(false))
+    });
+    let missing = missing.map(|(key, stored)| VolumeId::new(key, &stored.record));
+    Scan { orphans, missing: Some(missing.take(REPORTED_MAX).collect()) }
 }
 
-/// Deletes this node's volumes when they are marked for removal, and reports its orphans. Runs
+/// Deletes this node's volumes when they are marked for removal, and reports each [`Scan`]. Runs
 /// until dropped.
-pub(crate) async fn maintain(
-    client: Client,
-    settings: NodeSettings,
-    orphans: watch::Sender<Vec<VolumeId>>,
-) {
+pub(crate) async fn maintain(client: Client, settings: NodeSettings, scans: watch::Sender<Scan>) {
     let mut last_error = String::new();
     loop {
         // A new mirror yields the current records at once, which retries what failed.
@@ -171,8 +184,10 @@ pub(crate) async fn maintain(
         let mut changed = mirror.changed().await;
         while changed.is_ok() {
             let view = JobSnapshot::from_entries(mirror.entries());
-            let found = find_orphans(&settings, &view);
-            orphans.send_if_modified(|sent| std::mem::replace(sent, found) != *sent);
+            let found = scan(&settings, &view);
+            let is_whole = found.missing.as_ref().is_none_or(Vec::is_empty);
+            let interval = if is_whole { SCAN_INTERVAL } else { RESCAN_INTERVAL };
+            scans.send_if_modified(|sent| std::mem::replace(sent, found) != *sent);
             let mut errors = Vec::new();
             for (key, stored) in view.volumes {
                 if stored.record.removing && stored.record.node == settings.name {
@@ -187,7 +202,7 @@ pub(crate) async fn maintain(
             if !errors.is_empty() {
                 break;
             }
-            changed = tokio::time::timeout(SCAN_INTERVAL, mirror.changed()).await.unwrap_or(Ok(()));
+            changed = tokio::time::timeout(interval, mirror.changed()).await.unwrap_or(Ok(()));
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

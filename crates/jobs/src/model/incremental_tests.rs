@@ -396,7 +396,7 @@ fn work_of_one_deploy(tasks: u32) -> usize {
     assert!(scheduler.round(1_000).transactions.is_empty());
     store.changed.clear();
 
-    submit(&mut store, &service("web", 3), 1_000);
+    submit(&mut store, &Job { min_healthy_ms: Some(0), ..service("web", 3) }, 1_000);
     let (mut work, mut events) = (0, Vec::new());
     while !store.changed.is_empty() {
         for key in std::mem::take(&mut store.changed) {

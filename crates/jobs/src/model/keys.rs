@@ -25,7 +25,7 @@ const LOADS: &str = "synod/job/load/";
 /// The prefix of the volume records.
 pub(crate) const VOLUMES: &str = "synod/job/volume/";
 /// The prefix of the marks of unloaded volumes.
-pub(crate) const PENDING_LOADS: &str = "synod/job/unloaded/";
+pub(crate) const PENDING_LOADS: &str = synod_kv_coordination::JOB_PENDING_LOADS;
 
 /// A parsed key.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -115,7 +115,7 @@ fn service_on_every_node_follows_the_machines() {
     assert_eq!(instances(&world), first[1..]);
     assert_eq!(world.keys.snapshot().task_counts(&world.record()), [0, 2, 0, 0]);
     world.deploy(&every_node_job("v2"), false);
-    run(&mut world, 100);
+    run(&mut world, 200);
     assert_eq!((versions(&world), world.record().rollout.in_progress), (vec![2, 2], false));
 
     world.keys.put(keys::offer("n0"), encode(&offer.record), offer.session);

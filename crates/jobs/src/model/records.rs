@@ -44,6 +44,9 @@ pub struct NodeOffer {
     /// The volume directories on the node that no record assigns to it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub orphaned_volumes: Vec<crate::VolumeId>,
+    /// The node's volumes whose directories are gone, or `None` if it has not looked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_volumes: Option<Vec<crate::VolumeId>>,
 }
 
 /// A cluster-wide licence pool.

@@ -200,8 +200,11 @@ impl Selection<'_> {
                 // Orphans have no owner, and their names may be those of any application.
                 Some(Key::Offer(_)) if !matches!(self.visibility, Visibility::All) => {
                     let offer: NodeOffer = decode(&entry.value).unwrap_or_default();
-                    if !offer.orphaned_volumes.is_empty() {
-                        entry.value = encode(&NodeOffer { orphaned_volumes: Vec::new(), ..offer });
+                    let missing = offer.missing_volumes.iter().flatten();
+                    if offer.orphaned_volumes.iter().chain(missing).next().is_some() {
+                        let (orphaned_volumes, missing_volumes) = (Vec::new(), None);
+                        entry.value =
+                            encode(&NodeOffer { orphaned_volumes, missing_volumes, ..offer });
                     }
                     true
                 }

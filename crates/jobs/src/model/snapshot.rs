@@ -282,16 +282,17 @@ impl JobSnapshot {
         };
         let pending_reservations =
             self.reservation_requests.iter().filter(|(id, _)| !self.reservations.contains_key(*id));
-        let reserved_capacity = self.reserved_capacity(&pending);
-        pending
-            .extend(pending_reservations.map(|(id, stored)| self.reservation_request(id, stored)));
         let offers = self.offers.iter().map(|(node, stored)| {
             let mut offer = offer(node, &stored.record);
             offer.attributes.extend(self.drains.get(node).map(|_| drain::attribute()));
             offer
         });
+        let offers: Vec<_> = offers.collect();
+        let reserved_capacity = self.reserved_capacity(&pending, &offers);
+        pending
+            .extend(pending_reservations.map(|(id, stored)| self.reservation_request(id, stored)));
         ClusterState {
-            offers: offers.collect(),
+            offers,
             settled: self.settled_usage.clone(),
             running: self
                 .running_tasks()

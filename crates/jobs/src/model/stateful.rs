@@ -10,7 +10,7 @@
 use crate::{Job, JobSnapshot, VolumeKey};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::is_planted;
-use synod_jobs_placement::{Allocation, PlacementRequest, Requirements, RunningTask};
+use synod_jobs_placement::{Allocation, Offer, PlacementRequest, Requirements, RunningTask};
 
 /// An instance of a service with volumes, as its peers know it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -62,9 +62,13 @@ impl JobSnapshot {
             })
     }
 
-    /// Returns reservations for the instances that are neither placed nor `pending`. A volume that
-    /// no service uses keeps only its ports.
-    pub(crate) fn reserved_capacity(&self, pending: &[PlacementRequest]) -> Vec<RunningTask> {
+    /// Returns reservations for the instances that are neither placed, nor `pending` for a node that
+    /// can take them. A volume that no service uses keeps only its ports.
+    pub(crate) fn reserved_capacity(
+        &self,
+        pending: &[PlacementRequest],
+        offers: &[Offer],
+    ) -> Vec<RunningTask> {
         if self.volumes.is_empty() {
             return Vec::new();
         }
@@ -80,7 +84,14 @@ impl JobSnapshot {
         // Instances that need no reservation, or have one through another of their volumes.
         let mut covered: BTreeSet<(&str, u32)> = BTreeSet::new();
         covered.extend(self.grants.keys().map(|(_, job, task)| (job.as_str(), *task)));
-        covered.extend(pending.iter().filter_map(|r| Some((r.job.as_str(), *r.tasks.first()?))));
+        // A node that has just started may lack attributes, such as its container runtime's.
+        let has_node = |request: &&PlacementRequest| {
+            let fits =
+                |offer: &Offer| request.constraints.iter().all(|c| c.matches(&offer.attributes));
+            !self.returns_to_volumes(request) || offers.iter().any(fits)
+        };
+        let placeable = pending.iter().filter(has_node);
+        covered.extend(placeable.filter_map(|r| Some((r.job.as_str(), *r.tasks.first()?))));
         let mut reservations = Vec::new();
         for (key, volume) in self.volumes.iter().filter(|(key, _)| !in_use.contains(*key)) {
             let (name, task) = (key.0.as_str(), key.1);

@@ -86,7 +86,7 @@ impl Job {
         !self.volumes.is_empty() || self.user.is_some()
     }
 
-    fn mounts(&self, volume: &str) -> bool {
+    pub(crate) fn mounts(&self, volume: &str) -> bool {
         self.volumes.iter().any(|mount| mount.name == volume)
     }
 }
@@ -127,8 +127,16 @@ impl JobSnapshot {
         })
     }
 
-    /// Returns whether a service's instance waits because this volume's directory is gone.
-    pub fn lacks_volume_data(&self, job: &str, (volume, number): &VolumeKey) -> bool {
+    /// Returns whether the directory of a service's volume is gone.
+    pub fn lacks_volume_data(&self, job: &str, key: &VolumeKey) -> bool {
+        if let Some(crate::Stored { record, .. }) = self.volumes.get(key)
+            && let Some(offer) = self.offers.get(&record.node)
+            && let Some(missing) = &offer.record.missing_volumes
+        {
+            return missing.iter().any(|id| id.is(key, record));
+        }
+        // A node of an older release says so only when the instance fails to start.
+        let (volume, number) = key;
         let task = self.task(job, *number).filter(|task| task.state == TaskState::Waiting);
         let end = task.and_then(|task| task.attempts.last()).map(|attempt| &attempt.end);
         let Some(RunEnd::NotStarted { error }) = end else { return false };
@@ -242,7 +250,7 @@ impl JobSnapshot {
         };
         let node = &stored.record.node;
         let user = if forget { self.volume_holder(&key.0, key.1) } else { self.volume_user(key) };
-        let is_missing = self.volume_user(key).is_some_and(|job| self.lacks_volume_data(job, key));
+        let is_missing = self.lacks_volume_data(self.volume_user(key).unwrap_or_default(), key);
         match (self.offers.contains_key(node), forget, user) {
             (true, true, _) if !is_missing => Err(format!(
                 "volume {label} is on {node:?}, which is up: --forget is only for a lost node or a lost directory"

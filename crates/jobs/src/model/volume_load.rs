@@ -36,6 +36,9 @@ pub struct PendingLoad {
     pub application: String,
     /// Whether the volume exists only to test the dump. It never gets clients.
     pub is_trial: bool,
+    /// Whether the mark comes from a restored backup. The load may have succeeded since, and the
+    /// volume may have newer data.
+    pub is_restored: bool,
 }
 
 /// A request to load a dump into the volumes of one instance.
@@ -64,6 +67,8 @@ pub enum VolumeCondition {
     Empty,
     /// A load into it has not succeeded.
     Unloaded,
+    /// It was being loaded when the cluster's backup was made.
+    Doubtful,
     /// Its node does not have its directory.
     Missing,
     /// Its node, which has this name, is down.
@@ -77,13 +82,14 @@ pub enum VolumeCondition {
 impl VolumeCondition {
     /// Returns whether a load would overwrite data.
     pub fn has_data(&self) -> bool {
-        matches!(self, VolumeCondition::InUse | VolumeCondition::Unconfirmed)
+        use VolumeCondition::*;
+        matches!(self, InUse | Unconfirmed | Doubtful)
     }
 
     /// Returns whether the instance cannot serve until something is done about the volume.
     pub fn needs_load(&self) -> bool {
         use VolumeCondition::*;
-        matches!(self, Unloaded | Missing | NodeDown(_) | Stranded(_))
+        matches!(self, Unloaded | Doubtful | Missing | NodeDown(_) | Stranded(_))
     }
 }
 
@@ -197,6 +203,10 @@ impl JobSnapshot {
                 None if is_up => VolumeCondition::Missing,
                 None => VolumeCondition::NodeDown(volume.node.clone()),
             }
+        } else if self.pending_loads.get(key).is_some_and(|mark| mark.record.is_restored)
+            && volume.initialized
+        {
+            VolumeCondition::Doubtful
         } else if is_unloaded {
             VolumeCondition::Unloaded
         } else if !volume.initialized {
@@ -229,7 +239,19 @@ impl JobSnapshot {
         for key in job.volume_keys(*instance) {
             let (condition, label) = (self.volume_condition(service, &key), keys::label(&key));
             needs_load |= !condition.has_data();
+            if let Some(other) = self.volume_user(&key).filter(|user| user != service) {
+                return LoadStep::Refuse(format!("volume {label} is in use by service {other}"));
+            }
             match condition {
+                VolumeCondition::Doubtful
+                    if !replace && self.running_instance(service, *instance).is_some() =>
+                {
+                    return LoadStep::Refuse(format!(
+                        "volume {label} was being loaded during the backup, and may have newer data \
+                         now: `synod volume cancel-load {label}` keeps it as it is, and `--service \
+                         {service} --replace` overwrites it"
+                    ));
+                }
                 VolumeCondition::Removing => {
                     return LoadStep::Refuse(format!("volume {label} is being removed"));
                 }
@@ -244,7 +266,9 @@ impl JobSnapshot {
                 VolumeCondition::Stranded(_)
                 | VolumeCondition::NodeDown(_)
                 | VolumeCondition::Missing => lost.push(key),
-                VolumeCondition::InUse | VolumeCondition::Unconfirmed => with_data.push(label),
+                VolumeCondition::InUse
+                | VolumeCondition::Unconfirmed
+                | VolumeCondition::Doubtful => with_data.push(label),
                 VolumeCondition::Empty | VolumeCondition::Unloaded => {}
             }
         }

@@ -3,7 +3,7 @@
 
 use crate::model::keys;
 use crate::model::records::encode;
-use crate::{JobSnapshot, JobWrite, VolumeKey, VolumeRecord};
+use crate::{Job, JobSnapshot, JobWrite, VolumeCondition, VolumeKey, VolumeRecord};
 use serde::{Deserialize, Serialize};
 use synod_client::Change;
 use synod_jobs_placement::validate_name;
@@ -63,6 +63,24 @@ impl JobSnapshot {
         reported.filter(|(node, id)| !self.is_assigned(node, id))
     }
 
+    /// Describes the orphans that have the name of one of a job's volumes that does not exist, or
+    /// whose data is lost. Such an orphan may have the data that the job needs.
+    pub fn describe_namesake_orphans(&self, job: &Job) -> Vec<String> {
+        let describe = |(node, orphan): (&str, &VolumeId)| {
+            let key = orphan.key();
+            let condition = self.volume_condition(&job.name, &key);
+            let is_wanted = job.mounts(&key.0) && key.1 < job.count && !condition.has_data();
+            (is_wanted && !matches!(condition, VolumeCondition::Stranded(_))).then(|| {
+                let (label, created_ms) = (keys::label(&key), orphan.created_ms);
+                format!(
+                    "{node} has other data of a volume {label}; to use that data, run `synod volume \
+                     adopt {node} {label} --created {created_ms} --replace`"
+                )
+            })
+        };
+        self.orphaned_volumes().filter_map(describe).collect()
+    }
+
     /// Builds the write that makes an orphan its volume's directory again. Without `replace`, it
     /// must not take the place of other data. A directory that it displaces becomes an orphan.
     pub fn adopt_volume(
@@ -77,7 +95,7 @@ impl JobSnapshot {
         let current = stored.map(|stored| &stored.record);
         if let Some(current) = current.filter(|_| !replace) {
             let is_lost = !self.offers.contains_key(&current.node)
-                || user.is_some_and(|job| self.lacks_volume_data(job, &key));
+                || self.lacks_volume_data(user.unwrap_or_default(), &key);
             if !(orphan.is(&key, current) && is_lost) {
                 return Err(format!(
                     "volume {} has other data on {}. With --replace, its service switches to the \

@@ -118,6 +118,30 @@ fn instance_is_not_stopped_for_a_version_that_has_no_room() {
 }
 
 #[test]
+fn instance_keeps_its_port_while_its_node_is_down() {
+    let mut world = World::new();
+    let offers = world.keys.snapshot().offers;
+    let start = |world: &mut World, node: &str| {
+        let offer = NodeOffer { machine: "one".into(), ..offers[node].record.clone() };
+        world.keys.put(keys::offer(node), encode(&offer), offers[node].session);
+    };
+    offers.keys().for_each(|node| start(&mut world, node));
+    world.deploy(&database("v1", 1), false);
+    world.settle();
+    let home = nodes(&world).remove(&0).unwrap();
+    lose(&mut world, &home);
+    let other =
+        JobRecord::from_submission(&Job { name: "other".into(), ..job("v1", 1) }, None, world.now);
+    world.keys.put(keys::job("other"), encode(&other), 0);
+    run(&mut world, 20);
+    start(&mut world, &home);
+    run(&mut world, 20);
+    let placed: BTreeSet<String> =
+        world.keys.snapshot().grants.into_keys().map(|key| key.1).collect();
+    assert_eq!(Vec::from_iter(placed), ["other", "web"]);
+}
+
+#[test]
 fn nodes_of_one_machine_get_one_instance() {
     let mut world = World::new();
     for (node, stored) in world.keys.snapshot().offers {

@@ -25,6 +25,8 @@ pub const JOBS: &str = "synod/job/";
 
 /// The key prefix of job records, followed by the job name.
 pub const JOB_RECORDS: &str = "synod/job/job/";
+/// The key prefix of the marks of the volumes whose dumps have not been loaded.
+pub const JOB_PENDING_LOADS: &str = "synod/job/unloaded/";
 
 /// The header (gRPC metadata) of requests that write the keys of jobs.
 pub const JOBS_HEADER: &str = "synod-jobs";

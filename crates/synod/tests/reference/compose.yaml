@@ -43,7 +43,7 @@ services:
     environment:
       <<: *environment
       SYNOD_BACKUP_DUMP: tar -c -C /uploads .
-      SYNOD_BACKUP_RESTORE: find /uploads -mindepth 1 -delete && tar -x -C /uploads
+      SYNOD_BACKUP_RESTORE: rm -rf /uploads/* && tar -x -C /uploads
     volumes: ["uploads:/uploads"]
     mem_limit: 512m
     healthcheck:

@@ -99,6 +99,8 @@ impl<'a> Plan<'a> {
             counts: Counts::default(),
         };
         for job in services.iter().filter(|job| !job.volumes.is_empty()) {
+            let orphans = plan.view.describe_namesake_orphans(job);
+            plan.lines.extend(orphans.iter().map(|orphan| format!("warning: {orphan}")));
             for instance in 0..job.count {
                 if let Err(reason) = plan.add(job, instance) {
                     plan.fail(&volumes_label(job, instance), &reason);
@@ -189,6 +191,13 @@ impl<'a> Plan<'a> {
         let shrinkages = self.recovery.history.shrinkages();
         let warnings = shrinkages.iter().filter(|shrinkage| shrinkage.concerns(&copy));
         self.lines.extend(warnings.map(|shrinkage| format!("  warning: {shrinkage}")));
+        let mut names = job.volumes.iter().map(|mount| &mount.name);
+        if job.volumes.len() != copy.volumes.names.len()
+            || !names.all(|name| copy.volumes.names.contains(name))
+        {
+            let labels = copy.volumes.labels().join(", ");
+            self.lines.push(format!("  warning: the dump is of other volumes: {labels}"));
+        }
         self.loads.push(load);
         Ok(())
     }
@@ -252,22 +261,21 @@ impl<'a> Plan<'a> {
                 let step = self.view.next_load_step(&load.request, false, now_ms());
                 Ok(matches!(step, LoadStep::Begin(_)))
             };
-            let command =
-                format!("synod backup recover --service {name} --backup {}", load.copy.backup.id);
+            let options = format!("--service {name} --backup {}", load.copy.backup.id);
             let result = match load.result.clone().unwrap_or_else(planned) {
                 Ok(false) if self.started_empty(&load) => Err(format!(
                     "it was created empty after the backup, so it lacks the data of the dump. \
-                     `{command} --replace` overwrites what it has now"
+                     Recovering with `{options} --replace` overwrites what it has now"
                 )),
                 Err(reason) if load.has_begun => Err(format!(
-                    "{reason}\n    {name} gets no clients until a load succeeds: run `{command}`"
+                    "{reason}\n    {name} gets no clients until a load succeeds: recover it again, with `{options}`"
                 )),
                 result => result,
             };
             self.counts.details.push(serde_json::json!({
                 "service": name, "instance": instance, "names": load.copy.volumes.names,
                 "backup": load.copy.backup.id, "created": load.copy.backup.created,
-                "dump_bytes": load.copy.dump.bytes, "loaded": result == Ok(true),
+                "dump_bytes": load.copy.dump.bytes, "loaded": result == Ok(true) && !self.recovery.dry_run,
                 "error": result.as_ref().err(),
             }));
             match result {

@@ -95,7 +95,7 @@ fn failed_load_gets_no_clients_and_is_repeated_without_touching_other_services()
 
     std::fs::write(switch(&target, "orders.refuse"), "").unwrap();
     let error = target.run(&at, "recover --volumes").unwrap_err();
-    let advice = format!("`synod backup recover --service orders --backup {good}`");
+    let advice = format!("`--service orders --backup {good}`");
     assert!(error.contains(&advice) && !error.contains("--replace"), "{error}");
     assert_eq!(volume_states(&at, "orders"), ["west unloaded"]);
     wait_until("the loaded service", || has_clients(&at, "users"));
@@ -116,6 +116,7 @@ fn failed_load_gets_no_clients_and_is_repeated_without_touching_other_services()
     succeeds(&at, "volume adopt east users --replace", &[]);
     wait_for_text("the adopted data", "saved", || rows(&at, "users"));
     wait_until("the swap", || volume_states(&at, "users") == ["east in-use", "west orphan"]);
+    fails_with(&at, "volume adopt west users --replace", &[], "--created");
 }
 
 #[test]
@@ -207,6 +208,58 @@ fn restored_copy_does_not_reach_the_workers_of_the_original() {
     assert!(synod(&[("SYNOD_ENDPOINTS", &copy.endpoints)], &overwrite).is_err());
     assert_eq!(target.recover(&copy.endpoints, "--volumes --replace"), [[1, 0, 0]]);
     assert_eq!([rows(&copy.endpoints, "db"), rows(&at, "db")], ["saved", "newer"]);
+}
+
+#[test]
+fn volume_whose_load_ended_after_the_backup_is_not_overwritten() {
+    let (target, mut cluster, at) = start();
+    deploy(&at, &target, "db");
+    write(&at, "db", "saved");
+    create(&target, &at);
+    std::fs::write(switch(&target, "db.refuse"), "").unwrap();
+    target.assert_fails(&at, "recover --volumes --replace", "no way");
+    target.assert_fails(&at, "create", "a volume dump failed");
+    std::fs::remove_file(switch(&target, "db.refuse")).unwrap();
+    target.recover(&at, "--volumes");
+    write(&at, "db", "newer");
+
+    cluster.signal(0, "-INT");
+    assert!(cluster.wait_end(0, WITHIN));
+    let (dir, old) = (cluster.nodes[0].dir.clone(), switch(&target, "old"));
+    std::fs::rename(&dir, &old).unwrap();
+    let env = [("SYNOD_BACKUP_KEY_FILE", target.key.as_str())];
+    super::restore(&env, &target.path, &dir, "n0", &format!("n0={}", cluster.peer_url(0))).unwrap();
+    std::fs::rename(old.join("jobs"), dir.join("jobs")).unwrap();
+    cluster.start_all();
+    target.assert_fails(&at, "recover --volumes", "`synod volume cancel-load db/0`");
+    succeeds(&at, "volume cancel-load db/0", &[]);
+    assert_eq!(rows(&at, "db"), "newer");
+}
+
+#[test]
+fn directory_that_was_put_back_is_not_abandoned() {
+    let (target, cluster, at) = start();
+    deploy(&at, &target, "db");
+    write(&at, "db", "saved");
+    create(&target, &at);
+    write(&at, "db", "newer");
+    let (volumes, aside) = (cluster.nodes[0].dir.join("jobs/volumes"), switch(&target, "aside"));
+    std::fs::rename(&volumes, &aside).unwrap();
+    try_synod(&at, "job restart db", &[]).expect_err("the data is missing");
+    succeeds(&at, "job stop db", &[]);
+    std::fs::rename(&aside, &volumes).unwrap();
+    wait_for_text("a scan", r#""missing_volumes":[]"#, || {
+        succeeds(&at, "get synod/job/offer/n0", &[])
+    });
+    assert_eq!(target.recover(&at, "--service db")[1], [0, 1, 0]);
+    assert_eq!(rows(&at, "db"), "newer");
+
+    succeeds(&at, "job stop db", &[]);
+    succeeds(&at, "deploy renamed --volume db:data --no-port --command sleep 600", &[]);
+    for line in ["recover --service db --replace --dry-run", "recover --service db --replace"] {
+        target.assert_fails(&at, line, "in use by service renamed");
+    }
+    assert_eq!(volume_states(&at, "db"), ["n0 in-use"]);
 }
 
 #[test]

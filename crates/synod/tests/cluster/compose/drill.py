@@ -29,7 +29,7 @@ def example(heading: str, index: int) -> str:
 
 
 class Cluster:
-    """Secure members n1, n2 and so on, at consecutive addresses. Each has its own /var/lib."""
+    """Machines at consecutive addresses, each with a secure member, a worker and a /var/lib."""
 
     def __init__(self, numbers: range, first_address: int) -> None:
         self.machines = [Machine(number, is_apart=True) for number in numbers]
@@ -47,23 +47,27 @@ class Cluster:
         own = f"mount --bind {self.machines[i].name} /var/lib; systemctl() {{ :; }}"
         return [*self.machines[i].enter, "unshare", "--mount", "sh", "-ec", f"{own}\n{script}"]
 
-    def start(self) -> None:
+    def start(self, is_restored: bool = False) -> None:
         members = ",".join(f"n{i}=https://{one}:2380" for i, one in enumerate(self.addresses, 1))
-        for i, machine in enumerate(self.machines):
+        places = list(enumerate(zip(self.machines, self.addresses, strict=True), 1))
+        for i, (machine, host) in places:
             ports = {"client": 2379, "peer": 2380, "s3": 9000}
-            urls = " ".join(f"--listen-{api}-urls=https://$HOST:{p}" for api, p in ports.items())
-            # The nodes share a kernel, where the path of a data directory names a control group.
-            script = (
-                f"exec synod server --name n{i + 1} --data-dir {machine.name}/synod {urls} "
-                "--initial-cluster $MEMBERS --listen-http-urls= --heartbeat-ms=100 "
-                "--election-ms=1000 --jobs --job-offer=cores=4,memory=8GiB"
-            )
-            variables = os.environ | {"HOST": self.addresses[i], "MEMBERS": members}
-            node = start(machine.name, *machine.enter, "sh", "-c", script, env=variables)
-            STOP_AT_EXIT.append(node)
+            options = [f"--listen-{api}-urls=https://{host}:{port}" for api, port in ports.items()]
+            options += [f"--name=n{i}", f"--data-dir={machine.name}/synod", "--listen-http-urls="]
+            options += [f"--initial-cluster={members}", "--heartbeat-ms=100", "--election-ms=1000"]
+            start(machine.name, *machine.enter, SYNOD, "server", *options)
         self.use()
-        wait_for("the object store", lambda: synod("object", "key"), 60)
-        wait_for("all nodes", lambda: synod("job", "nodes").count("cores") >= len(self.machines))
+        wait_for("the object store", lambda: synod("object", "key"))
+        alone = {name: value for name, value in os.environ.items() if not name.startswith("SYNOD_")}
+        for i, (machine, _) in places:
+            if is_restored:
+                synod("job", "revoke-node", f"w{i}")
+            joining = alone | {"SYNOD_JOIN": synod("join-token", "create").strip()}
+            options = [f"--name=w{i}", f"--data-dir={machine.name}/worker", "--listen=auto"]
+            command = [SYNOD, "worker", *options, "--job-offer=cores=4,memory=8GiB"]
+            STOP_AT_EXIT.append(start(f"{machine.name}-worker", *machine.enter, *map(str, command), env=joining))
+        offers = ["get", "--prefix", "synod/job/offer/"]
+        wait_for("all workers", lambda: synod(*offers).count("cores_milli") == len(places))
 
     def use(self) -> None:
         os.environ["SYNOD_ENDPOINTS"] = ",".join(f"{one}:2379" for one in self.addresses)
@@ -83,8 +87,9 @@ class Cluster:
     def restore(self) -> None:
         for i in range(len(self.machines)):
             run(*self.shell(i, example("Restore", 0)))
-        self.start()
-        done = subprocess.run(self.shell(0, example("Restore", 1)), capture_output=True, text=True, check=False)
+        self.start(is_restored=True)
+        script = self.shell(0, example("Restore", 1))
+        done = subprocess.run(script, capture_output=True, text=True, check=False)
         print(done.stderr + done.stdout)
         assert done.returncode == 0 and "dumps: 2 recovered" in done.stdout
         # The queue has no dump command.
