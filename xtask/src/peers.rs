@@ -62,12 +62,13 @@ const HADOOP: [&str; 2] =
 const MRJOB: [&str; 3] =
     ["mrjob==0.7.4", "setuptools==75.8.0", "standard-pipes; python_version >= '3.13'"];
 /// Debian packages and their required versions, unpacked without root.
-const DEBIAN: [(&str, &str); 5] = [
+const DEBIAN: [(&str, &str); 6] = [
     ("etcd-client", "3.4."),
     ("rclone", "1.60."),
     ("prometheus", "2.42."),
     ("prometheus-alertmanager", "0.25."),
     ("user-mode-linux", "6.1"),
+    ("ceph-grafana-dashboards", "16.2."),
 ];
 /// The judge of Compose files, from conda-forge.
 const DOCKER_COMPOSE: &str = "docker-compose=5.5.1";

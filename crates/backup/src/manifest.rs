@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 use synod_s3::BlobId;
 use synod_s3::backup::{BlobEncryption, BlobRef};
 
@@ -187,6 +187,11 @@ impl Manifest {
     /// Returns the dumps, each with its instance.
     pub fn dumps(&self) -> impl Iterator<Item = (&InstanceVolumes, &Dump)> + Clone {
         self.volumes.iter().filter_map(|volumes| Some((volumes, volumes.dump()?)))
+    }
+
+    /// Formats a Unix time in ms as the field `created` has it.
+    pub fn format_time(ms: u64) -> String {
+        humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
     }
 
     /// Returns when the backup began, in Unix ms.

@@ -68,7 +68,6 @@ pub use model::release::ReleaseStep;
 pub use model::report::{
     ClusterReport, JobReport, JobTotals, NodeReport, QueueReport, ServiceStatus,
 };
-pub use model::rollout::{Rollout, RolloutFailure, ServiceVersion};
 pub use model::schedule::{
     MissedRuns, Overlap, Schedule, ScheduleState, ScheduleStatus, SkipReason,
 };
@@ -76,6 +75,7 @@ pub use model::scope::{Entries, Obstacles, PAGE_JOBS_MAX, ReadRange, Scope, Visi
 pub use model::snapshot::{JobSnapshot, Stored};
 pub use model::spec::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
 pub use model::status_json::explanation_json;
+pub use model::versions::{Rollout, RolloutFailure, ServiceVersion};
 pub use model::volume::{VolumeKey, VolumeRecord};
 pub use model::volume_load::{
     DUMP_VARIABLE, DumpAction, DumpTarget, LoadRequest, LoadStep, PendingLoad, RESTORE_VARIABLE,

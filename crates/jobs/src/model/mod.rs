@@ -51,6 +51,7 @@ pub(crate) mod spec;
 pub(crate) mod stateful;
 pub(crate) mod status_json;
 pub mod units;
+pub(crate) mod versions;
 pub(crate) mod volume;
 pub(crate) mod volume_load;
 #[cfg(test)]

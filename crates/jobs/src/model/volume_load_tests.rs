@@ -14,7 +14,6 @@ use crate::{
     VolumeKey, VolumeRecord,
 };
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, UNIX_EPOCH};
 use synod_backup::{Dump, History, InstanceVolumes, Manifest, Retention, VolumeData};
 use synod_base::Rng;
 use synod_client::Change;
@@ -248,8 +247,7 @@ impl Site {
                 data,
             });
         }
-        let created = UNIX_EPOCH + Duration::from_millis(self.now_ms);
-        let created = humantime::format_rfc3339_millis(created).to_string();
+        let created = Manifest::format_time(self.now_ms);
         let (id, cluster) = (created.clone(), self.cluster.to_string());
         let manifest = Manifest { id, created, cluster, volumes, ..Manifest::default() };
         self.target.push(Backup { manifest, keys: self.keys.clone(), dumped });

@@ -3,12 +3,12 @@
 
 use crate::common::http::http_with;
 use crate::common::shell::{run, synod, text, until};
-use crate::common::{Cluster, SYNOD, etcdctl, free_ports, output};
+use crate::common::{Cluster, SYNOD, etcdctl, free_ports, output, peers};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use synod_testkit::{Process, require_program, skip};
+use synod_testkit::{Process, require_peer, require_program};
 
 /// A rule of the application's owner. It fires later than the ranker reaches its verdict.
 const RULES: &str = "
@@ -78,14 +78,15 @@ fn browser_draws_every_kind_of_panel_and_the_builtin_dashboards() {
     println!("{}", scenario(&Cluster::start(1), "dashboards.py", &[]));
 }
 
-/// `SYNOD_DASHBOARDS` names a directory of dashboards in Grafana's format. Each gets a node of its
+/// Draws Ceph's dashboards, or those in the directory `SYNOD_DASHBOARDS`. Each gets a node of its
 /// own, with series that are invented from its queries.
 #[test]
 fn browser_draws_nine_tenths_of_the_panels_of_public_dashboards() {
     require_browser();
-    let Some(dir) = std::env::var_os("SYNOD_DASHBOARDS") else {
-        skip("SYNOD_DASHBOARDS does not name a directory of Grafana dashboards")
-    };
+    let ceph = "deb/ceph-grafana-dashboards/etc/grafana/dashboards/ceph-dashboard";
+    let dir =
+        std::env::var_os("SYNOD_DASHBOARDS").map_or_else(|| peers().join(ceph), PathBuf::from);
+    require_peer(&dir);
     let mut totals = BTreeMap::<String, u64>::new();
     for file in std::fs::read_dir(dir).unwrap().flatten() {
         let path = file.path().display().to_string();
