@@ -179,6 +179,7 @@ pub(crate) fn resolve_writable(services: &mut [Service], findings: &mut Findings
                      writes to it"
                 );
                 findings.refuse(&volumes_path, message);
+                service.job.volumes.retain(|volume| volume.path != *target);
             } else {
                 let message = format!(
                     "{source} is writable, so it becomes a volume. The files are copied only when \
