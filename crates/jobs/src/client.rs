@@ -3,8 +3,8 @@
 //! It calls the nodes' job API. Nodes of older releases lack that API, so the client then reads and
 //! writes the keys directly, following the same rules.
 
-use crate::agent::container::pin_image;
 use crate::api::{ChangeResponse, ErrorResponse, JOB_API_PATH, ReadRequest, ReadResponse};
+use crate::images::pin_image;
 use crate::model::records::encode;
 use crate::{
     BalancerLoad, Drain, DryRun, Entries, Job, JobChange, JobError, JobRecord, JobSnapshot,

@@ -4,7 +4,7 @@ use crate::JobEvent;
 
 impl JobEvent {
     /// Logs the event.
-    pub(crate) fn log(&self) {
+    pub fn log(&self) {
         let (job, task, node) = self.subject();
         let event = self;
         tracing::info!(target: "synod::job", event = self.name(), job, task, node, "{event}");

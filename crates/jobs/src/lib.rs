@@ -1,46 +1,29 @@
-//! The job scheduler and the node agents. Placement decisions come from `crates/jobs-placement`.
+//! Jobs: their specs and records, the decisions about them, and a client. `synod-jobs-agent` runs
+//! them, and placement decisions come from `synod-jobs-placement`.
 //!
 //! All state lives in keys under [`model::keys::ROOT`]: node offers, jobs, task records, and grants, which
-//! assign a task to a node. The leading scheduler issues grants, and each node's agent runs the
-//! tasks granted to it.
+//! assign a task to a node.
 //!
-//! **Invariants**
-//! - A grant expires with its agent's session, and the task stops before that: its shim, a
-//!   separate process, kills it at the session's deadline whatever happens to the agent. A
-//!   task that lost its grant can thus be rescheduled without ever running twice at once. Only
-//!   service instances keep running without a grant, unless the service sets `once`.
-//! - Shims outlive their agent, and the next agent takes over the grants that still exist.
-//! - Grants are written in one transaction, fenced by the leader lock's sequencer, and only if each
-//!   offer and task is unchanged since the scheduler read it.
-//! - The transaction that records a task's end also deletes its grant, so resources are freed only
-//!   after the task has stopped.
-//! - An instance with a volume runs only on that volume's node, and only while it holds the
-//!   volume's file lock. Nothing but a user's request deletes a volume.
-//!
-//! **Must not know**: consensus, the keyspace.
+//! **Must not know**: consensus, the keyspace, how a task runs.
 
-pub mod agent;
 mod aliases;
 pub mod api;
 mod client;
 mod clock;
 mod event_log;
+pub mod exec;
+mod images;
 pub mod logs;
 pub mod model;
-mod node;
 mod node_records;
-mod scheduler;
 mod time_zones;
 mod watch;
 
-pub use agent::container::{image_volumes, pin_image};
-pub use agent::directory::RELAY_SECRET_PATH;
-pub use agent::machine_settings::MachineSettings;
-pub use agent::task_usage::{TaskResources, TaskSample, TaskUsage};
 #[doc(hidden)]
 pub use aliases::*;
 pub use client::{ATTEMPTS_MAX, JobClient};
 pub use clock::now_ms;
+pub use images::{image_volumes, pin_image};
 pub use model::autoscale::{BalancerLoad, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
 pub use model::autoscale_latency::Latency;
 pub use model::backoff::{FailedRun, RestartBackoff};
@@ -83,9 +66,6 @@ pub use model::volume_load::{
 };
 pub use model::volume_orphans::VolumeId;
 pub use model::volume_spec::VolumeMount;
-pub use node::{
-    AgentStop, DEFAULT_SESSION_TTL_S, NodeSettings, run_node, run_scheduler, session_ttl,
-};
 pub use synod_jobs_containers::{PinnedImage, Registry};
 pub use synod_jobs_placement::{
     Gpu, GpuAllocation, GpuRequest, NAME_MAX, Preferences, QueueShare, Strategy,

@@ -16,9 +16,11 @@ use std::time::Duration;
 use synod_api_etcd::EtcdApi;
 use synod_client::Access;
 use synod_http::{Body, Caller, InProcess, ListenConfig, Request, Router};
-use synod_jobs::agent::output::{OutputStream, length, read};
-use synod_jobs::logs::{LogFilter, search_stream};
-use synod_jobs::{AgentStop, MachineSettings, NodeSettings, run_node, run_scheduler};
+use synod_jobs::logs::LogFilter;
+use synod_jobs::logs::OutputStream;
+use synod_jobs_agent::logs::search_stream;
+use synod_jobs_agent::output::{length, read};
+use synod_jobs_agent::{AgentStop, MachineSettings, NodeSettings, run_node, run_scheduler};
 use synod_kv_coordination::{RequiredAccess, WORKER_ROLE};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::Keyspace;
@@ -90,7 +92,7 @@ pub fn start(
     let address =
         split_list(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
     let overrides = MachineSettings::parse(&settings.job_offer, &settings.job_attributes)?;
-    let session_ttl = synod_jobs::session_ttl(settings.job_session_ttl_s)?;
+    let session_ttl = synod_jobs_agent::session_ttl(settings.job_session_ttl_s)?;
     let (name, advertised) = (settings.name.clone(), vec![advertised]);
     spawn_agent(
         AgentConfig {
@@ -122,7 +124,7 @@ pub fn start_scheduler(
         endpoints: vec!["localhost:1".into()],
         access: Access::default().with_inside(move || in_process.connect()),
         schedules: true,
-        session_ttl: Duration::from_secs(synod_jobs::DEFAULT_SESSION_TTL_S),
+        session_ttl: Duration::from_secs(synod_jobs_agent::DEFAULT_SESSION_TTL_S),
         ..NodeSettings::default()
     };
     let (keyspace, has_agent) = (keyspace.clone(), settings.jobs);

@@ -3,7 +3,7 @@
 use crate::CliResult;
 use tracing_subscriber::EnvFilter;
 
-/// The log targets of version 0.1, and the crates and modules that they map to.
+/// The log targets of earlier versions, and the crates and modules that they map to.
 const FORMER_TARGETS: &[(&str, &str)] = &[
     ("synod_console", "synod_diagnose_collector"),
     ("synod_console::record", "synod_diagnose_collector::recording"),
@@ -31,12 +31,14 @@ const FORMER_TARGETS: &[(&str, &str)] = &[
     ("synod_host::peer_server", "synod_kv_runtime::peer::server"),
     ("synod_host::rebuild", "synod_kv_runtime::storage::rebuild"),
     ("synod_host::transport", "synod_kv_runtime::peer::transport"),
-    ("synod_jobs::agent", "synod_jobs::agent::reconciler"),
-    ("synod_jobs::machine", "synod_jobs::agent::fingerprint"),
-    ("synod_jobs::measure", "synod_jobs::scheduler::custom_metrics"),
-    ("synod_jobs::scheduler", "synod_jobs::scheduler::leader"),
-    ("synod_jobs::serve", "synod_jobs::agent::registration"),
-    ("synod_jobs::work", "synod_jobs::agent::task_runner"),
+    ("synod_jobs::agent", "synod_jobs_agent"),
+    ("synod_jobs::logs", "synod_jobs_agent::logs"),
+    ("synod_jobs::machine", "synod_jobs_agent::fingerprint"),
+    ("synod_jobs::measure", "synod_jobs_agent::scheduler::custom_metrics"),
+    ("synod_jobs::node", "synod_jobs_agent::node"),
+    ("synod_jobs::scheduler", "synod_jobs_agent::scheduler"),
+    ("synod_jobs::serve", "synod_jobs_agent::registration"),
+    ("synod_jobs::work", "synod_jobs_agent::task_runner"),
     ("synod_net", "synod_tls"),
     ("synod_net::tls", "synod_tls::config"),
     ("synod_s3::copies", "synod_s3::replicas::writer"),
@@ -111,6 +113,7 @@ mod tests {
             ("synod_host=debug", "synod_kv_runtime=debug"),
             ("synod_host::bootstrap", "synod_kv_runtime::bootstrap"),
             ("synod_console::record=off", "synod_diagnose_collector::recording=off"),
+            ("synod_jobs::agent::volumes=debug", "synod_jobs_agent::volumes=debug"),
             ("synod_hostile=debug", "synod_hostile=debug"),
             ("synod::event=off", "synod::event=off"),
         ] {

@@ -164,7 +164,7 @@ async fn serve(settings: &Settings) -> CliResult {
     let jobs = job_agent::start(settings, &handle, &listening, serving.in_process(), offered)?;
     let scheduler = job_agent::start_scheduler(settings, &keyspace, serving.in_process());
     crate::backup::schedule::start(settings, &keyspace, &listening, serving.in_process())?;
-    let (mut ready, mut stop) = (false, synod_jobs::AgentStop::Shutdown);
+    let (mut ready, mut stop) = (false, synod_jobs_agent::AgentStop::Shutdown);
     let member_exit = loop {
         tokio::select! {
             () = wait_until_ready(&handle), if !ready => {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use synod_http::{
     Body, Caller, Request, RequiredAccess, Router, ServerStats, node_permission, read_body, respond,
 };
-use synod_jobs::MachineSettings;
+use synod_jobs_agent::MachineSettings;
 use synod_kv_coordination::txn::between;
 use synod_kv_replica::RequestFailure;
 use synod_kv_runtime::{MemberHandle, RequestError};

@@ -17,7 +17,8 @@ use synod_api_etcd::EtcdConfig;
 use synod_api_zookeeper::Limits as ZooKeeperLimits;
 use synod_backup::Retention;
 use synod_consensus::{Limits, Protocol};
-use synod_jobs::{MachineSettings, Schedule};
+use synod_jobs::Schedule;
+use synod_jobs_agent::MachineSettings;
 use synod_kv_replica::CellLimits;
 use synod_kv_runtime::{ClusterState, MemberConfig};
 use synod_kv_services::login::{Jwt, LoginConfig};
@@ -266,7 +267,7 @@ settings! {
     /// Node attributes that jobs can select on, as comma-separated NAME=VALUE pairs [default: none]
     job_attributes: String = String::new(), "SYNOD_JOB_ATTRIBUTES", "LIST";
     /// Seconds that this node may be unreachable before its tasks are rescheduled on other nodes, from 3 to 600 [default: 6]
-    job_session_ttl_s: u64 = synod_jobs::DEFAULT_SESSION_TTL_S, "SYNOD_JOB_SESSION_TTL_S", "SECONDS";
+    job_session_ttl_s: u64 = synod_jobs_agent::DEFAULT_SESSION_TTL_S, "SYNOD_JOB_SESSION_TTL_S", "SECONDS";
     /// Target of scheduled backups: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables) [default: none]
     backup_to: String = String::new(), "SYNOD_BACKUP_TO", "TARGET";
     /// Key file that encrypts scheduled backups, from `synod backup key` [default: none]
@@ -437,7 +438,7 @@ impl Settings {
             return Err("s3-lost-after-s must be at least 4".into());
         }
         MachineSettings::parse(&self.job_offer, &self.job_attributes)?;
-        synod_jobs::session_ttl(self.job_session_ttl_s)?;
+        synod_jobs_agent::session_ttl(self.job_session_ttl_s)?;
         if self.self_signed_cert_validity == 0 {
             return Err("self-signed-cert-validity must be at least 1".into());
         }

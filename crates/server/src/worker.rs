@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_client::Access;
 use synod_http::{ConnectionLimits, ListenConfig, Router, reserve_descriptors};
-use synod_jobs::{AgentStop, MachineSettings};
+use synod_jobs_agent::{AgentStop, MachineSettings};
 use synod_supervisor::access::{MembersArgs, access};
 use synod_tls::{Tls, TlsOptions};
 use tokio::signal::unix::{SignalKind, signal};
@@ -34,7 +34,7 @@ pub struct WorkerArgs {
     job_attributes: String,
     /// Seconds without contact after which this worker counts as lost and its tasks are placed
     /// elsewhere, from 3 to 600
-    #[arg(long, env = "SYNOD_JOB_SESSION_TTL_S", default_value_t = synod_jobs::DEFAULT_SESSION_TTL_S, value_name = "SECONDS")]
+    #[arg(long, env = "SYNOD_JOB_SESSION_TTL_S", default_value_t = synod_jobs_agent::DEFAULT_SESSION_TTL_S, value_name = "SECONDS")]
     job_session_ttl_s: u64,
     /// Directory for job output, for objects, and for the certificate from --join
     #[arg(long, default_value = "synod-worker", value_name = "DIR")]
@@ -93,7 +93,7 @@ async fn serve(mut args: WorkerArgs) -> CliResult {
         ..TlsOptions::default()
     });
     let overrides = MachineSettings::parse(&args.job_offer, &args.job_attributes)?;
-    let session_ttl = synod_jobs::session_ttl(args.job_session_ttl_s)?;
+    let session_ttl = synod_jobs_agent::session_ttl(args.job_session_ttl_s)?;
     let tls = tls_options.map(Tls::open).transpose()?;
     let scheme = if tls.is_some() { "https" } else { "http" };
     let url = advertise_url.unwrap_or_else(|| format!("{scheme}://{address}"));

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use synod_client::{Access, Client};
 use synod_http::{ListenConfig, ServerHandle};
-use synod_jobs::MachineSettings;
+use synod_jobs_agent::MachineSettings;
 use synod_s3::{ClusterLink, LinkFuture, StorageWorkerConfig};
 use synod_tls::{Stream, Tls};
 use tokio::runtime::Runtime;

@@ -3,6 +3,7 @@
 
 mod cli_compat;
 mod help;
+mod task;
 
 /// The system allocator costs a tenth of a loaded node's time; see
 /// `docs/decisions/0002-dependencies.md`.
@@ -197,7 +198,10 @@ fn main() -> ExitCode {
         Command::Certificate(args) => args.run(),
         Command::Config(args) => config::run(&args),
         Command::Deploy(args) => job::run_deploy(*args),
-        Command::Job(args) => job::run(*args),
+        Command::Job(args) => match args.internal() {
+            Some(command) => task::run(command),
+            None => job::run(*args),
+        },
         Command::Volume(args) => job::run_volume(args),
         Command::Mapreduce(args) => mapreduce::run(args),
         Command::Hadoop { words: argv } => hadoop::run(&argv),

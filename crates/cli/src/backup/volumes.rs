@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use synod_backup::{
     BackupError, Dump, DumpWriter, InstanceVolumes, ProgressFn, Repository, VolumeData,
 };
-use synod_jobs::agent::exec::{FRAME_BYTES_MAX, FrameKind};
+use synod_jobs::exec::{FRAME_BYTES_MAX, FrameKind};
 use synod_jobs::{DumpAction, DumpTarget, JobClient, JobSnapshot};
 use synod_supervisor::access::connect as connect_client;
 use tokio::io::DuplexStream;

@@ -13,7 +13,7 @@ use std::convert::Infallible;
 use std::io::{self, IsTerminal, Read, Write};
 use std::time::Duration;
 use synod_client::address_of;
-use synod_jobs::agent::exec::{ExecRequest, FRAME_BYTES_MAX, FrameKind, Terminal};
+use synod_jobs::exec::{ExecRequest, FRAME_BYTES_MAX, FrameKind, Terminal};
 use synod_jobs::{JobError, JobSnapshot, TaskState};
 use synod_server::job_api::exec::EXEC_PATH;
 use synod_server::job_api::tickets::ISSUE_EXEC_PATH;

@@ -31,7 +31,7 @@ pub(crate) use spec_args::parse_seconds;
 use std::path::PathBuf;
 use std::time::Duration;
 pub(crate) use synod_jobs::model::units::parse_bytes;
-use synod_jobs::{Job, JobClient, JobError, QueueShare, Scope, agent::shim};
+use synod_jobs::{Job, JobClient, JobError, QueueShare, Scope};
 use synod_supervisor::{note, terminal};
 pub use volume_command::{VolumeArgs, run as run_volume};
 
@@ -151,6 +151,14 @@ enum JobCommand {
     },
     /// Benchmark placement speed and cluster utilisation with a generated workload, in this process
     Trial(placement_bench::TrialArgs),
+    #[command(flatten)]
+    Internal(InternalCommand),
+}
+
+/// The commands with which a node's agent starts a task.
+#[derive(Subcommand)]
+#[allow(missing_docs)]
+pub enum InternalCommand {
     /// Supervise a task on this node
     #[command(hide = true)]
     Keep,
@@ -198,25 +206,20 @@ impl JobArgs {
     /// Returns whether the command supervises a task or holds resources, and so must survive a
     /// closed stdout.
     pub fn holds_resource(&self) -> bool {
-        matches!(self.command, JobCommand::Keep | JobCommand::Hold(_))
+        matches!(self.command, JobCommand::Internal(InternalCommand::Keep) | JobCommand::Hold(_))
+    }
+
+    /// Returns the command if it is the agent's, which [`run`] does not run.
+    pub fn internal(&self) -> Option<&InternalCommand> {
+        match &self.command {
+            JobCommand::Internal(command) => Some(command),
+            _ => None,
+        }
     }
 }
 
 /// Runs `synod job`.
 pub fn run(args: JobArgs) -> CliResult {
-    let exec_failure = match &args.command {
-        JobCommand::Enter { run_as, cgroup_files, command } => {
-            Some(shim::exec_task(cgroup_files, run_as.as_deref(), command))
-        }
-        JobCommand::Contain { image, bundle, command } => {
-            Some(synod_jobs_containers::exec_in_rootfs(image, bundle, command))
-        }
-        _ => None,
-    };
-    if let Some((code, reason)) = exec_failure {
-        note(&reason);
-        std::process::exit(code);
-    }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -226,9 +229,6 @@ pub fn run(args: JobArgs) -> CliResult {
 
 impl JobArgs {
     async fn run(self) -> CliResult {
-        if let JobCommand::Keep = self.command {
-            return shim::run_shim(&["job".to_owned(), "enter".to_owned()]).await;
-        }
         let connect = self.connect;
         if let JobCommand::Trial(trial) = &self.command {
             trial.run(&connect);
@@ -301,10 +301,7 @@ impl JobArgs {
                 nodes::print_queues(&connect, &with_timeout(&connect, jobs.view()).await?);
                 Ok(())
             }
-            JobCommand::Keep
-            | JobCommand::Enter { .. }
-            | JobCommand::Contain { .. }
-            | JobCommand::Trial(_) => Ok(()),
+            JobCommand::Internal(_) | JobCommand::Trial(_) => Ok(()),
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Log lines, and selection of the newest lines that match a filter.
 
-use crate::agent::output::OutputStream;
-use crate::logs::parse_run;
+use crate::logs::{OutputStream, parse_run};
 use regex::{Regex, RegexBuilder};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

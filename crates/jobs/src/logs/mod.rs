@@ -1,21 +1,38 @@
-//! Task output as lines with times: searching it, archiving it, and counting it by template.
+//! Task output as lines with times: searching it, and grouping it by template.
 //!
 //! A line is identified by its run, stream and offset. It may be read from its node and from the
 //! archive, and be archived twice, so readers remove duplicates by that identity.
 
-mod counter;
 mod filter;
-mod lines;
-mod segment;
-mod shipper;
 mod templates;
 
-pub use counter::{LineCount, LogCounter};
 pub use filter::{LINES_MAX, LogFilter, LogLine, LogPage, Matches};
-pub use lines::search_stream;
-pub use segment::{ArchiveBudget, SEGMENT_BYTES_MAX, SegmentInfo, read_segment};
-pub use shipper::{LogShipper, Shipment};
 pub use templates::Templates;
+
+use serde::{Deserialize, Serialize};
+
+/// One of a task's two streams.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[serde(rename_all = "lowercase")]
+pub enum OutputStream {
+    /// Its standard output.
+    Stdout,
+    /// Its standard error.
+    Stderr,
+}
+
+impl OutputStream {
+    /// Both streams.
+    pub const BOTH: [OutputStream; 2] = [OutputStream::Stdout, OutputStream::Stderr];
+
+    /// Returns the name used in file names and URLs.
+    pub fn name(self) -> &'static str {
+        match self {
+            OutputStream::Stdout => "stdout",
+            OutputStream::Stderr => "stderr",
+        }
+    }
+}
 
 /// Splits a run's name, `JOB.TASK.TOKEN`, into its job and task.
 pub fn parse_run(run: &str) -> Option<(&str, u32)> {

@@ -11,10 +11,10 @@ use synod_kv_coordination::InstanceRecord;
 const RELAY_TAG: &str = "synod-relay=";
 
 /// The services on each application network, by network ID.
-pub(crate) type Applications = BTreeMap<String, Services>;
+pub type Applications = BTreeMap<String, Services>;
 
 /// Returns the tag by which an instance announces its relay.
-pub(crate) fn relay_tag(port: u16, id: &str) -> String {
+pub fn relay_tag(port: u16, id: &str) -> String {
     format!("{RELAY_TAG}{port}/{id}")
 }
 
@@ -40,7 +40,7 @@ fn endpoint(
 
 /// Lists the names of the isolated services among `jobs`. `instances` returns a job's instances,
 /// each with its name.
-pub(crate) fn applications(
+pub fn applications(
     jobs: &[Job],
     secret: &str,
     instances: impl Fn(&str) -> Vec<(String, InstanceRecord)>,
@@ -65,7 +65,7 @@ pub(crate) fn applications(
 /// Returns the services that a container can reach: those on any of its networks. A name on one of
 /// the application's own networks shadows the same name on a shared network, where any member can
 /// claim it.
-pub(crate) fn reachable(applications: &Applications, isolation: &Isolation) -> Services {
+pub fn reachable(applications: &Applications, isolation: &Isolation) -> Services {
     let merge = |shared: bool| {
         let mut merged = Services::new();
         // The ID of a shared network has no application before its slash.

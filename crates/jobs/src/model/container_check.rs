@@ -16,7 +16,7 @@ const INTERVAL_MS_MIN: u64 = 100;
 
 /// A health check with all defaults filled in.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub(crate) struct ContainerCheck {
+pub struct ContainerCheck {
     /// The command to run in the container. If empty, the check probes the published ports.
     pub command: Vec<String>,
     pub timeout_ms: u64,
@@ -84,7 +84,7 @@ impl ContainerCheck {
 }
 
 /// The history of one container's checks.
-pub(crate) struct CheckHistory {
+pub struct CheckHistory {
     has_passed: bool,
     failures: u32,
 }

@@ -34,7 +34,7 @@ const STALL_PROOF_MS: u64 = 30_000;
 
 /// One atomic transaction.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct Transaction {
+pub struct Transaction {
     pub events: Vec<JobEvent>,
     pub conditions: Vec<Condition>,
     pub changes: Vec<Change>,

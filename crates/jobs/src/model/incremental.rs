@@ -56,7 +56,7 @@ struct Family {
 }
 
 /// The decisions of one round.
-pub(crate) struct Round {
+pub struct Round {
     pub transactions: Vec<Transaction>,
     /// The time until the next round is due even if no key changes, ms.
     pub timer_ms: Option<u64>,
@@ -66,7 +66,7 @@ pub(crate) struct Round {
 
 /// The job state, updated incrementally as keys change.
 #[derive(Default)]
-pub(crate) struct Scheduler {
+pub struct Scheduler {
     /// All keys that are not about jobs, and the families that are awake.
     view: JobSnapshot,
     parked: BTreeMap<String, Family>,

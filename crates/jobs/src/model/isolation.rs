@@ -149,7 +149,7 @@ impl Isolation {
     }
 
     /// Returns the service's names and its aliases on all networks.
-    pub(crate) fn all_names(&self) -> impl Iterator<Item = &String> {
+    pub fn all_names(&self) -> impl Iterator<Item = &String> {
         self.names.iter().chain(self.networks.iter().flat_map(|network| &network.aliases))
     }
 
@@ -187,7 +187,7 @@ impl Isolation {
     }
 
     /// Returns the host name of one of the job's tasks.
-    pub(crate) fn hostname_of(&self, job: &str, task: &str) -> String {
+    pub fn hostname_of(&self, job: &str, task: &str) -> String {
         let max_len = HOSTNAME_MAX.saturating_sub(task.len() + 1);
         self.hostname.clone().unwrap_or_else(|| format!("{job:.max_len$}-{task}"))
     }

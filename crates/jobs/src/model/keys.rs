@@ -23,9 +23,9 @@ const QUEUES: &str = "synod/job/queue/";
 const DRAINS: &str = "synod/job/drain/";
 const LOADS: &str = "synod/job/load/";
 /// The prefix of the volume records.
-pub(crate) const VOLUMES: &str = "synod/job/volume/";
+pub const VOLUMES: &str = "synod/job/volume/";
 /// The prefix of the marks of unloaded volumes.
-pub(crate) const PENDING_LOADS: &str = synod_kv_coordination::JOB_PENDING_LOADS;
+pub const PENDING_LOADS: &str = synod_kv_coordination::JOB_PENDING_LOADS;
 
 /// A parsed key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -62,15 +62,15 @@ pub(crate) enum Key {
     PendingLoad(String, u32),
 }
 
-pub(crate) fn offer(node: &str) -> String {
+pub fn offer(node: &str) -> String {
     format!("{OFFERS}{node}")
 }
 
-pub(crate) fn node(node: &str) -> String {
+pub fn node(node: &str) -> String {
     format!("{NODES}{node}")
 }
 
-pub(crate) fn job(name: &str) -> String {
+pub fn job(name: &str) -> String {
     format!("{JOBS}{name}")
 }
 
@@ -79,16 +79,16 @@ pub(crate) fn tasks(job: &str) -> String {
     format!("{TASKS}{job}/")
 }
 
-pub(crate) fn task(job: &str, number: u32) -> String {
+pub fn task(job: &str, number: u32) -> String {
     format!("{TASKS}{job}/{number}")
 }
 
 /// Returns the key prefix of a node's grants.
-pub(crate) fn grants(node: &str) -> String {
+pub fn grants(node: &str) -> String {
     format!("{GRANTS}{node}/")
 }
 
-pub(crate) fn grant(node: &str, job: &str, number: u32) -> String {
+pub fn grant(node: &str, job: &str, number: u32) -> String {
     format!("{GRANTS}{node}/{job}/{number}")
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn load(balancer: &str) -> String {
     format!("{LOADS}{balancer}")
 }
 
-pub(crate) fn volume(name: &str, number: u32) -> String {
+pub fn volume(name: &str, number: u32) -> String {
     format!("{VOLUMES}{name}/{number}")
 }
 

@@ -19,7 +19,7 @@ const STOP_SIGNALS: [(&str, i32); 10] = [
     ("SIGPWR", 30),
 ];
 /// The time that a service instance gets to finish its requests before the stop signal.
-pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum grace period, ms.
 const GRACE_MS_MAX: u64 = 3_600_000;
 /// The allowed interval and timeout of a health check, ms.
@@ -56,7 +56,7 @@ impl StopSettings {
     }
 
     /// Returns the number of the stop signal, if one is set and known.
-    pub(crate) fn signal_number(&self) -> Option<i32> {
+    pub fn signal_number(&self) -> Option<i32> {
         let signal = self.signal.as_ref()?.to_ascii_uppercase();
         let is_match = |(name, number): &(&str, i32)| {
             signal == *name || signal == name[3..] || signal.parse() == Ok(*number)

@@ -66,7 +66,7 @@ impl DataLocality {
     }
 
     /// Returns the URL of a node's own S3 endpoint.
-    pub(crate) fn s3_url(&self, node: &str) -> Option<&str> {
+    pub fn s3_url(&self, node: &str) -> Option<&str> {
         let entry = self.nodes.iter().find(|(name, url)| name == node && !url.is_empty());
         entry.map(|(_, url)| &**url)
     }

@@ -1,16 +1,21 @@
 //! The pure core: job specs, records and every decision, with no clock, socket, file or thread.
+//!
+//! The hidden modules are public only for `synod-jobs-agent`.
 
-pub(crate) mod applications;
+#[doc(hidden)]
+pub mod applications;
 pub(crate) mod autoscale;
 pub(crate) mod autoscale_latency;
 pub(crate) mod backoff;
 pub(crate) mod calendar;
 pub(crate) mod canary;
 pub(crate) mod change;
-pub(crate) mod container_check;
+#[doc(hidden)]
+pub mod container_check;
 pub(crate) mod cron;
 pub(crate) mod custom_metric;
-pub(crate) mod decide;
+#[doc(hidden)]
+pub mod decide;
 pub(crate) mod detail;
 pub(crate) mod diff;
 pub(crate) mod drain;
@@ -24,35 +29,45 @@ pub(crate) mod fake_keyspace;
 pub(crate) mod fault_simulation;
 #[cfg(test)]
 mod fleet_simulation;
-pub(crate) mod incremental;
+#[doc(hidden)]
+pub mod incremental;
 #[cfg(test)]
 pub(crate) mod incremental_tests;
 pub(crate) mod isolation;
-pub(crate) mod keys;
-pub(crate) mod lifecycle;
+#[doc(hidden)]
+pub mod keys;
+#[doc(hidden)]
+pub mod lifecycle;
 #[cfg(test)]
 mod lifecycle_tests;
 pub(crate) mod locality;
 pub(crate) mod mass_loss;
 pub(crate) mod node_state;
 pub(crate) mod ownership;
-pub(crate) mod records;
+#[doc(hidden)]
+pub mod records;
 pub(crate) mod release;
 pub(crate) mod report;
-pub(crate) mod rollout;
+#[doc(hidden)]
+pub mod rollout;
 #[cfg(test)]
 pub(crate) mod rollout_tests;
-pub(crate) mod run_outcome;
-pub(crate) mod runs;
+#[doc(hidden)]
+pub mod run_outcome;
+#[doc(hidden)]
+pub mod runs;
 pub(crate) mod schedule;
 pub(crate) mod scope;
 pub(crate) mod snapshot;
-pub(crate) mod spec;
-pub(crate) mod stateful;
+#[doc(hidden)]
+pub mod spec;
+#[doc(hidden)]
+pub mod stateful;
 pub(crate) mod status_json;
 pub mod units;
 pub(crate) mod versions;
-pub(crate) mod volume;
+#[doc(hidden)]
+pub mod volume;
 pub(crate) mod volume_load;
 #[cfg(test)]
 mod volume_load_tests;

@@ -76,7 +76,7 @@ impl NodeOffer {
     }
 
     /// Reports a state. It is an attribute, which older schedulers can decode.
-    pub(crate) fn set_state(&mut self, state: NodeState) {
+    pub fn set_state(&mut self, state: NodeState) {
         for (marked, (name, value)) in
             [(NodeState::Full, DISK_FULL_ATTRIBUTE), (NodeState::Recovering, RECOVERING_ATTRIBUTE)]
         {
@@ -106,7 +106,7 @@ pub struct NodeRecord {
 
 impl NodeRecord {
     /// Builds the record that accompanies an offer.
-    pub(crate) fn new(offer: &NodeOffer, session: i64, since_ms: u64) -> NodeRecord {
+    pub fn new(offer: &NodeOffer, session: i64, since_ms: u64) -> NodeRecord {
         let (machine, attributes) = (offer.machine.clone(), offer.attributes.clone());
         NodeRecord { state: offer.state(), since_ms, session, machine, attributes }
     }

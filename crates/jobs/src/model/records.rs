@@ -296,7 +296,7 @@ pub struct Attempt {
 
 impl Attempt {
     /// Creates an attempt without output or version.
-    pub(crate) fn new(node: &str, end: RunEnd, at_ms: u64) -> Attempt {
+    pub fn new(node: &str, end: RunEnd, at_ms: u64) -> Attempt {
         let (node, address) = (node.to_owned(), String::new());
         Attempt { node, end, at_ms, stalled: false, address, token: 0, version: 0 }
     }
@@ -393,7 +393,7 @@ const ATTEMPTS_MAX: usize = 8;
 
 impl TaskRecord {
     /// Creates a record in `state` that keeps the history of `previous`.
-    pub(crate) fn transition(previous: Option<&TaskRecord>, state: TaskState) -> TaskRecord {
+    pub fn transition(previous: Option<&TaskRecord>, state: TaskState) -> TaskRecord {
         let (lost, backoff) = previous.map_or((0, None), |b| (b.lost, b.backoff.clone()));
         let attempts = previous.map_or_else(Vec::new, |b| b.attempts.clone());
         TaskRecord {
@@ -409,7 +409,7 @@ impl TaskRecord {
     }
 
     /// Appends an attempt to the history.
-    pub(crate) fn with_attempt(mut self, attempt: Attempt) -> TaskRecord {
+    pub fn with_attempt(mut self, attempt: Attempt) -> TaskRecord {
         self.lost += u32::from(attempt.end == RunEnd::NodeLost && !attempt.stalled);
         self.attempts.push(attempt);
         let excess = self.attempts.len().saturating_sub(ATTEMPTS_MAX);
@@ -433,12 +433,12 @@ impl TaskRecord {
     }
 }
 
-pub(crate) fn encode<T: Serialize>(record: &T) -> bytes::Bytes {
+pub fn encode<T: Serialize>(record: &T) -> bytes::Bytes {
     // Serialization cannot fail: all map keys are valid in JSON.
     serde_json::to_vec(record).unwrap_or_default().into()
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
+pub fn decode<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
     serde_json::from_slice(value).ok()
 }
 

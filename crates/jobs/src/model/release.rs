@@ -96,7 +96,7 @@ impl Job {
 impl JobRecord {
     /// Returns the version with which tasks start now, and its spec. A service has none while its
     /// first release step is unfinished.
-    pub(crate) fn runnable(&self) -> Option<(u64, &Job)> {
+    pub fn runnable(&self) -> Option<(u64, &Job)> {
         if self.rollout.release.is_none()
             || is_planted("release: an instance does not wait for the step")
         {

@@ -26,7 +26,7 @@ const CRASHES_MAX: u32 = 3;
 /// Maximum crashing services reported.
 const CRASHING_MAX: usize = 5;
 /// An instance that is not healthy this long after starting fails its version.
-pub(crate) const HEALTHY_DEADLINE_MS: u64 = 300_000;
+pub const HEALTHY_DEADLINE_MS: u64 = 300_000;
 /// An instance whose checks fail this long after starting is reported.
 const UNHEALTHY_REPORT_MS: u64 = 30_000;
 /// The least time that the canary must be healthy before other instances are replaced.

@@ -22,7 +22,7 @@ fn truncate_middle(error: String) -> String {
 
 /// The outcome of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum RunOutcome {
+pub enum RunOutcome {
     /// The run ended.
     Ended {
         end: RunEnd,
@@ -39,7 +39,7 @@ pub(crate) enum RunOutcome {
 
 /// The location and time of a run.
 #[derive(Clone, Debug)]
-pub(crate) struct RunInfo {
+pub struct RunInfo {
     pub node: String,
     /// The node's HTTP address.
     pub address: String,
@@ -54,7 +54,7 @@ pub(crate) struct RunInfo {
 
 /// A job's restart policy.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RestartPolicy {
+pub struct RestartPolicy {
     /// Maximum reruns after node loss.
     pub max_reruns: u32,
     /// Whether the job is a service, which restarts after any exit.
@@ -62,7 +62,7 @@ pub(crate) struct RestartPolicy {
 }
 
 /// Returns the reason a run ended and the task's new record.
-pub(crate) fn task_record(
+pub fn task_record(
     outcome: RunOutcome,
     stop_reason: Option<StopReason>,
     previous: Option<&TaskRecord>,

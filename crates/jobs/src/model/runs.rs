@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_client::{Change, Condition, Entry};
 
 /// Returns the unique name of a run, based on its fencing token.
-pub(crate) fn run_name(job: &str, task: u32, token: i64) -> String {
+pub fn run_name(job: &str, task: u32, token: i64) -> String {
     format!("{job}.{task}.{token}")
 }
 
@@ -19,7 +19,7 @@ impl JobSnapshot {
 }
 
 /// Yields the run name, key and entry of each grant that belongs to `runs`.
-pub(crate) fn grants_of<'a>(
+pub fn grants_of<'a>(
     entries: &'a BTreeMap<Bytes, Entry>,
     node: &'a str,
     runs: &'a BTreeSet<String>,
@@ -33,7 +33,7 @@ pub(crate) fn grants_of<'a>(
 }
 
 /// Rebinds a grant to another session, preserving its token.
-pub(crate) fn rebind(key: String, grant: &Entry, session: i64) -> (Condition, Change) {
+pub fn rebind(key: String, grant: &Entry, session: i64) -> (Condition, Change) {
     let unchanged = Condition::Modified(key.clone(), grant.modified);
     (unchanged, Change::Put(key, grant.value.clone(), session))
 }

@@ -17,7 +17,7 @@ pub const TASKS_MAX: u32 = 10_000;
 /// Maximum tasks in a gang-scheduled job, which is placed in one transaction.
 pub const GANG_MAX: u32 = 40;
 /// The attribute by which a node advertises support for services.
-pub(crate) const SERVICES_ATTRIBUTE: (&str, &str) = ("synod.services", "1");
+pub const SERVICES_ATTRIBUTE: (&str, &str) = ("synod.services", "1");
 /// Maximum length of a health check path, bytes.
 const CHECK_PATH_MAX: usize = 1_024;
 /// Maximum time that an instance may be unhealthy before it is restarted, ms.

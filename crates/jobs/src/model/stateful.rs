@@ -14,7 +14,7 @@ use synod_jobs_placement::{Allocation, Offer, PlacementRequest, Requirements, Ru
 
 /// An instance of a service with volumes, as its peers know it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Peer {
+pub struct Peer {
     pub number: u32,
     /// The HTTP address of its node.
     pub address: String,
@@ -36,7 +36,7 @@ impl JobSnapshot {
     }
 
     /// Lists the instances of a service that have a node.
-    pub(crate) fn peers(&self, job: &Job) -> Vec<Peer> {
+    pub fn peers(&self, job: &Job) -> Vec<Peer> {
         let peer = |number: u32| {
             let address = self.volumes_of(job, number).next()?.address.clone();
             Some(Peer { number, address, ports: self.requirements_of(job, number).ports })

@@ -19,13 +19,13 @@ use synod_client::{Change, Condition};
 use synod_jobs_placement::{Constraint, Operator};
 
 /// The attribute by which a node advertises support for volumes, users, and stop and check settings.
-pub(crate) const VOLUMES_ATTRIBUTE: (&str, &str) = ("synod.volumes", "1");
+pub const VOLUMES_ATTRIBUTE: (&str, &str) = ("synod.volumes", "1");
 /// The attribute that holds a node's name.
 const NODE_ATTRIBUTE: &str = "node";
 
 /// The error for an instance whose volume data is missing. A task's record stores only the error's
 /// text.
-pub(crate) const DATA_MISSING: &str =
+pub const DATA_MISSING: &str =
     "its data is missing, and the instance will not start with an empty volume";
 
 /// A volume's name, and the number of the instance that it belongs to.
@@ -82,7 +82,7 @@ impl Job {
     }
 
     /// Returns whether the job has volumes or a user.
-    pub(crate) fn needs_volume_support(&self) -> bool {
+    pub fn needs_volume_support(&self) -> bool {
         !self.volumes.is_empty() || self.user.is_some()
     }
 

@@ -20,7 +20,8 @@ pub struct VolumeId {
 }
 
 impl VolumeId {
-    pub(crate) fn new((name, instance): &VolumeKey, record: &VolumeRecord) -> VolumeId {
+    /// Identifies the volume that a record describes.
+    pub fn new((name, instance): &VolumeKey, record: &VolumeRecord) -> VolumeId {
         VolumeId { name: name.clone(), instance: *instance, created_ms: record.created_ms }
     }
 
@@ -29,7 +30,8 @@ impl VolumeId {
         format!("{}.{}.{}", self.name, self.instance, self.created_ms)
     }
 
-    pub(crate) fn from_dir_name(dir: &str) -> Option<VolumeId> {
+    /// Parses the result of [`VolumeId::dir_name`].
+    pub fn from_dir_name(dir: &str) -> Option<VolumeId> {
         let (rest, created_ms) = dir.rsplit_once('.')?;
         let (name, instance) = rest.rsplit_once('.')?;
         validate_name("volume", name).ok()?;
@@ -50,7 +52,7 @@ impl VolumeId {
 
 impl JobSnapshot {
     /// Returns whether a record assigns a directory to this node.
-    pub(crate) fn is_assigned(&self, node: &str, id: &VolumeId) -> bool {
+    pub fn is_assigned(&self, node: &str, id: &VolumeId) -> bool {
         let record = self.volumes.get(&id.key()).map(|stored| &stored.record);
         record.is_some_and(|record| record.node == node && record.created_ms == id.created_ms)
     }

@@ -13,11 +13,9 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 use synod_http::{Body, Caller, Rejection, Request, Router, read_body, respond};
-use synod_jobs::logs::{
-    ArchiveBudget, LogFilter, LogPage, Matches, SEGMENT_BYTES_MAX, SegmentInfo, parse_run,
-    read_segment,
-};
+use synod_jobs::logs::{LogFilter, LogPage, Matches, parse_run};
 use synod_jobs::now_ms;
+use synod_jobs_agent::logs::{ArchiveBudget, SEGMENT_BYTES_MAX, SegmentInfo, read_segment};
 use synod_jobs_placement::validate_name;
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{

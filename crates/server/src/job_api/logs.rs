@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use synod_client::{Access, address_of, read_page};
 use synod_http::{Caller, Request, Router, respond};
-use synod_jobs::agent::output::OutputStream;
+use synod_jobs::logs::OutputStream;
 use synod_jobs::{Scope, Visibility, now_ms};
 use synod_kv_services::Keyspace;
 use synod_kv_state::KeyPermission;

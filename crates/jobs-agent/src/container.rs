@@ -1,0 +1,283 @@
+//! Tasks that run in container images.
+
+use crate::cgroups::{Cgroup, ParentCgroup};
+use crate::directory::Directory;
+use crate::isolated::IsolatedTask;
+use crate::load_gate;
+use crate::shim::{LaunchSpec, WORK_DIR};
+use crate::task_runner::{AgentContext, TaskCommand};
+use crate::volumes::DATA_DIR;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use synod_client::Client;
+use synod_jobs::model::run_outcome::RunOutcome;
+use synod_jobs::{Job, RunEnd, StopReason};
+use synod_jobs_containers::{
+    ContainerRuntime, ContainerTask, Image, ImageCache, Network, NetworkSpec, Registry,
+};
+use synod_oci::{ContainerOptions, MountSource};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+/// The subcommand that launches a task's container ([`synod_jobs_containers::exec_in_rootfs`]).
+const CONTAIN_COMMAND: [&str; 2] = ["job", "contain"];
+/// Subdirectories for the image cache and the container runtime.
+const IMAGES_DIR: &str = "images";
+const RUNTIME_DIR: &str = "containers";
+/// The directory of a task's writable layer.
+const LAYER_DIR: &str = "container";
+/// Host environment variables that containers do not inherit.
+const HOST_ONLY_VARIABLES: [&str; 4] = ["HOME", "LANG", "PATH", "TZ"];
+/// Exit codes above this mean termination by a signal.
+const SIGNAL_EXIT_BASE: i32 = 128;
+
+/// Returns the bundle directory of the task in `run_dir`.
+pub(crate) fn bundle_dir(run_dir: &Path) -> PathBuf {
+    run_dir.join(WORK_DIR).join(LAYER_DIR)
+}
+
+/// A node's image cache and container runtime.
+#[derive(Clone)]
+pub(crate) struct ContainerSupport {
+    images: Arc<ImageCache>,
+    runtime: ContainerRuntime,
+    /// The tasks' parent cgroup, as the runtime names it.
+    parent_cgroup: PathBuf,
+    directory: Directory,
+}
+
+impl ContainerSupport {
+    /// Checks that this node can run containers. Leaves the containers of the runs in `adopted` alone.
+    pub async fn detect(
+        dir: &Path,
+        cgroups: &ParentCgroup,
+        adopted: &BTreeSet<String>,
+    ) -> Result<ContainerSupport, String> {
+        if !rustix::process::geteuid().is_root() {
+            return Err("containers need root: start the node as root".into());
+        }
+        let parent_cgroup = cgroups.runtime_path().ok_or(
+            "the node cannot create cgroups: it needs a writable /sys/fs/cgroup with the memory, \
+             cpu and pids controllers",
+        )?;
+        let images = ImageCache::open(&dir.join(IMAGES_DIR)).map_err(|e| e.to_string())?;
+        let runtime =
+            ContainerRuntime::detect(&dir.join(RUNTIME_DIR), &parent_cgroup, adopted).await?;
+        let (images, directory) = (Arc::new(images), Directory::default());
+        Ok(ContainerSupport { images, runtime, parent_cgroup, directory })
+    }
+
+    /// Checks that a node that can run containers can also isolate them.
+    pub async fn detect_isolation(dir: &Path) -> std::io::Result<()> {
+        Network::probe(&dir.join(RUNTIME_DIR)).await
+    }
+
+    pub fn runtime(&self) -> &ContainerRuntime {
+        &self.runtime
+    }
+
+    /// Keeps an isolated container's service names current until the result is dropped.
+    fn publish_names(&self, client: &Client, job: &Job, bundle: &Path) -> Option<JoinSet<()>> {
+        Some(self.directory.publish(client, job.isolation.as_ref()?, bundle))
+    }
+}
+
+/// The result of preparing a placed task.
+pub(crate) enum Prepared {
+    /// The task can start, in a container if its job has an image.
+    Start(Option<Container>, Box<LaunchSpec>),
+    /// The task was stopped during the image pull, or the image cannot run.
+    Abort(Result<Option<RunOutcome>, String>),
+}
+
+impl Prepared {
+    /// Waits for the job's image, if it has one.
+    pub async fn wait_for_image(
+        shared: &AgentContext,
+        job: &Job,
+        cgroup: &Cgroup,
+        mut spec: LaunchSpec,
+        commands: &mut mpsc::Receiver<TaskCommand>,
+        stop_reason: &mut Option<StopReason>,
+    ) -> Prepared {
+        let container = tokio::select! {
+            container = Container::prepare(shared, job, cgroup, &mut spec) => container,
+            command = commands.recv(), if job.image.is_some() => {
+                return Prepared::Abort(Ok(match command {
+                    Some(TaskCommand::Stop(reason)) => {
+                        *stop_reason = Some(reason);
+                        let error = "the task was stopped while its image was being pulled".into();
+                        let end = RunEnd::NotStarted { error };
+                        Some(RunOutcome::Ended { end, stderr: String::new() })
+                    }
+                    Some(TaskCommand::Shutdown | TaskCommand::Restart | TaskCommand::HandOver) | None => None,
+                }));
+            }
+        };
+        match container {
+            Ok(container) => Prepared::Start(container, Box::new(spec)),
+            Err(reason) => Prepared::Abort(Err(reason)),
+        }
+    }
+}
+
+/// Reads the cluster's files that a container mounts, such as its secrets.
+async fn read_mounted_files(
+    shared: &AgentContext,
+    options: &ContainerOptions,
+) -> Result<BTreeMap<String, Vec<u8>>, String> {
+    let mut files = BTreeMap::new();
+    for mount in &options.mounts {
+        let MountSource::File { name, .. } = &mount.source else { continue };
+        let describe =
+            |reason: &str| format!("{}: the cluster's file {name:?} {reason}", mount.path);
+        let node = shared.session.files().get(name).await;
+        let node = node.map_err(|e| describe(&format!("cannot be read: {e}")))?;
+        files.insert(
+            name.clone(),
+            node.ok_or_else(|| describe("does not exist"))?.contents.to_vec(),
+        );
+    }
+    Ok(files)
+}
+
+/// A task's container.
+pub(crate) struct Container {
+    runtime: ContainerRuntime,
+    name: String,
+    image: String,
+    dir: PathBuf,
+    /// Pins the image while the task runs.
+    _pinned_image: Option<Arc<Image>>,
+    /// Updates the service names of an isolated container.
+    _names: Option<JoinSet<()>>,
+}
+
+impl Container {
+    /// Pulls the job's image and rewrites `spec` to start it. Returns `None` if the job has no
+    /// image.
+    async fn prepare(
+        shared: &AgentContext,
+        job: &Job,
+        cgroup: &Cgroup,
+        spec: &mut LaunchSpec,
+    ) -> Result<Option<Container>, String> {
+        let Some(image) = &job.image else { return Ok(None) };
+        let containers =
+            shared.containers.as_ref().ok_or("this node cannot run container images")?;
+        let failed = |reason: String| format!("image {}: {reason}", image.name);
+        let digest = image.digest.as_ref().ok_or("the image has not been resolved to a digest")?;
+        let (client, local_node) = (shared.client.clone(), shared.settings.name.clone());
+        let registry = async move { Registry::discover(&client, &local_node).await };
+        let cached_image = containers.images.get(digest, registry).await.map_err(failed)?;
+        let name = spec.dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let dir = bundle_dir(&spec.dir);
+        let mut env: BTreeMap<String, String> = std::mem::take(&mut spec.env);
+        let is_explicit =
+            |name: &String| job.env.contains_key(name) || job.env_from.contains_key(name);
+        env.retain(|name, _| is_explicit(name) || !HOST_ONLY_VARIABLES.contains(&&**name));
+        let mounts = spec.volumes.iter().zip(&job.volumes);
+        let volumes: Vec<_> = mounts.map(|(dir, v)| (dir.join(DATA_DIR), v.path.clone())).collect();
+        let mut isolated = None;
+        if let Some(isolation) = &job.isolation {
+            let peers = containers.directory.peers(&shared.client, isolation).await?;
+            let (node, image) = (&shared.settings.address, &cached_image.config);
+            let task =
+                IsolatedTask::new(job, isolation, image, &dir, node, &peers.secret, &mut env);
+            isolated = Some((task.map_err(|e| e.to_string())?, peers.services));
+        }
+        let options = job.isolation.as_ref().map(|isolation| isolation.container.clone());
+        let options = options.unwrap_or_default();
+        let mut registry = None;
+        if options.mounts.iter().any(|mount| mount.content().is_some()) {
+            registry = Some(Registry::discover(&shared.client, &shared.settings.name).await?);
+        }
+        let task = ContainerTask {
+            name: name.clone(),
+            bundle_dir: dir.clone(),
+            hostname: isolated.as_ref().map(|(isolated, _)| isolated.hostname.clone()),
+            command: job.command.clone(),
+            user: job.user.clone(),
+            volumes,
+            env,
+            cgroup: containers.parent_cgroup.join(cgroup.name()),
+            files: read_mounted_files(shared, &options).await?,
+            options,
+            registry,
+        };
+        let (runtime, unpacked) = (containers.runtime.clone(), cached_image.clone());
+        let prepared = tokio::task::spawn_blocking(move || runtime.prepare(&unpacked, &task)).await;
+        let (start, env) = prepared.map_err(|e| e.to_string())?.map_err(failed)?;
+        if let Some(((isolated, services), isolation)) = isolated.zip(job.isolation.as_ref()) {
+            let saved = isolated.save(isolation, &services);
+            saved.map_err(|e| format!("{}: {e}", dir.display()))?;
+            // The instances of a replicated service need each other's ports to become ready.
+            let closed_while = load_gate::closed_marker(&spec.dir).filter(|_| job.count == 1);
+            spec.network = Some(Box::new(NetworkSpec { closed_while, ..isolated.network }));
+        }
+        let _names = containers.publish_names(&shared.client, job, &dir);
+        let path_string = |path: &Path| path.display().to_string();
+        let contain = ["/proc/self/exe"].into_iter().chain(CONTAIN_COMMAND).map(str::to_owned);
+        let paths = [path_string(&cached_image.root), path_string(&dir), "--".into()];
+        spec.command = contain.chain(paths).chain(start).collect();
+        spec.env = env;
+        if containers.runtime.joins_cgroup() {
+            spec.procs_files = Vec::new();
+        }
+        spec.stop_signal = spec.stop_signal.or(cached_image.config.stop_signal());
+        spec.container_exec = containers.runtime.exec_args(&name);
+        spec.pid_file = Some(ContainerRuntime::pid_file(&dir));
+        let (runtime, image) = (containers.runtime.clone(), image.name.clone());
+        Ok(Some(Container { runtime, name, image, dir, _pinned_image: Some(cached_image), _names }))
+    }
+
+    /// Returns the container of an adopted task, if its job has an image.
+    pub async fn adopt(shared: &AgentContext, job: &Job, run_dir: &Path) -> Option<Container> {
+        let (containers, image) = (shared.containers.as_ref()?, job.image.as_ref()?);
+        let (client, local_node) = (shared.client.clone(), shared.settings.name.clone());
+        let registry = async move { Registry::discover(&client, &local_node).await };
+        let cached_image = containers.images.get(image.digest.as_ref()?, registry).await.ok();
+        let (runtime, image) = (containers.runtime.clone(), image.name.clone());
+        let name = run_dir.file_name()?.to_string_lossy().into_owned();
+        let dir = bundle_dir(run_dir);
+        let _names = containers.publish_names(&shared.client, job, &dir);
+        Some(Container { runtime, name, image, dir, _pinned_image: cached_image, _names })
+    }
+
+    /// Translates the runtime's exit status into that of the contained program.
+    pub fn translate_outcome(&self, job: &Job, run: RunOutcome) -> RunOutcome {
+        let RunOutcome::Ended { end, stderr } = run else { return run };
+        let has_written = |path: &&String| synod_jobs_containers::has_written(&self.dir, path);
+        if let Some(path) = job.absent_volumes.iter().filter(|_| end.is_success()).find(has_written)
+        {
+            let stderr = format!(
+                "{stderr}the files that the task wrote to {path} are discarded, because only the \
+                 service has that volume: run the command with `synod job exec`\n"
+            );
+            return RunOutcome::Ended { end: RunEnd::Exited { code: 1 }, stderr };
+        }
+        RunOutcome::Ended { end: self.translate_end(end), stderr }
+    }
+
+    fn translate_end(&self, end: RunEnd) -> RunEnd {
+        match end {
+            RunEnd::Exited { code: 0 } => end,
+            RunEnd::Exited { code } => match self.runtime.start_error(&self.dir) {
+                Some(reason) => {
+                    RunEnd::NotStarted { error: format!("image {}: {reason}", self.image) }
+                }
+                None if code > SIGNAL_EXIT_BASE => {
+                    RunEnd::Signalled { signal: code - SIGNAL_EXIT_BASE }
+                }
+                None => RunEnd::Exited { code },
+            },
+            other => other,
+        }
+    }
+
+    /// Deletes the container.
+    pub async fn delete(&self) {
+        self.runtime.delete(&self.name).await;
+    }
+}

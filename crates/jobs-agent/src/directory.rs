@@ -1,0 +1,171 @@
+//! Watches the services of all applications, and keeps each isolated container's names and keys up
+//! to date.
+
+use crate::isolated::IsolatedTask;
+use bytes::Bytes;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use synod_client::{Client, InstanceRecord, Mirror};
+use synod_jobs::model::applications::{Applications, applications, reachable};
+use synod_jobs::model::records::decode;
+use synod_jobs::{Isolation, Job, JobRecord};
+use synod_jobs_containers::Services;
+use synod_kv_coordination::{JOB_RECORDS, JOBS, SERVICES, instance_key};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// Delay before retrying a failed read or write.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The time a new container waits for the node's first list of services.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How often the relay secret is fetched. Relays retry for longer than this, so a rotation does not
+/// fail any calls.
+const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The path at which nodes serve the secret from which relay keys are derived.
+pub const RELAY_SECRET_PATH: &str = "/synod/job/relay-secret";
+
+/// The latest relay secret and list of services, or `None` until both have been read.
+type Updates = watch::Receiver<Option<(String, Applications)>>;
+
+/// The data that a container needs to call the services of its application, and to be called.
+#[derive(PartialEq, Eq)]
+pub(crate) struct Peers {
+    pub secret: String,
+    pub services: Services,
+}
+
+/// A node's view of the applications. It starts watching the cluster on first use, so it costs
+/// nothing on a node without isolated containers.
+#[derive(Clone, Default)]
+pub(crate) struct Directory(Arc<OnceLock<Updates>>);
+
+impl Directory {
+    fn subscribe(&self, client: &Client) -> Updates {
+        let start = || {
+            let (sender, updates) = watch::channel(None);
+            let client = client.clone();
+            tokio::spawn(async move {
+                tokio::select! {
+                    () = follow(&client, &sender) => {}
+                    () = sender.closed() => {}
+                }
+            });
+            updates
+        };
+        self.0.get_or_init(start).clone()
+    }
+
+    /// Returns the services that a container reaches, and the relay secret.
+    pub async fn peers(&self, client: &Client, isolation: &Isolation) -> Result<Peers, String> {
+        let mut updates = self.subscribe(client);
+        let loaded = async { updates.wait_for(Option::is_some).await.is_ok() };
+        let _ = tokio::time::timeout(LOAD_TIMEOUT, loaded).await;
+        peers_of(&mut updates, isolation).ok_or_else(|| {
+            format!(
+                "this node cannot list the application's services; it needs read access to \
+                 {SERVICES} and write access to {JOBS}"
+            )
+        })
+    }
+
+    /// Keeps the names in a container's bundle current until the result is dropped.
+    pub fn publish(&self, client: &Client, isolation: &Isolation, bundle: &Path) -> JoinSet<()> {
+        let mut task = JoinSet::new();
+        task.spawn(publish(self.subscribe(client), isolation.clone(), bundle.to_owned()));
+        task
+    }
+}
+
+fn peers_of(updates: &mut Updates, isolation: &Isolation) -> Option<Peers> {
+    let latest = updates.borrow_and_update();
+    let (secret, applications) = latest.as_ref()?;
+    Some(Peers { secret: secret.clone(), services: reachable(applications, isolation) })
+}
+
+/// Polls the relay secret. It is not stored in a key, so it cannot be watched.
+async fn poll_secret(client: Client, sender: watch::Sender<Option<String>>) {
+    loop {
+        match client.fetch(RELAY_SECRET_PATH).await {
+            Ok(body) => {
+                let secret = Some(String::from_utf8_lossy(&body).into_owned());
+                if *sender.borrow() != secret {
+                    sender.send_replace(secret);
+                }
+            }
+            Err(e) => {
+                tracing::debug!(error = %e, "cannot fetch the secret that authenticates connections between containers")
+            }
+        }
+        tokio::time::sleep(SECRET_POLL_INTERVAL).await;
+    }
+}
+
+/// Mirrors the jobs and their instances. Keeps the last list while the cluster is unreachable.
+async fn follow(client: &Client, sender: &watch::Sender<Option<(String, Applications)>>) {
+    let (mut records, mut instances) = (client.mirror(JOB_RECORDS), client.mirror(SERVICES));
+    let (secret_sender, mut secrets) = watch::channel(None);
+    let mut poller = JoinSet::new();
+    poller.spawn(poll_secret(client.clone(), secret_sender));
+    let mut jobs = Vec::new();
+    loop {
+        let changed = tokio::select! {
+            changed = records.changed() => changed.map(|()| jobs = isolated_jobs(&records)),
+            changed = instances.changed() => changed,
+            Ok(()) = secrets.changed() => Ok(()),
+        };
+        let secret = secrets.borrow().clone();
+        if let Err(e) = changed {
+            tracing::debug!(error = %e, "cannot watch the services of applications");
+            tokio::time::sleep(RETRY_DELAY).await;
+        } else if let Some(secret) = secret
+            && records.revision() > 0
+            && instances.revision() > 0
+        {
+            let by_application = applications(&jobs, &secret, |job| instances_of(&instances, job));
+            let latest = Some((secret, by_application));
+            if *sender.borrow() != latest {
+                sender.send_replace(latest);
+            }
+        }
+    }
+}
+
+fn isolated_jobs(records: &Mirror) -> Vec<Job> {
+    let jobs = records.entries().values().filter_map(|entry| decode::<JobRecord>(&entry.value));
+    let isolated = jobs.filter(|record| !record.stopped && record.job.isolation.is_some());
+    isolated.map(|record| record.job).collect()
+}
+
+fn instances_of(instances: &Mirror, job: &str) -> Vec<(String, InstanceRecord)> {
+    let prefix = Bytes::from(instance_key(job, ""));
+    let from_prefix = instances.entries().range(prefix.clone()..);
+    let job_entries = from_prefix.take_while(|(key, _)| key.starts_with(&prefix));
+    let name = |key: &Bytes| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
+    job_entries
+        .filter_map(|(key, entry)| Some((name(key), InstanceRecord::decode(&entry.value)?)))
+        .collect()
+}
+
+async fn publish(mut updates: Updates, isolation: Isolation, bundle: PathBuf) {
+    let (mut written, mut has_warned) = (None, false);
+    loop {
+        let peers = peers_of(&mut updates, &isolation);
+        if let Some(new) = peers.as_ref().filter(|_| peers != written)
+            && let Err(e) = IsolatedTask::update(&bundle, &new.secret, &new.services)
+        {
+            if !std::mem::replace(&mut has_warned, true) {
+                let file = bundle.display();
+                tracing::warn!(%file, error = %e, "cannot update a container's service names");
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+            continue;
+        }
+        (written, has_warned) = (peers, false);
+        if updates.changed().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! The agent's side of an isolated container: its network settings and its health checks.
+
+use crate::container::bundle_dir;
+use crate::registration::host_of;
+use crate::task_runner::AgentContext;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use synod_jobs::model::applications::relay_tag;
+use synod_jobs::model::container_check::{CheckHistory, ContainerCheck};
+use synod_jobs::model::records::{decode, encode};
+use synod_jobs::{Isolation, Job, RELAY_PORT};
+use synod_jobs_containers::{ContainerRuntime, Endpoint, NameTable, NetworkSpec, Services};
+use synod_oci::ImageConfig;
+use synod_supervisor::health_check::{CheckPass, CheckResult};
+use tokio::sync::mpsc;
+
+/// The file in the bundle that holds an [`IsolatedTask`].
+const SETTINGS_FILE: &str = "isolation.json";
+
+/// The settings of an isolated container. Later releases must be able to read them.
+#[derive(Serialize, Deserialize, Debug)]
+pub(crate) struct IsolatedTask {
+    pub hostname: String,
+    pub network: NetworkSpec,
+    /// The public ID from which the relay's key is derived.
+    relay_id: String,
+    check: Option<ContainerCheck>,
+}
+
+impl IsolatedTask {
+    /// Derives the settings from the job and the task's variables `env`, which hold its host ports.
+    /// Rewrites `env` with the in-container values.
+    pub fn new(
+        job: &Job,
+        isolation: &Isolation,
+        image: &ImageConfig,
+        bundle: &Path,
+        node_address: &str,
+        secret: &str,
+        env: &mut BTreeMap<String, String>,
+    ) -> io::Result<IsolatedTask> {
+        let relay_id = NetworkSpec::random_key()?;
+        let key = NetworkSpec::derive_key(secret, &relay_id);
+        let is_internal = isolation.internal;
+        let mut network = NetworkSpec { key, is_internal, ..NetworkSpec::new(bundle)? };
+        // `PORT` normally holds the job's first port, but is unset if that port maps to a container
+        // port, which the image chooses.
+        let mut keeps_port = job.env.contains_key("PORT") || job.env_from.contains_key("PORT");
+        for (index, port) in job.extras.ports.iter().enumerate() {
+            let host = env.remove(&port.variable()).and_then(|number| number.parse::<u16>().ok());
+            let host = host.ok_or_else(|| {
+                io::Error::other("no host port was allocated for one of the task's ports")
+            })?;
+            if port.name == RELAY_PORT {
+                network.relay = Some(SocketAddr::new(relay_ip(node_address), host));
+                continue;
+            }
+            network.addresses.extend(isolation.addresses.get(&port.name).map(|ip| (host, *ip)));
+            if let Some(target) = isolation.published_udp.get(&port.name) {
+                network.published_udp.push((host, *target));
+                if !isolation.published.contains_key(&port.name) {
+                    continue;
+                }
+            }
+            let target = isolation.published.get(&port.name).copied().or(image.exposed_port());
+            keeps_port |= index == 0 && target.is_none();
+            let target = target.unwrap_or(host);
+            network.published.push((host, target));
+            env.insert(port.variable(), target.to_string());
+        }
+        if !keeps_port {
+            env.remove("PORT");
+        }
+        let task = env.get("SYNOD_TASK").map_or("0", String::as_str);
+        let hostname = isolation.hostname_of(&job.name, task);
+        env.entry("HOSTNAME".into()).or_insert_with(|| hostname.clone());
+        Ok(IsolatedTask {
+            hostname,
+            network,
+            relay_id,
+            check: ContainerCheck::for_job(job, &image.health_check()),
+        })
+    }
+
+    /// Writes the settings and the name resolution files into the bundle.
+    pub fn save(&self, isolation: &Isolation, services: &Services) -> io::Result<()> {
+        let bundle = &self.network.dir;
+        let names: Vec<String> = isolation.all_names().cloned().collect();
+        let extra = isolation.extra_hosts.iter().map(|(name, ip)| (name.clone(), ip.to_string()));
+        let table = NameTable::create(bundle, &self.hostname, &names, &extra.collect::<Vec<_>>())?;
+        table.with_services(services).save(bundle)?;
+        std::fs::write(bundle.join(SETTINGS_FILE), encode(self))
+    }
+
+    fn load(bundle: &Path) -> io::Result<IsolatedTask> {
+        let settings = std::fs::read(bundle.join(SETTINGS_FILE))?;
+        decode(&settings).ok_or_else(|| io::Error::other(format!("{SETTINGS_FILE} is invalid")))
+    }
+
+    /// Updates the relay's key and the service names of the running container in `bundle`.
+    pub fn update(bundle: &Path, secret: &str, services: &Services) -> io::Result<()> {
+        let task = IsolatedTask::load(bundle)?;
+        let key = NetworkSpec::derive_key(secret, &task.relay_id);
+        if key != task.network.current_key() {
+            task.network.replace_key(&key)?;
+        }
+        NameTable::load(bundle)?.with_services(services).save(bundle)
+    }
+
+    /// Runs one health check.
+    async fn check_once(
+        &self,
+        check: &ContainerCheck,
+        runtime: &ContainerRuntime,
+        name: &str,
+    ) -> Result<(), String> {
+        let NetworkSpec { dir, relay, published, .. } = &self.network;
+        let limit = Duration::from_millis(check.timeout_ms);
+        if !ContainerRuntime::pid_file(dir).exists() {
+            return Err("the container has not started".into());
+        }
+        if !check.command.is_empty() {
+            return runtime.check_health(name, dir, &check.command, limit).await;
+        }
+        // Published host ports always accept connections, so probe the container's ports through
+        // the relay.
+        let mut address =
+            relay.ok_or("the container has no network relay, so its ports cannot be checked")?;
+        if address.ip().is_unspecified() {
+            address.set_ip(Ipv4Addr::LOCALHOST.into());
+        }
+        let (address, key) = (address.to_string(), self.network.current_key());
+        let endpoint = Endpoint { address, key, ..Endpoint::default() };
+        let mut ports: Vec<u16> = published.iter().map(|(_, target)| *target).collect();
+        if ports.is_empty() {
+            ports.push(0);
+        }
+        let mut errors = Vec::new();
+        for port in ports {
+            match tokio::time::timeout(limit, endpoint.connect(port)).await {
+                Ok(Ok(_)) => return Ok(()),
+                Ok(Err(e)) => errors.push(e.to_string()),
+                Err(_) => errors.push(format!("no answer within {} ms", check.timeout_ms)),
+            }
+        }
+        Err(errors.join("; "))
+    }
+}
+
+/// Returns the relay's listen address: the node's address, which callers use. If that is a host
+/// name or belongs to a NAT gateway, the relay listens on all addresses.
+fn relay_ip(node_address: &str) -> IpAddr {
+    let host = host_of(node_address);
+    match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(ip) if ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok() => ip,
+        _ if host == "localhost" => Ipv4Addr::LOCALHOST.into(),
+        _ => Ipv4Addr::UNSPECIFIED.into(),
+    }
+}
+
+/// The extra data that an isolated container adds to its service registration.
+#[derive(Default)]
+pub(crate) struct IsolatedInstance {
+    /// The tags that tell other containers how to reach it.
+    pub tags: Vec<String>,
+    /// The health check results, or `None` if it uses the regular HTTP check. Each result is
+    /// conclusive.
+    pub check_results: Option<mpsc::Receiver<CheckResult>>,
+}
+
+impl IsolatedInstance {
+    /// Starts checking the task in `run_dir`. Returns `None` if it is not an isolated service.
+    /// `instead_of_http` replaces the regular HTTP check, which needs a published port.
+    pub fn start(
+        shared: &AgentContext,
+        run_dir: &Path,
+        is_healthy: bool,
+        instead_of_http: Option<ContainerCheck>,
+    ) -> Option<IsolatedInstance> {
+        let task = IsolatedTask::load(&bundle_dir(run_dir)).ok()?;
+        let tags = vec![relay_tag(task.network.relay?.port(), &task.relay_id)];
+        let Some(check) = task.check.clone().or(instead_of_http) else {
+            return Some(IsolatedInstance { tags, check_results: None });
+        };
+        let runtime = shared.containers.as_ref()?.runtime().clone();
+        let name = run_dir.file_name()?.to_string_lossy().into_owned();
+        let (sender, verdicts) = mpsc::channel(1);
+        // A check is never cancelled, since that would leave its process in the container.
+        tokio::spawn(async move {
+            let (started, mut history) = (Instant::now(), CheckHistory::new(is_healthy));
+            loop {
+                let result = task.check_once(&check, &runtime, &name).await;
+                let age_ms = started.elapsed().as_millis() as u64;
+                let (decides, pause_ms) = history.record(&check, result.is_ok(), age_ms);
+                if decides {
+                    let _ = sender.send(result.map(|()| CheckPass::All).map_err(Into::into)).await;
+                }
+                let pause = Duration::from_millis(pause_ms);
+                if tokio::time::timeout(pause, sender.closed()).await.is_ok() {
+                    return;
+                }
+            }
+        });
+        Some(IsolatedInstance { tags, check_results: Some(verdicts) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_jobs::{ExtraResources, Port};
+
+    /// Returns the published ports, and whether `PORT` is set, for a task with two ports.
+    fn ports(published: &[(&str, u16)], image: &str) -> (Vec<(u16, u16)>, bool) {
+        let published = published.iter().map(|&(name, port)| (name.to_owned(), port)).collect();
+        let isolation = Isolation { published, ..Isolation::default() };
+        let ports = ["http", RELAY_PORT].map(|name| Port { name: name.into(), number: None });
+        let variables = [("PORT".into(), 1), (ports[0].variable(), 1), (ports[1].variable(), 2)];
+        let mut env = BTreeMap::from(variables.map(|(name, port)| (name, format!("2000{port}"))));
+        let extras = ExtraResources { ports: ports.into(), ..ExtraResources::default() };
+        let job = Job { name: "web".into(), extras, ..Job::default() };
+        let image = ImageConfig::parse(image.as_bytes()).unwrap();
+        let task = IsolatedTask::new(&job, &isolation, &image, Path::new("/b"), "", "s", &mut env);
+        let network = task.unwrap().network;
+        assert_eq!(network.relay, Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 20_002))));
+        assert_eq!(env["SYNOD_PORT_HTTP"], network.published[0].1.to_string());
+        assert_eq!(env["HOSTNAME"], "web-0");
+        (network.published, env.contains_key("PORT"))
+    }
+
+    #[test]
+    fn relay_of_a_loopback_node_stays_on_loopback() {
+        for node in ["http://localhost:2379", "127.0.0.2:2379", "https://[::1]:2379"] {
+            assert!(relay_ip(node).is_loopback(), "{node}");
+        }
+        assert!(relay_ip("n1.example:2379").is_unspecified());
+    }
+
+    #[test]
+    fn container_port_falls_back_from_mapping_to_expose_to_host_port() {
+        let exposes = r#"{"config":{"ExposedPorts":{"80/tcp":{}}}}"#;
+        assert_eq!(ports(&[("http", 81)], exposes), (vec![(20_001, 81)], false));
+        assert_eq!(ports(&[], exposes), (vec![(20_001, 80)], false));
+        assert_eq!(ports(&[], "{}"), (vec![(20_001, 20_001)], true));
+    }
+}

@@ -1,0 +1,90 @@
+//! Completes a task's launch spec by looking up its secrets, volumes and user.
+
+use crate::run_as::RunAs;
+use crate::shim::{LaunchSpec, WORK_DIR};
+use crate::task_runner::{AgentContext, TaskRunner};
+use crate::volumes::{self, DATA_DIR};
+use crate::{load_gate, peers};
+use std::collections::BTreeMap;
+use std::os::unix::fs::{chown, symlink};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+use synod_jobs::Job;
+
+/// Adds the job's secrets, the variables that Synod sets, and the volumes and user to `spec`.
+pub(crate) async fn complete(
+    runner: &TaskRunner,
+    job: &Job,
+    spec: &mut LaunchSpec,
+) -> Result<(), String> {
+    spec.env.extend(read_env(&runner.shared, job).await?);
+    spec.env.extend(runner.assigned_variables(job));
+    spec.env.extend(peers::environment(runner, job).await?);
+    for mount in &job.volumes {
+        let dir = volumes::open(runner, &mount.name).await?;
+        let path = match job.image {
+            Some(_) => mount.path.clone(),
+            None => dir.join(DATA_DIR).display().to_string(),
+        };
+        spec.env.insert(mount.variable(), path);
+        spec.volumes.push(dir);
+    }
+    load_gate::close_if_unloaded(runner, job, &spec.dir).await?;
+    // The container runtime handles an image's mounts and user.
+    if job.image.is_some() || !job.needs_volume_support() {
+        return Ok(());
+    }
+    let work = spec.dir.join(WORK_DIR);
+    let data: Vec<PathBuf> = spec.volumes.iter().map(|dir| dir.join(DATA_DIR)).collect();
+    if let Some(user) = &job.user {
+        let dirs = data.iter().chain([&work]).cloned().collect();
+        let node = &runner.shared.settings.name;
+        spec.run_as = RunAs::resolve(user, dirs)
+            .map_err(|error| format!("cannot run as {user} on {node}: {error}"))?;
+    }
+    prepare_dirs(job, &work, &data, spec.run_as.as_ref())
+        .map_err(|e| format!("cannot prepare {}: {e}", work.display()))
+}
+
+/// Creates the working directory with its links to the volumes, and makes the task's user its
+/// owner. A volume's owner is changed only while the volume is empty.
+fn prepare_dirs(job: &Job, work: &Path, data: &[PathBuf], user: Option<&RunAs>) -> io::Result<()> {
+    let chown_to_user =
+        |dir: &Path| user.map_or(Ok(()), |user| chown(dir, Some(user.uid), Some(user.gid)));
+    fs::create_dir_all(work)?;
+    for (mount, dir) in job.volumes.iter().zip(data) {
+        if !mount.path.is_empty() {
+            symlink(dir, work.join(&mount.path))?;
+        }
+        if fs::read_dir(dir)?.next().is_none() {
+            chown_to_user(dir)?;
+        }
+    }
+    chown_to_user(work)
+}
+
+/// Reads `env_from` values from cluster files, which keeps them out of the job's records.
+async fn read_env(shared: &AgentContext, job: &Job) -> Result<BTreeMap<String, String>, String> {
+    let mut variables = BTreeMap::new();
+    for (name, file) in &job.env_from {
+        let describe = |reason: String| format!("{name}: the cluster's file {file:?} {reason}");
+        let node = shared.session.files().get(file).await;
+        let node = node.map_err(|e| describe(format!("cannot be read: {e}")))?;
+        let node = node.ok_or_else(|| {
+            describe(format!(
+                "does not exist; create it with `synod file set {file} VALUE --parents`"
+            ))
+        })?;
+        let value = String::from_utf8(node.contents.to_vec());
+        let value = value.map_err(|_| describe("is not UTF-8".into()))?;
+        if value.contains('\0') {
+            return Err(describe(
+                "contains a NUL byte, which an environment variable cannot hold".into(),
+            ));
+        }
+        // Editors add a trailing newline.
+        let value = value.strip_suffix('\n').unwrap_or(&value);
+        variables.insert(name.clone(), value.to_owned());
+    }
+    Ok(variables)
+}

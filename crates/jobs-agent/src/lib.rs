@@ -1,0 +1,56 @@
+//! Runs jobs: the loop in which the leading scheduler issues grants, and each node's agent, which
+//! starts, supervises and adopts the tasks granted to it.
+//!
+//! **Why a crate**: clients need `synod-jobs`, but nothing that starts a process.
+//!
+//! **Invariants**
+//! - A grant expires with its agent's session, and the task stops before that: its shim, a
+//!   separate process, kills it at the session's deadline whatever happens to the agent. A
+//!   task that lost its grant can thus be rescheduled without ever running twice at once. Only
+//!   service instances keep running without a grant, unless the service sets `once`.
+//! - Shims outlive their agent, and the next agent takes over the grants that still exist.
+//! - Grants are written in one transaction, fenced by the leader lock's sequencer, and only if each
+//!   offer and task is unchanged since the scheduler read it.
+//! - The transaction that records a task's end also deletes its grant, so resources are freed only
+//!   after the task has stopped.
+//! - An instance with a volume runs only on that volume's node, and only while it holds the
+//!   volume's file lock. Nothing but a user's request deletes a volume.
+//!
+//! **Must not know**: consensus, the keyspace.
+
+mod adopt;
+pub mod cgroups;
+mod container;
+mod directory;
+pub mod exec;
+mod fingerprint;
+mod health;
+mod isolated;
+mod launch;
+mod load_gate;
+pub mod logs;
+mod machine_settings;
+mod main_process;
+mod node;
+pub mod output;
+mod peers;
+mod process_stats;
+mod reconciler;
+mod registration;
+pub mod run_as;
+mod scheduler;
+pub mod shim;
+mod shim_handle;
+mod start_queue;
+mod task_health;
+mod task_runner;
+mod task_usage;
+mod volumes;
+
+pub use directory::RELAY_SECRET_PATH;
+pub use machine_settings::MachineSettings;
+pub use node::{
+    AgentStop, DEFAULT_SESSION_TTL_S, NodeSettings, run_node, run_scheduler, session_ttl,
+};
+pub use synod_jobs_containers::exec_in_rootfs;
+pub use task_usage::{TaskResources, TaskSample, TaskUsage};

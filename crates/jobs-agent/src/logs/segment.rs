@@ -1,0 +1,162 @@
+//! The archive's segments, and which of them to merge or to delete.
+//!
+//! A segment holds lines of one job as gzipped JSON, one object per line. Its key is
+//! `JOB/FIRST-LAST-UNIQUE.jsonl.gz`, with the times of its oldest and newest line. The concatenation
+//! of segments is a segment.
+
+use flate2::read::MultiGzDecoder;
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, BufRead, BufReader, Read};
+use synod_jobs::logs::LogLine;
+
+/// Maximum size of a segment in bytes.
+pub const SEGMENT_BYTES_MAX: usize = 4 << 20;
+/// Maximum bytes read from a segment after decompression.
+const EXPANDED_BYTES_MAX: u64 = 256 << 20;
+/// The maximum size of one line's JSON. Escaping expands a byte of text to at most six.
+const RECORD_BYTES_MAX: u64 = 128 << 10;
+const SUFFIX: &str = ".jsonl.gz";
+/// Segments that begin in the same hour are merged once it is over, up to this size.
+const MERGE_WINDOW_MS: u64 = 3_600_000;
+const MERGED_BYTES_MAX: u64 = 1 << 20;
+/// The minimum size charged per segment, so that the budget also bounds the number of segments.
+const CHARGED_BYTES_MIN: u64 = 8 << 10;
+
+/// Calls `visit` with the lines of a segment.
+pub fn read_segment(segment: &[u8], mut visit: impl FnMut(LogLine)) -> io::Result<()> {
+    let mut text = BufReader::new(MultiGzDecoder::new(segment).take(EXPANDED_BYTES_MAX));
+    let mut record = Vec::new();
+    while text.by_ref().take(RECORD_BYTES_MAX).read_until(b'\n', &mut record)? > 0 {
+        visit(serde_json::from_slice(&record)?);
+        record.clear();
+    }
+    Ok(())
+}
+
+/// A stored segment.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct SegmentInfo {
+    /// The job.
+    pub job: String,
+    /// The time of its oldest line, Unix time, ms.
+    pub first_ms: u64,
+    /// The time of its newest line.
+    pub last_ms: u64,
+    /// Distinguishes it from others with the same times.
+    pub unique: u64,
+    /// Its size.
+    pub bytes: u64,
+}
+
+impl SegmentInfo {
+    /// Returns the object's key.
+    pub fn key(&self) -> String {
+        let SegmentInfo { job, first_ms, last_ms, unique, .. } = self;
+        format!("{job}/{first_ms:013}-{last_ms:013}-{unique:016x}{SUFFIX}")
+    }
+
+    /// Returns the segment with this key, or `None` for any other object.
+    pub fn parse(key: &str, bytes: u64) -> Option<SegmentInfo> {
+        let (job, name) = key.strip_suffix(SUFFIX)?.split_once('/')?;
+        let mut parts = name.split('-');
+        let (first_ms, last_ms) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let unique = u64::from_str_radix(parts.next()?, 16).ok()?;
+        let info = SegmentInfo { job: job.into(), first_ms, last_ms, unique, bytes };
+        (info.key() == key).then_some(info)
+    }
+
+    fn charged_bytes(&self) -> u64 {
+        self.bytes.max(CHARGED_BYTES_MIN)
+    }
+}
+
+/// The limits of the archive.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ArchiveBudget {
+    /// The size of all segments.
+    pub bytes: u64,
+    /// The age of a segment's newest line.
+    pub age_ms: u64,
+}
+
+impl ArchiveBudget {
+    /// Removes and returns the segments that exceed the budget. `stored` must be sorted. The oldest
+    /// segments of the largest job are evicted first, so a noisy job does not displace the others.
+    pub fn evict(&self, stored: &mut Vec<SegmentInfo>, now_ms: u64) -> Vec<SegmentInfo> {
+        let mut evicted = Vec::new();
+        let mut jobs = BTreeMap::<String, (u64, VecDeque<SegmentInfo>)>::new();
+        for segment in stored.drain(..) {
+            if now_ms.saturating_sub(segment.last_ms) > self.age_ms {
+                evicted.push(segment);
+            } else {
+                let (bytes, segments) = jobs.entry(segment.job.clone()).or_default();
+                *bytes += segment.charged_bytes();
+                segments.push_back(segment);
+            }
+        }
+        let mut total: u64 = jobs.values().map(|(bytes, _)| *bytes).sum();
+        while total > self.bytes
+            && let Some((bytes, segments)) = jobs.values_mut().max_by_key(|job| job.0)
+            && let Some(oldest) = segments.pop_front()
+        {
+            *bytes -= oldest.charged_bytes();
+            total -= oldest.charged_bytes();
+            evicted.push(oldest);
+        }
+        stored.extend(jobs.into_values().flat_map(|(_, segments)| segments));
+        evicted
+    }
+
+    /// Returns the groups of segments to merge. `segments` must be sorted.
+    pub fn merges(segments: &[SegmentInfo], now_ms: u64) -> Vec<Vec<SegmentInfo>> {
+        let hour = |segment: &SegmentInfo| segment.first_ms / MERGE_WINDOW_MS;
+        let mut groups: Vec<Vec<SegmentInfo>> = Vec::new();
+        for segment in segments.iter().filter(|segment| hour(segment) < now_ms / MERGE_WINDOW_MS) {
+            let can_append = |group: &Vec<SegmentInfo>| {
+                let bytes = group.iter().map(|info| info.bytes).sum::<u64>() + segment.bytes;
+                let is_same = group[0].job == segment.job && hour(&group[0]) == hour(segment);
+                is_same && bytes <= MERGED_BYTES_MAX
+            };
+            match groups.last_mut() {
+                Some(group) if can_append(group) => group.push(segment.clone()),
+                _ => groups.push(vec![segment.clone()]),
+            }
+        }
+        groups.retain(|group| group.len() > 1);
+        groups
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn segment(job: &str, first_ms: u64, bytes: u64) -> SegmentInfo {
+        SegmentInfo { job: job.into(), first_ms, last_ms: first_ms + 1, unique: 7, bytes }
+    }
+
+    #[test]
+    fn expired_segments_are_evicted_before_those_of_the_largest_job() {
+        let noisy = [20, 30, 40].map(|time| segment("noisy", time, 1 << 20));
+        let quiet = [segment("quiet", 1, 1), segment("quiet", 15, 1)];
+        let mut combined = [&noisy[..], &quiet[..]].concat();
+        let evicted = ArchiveBudget { bytes: 2 << 20, age_ms: 90 }.evict(&mut combined, 100);
+        assert_eq!(evicted, [quiet[0].clone(), noisy[0].clone(), noisy[1].clone()]);
+        assert_eq!(combined, [noisy[2].clone(), quiet[1].clone()]);
+        assert_eq!(SegmentInfo::parse(&combined[1].key(), 1).as_ref(), Some(&combined[1]));
+        assert_eq!(SegmentInfo::parse("quiet/1-2-3.jsonl.gz", 1), None);
+    }
+
+    #[test]
+    fn small_segments_of_a_past_hour_are_merged() {
+        let segments = [
+            segment("a", 1, 10),
+            segment("a", 2, 10),
+            segment("a", 3, MERGED_BYTES_MAX),
+            segment("b", 4, 10),
+            segment("b", MERGE_WINDOW_MS, 10),
+            segment("b", MERGE_WINDOW_MS + 1, 10),
+        ];
+        assert_eq!(ArchiveBudget::merges(&segments, MERGE_WINDOW_MS + 2), [segments[..2].to_vec()]);
+    }
+}

@@ -1,0 +1,204 @@
+//! Reads the resource usage of a task's processes from `/proc` and from the task's cgroup.
+
+use crate::cgroups::Enforcement;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+
+/// The unit of CPU times in `/proc`, which Linux fixes at a hundredth of a second.
+const TICK_US: u64 = 10_000;
+
+/// One measurement of a run. CPU times are in microseconds.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Reading {
+    pub cpu_us: u64,
+    /// Time spent waiting for a CPU, by thread ID. ID 0 stands for the whole cgroup.
+    pub waiting_us: BTreeMap<i32, u64>,
+    pub memory_bytes: u64,
+    pub threads: u64,
+    pub open_files: u64,
+}
+
+/// The fields of `/proc/PID/stat` that are used here.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Stat {
+    parent: i32,
+    own_us: u64,
+    /// The CPU time of the children that the process has reaped.
+    reaped_us: u64,
+    threads: u64,
+}
+
+impl Stat {
+    fn read(pid: i32) -> Option<Stat> {
+        Stat::parse(&read(format!("/proc/{pid}/stat"))?)
+    }
+
+    fn parse(text: &str) -> Option<Stat> {
+        // The name may contain spaces and parentheses. Field 3 of proc(5) follows it.
+        let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
+        let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+        Some(Stat {
+            parent: field(4)?.try_into().ok()?,
+            own_us: (field(14)? + field(15)?) * TICK_US,
+            reaped_us: (field(16)? + field(17)?) * TICK_US,
+            threads: field(20)?,
+        })
+    }
+}
+
+/// Reads a file that may contain a process name, and so need not be UTF-8.
+fn read(file: impl AsRef<Path>) -> Option<String> {
+    Some(String::from_utf8_lossy(&fs::read(file).ok()?).into_owned())
+}
+
+/// Returns the number after `key` in lines of the form `KEY NUMBER`.
+fn number_after(text: &str, key: &str) -> Option<u64> {
+    text.lines().find_map(|line| {
+        let mut words = line.split_whitespace();
+        words.next().filter(|first| *first == key).and(words.next())?.parse().ok()
+    })
+}
+
+/// Returns the entries of a directory whose names are numbers.
+fn numbered_entries(dir: &str) -> impl Iterator<Item = i32> + use<> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+/// The children of every process on the machine. Only needed without cgroups.
+pub(crate) struct ProcessTree(BTreeMap<i32, Vec<i32>>);
+
+impl ProcessTree {
+    pub fn scan() -> ProcessTree {
+        let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
+        for pid in numbered_entries("/proc") {
+            if let Some(stat) = Stat::read(pid) {
+                children.entry(stat.parent).or_default().push(pid);
+            }
+        }
+        ProcessTree(children)
+    }
+
+    fn descendants(&self, root: i32) -> BTreeSet<i32> {
+        let (mut found, mut pending) = (BTreeSet::new(), vec![root]);
+        while let Some(pid) = pending.pop() {
+            // The scan is not atomic, so the tree might contain a cycle.
+            pending.extend(self.0.get(&pid).into_iter().flatten().filter(|c| found.insert(**c)));
+        }
+        found
+    }
+}
+
+impl Reading {
+    /// Measures the descendants of a task's shim.
+    pub fn from_descendants(shim_pid: i32, tree: &ProcessTree) -> Reading {
+        let pids = tree.descendants(shim_pid);
+        let mut reading = Reading::from_processes(shim_pid, &pids);
+        reading.waiting_us = waiting_by_thread(&pids);
+        let resident = |pid: &i32| number_after(&read(format!("/proc/{pid}/status"))?, "VmRSS:");
+        reading.memory_bytes = pids.iter().filter_map(resident).sum::<u64>() << 10;
+        reading
+    }
+
+    /// Measures a task's cgroup. With v1, `dir` is in the hierarchy of the memory controller.
+    pub fn from_cgroup(shim_pid: i32, enforcement: Enforcement, dir: &Path) -> Reading {
+        let file = |name: &str| read(dir.join(name)).unwrap_or_default();
+        let pids: BTreeSet<i32> =
+            file("cgroup.procs").lines().filter_map(|pid| pid.parse().ok()).collect();
+        let mut reading = Reading::from_processes(shim_pid, &pids);
+        let (usage, inactive) = match enforcement {
+            Enforcement::CgroupV2 => ("memory.current", "inactive_file"),
+            _ => ("memory.usage_in_bytes", "total_inactive_file"),
+        };
+        // The kernel drops inactive file pages before it kills anything.
+        let inactive = number_after(&file("memory.stat"), inactive).unwrap_or(0);
+        let usage: u64 = file(usage).trim().parse().unwrap_or(0);
+        reading.memory_bytes = usage.saturating_sub(inactive);
+        reading.cpu_us = number_after(&file("cpu.stat"), "usage_usec").unwrap_or(reading.cpu_us);
+        reading.waiting_us = match pressure_us(&file("cpu.pressure")) {
+            Some(total) => BTreeMap::from([(0, total)]),
+            None => waiting_by_thread(&pids),
+        };
+        reading
+    }
+
+    fn from_processes(shim_pid: i32, pids: &BTreeSet<i32>) -> Reading {
+        // The shim reaps the task's orphans.
+        let cpu_us = Stat::read(shim_pid).map_or(0, |stat| stat.reaped_us);
+        let mut reading = Reading { cpu_us, ..Reading::default() };
+        for &pid in pids {
+            let Some(stat) = Stat::read(pid) else { continue };
+            reading.cpu_us += stat.own_us + stat.reaped_us;
+            reading.threads += stat.threads;
+            reading.open_files += count_open_files(pid);
+        }
+        reading
+    }
+}
+
+fn count_open_files(pid: i32) -> u64 {
+    let dir = format!("/proc/{pid}/fd");
+    // Since Linux 6.2 the directory's size is the count, which saves listing it.
+    let size = fs::metadata(&dir).map_or(0, |dir| dir.len());
+    if size > 0 { size } else { numbered_entries(&dir).count() as u64 }
+}
+
+/// Returns the time in which any thread of a cgroup waited, from its `cpu.pressure`.
+fn pressure_us(text: &str) -> Option<u64> {
+    let line = text.lines().find(|line| line.starts_with("some "))?;
+    line.rsplit_once("total=")?.1.trim().parse().ok()
+}
+
+fn waiting_by_thread(pids: &BTreeSet<i32>) -> BTreeMap<i32, u64> {
+    let mut stats = BTreeMap::new();
+    for pid in pids {
+        for thread in numbered_entries(&format!("/proc/{pid}/task")) {
+            let text = read(format!("/proc/{pid}/task/{thread}/schedstat")).unwrap_or_default();
+            let ns = text.split_whitespace().nth(1).and_then(|ns| ns.parse::<u64>().ok());
+            stats.extend(ns.map(|ns| (thread, ns / 1_000)));
+        }
+    }
+    stats
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stat_is_parsed_for_any_process_name() {
+        let text = "9 (a) b) S 7 9 9 0 -1 4194304 90 0 0 0 11 2 30 4 20 0 5 0 100 200 300\n";
+        let expected = Stat { parent: 7, own_us: 130_000, reaped_us: 340_000, threads: 5 };
+        assert_eq!(Stat::parse(text), Some(expected));
+        assert_eq!(Stat::parse("9 (a) S 7"), None);
+    }
+
+    #[test]
+    fn cgroup_v2_supplies_cpu_waiting_and_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let pid = std::process::id().to_string();
+        for (name, text) in [
+            ("cgroup.procs", pid.as_str()),
+            ("cpu.stat", "usage_usec 1500\nuser_usec 1000\n"),
+            ("cpu.pressure", "some avg10=0.00 total=70\nfull avg10=0.00 total=5\n"),
+            ("memory.current", "9000\n"),
+            ("memory.stat", "active_file 1\ninactive_file 2000\n"),
+        ] {
+            fs::write(dir.path().join(name), text).unwrap();
+        }
+        let reading = Reading::from_cgroup(0, Enforcement::CgroupV2, dir.path());
+        assert_eq!((reading.cpu_us, reading.memory_bytes), (1_500, 7_000));
+        assert_eq!(reading.waiting_us, BTreeMap::from([(0, 70)]));
+        assert!(reading.threads >= 1 && reading.open_files >= 1, "{reading:?}");
+    }
+
+    #[test]
+    fn shim_descendants_are_measured_without_cgroups() {
+        let tree = ProcessTree([(1, vec![2, 3]), (3, vec![4]), (4, vec![3]), (5, vec![6])].into());
+        assert_eq!(tree.descendants(1), BTreeSet::from([2, 3, 4]));
+        let parent = Stat::read(std::process::id() as i32).expect("this process").parent;
+        let reading = Reading::from_descendants(parent, &ProcessTree::scan());
+        assert!(reading.memory_bytes > 1 << 20 && reading.threads >= 1, "{reading:?}");
+    }
+}

@@ -1,0 +1,229 @@
+//! The node agent: publishes the node's offer and runs the tasks it has grants for.
+
+use crate::adopt::{AdoptableRuns, RunManifest};
+use crate::health;
+use crate::node::AgentStop;
+use crate::output::may_be_running;
+use crate::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner};
+use crate::volumes;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+use synod_client::{Change, Error};
+use synod_jobs::model::keys;
+use synod_jobs::model::records::encode;
+use synod_jobs::model::runs::run_name;
+use synod_jobs::{JobEvent, JobSnapshot, NodeRecord, Stored, now_ms};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+/// Delay before retrying a failed read or write.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The cap of the exponential backoff, which keeps hundreds of agents from overloading recovering
+/// voters.
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(1_600);
+/// Timeout for handing tasks over during a reload. Shorter than their session's TTL.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Capacity of a task's command channel.
+const COMMANDS_MAX: usize = 4;
+/// Maximum number of finished runs whose output is kept.
+const OUTPUT_DIRS_MAX: usize = 500;
+
+/// A node's agent, for one session.
+pub(crate) struct Agent {
+    shared: Arc<AgentContext>,
+    /// Command channels by run name ([`run_name`]). An entry lives as long as its grant.
+    commands: BTreeMap<String, mpsc::Sender<TaskCommand>>,
+    runners: JoinSet<Option<Handover>>,
+}
+
+impl Agent {
+    /// Creates an agent that adopts the tasks in `adoptable`, and stops those that are no longer
+    /// `granted`.
+    pub fn new(
+        shared: Arc<AgentContext>,
+        adoptable: AdoptableRuns,
+        granted: impl Fn(&str) -> bool,
+    ) -> Agent {
+        let mut agent = Agent { shared, commands: BTreeMap::new(), runners: JoinSet::new() };
+        for (run, (RunManifest { job, task, token, grant, .. }, shim)) in adoptable {
+            let (shared, name) = (agent.shared.clone(), job.name.clone());
+            let (sender, receiver) = mpsc::channel(COMMANDS_MAX);
+            if granted(&run) {
+                JobEvent::Adopted { job: name.clone(), task, node: shared.settings.name.clone() }
+                    .log();
+                agent.commands.insert(run, sender);
+            } else {
+                JobEvent::Orphaned { job: name.clone(), task, node: shared.settings.name.clone() }
+                    .log();
+                drop(sender);
+            }
+            let runner = TaskRunner { shared, job: name, task, token, grant };
+            agent.runners.spawn(runner.adopt(job, shim, receiver));
+        }
+        agent
+    }
+
+    /// Runs tasks until the session ends. Shims kill the tasks that must not outlive the session.
+    /// Until `recovering_until`, the scheduler is asked to prefer other nodes.
+    pub async fn run(&mut self, recovering_until: Option<Instant>) {
+        let shared = self.shared.clone();
+        let mut offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+        let mut grants = shared.client.mirror(&keys::grants(&shared.settings.name));
+        let (sender, mut states) = watch::channel(None);
+        let mut background = JoinSet::new();
+        background.spawn(health::monitor(shared.settings.dir.clone(), recovering_until, sender));
+        let (sender, mut scans) = watch::channel(volumes::Scan::default());
+        background.spawn(volumes::maintain(shared.client.clone(), shared.settings.clone(), sender));
+        // When the node entered its current state. No offer is published before the disk has been
+        // measured.
+        let mut since_ms: Option<u64> = None;
+        let mut retry_delay = RETRY_DELAY;
+        loop {
+            let result = tokio::select! {
+                () = shared.session.over() => return,
+                Some(_) = self.runners.join_next(), if !self.runners.is_empty() => Ok(()),
+                Ok(()) = states.changed() => {
+                    if let Some(state) = *states.borrow_and_update() {
+                        shared.offer.lock().unwrap_or_else(PoisonError::into_inner).set_state(state);
+                        since_ms = Some(now_ms());
+                    }
+                    // A new mirror triggers a comparison with the stored offer.
+                    offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                    Ok(())
+                }
+                Ok(()) = scans.changed() => {
+                    let volumes::Scan { orphans, missing } = scans.borrow_and_update().clone();
+                    let mut offer = shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
+                    (offer.orphaned_volumes, offer.missing_volumes) = (orphans, missing);
+                    offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                    Ok(())
+                }
+                result = offers.changed(), if since_ms.is_some() => match result {
+                    Ok(()) => {
+                        let view = JobSnapshot::from_entries(offers.entries());
+                        let offered = self.publish_offer(&view, since_ms.unwrap_or_default()).await;
+                        if offered.is_err() {
+                            // A new mirror triggers another read and another attempt.
+                            offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                        }
+                        offered
+                    }
+                    Err(e) => Err(e),
+                },
+                result = grants.changed() => result.map(|()| self.reconcile(&JobSnapshot::from_entries(grants.entries()))),
+            };
+            if let Err(e) = result {
+                tracing::debug!(error = %e, "the job agent failed to sync; retrying");
+                tokio::time::sleep(retry_delay).await;
+                retry_delay = RETRY_DELAY_MAX.min(2 * retry_delay);
+            } else {
+                retry_delay = RETRY_DELAY;
+            }
+        }
+    }
+
+    /// Publishes the node's offer and record if the stored offer is missing or out of date.
+    async fn publish_offer(&self, view: &JobSnapshot, since_ms: u64) -> Result<(), Error> {
+        let session = self.shared.session.id();
+        let name = &self.shared.settings.name;
+        let is_current =
+            |stored: &Stored<_>| stored.session == session && stored.record == self.shared.offer();
+        if view.offers.get(name).is_some_and(is_current) {
+            self.shared.settings.offered.store(true, Ordering::Release);
+            return Ok(());
+        }
+        let offer = self.shared.offer();
+        let changes = vec![
+            Change::Put(keys::offer(name), encode(&offer), session),
+            Change::Put(keys::node(name), encode(&NodeRecord::new(&offer, session, since_ms)), 0),
+        ];
+        self.shared.client.write_if(Vec::new(), changes, None).await.map(drop)
+    }
+
+    /// Starts tasks newly granted to this session, and forwards stop requests to running ones.
+    fn reconcile(&mut self, view: &JobSnapshot) {
+        let session = self.shared.session.id();
+        // Grants issued in one transaction share a token.
+        let own_grants: BTreeMap<String, _> = (view.grants.iter())
+            .filter(|(_, stored)| stored.session == session)
+            .map(|((_, job, task), stored)| {
+                (run_name(job, *task, stored.created), (job, task, stored))
+            })
+            .collect();
+        // A task that lost its grant may soon be rescheduled elsewhere.
+        self.commands.retain(|run, _| own_grants.contains_key(run));
+        for (run, (job, task, stored)) in own_grants {
+            let sender = self.commands.entry(run).or_insert_with(|| {
+                let (shared, job, grant) =
+                    (self.shared.clone(), job.clone(), stored.record.clone());
+                let runner = TaskRunner { shared, job, task: *task, token: stored.created, grant };
+                let (sender, receiver) = mpsc::channel(COMMANDS_MAX);
+                self.runners.spawn(runner.run(receiver));
+                sender
+            });
+            if let Some(stop_reason) = &stored.record.stop_reason {
+                // If the channel is full, the task already has the request.
+                let _ = sender.try_send(TaskCommand::Stop(stop_reason.clone()));
+            }
+        }
+        self.prune_output();
+    }
+
+    /// Removes the output of the oldest runs beyond [`OUTPUT_DIRS_MAX`].
+    fn prune_output(&self) {
+        let mut run_dirs: Vec<(i64, PathBuf)> = Vec::new();
+        let dir = &self.shared.settings.dir;
+        for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let token = name.rsplit_once('.').and_then(|(_, token)| token.parse().ok());
+            let finished_token = token.filter(|_| !self.commands.contains_key(&name));
+            run_dirs.extend(finished_token.map(|token| (token, entry.path())));
+        }
+        run_dirs.sort();
+        let oldest = run_dirs.iter().take(run_dirs.len().saturating_sub(OUTPUT_DIRS_MAX));
+        // A task that lost its grant may still be shutting down.
+        for (_, dir) in oldest.filter(|(_, dir)| !may_be_running(dir)) {
+            if let Err(e) = std::fs::remove_dir_all(dir) {
+                let file = dir.display();
+                tracing::warn!(%file, error = %e, "cannot remove a task's old output");
+            }
+        }
+    }
+
+    /// Stops tasks and waits for them. Returns the tasks handed over to the next agent.
+    pub async fn shut_down(mut self, stop: AgentStop) -> Vec<Handover> {
+        let _ = self.shared.shutdown_started.set(Instant::now());
+        let command = match stop {
+            AgentStop::Shutdown => TaskCommand::Shutdown,
+            AgentStop::Restart => TaskCommand::Restart,
+            AgentStop::Reload => TaskCommand::HandOver,
+        };
+        for sender in self.commands.values() {
+            let _ = sender.try_send(command.clone());
+        }
+        let mut handovers = Vec::new();
+        let join_all = async {
+            while let Some(result) = self.runners.join_next().await {
+                handovers.extend(result.ok().flatten());
+            }
+        };
+        if stop != AgentStop::Reload {
+            join_all.await;
+        } else if tokio::time::timeout(HANDOVER_TIMEOUT, join_all).await.is_err() {
+            // A slow task (one blocked on the cluster, say) must not delay the others. It may be
+            // running, so it keeps its grant too.
+            self.runners.shutdown().await;
+            let slow = self
+                .commands
+                .into_keys()
+                .filter(|run| handovers.iter().all(|handover| handover.run != *run));
+            let slow: Vec<_> =
+                slow.map(|run| Handover { run, registration_session: None }).collect();
+            handovers.extend(slow);
+        }
+        handovers
+    }
+}

@@ -1,0 +1,427 @@
+//! Registers and health-checks a task as a service instance. Before the task is stopped, its
+//! connections are drained and it is deregistered.
+
+use crate::isolated::IsolatedInstance;
+use std::time::{Duration, Instant};
+use synod_client::{
+    Client, Error, InstanceRecord, LeftSession, Session, SessionOptions, address_of,
+};
+use synod_jobs::CheckSettings;
+use synod_kv_coordination::{HealthTracker, ServiceMode};
+use synod_supervisor::health_check::{Check, CheckFailure, CheckFlags, CheckResult};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+
+/// The TTL of a registration. It stays short even if the node's session TTL is raised, because an
+/// expired registration only removes the instance from the balancers until it registers again.
+const TTL: Duration = Duration::from_secs(6);
+/// Delay before retrying a cluster request.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Timeout for deregistering.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time balancers need to learn that an instance is draining.
+const PROPAGATION_DELAY: Duration = Duration::from_secs(1);
+/// Poll interval for open connections.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The kernel's TCP socket tables.
+const SOCKET_TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
+/// Minimum interval between reports of a failing check whose error has changed.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum length of a health check error, characters.
+const ERROR_MAX: usize = 200;
+/// State codes in the socket tables.
+const ESTABLISHED: &str = "01";
+const LISTEN: &str = "0A";
+
+/// The parameters of a registration.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct InstanceSpec {
+    pub service: String,
+    pub instance: String,
+    /// The service version.
+    pub version: u64,
+    /// The host and port it listens on.
+    pub host: String,
+    pub port: u16,
+    /// The HTTP health check path, or `None` for a TCP check.
+    pub path: Option<String>,
+    pub check: CheckSettings,
+    /// Whether its connections may last forever, so that a drain does not wait for them.
+    pub is_tcp: bool,
+}
+
+impl InstanceSpec {
+    fn address(&self) -> String {
+        format!("{}:{}", self.host, self.port)
+    }
+
+    /// Starts the instance's health check, unless its container's check supplies the `verdicts`.
+    pub fn run_checks(
+        &self,
+        verdicts: Option<mpsc::Receiver<CheckResult>>,
+    ) -> (mpsc::Receiver<CheckResult>, HealthTracker) {
+        if let Some(verdicts) = verdicts {
+            return (verdicts, HealthTracker::new(1, 1));
+        }
+        let (address, settings) = (self.address(), &self.check);
+        let check = match self.path.clone() {
+            Some(path) => {
+                let host = settings.host.clone().unwrap_or_else(|| address.clone());
+                Check::HttpHost { authority: address, host, path }
+            }
+            None => Check::Tcp(address),
+        };
+        let checks = CheckFlags::with_defaults(vec![check]).with_timing(
+            Duration::from_millis(settings.interval_millis()),
+            Duration::from_millis(settings.timeout_millis()),
+            settings.failure_threshold(),
+        );
+        (checks.run(None, None), checks.health())
+    }
+}
+
+/// Returns an instance name that is valid in the registry.
+pub(crate) fn instance_name(task: u32, node: &str) -> String {
+    let sanitize = |c: char| if c.is_ascii_graphic() && c != '/' { c } else { '-' };
+    let node: String = node.chars().map(sanitize).take(100).collect();
+    format!("{task}@{node}")
+}
+
+/// Extracts the host from a node's address.
+pub(crate) fn host_of(address: &str) -> String {
+    let host_port = address_of(address);
+    let host = host_port.rsplit_once(':').map_or(host_port, |(host, _)| host);
+    if host.is_empty() { "127.0.0.1".into() } else { host.into() }
+}
+
+/// An instance's health: `None` until known, then `Ok` or the check's error.
+pub(crate) type CheckStatus = Option<Result<(), String>>;
+
+/// A handle to a running task's registration.
+pub(crate) struct Registration {
+    port: u16,
+    is_tcp: bool,
+    health: watch::Receiver<CheckStatus>,
+    /// Whether it was ever healthy, and so may have requests in flight.
+    was_healthy: bool,
+    stop: watch::Sender<Directive>,
+    registrar: JoinHandle<Option<Session>>,
+}
+
+/// A command to the registration task.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Directive {
+    Run,
+    /// Stop receiving new requests.
+    Drain,
+    /// Deregister.
+    Deregister,
+    /// Stay registered for the next agent.
+    HandOver,
+}
+
+impl Registration {
+    /// Registers the instance and keeps it registered across session loss. `was_healthy` means it
+    /// was healthy under a previous agent, whose registration may still exist.
+    pub fn start(
+        client: Client,
+        spec: InstanceSpec,
+        was_healthy: bool,
+        isolated: Option<IsolatedInstance>,
+    ) -> Registration {
+        let IsolatedInstance { tags, check_results } = isolated.unwrap_or_default();
+        let (port, address, is_tcp) = (spec.port, spec.address(), spec.is_tcp);
+        let (mode, version) = (ServiceMode::ActiveActive, spec.version.to_string());
+        let record = InstanceRecord { address, mode, version, tags, ..Default::default() };
+        let (status, health) = watch::channel(None);
+        let (stop, stopped) = watch::channel(Directive::Run);
+        let (results, checked) = spec.run_checks(check_results);
+        let registrar = Registrar {
+            client,
+            spec,
+            should_resume: was_healthy,
+            record,
+            results,
+            health: checked,
+            status,
+            directives: stopped,
+        };
+        Registration {
+            port,
+            is_tcp,
+            health,
+            was_healthy,
+            stop,
+            registrar: tokio::spawn(registrar.run()),
+        }
+    }
+
+    /// Hands the registration over to the next agent. Returns its session, which is renewed until
+    /// dropped.
+    pub async fn hand_over(self) -> Option<Session> {
+        let _ = self.stop.send(Directive::HandOver);
+        self.registrar.await.ok().flatten()
+    }
+
+    /// Waits for the instance's health to change.
+    pub async fn health_changed(&mut self) -> CheckStatus {
+        if self.health.changed().await.is_err() {
+            // The registration task has exited because the instance is stopping.
+            std::future::pending::<()>().await;
+        }
+        let status = self.health.borrow_and_update().clone();
+        self.was_healthy |= status == Some(Ok(()));
+        status
+    }
+
+    /// Deregisters the instance, first draining it for at most `timeout` if it was ever healthy.
+    /// Balancers treat a deregistered instance as lost and retry its requests elsewhere.
+    pub async fn deregister(self, timeout: Duration) {
+        if self.was_healthy || *self.health.borrow() == Some(Ok(())) {
+            let _ = self.stop.send(Directive::Drain);
+            let (port, is_tcp, propagation_delay) =
+                (self.port, self.is_tcp, PROPAGATION_DELAY.min(timeout));
+            let wait_for_idle = async {
+                tokio::time::sleep(propagation_delay).await;
+                while !is_tcp && has_socket(port, ESTABLISHED) {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+            };
+            let _ = tokio::time::timeout(timeout, wait_for_idle).await;
+        }
+        let _ = self.stop.send(Directive::Deregister);
+        let _ = self.registrar.await;
+    }
+}
+
+fn has_socket(port: u16, state: &str) -> bool {
+    let read = |file: &str| std::fs::read_to_string(file).unwrap_or_default();
+    SOCKET_TABLES.iter().any(|file| count_sockets(&read(file), port, state) > 0)
+}
+
+/// Counts the sockets with this local port and state in a kernel socket table.
+fn count_sockets(list: &str, port: u16, state: &str) -> usize {
+    let is_match = |line: &&str| {
+        let mut fields = line.split_whitespace().skip(1);
+        let local = fields.next().and_then(|local| local.rsplit_once(':'));
+        let port_matches = local.is_some_and(|(_, p)| u16::from_str_radix(p, 16) == Ok(port));
+        port_matches && fields.nth(1) == Some(state)
+    };
+    list.lines().skip(1).filter(is_match).count()
+}
+
+fn session_options(name: &str) -> SessionOptions {
+    SessionOptions { ttl: TTL, grace: Duration::MAX, ..SessionOptions::named(name) }
+}
+
+/// Resumes and keeps renewing a session that holds no locks.
+pub(crate) async fn resume_session(
+    client: &Client,
+    id: i64,
+    options: SessionOptions,
+) -> Result<Session, Error> {
+    client.resume_session(LeftSession { id, acquisitions: 0 }, options).await
+}
+
+/// The background task that keeps an instance registered.
+struct Registrar {
+    client: Client,
+    spec: InstanceSpec,
+    /// Whether it still has to look for a previous agent's registration.
+    should_resume: bool,
+    record: InstanceRecord,
+    results: mpsc::Receiver<CheckResult>,
+    health: HealthTracker,
+    status: watch::Sender<CheckStatus>,
+    directives: watch::Receiver<Directive>,
+}
+
+impl Registrar {
+    async fn open(&mut self) -> Result<Session, Error> {
+        let InstanceSpec { service, instance, .. } = &self.spec;
+        let options = session_options(&format!("{service}/{instance}"));
+        if self.should_resume {
+            let instances = self.client.instances(Some(service)).await?.into_iter();
+            let mut same_address =
+                instances.filter(|known| known.record.address == self.record.address);
+            if let Some(previous) = same_address.find(|known| known.instance == *instance) {
+                match resume_session(&self.client, previous.session, options.clone()).await {
+                    Ok(session) => {
+                        (self.should_resume, self.record) = (false, previous.record);
+                        return Ok(session);
+                    }
+                    Err(e @ Error::Unavailable(_)) => return Err(e),
+                    Err(_) => {}
+                }
+            }
+            self.should_resume = false;
+        }
+        self.client.open_session(options).await
+    }
+
+    async fn run(mut self) -> Option<Session> {
+        let mut stopped = self.directives.clone();
+        let stop = async move {
+            let should_deregister =
+                |stop: &Directive| matches!(stop, Directive::Deregister | Directive::HandOver);
+            let stop = stopped.wait_for(should_deregister).await;
+            stop.map_or(Directive::Deregister, |stop| *stop)
+        };
+        let mut stop = std::pin::pin!(stop);
+        loop {
+            let opened = tokio::select! {
+                opened = self.open() => opened,
+                _ = &mut stop => return None,
+            };
+            let Ok(session) = opened else {
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            };
+            let directive = tokio::select! {
+                () = self.maintain(&session) => Directive::Run,
+                stops = &mut stop => stops,
+            };
+            if directive == Directive::HandOver {
+                return Some(session);
+            }
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;
+            if directive == Directive::Deregister {
+                return None;
+            }
+        }
+    }
+
+    /// Keeps the registration up to date until `session` ends.
+    async fn maintain(&mut self, session: &Session) {
+        let InstanceSpec { service, instance, .. } = &self.spec;
+        let mut directives = self.directives.clone();
+        // A starting instance is not failing, so register it only once it is healthy.
+        let (mut registered, mut last_error) = (self.record.healthy.is_none(), String::new());
+        let mut reported_at = Instant::now();
+        loop {
+            if !registered {
+                match self.client.register(service, instance, session.id(), &self.record).await {
+                    Ok(()) => {
+                        registered = true;
+                        if self.record.active {
+                            // Report healthy only now that the instance can receive requests.
+                            self.status.send_replace(Some(Ok(())));
+                        }
+                    }
+                    Err(Error::SessionOver) => return,
+                    // Retry later. Balancers keep using their cached tables.
+                    Err(Error::Unavailable(_)) => {
+                        tokio::time::sleep(RETRY_DELAY).await;
+                        continue;
+                    }
+                    Err(e) => {
+                        // An old instance of the same name may have to expire first.
+                        let explanation = e.to_string();
+                        if explanation != last_error {
+                            tracing::warn!(
+                                service,
+                                instance,
+                                error = explanation,
+                                "cannot register a service instance; retrying"
+                            );
+                            let explanation =
+                                format!("the instance is not registered: {explanation}");
+                            self.status.send_replace(Some(Err(explanation)));
+                            last_error = e.to_string();
+                        }
+                        tokio::time::sleep(RETRY_DELAY).await;
+                        continue;
+                    }
+                }
+            }
+            let result = tokio::select! {
+                () = session.over() => return,
+                () = async { drop(directives.wait_for(|stop| *stop == Directive::Drain).await) },
+                    if self.record.weight.is_none() =>
+                {
+                    (self.record.weight, registered) = (Some(0), self.record.healthy.is_none());
+                    continue;
+                }
+                Some(result) = self.results.recv() => result.map(drop),
+            };
+            let (is_healthy, explanation) =
+                (result.is_ok(), explain_failure(result, self.spec.port));
+            let error_changed = match &*self.status.borrow() {
+                Some(Err(before)) => {
+                    !is_healthy && *before != explanation && reported_at.elapsed() > REPORT_INTERVAL
+                }
+                _ => false,
+            };
+            if let Some(healthy) =
+                self.health.record_check(is_healthy).or(error_changed.then_some(false))
+            {
+                if !healthy {
+                    reported_at = Instant::now();
+                    self.status.send_replace(Some(Err(explanation.clone())));
+                }
+                if healthy || self.record.healthy.is_some() {
+                    let record = &mut self.record;
+                    (record.healthy, record.active) = (Some(healthy), healthy);
+                    record.why = explanation;
+                    registered = false;
+                }
+            }
+        }
+    }
+}
+
+/// Returns a health check's error, with a hint for the most common mistakes.
+fn explain_failure(result: Result<(), CheckFailure>, port: u16) -> String {
+    let Err(failure) = result else { return String::new() };
+    let mut reason: String = failure.message.chars().take(ERROR_MAX).collect();
+    if failure.is_refused {
+        reason += if has_socket(port, LISTEN) {
+            ": the program listens on that port at another address; bind it to 0.0.0.0"
+        } else {
+            ": nothing listens there; make the program listen on $PORT, or deploy it with --no-port"
+        };
+    }
+    reason
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_established_connections_per_port() {
+        let list = "  sl  local_address rem_address   st tx_queue rx_queue\n\
+            0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000\n\
+            1: 0100007F:1F90 0100007F:9C40 01 00000000:00000000 00:00000000 00000000\n\
+            2: 0100007F:9C40 0100007F:1F90 01 00000000:00000000 00:00000000 00000000\n\
+            3: 0100007F:1F90 0100007F:9C42 06 00000000:00000000 00:00000000 00000000\n";
+        assert_eq!(
+            [8_080, 40_000, 80].map(|port| count_sockets(list, port, ESTABLISHED)),
+            [1, 1, 0]
+        );
+    }
+
+    #[test]
+    fn wrong_bind_address_is_distinguished_from_wrong_port() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let failure = CheckFailure { message: "Connection refused".into(), is_refused: true };
+        let explanation = || explain_failure(Err(failure.clone()), port);
+        assert!(explanation().contains("at another address"), "{}", explanation());
+        drop(listener);
+        assert!(explanation().contains("nothing listens there"), "{}", explanation());
+    }
+
+    #[test]
+    fn instance_uses_the_host_of_its_node() {
+        for (address, host) in [
+            ("http://10.0.0.1:2379", "10.0.0.1"),
+            ("https://[::1]:2379/", "[::1]"),
+            ("n1.local:2379", "n1.local"),
+            ("", "127.0.0.1"),
+        ] {
+            assert_eq!(host_of(address), host);
+        }
+        assert_eq!(instance_name(3, "rack/7 a"), "3@rack-7-a");
+    }
+}

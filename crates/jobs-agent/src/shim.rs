@@ -1,0 +1,477 @@
+//! The shim (`job-keeper`): a per-task process that starts the task, captures its output, and kills its
+//! process tree on request or at a deadline that the agent must keep extending.
+//!
+//! A shim outlives its agent, so it listens on a socket in the task's directory for the next
+//! agent. The protocol is one JSON value per line. The next agent may be a later release, so
+//! messages can only be added.
+
+use crate::output::OutputWriter;
+use crate::run_as::RunAs;
+use crate::{exec, main_process, volumes};
+use rustix::process::{Pid, Signal};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::PathBuf;
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::Duration;
+use synod_client::since_boot_ms;
+use synod_jobs::logs::OutputStream;
+use synod_jobs::{RunEnd, now_ms};
+use synod_jobs_containers::{Network, NetworkSpec};
+use synod_process::{
+    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, GRACE_PERIOD, GroupGuard, Program, Tracking, exit_code_of,
+    process_tree,
+};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::process::{ChildStderr, ChildStdout};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+
+/// The shim's process name.
+pub(crate) const PROCESS_NAME: &str = "job-keeper";
+/// Entries in a task's directory: the shim's socket, its final report, and the working directory.
+pub(crate) const SOCKET: &str = "keeper";
+pub(crate) const FINAL_REPORT: &str = "ended";
+pub(crate) const WORK_DIR: &str = "work";
+/// The size of the stderr tail kept in a task's record, bytes.
+const STDERR_MAX: usize = 4 << 10;
+/// Timeout for draining a task's output after it exits.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum sleep, since timers do not count time spent in system suspend.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a task waits for its volumes, in addition to the grace period that the previous run may
+/// need.
+const VOLUME_WAIT: Duration = Duration::from_secs(30);
+const VOLUME_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum message size, bytes. Fits an escaped command and environment.
+const LINE_MAX: u64 = 4 << 20;
+
+/// A message from the agent to a shim.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum ShimCommand {
+    /// Start the task. Always the first message.
+    Start(Box<LaunchSpec>),
+    /// Set the task's deadline, on the [`since_boot_ms`] clock.
+    #[serde(rename = "until")]
+    Deadline(u64),
+    /// Stop the task gracefully.
+    #[serde(rename = "leave")]
+    Stop,
+}
+
+/// The launch spec of a task.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct LaunchSpec {
+    /// The program and its arguments.
+    pub command: Vec<String>,
+    /// The complete environment.
+    pub env: BTreeMap<String, String>,
+    /// The directory for output. The task starts in its `work` subdirectory.
+    #[serde(rename = "folder")]
+    pub dir: PathBuf,
+    /// The `cgroup.procs` files to join before starting.
+    #[serde(rename = "entrances")]
+    pub procs_files: Vec<PathBuf>,
+    /// The network that the shim provides for an isolated container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<Box<NetworkSpec>>,
+    /// The run time limit, s.
+    pub run_s: Option<u64>,
+    /// The initial deadline.
+    #[serde(rename = "until")]
+    pub deadline_ms: u64,
+    /// Maximum time to run without an agent, ms.
+    #[serde(rename = "alone_ms")]
+    pub adoption_timeout_ms: u64,
+    /// The stop signal, if not TERM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_signal: Option<i32>,
+    /// The time between the stop signal and `SIGKILL`, if not the default, ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grace_ms: Option<u64>,
+    /// The directories of the volumes to lock, in the order in which the job lists them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<PathBuf>,
+    /// The user to switch to, for a task without an image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_as: Option<RunAs>,
+    /// If the command is a container runtime: the file to which it writes the ID of the main process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pid_file: Option<PathBuf>,
+    /// For a container: the argument prefix for running another command in it. The last argument is
+    /// the container's name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub container_exec: Vec<String>,
+}
+
+impl LaunchSpec {
+    /// Builds a command that runs `argv` with the task's user, environment, directory and cgroups.
+    pub(crate) fn command_for(&self, exec_args: &[String], argv: &[String]) -> io::Result<Command> {
+        let mut command = Command::new("/proc/self/exe");
+        command.args(exec_args);
+        if let Some(user) = &self.run_as {
+            command.arg("--run-as").arg(serde_json::to_string(user)?);
+        }
+        command.args(&self.procs_files).arg("--").args(argv);
+        command.env_clear().envs(&self.env).current_dir(self.dir.join(WORK_DIR));
+        Ok(command)
+    }
+
+    fn grace_period(&self) -> Duration {
+        self.grace_ms.map_or(GRACE_PERIOD, Duration::from_millis)
+    }
+}
+
+/// A message from a shim to the agent.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum ShimReport {
+    /// The task has started. Sent to every agent that connects.
+    #[serde(rename = "began")]
+    Started,
+    /// Some output was lost, for this reason.
+    #[serde(rename = "gap")]
+    OutputLost(String),
+    /// The task and all its descendants have exited.
+    Ended {
+        /// The outcome.
+        end: RunEnd,
+        /// The tail of its stderr.
+        stderr: String,
+    },
+    /// The agent did not extend the deadline in time, so the task and its descendants were killed.
+    #[serde(rename = "alone")]
+    DeadlineMissed,
+}
+
+/// Joins the cgroups, switches to the user in `run_as` (a [`RunAs`] in JSON), and execs the command.
+/// Returns only on failure.
+pub fn exec_task(
+    procs_files: &[PathBuf],
+    run_as: Option<&str>,
+    command: &[String],
+) -> (i32, String) {
+    for procs_file in procs_files {
+        if let Err(e) = std::fs::write(procs_file, "0") {
+            return (
+                EXIT_NOT_EXECUTABLE,
+                format!("cannot join the control group at {}: {e}", procs_file.display()),
+            );
+        }
+    }
+    if let Err(e) = exec::set_controlling_terminal() {
+        return (EXIT_NOT_EXECUTABLE, format!("cannot set the controlling terminal: {e}"));
+    }
+    // Unlike the node's own files, a task's files are world-readable.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+    // Make the OOM killer prefer tasks to servers. Some kernels lack this file.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "500");
+    if let Some(run_as) = run_as {
+        let user = serde_json::from_str::<RunAs>(run_as).map_err(io::Error::from);
+        if let Err(e) = user.and_then(|user| user.assume()) {
+            return (EXIT_NOT_EXECUTABLE, format!("cannot switch to the task's user: {e}"));
+        }
+    }
+    // Die with the shim, which may have been killed already. Switching users resets this.
+    let death_signal_set = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
+    if death_signal_set.is_err()
+        || rustix::process::getppid().is_none_or(|parent| parent == Pid::INIT)
+    {
+        return (EXIT_NOT_EXECUTABLE, "the task's job-keeper process has exited".into());
+    }
+    let Some((program, arguments)) = command.split_first() else {
+        return (EXIT_NOT_EXECUTABLE, "no command specified".into());
+    };
+    let e = Command::new(program).args(arguments).exec();
+    let code = exit_code_of(&e);
+    let hint = if code == EXIT_NOT_FOUND && program.contains('/') && !program.starts_with('/') {
+        "; a task starts in an empty directory, so use the program's absolute path"
+    } else {
+        ""
+    };
+    (code, format!("cannot run {program}: {e}{hint}"))
+}
+
+/// Runs a shim until its task has ended. `exec_args` holds the arguments that invoke [`exec_task`], up to
+/// the cgroup paths.
+pub async fn run_shim(exec_args: &[String]) -> Result<(), String> {
+    let _ = std::ffi::CString::new(PROCESS_NAME).map(|name| rustix::thread::set_name(&name));
+    let not_from_agent =
+        |_| "this command is internal: only a node's job agent can start it".to_owned();
+    let mut agent = AgentConnection::from_stdin().map_err(not_from_agent)?;
+    let mut spec = loop {
+        match agent.next().await {
+            AgentEvent::Connected => {}
+            AgentEvent::Command(ShimCommand::Start(spec)) => break spec,
+            // The agent exited before sending `Start`.
+            AgentEvent::Command(_) | AgentEvent::Disconnected => return Ok(()),
+        }
+    };
+    let report =
+        run_task(exec_args, &mut spec, &mut agent).await.unwrap_or_else(|e| ShimReport::Ended {
+            end: RunEnd::NotStarted { error: e.to_string() },
+            stderr: String::new(),
+        });
+    // Report both ways: the agent may be gone, or the disk full.
+    let _ = std::fs::write(spec.dir.join(FINAL_REPORT), encode_line(&report));
+    agent.send(&report).await;
+    Ok(())
+}
+
+fn encode_line(report: &ShimReport) -> String {
+    serde_json::to_string(report).unwrap_or_default() + "\n"
+}
+
+/// The connection to the current agent.
+struct AgentConnection {
+    listener: UnixListener,
+    stream: Option<BufReader<UnixStream>>,
+    /// A partially read line.
+    line: Vec<u8>,
+}
+
+enum AgentEvent {
+    Connected,
+    Command(ShimCommand),
+    Disconnected,
+}
+
+impl AgentConnection {
+    /// Uses stdin as the listening socket.
+    fn from_stdin() -> io::Result<AgentConnection> {
+        let socket = io::stdin().as_fd().try_clone_to_owned()?;
+        let listener = std::os::unix::net::UnixListener::from(socket);
+        listener.local_addr()?;
+        listener.set_nonblocking(true)?;
+        Ok(AgentConnection {
+            listener: UnixListener::from_std(listener)?,
+            stream: None,
+            line: Vec::new(),
+        })
+    }
+
+    /// Waits for the next message or connection change. Cancel safe.
+    async fn next(&mut self) -> AgentEvent {
+        // A node has one agent at a time, so accept only after the current one disconnects.
+        while let Some(stream) = &mut self.stream {
+            let read = stream.take(LINE_MAX).read_until(b'\n', &mut self.line).await;
+            let line = std::mem::take(&mut self.line);
+            if read.is_err() || !line.ends_with(b"\n") {
+                self.stream = None;
+                return AgentEvent::Disconnected;
+            }
+            if let Ok(message) = serde_json::from_slice(&line) {
+                return AgentEvent::Command(message);
+            }
+        }
+        loop {
+            match self.listener.accept().await {
+                Ok((stream, _)) => {
+                    self.stream = Some(BufReader::new(stream));
+                    return AgentEvent::Connected;
+                }
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn send(&mut self, report: &ShimReport) {
+        if let Some(stream) = &mut self.stream {
+            let _ = stream.write_all(encode_line(report).as_bytes()).await;
+        }
+    }
+}
+
+/// Locks the task's volumes, waiting for an earlier run that is still stopping.
+async fn lock_volumes(spec: &mut LaunchSpec, agent: &mut AgentConnection) -> io::Result<Vec<File>> {
+    let deadline = tokio::time::Instant::now() + spec.grace_period() + VOLUME_WAIT;
+    loop {
+        let busy = match volumes::lock_for_task(&spec.volumes) {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => e,
+            locked => return locked,
+        };
+        match tokio::time::timeout(VOLUME_POLL_INTERVAL, agent.next()).await {
+            Ok(AgentEvent::Command(ShimCommand::Deadline(later @ 1..))) => spec.deadline_ms = later,
+            Err(_) if tokio::time::Instant::now() < deadline => {}
+            // The time is up, the task is to stop, or the agent is gone.
+            _ => return Err(busy),
+        }
+    }
+}
+
+/// Returns whether the task may start. A slow start can outlast the first deadline while the agent
+/// has already sent later ones.
+async fn renew_deadline(deadline_ms: &mut u64, agent: &mut AgentConnection) -> bool {
+    while *deadline_ms <= since_boot_ms() {
+        match tokio::time::timeout(POLL_INTERVAL, agent.next()).await {
+            Ok(AgentEvent::Command(ShimCommand::Deadline(later @ 1..))) => *deadline_ms = later,
+            _ => return false,
+        }
+    }
+    true
+}
+
+async fn run_task(
+    exec_args: &[String],
+    spec: &mut LaunchSpec,
+    agent: &mut AgentConnection,
+) -> io::Result<ShimReport> {
+    let _locks = lock_volumes(spec, agent).await?;
+    let mut network = match &spec.network {
+        Some(network) => Some(Network::start(network).await?),
+        None => None,
+    };
+    if !renew_deadline(&mut spec.deadline_ms, agent).await {
+        return Ok(ShimReport::DeadlineMissed);
+    }
+    let spec = &*spec;
+    let work = spec.dir.join(WORK_DIR);
+    std::fs::create_dir_all(&work)
+        .map_err(|e| io::Error::other(format!("{}: {e}", work.display())))?;
+    // A task runs even if its socket cannot be created.
+    let exec_listener = exec::listen(&spec.dir).ok();
+    let mut command = spec.command_for(exec_args, &spec.command)?;
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut program = Program::start(&mut command, Tracking::All)?;
+    // If the shim is killed, the parent-death signal reaches only the task's first process.
+    let _guard = program.pid().map(GroupGuard::new).transpose()?;
+    let (gap, gaps) = mpsc::channel(1);
+    let stdout = program.stdout.take().map(ChildStdout::from_std).transpose()?;
+    let stdout =
+        copy_output(stdout, OutputWriter::new(&spec.dir, OutputStream::Stdout), gap.clone());
+    let stderr = program.stderr.take().map(ChildStderr::from_std).transpose()?;
+    let stderr = copy_output(stderr, OutputWriter::new(&spec.dir, OutputStream::Stderr), gap);
+    let copied = tokio::spawn(async { tokio::join!(stdout, stderr).1 });
+    agent.send(&ShimReport::Started).await;
+    tokio::spawn(process_tree::reap_orphans());
+    let end = tokio::select! {
+        end = supervise(&program, spec, agent, gaps) => end,
+        never = main_process::watch(&program, spec.pid_file.as_deref()) => match never {},
+        never = exec::serve(exec_listener, exec_args, spec) => match never {},
+        error = network_failure(&mut network) => Err(error),
+    };
+    program.kill();
+    let _ = program.wait_for_exit().await;
+    let Some(end) = end? else { return Ok(ShimReport::DeadlineMissed) };
+    if let Some(network) = &network {
+        network.flush().await;
+    }
+    let tail = tokio::time::timeout(DRAIN_TIMEOUT, copied).await;
+    Ok(ShimReport::Ended { end, stderr: tail.ok().and_then(Result::ok).unwrap_or_default() })
+}
+
+/// Waits until the task's network stops working, or forever if it has none of its own.
+async fn network_failure(network: &mut Option<Network>) -> io::Error {
+    match network {
+        Some(network) => network.wait_for_failure().await,
+        None => std::future::pending().await,
+    }
+}
+
+fn run_end_from_status(status: ExitStatus) -> RunEnd {
+    match (status.code(), status.signal()) {
+        (Some(code), _) => RunEnd::Exited { code },
+        (None, signal) => RunEnd::Signalled { signal: signal.unwrap_or(0) },
+    }
+}
+
+/// Waits for the task to exit. Returns `None` if it may not run any longer.
+async fn supervise(
+    program: &Program,
+    spec: &LaunchSpec,
+    agent: &mut AgentConnection,
+    mut output_errors: mpsc::Receiver<String>,
+) -> io::Result<Option<RunEnd>> {
+    let time_limit = tokio::time::sleep(spec.run_s.map_or(Duration::MAX, Duration::from_secs));
+    tokio::pin!(time_limit);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let stop = spec.stop_signal.and_then(Signal::from_named_raw).unwrap_or(Signal::TERM);
+    let grace = spec.grace_period();
+    let (mut deadline, mut timed_out, mut terminated) = (spec.deadline_ms, None, false);
+    loop {
+        let remaining = Duration::from_millis(deadline.saturating_sub(since_boot_ms()));
+        tokio::select! {
+            biased;
+            status = program.wait_for_exit() => {
+                // If the shim got SIGTERM, the task did not exit on its own and is rerun.
+                return Ok(Some(timed_out.unwrap_or(run_end_from_status(status?))).filter(|_| !terminated));
+            }
+            event = agent.next() => match event {
+                AgentEvent::Connected => agent.send(&ShimReport::Started).await,
+                AgentEvent::Command(ShimCommand::Deadline(0)) => return Ok(None),
+                AgentEvent::Command(ShimCommand::Deadline(later)) => deadline = later,
+                AgentEvent::Command(ShimCommand::Stop) => program.terminate_within(stop, grace),
+                AgentEvent::Command(ShimCommand::Start(_)) => {}
+                AgentEvent::Disconnected => deadline = deadline.min(since_boot_ms().saturating_add(spec.adoption_timeout_ms)),
+            },
+            Some(reason) = output_errors.recv() => agent.send(&ShimReport::OutputLost(reason)).await,
+            _ = terminate.recv() => {
+                terminated = true;
+                program.terminate_within(stop, grace);
+            }
+            () = &mut time_limit, if timed_out.is_none() => {
+                timed_out = Some(RunEnd::TimedOut { limit_s: spec.run_s.unwrap_or(0) });
+                program.terminate_within(stop, grace);
+            }
+            () = tokio::time::sleep(remaining.min(POLL_INTERVAL)) => {
+                // If the node's data directory was removed, no agent can find this shim.
+                let is_lost = agent.stream.is_none() && !spec.dir.join(SOCKET).exists();
+                if is_lost || deadline <= since_boot_ms() {
+                    return Ok(None);
+                }
+            }
+        }
+    }
+}
+
+/// Copies a pipe to the output files, and returns the tail.
+async fn copy_output(
+    pipe: Option<impl AsyncRead + Unpin>,
+    mut writer: OutputWriter,
+    output_errors: mpsc::Sender<String>,
+) -> String {
+    let Some(mut pipe) = pipe else { return String::new() };
+    let (mut bytes, mut tail) = (vec![0; 64 << 10], VecDeque::new());
+    let mut failed = false;
+    while let Ok(count @ 1..) = pipe.read(&mut bytes).await {
+        // A full disk leaves a gap in the output but does not stop the task.
+        if let (Err(e), false) = (writer.write(&bytes[..count], now_ms()), failed) {
+            let _ = output_errors.try_send(e.to_string());
+            failed = true;
+        }
+        tail.extend(&bytes[..count]);
+        let excess = tail.len().saturating_sub(STDERR_MAX);
+        tail.drain(..excess);
+    }
+    String::from_utf8_lossy(tail.make_contiguous()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn slow_start_uses_the_renewed_deadline() {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = UnixListener::bind(dir.path().join(SOCKET)).unwrap();
+        let (mut sender, stream) = UnixStream::pair().unwrap();
+        let stream = Some(BufReader::new(stream));
+        let mut agent = AgentConnection { listener, stream, line: Vec::new() };
+        let deadline_ms = since_boot_ms() + 3_600_000;
+        for command in
+            [ShimCommand::Deadline(2), ShimCommand::Deadline(deadline_ms), ShimCommand::Deadline(0)]
+        {
+            let line = serde_json::to_string(&command).unwrap() + "\n";
+            sender.write_all(line.as_bytes()).await.unwrap();
+        }
+        let mut until = 1;
+        assert!(renew_deadline(&mut until, &mut agent).await && until == deadline_ms);
+        assert!(!renew_deadline(&mut 1, &mut agent).await, "the agent has withdrawn the task");
+    }
+}

@@ -1,0 +1,144 @@
+//! The agent's handle to a shim, either newly started or adopted.
+
+use crate::shim::{FINAL_REPORT, PROCESS_NAME, SOCKET, ShimCommand, ShimReport};
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, WaitOptions, waitpid};
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixListener, UnixStream as BlockingStream};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+
+/// A handle to a shim. Dropping it leaves the shim and its task running.
+pub(crate) struct ShimHandle {
+    pub pid: i32,
+    dir: PathBuf,
+    /// `None` if the shim has exited.
+    stream: Option<UnixStream>,
+    /// Received bytes not yet parsed.
+    unread: Vec<u8>,
+}
+
+/// Calls `action` with a short path to a socket in `dir`, since the real path may exceed the limit
+/// for socket addresses.
+pub(crate) fn with_short_path<T>(
+    dir: &Path,
+    name: &str,
+    action: impl FnOnce(&Path) -> io::Result<T>,
+) -> io::Result<T> {
+    let dir = File::open(dir)?;
+    action(Path::new(&format!("/proc/self/fd/{}/{name}", dir.as_raw_fd())))
+}
+
+fn connect(dir: &Path) -> io::Result<UnixStream> {
+    let stream = with_short_path(dir, SOCKET, |socket| BlockingStream::connect(socket))?;
+    stream.set_nonblocking(true)?;
+    UnixStream::from_std(stream)
+}
+
+impl ShimHandle {
+    /// Starts a shim for the task in `dir` by running this binary with `arguments`.
+    pub fn start(arguments: &[String], dir: &Path) -> io::Result<ShimHandle> {
+        fs::create_dir_all(dir)?;
+        let listener = with_short_path(dir, SOCKET, |socket| UnixListener::bind(socket))?;
+        fs::set_permissions(dir.join(SOCKET), Permissions::from_mode(0o600))?;
+        let stream = Some(connect(dir)?);
+        // `/proc/self/exe` works even if the binary was replaced. A distinct name keeps shims
+        // alive when nodes are killed by name, so they can still stop their tasks.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0(PROCESS_NAME).args(arguments).process_group(0);
+        // A balancer identifies a process's job by this working directory.
+        command.current_dir(dir);
+        // The shim makes no connections, and would fail on paths relative to the node's directory.
+        for variable in ["SYNOD_CLUSTER_FILE", "SYNOD_CACERT", "SYNOD_CERT", "SYNOD_KEY"] {
+            command.env_remove(variable);
+        }
+        // Shims outlive the node, so they must not hold its log pipe open.
+        command.stdin(OwnedFd::from(listener)).stdout(Stdio::null()).stderr(Stdio::null());
+        let pid = Pid::from_child(&command.spawn()?).as_raw_pid();
+        Ok(ShimHandle { pid, dir: dir.to_owned(), stream, unread: Vec::new() })
+    }
+
+    /// Returns the shim in `dir`, if it is running or left a final report.
+    pub fn find(dir: &Path, pid: i32) -> Option<ShimHandle> {
+        let stream = connect(dir).ok();
+        if stream.is_none() {
+            // After a reload by `exec`, the shim is still our child and must be reaped.
+            let _ = Pid::from_raw(pid).map(|pid| waitpid(Some(pid), WaitOptions::NOHANG));
+        }
+        let shim = ShimHandle { pid, dir: dir.to_owned(), stream, unread: Vec::new() };
+        (shim.stream.is_some() || shim.final_report().is_some()).then_some(shim)
+    }
+
+    fn final_report(&self) -> Option<ShimReport> {
+        serde_json::from_slice(&fs::read(self.dir.join(FINAL_REPORT)).ok()?).ok()
+    }
+
+    pub async fn send(&mut self, command: &ShimCommand) {
+        let mut line = serde_json::to_vec(command).unwrap_or_default();
+        line.push(b'\n');
+        if let Some(stream) = &mut self.stream {
+            // If the shim is gone, the next read detects it.
+            let _ = stream.write_all(&line).await;
+        }
+    }
+
+    /// Receives the next message, or `None` if the shim was killed. Cancel safe.
+    pub async fn recv(&mut self) -> Option<ShimReport> {
+        while let Some(stream) = &mut self.stream {
+            if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.unread.drain(..=end).collect();
+                // Skip unknown messages from another release.
+                if let Ok(report) = serde_json::from_slice(&line) {
+                    return Some(report);
+                }
+            } else if stream.read_buf(&mut self.unread).await.unwrap_or(0) == 0 {
+                break;
+            }
+        }
+        self.final_report()
+    }
+
+    /// Kills the task if it is still running, and waits for the task and the shim to exit.
+    pub async fn kill(mut self) {
+        self.send(&ShimCommand::Deadline(0)).await;
+        let Some(mut stream) = self.stream else { return };
+        let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
+        // An adopted shim may not be our child.
+        let Some(pid) = Pid::from_raw(self.pid) else { return };
+        let wait = move || retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty()));
+        let _ = tokio::task::spawn_blocking(wait).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+
+    #[tokio::test]
+    async fn shim_is_found_by_its_directory() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        // The path exceeds the length limit of a Unix socket address.
+        let dir = temp_dir.path().join("x".repeat(200));
+        fs::create_dir(&dir).unwrap();
+        let listener = with_short_path(&dir, SOCKET, |socket| UnixListener::bind(socket)).unwrap();
+        let mut shim = ShimHandle::find(&dir, 0).unwrap();
+        let (mut stream, _) = listener.accept().unwrap();
+        stream.write_all(b"\"of_a_later_release\"\n\"began\"\n\"alo").unwrap();
+        drop((stream, listener));
+        assert_eq!(shim.recv().await, Some(ShimReport::Started));
+        assert_eq!(shim.recv().await, None, "it was killed");
+        fs::remove_file(dir.join(SOCKET)).unwrap();
+        assert!(ShimHandle::find(&dir, 0).is_none());
+
+        fs::write(dir.join(FINAL_REPORT), "\"alone\"").unwrap();
+        let mut shim = ShimHandle::find(&dir, 0).unwrap();
+        assert_eq!(shim.recv().await, Some(ShimReport::DeadlineMissed));
+    }
+}

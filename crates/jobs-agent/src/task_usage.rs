@@ -1,0 +1,307 @@
+//! Reports the resource use, calls and log lines of a node's tasks as series.
+
+use crate::cgroups::Enforcement;
+use crate::container::bundle_dir;
+use crate::logs::{LineCount, LogCounter};
+use crate::process_stats::{ProcessTree, Reading};
+use crate::registration::instance_name;
+use crate::task_runner::TaskRunner;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use synod_jobs::model::run_outcome::RunOutcome;
+use synod_jobs::model::runs::run_name;
+use synod_jobs::{Job, RunEnd, now_ms};
+use synod_jobs_containers::Calls;
+
+/// Maximum tasks reported per node. Services come first.
+const TASKS_MAX: usize = 1_000;
+/// Age at which a batch task is first reported. Shorter ones would only fill the series limit.
+const BATCH_AGE_MIN_MS: u64 = 60_000;
+/// How long the restarts of a task that is not running are reported. Exceeds the longest backoff.
+const RESTARTS_RETENTION_MS: u64 = 120_000;
+/// A run that was placed longer ago than this may have been adopted.
+const FRESH_RUN_MS: u64 = 10_000;
+/// The environment variable that a service sets to `off` to exclude its log templates from the
+/// series.
+const TEMPLATES_VARIABLE: &str = "SYNOD_LOG_TEMPLATES";
+
+/// The job name and instance name of a task.
+type TaskName = (String, String);
+
+/// The resource use of one task.
+#[derive(Clone, PartialEq, Debug)]
+pub struct TaskSample {
+    /// The job's name.
+    pub job: String,
+    /// The task's name, as balancers list it.
+    pub instance: String,
+    /// The number of times the task has exited unexpectedly on this node.
+    pub restarts: u64,
+    /// The exit code of the last unexpected exit, or 128 plus its signal.
+    pub last_exit_code: Option<i32>,
+    /// `None` while the task is not running.
+    pub resources: Option<TaskResources>,
+    /// The requests that its current run has sent, if it is an isolated container.
+    pub calls: Vec<Calls>,
+}
+
+/// The resources of a running task.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct TaskResources {
+    /// CPU time of this run.
+    pub cpu_seconds: f64,
+    /// Time that this run has waited for a CPU.
+    pub cpu_waiting_seconds: f64,
+    /// Memory in use.
+    pub memory_bytes: u64,
+    /// The hard memory limit.
+    pub memory_limit_bytes: u64,
+    /// Threads of all its processes.
+    pub threads: u64,
+    /// File descriptors of all its processes.
+    pub open_files: u64,
+}
+
+/// Monotonic counters built from readings. A raw reading can decrease when a thread or process
+/// exits unobserved.
+#[derive(Default, Debug)]
+struct Totals {
+    last: Reading,
+    cpu_us: u64,
+    waiting_us: u64,
+}
+
+impl Totals {
+    fn update(&mut self, reading: Reading, memory_limit_bytes: u64) -> TaskResources {
+        self.cpu_us += reading.cpu_us.saturating_sub(self.last.cpu_us);
+        for (thread, us) in &reading.waiting_us {
+            self.waiting_us += us.saturating_sub(*self.last.waiting_us.get(thread).unwrap_or(&0));
+        }
+        self.last = reading;
+        TaskResources {
+            cpu_seconds: self.cpu_us as f64 / 1e6,
+            cpu_waiting_seconds: self.waiting_us as f64 / 1e6,
+            memory_bytes: self.last.memory_bytes,
+            memory_limit_bytes,
+            threads: self.last.threads,
+            open_files: self.last.open_files,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Run {
+    shim_pid: i32,
+    cgroup: Option<(Enforcement, PathBuf)>,
+    memory_limit: u64,
+    /// The bundle directory of an isolated container.
+    bundle: Option<PathBuf>,
+    totals: Mutex<Totals>,
+}
+
+#[derive(Default, Debug)]
+struct Entry {
+    run: Option<Arc<Run>>,
+    is_batch: bool,
+    /// When the current run was placed, or else when the last one ended.
+    since_ms: u64,
+    restarts: u64,
+    last_exit_code: Option<i32>,
+}
+
+/// A run whose lines are to be counted.
+#[derive(Debug)]
+struct NewLog {
+    service: String,
+    dir: PathBuf,
+    is_adopted: bool,
+}
+
+/// The tasks of a node. The agent registers them, and the owner of the agent samples them.
+#[derive(Default, Debug)]
+pub struct TaskUsage {
+    tasks: Mutex<BTreeMap<TaskName, Entry>>,
+    /// Passes runs to `lines`, which is locked while files are read.
+    new_logs: Mutex<Vec<NewLog>>,
+    lines: Mutex<LogCounter>,
+}
+
+/// Keeps a run registered until dropped.
+pub(crate) struct TrackedRun<'a> {
+    usage: &'a TaskUsage,
+    name: TaskName,
+    shim_pid: i32,
+}
+
+impl Drop for TrackedRun<'_> {
+    fn drop(&mut self) {
+        let mut tasks = self.usage.lock();
+        let Some(entry) = tasks.get_mut(&self.name) else { return };
+        // The task's next run may have begun while this one was stopping.
+        if entry.run.take_if(|run| run.shim_pid == self.shim_pid).is_some() {
+            entry.since_ms = now_ms();
+        }
+    }
+}
+
+impl TaskUsage {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<TaskName, Entry>> {
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn track(&self, name: TaskName, run: Run, is_batch: bool, since_ms: u64) -> TrackedRun<'_> {
+        let (shim_pid, mut tasks) = (run.shim_pid, self.lock());
+        let entry = tasks.entry(name.clone()).or_default();
+        (entry.run, entry.is_batch, entry.since_ms) = (Some(Arc::new(run)), is_batch, since_ms);
+        TrackedRun { usage: self, name, shim_pid }
+    }
+
+    fn count_restart(&self, name: TaskName, exit_code: Option<i32>, now_ms: u64) {
+        let mut tasks = self.lock();
+        let entry = tasks.entry(name).or_default();
+        (entry.restarts, entry.since_ms) = (entry.restarts + 1, now_ms);
+        entry.last_exit_code = exit_code;
+    }
+
+    /// Counts the services' lines. Reads files, so it must not run on an async worker thread.
+    pub fn count_lines(&self, now_ms: u64) -> Vec<LineCount> {
+        let new_logs =
+            std::mem::take(&mut *self.new_logs.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        new_logs.into_iter().for_each(|log| lines.follow(log.service, log.dir, log.is_adopted));
+        lines.update(now_ms)
+    }
+
+    /// Measures all tasks. Reads files, so it must not run on an async worker thread.
+    pub fn sample(&self, now_ms: u64) -> Vec<TaskSample> {
+        let mut due = Vec::new();
+        self.lock().retain(|name, entry| {
+            let age_ms = now_ms.saturating_sub(entry.since_ms);
+            let keep = entry.run.is_some() || entry.restarts > 0 && age_ms <= RESTARTS_RETENTION_MS;
+            if keep && (!entry.is_batch || age_ms >= BATCH_AGE_MIN_MS) {
+                let sample = TaskSample {
+                    job: name.0.clone(),
+                    instance: name.1.clone(),
+                    restarts: entry.restarts,
+                    last_exit_code: entry.last_exit_code,
+                    resources: None,
+                    calls: Vec::new(),
+                };
+                due.push((entry.is_batch, sample, entry.run.clone()));
+            }
+            keep
+        });
+        due.sort_by_key(|(is_batch, ..)| *is_batch);
+        let (mut tree, mut samples) = (None, Vec::new());
+        for (_, mut sample, run) in due.into_iter().take(TASKS_MAX) {
+            if let Some(run) = run {
+                sample.resources = run.measure(&mut tree);
+                sample.calls = run.bundle.as_deref().map(Calls::load).unwrap_or_default();
+            }
+            samples.push(sample);
+        }
+        samples
+    }
+}
+
+impl Run {
+    /// Returns `None` if the run has no process yet, or none left.
+    fn measure(&self, tree: &mut Option<ProcessTree>) -> Option<TaskResources> {
+        let reading = match &self.cgroup {
+            Some((level, dir)) => Reading::from_cgroup(self.shim_pid, *level, dir),
+            None => {
+                Reading::from_descendants(self.shim_pid, tree.get_or_insert_with(ProcessTree::scan))
+            }
+        };
+        let mut totals = self.totals.lock().unwrap_or_else(PoisonError::into_inner);
+        (reading.threads > 0).then(|| totals.update(reading, self.memory_limit))
+    }
+}
+
+impl TaskRunner {
+    fn usage_name(&self) -> TaskName {
+        (self.job.clone(), instance_name(self.task, &self.shared.settings.name))
+    }
+
+    /// Tracks this run's resource usage until the guard is dropped.
+    pub(crate) fn track_usage(&self, job: &Job, shim_pid: i32) -> TrackedRun<'_> {
+        let cgroups = &self.shared.cgroups;
+        let name = run_name(&self.job, self.task, self.token);
+        let (dir, run_dir) = (cgroups.memory_dir(&name), self.shared.settings.dir.join(&name));
+        if job.is_service && job.env.get(TEMPLATES_VARIABLE).is_none_or(|value| value != "off") {
+            let is_adopted = now_ms().saturating_sub(self.grant.since_ms) > FRESH_RUN_MS;
+            let log = NewLog { service: self.job.clone(), dir: run_dir.clone(), is_adopted };
+            let new_logs = &self.shared.settings.usage.new_logs;
+            new_logs.lock().unwrap_or_else(PoisonError::into_inner).push(log);
+        }
+        let run = Run {
+            shim_pid,
+            cgroup: dir.map(|dir| (cgroups.enforcement(), dir)),
+            memory_limit: job.memory_max.unwrap_or(self.grant.memory),
+            bundle: job.isolation.as_ref().map(|_| bundle_dir(&run_dir)),
+            totals: Mutex::default(),
+        };
+        self.shared.settings.usage.track(
+            self.usage_name(),
+            run,
+            !job.is_service,
+            self.grant.since_ms,
+        )
+    }
+
+    /// Counts an unexpected exit of a service instance.
+    pub(crate) fn count_restart(&self, run: &RunOutcome) {
+        let exit_code = match run {
+            RunOutcome::Ended { end: RunEnd::Exited { code }, .. } => Some(*code),
+            RunOutcome::Ended { end: RunEnd::Signalled { signal }, .. } => Some(128 + signal),
+            RunOutcome::Ended { end: RunEnd::OutOfMemory { .. }, .. } => Some(128 + libc::SIGKILL),
+            _ => None,
+        };
+        self.shared.settings.usage.count_restart(self.usage_name(), exit_code, now_ms());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_never_decrease_when_threads_or_processes_exit() {
+        let mut totals = Totals::default();
+        let mut update = |cpu_us, waiting: &[(i32, u64)]| {
+            let waiting_us = waiting.iter().copied().collect();
+            totals.update(Reading { cpu_us, waiting_us, ..Reading::default() }, 0);
+            (totals.cpu_us, totals.waiting_us)
+        };
+        assert_eq!(update(100, &[(1, 10), (2, 50)]), (100, 60));
+        assert_eq!(update(40, &[(1, 15)]), (100, 65));
+        assert_eq!(update(70, &[(1, 15), (3, 5)]), (130, 70));
+    }
+
+    #[test]
+    fn tasks_are_reported_while_they_run_or_keep_restarting() {
+        let usage = TaskUsage::default();
+        let name = |job: &str| (job.to_owned(), "0@n1".to_owned());
+        let run = |shim_pid| Run {
+            shim_pid,
+            cgroup: Some((Enforcement::CgroupV2, "/nonexistent".into())),
+            memory_limit: 0,
+            bundle: None,
+            totals: Mutex::default(),
+        };
+        let reported = |at_ms| -> Vec<String> {
+            usage.sample(at_ms).iter().map(|s| format!("{} {}", s.job, s.restarts)).collect()
+        };
+        let batch = usage.track(name("batch"), run(1), true, 0);
+        let old = usage.track(name("web"), run(2), false, 0);
+        let new = usage.track(name("web"), run(3), false, 0);
+        drop(old);
+        assert_eq!(reported(1), ["web 0"]);
+        assert_eq!(reported(BATCH_AGE_MIN_MS), ["web 0", "batch 0"]);
+        drop((batch, new));
+        usage.count_restart(name("web"), Some(1), 5);
+        assert_eq!(reported(RESTARTS_RETENTION_MS), ["web 1"]);
+        assert!(reported(2 * RESTARTS_RETENTION_MS).is_empty());
+    }
+}

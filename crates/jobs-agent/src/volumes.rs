@@ -1,0 +1,258 @@
+//! The directories of this node's volumes: creating, locking and deleting them.
+//!
+//! Each volume has a directory with its data and a lock file. The shim locks that file before it
+//! starts a task, and the task inherits the lock. A second task therefore cannot start while the
+//! shim or any process of the first task is alive, regardless of the state in the agent or the
+//! cluster.
+
+use crate::NodeSettings;
+use crate::task_runner::{AgentContext, TaskRunner};
+use rustix::io::{FdFlags, fcntl_setfd};
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use synod_client::{Change, Client, Condition, Error};
+use synod_jobs::model::keys;
+use synod_jobs::model::records::encode;
+use synod_jobs::model::volume::DATA_MISSING;
+use synod_jobs::{JobSnapshot, Stored, VolumeId, VolumeKey, VolumeRecord};
+use tokio::sync::watch;
+
+/// The directory of all volumes, next to the task directories.
+const VOLUMES_DIR: &str = "volumes";
+/// Entries in a volume's directory.
+pub(crate) const DATA_DIR: &str = "data";
+const LOCK_FILE: &str = "lock";
+/// Delay before retrying a cluster request or a removal.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often the directory is compared with the records while none of them changes.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// Replaces `SCAN_INTERVAL` while a directory is missing, because a load would abandon it.
+const RESCAN_INTERVAL: Duration = Duration::from_millis(200);
+/// The maximum number of orphans, and of missing volumes, in a node's offer.
+const REPORTED_MAX: usize = 200;
+
+fn volume_dir(jobs_dir: &Path, key: &VolumeKey, record: &VolumeRecord) -> PathBuf {
+    jobs_dir.join(VOLUMES_DIR).join(VolumeId::new(key, record).dir_name())
+}
+
+/// Returns the directory of a task's volume, and creates it on first use.
+pub(crate) async fn open(runner: &TaskRunner, name: &str) -> Result<PathBuf, String> {
+    let (shared, key) = (&*runner.shared, (name.to_owned(), runner.task));
+    let failed =
+        |reason: &dyn std::fmt::Display| format!("volume {name}/{}: {reason}", runner.task);
+    if !runner.grant.extras.volumes.contains(&key.0) {
+        return Err(failed(&"the scheduler did not assign it to this task"));
+    }
+    loop {
+        match try_open(shared, &key).await {
+            Ok(dir) => return Ok(dir),
+            Err(OpenError::Changed | OpenError::Cluster(Error::Unavailable(_)))
+                if !shared.should_give_up() =>
+            {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            Err(OpenError::Changed) => {
+                return Err(failed(&"the volume's record was modified concurrently"));
+            }
+            Err(OpenError::Cluster(e)) => return Err(failed(&e)),
+            Err(OpenError::Unusable(reason)) => return Err(failed(&reason)),
+        }
+    }
+}
+
+enum OpenError {
+    /// The record changed after it was read.
+    Changed,
+    Cluster(Error),
+    Unusable(String),
+}
+
+async fn try_open(shared: &AgentContext, key: &VolumeKey) -> Result<PathBuf, OpenError> {
+    let record_key = keys::volume(&key.0, key.1);
+    let (_, entries) = shared.client.read_all(&record_key).await.map_err(OpenError::Cluster)?;
+    let stored = JobSnapshot::from_entries(&entries).volumes.remove(key);
+    let Some(Stored { record, modified, .. }) =
+        stored.filter(|v| v.record.node == shared.settings.name && !v.record.removing)
+    else {
+        return Err(OpenError::Unusable("it is not on this node, or is being removed".into()));
+    };
+    let dir = volume_dir(&shared.settings.dir, key, &record);
+    let (target, initialized) = (dir.clone(), record.initialized);
+    let ensured = tokio::task::spawn_blocking(move || ensure_dir(&target, initialized)).await;
+    let ensured = ensured.unwrap_or_else(|e| Err(io::Error::other(e)));
+    ensured.map_err(|e| OpenError::Unusable(format!("{}: {e}", dir.display())))?;
+    if !initialized {
+        let unchanged = Condition::Modified(record_key.clone(), modified);
+        let put = Change::Put(record_key, encode(&VolumeRecord { initialized: true, ..record }), 0);
+        let written = shared.client.write_if(vec![unchanged], vec![put], None).await;
+        written.map_err(OpenError::Cluster)?.ok_or(OpenError::Changed)?;
+    }
+    Ok(dir)
+}
+
+/// Creates a new volume's directory durably, or checks that an existing volume's is still there.
+fn ensure_dir(dir: &Path, initialized: bool) -> io::Result<()> {
+    let data = dir.join(DATA_DIR);
+    if initialized && !data.try_exists()? {
+        return Err(io::Error::other(format!(
+            "{DATA_MISSING}. Put the directory back, or load its dump with `synod backup recover \
+             --volumes`"
+        )));
+    }
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&data)?;
+    File::options().create(true).append(true).open(dir.join(LOCK_FILE))?;
+    if !initialized {
+        // Sync the volume's directory, the `volumes` directory and the node's directory.
+        for parent in dir.ancestors().take(3) {
+            File::open(parent)?.sync_all()?;
+        }
+    }
+    Ok(())
+}
+
+/// Locks a volume, or fails with [`io::ErrorKind::WouldBlock`] if it is in use.
+fn lock(dir: &Path) -> io::Result<File> {
+    let file = File::open(dir.join(LOCK_FILE))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::Error(e)) => Err(e),
+        Err(TryLockError::WouldBlock) => Err(io::Error::new(
+            io::ErrorKind::WouldBlock,
+            format!("the volume in {} is in use by another process", dir.display()),
+        )),
+    }
+}
+
+/// Locks all of a task's volumes or none. Child processes inherit the locks.
+pub(crate) fn lock_for_task(dirs: &[PathBuf]) -> io::Result<Vec<File>> {
+    let inheritable = |dir: &PathBuf| -> io::Result<File> {
+        let file = lock(dir)?;
+        fcntl_setfd(&file, FdFlags::empty())?;
+        Ok(file)
+    };
+    dirs.iter().map(inheritable).collect()
+}
+
+/// Deletes a volume's directory, unless it is in use.
+fn delete_dir(dir: &Path) -> io::Result<()> {
+    let is_gone = |e: &io::Error| e.kind() == io::ErrorKind::NotFound;
+    let _lock = match lock(dir) {
+        Err(e) if !is_gone(&e) => return Err(e),
+        locked => locked.ok(),
+    };
+    match fs::remove_dir_all(dir) {
+        Err(e) if !is_gone(&e) => Err(e),
+        _ => Ok(()),
+    }
+}
+
+/// The differences between a node's volume directories and the records.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub(crate) struct Scan {
+    /// The directories that no record assigns to this node, newest first.
+    pub orphans: Vec<VolumeId>,
+    /// The volumes whose directories are gone. `None` before the first scan.
+    pub missing: Option<Vec<VolumeId>>,
+}
+
+fn scan(settings: &NodeSettings, view: &JobSnapshot) -> Scan {
+    let dirs = fs::read_dir(settings.dir.join(VOLUMES_DIR)).into_iter().flatten().flatten();
+    let ids = dirs.filter_map(|dir| VolumeId::from_dir_name(dir.file_name().to_str()?));
+    let mut orphans: Vec<VolumeId> =
+        ids.filter(|id| !view.is_assigned(&settings.name, id)).collect();
+    orphans.sort_by(|a, b| b.created_ms.cmp(&a.created_ms).then(a.cmp(b)));
+    orphans.truncate(REPORTED_MAX);
+    let missing = view.volumes.iter().filter(|(key, Stored { record, .. })| {
+        let data = || volume_dir(&settings.dir, key, record).join(DATA_DIR);
+        record.node == settings.name
+            && record.initialized
+            && matches!(data().try_exists(), Ok(false))
+    });
+    let missing = missing.map(|(key, stored)| VolumeId::new(key, &stored.record));
+    Scan { orphans, missing: Some(missing.take(REPORTED_MAX).collect()) }
+}
+
+/// Deletes this node's volumes when they are marked for removal, and reports each [`Scan`]. Runs
+/// until dropped.
+pub(crate) async fn maintain(client: Client, settings: NodeSettings, scans: watch::Sender<Scan>) {
+    let mut last_error = String::new();
+    loop {
+        // A new mirror yields the current records at once, which retries what failed.
+        let mut mirror = client.mirror(keys::VOLUMES);
+        let mut changed = mirror.changed().await;
+        while changed.is_ok() {
+            let view = JobSnapshot::from_entries(mirror.entries());
+            let found = scan(&settings, &view);
+            let is_whole = found.missing.as_ref().is_none_or(Vec::is_empty);
+            let interval = if is_whole { SCAN_INTERVAL } else { RESCAN_INTERVAL };
+            scans.send_if_modified(|sent| std::mem::replace(sent, found) != *sent);
+            let mut errors = Vec::new();
+            for (key, stored) in view.volumes {
+                if stored.record.removing && stored.record.node == settings.name {
+                    errors.extend(remove(&client, &settings.dir, &key, &stored).await.err());
+                }
+            }
+            let error = errors.join("; ");
+            if !error.is_empty() && error != last_error {
+                tracing::warn!(error, "cannot remove a volume; retrying");
+            }
+            last_error = error;
+            if !errors.is_empty() {
+                break;
+            }
+            changed = tokio::time::timeout(interval, mirror.changed()).await.unwrap_or(Ok(()));
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Deletes a volume's data, and then its record.
+async fn remove(
+    client: &Client,
+    jobs_dir: &Path,
+    key: &VolumeKey,
+    stored: &Stored<VolumeRecord>,
+) -> Result<(), String> {
+    let dir = volume_dir(jobs_dir, key, &stored.record);
+    let file = dir.display().to_string();
+    let deleted = tokio::task::spawn_blocking(move || delete_dir(&dir)).await;
+    deleted.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(|e| format!("{file}: {e}"))?;
+    let key = keys::volume(&key.0, key.1);
+    let unchanged = Condition::Modified(key.clone(), stored.modified);
+    let written = client.write_if(vec![unchanged], vec![Change::Delete(key)], None).await;
+    if written.map_err(|e| e.to_string())?.is_some() {
+        tracing::info!(file, "deleted a volume at a user's request");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn initialized_volume_is_never_recreated_empty() {
+        let node = tempfile::tempdir().unwrap();
+        let dir = node.path().join("volumes/data.0.7");
+        assert!(ensure_dir(&dir, true).is_err_and(|e| e.to_string().contains("missing")));
+        assert!(!dir.exists());
+        ensure_dir(&dir, false).unwrap();
+        ensure_dir(&dir, true).unwrap();
+    }
+
+    #[test]
+    fn locked_volume_cannot_be_relocked_or_deleted() {
+        let node = tempfile::tempdir().unwrap();
+        let dirs = ["volumes/used.0.7", "volumes/free.0.7"].map(|dir| node.path().join(dir));
+        dirs.iter().for_each(|dir| ensure_dir(dir, false).unwrap());
+        let _held = lock(&dirs[0]).unwrap();
+        assert!(lock_for_task(&dirs).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock));
+        assert!(delete_dir(&dirs[0]).is_err() && dirs[0].join(DATA_DIR).exists());
+        delete_dir(&dirs[1]).unwrap();
+        delete_dir(&dirs[1]).expect("deleting is idempotent");
+        assert!(!dirs[1].exists());
+    }
+}

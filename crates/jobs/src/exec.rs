@@ -1,0 +1,72 @@
+//! The messages of `synod job exec`. A task's shim outlives an upgrade, so frame kinds can only be
+//! added.
+
+use serde::{Deserialize, Serialize};
+use std::io;
+use tokio::io::{AsyncRead, AsyncReadExt};
+
+/// Maximum bytes in a frame.
+pub const FRAME_BYTES_MAX: usize = 32 << 10;
+
+/// A command to run, and its task.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct ExecRequest {
+    /// The run, `JOB.TASK.TOKEN`.
+    pub run: String,
+    /// The program and its arguments.
+    pub command: Vec<String>,
+    /// The terminal, if the command gets one.
+    pub terminal: Option<Terminal>,
+}
+
+/// A client's terminal.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Terminal {
+    /// The value of `TERM`.
+    pub kind: String,
+    /// Its rows and columns.
+    pub size: (u16, u16),
+}
+
+/// The kind of a frame. A frame is this byte, a length of four bytes in network order, and the data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FrameKind {
+    /// From the node to the shim: an [`ExecRequest`] in JSON. Always the first frame.
+    Start = 0,
+    /// Input. An empty frame signals EOF.
+    Stdin = 1,
+    /// The terminal's new rows and columns, two bytes each in network order.
+    Resize = 2,
+    /// Output.
+    Stdout = 3,
+    /// Error output.
+    Stderr = 4,
+    /// The exit code in one byte. Always the last frame.
+    Exit = 5,
+    /// A keepalive without data.
+    Ping = 6,
+}
+
+impl FrameKind {
+    /// Builds a frame.
+    pub fn encode(self, data: &[u8]) -> Vec<u8> {
+        [&[self as u8][..], &(data.len() as u32).to_be_bytes()[..], data].concat()
+    }
+
+    /// Reads the next frame of a known kind.
+    pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<(FrameKind, Vec<u8>)> {
+        use FrameKind::*;
+        loop {
+            let (number, length) = (reader.read_u8().await?, reader.read_u32().await? as usize);
+            if length > FRAME_BYTES_MAX {
+                return Err(io::Error::other(format!("a frame exceeds {FRAME_BYTES_MAX} bytes")));
+            }
+            let mut data = vec![0; length];
+            reader.read_exact(&mut data).await?;
+            let kinds = [Start, Stdin, Resize, Stdout, Stderr, Exit, Ping];
+            if let Some(kind) = kinds.into_iter().find(|kind| *kind as u8 == number) {
+                return Ok((kind, data));
+            }
+        }
+    }
+}
