@@ -340,7 +340,7 @@ pub(crate) async fn call_with_body<T: DeserializeOwned>(
 }
 
 /// Sends a signed request to one storage node, and returns the status and body.
-pub(crate) async fn call_node(
+pub async fn call_node(
     access: &KeyPair,
     url: &str,
     method: &Method,

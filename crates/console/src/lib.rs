@@ -8,6 +8,7 @@
 //! **Must not know**: how signals are collected, or how the diagnosis reaches a verdict.
 
 mod dashboard;
+pub mod dashboard_store;
 mod pages;
 
 use bytes::Bytes;

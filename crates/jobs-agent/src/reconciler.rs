@@ -1,11 +1,10 @@
 //! The node agent: publishes the node's offer and runs the tasks it has grants for.
 
 use crate::adopt::{AdoptableRuns, RunManifest};
-use crate::health;
 use crate::node::AgentStop;
 use crate::output::may_be_running;
 use crate::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner};
-use crate::volumes;
+use crate::{health, volumes};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;

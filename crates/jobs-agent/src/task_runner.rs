@@ -2,14 +2,12 @@
 
 mod supervise;
 
-use crate::NodeSettings;
 use crate::adopt::{self, RunManifest};
 use crate::cgroups::{Cgroup, ParentCgroup, ResourceLimits};
 use crate::container::{Container, ContainerSupport, Prepared};
-use crate::launch;
 use crate::shim::{LaunchSpec, ShimCommand, WORK_DIR};
 use crate::shim_handle::ShimHandle;
-use crate::start_queue;
+use crate::{NodeSettings, launch, start_queue};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
@@ -22,9 +20,9 @@ use synod_jobs::model::records::{decode, encode};
 use synod_jobs::model::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use synod_jobs::model::runs::run_name;
 use synod_jobs::{
-    Attempt, Grant, Job, JobEvent, JobRecord, NodeOffer, RunEnd, StopReason, TaskRecord, TaskState,
+    Attempt, Grant, Job, JobEvent, JobRecord, NodeOffer, RunEnd, S3_URL_VARIABLE, StopReason,
+    TaskRecord, TaskState, now_ms,
 };
-use synod_jobs::{S3_URL_VARIABLE, now_ms};
 use tokio::sync::mpsc;
 
 /// Delay before retrying a failed read or write.

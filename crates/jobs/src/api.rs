@@ -7,6 +7,19 @@ use synod_client::Entry;
 
 /// The path of the API. The method's name follows.
 pub const JOB_API_PATH: &str = "/synod/v1/job/";
+/// Path of the task output endpoint.
+pub const OUTPUT_PATH: &str = "/synod/job/output";
+/// Response header with the byte offset at which the returned output starts.
+pub const OFFSET_HEADER: &str = "synod-from";
+/// Issues a ticket: `?task=JOB.NUMBER.TOKEN`.
+pub const ISSUE_PATH: &str = "/synod/job/ticket";
+/// `POST ?request=JSON&ticket=TICKET`, where the JSON is an [`ExecRequest`](crate::exec::ExecRequest).
+pub const EXEC_PATH: &str = "/synod/job/exec";
+/// Issues a ticket for the command in the body.
+pub const ISSUE_EXEC_PATH: &str = "/synod/job/exec-ticket";
+/// `POST ?job=NAME` stores a segment; an empty one only asks whether there is an archive.
+/// `GET ?job=NAME` with the parameters of a `LogFilter` returns a `LogPage`.
+pub const ARCHIVE_PATH: &str = "/synod/job/archive";
 /// The longest that a request waits for a change, ms.
 pub const WAIT_MS_MAX: u64 = 10_000;
 

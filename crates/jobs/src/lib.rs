@@ -16,6 +16,7 @@ mod images;
 pub mod logs;
 pub mod model;
 mod node_records;
+pub mod permission_keys;
 mod time_zones;
 mod watch;
 

@@ -50,3 +50,6 @@ pub use scrape::targets::{Health, INTERVAL, NODE, Target, TargetStatus};
 pub use storage::disk_guard::DiskUsageFn;
 pub use traces::TRACE_PATHS;
 pub use transport::client::Client;
+
+/// File name and contents of the built-in alert rules for the cluster.
+pub const BUILTIN_ALERTS: (&str, &str) = ("synod.yml", include_str!("../../../alerts/synod.yml"));

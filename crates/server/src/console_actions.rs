@@ -7,16 +7,16 @@
 //!   [`CSRF_HEADER`], which browsers send cross-origin only if the server allows it, and no node
 //!   does.
 
+use crate::CliResult;
 use crate::monitor::members_job;
 use crate::settings::Settings;
-use crate::{CliResult, dashboards};
 use http::{Method, StatusCode};
 use serde_json::json;
 use std::str::FromStr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use synod_client::{Access, Client};
-use synod_console::query_param;
+use synod_console::{dashboard_store, query_param};
 use synod_http::{Caller, InProcess, Request, Router, respond};
 use synod_jobs::{Drain, Job, JobClient};
 use synod_kv_coordination::{JOBS, RequiredAccess};
@@ -206,7 +206,7 @@ impl ConsoleActions {
         let client = client.map_err(|e| e.to_string())?;
         if action == SAVE_PANEL {
             let Arguments { title, query, unit, .. } = arguments;
-            return dashboards::add_panel(&client, name, title, query, unit).await;
+            return dashboard_store::add_panel(&client, name, title, query, unit).await;
         }
         let jobs = JobClient::new(client);
         let result = match action {

@@ -3,12 +3,11 @@
 //! rejected because ignoring it would be unsafe. [`FLAGS`] is the table, from which a test
 //! generates `docs/reference/etcd-flags.md`.
 
-use crate::CliResult;
 use crate::config::etcd_file::EtcdFile;
 use crate::config::etcd_flags::FLAGS;
 use crate::config::etcd_flags::FlagHandling::{self, Applied, Ignored, Rejected};
 use crate::settings::{LogFormat, Parsed, PartialSettings, Settings};
-use crate::{config::env_vars, node};
+use crate::{CliResult, config::env_vars, node};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use synod_api_etcd::ETCD_VERSION;

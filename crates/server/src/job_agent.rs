@@ -1,12 +1,9 @@
-//! Runs a node's job agent and serves its tasks' output.
+//! Runs a node's job agent.
 
-use crate::job_api::status::JOBS_PATH;
 use crate::security::certificates::own_address;
 use crate::series_reports::Reporter;
 use crate::settings::{Settings, split_list};
-use crate::{CliResult, job_api::logs, sd_notify};
-use bytes::Bytes;
-use http::{Response, StatusCode};
+use crate::{CliResult, sd_notify};
 use std::fs::{File, TryLockError};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -15,23 +12,15 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use synod_api_etcd::EtcdApi;
 use synod_client::Access;
-use synod_http::{Body, Caller, InProcess, ListenConfig, Request, Router};
-use synod_jobs::logs::LogFilter;
-use synod_jobs::logs::OutputStream;
-use synod_jobs_agent::logs::search_stream;
-use synod_jobs_agent::output::{length, read};
+use synod_http::{InProcess, ListenConfig};
 use synod_jobs_agent::{AgentStop, MachineSettings, NodeSettings, run_node, run_scheduler};
-use synod_kv_coordination::{RequiredAccess, WORKER_ROLE};
+use synod_kv_coordination::WORKER_ROLE;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::Keyspace;
 use synod_kv_state::AuthStore;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// Path of the task output endpoint.
-pub const OUTPUT_PATH: &str = "/synod/job/output";
-/// Response header with the byte offset at which the returned output starts.
-pub const OFFSET_HEADER: &str = "synod-from";
 /// Shutdown timeout: tasks are asked to stop, killed after five seconds, and their placements
 /// released.
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
@@ -41,7 +30,7 @@ const ADOPTION_TIMEOUT: Duration = Duration::from_secs(600);
 /// The agent's lock file, next to the task directories.
 const LOCK_FILE: &str = "lock";
 
-fn jobs_dir(data_dir: &Path) -> PathBuf {
+pub(crate) fn jobs_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("jobs")
 }
 
@@ -260,132 +249,5 @@ impl AgentHandle {
         let mut command = std::process::Command::new(program);
         command.args(std::env::args_os().skip(1)).envs(sd_notify::variable());
         format!("cannot run {}: {}", program.display(), command.exec())
-    }
-}
-
-/// Returns the permission required to read jobs and their output.
-pub(crate) fn permission(request: &Request) -> RequiredAccess {
-    match request.uri().path() {
-        JOBS_PATH => RequiredAccess::READ_JOBS,
-        // The handlers check the application of the job.
-        OUTPUT_PATH | logs::LOGS_PATH => RequiredAccess::User,
-        // Any other spelling of the path.
-        _ => RequiredAccess::Root,
-    }
-}
-
-/// Registers the endpoints for this node's tasks. A worker has no keyspace, and its guard
-/// checks a ticket instead.
-pub fn route(router: &mut Router, data_dir: &Path, keyspace: Option<Keyspace>) {
-    let dir = jobs_dir(data_dir);
-    crate::job_api::exec::route(router, dir.clone(), keyspace.clone());
-    router.route(OUTPUT_PATH, permission, move |request: Request, caller: Caller| {
-        let (dir, query) = (dir.clone(), request.uri().query().unwrap_or("").to_owned());
-        let (keyspace, run) =
-            (keyspace.clone(), crate::job_api::tickets::query_param(&request, "task"));
-        let read = tokio::task::spawn_blocking(move || {
-            let check =
-                |keyspace| crate::job_api::access::check_run_access(keyspace, &caller, &run);
-            match keyspace.as_ref().map_or(Ok(()), check) {
-                Ok(()) => read_output(&dir, &query).map(Body::from),
-                Err(rejection) => rejection.to_response(),
-            }
-        });
-        async { read.await.unwrap_or_else(|e| not_found(&e.to_string()).map(Body::from)) }
-    });
-}
-
-fn not_found(reason: &str) -> Response<Bytes> {
-    let mut response = Response::new(Bytes::from(format!("{reason}\n")));
-    *response.status_mut() = StatusCode::NOT_FOUND;
-    response
-}
-
-/// Returns a task's output from an offset: `?task=JOB.NUMBER.TOKEN&stream=stdout&from=0`. With
-/// `last=N`, starts at most N bytes before the end. With `lines=all` or `lines=follow`, returns the
-/// JSON of the lines that match the parameters of a [`LogFilter`].
-fn read_output(dir: &Path, query: &str) -> Response<Bytes> {
-    let value = |wanted: &str| {
-        let mut params = form_urlencoded::parse(query.as_bytes());
-        params.find(|(name, _)| name == wanted).map(|(_, value)| value.into_owned())
-    };
-    let task = value("task").unwrap_or_default();
-    let stream = match value("stream").as_deref() {
-        Some("stdout") | None => OutputStream::Stdout,
-        Some("stderr") => OutputStream::Stderr,
-        Some(_) => return not_found("stream must be stdout or stderr"),
-    };
-    let from = value("from").map_or(Some(0), |from| from.parse().ok());
-    // Allow only a single file name, to prevent path traversal.
-    let is_name_char = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-    let (Some(from), true) = (from, task.chars().all(is_name_char) && !task.starts_with('.'))
-    else {
-        return not_found("`task` must be JOB.NUMBER.TOKEN, and `from` must be a byte offset");
-    };
-    if task.is_empty() {
-        return not_found("the query parameter `task` is missing; expected JOB.NUMBER.TOKEN");
-    }
-    let dir = dir.join(&task);
-    let last = value("last").and_then(|last| last.parse().ok());
-    if let Some(mode) = value("lines") {
-        let page = LogFilter::from_query(query).and_then(|filter| {
-            let page = search_stream(&dir, stream, from, mode == "follow", &filter);
-            let page =
-                page.map_err(|e| format!("the output of {task} is not on this node: {e}"))?;
-            serde_json::to_vec(&page).map_err(|e| e.to_string())
-        });
-        let mut response = match page {
-            Ok(json) => Response::new(Bytes::from(json)),
-            Err(reason) => return not_found(&reason),
-        };
-        let content_type = http::HeaderValue::from_static("application/json");
-        response.headers_mut().insert("content-type", content_type);
-        return response;
-    }
-    let tail_start =
-        last.and_then(|last: u64| Some(length(&dir, stream).ok()?.saturating_sub(last)));
-    match read(&dir, stream, tail_start.map_or(from, |tail_start| tail_start.max(from))) {
-        Ok((from, bytes)) => {
-            let mut response = Response::new(Bytes::from(bytes));
-            let headers = response.headers_mut();
-            headers.insert(OFFSET_HEADER, from.into());
-            headers
-                .insert("content-type", http::HeaderValue::from_static("application/octet-stream"));
-            response
-        }
-        Err(e) => not_found(&format!("the output of {task} is not on this node: {e}")),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn output_endpoint_serves_only_task_output() {
-        let dir = tempfile::tempdir().unwrap();
-        std::fs::create_dir_all(dir.path().join("jobs/a.0.7")).unwrap();
-        let first = format!("stdout.{:020}", 0);
-        std::fs::write(dir.path().join(&first), "secret").unwrap();
-        std::fs::write(dir.path().join("jobs/a.0.7").join(&first), "hello").unwrap();
-        let get = |query: &str| {
-            let answer = read_output(&dir.path().join("jobs"), query);
-            (answer.status().as_u16(), String::from_utf8_lossy(answer.body()).into_owned())
-        };
-        assert_eq!(get("task=a.0.7"), (200, "hello".into()));
-        assert_eq!(get("task=a.0.7&from=3&stream=stdout"), (200, "lo".into()));
-        assert_eq!([get("task=a.0.7&last=2").1, get("task=a.0.7&last=9").1], ["lo", "hello"]);
-        for bad in [
-            "",
-            "task=..",
-            "task=../",
-            "task=%2e%2e",
-            "task=a.0.7/..",
-            "task=a.0.8",
-            "task=a.0.7&from=x",
-        ] {
-            let (status, message) = get(bad);
-            assert!(status == 404 && !message.contains("secret"), "{bad}: {message}");
-        }
     }
 }

@@ -8,29 +8,22 @@ pub mod config;
 mod console_actions;
 mod consul;
 mod consul_registrar;
-pub mod dashboards;
 mod deployed_targets;
 mod etcd_command;
 mod etcd_log_format;
-pub mod job_agent;
-pub mod job_api;
-pub mod join;
+mod job_agent;
 pub mod listeners;
 mod log_filter;
 mod log_tail;
 mod monitor;
 mod node;
 mod object_store;
-mod program_signals;
 mod proxy;
 mod proxy_load;
 pub mod sd_notify;
 pub mod security;
 mod series_limit;
 mod series_reports;
-mod service_ranking;
-mod service_signals;
-mod service_usage;
 mod setting_value;
 pub mod settings;
 mod timeline;
@@ -41,7 +34,6 @@ mod zookeeper;
 
 pub use config::env_vars::known_variables as variables_of;
 pub use etcd_command::run as run_etcd;
-pub use monitor::BUILTIN_ALERTS;
 pub use node::run as run_server;
 pub use proxy::{
     DEFAULT_ADMIN as PROXY_PAGES, DEFAULT_DNS as PROXY_DNS, DEFAULT_LISTEN as PROXY_LISTEN,
@@ -49,10 +41,7 @@ pub use proxy::{
 };
 pub use security::certificates::{CertificateArgs, ClusterFileArgs};
 pub use security::guard::guard;
-pub use service_usage::{CallUsage, InstanceUsage, ServiceUsage, USAGE_PATH};
-pub use synod_diagnose_collector::load_timeline;
 pub use worker::{WorkerArgs, run as run_worker};
-pub use zones::{ZONES_PATH, ZoneLoss, ZoneReport};
 
 use synod_metrics::Family;
 use synod_supervisor::CliResult;
@@ -64,11 +53,11 @@ pub const METRICS: [&[Family]; 12] = [
     synod_kv_services::METRICS,
     synod_http::METRICS,
     synod_monitor::METRICS,
-    service_ranking::METRICS,
-    job_api::status::METRICS,
+    synod_diagnose_services::ranking::METRICS,
+    synod_api_jobs::status::METRICS,
     object_store::METRICS,
     backup::status::METRICS,
     synod_api_zookeeper::METRICS,
     synod_api_consul::METRICS,
-    join::routes::METRICS,
+    synod_join::routes::METRICS,
 ];

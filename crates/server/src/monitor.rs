@@ -13,7 +13,8 @@ use synod_kv_runtime::MemberHandle;
 use synod_kv_services::registry;
 use synod_monitor::config::Job;
 use synod_monitor::{
-    ClusterContext, INTERVAL, Monitor, NODE, Peer, RuleSettings, Settings as MonitorSettings,
+    BUILTIN_ALERTS, ClusterContext, INTERVAL, Monitor, NODE, Peer, RuleSettings,
+    Settings as MonitorSettings,
 };
 use synod_promql::{Labels, format_duration};
 
@@ -27,8 +28,6 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which the HTTP client for other members is rebuilt.
 const CLIENT_REBUILD_INTERVAL: Duration = Duration::from_secs(600);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// File name and contents of the built-in alert rules for the cluster.
-pub const BUILTIN_ALERTS: (&str, &str) = ("synod.yml", include_str!("../../../alerts/synod.yml"));
 /// Maximum size in bytes of a request to the monitor, such as a push.
 const REQUEST_BYTES_MAX: usize = 40 << 20;
 
@@ -56,7 +55,7 @@ pub fn route(router: &mut Router, monitor: &Monitor, local_node: (&str, &MemberH
     let metrics_monitor = monitor.clone();
     router.register_metrics(move |page| metrics_monitor.write_metrics(page));
     series_reports::route(router, monitor);
-    crate::service_usage::route(router, monitor);
+    synod_diagnose_services::usage::route(router, monitor);
     for path in Monitor::PATHS {
         let (monitor, local_node) = (monitor.clone(), local_node.clone());
         router.route(path, permission, move |request: Request, _: Caller| {

@@ -3,7 +3,6 @@
 use crate::backup::status::BackupStatus;
 use crate::config::{env_vars, origins, preflight};
 use crate::console_actions::ConsoleActions;
-use crate::job_api::status::{self, JobScanner};
 use crate::security::guard::guard;
 use crate::settings::{LogFormat, ServerArgs, Settings};
 use crate::{
@@ -15,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_api_etcd::{DiskSpaceProbe, EtcdApi, EtcdConfig};
+use synod_api_jobs::status::{self, JobScanner};
 use synod_console::RootRedirect;
 use synod_diagnose_collector::{CollectorConfig, Recording};
 use synod_http::{
@@ -286,7 +286,11 @@ async fn start_apis(
     crate::security::sealing::start(&mut router, keyspace);
     if settings.jobs {
         clients.usage().identify_jobs();
-        job_agent::route(&mut router, &settings.data_dir, Some(keyspace.clone()));
+        synod_api_jobs::output::route(
+            &mut router,
+            job_agent::jobs_dir(&settings.data_dir),
+            Some(keyspace.clone()),
+        );
     }
     let zookeeper_listeners = settings.listen_zookeeper()?;
     let zookeeper = zookeeper::open(settings, &zookeeper_listeners, keyspace, clients).await?;
@@ -295,17 +299,13 @@ async fn start_apis(
     let all_listeners = [listening, &zookeeper_listeners, &consul_listeners].concat();
     let load = JobScanner::watch(handle.clone());
     status::route(&mut router, handle.clone());
-    let job_api = crate::job_api::service::JobApi::route(&mut router, keyspace, settings);
-    crate::job_api::logs::route(&mut router, keyspace, settings);
-    crate::job_api::relay_secret::route(&mut router, keyspace);
-    crate::job_api::log_archive::start(&mut router, keyspace, objects, settings);
-    crate::job_api::exec::route_tickets(&mut router, keyspace);
-    crate::join::routes::route(&mut router, keyspace, settings);
+    let job_api = synod_api_jobs::route(&mut router, keyspace, job_api_config(settings, objects));
+    synod_join::routes::route(&mut router, keyspace, signing_file(settings));
     crate::log_tail::route(&mut router);
     let actions = ConsoleActions::route(&mut router, handle, settings);
     let diagnosis_config =
         collector_config(context, load.clone(), zookeeper.clone(), all_listeners.clone());
-    crate::service_ranking::publish(&router, monitor, &diagnosis_config.findings);
+    synod_diagnose_services::ranking::publish(&router, monitor, &diagnosis_config.findings);
     let recording = synod_diagnose_collector::start(handle, fetch, &diagnosis_config);
     synod_console::add_routes(&mut router, &recording);
     etcd.set_disk_space_probe(disk_space_check(settings, &recording));
@@ -341,6 +341,29 @@ async fn start_apis(
     Ok((serving, recording))
 }
 
+/// Returns the cluster file, if clients that it signs are accepted as users.
+fn signing_file(settings: &Settings) -> Option<std::path::PathBuf> {
+    let file = &settings.cluster_file;
+    let can_sign = !file.as_os_str().is_empty()
+        && settings.trusted_ca_file == *file
+        && settings.client_cert_users;
+    can_sign.then(|| file.clone())
+}
+
+fn job_api_config(
+    settings: &Settings,
+    objects: &object_store::ObjectStoreSlot,
+) -> synod_api_jobs::Config {
+    let objects = objects.clone();
+    synod_api_jobs::Config {
+        authorities: [settings.trusted_ca_file.clone(), settings.peer_trusted_ca_file.clone()],
+        log_days: settings.job_log_days,
+        log_bytes: settings.job_log_bytes,
+        has_object_store: !settings.listen_s3_urls.is_empty(),
+        open_bucket: Arc::new(move |name| objects.system_bucket(name)),
+    }
+}
+
 /// Connects the diagnosis to this node's subsystems. `ports` lists all of its client listeners.
 fn collector_config(
     context: ApiContext<'_>,
@@ -363,7 +386,7 @@ fn collector_config(
             zookeeper.as_deref().map(zookeeper::signals).unwrap_or_default()
         }),
         series: crate::series_limit::watch(monitor.cloned()),
-        findings: crate::service_ranking::watch(monitor.cloned(), handle.clone()),
+        findings: synod_diagnose_services::ranking::watch(monitor.cloned(), handle.clone()),
         lost_replicas: {
             let objects = objects.clone();
             Arc::new(move || objects.lost_replicas())

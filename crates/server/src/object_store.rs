@@ -19,8 +19,10 @@ use synod_kv_state::{
 };
 use synod_metrics::{Family, MetricsPage, counter, gauge};
 use synod_promql::quoted;
-use synod_s3::{Keyspace, KeyspaceError, KeyspaceFuture, KvPair, Snapshot, WriteBatch};
-use synod_s3::{Location, StorageStatus, WORKER_REQUEST_BYTES_MAX, WorkerCallError};
+use synod_s3::{
+    Keyspace, KeyspaceError, KeyspaceFuture, KvPair, Location, Snapshot, StorageStatus,
+    WORKER_REQUEST_BYTES_MAX, WorkerCallError, WriteBatch,
+};
 use synod_tls::{Tls, TlsOptions};
 use tokio::task::JoinSet;
 

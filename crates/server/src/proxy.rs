@@ -11,8 +11,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_api_consul::Registrar;
-use synod_proxy::{AcmeSettings, LETS_ENCRYPT, maintain_certificates};
-use synod_proxy::{AdminServer, Catalog, DnsServer, HashBy, Proxy, Settings, Timeouts};
+use synod_proxy::{
+    AcmeSettings, AdminServer, Catalog, DnsServer, HashBy, LETS_ENCRYPT, Proxy, Settings, Timeouts,
+    maintain_certificates,
+};
 use synod_proxy_balance::{BalancerOptions, Policy};
 use synod_supervisor::access::{MembersArgs, access};
 use synod_tls::{Tls, TlsOptions};

@@ -1,15 +1,15 @@
 //! Sends the series of balancers and tasks to the cluster's monitors, and receives them on a node.
 //! Also sends tasks' output to the log archive.
 
-use crate::job_api::log_archive::ARCHIVE_PATH;
-use crate::job_api::tickets::query_param;
 use http::StatusCode;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use synod_api_jobs::tickets::query_param;
 use synod_client::{Access, address_of};
 use synod_http::{Body, Caller, Request, Router, read_body};
+use synod_jobs::api::ARCHIVE_PATH;
 use synod_jobs::now_ms;
 use synod_jobs_agent::logs::{LineCount, LogShipper};
 use synod_jobs_agent::{TaskResources, TaskSample, TaskUsage};

@@ -195,11 +195,11 @@ impl SettingValue for AuthToken {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::toml_file;
     use crate::settings::{PartialSettings, Settings};
 
     fn read(text: &str) -> CliResult<Settings> {
-        Ok(toml_file::parse::<PartialSettings>(text)?.merge_over(PartialSettings::default()))
+        Ok(synod_supervisor::toml_text::parse::<PartialSettings>(text)?
+            .merge_over(PartialSettings::default()))
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Inputs to the change timeline from components that the console does not depend on.
 
-use crate::job_api::status;
 use crate::settings::Settings;
 use std::collections::BTreeMap;
+use synod_api_jobs::status;
 use synod_diagnose::ChangeKind;
 use synod_diagnose_collector::TrackedObjects;
 use synod_jobs::{JobRecord, now_ms};

@@ -1,16 +1,16 @@
 //! `synod worker`: runs a cluster's jobs, and may hold its objects, on a machine that is not a member.
 
-use crate::join::worker_args::{JoinArgs, Presence};
-use crate::security::worker_guard::{OutputGuard, Verifier};
 use crate::settings::{LogFormat, Parsed, Settings};
 use crate::worker_storage::{StorageArgs, WorkerContext};
 use crate::{CliResult, job_agent, node, sd_notify};
 use clap::Args;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use synod_api_jobs::worker_guard::{OutputGuard, Verifier};
 use synod_client::Access;
 use synod_http::{ConnectionLimits, ListenConfig, Router, reserve_descriptors};
 use synod_jobs_agent::{AgentStop, MachineSettings};
+use synod_join::worker_args::{JoinArgs, Presence};
 use synod_supervisor::access::{MembersArgs, access};
 use synod_tls::{Tls, TlsOptions};
 use tokio::signal::unix::{SignalKind, signal};
@@ -109,7 +109,7 @@ async fn serve(mut args: WorkerArgs) -> CliResult {
         url_with_key
     };
     let mut router = Router::new(OutputGuard { verifier, key_header }, Vec::new(), Arc::default());
-    job_agent::route(&mut router, &args.data_dir, None);
+    synod_api_jobs::output::route(&mut router, job_agent::jobs_dir(&args.data_dir), None);
     let connections = reserve_descriptors(node::raise_open_file_limit());
     let limits = ConnectionLimits {
         connections,

@@ -1,14 +1,14 @@
 //! `GET /synod/zones`: the impact of losing each zone. A node answers from its own state, so the
 //! report needs no quorum.
 
-use crate::job_api::status::read_snapshot;
 use crate::object_store::{ObjectStoreSlot, location};
 use crate::settings::Settings;
 use http::StatusCode;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use synod_api_jobs::status::read_snapshot;
+use synod_diagnose_services::{ZONES_PATH, ZoneLoss, ZoneReport};
 use synod_http::{Caller, Request, Router, node_permission, respond};
 use synod_jobs::JobSnapshot;
 use synod_jobs_agent::MachineSettings;
@@ -17,49 +17,13 @@ use synod_kv_coordination::txn::{change_if, delete, put, single_key};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::Keyspace;
 use synod_kv_state::Command;
-use synod_s3::{ObjectLoss, ObjectsByZone};
+use synod_s3::ObjectsByZone;
 
-/// Path of the [`ZoneReport`].
-pub const ZONES_PATH: &str = "/synod/zones";
 /// Key prefix of the members' zones. Job and object records also contain the zone, but a member may
 /// run neither.
 const MEMBER_ZONES: &str = "synod/zone/";
 const MEMBER_ZONES_MAX: usize = 1_000;
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The impact of losing each zone.
-#[derive(Default, Debug, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ZoneReport {
-    /// The zones, by name. Empty if no node has the attribute `zone`.
-    pub zones: Vec<ZoneLoss>,
-    /// The number of voters of the cell `main`.
-    pub voters: usize,
-    /// The voters without a zone, which are assumed to survive.
-    pub voters_without_zone: Vec<String>,
-    /// The number of objects and older versions that were examined.
-    pub objects_examined: u64,
-    /// Whether the cluster has more objects than were examined.
-    pub objects_partial: bool,
-}
-
-/// The impact of losing one zone.
-#[derive(Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ZoneLoss {
-    /// The zone's name.
-    pub zone: String,
-    /// The voters in the zone.
-    pub voters: usize,
-    /// Whether the other voters are a majority.
-    pub keeps_quorum: bool,
-    /// `None` if the reporting node has no object store.
-    pub objects: Option<ObjectLoss>,
-    /// The instances of services in the zone.
-    pub instances: u64,
-    /// The services that have all of their instances in the zone.
-    pub services_down: Vec<String>,
-}
 
 /// The zones of the cluster's voters, workers, instances and objects. An empty name means no zone.
 #[derive(Default)]

@@ -14,6 +14,7 @@ pub mod service;
 pub mod shell;
 pub mod signals;
 pub mod terminal;
+pub mod toml_text;
 pub mod watchdog;
 
 pub use print::{note, printable};

@@ -1,5 +1,5 @@
 //! The binary's entry point: command definitions, allocator and startup. The commands are
-//! implemented in the `server`, `cli`, `supervisor` and `bench` crates.
+//! implemented in the `server`, `cli`, `cli-tools`, `supervisor` and `bench` crates.
 
 mod cli_compat;
 mod help;
@@ -39,9 +39,9 @@ use clap::{CommandFactory, Parser, Subcommand};
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 use synod_bench::BenchArgs;
-use synod_cli::{
-    backup, certificate, client, config, demo, hadoop, job, journal, manual, mapreduce, object,
-    series, sim, snapshot, takeover, up,
+use synod_cli::{client, hadoop, job, manual, mapreduce, object};
+use synod_cli_tools::{
+    backup, certificate, config, demo, journal, series, sim, snapshot, takeover, up,
 };
 use synod_server::settings::{self, ServerArgs};
 use synod_server::{ClusterFileArgs, ProxyArgs, WorkerArgs, sd_notify};

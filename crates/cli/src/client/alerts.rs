@@ -139,7 +139,7 @@ impl RulesArgs {
             RulesCommand::Check { files, lint_fatal } => rules::check(&files, lint_fatal),
             RulesCommand::Test { files } => rules::test(&files),
             RulesCommand::Shipped => {
-                print!("{}", synod_server::BUILTIN_ALERTS.1);
+                print!("{}", synod_monitor::BUILTIN_ALERTS.1);
                 Ok(())
             }
         }

@@ -8,13 +8,13 @@ use synod_api_proto::authpb::{Permission, permission::Type};
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::auth_client::AuthClient;
 use synod_client::Connection;
+use synod_jobs::permission_keys::{
+    application_prefix, host_key, image_prefix, jobs_key, network_key, unconfined_key,
+};
 use synod_jobs::{DEFAULT_APPLICATION, ImageReference};
 use synod_jobs_placement::validate_name;
 use synod_kv_coordination::{file::FILES, prefix_range};
 use synod_proxy::{ROUTES, route_key};
-use synod_server::job_api::access::{
-    application_prefix, host_key, image_prefix, jobs_key, network_key, unconfined_key,
-};
 
 /// Arguments of `synod role grant-application`.
 #[derive(Args)]

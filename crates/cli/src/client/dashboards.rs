@@ -8,7 +8,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use synod_client::Client;
-use synod_server::dashboards::{self, Dashboard, DashboardSummary};
+use synod_console::{Dashboard, DashboardSummary, dashboard_store};
 use synod_supervisor::{access, line};
 
 /// Maximum file size. Whitespace in the file does not count towards the size limit of a dashboard.
@@ -64,7 +64,8 @@ impl DashboardArgs {
                     );
                 }
                 let client = self.client().await?;
-                self.with_timeout(dashboards::import(&client, &name, &dashboard, *replace)).await?;
+                self.with_timeout(dashboard_store::import(&client, &name, &dashboard, *replace))
+                    .await?;
                 let summary = dashboard.summary(&name);
                 if connect.is_json() {
                     println!("{}", json!(summary));
@@ -74,15 +75,18 @@ impl DashboardArgs {
             }
             DashboardCommand::List => {
                 let client = self.client().await?;
-                print_list(connect, &self.with_timeout(dashboards::list(&client)).await?);
+                print_list(connect, &self.with_timeout(dashboard_store::list(&client)).await?);
             }
             DashboardCommand::Export { name } => {
                 let client = self.client().await?;
-                println!("{:#}", self.with_timeout(dashboards::get(&client, name)).await?.json());
+                println!(
+                    "{:#}",
+                    self.with_timeout(dashboard_store::get(&client, name)).await?.json()
+                );
             }
             DashboardCommand::Remove { name } => {
                 let client = self.client().await?;
-                self.with_timeout(dashboards::remove(&client, name)).await?;
+                self.with_timeout(dashboard_store::remove(&client, name)).await?;
             }
         }
         Ok(())

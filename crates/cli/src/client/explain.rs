@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_diagnose::{ClusterRecord, ReportedCause, analyze_with};
-use synod_server::load_timeline;
+use synod_diagnose_collector::load_timeline;
 use synod_supervisor::printable;
 use tokio::task::JoinSet;
 

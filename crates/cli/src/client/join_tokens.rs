@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::time::{Duration, UNIX_EPOCH};
 use synod_jobs::now_ms;
-use synod_server::join::messages::{
+use synod_join::messages::{
     NewToken, REVOKE_PATH, Revocation, TOKENS_PATH, TokenInfo, TokenRequest,
 };
 use synod_supervisor::access::access;

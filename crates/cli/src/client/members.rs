@@ -2,7 +2,6 @@
 
 use super::{CellFlag, ConnectArgs, endpoint, table};
 use crate::CliResult;
-use crate::up::shell_quote;
 use clap::{Args, Subcommand};
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -10,6 +9,7 @@ use synod_api_proto::etcdserverpb::kv_client::KvClient;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_client::Connection;
 use synod_supervisor::note;
+use synod_supervisor::shell::shell_quote;
 
 /// Arguments of `synod member`.
 #[derive(Args)]

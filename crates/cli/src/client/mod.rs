@@ -30,7 +30,7 @@ pub(crate) mod routes;
 mod secrets;
 mod service;
 mod status;
-pub(crate) mod table;
+pub mod table;
 mod top;
 mod top_service;
 mod txn;
@@ -314,7 +314,7 @@ async fn probe_endpoint(
 
 /// Formats the error for when all endpoints fail. Prefers any error over "Connection refused",
 /// because another node may have rejected the client.
-pub(crate) fn unreachable_message(failed: &[String]) -> String {
+pub fn unreachable_message(failed: &[String]) -> String {
     let informative =
         failed.iter().find(|reason| !reason.contains("Connection refused")).or(failed.last());
     let reason = informative.map_or("no endpoint was given", |reason| reason);
@@ -354,7 +354,8 @@ impl ConnectArgs {
         fallback.ok_or_else(|| unreachable_message(&failed))
     }
 
-    pub(crate) fn is_json(&self) -> bool {
+    /// Returns whether the output is JSON.
+    pub fn is_json(&self) -> bool {
         self.output == OutputFormat::Json
     }
 
@@ -378,7 +379,7 @@ impl ConnectArgs {
 pub struct CellFlag {
     /// Use this cell instead of main
     #[arg(long, global = true, value_name = "NAME")]
-    pub(crate) cell: Option<String>,
+    pub cell: Option<String>,
 }
 
 impl CellFlag {
@@ -466,7 +467,7 @@ pub(crate) fn display_bytes(bytes: &[u8]) -> String {
 }
 
 /// Like `display_bytes`, but also escapes newlines and tabs, so a value cannot forge another row.
-pub(crate) fn display_inline(bytes: &[u8]) -> String {
+pub fn display_inline(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
         _ => bytes.escape_ascii().to_string(),

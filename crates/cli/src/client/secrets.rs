@@ -8,7 +8,7 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
 use std::time::Duration;
 use synod_client::address_of;
-use synod_server::security::sealing::{CONFIRM_HEADER, LOST_KEY, SEALED, SECRETS_PATH};
+use synod_kv_services::sealing::{CONFIRM_HEADER, LOST_KEY, SEALED, SECRETS_PATH};
 use synod_supervisor::access::access;
 
 const MAX_RESPONSE_BYTES: usize = 64 << 10;

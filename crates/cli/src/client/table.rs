@@ -19,7 +19,7 @@ pub(super) fn height() -> usize {
 }
 
 /// Prints a table. Headings are printed only to a terminal, so scripts get just the rows.
-pub(crate) fn print<const N: usize>(headings: [&str; N], rows: &[[String; N]]) {
+pub fn print<const N: usize>(headings: [&str; N], rows: &[[String; N]]) {
     let headings = std::io::stdout().is_terminal().then_some(headings);
     lines(headings, rows).iter().for_each(|line| println!("{line}"));
 }

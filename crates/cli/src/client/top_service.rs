@@ -3,8 +3,8 @@
 use super::query::fetch_with_warnings;
 use super::{ConnectArgs, table};
 use crate::CliResult;
+use synod_diagnose_services::{CallUsage, InstanceUsage, ServiceUsage, USAGE_PATH};
 use synod_jobs_placement::format_bytes;
-use synod_server::{CallUsage, InstanceUsage, ServiceUsage, USAGE_PATH};
 use synod_supervisor::printable;
 
 /// Fetches a service's usage, now or at a past time in Unix milliseconds.

@@ -2,7 +2,7 @@
 
 use super::ConnectArgs;
 use super::node_http::get_hedged;
-use synod_server::{ZONES_PATH, ZoneLoss, ZoneReport};
+use synod_diagnose_services::{ZONES_PATH, ZoneLoss, ZoneReport};
 use synod_supervisor::printable;
 
 /// Maximum number of services listed per zone in text output.

@@ -13,10 +13,9 @@ use std::convert::Infallible;
 use std::io::{self, IsTerminal, Read, Write};
 use std::time::Duration;
 use synod_client::address_of;
+use synod_jobs::api::{EXEC_PATH, ISSUE_EXEC_PATH};
 use synod_jobs::exec::{ExecRequest, FRAME_BYTES_MAX, FrameKind, Terminal};
 use synod_jobs::{JobError, JobSnapshot, TaskState};
-use synod_server::job_api::exec::EXEC_PATH;
-use synod_server::job_api::tickets::ISSUE_EXEC_PATH;
 use synod_supervisor::access::access;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -95,7 +94,7 @@ impl ExecArgs {
 }
 
 /// Starts a command without a terminal in a task. `input` and the result both carry frames.
-pub(crate) async fn start(
+pub async fn start(
     connect: &ConnectArgs,
     view: &JobSnapshot,
     job: &str,

@@ -8,8 +8,7 @@ use clap::Args;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
-use synod_jobs::logs::OutputStream;
-use synod_jobs::logs::{LogFilter, LogLine, LogPage, Matches, Templates, parse_run};
+use synod_jobs::logs::{LogFilter, LogLine, LogPage, Matches, OutputStream, Templates, parse_run};
 use synod_jobs::{JobClient, JobError, JobSnapshot, now_ms};
 use synod_supervisor::note;
 

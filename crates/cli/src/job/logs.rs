@@ -10,10 +10,9 @@ use std::collections::btree_map::Entry;
 use std::io::Write;
 use std::time::{Duration, Instant};
 use synod_client::address_of;
-use synod_jobs::logs::OutputStream;
-use synod_jobs::logs::{LogFilter, parse_run};
+use synod_jobs::api::OFFSET_HEADER;
+use synod_jobs::logs::{LogFilter, OutputStream, parse_run};
 use synod_jobs::{JobClient, JobError, JobRecord, JobSnapshot, RunEnd, Stored, TaskState};
-use synod_server::job_agent::OFFSET_HEADER;
 use synod_supervisor::note;
 use tokio::sync::watch;
 

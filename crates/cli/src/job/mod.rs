@@ -3,7 +3,7 @@
 mod compose;
 mod deploy;
 mod drain;
-pub(crate) mod exec;
+pub mod exec;
 mod hold;
 mod jobspec;
 mod jobspec_blocks;

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use std::time::{Duration, UNIX_EPOCH};
 use synod_jobs::{JobSnapshot, NodeOffer, NodeStatus, now_ms};
 use synod_jobs_placement::{NodeCapacity, RESOURCE_KINDS, ResourceKind, Resources, free_capacity};
-use synod_server::join::messages::Revocation;
+use synod_join::messages::Revocation;
 use synod_supervisor::line;
 
 /// Returns a node's offer. For a node that is gone, the offer has no resources.

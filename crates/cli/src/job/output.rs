@@ -8,11 +8,8 @@ use std::time::Duration;
 use synod_api_proto::etcdserverpb::MemberListRequest;
 use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_client::{Access, Page, address_of};
-use synod_jobs::logs::OutputStream;
-use synod_jobs::logs::{LogFilter, LogPage};
-use synod_server::job_agent::OUTPUT_PATH;
-use synod_server::job_api::log_archive::ARCHIVE_PATH;
-use synod_server::job_api::tickets::ISSUE_PATH;
+use synod_jobs::api::{ARCHIVE_PATH, ISSUE_PATH, OUTPUT_PATH};
+use synod_jobs::logs::{LogFilter, LogPage, OutputStream};
 use synod_supervisor::access::access;
 use tokio::sync::OnceCell;
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use synod_base::decode_text;
 use synod_mapreduce::{Job, KeyFormat, split_command};
 use synod_mapreduce_runner::{JobError, JobRequest};
-use synod_server::config::toml_file;
+use synod_supervisor::toml_text;
 
 /// Maximum file size in bytes.
 const BYTES_MAX: u64 = 1 << 20;
@@ -88,7 +88,7 @@ pub fn job_name(text: &str) -> String {
 }
 
 fn parse(text: &str, file_stem: &str, backend: &Backend) -> Result<JobRequest, String> {
-    let spec: JobFile = toml_file::parse(text)?;
+    let spec: JobFile = toml_text::parse(text)?;
     let default = Job::default();
     let name = spec.name.filter(|name| !name.is_empty()).unwrap_or_else(|| job_name(file_stem));
     let attempts = if *backend == Backend::Local { LOCAL_ATTEMPTS } else { default.attempts };

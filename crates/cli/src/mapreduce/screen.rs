@@ -1,6 +1,5 @@
 //! Displays a job's progress and result.
 
-use crate::up::shell_quote;
 use serde_json::json;
 use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,6 +8,7 @@ use synod_mapreduce::{
     BadRecord, FailureCause, InputSplit, JobTotals, Phase, Plan, TaskFailure, TaskId, TaskTracker,
 };
 use synod_mapreduce_runner::{ProgressObserver, StatsWriter, WorkDir, locate_line};
+use synod_supervisor::shell::shell_quote;
 use synod_supervisor::{note, printable};
 
 /// Refresh interval of the progress line.

@@ -4,8 +4,7 @@ use crate::logs::lines::Chunk;
 use crate::output::{length, may_be_running};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use synod_jobs::logs::OutputStream;
-use synod_jobs::logs::Templates;
+use synod_jobs::logs::{OutputStream, Templates};
 
 /// Maximum services, and maximum templates of each. Further lines count as [`OTHER`].
 const SERVICES_MAX: usize = 200;

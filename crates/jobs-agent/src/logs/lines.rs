@@ -3,8 +3,7 @@
 use crate::output::{WriteTimes, may_be_running, read};
 use std::io;
 use std::path::Path;
-use synod_jobs::logs::OutputStream;
-use synod_jobs::logs::{LogFilter, LogLine, LogPage, Matches};
+use synod_jobs::logs::{LogFilter, LogLine, LogPage, Matches, OutputStream};
 
 /// A longer line is split after this many bytes.
 const LINE_BYTES_MAX: usize = 16 << 10;

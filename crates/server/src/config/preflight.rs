@@ -1,9 +1,8 @@
 //! Processes the settings as at startup, without opening the data directory or any port.
 
-use crate::CliResult;
 use crate::security::{certificates, sealing};
 use crate::settings::{Settings, parse_initial_cluster};
-use crate::{log_filter, monitor, zookeeper};
+use crate::{CliResult, log_filter, monitor, zookeeper};
 use std::path::Path;
 use synod_kv_runtime::ClusterState;
 

@@ -1,9 +1,10 @@
-//! Parses user-written TOML files, with readable error messages.
+//! Reads TOML files as editors save them.
 
 use crate::CliResult;
 use serde::de::DeserializeOwned;
 use std::path::Path;
-use synod_base::{decode_text, explain_serde_error};
+use synod_base::decode_text;
+use synod_supervisor::toml_text::parse;
 
 /// Reads and parses a TOML file.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> CliResult<T> {
@@ -11,38 +12,6 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> CliResult<T> {
     let bytes = std::fs::read(path).map_err(|e| format!("cannot read {path_text}: {e}"))?;
     let text = decode_text(&bytes).map_err(|e| format!("{path_text}: {e}"))?;
     parse(&text).map_err(|reason| format!("{path_text}: {reason}"))
-}
-
-/// Parses TOML text. Errors give the line and column.
-pub fn parse<T: DeserializeOwned>(text: &str) -> CliResult<T> {
-    toml::from_str(text).map_err(|e| {
-        let start = e.span().map_or(0, |span| span.start);
-        let (before, rest) = text.split_at_checked(start).unwrap_or_default();
-        let (number, line) = (before.matches('\n').count(), before.rsplit('\n').next());
-        let line = line.unwrap_or_default();
-        let mistake_hint = text
-            .lines()
-            .nth(number)
-            .and_then(synod_monitor_rules::hidden_mistake)
-            .map(str::to_owned);
-        let reason =
-            mistake_hint.or_else(|| explain_serde_error(e.message())).unwrap_or_else(|| {
-                if e.message().starts_with("duplicate key") {
-                    "this key is set twice".into()
-                } else if e.message().contains("escape") {
-                    r"a backslash starts an escape in double quotes: write \\, or use single quotes"
-                        .into()
-                } else if toml::from_str::<toml::Table>(text).is_ok() {
-                    // The TOML is valid, so use the message of the type that rejected it.
-                    e.message().to_owned()
-                } else if line.contains('=') && rest.starts_with(char::is_alphabetic) {
-                    "a string needs quotes around it".into()
-                } else {
-                    "invalid TOML: expected NAME = VALUE, with quotes around strings".into()
-                }
-            });
-        format!("line {} column {}: {reason}", number + 1, line.chars().count() + 1)
-    })
 }
 
 #[cfg(test)]

@@ -107,6 +107,6 @@ impl Guard for UserGuard {
     }
 
     fn revocation(&self, certificate: &Arc<ClientCertificate>) -> Option<RevocationFuture> {
-        crate::join::routes::revocation(&self.keyspace, certificate)
+        synod_join::routes::revocation(&self.keyspace, certificate)
     }
 }

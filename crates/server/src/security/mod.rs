@@ -7,4 +7,3 @@ pub(crate) mod guard;
 pub(crate) mod redaction_tests;
 pub(crate) mod s3_key;
 pub mod sealing;
-pub(crate) mod worker_guard;

@@ -14,16 +14,10 @@ use synod_http::{Body, Caller, Request, Router, is_read_only, respond};
 use synod_kv_coordination::{ErrorCode, RequiredAccess};
 use synod_kv_services::Keyspace;
 use synod_kv_services::access::{CallerContext, run_as_caller};
-use synod_kv_services::sealing::{MasterKeys, SealState, Sealer, rotate};
+use synod_kv_services::sealing::{
+    CONFIRM_HEADER, LOST_KEY, MasterKeys, SEALED, SECRETS_PATH, SealState, Sealer, rotate,
+};
 
-/// The page's path.
-pub const SECRETS_PATH: &str = "/synod/secrets";
-/// The response when secret files can be written.
-pub const SEALED: &str = "sealed";
-/// A rotation needs this header, which a form on another site cannot send.
-pub const CONFIRM_HEADER: &str = "synod-action";
-/// The query string that forces a rotation when the old key is lost.
-pub const LOST_KEY: &str = "lost-key";
 /// Minimum length of a line in a key file, in characters.
 const KEY_CHARS_MIN: usize = 32;
 

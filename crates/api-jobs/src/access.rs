@@ -1,0 +1,301 @@
+//! Authorization of a caller's job operations.
+//!
+//! A permission on the job keys covers all applications, and lets its holder write any record
+//! directly, so the job API checks nothing more for it. A role that is limited to an application has
+//! no such permission. It has placeholder keys instead, and the node writes on its behalf.
+
+use std::collections::BTreeSet;
+use synod_http::{Caller, Rejection};
+use synod_jobs::permission_keys::{
+    APPLICATIONS, host_key, image_prefix, jobs_key, network_key, unconfined_key,
+};
+use synod_jobs::{
+    DEFAULT_APPLICATION, ImageReference, Job, JobChange, JobError, JobSnapshot, Scope, Visibility,
+    is_named_after,
+};
+use synod_kv_coordination::txn::single_key;
+use synod_kv_coordination::{
+    AuthAction, ErrorCode, JOB_RECORDS, JOBS, Principal, RequiredAccess, ResourcePolicy,
+    check_access, file::FilePath, key_of_file, prefix_range,
+};
+use synod_kv_services::{Keyspace, audit};
+use synod_kv_state::{AuthStore, KeyPermission, KeyRange};
+
+/// Returns the state that [`Permissions::check_change`] needs.
+pub(super) fn scope_to_check(change: &JobChange) -> Scope {
+    match change {
+        JobChange::Submit { job, .. } | JobChange::Deploy { job, .. } if job.has_claims() => {
+            Scope::All
+        }
+        _ => change.scope(),
+    }
+}
+
+fn deny(reason: String) -> Result<(), JobError> {
+    Err(JobError::Denied(reason))
+}
+
+/// A caller's permissions at one revision of the users and roles.
+#[derive(Clone, Copy)]
+pub(crate) struct Permissions<'a> {
+    pub users: &'a AuthStore,
+    pub principal: &'a Principal,
+}
+
+impl Permissions<'_> {
+    fn allows(&self, action: AuthAction<'_>) -> bool {
+        check_access(self.users, self.principal, action, ResourcePolicy::Abstains).is_ok()
+    }
+
+    fn has_permission(&self, range: &KeyRange, permission: KeyPermission) -> bool {
+        self.allows(AuthAction::Keys(range, permission))
+    }
+
+    /// Returns whether the caller has a permission on an application's jobs.
+    pub fn has_application(&self, application: &str, permission: KeyPermission) -> bool {
+        application != DEFAULT_APPLICATION
+            && self.has_permission(&single_key(jobs_key(application)), permission)
+    }
+
+    /// Returns whether the caller may route a host's requests to an application.
+    pub fn has_host(&self, application: &str, host: &str) -> bool {
+        self.has_application(application, KeyPermission::Write)
+            && self.has_permission(&single_key(host_key(application, host)), KeyPermission::Write)
+    }
+
+    /// Calls `work` with the applications that the caller may see. Fails if there are none.
+    pub fn with_visibility<T>(
+        &self,
+        work: impl FnOnce(Visibility<'_>) -> Result<T, JobError>,
+    ) -> Result<T, JobError> {
+        if self.has_permission(&prefix_range(JOBS.as_bytes()), KeyPermission::Read) {
+            return work(Visibility::All);
+        }
+        let placeholders = prefix_range(APPLICATIONS.as_bytes());
+        if !self.allows(AuthAction::AnyKey(&placeholders, KeyPermission::Read)) {
+            let reason = format!(
+                "none of the user's roles grants access to an application, or READ on the prefix {JOBS}"
+            );
+            return Err(JobError::Denied(reason));
+        }
+        work(Visibility::Applications(&|name: &str| {
+            self.has_application(name, KeyPermission::Read)
+        }))
+    }
+
+    /// Returns whether the caller may write the key that a change affects.
+    pub fn may_write_directly(&self, change: &JobChange) -> bool {
+        let key = match change {
+            JobChange::RemoveVolume { volume, instance, .. } => {
+                format!("{JOBS}volume/{volume}/{instance}")
+            }
+            _ => format!("{JOB_RECORDS}{}", change.name()),
+        };
+        self.has_permission(&single_key(key), KeyPermission::Write)
+    }
+
+    /// Returns the application that a name is reserved for. Among the applications granted to
+    /// roles, the longest match wins, so that `shop` cannot take the names of `shop-eu`.
+    pub fn owner_of_name(&self, name: &str) -> Option<String> {
+        let grants = self.users.roles.values().flatten();
+        let keys = grants.filter_map(|grant| std::str::from_utf8(&grant.range.key).ok());
+        let applications: BTreeSet<&str> =
+            keys.filter_map(|key| key.strip_prefix(APPLICATIONS)?.split('/').next()).collect();
+        let matching =
+            applications.into_iter().filter(|application| is_named_after(application, name));
+        matching.max_by_key(|application| application.len()).map(str::to_owned)
+    }
+
+    fn check_name(&self, application: &str, kind: &str, name: &str) -> Result<(), JobError> {
+        if !is_named_after(application, name) {
+            return deny(format!("{kind} {name:?}: the name must start with \"{application}-\""));
+        }
+        if self.owner_of_name(name).is_some_and(|owner| owner.len() > application.len()) {
+            return deny(format!("{kind} {name:?}: the name belongs to another application"));
+        }
+        Ok(())
+    }
+
+    fn check_owner(&self, kind: &str, name: &str, owner: &str) -> Result<(), JobError> {
+        if self.has_application(owner, KeyPermission::Write) {
+            return Ok(());
+        }
+        deny(format!(
+            "none of the user's roles may change the application that owns {kind} {name:?}"
+        ))
+    }
+
+    /// Checks that a caller who is limited to applications may make a change. `view` must cover
+    /// [`scope_to_check`].
+    pub fn check_change(&self, view: &JobSnapshot, change: &JobChange) -> Result<(), JobError> {
+        let name = change.name();
+        let owner = match change {
+            JobChange::Submit { job, .. } | JobChange::Deploy { job, .. } => {
+                return self.check_job(view, job);
+            }
+            JobChange::RemoveVolume { instance, .. } => {
+                let stored = view.volumes.get(&(name.to_owned(), *instance));
+                let owner = stored.map(|stored| stored.record.application_name());
+                return owner.map_or(Ok(()), |owner| self.check_owner("volume", name, owner));
+            }
+            _ => view.jobs.get(name).map(|stored| stored.record.job.application_name()),
+        };
+        match owner {
+            Some(owner) => self.check_owner("job", name, owner),
+            None => self.with_visibility(|_| Err(JobError::NotFound(name.into()))),
+        }
+    }
+
+    /// Checks that a caller who is limited to applications may store a spec.
+    pub fn check_job(&self, view: &JobSnapshot, job: &Job) -> Result<(), JobError> {
+        let application = job.application_name();
+        if !self.has_application(application, KeyPermission::Write) {
+            return deny(format!(
+                "none of the user's roles may change the jobs of application {application:?}; \
+                 use --application NAME to choose another application"
+            ));
+        }
+        let current = view.jobs.get(&job.name).map(|stored| &stored.record);
+        if current.is_some_and(|current| current.job.application_name() != application) {
+            return deny(format!("job {:?} belongs to another application", job.name));
+        }
+        let query = |job: &Job| Some(job.scaling.as_ref()?.metric.as_ref()?.query.clone());
+        let is_new_query = query(job) != current.and_then(|current| query(&current.job));
+        if is_new_query
+            && query(job).is_some()
+            && !self.allows(AuthAction::Call(RequiredAccess::READ_SERIES))
+        {
+            return deny("autoscaling on a query needs READ permission on synod/api/series".into());
+        }
+        view.check_claims(job).map_err(JobError::Denied)?;
+        // A team may restart and resize what an administrator has deployed for it.
+        let is_size = |field: &String| field == "count" || field == "scaling";
+        if current.is_some_and(|current| current.changed_fields(job).iter().all(is_size)) {
+            return Ok(());
+        }
+        if current.is_none() {
+            self.check_name(application, "job", &job.name)?;
+        }
+        self.check_scheduling(job)?;
+        self.check_inputs(job)?;
+        let exists = |name: &String| view.volumes.keys().any(|(volume, _)| volume == name);
+        let mut new_volumes = job.volumes.iter().filter(|mount| !exists(&mount.name));
+        new_volumes.try_for_each(|mount| self.check_name(application, "volume", &mount.name))?;
+        view.check_volume_owners(job).map_err(JobError::Denied)
+    }
+
+    fn check_scheduling(&self, job: &Job) -> Result<(), JobError> {
+        let (application, default) = (job.application_name(), Job::default());
+        if job.queue != application
+            && (job.queue != default.queue || job.priority > default.priority)
+        {
+            return deny(format!(
+                "application {application:?} may use only the queue {:?} up to \
+                 priority {}, or its own queue (--queue {application}) with any priority",
+                default.queue, default.priority
+            ));
+        }
+        // A program without isolation can read the worker's credentials and its neighbours' data.
+        let unconfined = single_key(unconfined_key(application));
+        if job.isolation.is_none() && !self.has_permission(&unconfined, KeyPermission::Write) {
+            return deny(format!(
+                "application {application:?} may run only isolated containers: use --image, \
+                 or ask an administrator to run `synod role grant-application --unconfined`"
+            ));
+        }
+        // On a shared network, a service can call other applications and answer to their names.
+        for network in job.isolation.iter().flat_map(|isolation| &isolation.networks) {
+            let key = single_key(network_key(application, &network.name));
+            if network.shared && !self.has_permission(&key, KeyPermission::Write) {
+                return deny(format!(
+                    "the application may not use the shared network {0:?}: ask an administrator to run `synod role grant-application --network {0}`",
+                    network.name
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the caller may read the registry's bucket, and so every image.
+    pub fn reads_all_images(&self) -> bool {
+        let bucket = format!("synod/s3/{}/", synod_s3::IMAGES);
+        self.has_permission(&prefix_range(bucket.as_bytes()), KeyPermission::Read)
+    }
+
+    /// Returns whether the caller may read an image repository.
+    pub fn may_read_repository(&self, name: &str) -> bool {
+        self.has_permission(&prefix_range(image_prefix(name).as_bytes()), KeyPermission::Read)
+    }
+
+    /// Checks that the caller may read the repository that an image names.
+    pub fn check_image(&self, name: &str) -> Result<(), JobError> {
+        let reference: ImageReference = name.parse().map_err(JobError::Invalid)?;
+        if self.may_read_repository(&reference.name) {
+            return Ok(());
+        }
+        deny(format!(
+            "using the image {name:?} needs READ on the prefix {}",
+            image_prefix(&reference.name)
+        ))
+    }
+
+    /// Checks that the caller may read the files and the image that the worker reads for the job.
+    fn check_inputs(&self, job: &Job) -> Result<(), JobError> {
+        let mounted = job.isolation.iter().flat_map(|isolation| isolation.container.files());
+        for file in job.env_from.values().chain(mounted) {
+            let path = file.parse::<FilePath>().ok();
+            if !path
+                .is_some_and(|path| self.has_permission(&key_of_file(&path), KeyPermission::Read))
+            {
+                return deny(format!("none of the user's roles may read the file {file:?}"));
+            }
+        }
+        job.image.as_ref().map_or(Ok(()), |image| self.check_image(&image.name))
+    }
+}
+
+/// Checks that the caller has a permission on a job: READ to see it and its output, and WRITE to
+/// control it. If a run's fencing token is given, the run must belong to this job, not to an
+/// earlier job of the same name.
+pub(crate) fn check_job_access(
+    keyspace: &Keyspace,
+    caller: &Caller,
+    name: &str,
+    token: Option<i64>,
+    permission: KeyPermission,
+) -> Result<(), Rejection> {
+    let users = keyspace.users();
+    let permissions = Permissions { users: &users, principal: &caller.identity };
+    if permissions.allows(AuthAction::Call(RequiredAccess::Api(JOBS, permission))) {
+        return Ok(());
+    }
+    let replica = super::replica::Replica::from_keyspace(keyspace);
+    let view = replica.view(&Scope::Job(name.into()), Visibility::All).unwrap_or_default();
+    let is_allowed = view.jobs.get(name).is_some_and(|stored| {
+        permissions.has_application(stored.record.job.application_name(), permission)
+            && token.is_none_or(|token| token > stored.created)
+    });
+    if is_allowed {
+        return Ok(());
+    }
+    log_denied(caller, "JobAccess", name);
+    Err(Rejection(ErrorCode::PermissionDenied, "etcdserver: permission denied".into()))
+}
+
+/// Checks that the caller may read the output of a run, `JOB.NUMBER.TOKEN`.
+pub(crate) fn check_run_access(
+    keyspace: &Keyspace,
+    caller: &Caller,
+    run: &str,
+) -> Result<(), Rejection> {
+    let mut parts = run.rsplitn(3, '.');
+    let token = parts.next().and_then(|token| token.parse().ok()).unwrap_or(0);
+    let job = parts.nth(1).unwrap_or_default();
+    check_job_access(keyspace, caller, job, Some(token), KeyPermission::Read)
+}
+
+/// Writes a refusal to the audit log.
+pub(super) fn log_denied(caller: &Caller, method: &str, name: &str) {
+    let (identity, address) = (&caller.identity, Some(caller.address.ip()));
+    audit::log_rejected(identity, address, method, name.as_bytes(), "PermissionDenied");
+}

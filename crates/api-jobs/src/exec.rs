@@ -1,0 +1,254 @@
+//! The endpoint behind `synod job exec`, on the node or worker that runs the task.
+//!
+//! A user who may change the job gets a [ticket](super::tickets) for one request from any node, which
+//! audits it. The request and response bodies here then carry frames to and from the task's shim.
+
+use crate::access::{Permissions, check_job_access, log_denied};
+use crate::replica::Replica;
+use crate::tickets::{self, INVALID, TicketSigner, VERIFY_EXEC_PATH, query_param};
+use bytes::Bytes;
+use futures_util::stream;
+use http::{Method, Response, StatusCode};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use synod_http::{Body, Caller, Rejection, Request, Router, read_body, respond};
+use synod_jobs::api::{EXEC_PATH, ISSUE_EXEC_PATH};
+use synod_jobs::exec::{ExecRequest, FRAME_BYTES_MAX};
+use synod_jobs::logs::parse_run;
+use synod_jobs::{JobSnapshot, Scope, Visibility, now_ms};
+use synod_jobs_agent::exec;
+use synod_jobs_placement::validate_name;
+use synod_kv_coordination::{AuthAction, ErrorCode, RequiredAccess, ResourcePolicy, check_access};
+use synod_kv_services::Keyspace;
+use synod_kv_state::KeyPermission;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+/// Maximum size of a request's JSON, in bytes.
+const REQUEST_BYTES_MAX: usize = 8 << 10;
+/// How long a used ticket is remembered. It exceeds a ticket's lifetime, even with clock skew.
+const USED_RETENTION: Duration = Duration::from_secs(600);
+
+/// Parses a request, and returns it with its job and task.
+fn parse_request(json: &str) -> Result<(ExecRequest, String, u32), String> {
+    if json.len() > REQUEST_BYTES_MAX {
+        return Err(format!("the command is too long: the limit is {REQUEST_BYTES_MAX} bytes"));
+    }
+    let request: ExecRequest =
+        serde_json::from_str(json).map_err(|e| format!("invalid request: {e}"))?;
+    let (job, task) = parse_run(&request.run).ok_or("invalid run ID: expected JOB.NUMBER.TOKEN")?;
+    // The run ID is used as a directory name.
+    validate_name("job", job)?;
+    let job = job.to_owned();
+    if request.command.is_empty() {
+        return Err("the command is empty".into());
+    }
+    Ok((request, job, task))
+}
+
+/// Checks that the caller may change a job. A role that is limited to an application must also be
+/// allowed to deploy the job as it is, since a command can use the job's secrets and privileges.
+fn authorize(keyspace: &Keyspace, caller: &Caller, job: &str, run: &str) -> Result<(), Rejection> {
+    let token = run.rsplit('.').next().and_then(|token| token.parse().ok()).unwrap_or(0);
+    check_job_access(keyspace, caller, job, Some(token), KeyPermission::Write)?;
+    let (users, principal) = (keyspace.users(), &caller.identity);
+    let all_jobs = AuthAction::Call(RequiredAccess::WRITE_JOBS);
+    if check_access(&users, principal, all_jobs, ResourcePolicy::Abstains).is_ok() {
+        return Ok(());
+    }
+    let view = Replica::from_keyspace(keyspace).view(&Scope::Job(job.into()), Visibility::All);
+    let record = view.ok().and_then(|mut view| view.jobs.remove(job)).map(|stored| stored.record);
+    let checked = record.ok_or_else(|| "the job no longer exists".to_owned()).and_then(|record| {
+        // The instance may still run an earlier version.
+        let mut specs = record.specs();
+        let permissions = Permissions { users: &users, principal };
+        let checked =
+            specs.try_for_each(|spec| permissions.check_job(&JobSnapshot::default(), spec));
+        checked.map_err(|e| e.to_string())
+    });
+    checked.map_err(|reason| {
+        log_denied(caller, "JobExec", job);
+        let reason =
+            format!("permission denied: the user is not allowed to deploy this job: {reason}");
+        Rejection(ErrorCode::PermissionDenied, reason)
+    })
+}
+
+/// Returns whether this cluster has granted a run. The task records of a restored copy name runs
+/// on the original's workers, which share the copy's secrets and would accept its tickets.
+async fn is_granted(keyspace: &Keyspace, job: &str, run: &str) -> bool {
+    let has_grant = || {
+        let view = Replica::from_keyspace(keyspace).view(&Scope::Job(job.into()), Visibility::All);
+        view.is_ok_and(|view| view.has_grant_for(run))
+    };
+    // This node may not have applied a new grant yet.
+    has_grant() || keyspace.barrier().await.is_ok() && has_grant()
+}
+
+/// Audits a command and returns its ticket, which is empty in a cluster without users.
+async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Body> {
+    // A role change after this point invalidates the ticket.
+    let signer = TicketSigner::from_keyspace(keyspace).for_commands();
+    let (request, job, task) = match parse_request(json) {
+        Ok(parsed) => parsed,
+        Err(reason) => return respond(StatusCode::BAD_REQUEST, "text/plain", reason + "\n"),
+    };
+    if let Err(rejection) = authorize(keyspace, caller, &job, &request.run) {
+        return rejection.to_response();
+    }
+    if !is_granted(keyspace, &job, &request.run).await {
+        let reason = format!("task {task} of job {job} is not running in this cluster\n");
+        return respond(StatusCode::CONFLICT, "text/plain", reason);
+    }
+    let ticket = tickets::issue(&signer, json, now_ms());
+    if ticket.is_none() && signer.has_users() {
+        let reason = "this node does not have the key to unseal the secrets\n";
+        return respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", reason);
+    }
+    let (user, address) = (caller.identity.user().map(|user| &**user), caller.address.ip());
+    let command = format!("{:?}", request.command);
+    tracing::info!(
+        target: "synod::audit",
+        event = "exec",
+        user,
+        %address,
+        job,
+        task,
+        command,
+        "authorized a user to run a command inside a task"
+    );
+    respond(StatusCode::OK, "text/plain", ticket.unwrap_or_default())
+}
+
+/// Registers a node's endpoints that issue and verify tickets.
+pub(crate) fn route_tickets(router: &mut Router, keyspace: &Keyspace) {
+    let permission = |request: &Request| match (request.uri().path(), request.method()) {
+        // The handler checks the job.
+        (ISSUE_EXEC_PATH, &Method::POST) => RequiredAccess::User,
+        (VERIFY_EXEC_PATH, _) => RequiredAccess::Public,
+        _ => RequiredAccess::Root,
+    };
+    let issuer = keyspace.clone();
+    router.route(ISSUE_EXEC_PATH, permission, move |request: Request, caller: Caller| {
+        let issuer = issuer.clone();
+        async move {
+            match read_body(request.into_body(), REQUEST_BYTES_MAX).await {
+                Ok(body) => issue(&issuer, &caller, &String::from_utf8_lossy(&body)).await,
+                Err(reason) => reason.into(),
+            }
+        }
+    });
+    let verifier = keyspace.clone();
+    router.route(VERIFY_EXEC_PATH, permission, move |request: Request, _: Caller| {
+        let (json, ticket) = (query_param(&request, "task"), query_param(&request, "ticket"));
+        let verdict = TicketSigner::from_keyspace(&verifier).for_commands().verdict(&json, &ticket);
+        std::future::ready(respond(StatusCode::OK, "text/plain", verdict))
+    });
+}
+
+/// The tickets that have started a command. An intercepted ticket must not be replayed.
+#[derive(Default)]
+struct UsedTickets(Mutex<BTreeMap<String, Instant>>);
+
+impl UsedTickets {
+    /// Returns whether this is the first use. A cluster without users has no tickets.
+    fn admit(&self, ticket: &str) -> bool {
+        let mut used = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        used.retain(|_, used_at| used_at.elapsed() < USED_RETENTION);
+        ticket.is_empty() || used.insert(ticket.to_owned(), Instant::now()).is_none()
+    }
+}
+
+/// Registers the endpoint for the tasks in `dir`. A worker has no keyspace, and its guard checks the
+/// ticket instead.
+pub(crate) fn route(router: &mut Router, dir: PathBuf, keyspace: Option<Keyspace>) {
+    let is_allowed = move |json: &str, ticket: &str| {
+        let signer =
+            keyspace.as_ref().map(|keyspace| TicketSigner::from_keyspace(keyspace).for_commands());
+        signer.is_none_or(|signer| signer.verdict(json, ticket) != INVALID)
+    };
+    let used = Arc::new(UsedTickets::default());
+    let permission = |request: &Request| match (request.uri().path(), request.method()) {
+        (EXEC_PATH, &Method::POST) => RequiredAccess::Public,
+        _ => RequiredAccess::Root,
+    };
+    router.route(EXEC_PATH, permission, move |request: Request, caller: Caller| {
+        let (json, ticket) = (query_param(&request, "request"), query_param(&request, "ticket"));
+        let is_exec = request.uri().path() == EXEC_PATH && request.method() == Method::POST;
+        let admitted = match parse_request(&json) {
+            _ if !is_exec => Err((StatusCode::METHOD_NOT_ALLOWED, format!("use POST {EXEC_PATH}"))),
+            Err(reason) => Err((StatusCode::BAD_REQUEST, reason)),
+            Ok(parsed) if is_allowed(&json, &ticket) && used.admit(&ticket) => Ok(parsed),
+            Ok(_) => Err((
+                StatusCode::UNAUTHORIZED,
+                "the one-time access ticket is invalid or was already used".into(),
+            )),
+        };
+        let dir = dir.clone();
+        async move {
+            let (wanted, job, task) = match admitted {
+                Ok(parsed) => parsed,
+                Err((status, reason)) => return respond(status, "text/plain", reason + "\n"),
+            };
+            let Ok(shim) = exec::connect(&dir.join(&wanted.run), &wanted).await else {
+                let reason = format!(
+                    "task {task} of job {job} has ended, or was started by an older release\n"
+                );
+                return respond(StatusCode::NOT_FOUND, "text/plain", reason);
+            };
+            let (address, command) = (caller.address.ip(), format!("{:?}", wanted.command));
+            tracing::info!(
+                target: "synod::audit",
+                event = "exec_started",
+                %address,
+                job,
+                task,
+                command,
+                "a command was started in a task"
+            );
+            relay(request, shim)
+        }
+    });
+}
+
+/// Connects the request and response bodies to the shim, which treats EOF on its input as a hangup.
+fn relay(request: Request, shim: tokio::net::UnixStream) -> Response<Body> {
+    let (from_shim, mut to_shim) = shim.into_split();
+    let mut input = request.into_body();
+    tokio::spawn(async move {
+        while let Some(Ok(frame)) = input.frame().await {
+            let data = frame.into_data().unwrap_or_default();
+            if to_shim.write_all(&data).await.is_err() {
+                return;
+            }
+        }
+    });
+    let output = stream::unfold(from_shim, |mut from_shim| async move {
+        let mut data = Vec::with_capacity(FRAME_BYTES_MAX);
+        from_shim.read_buf(&mut data).await.ok().filter(|count| *count > 0)?;
+        Some((Ok::<_, io::Error>(Frame::data(Bytes::from(data))), from_shim))
+    });
+    respond(StatusCode::OK, "application/octet-stream", Body::stream(StreamBody::new(output)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_is_validated_and_ticket_is_single_use() {
+        let json = |run: &str| format!(r#"{{"run":"{run}","command":["sh"]}}"#);
+        assert!(
+            parse_request(&json("a.b.2.9")).is_ok_and(|(_, job, task)| job == "a.b" && task == 2)
+        );
+        for bad in ["", "a", "../a.0.1", "a/b.0.1", "...0.1"] {
+            assert!(parse_request(&json(bad)).is_err(), "{bad}");
+        }
+        let used = UsedTickets::default();
+        assert_eq!(["a", "b", "a"].map(|ticket| used.admit(ticket)), [true, true, false]);
+    }
+}

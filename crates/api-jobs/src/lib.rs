@@ -1,0 +1,59 @@
+//! The HTTP API of jobs: changes, status, task output, exec and the log archive.
+//!
+//! **Why a crate**: it decides what a caller may do with jobs, which needs the keyspace. The agent
+//! and the clients must not know the keyspace.
+//!
+//! **Must not know**: the node's settings, or its other APIs.
+
+mod access;
+mod digests;
+mod exec;
+mod list;
+mod log_archive;
+mod logs;
+pub mod output;
+mod reads;
+mod relay_secret;
+mod replica;
+mod routes;
+mod service;
+pub mod status;
+pub mod tickets;
+pub mod worker_guard;
+mod workers;
+mod writes;
+
+pub use service::JobApi;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use synod_http::Router;
+use synod_kv_services::Keyspace;
+use synod_s3::SystemBucket;
+
+/// Returns a bucket for the node's own use, once the node's object store runs.
+pub type OpenBucket = Arc<dyn Fn(&'static str) -> Option<SystemBucket> + Send + Sync>;
+
+/// The API's settings.
+pub struct Config {
+    /// The files with the CAs of clients and of peers. A path may be empty.
+    pub authorities: [PathBuf; 2],
+    /// How long the log archive keeps lines.
+    pub log_days: u64,
+    /// The size limit of the log archive.
+    pub log_bytes: u64,
+    /// Whether this node will start an object store.
+    pub has_object_store: bool,
+    /// Opens the log archive's bucket.
+    pub open_bucket: OpenBucket,
+}
+
+/// Registers the endpoints that every member has.
+pub fn route(router: &mut Router, keyspace: &Keyspace, config: Config) -> JobApi {
+    let api = JobApi::route(router, keyspace, &config);
+    logs::route(router, keyspace, &config);
+    relay_secret::route(router, keyspace);
+    log_archive::start(router, keyspace, config);
+    exec::route_tickets(router, keyspace);
+    api
+}

@@ -1,0 +1,217 @@
+//! The job API's read methods.
+
+use crate::logs::fetch_output;
+use crate::service::JobApi;
+use crate::tickets::{self, TicketSigner};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
+use synod_http::Caller;
+use synod_jobs::api::{ReadEntry, ReadRequest, ReadResponse, WAIT_MS_MAX};
+use synod_jobs::{Entries, Job, JobError, JobSnapshot, PAGE_JOBS_MAX, Scope, Visibility, now_ms};
+use tokio::time::Instant;
+
+/// The minimum interval between checks of a scope while other keys change.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
+/// Limits on fetching a part of a task's output from its node.
+const OUTPUT_BYTES_MAX: u64 = 8 << 20;
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Deserialize, Default)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct OutputRequest {
+    name: String,
+    task: u32,
+    stderr: bool,
+    offset: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct GetRequest {
+    name: String,
+    #[serde(default)]
+    fingerprint: Option<String>,
+    #[serde(default)]
+    wait_ms: u64,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct ListRequest {
+    after: String,
+    application: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PlanRequest {
+    job: Job,
+}
+
+fn fingerprint(entries: &Entries) -> String {
+    let mut hasher = DefaultHasher::new();
+    entries.iter().for_each(|(key, entry)| (key, entry.modified).hash(&mut hasher));
+    format!("{:016x}", hasher.finish())
+}
+
+impl JobApi {
+    /// Waits while a scope has the fingerprint `seen`. Returns whether it has changed.
+    async fn wait_for_change(
+        &self,
+        scope: &Scope,
+        seen: Option<&String>,
+        wait_ms: u64,
+        caller: &Caller,
+    ) -> Result<bool, JobError> {
+        let Some(seen) = seen else { return Ok(false) };
+        let deadline = Instant::now() + Duration::from_millis(wait_ms.min(WAIT_MS_MAX));
+        let mut changes = self.keyspace.changes();
+        loop {
+            changes.mark_unchanged();
+            let (scope, started) = (scope.clone(), Instant::now());
+            let current = self.with_state(caller, move |replica, permissions| {
+                permissions.with_visibility(|sees| Ok(fingerprint(&replica.select(&scope, sees)?)))
+            });
+            if current.await? != *seen {
+                return Ok(true);
+            }
+            // A large scope is checked less often.
+            tokio::time::sleep(RECHECK_INTERVAL.max(started.elapsed())).await;
+            let changed = tokio::time::timeout_at(deadline, changes.changed()).await;
+            if !matches!(changed, Ok(Ok(()))) || Instant::now() >= deadline {
+                return Ok(false);
+            }
+        }
+    }
+
+    /// Returns the keys of a scope, from which the command line builds its snapshot.
+    pub(super) async fn read(
+        &self,
+        request: ReadRequest,
+        caller: &Caller,
+    ) -> Result<ReadResponse, JobError> {
+        let ReadRequest { scope, since, fingerprint: seen, wait_ms, explain } = request;
+        let has_changed = self.wait_for_change(&scope, seen.as_ref(), wait_ms, caller).await?;
+        let read = self.with_state(caller, move |replica, permissions| {
+            permissions.with_visibility(|visibility| {
+                let entries = replica.select(&scope, visibility)?;
+                let obstacles = if explain && !has_changed {
+                    replica.blocked_reasons(&JobSnapshot::from_entries(&entries), visibility)?
+                } else {
+                    Default::default()
+                };
+                Ok(ReadResponse {
+                    revision: replica.revision,
+                    fingerprint: fingerprint(&entries),
+                    entries: entries.iter().map(|(k, v)| ReadEntry::new(k, v, since)).collect(),
+                    obstacles,
+                })
+            })
+        });
+        read.await
+    }
+
+    /// Returns a job's status. If the request has a fingerprint, first waits for it to change.
+    pub(super) async fn get(
+        &self,
+        request: GetRequest,
+        caller: &Caller,
+    ) -> Result<Value, JobError> {
+        let GetRequest { name, fingerprint: seen, wait_ms } = request;
+        let scope = Scope::Job(name.clone());
+        let has_changed = self.wait_for_change(&scope, seen.as_ref(), wait_ms, caller).await?;
+        let get = self.with_state(caller, move |replica, permissions| {
+            permissions.with_visibility(|visibility| {
+                let entries = replica.select(&scope, visibility)?;
+                let mut view = JobSnapshot::from_entries(&entries);
+                view.blocked_reasons = Some(if has_changed {
+                    Default::default()
+                } else {
+                    replica.blocked_reasons(&view, visibility)?
+                });
+                let stored =
+                    view.jobs.get(&name).ok_or_else(|| JobError::NotFound(name.clone()))?;
+                let is_service = stored.record.job.is_service;
+                Ok(json!({
+                    "status": view.status_json(stored, now_ms()),
+                    "revision": stored.modified,
+                    "fingerprint": fingerprint(&entries),
+                    "is_healthy": is_service && !stored.record.rollout.in_progress
+                        && view.healthy_count(&stored.record) == view.desired_count(&stored.record.job),
+                    "failure": is_service.then(|| view.failure(&stored.record, now_ms())),
+                }))
+            })
+        });
+        get.await
+    }
+
+    /// Returns the status of a page of jobs, and where the next page starts.
+    pub(super) async fn list(
+        &self,
+        ListRequest { after, application }: ListRequest,
+        caller: &Caller,
+    ) -> Result<Value, JobError> {
+        let scope = Scope::Page { after, application };
+        let list = self.with_state(caller, move |replica, permissions| {
+            permissions.with_visibility(|visibility| {
+                let mut view = replica.view(&scope, visibility)?;
+                view.blocked_reasons = Some(replica.blocked_reasons(&view, visibility)?);
+                let jobs: Vec<Value> =
+                    view.jobs.values().map(|job| view.status_json(job, now_ms())).collect();
+                Ok(json!({ "jobs": jobs, "next": view.jobs.keys().nth(PAGE_JOBS_MAX - 1) }))
+            })
+        });
+        list.await
+    }
+
+    /// Returns the next part of the output of a task's latest run. `run` is null if the task has not
+    /// run, or if this node cannot fetch its output.
+    pub(super) async fn output(
+        &self,
+        OutputRequest { name, task, stderr, offset }: OutputRequest,
+        caller: &Caller,
+    ) -> Result<Value, JobError> {
+        let location = self.with_state(caller, move |replica, permissions| {
+            let scope = Scope::Job(name.clone());
+            let view =
+                permissions.with_visibility(|visibility| replica.view(&scope, visibility))?;
+            view.jobs.get(&name).ok_or_else(|| JobError::NotFound(name.clone()))?;
+            Ok(view.output_location(&name, task))
+        });
+        let Some((address, run)) = location.await? else { return Ok(json!({ "run": null })) };
+        let ticket = tickets::issue(&TicketSigner::from_keyspace(&self.keyspace), &run, now_ms());
+        let (ticket, stream) =
+            (ticket.unwrap_or_default(), if stderr { "stderr" } else { "stdout" });
+        let encoded: String = form_urlencoded::byte_serialize(run.as_bytes()).collect();
+        let query = format!("task={encoded}&ticket={ticket}&stream={stream}&from={offset}");
+        let fetch = fetch_output(&self.output_access, &address, &query, OUTPUT_BYTES_MAX);
+        Ok(match tokio::time::timeout(OUTPUT_TIMEOUT, fetch).await {
+            Ok(Some((offset, bytes))) => {
+                json!({ "run": run, "offset": offset, "data": BASE64_STANDARD.encode(bytes) })
+            }
+            _ => json!({ "run": null }),
+        })
+    }
+
+    /// Runs the scheduler for a job without writing anything.
+    pub(super) async fn plan(
+        &self,
+        PlanRequest { job }: PlanRequest,
+        caller: &Caller,
+    ) -> Result<Value, JobError> {
+        job.validate().map_err(JobError::Invalid)?;
+        let plan = self.with_state(caller, move |replica, permissions| {
+            permissions.with_visibility(|visibility| {
+                let view = replica.view(&Scope::All, Visibility::All)?;
+                if !matches!(visibility, Visibility::All) {
+                    permissions.check_job(&view, &job)?;
+                }
+                Ok(json!(view.dry_run(&job, visibility)))
+            })
+        });
+        plan.await
+    }
+}

@@ -1,0 +1,125 @@
+//! Routes, for callers who are limited to applications. Others write the route keys themselves.
+
+use crate::access::Permissions;
+use crate::service::{JobApi, job_error};
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use synod_http::Caller;
+use synod_jobs::{JobError, Scope, Visibility};
+use synod_kv_coordination::{Principal, check_service_name, prefix_range, txn};
+use synod_kv_services::access::run_as;
+use synod_kv_state::{KeyPermission, KeyRange, KeyValue, RangeRequest};
+use synod_proxy::{ROUTES, RouteTarget, route_key};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RouteRequest {
+    /// `HOST/PATH`.
+    route: String,
+    /// The new target, or `None` to remove the route.
+    #[serde(default)]
+    target: Option<RouteTarget>,
+}
+
+fn service_of(route: &KeyValue) -> Option<String> {
+    serde_json::from_slice::<RouteTarget>(&route.value).ok().map(|target| target.service)
+}
+
+/// Checks that the caller may add or remove a route from a host to a service. `owner` is the
+/// application of the job with the service's name, if there is one.
+fn check_target(
+    permissions: Permissions<'_>,
+    host: &str,
+    service: &str,
+    owner: Option<&String>,
+) -> Result<(), JobError> {
+    let owner = owner.cloned().or_else(|| permissions.owner_of_name(service));
+    if owner.is_some_and(|owner| permissions.has_host(&owner, host)) {
+        return Ok(());
+    }
+    Err(JobError::Denied(format!(
+        "the host name {host:?}, the service it routes to now and the new service must all belong \
+         to the user's application; see `synod role grant-application --host`"
+    )))
+}
+
+impl JobApi {
+    async fn read_routes(&self, range: KeyRange) -> Result<Vec<KeyValue>, JobError> {
+        let read = self.keyspace.read(RangeRequest { range, ..RangeRequest::default() });
+        Ok(run_as(Principal::Member, read).await.map_err(job_error)?.0.kvs)
+    }
+
+    /// Returns each service with the application of the job of that name, if there is one.
+    async fn owners(
+        &self,
+        services: Vec<String>,
+        caller: &Caller,
+    ) -> Result<Vec<(String, Option<String>)>, JobError> {
+        let find = self.with_state(caller, move |replica, permissions| {
+            permissions.with_visibility(|_| Ok(()))?;
+            let owner = |service: String| -> Result<_, JobError> {
+                let view = replica.view(&Scope::Job(service.clone()), Visibility::All)?;
+                let stored = view.jobs.get(&service);
+                let owner = stored.map(|stored| stored.record.job.application_name().to_owned());
+                Ok((service, owner))
+            };
+            services.into_iter().map(owner).collect::<Result<Vec<_>, JobError>>()
+        });
+        find.await
+    }
+
+    /// Returns the targets of the routes that lead to the caller's applications, by route.
+    pub(super) async fn routes(&self, caller: &Caller) -> Result<Value, JobError> {
+        let all_routes = self.read_routes(prefix_range(ROUTES.as_bytes())).await?;
+        let services =
+            all_routes.iter().map(|route| service_of(route).unwrap_or_default()).collect();
+        let owners = self.owners(services, caller).await?;
+        let users = self.keyspace.users();
+        let permissions = Permissions { users: &users, principal: &caller.identity };
+        let mut routes = Map::new();
+        for (route, (service, owner)) in all_routes.iter().zip(owners) {
+            let owner = owner.or_else(|| permissions.owner_of_name(&service));
+            if owner.is_some_and(|owner| permissions.has_application(&owner, KeyPermission::Read)) {
+                let name = String::from_utf8_lossy(&route.key[ROUTES.len()..]).into_owned();
+                routes.insert(name, serde_json::from_slice(&route.value).unwrap_or_default());
+            }
+        }
+        Ok(json!({ "routes": routes }))
+    }
+
+    /// Sets or removes a route.
+    pub(super) async fn change_route(
+        &self,
+        RouteRequest { route, target }: RouteRequest,
+        caller: &Caller,
+    ) -> Result<Value, JobError> {
+        let key = route_key(&route).map_err(JobError::Invalid)?;
+        let host = key[ROUTES.len()..].split('/').next().unwrap_or_default();
+        let current = self.read_routes(txn::single_key(key.clone())).await?.into_iter().next();
+        let mut services =
+            Vec::from_iter(current.as_ref().map(|r| service_of(r).unwrap_or_default()));
+        let change = match &target {
+            Some(target) => {
+                check_service_name("service", &target.service).map_err(JobError::Invalid)?;
+                services.push(target.service.clone());
+                txn::put(key.clone(), Bytes::from(json!(target).to_string()), 0)
+            }
+            None if current.is_some() => txn::delete(txn::single_key(key.clone())),
+            None => return Err(JobError::Invalid(format!("route {route} not found"))),
+        };
+        let owners = self.owners(services, caller).await?;
+        let check = |permissions: Permissions<'_>| {
+            owners
+                .iter()
+                .try_for_each(|(name, owner)| check_target(permissions, host, name, owner.as_ref()))
+        };
+        let unchanged =
+            txn::mod_revision_eq(key.clone(), current.map_or(0, |route| route.mod_revision));
+        let write = txn::change_if(vec![unchanged], vec![change]);
+        if self.commit_for(caller, write, ("RouteWrite", route.as_str()), check).await? {
+            return Ok(json!({}));
+        }
+        Err(JobError::Invalid(format!("the route for {route} was changed concurrently; try again")))
+    }
+}

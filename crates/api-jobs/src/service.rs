@@ -1,0 +1,214 @@
+//! The job API: `POST /synod/v1/job/METHOD`, with JSON in both directions.
+
+use crate::Config;
+use crate::access::{self, Permissions};
+use crate::replica::{Replica, unavailable};
+use http::{Method, Response, StatusCode};
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+use synod_http::{Body, Caller, IdleTime, InProcess, Request, Router, read_body, respond};
+use synod_jobs::api::{ErrorResponse, JOB_API_PATH};
+use synod_jobs::{Job, JobError};
+use synod_kv_coordination::{ErrorCode, RequiredAccess};
+use synod_kv_services::{Error, Keyspace};
+
+/// Maximum size of a request, bytes.
+pub(super) const REQUEST_BYTES_MAX: usize = 2 << 20;
+
+/// A node's job API.
+#[derive(Clone)]
+pub struct JobApi {
+    pub(super) keyspace: Keyspace,
+    /// The authority that signed the certificate of the image registry.
+    pub(super) registry_ca: Option<PathBuf>,
+    /// How to reach the nodes and workers that keep output.
+    pub(super) output_access: synod_client::Access,
+    /// In-process connection to the APIs, set once the listeners are open.
+    pub(super) in_process: Arc<OnceLock<InProcess>>,
+}
+
+/// Converts an error of the keyspace.
+pub(super) fn job_error(error: Error) -> JobError {
+    match error {
+        Error::Denied => JobError::Denied(
+            "none of the user's roles may write the keys that store this job".into(),
+        ),
+        Error::Learner => unavailable(error.to_string()),
+        _ if matches!(error.kind(), ErrorCode::Unavailable | ErrorCode::DeadlineExceeded) => {
+            unavailable(error.to_string())
+        }
+        _ => JobError::Invalid(error.to_string()),
+    }
+}
+
+pub(super) fn parse<T: DeserializeOwned>(request: Value) -> Result<T, JobError> {
+    serde_json::from_value(request).map_err(|e| JobError::Invalid(format!("invalid request: {e}")))
+}
+
+fn is_blank(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(set) => !set,
+        Value::Number(number) => number.as_u64() == Some(0),
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(items) => items.values().all(is_blank),
+    }
+}
+
+/// Fills in the defaults of a request's spec. A field that this node would drop is an error.
+fn complete_spec(spec: &mut Value) -> Result<(), JobError> {
+    let overrides: Map<String, Value> = parse(spec.take())?;
+    let mut fields: Map<String, Value> = parse(json!(Job::default()))?;
+    fields.extend(overrides.clone());
+    let job: Job = parse(Value::Object(fields))?;
+    *spec = json!(job);
+    let is_dropped =
+        |(name, value): &(&String, &Value)| spec.get(name.as_str()).is_none() && !is_blank(value);
+    match overrides.iter().find(is_dropped) {
+        Some((name, _)) => Err(JobError::Invalid(format!(
+            "this node does not recognize the job field {name:?}; check its spelling, or upgrade the node"
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn error_response(error: &JobError) -> Response<Body> {
+    if let JobError::Cluster(synod_client::Error::Unavailable(reason)) = error {
+        return respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", format!("{reason}\n"));
+    }
+    let (status, body) = ErrorResponse::new(error);
+    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_REQUEST);
+    respond(status, "application/json", json!(body).to_string())
+}
+
+fn permission(_: &Request) -> RequiredAccess {
+    RequiredAccess::User
+}
+
+impl JobApi {
+    /// Registers the API.
+    pub(crate) fn route(router: &mut Router, keyspace: &Keyspace, config: &Config) -> JobApi {
+        let authorities = &config.authorities;
+        let registry_ca = authorities.iter().find(|file| !file.as_os_str().is_empty()).cloned();
+        let api = JobApi {
+            keyspace: keyspace.clone(),
+            registry_ca,
+            output_access: super::logs::output_access(config),
+            in_process: Arc::default(),
+        };
+        let shared = api.clone();
+        router.route(JOB_API_PATH, permission, move |request: Request, caller: Caller| {
+            shared.clone().handle(request, caller)
+        });
+        api
+    }
+
+    /// Connects the API to the node's other APIs, through which it finds images.
+    pub fn connect(&self, in_process: InProcess) {
+        let _ = self.in_process.set(in_process);
+    }
+
+    async fn handle(self, request: Request, caller: Caller) -> Response<Body> {
+        let (head, body) = request.into_parts();
+        let body = match read_body(body, REQUEST_BYTES_MAX).await {
+            Ok(body) => body,
+            Err(e) => return e.into(),
+        };
+        if head.method != Method::POST {
+            return error_response(&JobError::Invalid(
+                "the job API accepts only POST requests".into(),
+            ));
+        }
+        let request = if body.is_empty() { Ok(json!({})) } else { serde_json::from_slice(&body) };
+        let request: Value = match request {
+            Ok(request) => request,
+            Err(e) => return error_response(&JobError::Invalid(format!("invalid JSON: {e}"))),
+        };
+        let method = head.uri.path().strip_prefix(JOB_API_PATH).unwrap_or_default();
+        let name = request["name"].as_str().or(request["job"]["name"].as_str());
+        let name = name.unwrap_or_default().to_owned();
+        let (started, waits) = (Instant::now(), request["wait_ms"].as_u64() > Some(0));
+        let mut response = match self.dispatch(method, request, &caller).await {
+            Ok(json) => respond(StatusCode::OK, "application/json", json),
+            Err(error) => {
+                if matches!(error, JobError::Denied(_)) {
+                    access::log_denied(&caller, head.uri.path(), &name);
+                }
+                error_response(&error)
+            }
+        };
+        if waits {
+            response.extensions_mut().insert(IdleTime(started.elapsed()));
+        }
+        response
+    }
+
+    async fn dispatch(
+        &self,
+        method: &str,
+        mut request: Value,
+        caller: &Caller,
+    ) -> Result<String, JobError> {
+        if let Some(spec) = request.get_mut("job") {
+            complete_spec(spec)?;
+        }
+        self.keyspace.barrier().await.map_err(job_error)?;
+        let response = match method {
+            "ping" => {
+                let permissions =
+                    Permissions { users: &self.keyspace.users(), principal: &caller.identity };
+                json!({ "reads_all_images": permissions.reads_all_images() })
+            }
+            "read" => json!(self.read(parse(request)?, caller).await?),
+            "get" => self.get(parse(request)?, caller).await?,
+            "list" => self.list(parse(request)?, caller).await?,
+            "output" => self.output(parse(request)?, caller).await?,
+            "plan" => self.plan(parse(request)?, caller).await?,
+            "image" => self.image(parse(request)?, caller).await?,
+            "submit" | "deploy" | "revert" | "stop" | "remove-volume" => {
+                json!(self.change(parse(json!({ method: request }))?, caller).await?)
+            }
+            "routes" => self.routes(caller).await?,
+            "route" => self.change_route(parse(request)?, caller).await?,
+            _ => return Err(JobError::Invalid(format!("the job API has no method {method:?}"))),
+        };
+        Ok(response.to_string())
+    }
+
+    /// Runs `work` on a blocking thread, with the latest state and the caller's current
+    /// permissions.
+    pub(super) async fn with_state<T: Send + 'static>(
+        &self,
+        caller: &Caller,
+        work: impl FnOnce(&Replica, Permissions<'_>) -> Result<T, JobError> + Send + 'static,
+    ) -> Result<T, JobError> {
+        let (keyspace, principal) = (self.keyspace.clone(), caller.identity.clone());
+        let work = move || {
+            let users = keyspace.users();
+            work(
+                &Replica::from_keyspace(&keyspace),
+                Permissions { users: &users, principal: &principal },
+            )
+        };
+        self.keyspace.run_blocking(work).await.map_err(job_error)?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spec_gets_defaults_and_unknown_fields_are_refused() {
+        let mut spec = json!({ "name": "a", "command": ["true"], "env": {}, "image": null });
+        complete_spec(&mut spec).unwrap();
+        assert_eq!((spec["count"].as_u64(), spec["queue"].as_str()), (Some(1), Some("default")));
+        let error = complete_spec(&mut json!({ "name": "a", "replicas": 3 })).expect_err("a typo");
+        assert!(error.to_string().contains("\"replicas\""), "{error}");
+        assert!(complete_spec(&mut json!("a")).is_err());
+    }
+}

@@ -1,0 +1,304 @@
+//! Job status from a node's local replica: metrics, the jobs page, and signals for the diagnosis.
+
+use crate::{list, output, workers};
+use bytes::Bytes;
+use http::StatusCode;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+use synod_client::Entry;
+use synod_console::query_param;
+use synod_diagnose::{FailingInstance, JobSignals};
+use synod_http::{Caller, InProcess, Request, Router, respond};
+use synod_jobs::{
+    JobSnapshot, JobTotals, NodeState, NodeStatus, NodeUpkeep, RequestCounts, now_ms,
+};
+use synod_jobs_placement::{RESOURCE_KINDS, ResourceKind};
+use synod_kv_coordination::{JOB_LEADER_LOCK, JOBS, prefix_range};
+use synod_kv_runtime::MemberHandle;
+use synod_kv_state::{KeyValue, RangeRequest};
+use synod_metrics::{Family, MetricsPage, gauge};
+
+/// Path of the jobs page.
+pub(crate) const JOBS_PATH: &str = "/synod/jobs";
+/// Interval at which the leader scans all jobs.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which other members check whether they have become the leader.
+const FOLLOWER_INTERVAL: Duration = Duration::from_millis(500);
+/// Seconds after which an unplaceable service counts as down. Before that, its node may just be
+/// restarting.
+const UNSCHEDULABLE_S: u64 = 15;
+
+/// Job metrics, exported by the leader.
+pub const METRICS: &[Family] = &[
+    gauge(
+        "synod_job_nodes",
+        "On a leader: number of machines that accept jobs from the scheduler.",
+    ),
+    gauge(
+        "synod_job_node_states",
+        "On a leader: number of machines known to the job scheduler, by state.",
+    ),
+    gauge("synod_job_placed", "On a leader: whether the job scheduler is active."),
+    gauge(
+        "synod_job_tasks",
+        "On a leader: number of tasks of jobs, by state (running or waiting).",
+    ),
+    gauge("synod_job_waits_seconds", "On a leader: how long the oldest pending task has waited."),
+    gauge(
+        "synod_job_hopeless_tasks",
+        "On a leader: number of pending tasks that no machine can run.",
+    ),
+    gauge(
+        "synod_job_delayed_tasks",
+        "On a leader: number of lost service instances whose replacement is delayed because many workers were lost at once.",
+    ),
+    gauge(
+        "synod_job_capacity",
+        "On a leader: amount of each resource offered to jobs, in cores, GPUs, bytes or bits per second.",
+    ),
+    gauge(
+        "synod_job_free",
+        "On a leader: unallocated amount of each resource, in the units of synod_job_capacity.",
+    ),
+    gauge(
+        "synod_service_instances",
+        "On a leader: number of desired (wanted) and healthy (well) instances of each service.",
+    ),
+    gauge(
+        "synod_schedule_last_run_failed",
+        "On a leader: whether the latest finished run of each scheduled job failed.",
+    ),
+    gauge(
+        "synod_schedule_next_run_timestamp_seconds",
+        "On a leader: time of each scheduled job's next run, as Unix time.",
+    ),
+    gauge(
+        "synod_schedule_skipped_runs",
+        "On a leader: number of skipped runs of each scheduled job.",
+    ),
+    gauge(
+        "synod_service_open_requests",
+        "On a leader: number of in-flight requests to each service at the load balancers, averaged over 30 s.",
+    ),
+    gauge(
+        "synod_job_queue_share",
+        "On a leader: each job queue's current share of the cluster's resources, from 0 to 1.",
+    ),
+];
+
+/// The result of the last scan.
+#[derive(Clone, Default)]
+struct Scan {
+    totals: JobTotals,
+    has_scheduler: bool,
+    nodes: Vec<NodeStatus>,
+}
+
+/// Scans the cluster's jobs while this node is the leader.
+#[derive(Clone)]
+pub struct JobScanner {
+    last_scan: Arc<Mutex<Scan>>,
+    /// In-process connection to the APIs, set once the listeners are open.
+    in_process: Arc<OnceLock<InProcess>>,
+}
+
+/// Reads this node's view of all jobs, and whether a scheduler is active.
+pub fn read_snapshot(handle: &MemberHandle) -> Option<(JobSnapshot, bool)> {
+    let range = prefix_range(JOBS.as_bytes());
+    let request = RangeRequest { range, ..RangeRequest::default() };
+    let found = handle.published().range(&request).ok()?.ok()?;
+    let lock_prefix = format!("{JOB_LEADER_LOCK}/");
+    let has_scheduler = found.kvs.iter().any(|kv| kv.key.starts_with(lock_prefix.as_bytes()));
+    let entry = |kv: KeyValue| {
+        let (created, modified, session) = (kv.create_revision, kv.mod_revision, kv.lease);
+        (kv.key, Entry { value: kv.value, created, modified, session })
+    };
+    let entries: BTreeMap<Bytes, Entry> = found.kvs.into_iter().map(entry).collect();
+    Some((JobSnapshot::from_entries(&entries), has_scheduler))
+}
+
+impl JobScanner {
+    /// Starts scanning. Must be called within a Tokio runtime.
+    pub fn watch(handle: MemberHandle) -> JobScanner {
+        let last_scan = Arc::<Mutex<Scan>>::default();
+        let weak_scan = Arc::downgrade(&last_scan);
+        let in_process = Arc::<OnceLock<InProcess>>::default();
+        let connection = in_process.clone();
+        tokio::spawn(async move {
+            let mut due_ms: Option<u64> = None;
+            let (mut seen, mut is_degraded) = (None, false);
+            while let Some(last_scan) = weak_scan.upgrade() {
+                // There may be many finished jobs, so skip the scan if nothing was written. But
+                // keep scanning while an instance is unhealthy, since time alone turns that into a
+                // fault.
+                let revision = handle.is_leader().then(|| handle.published().revision());
+                let is_due = is_degraded || due_ms.is_some_and(|due_ms| due_ms <= now_ms());
+                if std::mem::replace(&mut seen, revision) != revision || is_due {
+                    let handle = handle.clone();
+                    let scan = move || {
+                        let (view, has_scheduler) = read_snapshot(&handle)?;
+                        let (totals, nodes) = (view.totals(now_ms()), view.node_statuses(now_ms()));
+                        Some((Scan { totals, has_scheduler, nodes }, view.node_upkeep(now_ms())))
+                    };
+                    let scanned = match revision {
+                        Some(_) => tokio::task::spawn_blocking(scan).await.ok().flatten(),
+                        None => None,
+                    };
+                    let (scanned, upkeep): (Scan, NodeUpkeep) = scanned.unwrap_or_default();
+                    is_degraded = scanned
+                        .totals
+                        .services
+                        .iter()
+                        .any(|service| service.healthy < service.desired as usize);
+                    *last_scan.lock().unwrap_or_else(PoisonError::into_inner) = scanned;
+                    due_ms = upkeep.due_ms;
+                    if let Some(in_process) = connection.get().filter(|_| !upkeep.is_empty()) {
+                        tokio::spawn(workers::maintain(in_process.clone(), upkeep));
+                    }
+                }
+                drop(last_scan);
+                let interval = if revision.is_some() { SCAN_INTERVAL } else { FOLLOWER_INTERVAL };
+                tokio::time::sleep(interval).await;
+            }
+        });
+        JobScanner { last_scan, in_process }
+    }
+
+    /// Connects the scanner to the node's APIs, through which it maintains the records of workers.
+    pub fn connect(&self, in_process: InProcess) {
+        let _ = self.in_process.set(in_process);
+    }
+
+    fn last_scan(&self) -> Scan {
+        self.last_scan.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the job signals for the diagnosis.
+    pub fn signals(&self) -> JobSignals {
+        let Scan { totals, has_scheduler, nodes } = self.last_scan();
+        let is_stuck = |name: &&String| {
+            totals.crashing.iter().any(|(job, _)| job == *name)
+                || totals.unschedulable.iter().any(|(job, _)| job == *name)
+                    && pending_s(&totals) >= UNSCHEDULABLE_S
+        };
+        let none_healthy =
+            totals.services.iter().filter(|entry| entry.healthy == 0).map(|entry| &entry.service);
+        let failing = |(service, instance, RequestCounts { requests, failed })| FailingInstance {
+            service,
+            instance,
+            requests,
+            failed,
+        };
+        JobSignals {
+            down: none_healthy.filter(is_stuck).cloned().collect(),
+            failing: totals.failing.iter().cloned().map(failing).collect(),
+            lost_workers: workers::faulty(&nodes, NodeState::Lost, now_ms()),
+            full_workers: workers::faulty(&nodes, NodeState::Full, now_ms()),
+            nodes: totals.nodes as u64,
+            has_scheduler,
+            waiting: totals.waiting as u64,
+            oldest_wait_s: pending_s(&totals),
+            unschedulable: totals.unschedulable,
+            unschedulable_tasks: totals.unschedulable_tasks as u64,
+            crashing: totals.crashing,
+        }
+    }
+
+    /// Writes the job metrics, unless there are no job nodes and no waiting tasks.
+    pub fn write_metrics(&self, page: &mut MetricsPage) {
+        let Scan { totals, has_scheduler, nodes } = self.last_scan();
+        if nodes.is_empty() && totals.waiting == 0 {
+            return;
+        }
+        page.describe(METRICS);
+        page.scalar("synod_job_nodes", totals.nodes);
+        let count = |state: NodeState| nodes.iter().filter(|node| node.state == state).count();
+        let states =
+            NodeState::ALL.map(|state| (format!("state=\"{}\"", state.name()), count(state)));
+        page.samples("synod_job_node_states", states);
+        page.scalar("synod_job_placed", u8::from(has_scheduler));
+        let tasks = [("state=\"running\"", totals.running), ("state=\"waiting\"", totals.waiting)];
+        page.samples("synod_job_tasks", tasks);
+        page.scalar("synod_job_waits_seconds", pending_s(&totals));
+        page.scalar("synod_job_hopeless_tasks", totals.unschedulable_tasks);
+        page.scalar("synod_job_delayed_tasks", totals.delayed);
+        for (name, amounts) in
+            [("synod_job_capacity", totals.total), ("synod_job_free", totals.free)]
+        {
+            page.samples(
+                name,
+                RESOURCE_KINDS.map(|kind| {
+                    // Cores and GPUs are stored in thousandths.
+                    let unit = if matches!(kind, ResourceKind::Cores | ResourceKind::Gpus) {
+                        1_000.0
+                    } else {
+                        1.0
+                    };
+                    (format!("resource=\"{}\"", kind.name()), amounts.get(kind) as f64 / unit)
+                }),
+            );
+        }
+        let instances = totals.services.iter().flat_map(|service| {
+            let name = synod_promql::quoted(&service.service);
+            let row = |state: &str| format!("service={name},state=\"{state}\"");
+            [(row("wanted"), service.desired as usize), (row("well"), service.healthy)]
+        });
+        page.samples("synod_service_instances", instances);
+        let in_flight = totals.services.iter().filter_map(|service| {
+            Some((
+                format!("service={}", synod_promql::quoted(&service.service)),
+                service.in_flight?,
+            ))
+        });
+        page.samples("synod_service_open_requests", in_flight);
+        let schedules = || {
+            let entries = totals.schedules.iter();
+            entries.map(|schedule| {
+                (format!("schedule={}", synod_promql::quoted(&schedule.job)), schedule)
+            })
+        };
+        let failed =
+            schedules().map(|(label, schedule)| (label, u8::from(schedule.last_run_failed)));
+        page.samples("synod_schedule_last_run_failed", failed);
+        let next = schedules()
+            .filter_map(|(label, schedule)| Some((label, schedule.state.next_ms? / 1_000)));
+        page.samples("synod_schedule_next_run_timestamp_seconds", next);
+        let skipped = schedules().map(|(label, schedule)| (label, schedule.state.skipped));
+        page.samples("synod_schedule_skipped_runs", skipped);
+        let label = |queue: &str| format!("queue={}", synod_promql::quoted(queue));
+        let shares = totals.queues.iter().map(|(queue, share)| (label(queue), share));
+        page.samples("synod_job_queue_share", shares);
+    }
+}
+
+fn pending_s(totals: &JobTotals) -> u64 {
+    totals.since_ms.map_or(0, |since| now_ms().saturating_sub(since) / 1_000)
+}
+
+/// Returns the job named in a request, or `None` for all jobs.
+pub(crate) fn requested_job(request: &Request) -> Option<String> {
+    query_param(request, "job")
+}
+
+/// Registers the jobs page, which shows this node's view.
+pub fn route(router: &mut Router, handle: MemberHandle) {
+    router.route(JOBS_PATH, output::permission, move |request: Request, _: Caller| {
+        let (handle, job) = (handle.clone(), requested_job(&request));
+        let [find, state] =
+            ["find", "state"].map(|name| query_param(&request, name).unwrap_or_default());
+        let report = move || {
+            let view = read_snapshot(&handle).map(|(view, _)| view).unwrap_or_default();
+            match job {
+                Some(job) => view.detail(&job, now_ms()).map(|detail| serde_json::to_vec(&detail)),
+                None => Some(serde_json::to_vec(&list::report(&view, now_ms(), &find, &state))),
+            }
+        };
+        async move {
+            match tokio::task::spawn_blocking(report).await.ok().flatten() {
+                Some(Ok(text)) => respond(StatusCode::OK, "application/json", text),
+                _ => respond(StatusCode::NOT_FOUND, "text/plain", "job not found\n"),
+            }
+        }
+    });
+}

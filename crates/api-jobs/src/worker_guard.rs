@@ -1,0 +1,168 @@
+//! Authorizes requests to read a worker's task output or to run commands in its tasks.
+//!
+//! A cluster with users requires a [ticket](crate::tickets). The worker's key is accepted only
+//! while the cluster issues no tickets, because it has no users or its nodes are too old. If no
+//! node responds, access is denied.
+
+use crate::tickets::{INVALID, NO_USERS, VALID, VERIFY_EXEC_PATH, VERIFY_PATH, query_param};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+use synod_client::{Access, address_of, read_page};
+use synod_http::{Admission, Caller, Guard, Rejection, Request};
+use synod_jobs::api::EXEC_PATH;
+use synod_kv_coordination::{ErrorCode, RequiredAccess};
+
+/// Timeout for one node to verify a ticket.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Verdict {
+    Valid,
+    Invalid,
+    /// The cluster issues no tickets.
+    NoTickets,
+    Unreachable,
+}
+
+/// Verifies tickets with the cluster's nodes.
+pub struct Verifier {
+    endpoints: Vec<String>,
+    access: Access,
+    /// The endpoint that responded last, which is tried first.
+    preferred: AtomicUsize,
+    /// Set once a node has verified a ticket, so that an older node cannot re-enable the key.
+    has_seen_tickets: AtomicBool,
+}
+
+impl Verifier {
+    /// Creates a verifier that asks the nodes at these endpoints.
+    pub fn new(endpoints: Vec<String>, access: Access) -> Verifier {
+        let (preferred, has_seen_tickets) = (AtomicUsize::new(0), AtomicBool::new(false));
+        Verifier { endpoints, access, preferred, has_seen_tickets }
+    }
+
+    /// Returns whether the cluster is known to issue tickets.
+    pub async fn uses_tickets(&self) -> bool {
+        self.verify("", "").await == Verdict::Invalid
+    }
+
+    async fn verify(&self, run: &str, ticket: &str) -> Verdict {
+        self.verify_at(VERIFY_PATH, run, ticket).await
+    }
+
+    async fn verify_at(&self, endpoint: &str, subject: &str, ticket: &str) -> Verdict {
+        // Any user who may read jobs knows the key, so exec requests never fall back to it.
+        let allows_fallback = endpoint == VERIFY_PATH;
+        let path = format!("{endpoint}?task={}&ticket={}", url_encode(subject), url_encode(ticket));
+        let (first, count) = (self.preferred.load(Relaxed), self.endpoints.len());
+        let mut fallback = Verdict::Unreachable;
+        for offset in 0..count {
+            let index = (first + offset) % count;
+            let response =
+                tokio::time::timeout(VERIFY_TIMEOUT, self.fetch(&self.endpoints[index], &path));
+            let Ok(Some((status, body))) = response.await else { continue };
+            let verdict = match (status, body.as_str()) {
+                (200, VALID) => Verdict::Valid,
+                (200, INVALID) => Verdict::Invalid,
+                (200, NO_USERS) => Verdict::NoTickets,
+                // An older node without the endpoint.
+                (401 | 403 | 404, _) if allows_fallback && !self.has_seen_tickets.load(Relaxed) => {
+                    fallback = Verdict::NoTickets;
+                    continue;
+                }
+                _ => continue,
+            };
+            self.preferred.store(index, Relaxed);
+            self.has_seen_tickets.fetch_or(verdict != Verdict::NoTickets, Relaxed);
+            return verdict;
+        }
+        fallback
+    }
+
+    /// Sends no password, because a rejection of the worker's own user would look like a node
+    /// without the endpoint.
+    async fn fetch(&self, endpoint: &str, path: &str) -> Option<(u16, String)> {
+        let stream = self.access.dial(endpoint, "http/1.1").await.ok()?;
+        let (status, _, body) = read_page(stream, address_of(endpoint), path, "").await.ok()?;
+        Some((status, String::from_utf8(body).ok()?))
+    }
+}
+
+fn url_encode(text: &str) -> String {
+    form_urlencoded::byte_serialize(text.as_bytes()).collect()
+}
+
+/// The guard of a worker's listener.
+pub struct OutputGuard {
+    /// Checks tickets.
+    pub verifier: Arc<Verifier>,
+    /// The `Authorization` header that holds the worker's key.
+    pub key_header: String,
+}
+
+impl Guard for OutputGuard {
+    fn admit(&self, request: &Request, _: RequiredAccess, caller: &mut Caller) -> Admission {
+        let header = request.headers().get("authorization");
+        let has_key = header.is_some_and(|header| header.as_bytes() == self.key_header.as_bytes());
+        let (endpoint, subject) = match request.uri().path() {
+            EXEC_PATH => (VERIFY_EXEC_PATH, query_param(request, "request")),
+            _ => (VERIFY_PATH, query_param(request, "task")),
+        };
+        let ticket = query_param(request, "ticket");
+        if !has_key && ticket.is_empty() {
+            return Admission::Reject(rejection(Verdict::Invalid));
+        }
+        let (verifier, principal) = (self.verifier.clone(), caller.identity.clone());
+        Admission::Deferred(Box::pin(async move {
+            match verifier.verify_at(endpoint, &subject, &ticket).await {
+                Verdict::Valid => Ok(principal),
+                Verdict::NoTickets if has_key => Ok(principal),
+                other => Err(rejection(other)),
+            }
+        }))
+    }
+}
+
+fn rejection(verdict: Verdict) -> Rejection {
+    let reason = match verdict {
+        Verdict::Unreachable => "the worker cannot reach a node to verify the request",
+        _ => {
+            "the request is not authorized: use `synod job logs` from this release, as a user with read access to the job"
+        }
+    };
+    Rejection(ErrorCode::Unauthenticated, reason.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{BufRead, BufReader, Write};
+
+    /// A node that gives these responses, one for each connection, and then stops listening.
+    fn node(responses: &'static [(u16, &'static str)]) -> String {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        std::thread::spawn(move || {
+            for (status, body) in responses {
+                let (mut stream, _) = listener.accept().unwrap();
+                let mut head = BufReader::new(&stream).lines().map_while(Result::ok);
+                assert!(head.any(|line| line.is_empty()));
+                write!(stream, "HTTP/1.1 {status} X\r\n\r\n{body}").unwrap();
+            }
+        });
+        address
+    }
+
+    #[tokio::test]
+    async fn key_fallback_ends_once_a_node_verifies_tickets() {
+        let old = node(&[(401, ""), (401, ""), (401, "")]);
+        let upgraded = node(&[(401, ""), (200, INVALID), (503, ""), (200, NO_USERS)]);
+        let verifier = Verifier::new(vec![old, upgraded], Access::default());
+        for expected in
+            [Verdict::NoTickets, Verdict::Invalid, Verdict::Unreachable, Verdict::NoTickets]
+        {
+            assert_eq!(verifier.verify("a.0.1", "").await, expected);
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! The job API's methods that change jobs and volumes.
+
+use crate::access::{Permissions, scope_to_check};
+use crate::replica::unavailable;
+use crate::service::{JobApi, REQUEST_BYTES_MAX, job_error};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use synod_client::{Access, Change, Client, Condition};
+use synod_http::Caller;
+use synod_jobs::api::{ChangeResponse, ImageResponse};
+use synod_jobs::{
+    ATTEMPTS_MAX, Job, JobChange, JobError, JobSnapshot, JobWrite, PinnedImage, Visibility, now_ms,
+    pin_image,
+};
+use synod_kv_coordination::{prefix_range, txn};
+use synod_kv_services::access::{CallerContext, run_as_caller};
+use synod_kv_services::{Error, WriteCredentials};
+use synod_kv_state::{AuthStore, Command, CompareTarget, Op, Outcome, TxnRequest};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ImageRequest {
+    name: String,
+}
+
+fn transaction(write: &JobWrite) -> TxnRequest {
+    let compare = |condition: &Condition| match condition.clone() {
+        Condition::Created(key, revision) => txn::compare_eq(key, CompareTarget::Create(revision)),
+        Condition::Modified(key, revision) => txn::mod_revision_eq(key, revision),
+    };
+    let operation = |change: &Change| match change.clone() {
+        Change::Put(key, value, session) => txn::put(key, value, session),
+        Change::Delete(key) => txn::delete(txn::single_key(key)),
+        Change::DeleteAll(prefix) => txn::delete(prefix_range(prefix.as_bytes())),
+    };
+    let conditions = write.conditions.iter().map(compare).collect();
+    txn::change_if(conditions, write.changes.iter().map(operation).collect())
+}
+
+/// Checks a change, and the spec that it would store, for a caller who is limited to applications.
+fn check_write(
+    permissions: Permissions<'_>,
+    view: &JobSnapshot,
+    change: &JobChange,
+    write: &JobWrite,
+) -> Result<(), JobError> {
+    permissions.check_change(view, change)?;
+    write.record.as_ref().map_or(Ok(()), |record| permissions.check_job(view, &record.job))
+}
+
+impl JobApi {
+    /// Returns a client with this node's own permissions.
+    pub(super) async fn own_client(&self) -> Result<Client, JobError> {
+        let in_process = self.in_process.get().cloned();
+        let in_process = in_process.ok_or_else(|| unavailable("this node is starting".into()))?;
+        let access = Access::default().with_inside(move || in_process.connect());
+        // The address is a placeholder and is never dialed.
+        Ok(Client::connect_as(["localhost:1"], &access).await?)
+    }
+
+    async fn pin(&self, job: Job) -> Result<Job, JobError> {
+        pin_image(&self.own_client().await?, job, self.registry_ca.as_deref()).await
+    }
+
+    /// Returns an image's digest and `VOLUME` paths, to a caller who may read its repository.
+    pub(super) async fn image(
+        &self,
+        ImageRequest { name }: ImageRequest,
+        caller: &Caller,
+    ) -> Result<Value, JobError> {
+        let users = self.keyspace.users();
+        Permissions { users: &users, principal: &caller.identity }.check_image(&name)?;
+        let job = Job { image: Some(PinnedImage { name, digest: None }), ..Job::default() };
+        self.check_digests(&job, caller).await?;
+        let Some(image) = self.pin(job).await?.image else { return Ok(Value::Null) };
+        let (client, ca) = (self.own_client().await?, self.registry_ca.as_deref());
+        let volumes = synod_jobs::image_volumes(&client, image.clone(), ca).await?;
+        Ok(json!(ImageResponse { image, volumes }))
+    }
+
+    pub(super) async fn change(
+        &self,
+        mut change: JobChange,
+        caller: &Caller,
+    ) -> Result<ChangeResponse, JobError> {
+        let users = self.keyspace.users();
+        let is_direct =
+            Permissions { users: &users, principal: &caller.identity }.may_write_directly(&change);
+        if let Some(job) = change.job_mut() {
+            job.validate().map_err(JobError::Invalid)?;
+            *job = job.clone().with_zone_rules().map_err(JobError::Invalid)?;
+            if !is_direct {
+                if let Some(PinnedImage { name, digest: None }) = &job.image {
+                    Permissions { users: &users, principal: &caller.identity }.check_image(name)?;
+                }
+                self.check_digests(job, caller).await?;
+            }
+            if job.image.as_ref().is_some_and(|image| image.digest.is_none()) {
+                *job = self.pin(job.clone()).await?;
+            }
+        }
+        for _ in 0..ATTEMPTS_MAX {
+            let requested = change.clone();
+            let prepared = self.with_state(caller, move |replica, permissions| {
+                let scope = if is_direct { requested.scope() } else { scope_to_check(&requested) };
+                let view = replica.view(&scope, Visibility::All)?;
+                // Check permissions first, because the other errors reveal details of the job.
+                if !is_direct {
+                    permissions.check_change(&view, &requested)?;
+                }
+                let write = view.prepare(&requested, now_ms())?;
+                Ok((view, write))
+            });
+            let (view, write) = prepared.await?;
+            let is_done = if write.changes.is_empty() {
+                true
+            } else if is_direct {
+                self.commit_as(caller, transaction(&write)).await?
+            } else {
+                let check =
+                    |permissions: Permissions<'_>| check_write(permissions, &view, &change, &write);
+                self.commit_for(caller, transaction(&write), ("JobWrite", change.name()), check)
+                    .await?
+            };
+            if is_done {
+                return Ok(ChangeResponse { version: write.version() });
+            }
+        }
+        Err(JobError::Contended(change.name().to_owned()))
+    }
+
+    /// Commits a transaction with the caller's own permissions. Returns whether its conditions held.
+    async fn commit_as(&self, caller: &Caller, txn: TxnRequest) -> Result<bool, JobError> {
+        let context = CallerContext::new(caller.identity.clone(), Some(caller.address.ip()));
+        let write = self
+            .keyspace
+            .write(Op::Txn(txn), WriteCredentials { fence: None, writes_job_keys: true });
+        let (outcome, _) = run_as_caller(context, write).await.map_err(job_error)?;
+        Ok(matches!(outcome, Outcome::Txn(result) if result.succeeded))
+    }
+
+    /// Commits a transaction on the caller's behalf if `check` passes. The check runs again if
+    /// users or roles change meanwhile. Returns whether the transaction's conditions held.
+    /// `audited` is the method and the name for the audit log.
+    pub(super) async fn commit_for(
+        &self,
+        caller: &Caller,
+        txn: TxnRequest,
+        audited: (&str, &str),
+        check: impl Fn(Permissions<'_>) -> Result<(), JobError> + Sync,
+    ) -> Result<bool, JobError> {
+        let size = |op: &Op| if let Op::Put(put) = op { put.value.len() } else { 0 };
+        if txn.success.iter().map(size).sum::<usize>() > REQUEST_BYTES_MAX {
+            return Err(job_error(Error::TooLarge));
+        }
+        let principal = &caller.identity;
+        check(Permissions { users: &self.keyspace.users(), principal })?;
+        let permit =
+            |users: &AuthStore| check(Permissions { users, principal }).map_err(|_| Error::Denied);
+        let command = Command::Txn(txn);
+        let (outcome, _) =
+            self.keyspace.commit_if_permitted(&command, permit).await.map_err(job_error)?;
+        let succeeded = matches!(outcome, Outcome::Txn(result) if result.succeeded);
+        if succeeded {
+            let (user, (method, key)) = (principal.user().map(|user| &**user), audited);
+            let address = tracing::field::display(caller.address.ip());
+            tracing::info!(target: "synod::audit", event = "job", user, address, method, key, "a job was changed");
+        }
+        Ok(succeeded)
+    }
+}

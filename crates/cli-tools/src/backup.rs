@@ -1,0 +1,434 @@
+//! `synod backup`: creates, checks, prunes and restores backups of a whole cluster.
+
+mod cluster;
+mod create;
+mod dump;
+mod load;
+mod recover;
+mod saved;
+mod trial;
+mod verify;
+mod volumes;
+
+use crate::CliResult;
+use crate::snapshot::NewNodeArgs;
+use clap::{Args, Subcommand};
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use synod_backup::{
+    BackupError, BackupKey, Damage, History, Manifest, NewMember, PRUNE_DEFERRED_EXIT_CODE,
+    Repository, Retention, Selection, Target, VolumeCopy,
+};
+use synod_cli::client::{ConnectArgs, OutputFormat, table};
+use synod_jobs_placement::format_bytes;
+use synod_kv_state::REVISION_BUMP;
+use synod_supervisor::{note, printable, terminal};
+
+/// The interval between lines of progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of unreadable objects that are named in messages.
+const UNREADABLE_SHOWN: usize = 10;
+
+/// Arguments of `synod backup`.
+#[derive(Args)]
+pub struct BackupArgs {
+    #[command(subcommand)]
+    command: BackupCommand,
+}
+
+#[derive(Subcommand)]
+enum BackupCommand {
+    /// Create the key file that encrypts backups
+    Key {
+        /// Path of the key file; must not exist
+        file: PathBuf,
+        /// Output format
+        #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
+        output: OutputFormat,
+    },
+    /// Back up a running cluster, sending only data that the target does not have yet
+    Create {
+        /// Backup target: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
+        #[arg(long, value_name = "TARGET")]
+        to: String,
+        #[command(flatten)]
+        key: KeyFileArg,
+        #[command(flatten)]
+        connect: ConnectArgs,
+    },
+    /// List the complete backups in a target, oldest first
+    List(SourceArgs),
+    /// Read and authenticate all data of a backup without restoring it, and list damaged files
+    Check {
+        #[command(flatten)]
+        source: SourceArgs,
+        #[command(flatten)]
+        selection: SelectionArgs,
+    },
+    /// Restore a backup into a temporary cluster, and compare every key and object; dumps of
+    /// volumes are checked, and with --load also loaded
+    Verify(Box<verify::VerifyArgs>),
+    /// Write the last dump of one volume to a file, without a cluster
+    Dump(dump::DumpArgs),
+    /// Delete the backups that retention rules do not keep, and the data that only they need
+    Prune {
+        #[command(flatten)]
+        source: SourceArgs,
+        /// Retention rules, such as daily=7,weekly=4; from last, hourly, daily, weekly, monthly, yearly.
+        /// min-age=24h keeps young backups, and before-shrink=30d those before a much smaller one
+        #[arg(long, value_name = "RULES")]
+        keep: Retention,
+        /// Delete only backups of this cluster [default: apply the rules to each cluster]
+        #[arg(long, value_name = "ID")]
+        cluster: Option<String>,
+        /// Show what would be deleted
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Write a prefix, cell, bucket, application or volume from a backup into a running cluster
+    Recover(Box<recover::RecoverArgs>),
+    /// Check a backup and restore it into the data directory of one member of a new cluster
+    Restore {
+        #[command(flatten)]
+        source: SourceArgs,
+        #[command(flatten)]
+        selection: SelectionArgs,
+        #[command(flatten)]
+        node: NewNodeArgs,
+        /// Amount to increase the revisions by, so that none that clients have seen is reused; give
+        /// the same on all members
+        #[arg(long, default_value_t = REVISION_BUMP, value_parser = clap::value_parser!(i64).range(1..=1 << 60))]
+        bump_revision: i64,
+    },
+}
+
+#[derive(Args)]
+struct KeyFileArg {
+    /// Backup encryption key file, from `synod backup key`
+    #[arg(long, env = "SYNOD_BACKUP_KEY_FILE", value_name = "FILE")]
+    key_file: PathBuf,
+}
+
+#[derive(Args)]
+struct SourceArgs {
+    /// Backup location: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
+    #[arg(long, value_name = "TARGET")]
+    from: String,
+    #[command(flatten)]
+    key: KeyFileArg,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
+    output: OutputFormat,
+}
+
+#[derive(Args)]
+struct SelectionArgs {
+    /// Backup to read; restore all members from the same one [default: the latest, if the target
+    /// holds backups of only one cluster]
+    #[arg(long, value_name = "ID")]
+    backup: Option<String>,
+    /// Read the latest backup of this cluster, as shown by `synod backup list`
+    #[arg(long, value_name = "ID", conflicts_with = "backup")]
+    cluster: Option<String>,
+}
+
+impl SelectionArgs {
+    fn get(&self) -> Selection<'_> {
+        match (&self.backup, &self.cluster) {
+            (Some(id), _) => Selection::Backup(id),
+            (None, Some(cluster)) => Selection::LatestOf(cluster),
+            (None, None) => Selection::Latest,
+        }
+    }
+}
+
+/// Runs `synod backup`.
+pub fn run(args: BackupArgs) -> CliResult {
+    match args.command {
+        BackupCommand::Key { file, output } => generate_key(&file, output),
+        BackupCommand::Create { to, key, connect } => create::run(&to, &key.key_file, &connect),
+        BackupCommand::List(source) => list(&source),
+        BackupCommand::Check { source, selection } => check(&source, selection.get()),
+        BackupCommand::Verify(args) => verify::run(&args),
+        BackupCommand::Dump(args) => dump::run(&args),
+        BackupCommand::Prune { source, keep, cluster, dry_run } => {
+            prune(&source, &keep, cluster.as_deref(), dry_run)
+        }
+        BackupCommand::Recover(args) => recover::run(&args),
+        BackupCommand::Restore { source, selection, node, bump_revision } => {
+            restore(&source, selection.get(), &node, bump_revision)
+        }
+    }
+}
+
+fn generate_key(file: &Path, output: OutputFormat) -> CliResult {
+    BackupKey::generate(file).map_err(|e| e.to_string())?;
+    match output {
+        OutputFormat::Json => println!("{}", serde_json::json!({ "file": file.to_string_lossy() })),
+        OutputFormat::Text => println!("created {}", file.display()),
+    }
+    note(
+        "store a copy of this key separately from the cluster and the backups: no backup can be \
+         read without it",
+    );
+    Ok(())
+}
+
+fn parse_target(target: &str) -> CliResult<Target> {
+    Target::parse(target, |name| std::env::var(name).ok())
+}
+
+fn open_target(target: Target, key_file: &Path) -> CliResult<Repository> {
+    let key = BackupKey::read(key_file).map_err(|e| e.to_string())?;
+    Repository::open(target, key).map_err(|e| e.to_string())
+}
+
+fn open(target: &str, key_file: &Path) -> CliResult<Repository> {
+    open_target(parse_target(target)?, key_file)
+}
+
+/// Returns a progress callback that prints whole lines, so the output also suits a nightly job's
+/// log.
+fn progress_printer() -> impl Fn(&'static str, u64, Option<u64>) {
+    let last = Cell::new(Instant::now());
+    move |phase, done, total| {
+        if last.get().elapsed() >= PROGRESS_INTERVAL {
+            last.set(Instant::now());
+            let total =
+                total.filter(|_| done > 0).map(|total| format!(" of {}", format_bytes(total)));
+            let done = (done > 0).then(|| format!(": {}", format_bytes(done)));
+            note(&format!("{phase}{}{}", done.unwrap_or_default(), total.unwrap_or_default()));
+        }
+    }
+}
+
+fn to_json(manifest: &Manifest) -> serde_json::Value {
+    let cells = manifest.cells.iter().map(|cell| {
+        serde_json::json!({ "name": cell.name, "revision": cell.revision, "keys": cell.keys })
+    });
+    let cells: Vec<serde_json::Value> = cells.collect();
+    let volumes = manifest.volumes.iter().map(|volumes| {
+        let bytes = volumes.dump().map(|dump| dump.bytes);
+        serde_json::json!({
+            "service": volumes.service, "instance": volumes.instance, "names": volumes.names,
+            "dump_bytes": bytes, "left_out": volumes.omission_reason(),
+        })
+    });
+    let volumes: Vec<serde_json::Value> = volumes.collect();
+    serde_json::json!({
+        "id": manifest.id,
+        "created": manifest.created,
+        "cluster": manifest.cluster,
+        "release": manifest.release,
+        "sealed": manifest.sealed,
+        "cells": cells,
+        "keys": manifest.keys(),
+        "blobs": manifest.catalog.count,
+        "object_bytes": manifest.blob_bytes,
+        "added_bytes": manifest.added_bytes,
+        "volumes": volumes,
+        "unreadable": manifest.unreadable,
+    })
+}
+
+/// Prints warnings about the volumes and objects that are missing from the backup.
+fn report_left_out(manifest: &Manifest) {
+    let warn = |subject: &str, reason: &str| {
+        note(&printable(&format!("warning: {subject} is not in the backup: {reason}")));
+    };
+    for volumes in &manifest.volumes {
+        if let Some(reason) = volumes.omission_reason() {
+            warn(&format!("volume {}", volumes.labels().join(", ")), reason);
+        }
+    }
+    for blob in manifest.unreadable.iter().take(UNREADABLE_SHOWN) {
+        warn(&blob.object, &blob.reason);
+    }
+    if manifest.unreadable.len() > UNREADABLE_SHOWN {
+        note("`synod backup list --output json` lists the other unreadable objects");
+    }
+}
+
+/// Formats a duration in its two largest units.
+fn format_age(ms: u64) -> String {
+    let unit = match ms / 1_000 {
+        0..3_600 => 1,
+        3_600..86_400 => 60,
+        _ => 3_600,
+    };
+    synod_promql::format_duration((ms / 1_000 / unit * unit).max(1) as i64 * 1_000)
+}
+
+fn describe_copy(history: &History, copy: &VolumeCopy<'_>) -> String {
+    let (size, age) = (format_bytes(copy.dump.bytes), format_age(history.age_ms(copy.backup)));
+    format!("the dump in backup {} ({size}, {age} old)", copy.backup.id)
+}
+
+fn new_runtime() -> CliResult<tokio::runtime::Runtime> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|e| format!("cannot start a runtime: {e}"))
+}
+
+fn prune(source: &SourceArgs, keep: &Retention, cluster: Option<&str>, dry_run: bool) -> CliResult {
+    let repository = open(&source.from, &source.key.key_file)?;
+    let report = synod_backup::prune(&repository, keep, cluster, dry_run);
+    let report = report.map_err(|e| e.to_string())?;
+    if source.output == OutputFormat::Json {
+        println!("{}", serde_json::json!(report));
+    } else if !report.deferred {
+        for (id, reason) in &report.protected {
+            println!("keeping backup {id}, because {reason}");
+        }
+        let verb = if dry_run { "would delete" } else { "deleted" };
+        for id in &report.removed {
+            println!("{verb} backup {id}");
+        }
+        let freed = format_bytes(report.freed_bytes);
+        println!("{verb} {freed} of data; backups kept: {}", report.retained.len());
+    }
+    if report.deferred {
+        note("nothing was deleted, because a backup is running: prune again after it finishes");
+        terminal::exit(PRUNE_DEFERRED_EXIT_CODE);
+    }
+    Ok(())
+}
+
+fn list(source: &SourceArgs) -> CliResult {
+    let repository = open(&source.from, &source.key.key_file)?;
+    let ids = repository.list().map_err(|e| e.to_string())?;
+    if ids.is_empty() {
+        note(&format!("{} holds no complete backup", source.from));
+    }
+    let (mut rows, mut errors) = (Vec::new(), Vec::new());
+    for id in &ids {
+        match repository.manifest(id) {
+            Ok(manifest) if source.output == OutputFormat::Json => {
+                println!("{}", to_json(&manifest))
+            }
+            Ok(manifest) => rows.push([
+                manifest.id.clone(),
+                manifest.cluster.clone(),
+                manifest.cells.len().to_string(),
+                manifest.keys().to_string(),
+                format_bytes(manifest.blob_bytes),
+                format_bytes(manifest.added_bytes),
+                match manifest.volumes.len() {
+                    0 => "-".to_owned(),
+                    all => format!("{} of {all}", manifest.dumps().count()),
+                },
+            ]),
+            Err(e) => errors.push(e.to_string()),
+        }
+    }
+    if !rows.is_empty() {
+        table::print(["ID", "CLUSTER", "CELLS", "KEYS", "OBJECTS", "ADDED", "DUMPS"], &rows);
+    }
+    if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
+}
+
+fn describe(manifest: &Manifest) -> String {
+    format!("backup {} of cluster {}, created {}", manifest.id, manifest.cluster, manifest.created)
+}
+
+fn check(source: &SourceArgs, selection: Selection<'_>) -> CliResult {
+    let repository = open(&source.from, &source.key.key_file)?;
+    let (backup, damage) = match repository.select(selection) {
+        Ok(manifest) => {
+            note(&format!("checking {}", describe(&manifest)));
+            report_left_out(&manifest);
+            let found = synod_backup::check(&repository, &manifest, &progress_printer());
+            (Some(to_json(&manifest)), found.map_err(|e| e.to_string())?)
+        }
+        Err(BackupError::Damaged { name, reason }) => (None, vec![Damage { name, reason }]),
+        Err(e) => return Err(e.to_string()),
+    };
+    let intact = damage.is_empty();
+    match source.output {
+        OutputFormat::Json => println!(
+            "{}",
+            serde_json::json!({ "backup": backup, "intact": intact, "damaged": damage })
+        ),
+        OutputFormat::Text if intact => println!("the backup is intact"),
+        OutputFormat::Text => {
+            for Damage { name, reason } in &damage {
+                println!("{}: {}", printable(name), printable(reason));
+            }
+        }
+    }
+    if intact {
+        return Ok(());
+    }
+    Err("the check found damaged files: if the cluster still has its data, delete the listed files from the target, \
+         create a new backup, and check it"
+        .into())
+}
+
+/// Warns if a cluster has reached the revision at which this one would start, as one that was
+/// restored earlier does.
+fn warn_of_lower_revision(repository: &Repository, restored: &Manifest, bump: i64) {
+    let highest = repository.readable_manifests().into_iter().max_by_key(Manifest::revision);
+    let Some(other) = highest.filter(|other| other.revision() - restored.revision() >= bump) else {
+        return;
+    };
+    let needed = ((other.revision() - restored.revision()) / REVISION_BUMP + 2) * REVISION_BUMP;
+    note(&format!(
+        "warning: cluster {} has reached revision {}. If its clients will use the new cluster, \
+         restore every member with --bump-revision {needed}",
+        other.cluster,
+        other.revision()
+    ));
+}
+
+fn restore(
+    source: &SourceArgs,
+    selection: Selection<'_>,
+    node: &NewNodeArgs,
+    revision_bump: i64,
+) -> CliResult {
+    let settings = node.settings();
+    let members = synod_server::settings::parse_initial_cluster(&settings.initial_cluster)?;
+    let member = NewMember {
+        data_dir: settings.data_dir.clone(),
+        name: settings.name.clone(),
+        members: members.into_iter().map(|(name, _)| name).collect(),
+        revision_bump,
+        is_temporary: false,
+    };
+    // Checking the backup may take hours, so the usual mistakes are caught first.
+    if !member.members.contains(&member.name) {
+        return Err(format!("--initial-cluster has no member {:?}", member.name));
+    }
+    if member.data_dir.join("member.json").exists() {
+        let dir = member.data_dir.display();
+        return Err(format!("{dir} already holds a node's data: choose another directory"));
+    }
+    let repository = open(&source.from, &source.key.key_file)?;
+    let manifest = repository.select(selection).map_err(|e| e.to_string())?;
+    note(&format!("restoring {}", describe(&manifest)));
+    warn_of_lower_revision(&repository, &manifest, revision_bump);
+    let progress = progress_printer();
+    let result =
+        synod_backup::restore(&repository, &manifest, &member, || node.create_target(), &progress);
+    let revision = result.map_err(|e| e.to_string())?;
+    if manifest.sealed {
+        note(
+            "the secrets in this backup are sealed: start the node with the original cluster's cluster-file or sealing-key-file",
+        );
+    }
+    if manifest.catalog.count > 0 {
+        note(
+            "the backup contains S3 objects: to serve them, start every member with --listen-s3-urls",
+        );
+    }
+    report_left_out(&manifest);
+    if !manifest.volumes.is_empty() {
+        note(&format!(
+            "the backup has volumes: once the cluster and its workers are running, \
+             load the volumes with `synod backup recover`, with the same --from and `--volumes --backup {}`",
+            manifest.id
+        ));
+    }
+    node.report((revision, Vec::new()), manifest.keys(), source.output);
+    Ok(())
+}

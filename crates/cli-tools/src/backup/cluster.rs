@@ -1,0 +1,272 @@
+//! Blocking access to the cluster that is backed up: the stream of its cells, and its objects.
+
+use crate::CliResult;
+use bytes::{Buf, Bytes};
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper::Method;
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use std::io::{self, Read};
+use std::time::{Duration, Instant};
+use synod_backup::stream::STATE_PATH;
+use synod_backup::{ObjectSource, ReadError};
+use synod_cli::client::{ConnectArgs, unreachable_message};
+use synod_cli::object::call_node;
+use synod_client::address_of;
+use synod_s3::backup::{BACKUP_PARAM, BackupRequest, BlobRange, HOLD_TTL_MS};
+use synod_s3::{BlobId, KeyPair, NODES, NodeRecord};
+use synod_supervisor::access::{access, connect as connect_client};
+use synod_supervisor::note;
+use tokio::runtime::Runtime;
+
+/// How long a node may take for a piece of the stream, or for a chunk of objects.
+pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Backoff delays in ms between attempts on all nodes. Their sum outlasts a leader election.
+const RETRY_DELAYS_MS: [u64; 4] = [250, 1_000, 2_000, 4_000];
+const HOLD_RENEWAL_INTERVAL: Duration = Duration::from_millis(HOLD_TTL_MS / 6);
+const ERROR_BYTES_MAX: usize = 4 << 10;
+
+/// Runs `work` to completion, or until the timeout.
+pub(super) fn block_on<T>(
+    runtime: &Runtime,
+    timeout: Duration,
+    work: impl Future<Output = CliResult<T>>,
+) -> CliResult<T> {
+    let done = runtime.block_on(async { tokio::time::timeout(timeout, work).await });
+    done.map_err(|_| format!("no answer within {} s", timeout.as_secs()))?
+}
+
+/// Runs one request to the cluster.
+pub(super) fn call<T, E: ToString>(
+    runtime: &Runtime,
+    connect: &ConnectArgs,
+    request: impl Future<Output = Result<T, E>>,
+) -> CliResult<T> {
+    let request = async { request.await.map_err(|e| e.to_string()) };
+    block_on(runtime, Duration::from_secs(connect.timeout), request)
+}
+
+/// Retries `work` with backoff for as long as a leader election may take.
+pub(super) fn with_retries<T, E>(mut work: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+    for delay in RETRY_DELAYS_MS {
+        if let Ok(done) = work() {
+            return Ok(done);
+        }
+        std::thread::sleep(Duration::from_millis(delay));
+    }
+    work()
+}
+
+/// Returns the text of the first XML element of this name.
+pub(super) fn xml_text(xml: &[u8], name: &str) -> Option<String> {
+    let xml = String::from_utf8_lossy(xml);
+    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
+    rest.split("</").next().map(str::to_owned)
+}
+
+/// Returns the message of an S3 error response.
+pub(super) fn s3_error(status: u16, body: &[u8]) -> String {
+    xml_text(body, "Message").unwrap_or_else(|| format!("status {status}"))
+}
+
+/// Requests the stream from one node. The inner error is a refusal: a status and its text.
+async fn request_state(
+    endpoint: &str,
+    method: Method,
+) -> CliResult<Result<Incoming, (u16, String)>> {
+    let stream = access().dial(endpoint, "http/1.1").await.map_err(|e| e.to_string())?;
+    let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
+    let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
+    tokio::spawn(connection);
+    let request = hyper::Request::builder().method(method).uri(STATE_PATH);
+    let mut request = request.header("host", address_of(endpoint));
+    if let Some(credentials) = access().header_at(endpoint) {
+        request = request.header("authorization", credentials);
+    }
+    let request = request.body(Empty::<Bytes>::new()).map_err(|e| e.to_string())?;
+    let response = sender.send_request(request).await;
+    let response =
+        response.map_err(|e| format!("the endpoint does not speak HTTP as expected: {e}"))?;
+    let status = response.status().as_u16();
+    if status == 200 || status == 405 {
+        return Ok(Ok(response.into_body()));
+    }
+    let text = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await;
+    let text = text.map(|text| text.to_bytes()).unwrap_or_default();
+    Ok(Err((status, String::from_utf8_lossy(&text).trim_end().to_owned())))
+}
+
+/// The stream of all cells, from one node.
+pub(super) struct StateStream<'a> {
+    runtime: &'a Runtime,
+    body: Incoming,
+    unread: Bytes,
+}
+
+/// Sends the request to the first endpoint that accepts it.
+fn request_any(runtime: &Runtime, connect: &ConnectArgs, method: &Method) -> CliResult<Incoming> {
+    let (timeout, mut failures) = (Duration::from_secs(connect.timeout), Vec::new());
+    for endpoint in &connect.endpoints {
+        let reason = match block_on(runtime, timeout, request_state(endpoint, method.clone())) {
+            Ok(Ok(body)) => return Ok(body),
+            Ok(Err((401 | 403, text))) => {
+                return Err(format!(
+                    "{text}: a backup contains all data, so it requires the root role"
+                ));
+            }
+            Ok(Err((404, _))) => "this node is too old for `synod backup`: upgrade it".to_owned(),
+            Ok(Err((_, reason))) | Err(reason) => reason,
+        };
+        failures.push(format!("{}: {reason}", address_of(endpoint)));
+    }
+    Err(unreachable_message(&failures))
+}
+
+/// Checks that a node would send the stream to this user. A node checks the user before the method,
+/// so a POST gets the status 405 and costs nothing.
+pub(super) fn check_access(runtime: &Runtime, connect: &ConnectArgs) -> CliResult {
+    request_any(runtime, connect, &Method::POST).map(drop)
+}
+
+impl<'a> StateStream<'a> {
+    /// Opens the stream at the first endpoint that serves it.
+    pub(super) fn open(runtime: &'a Runtime, connect: &ConnectArgs) -> CliResult<StateStream<'a>> {
+        let body = with_retries(|| request_any(runtime, connect, &Method::GET))?;
+        Ok(StateStream { runtime, body, unread: Bytes::new() })
+    }
+}
+
+impl Read for StateStream<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.unread.is_empty() {
+            let body = &mut self.body;
+            let next = async { body.frame().await.transpose().map_err(|e| e.to_string()) };
+            match block_on(self.runtime, TRANSFER_TIMEOUT, next).map_err(io::Error::other)? {
+                Some(frame) => self.unread = frame.into_data().unwrap_or_default(),
+                None => return Ok(0),
+            }
+        }
+        let length = buffer.len().min(self.unread.len());
+        self.unread.copy_to_slice(&mut buffer[..length]);
+        Ok(length)
+    }
+}
+
+/// The cluster's key pair, and the addresses of its storage nodes. The first is used until it fails.
+pub(super) struct StorageNodes {
+    pub key_pair: KeyPair,
+    pub urls: Vec<String>,
+}
+
+pub(super) async fn find_storage_nodes(connect: &ConnectArgs) -> CliResult<StorageNodes> {
+    let client = connect_client(&connect.endpoints).await?;
+    let key_pair = synod_cli::object::cluster_key_pair(&client).await?;
+    let records = client.list(NODES).await.map_err(|e| e.to_string())?;
+    let nodes =
+        records.iter().filter_map(|(_, json)| serde_json::from_slice::<NodeRecord>(json).ok());
+    let urls = nodes.filter(|node| !node.lost && !node.url.is_empty()).map(|node| node.url);
+    Ok(StorageNodes { key_pair, urls: urls.collect() })
+}
+
+/// The cluster's object store. It connects on first use, so a cluster without objects gets no
+/// object requests.
+pub(super) struct ClusterObjects<'a> {
+    runtime: &'a Runtime,
+    connect: &'a ConnectArgs,
+    nodes: Option<StorageNodes>,
+    started_at: Instant,
+    hold: BlobId,
+    /// When the hold was last requested.
+    hold_renewed_at: Option<Instant>,
+    /// Whether a blob has stayed unreadable through all retries.
+    has_lost_blob: bool,
+}
+
+impl<'a> ClusterObjects<'a> {
+    /// Call this before requesting the cells: the garbage collection hold covers data from this
+    /// moment on.
+    pub(super) fn new(runtime: &'a Runtime, connect: &'a ConnectArgs) -> ClusterObjects<'a> {
+        let (started_at, hold) = (Instant::now(), BlobId::new(synod_s3::now()));
+        ClusterObjects {
+            runtime,
+            connect,
+            nodes: None,
+            started_at,
+            hold,
+            hold_renewed_at: None,
+            has_lost_blob: false,
+        }
+    }
+
+    /// Tries each node once. After a failure, the next call looks up the nodes and the key pair
+    /// again, because both may have changed.
+    fn send(&mut self, request: &BackupRequest) -> Result<Vec<u8>, ReadError> {
+        let body =
+            serde_json::to_vec(request).map_err(|e| ReadError::Unavailable(e.to_string()))?;
+        let mut nodes = match self.nodes.take() {
+            Some(nodes) => nodes,
+            None => call(self.runtime, self.connect, find_storage_nodes(self.connect))
+                .map_err(ReadError::Unavailable)?,
+        };
+        let (method, mut reasons, mut is_lost) = (Method::POST, Vec::new(), false);
+        for _ in 0..nodes.urls.len() {
+            let url = nodes.urls[0].clone();
+            let call = call_node(&nodes.key_pair, &url, &method, "/", (BACKUP_PARAM, ""), &body);
+            let response = block_on(self.runtime, TRANSFER_TIMEOUT, call);
+            is_lost |= matches!(response, Ok((500, _)));
+            let reason = match response {
+                Ok((200, data)) => {
+                    self.nodes = Some(nodes);
+                    return Ok(data);
+                }
+                Ok((501, _)) => "this node is too old for `synod backup`".to_owned(),
+                Ok((status, body)) => s3_error(status, &body),
+                Err(reason) => reason,
+            };
+            reasons.push(format!("{url}: {reason}"));
+            nodes.urls.rotate_left(1);
+        }
+        let reason = if reasons.is_empty() {
+            "no node runs the object store".into()
+        } else {
+            reasons.join("; ")
+        };
+        Err(if is_lost { ReadError::Lost(reason) } else { ReadError::Unavailable(reason) })
+    }
+
+    /// Releases the garbage collection hold. If that fails, the hold expires.
+    pub(super) fn release(mut self) {
+        if self.hold_renewed_at.is_some() {
+            let _ = self.send(&BackupRequest::Release { id: self.hold });
+        }
+    }
+}
+
+impl ObjectSource for ClusterObjects<'_> {
+    fn read(&mut self, ranges: &[BlobRange]) -> Result<Vec<u8>, ReadError> {
+        let request = BackupRequest::Read { ranges: ranges.to_vec() };
+        // Retrying each of many lost blobs would take hours.
+        let read = with_retries(|| match self.send(&request) {
+            Err(lost @ ReadError::Lost(_)) if self.has_lost_blob => Ok(Err(lost)),
+            sent => sent.map(Ok),
+        });
+        self.has_lost_blob |= matches!(read, Err(ReadError::Lost(_)));
+        read?
+    }
+
+    fn keep_alive(&mut self) {
+        if self.hold_renewed_at.is_some_and(|time| time.elapsed() < HOLD_RENEWAL_INTERVAL) {
+            return;
+        }
+        self.hold_renewed_at = Some(Instant::now());
+        let age_ms = self.started_at.elapsed().as_millis() as u64;
+        // A cluster that is over its quota rejects the write, and must still be backed up.
+        let held = self.send(&BackupRequest::Hold { id: self.hold, age_ms });
+        if let Err(ReadError::Lost(reason) | ReadError::Unavailable(reason)) = held {
+            note(&format!(
+                "cannot pause garbage collection, so objects deleted during the backup are \
+                 readable for only an hour: {reason}"
+            ));
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! `synod backup create`.
+
+use super::cluster::{self, ClusterObjects, StateStream};
+use super::{
+    new_runtime, open_target, parse_target, progress_printer, report_left_out, to_json, volumes,
+};
+use crate::CliResult;
+use std::io::Read;
+use std::path::Path;
+use std::time::SystemTime;
+use synod_backup::status::{LAST_BACKUP_KEY, LastBackup};
+use synod_backup::{
+    BackupError, ClusterSource, Created, InstanceVolumes, Manifest, ObjectSource, ProgressFn,
+    ReadError, Repository,
+};
+use synod_cli::client::{ConnectArgs, OutputFormat};
+use synod_jobs_placement::format_bytes;
+use synod_s3::backup::BlobRange;
+use synod_supervisor::access::connect as connect_client;
+use synod_supervisor::{note, printable};
+use tokio::runtime::Runtime;
+
+struct RunningCluster<'a> {
+    runtime: &'a Runtime,
+    connect: &'a ConnectArgs,
+    objects: ClusterObjects<'a>,
+}
+
+impl ObjectSource for RunningCluster<'_> {
+    fn read(&mut self, ranges: &[BlobRange]) -> Result<Vec<u8>, ReadError> {
+        self.objects.read(ranges)
+    }
+
+    fn keep_alive(&mut self) {
+        self.objects.keep_alive();
+    }
+}
+
+impl ClusterSource for RunningCluster<'_> {
+    fn dump_volumes(
+        &mut self,
+        repository: &Repository,
+        progress: ProgressFn<'_>,
+    ) -> Result<Vec<InstanceVolumes>, BackupError> {
+        volumes::dump_all(self.runtime, self.connect, repository, progress)
+    }
+
+    fn open_cells(&mut self) -> CliResult<Box<dyn Read + '_>> {
+        Ok(Box::new(StateStream::open(self.runtime, self.connect)?))
+    }
+}
+
+pub(super) fn run(target: &str, key_file: &Path, connect: &ConnectArgs) -> CliResult {
+    let location = parse_target(target)?;
+    let (fingerprint, mut warnings) =
+        (location.fingerprint(), Vec::from_iter(location.check_location()?));
+    let repository = open_target(location, key_file)?;
+    if let (Ok(key), Ok(dir)) = (key_file.canonicalize(), Path::new(target).canonicalize())
+        && key.starts_with(dir)
+    {
+        return Err(
+            "the key file is inside the backup target, so anyone with the backups could decrypt \
+             them: move it elsewhere"
+                .into(),
+        );
+    }
+    let runtime = new_runtime()?;
+    cluster::check_access(&runtime, connect)?;
+    if let Some(last) =
+        read_last_backup(&runtime, connect).filter(|last| last.target == fingerprint)
+        && repository.list().is_ok_and(|backups| backups.is_empty())
+    {
+        warnings.push(format!(
+            "the target was empty, although it held backup {}: is it mounted?",
+            last.id
+        ));
+    }
+    let (started_at, objects) = (SystemTime::now(), ClusterObjects::new(&runtime, connect));
+    let mut source = RunningCluster { runtime: &runtime, connect, objects };
+    let result = synod_backup::create(&repository, &mut source, started_at, &progress_printer());
+    source.objects.release();
+    let replaced = repository.replaced_chunks();
+    if replaced > 0 {
+        note(&format!(
+            "damaged chunks replaced in the backup target: {replaced}; run `synod backup check` to look for more"
+        ));
+    }
+    let Created { manifest, warnings: found } = result.map_err(|e| e.to_string())?;
+    warnings.extend(found);
+    match connect.output {
+        OutputFormat::Json => {
+            let mut json = to_json(&manifest);
+            json["warnings"] = warnings.clone().into();
+            println!("{json}");
+        }
+        OutputFormat::Text => println!("{}", summary(&manifest)),
+    }
+    report_left_out(&manifest);
+    warnings.iter().for_each(|warning| note(&printable(&format!("warning: {warning}"))));
+    if !manifest.is_good() {
+        let failure = if manifest.has_failed_dump() {
+            "a volume dump failed"
+        } else {
+            "objects are unreadable"
+        };
+        return Err(format!("{failure}; the rest of the backup is complete"));
+    }
+    let last = LastBackup {
+        id: manifest.id.clone(),
+        began_ms: manifest.created_ms(),
+        took_ms: started_at.elapsed().unwrap_or_default().as_millis() as u64,
+        added_bytes: manifest.added_bytes,
+        volumes_left_out: omitted_volumes(&manifest),
+        target: fingerprint,
+        warnings,
+    };
+    if let Err(reason) = record_last_backup(&runtime, connect, &last) {
+        note(&format!(
+            "cannot record the backup in the cluster, so its backup alerts will be out of date: \
+             {reason}"
+        ));
+    }
+    Ok(())
+}
+
+fn omitted_volumes(manifest: &Manifest) -> Vec<String> {
+    let missing = manifest.volumes.iter().filter(|volumes| volumes.omission_reason().is_some());
+    missing.flat_map(InstanceVolumes::labels).collect()
+}
+
+fn summary(manifest: &Manifest) -> String {
+    let dumped = manifest.dumps().flat_map(|(volumes, _)| volumes.labels()).collect::<Vec<_>>();
+    let mut text = format!(
+        "created backup {}: {} keys and {} of objects; {} added to the target",
+        manifest.id,
+        manifest.keys(),
+        format_bytes(manifest.blob_bytes),
+        format_bytes(manifest.added_bytes)
+    );
+    for (heading, labels) in [("dumped", dumped), ("left out", omitted_volumes(manifest))] {
+        if !labels.is_empty() {
+            text += &format!("; volumes {heading}: {}", labels.join(", "));
+        }
+    }
+    printable(&text)
+}
+
+fn read_last_backup(runtime: &Runtime, connect: &ConnectArgs) -> Option<LastBackup> {
+    let client = cluster::call(runtime, connect, connect_client(&connect.endpoints)).ok()?;
+    serde_json::from_slice(&cluster::call(runtime, connect, client.get(LAST_BACKUP_KEY)).ok()??)
+        .ok()
+}
+
+/// Records a backup in the cluster as its last good one.
+fn record_last_backup(runtime: &Runtime, connect: &ConnectArgs, last: &LastBackup) -> CliResult {
+    let json = serde_json::to_vec(last).map_err(|e| e.to_string())?;
+    cluster::with_retries(|| {
+        let client = cluster::call(runtime, connect, connect_client(&connect.endpoints))?;
+        cluster::call(runtime, connect, client.put(LAST_BACKUP_KEY, json.clone(), 0))
+    })
+}

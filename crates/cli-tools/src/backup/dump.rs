@@ -1,0 +1,88 @@
+//! `synod backup dump`: writes one volume's dump to a file, without a cluster.
+
+use super::{SelectionArgs, SourceArgs, describe_copy, open, progress_printer};
+use crate::CliResult;
+use clap::Args;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use synod_backup::{Dump, History, Repository, VolumeCopy};
+use synod_cli::client::OutputFormat;
+use synod_supervisor::{note, printable};
+
+#[derive(Args)]
+pub(super) struct DumpArgs {
+    /// Volume, as shown by `synod backup list --output json`; the default instance is 0
+    #[arg(value_name = "NAME[/NUMBER]")]
+    volume: String,
+    /// File to create, or - for stdout
+    file: PathBuf,
+    #[command(flatten)]
+    source: SourceArgs,
+    #[command(flatten)]
+    selection: SelectionArgs,
+}
+
+fn find<'a>(history: &'a History, volume: &str) -> CliResult<VolumeCopy<'a>> {
+    let (name, number) = volume.split_once('/').unwrap_or((volume, "0"));
+    let instance =
+        number.parse().map_err(|_| format!("{volume:?}: expected NAME or NAME/NUMBER"))?;
+    let mut listed = history.backups().last().into_iter().flat_map(|backup| &backup.volumes);
+    let created_ms = listed.find_map(|v| v.created_ms.get(name).filter(|_| v.instance == instance));
+    history.last_copy(name, instance, created_ms.copied()).ok_or_else(|| {
+        let dumps = history.backups().iter().flat_map(|backup| backup.dumps());
+        let mut labels: Vec<String> = dumps.flat_map(|(volumes, _)| volumes.labels()).collect();
+        labels.sort();
+        labels.dedup();
+        let others = if labels.is_empty() { "no volume".into() } else { labels.join(", ") };
+        printable(&format!(
+            "volume {name}/{instance} has no dump; the backups have dumps of {others}"
+        ))
+    })
+}
+
+fn write(repository: &Repository, dump: &Dump, mut to: impl Write, name: &Path) -> CliResult {
+    let failed = |e: std::io::Error| format!("{}: {e}", name.display());
+    let (progress, mut done) = (progress_printer(), 0);
+    for chunk in dump.read(repository) {
+        let chunk = chunk.map_err(|e| e.to_string())?;
+        to.write_all(&chunk).map_err(failed)?;
+        done += chunk.len() as u64;
+        progress("writing the dump", done, Some(dump.bytes));
+    }
+    to.flush().map_err(failed)
+}
+
+pub(super) fn run(DumpArgs { volume, file, source, selection }: &DumpArgs) -> CliResult {
+    let is_stdout = file == Path::new("-");
+    if !is_stdout && file.symlink_metadata().is_ok() {
+        return Err(format!("{} already exists: choose another name", file.display()));
+    }
+    let repository = open(&source.from, &source.key.key_file)?;
+    let history = repository.history(selection.get()).map_err(|e| e.to_string())?;
+    let copy = find(&history, volume)?;
+    let labels = copy.volumes.labels().join(", ");
+    note(&printable(&format!("volume {labels}: {}", describe_copy(&history, &copy))));
+    if is_stdout {
+        // A program at the other end of a pipe would take a partial dump for a whole one.
+        copy.dump.verify(&repository).map_err(|e| e.to_string())?;
+        return write(&repository, copy.dump, std::io::stdout().lock(), file);
+    }
+    let failed = |e: std::io::Error| format!("{}: {e}", file.display());
+    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let temp = tempfile::NamedTempFile::new_in(dir).map_err(failed)?;
+    write(&repository, copy.dump, temp.as_file(), file)?;
+    temp.as_file().sync_all().map_err(failed)?;
+    temp.persist_noclobber(file).map_err(|e| failed(e.error))?;
+    match source.output {
+        OutputFormat::Text => println!("wrote {}", file.display()),
+        OutputFormat::Json => println!(
+            "{}",
+            serde_json::json!({
+                "file": file.to_string_lossy(), "bytes": copy.dump.bytes, "backup": copy.backup.id,
+                "created": copy.backup.created, "service": copy.volumes.service,
+                "instance": copy.volumes.instance, "names": copy.volumes.names,
+            })
+        ),
+    }
+    Ok(())
+}

@@ -1,0 +1,194 @@
+//! `synod backup recover`: writes part of a backup into a running cluster.
+//!
+//! It deletes nothing, and overwrites only with `--replace`. Each kind says what it will overwrite,
+//! and authenticates its data, before it writes.
+
+mod bucket;
+mod dumps;
+mod keys;
+mod services;
+
+use super::{KeyFileArg, SelectionArgs, describe, format_age, new_runtime, open};
+use crate::CliResult;
+use clap::{ArgGroup, Args};
+use std::io::{IsTerminal, Write};
+use synod_backup::{History, Manifest, Repository};
+use synod_cli::client::ConnectArgs;
+use synod_supervisor::{note, printable};
+use tokio::runtime::Runtime;
+
+#[derive(Args)]
+#[command(group(
+    ArgGroup::new("part")
+        .required(true)
+        .args(["prefix", "cell", "bucket", "application", "service", "volumes"])
+))]
+pub(super) struct RecoverArgs {
+    /// Backup location: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
+    #[arg(long, value_name = "TARGET")]
+    from: String,
+    #[command(flatten)]
+    key: KeyFileArg,
+    #[command(flatten)]
+    selection: SelectionArgs,
+    /// Recover the keys that begin with this prefix, in all cells
+    #[arg(long)]
+    prefix: Option<String>,
+    /// Recover the keys of this cell
+    #[arg(long, value_name = "NAME")]
+    cell: Option<String>,
+    /// Recover the current objects of this bucket
+    #[arg(long, value_name = "NAME")]
+    bucket: Option<String>,
+    /// Write the objects into this bucket instead
+    #[arg(long, value_name = "BUCKET", conflicts_with_all = ["prefix", "cell", "application", "service", "volumes"])]
+    into: Option<String>,
+    /// Recover the services of this application, with their routes and volumes
+    #[arg(long, value_name = "NAME")]
+    application: Option<String>,
+    /// Recover this service, with its routes and volumes
+    #[arg(long, value_name = "NAME")]
+    service: Option<String>,
+    /// Load the dumps of all volumes, as is needed after `synod backup restore`
+    #[arg(long)]
+    volumes: bool,
+    /// Overwrite existing keys, objects and volume data
+    #[arg(long)]
+    replace: bool,
+    /// Show what would be written and overwritten, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask before overwriting or abandoning data. Without a terminal, nothing is asked
+    #[arg(long, short)]
+    yes: bool,
+    #[command(flatten)]
+    connect: ConnectArgs,
+}
+
+/// The outcome of recovering a set of keys, objects, services, routes or dumps.
+#[derive(Default)]
+struct Counts {
+    recovered: u64,
+    /// Items that already exist and were left unchanged.
+    existing: u64,
+    /// Items that cannot be recovered, such as keys that belong to a lease or to Synod itself.
+    skipped: u64,
+    /// The reasons why the command fails, after it has recovered the rest.
+    failures: Vec<String>,
+    /// For dumps: the copy that each instance got.
+    details: Vec<serde_json::Value>,
+}
+
+impl Counts {
+    fn new(recovered: u64, existing: u64) -> Counts {
+        Counts { recovered, existing, ..Counts::default() }
+    }
+}
+
+/// The state shared by all kinds of recovery.
+struct Recovery<'a> {
+    repository: &'a Repository,
+    /// The selected backup, and the history that it ends.
+    manifest: &'a Manifest,
+    history: &'a History,
+    runtime: Runtime,
+    connect: &'a ConnectArgs,
+    replace: bool,
+    dry_run: bool,
+    /// Whether to ask before destroying anything.
+    asks: bool,
+}
+
+impl Recovery<'_> {
+    /// Runs one request to the cluster.
+    fn call<T, E: ToString>(&self, request: impl Future<Output = Result<T, E>>) -> CliResult<T> {
+        super::cluster::call(&self.runtime, self.connect, request)
+    }
+
+    /// Prints a plan, and asks for approval if it is destructive. Returns false in a dry run.
+    fn review(&self, plan: &[String], is_destructive: bool) -> CliResult<bool> {
+        plan.iter().for_each(|line| note(&printable(line)));
+        if self.dry_run || !(is_destructive && self.asks) {
+            return Ok(!self.dry_run);
+        }
+        let _ = write!(
+            std::io::stderr(),
+            "Data that is newer than the backup will be lost. Continue? [y/N] "
+        );
+        let mut answer = String::new();
+        std::io::stdin()
+            .read_line(&mut answer)
+            .map_err(|e| format!("cannot read the answer: {e}"))?;
+        let is_approved = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
+        if is_approved { Ok(true) } else { Err("nothing was changed".into()) }
+    }
+
+    /// Reviews the recovery of keys or objects, of which `count` returns how many are missing and
+    /// how many exist. Counting takes long, so it is skipped if nobody would read the result.
+    /// Returns the counts of a dry run.
+    fn review_counts(
+        &self,
+        kind: &str,
+        count: impl FnOnce() -> CliResult<(u64, u64)>,
+    ) -> CliResult<Option<Counts>> {
+        if !(self.dry_run || self.replace && self.asks) {
+            return Ok(None);
+        }
+        let (missing, existing) = count()?;
+        let replaced = if self.replace { existing } else { 0 };
+        let age = format_age(self.history.age_ms(self.manifest));
+        let plan = format!(
+            "{kind}: create {missing}, and overwrite {replaced} with copies that are {age} old"
+        );
+        let goes_on = self.review(&[plan], replaced > 0)?;
+        Ok((!goes_on).then(|| Counts::new(missing + replaced, existing - replaced)))
+    }
+}
+
+pub(super) fn run(args: &RecoverArgs) -> CliResult {
+    let repository = &open(&args.from, &args.key.key_file)?;
+    let history = &repository.history(args.selection.get()).map_err(|e| e.to_string())?;
+    let manifest = history.backups().last().ok_or("the target holds no complete backup")?;
+    note(&format!("recovering from {}", describe(manifest)));
+    let RecoverArgs { ref connect, replace, dry_run, yes, .. } = *args;
+    let asks = !yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+    let runtime = new_runtime()?;
+    let recovery =
+        Recovery { repository, manifest, history, runtime, connect, replace, dry_run, asks };
+    let counts = if let Some(bucket) = &args.bucket {
+        let into = args.into.as_ref().unwrap_or(bucket);
+        vec![("objects", bucket::recover(&recovery, bucket, into)?)]
+    } else if args.prefix.is_some() || args.cell.is_some() {
+        let prefix = args.prefix.as_deref().unwrap_or_default();
+        vec![("keys", keys::recover(&recovery, args.cell.as_deref(), prefix)?)]
+    } else if args.volumes {
+        vec![("dumps", services::recover_volumes(&recovery)?)]
+    } else {
+        services::recover(&recovery, args.application.as_deref(), args.service.as_deref())?
+    };
+    for (kind, Counts { recovered, existing, skipped, details, .. }) in &counts {
+        if connect.is_json() {
+            let mut line = serde_json::json!({
+                "kind": kind, "recovered": recovered, "existing": existing, "skipped": skipped,
+                "dry_run": dry_run,
+            });
+            if *kind == "dumps" {
+                line["volumes"] = details.clone().into();
+            }
+            println!("{line}");
+        } else if dry_run {
+            println!("{kind}: {recovered} would be recovered, {existing} already exist");
+        } else {
+            println!(
+                "{kind}: {recovered} recovered, {existing} already exist and were not changed"
+            );
+        }
+    }
+    let failures: Vec<String> =
+        counts.into_iter().flat_map(|(_, counts)| counts.failures).collect();
+    if failures.is_empty() {
+        return Ok(());
+    }
+    let verb = if dry_run { "would be" } else { "was" };
+    Err(format!("not everything {verb} recovered:\n  {}", failures.join("\n  ")))
+}

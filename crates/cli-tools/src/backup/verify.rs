@@ -1,0 +1,240 @@
+//! `synod backup verify`: restores a backup into a temporary cluster, and compares the two.
+//!
+//! The cluster is one member in this process, without any listener or API. So it needs no login,
+//! exposes no data, runs none of the restored jobs, and expires neither leases nor objects.
+
+use super::cluster::block_on;
+use super::load::Loader;
+use super::saved::Saved;
+use super::{
+    KeyFileArg, SelectionArgs, describe, new_runtime, open, progress_printer, report_left_out,
+    to_json, trial,
+};
+use crate::CliResult;
+use bytes::Bytes;
+use clap::Args;
+use serde_json::json;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use synod_backup::{Manifest, NewMember, Repository, VolumeCopy};
+use synod_cli::client::{ConnectArgs, OutputFormat};
+use synod_consensus::Protocol;
+use synod_jobs_placement::format_bytes;
+use synod_kv_runtime::{MemberConfig, MemberHandle, RestoreTarget};
+use synod_kv_state::{KeyRange, KeyValue, REVISION_BUMP};
+use synod_server::settings::Settings;
+use synod_supervisor::{note, printable};
+
+const MEMBER_NAME: &str = "verify";
+/// The member's address, which nothing listens on or dials.
+const PEER_URL: &str = "http://127.0.0.1:0";
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const PAGE_KEYS: usize = 1_000;
+const PAGE_BYTES: usize = 4 << 20;
+
+#[derive(Args)]
+pub(super) struct VerifyArgs {
+    /// Backup location: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
+    #[arg(long, value_name = "TARGET")]
+    from: String,
+    #[command(flatten)]
+    key: KeyFileArg,
+    #[command(flatten)]
+    selection: SelectionArgs,
+    /// Directory in which the temporary cluster is created [default: TMPDIR]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Also load each dump of a container into a temporary copy of its service, in the cluster at
+    /// --endpoints
+    #[arg(long)]
+    load: bool,
+    #[command(flatten)]
+    connect: ConnectArgs,
+}
+
+/// Loads the dumps into temporary services, and returns the volumes whose dumps were loaded.
+fn load_dumps(
+    repository: &Repository,
+    backup: &Manifest,
+    connect: &ConnectArgs,
+) -> CliResult<Vec<String>> {
+    let (runtime, saved) = (new_runtime()?, Saved::read(repository, backup)?.jobs);
+    let loader = Loader::connect(repository, &runtime, connect)?;
+    let (mut loaded, mut failures) = (Vec::new(), Vec::new());
+    for (volumes, dump) in backup.dumps() {
+        let service = saved.jobs.get(&volumes.service).map(|stored| &stored.record.job);
+        let service = service.ok_or_else(|| "the backup has no spec of its service".to_owned());
+        let copy = VolumeCopy { backup, volumes, dump };
+        match service.and_then(|service| trial::run(&loader, service, copy)) {
+            Ok(true) => loaded.extend(volumes.labels()),
+            Ok(false) => {}
+            Err(reason) => {
+                failures.push(format!("volume {}: {reason}", volumes.labels().join(", ")))
+            }
+        }
+    }
+    if !failures.is_empty() {
+        return Err(format!("these dumps could not be loaded:\n  {}", failures.join("\n  ")));
+    }
+    if loaded.is_empty() && backup.dumps().next().is_some() {
+        return Err("no dump was loaded: --load needs services that are isolated containers".into());
+    }
+    Ok(loaded)
+}
+
+pub(super) fn run(
+    VerifyArgs { from, key, selection, dir, load, connect }: &VerifyArgs,
+) -> CliResult {
+    let repository = open(from, &key.key_file)?;
+    let manifest = repository.select(selection.get()).map_err(|e| e.to_string())?;
+    let parent = dir.clone().unwrap_or_else(std::env::temp_dir);
+    let failed = |e: std::io::Error| format!("{}: {e}", parent.display());
+    std::fs::create_dir_all(&parent).map_err(failed)?;
+    check_space(&parent, &manifest)?;
+    let mut builder = tempfile::Builder::new();
+    builder.prefix("synod-verify-").permissions(PermissionsExt::from_mode(0o700));
+    let dir = builder.tempdir_in(&parent).map_err(failed)?;
+    note(&format!("verifying {} in {}", describe(&manifest), dir.path().display()));
+    restore_and_compare(&repository, &manifest, dir.path())?;
+    dir.close().map_err(failed)?;
+    report_left_out(&manifest);
+    let loaded = if *load { load_dumps(&repository, &manifest, connect)? } else { Vec::new() };
+    let dumps = manifest.dumps().flat_map(|(volumes, _)| volumes.labels());
+    let dumps: Vec<String> = dumps.filter(|label| !loaded.contains(label)).collect();
+    match connect.output {
+        OutputFormat::Json => println!(
+            "{}",
+            json!({
+                "backup": to_json(&manifest), "verified": true, "dumps_loaded": loaded,
+                "dumps_not_loaded": dumps,
+            })
+        ),
+        OutputFormat::Text => println!("{}", summary(&manifest, &loaded, &dumps)),
+    }
+    Ok(())
+}
+
+/// Describes a successful verification. `loaded` and `dumps` list the volumes whose dumps were,
+/// and were not, loaded.
+fn summary(manifest: &Manifest, loaded: &[String], dumps: &[String]) -> String {
+    let mut text = format!(
+        "verified backup {}: the restored cluster has all {} keys and {} of objects",
+        manifest.id,
+        manifest.keys(),
+        format_bytes(manifest.blob_bytes)
+    );
+    if !loaded.is_empty() {
+        text += &format!("; these volume dumps were loaded: {}", loaded.join(", "));
+    }
+    if !dumps.is_empty() {
+        let names = dumps.join(", ");
+        text += &format!(
+            "; these volume dumps are intact, but loading them into a service was not tested: {names}"
+        );
+    }
+    printable(&text)
+}
+
+/// Fails if the restore needs more than half of the free space, since a running node may use the
+/// same disk.
+fn check_space(dir: &Path, manifest: &Manifest) -> CliResult {
+    let disk = rustix::fs::statvfs(dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let size = manifest.blob_bytes + manifest.cells.iter().map(|c| c.state.bytes).sum::<u64>();
+    if size > free / 2 {
+        return Err(format!(
+            "{} has {} free, and verifying this backup needs {}: choose another disk with --dir",
+            dir.display(),
+            format_bytes(free),
+            format_bytes(2 * size)
+        ));
+    }
+    Ok(())
+}
+
+fn member_config(data_dir: &Path) -> CliResult<MemberConfig> {
+    let mut settings = Settings {
+        name: MEMBER_NAME.into(),
+        data_dir: data_dir.to_owned(),
+        listen_peer_urls: PEER_URL.into(),
+        ..Settings::default()
+    };
+    settings.fill_derived();
+    let mut config = settings.checked_member_config()?;
+    config.listen_peers.clear();
+    config.cell.leases_paused = true;
+    Ok(config)
+}
+
+/// Waits until every cell has elected its leader and serves reads.
+async fn wait_until_ready(main: &MemberHandle, manifest: &Manifest) -> CliResult {
+    for cell in &manifest.cells {
+        loop {
+            if let Some(member) = main.for_cell(cell.number)
+                && member.barrier().await.is_ok()
+            {
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+fn restore_and_compare(repository: &Repository, manifest: &Manifest, dir: &Path) -> CliResult {
+    let (config, progress) = (member_config(dir)?, progress_printer());
+    let name = MEMBER_NAME.to_owned();
+    let member = NewMember {
+        data_dir: dir.to_owned(),
+        members: vec![name.clone()],
+        name,
+        revision_bump: REVISION_BUMP,
+        is_temporary: true,
+    };
+    let create_target = || {
+        let MemberConfig { initial_cluster, token, protocol, .. } = &config;
+        RestoreTarget::create(
+            dir,
+            MEMBER_NAME,
+            initial_cluster,
+            token,
+            protocol.unwrap_or(Protocol::Raft),
+        )
+        .map_err(|e| e.to_string())
+    };
+    synod_backup::restore(repository, manifest, &member, create_target, &progress)
+        .map_err(|e| e.to_string())?;
+    let runtime = new_runtime()?;
+    let started = block_on(&runtime, START_TIMEOUT, async {
+        let main = synod_kv_runtime::start(config).await.map_err(|e| e.to_string())?;
+        wait_until_ready(&main, manifest).await.map(|()| main)
+    });
+    let main = started.map_err(|e| format!("the restored cluster failed to start: {e}"))?;
+    let page = |cell: u32, from: Bytes| -> CliResult<Vec<KeyValue>> {
+        let member = main.for_cell(cell).ok_or("a cell of the restored cluster has stopped")?;
+        let rest = KeyRange { key: from, end: Bytes::from_static(b"\0") };
+        member.published().page(&rest, PAGE_KEYS, PAGE_BYTES).map_err(|e| e.to_string())
+    };
+    let compared = synod_backup::compare(repository, manifest, dir, &page, &progress);
+    for cell in main.all_cells().iter().rev() {
+        cell.stop();
+        let _ = block_on(&runtime, STOP_TIMEOUT, cell.stopped());
+    }
+    compared.map_err(|e| e.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn summary_says_that_dumps_were_not_loaded() {
+        let manifest = Manifest::default();
+        assert!(summary(&manifest, &[], &[]).ends_with("of objects"));
+        let text = summary(&manifest, &[], &["data/0".to_owned()]);
+        assert!(text.ends_with("into a service was not tested: data/0"), "{text}");
+    }
+}

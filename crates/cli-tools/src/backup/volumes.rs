@@ -1,0 +1,234 @@
+//! Runs the commands with which a service dumps and restores the data in its volumes.
+
+use super::cluster::{block_on, with_retries};
+use crate::CliResult;
+use std::time::{Duration, Instant};
+use synod_backup::{
+    BackupError, Dump, DumpWriter, InstanceVolumes, ProgressFn, Repository, VolumeData,
+};
+use synod_cli::client::ConnectArgs;
+use synod_cli::job::exec;
+use synod_jobs::exec::{FRAME_BYTES_MAX, FrameKind};
+use synod_jobs::{DumpAction, DumpTarget, JobClient, JobSnapshot};
+use synod_supervisor::access::connect as connect_client;
+use tokio::io::DuplexStream;
+use tokio::runtime::Runtime;
+use tokio::sync::mpsc;
+
+/// How long a command may go without reading or writing.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// How long a node may be silent. It sends pings while a command runs.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How much of a failed command's stderr is reported.
+const STDERR_BYTES_MAX: usize = 1 << 10;
+/// The maximum age of the job snapshot before it is refreshed.
+const VIEW_MAX_AGE: Duration = Duration::from_secs(1);
+/// The capacity of the frame queue in each direction.
+const QUEUE_MAX: usize = 16;
+
+/// Runs its first argument with `pipefail`, without which `pg_dump | gzip` would hide a failure.
+/// Some versions of dash lack that option.
+const WITH_PIPEFAIL: &str = r#"for shell in sh bash; do
+    if $shell -o pipefail -c : 2>/dev/null; then exec $shell -o pipefail -c "$1"; fi
+done
+exec sh -c "$1""#;
+
+/// Returns the arguments that run a shell command.
+fn shell_argv(command: &str) -> Vec<String> {
+    let has_pipe = command.split("||").any(|part| part.contains('|'));
+    let argv: &[&str] =
+        if has_pipe { &["sh", "-c", WITH_PIPEFAIL, "sh", command] } else { &["sh", "-c", command] };
+    argv.iter().map(|&arg| arg.to_owned()).collect()
+}
+
+/// Forwards a command's stdout, and fails unless the command exits with 0.
+async fn receive(mut frames: DuplexStream, stdout: mpsc::Sender<Vec<u8>>) -> CliResult {
+    let mut stderr = Vec::new();
+    loop {
+        let frame = tokio::time::timeout(SILENCE_TIMEOUT, FrameKind::read(&mut frames)).await;
+        let frame = frame.map_err(|_| "the node has stopped responding")?;
+        match frame.map_err(|e| format!("the connection was lost: {e}"))? {
+            (FrameKind::Stdout, data) => drop(stdout.send(data).await),
+            (FrameKind::Stderr, data) => {
+                stderr.extend(data);
+                stderr.drain(..stderr.len().saturating_sub(STDERR_BYTES_MAX));
+            }
+            (FrameKind::Exit, code) => {
+                let stderr = String::from_utf8_lossy(&stderr);
+                return match code.first().copied().unwrap_or(1) {
+                    0 => Ok(()),
+                    code => Err(format!("exit code {code}: {}", stderr.trim())),
+                };
+            }
+            _ => {}
+        }
+    }
+}
+
+/// A shell command that runs in an instance. Dropping it hangs up on the command.
+pub(super) struct RemoteCommand {
+    /// A dedicated runtime, so that dropping it closes the connection.
+    runtime: Runtime,
+    input: mpsc::Sender<Vec<u8>>,
+    stdout: mpsc::Receiver<Vec<u8>>,
+    result: tokio::task::JoinHandle<CliResult>,
+}
+
+fn stall_error() -> String {
+    format!("the command has made no progress for {} s", IDLE_TIMEOUT.as_secs())
+}
+
+impl RemoteCommand {
+    pub fn start(
+        connect: &ConnectArgs,
+        view: &JobSnapshot,
+        (service, instance): (&str, u32),
+        command: &str,
+    ) -> CliResult<RemoteCommand> {
+        let runtime = super::new_runtime()?;
+        let ((input, frames), (sender, stdout)) =
+            (mpsc::channel(QUEUE_MAX), mpsc::channel(QUEUE_MAX));
+        let argv = shell_argv(command);
+        let output =
+            runtime.block_on(exec::start(connect, view, service, instance, argv, frames))?;
+        let result = runtime.spawn(receive(output, sender));
+        Ok(RemoteCommand { runtime, input, stdout, result })
+    }
+
+    /// Sends one frame of input, and discards the output meanwhile. Returns false if the command has
+    /// ended.
+    fn send(&mut self, data: &[u8]) -> CliResult<bool> {
+        let (input, stdout) = (&self.input, &mut self.stdout);
+        let sent = async {
+            let ended = async { while stdout.recv().await.is_some() {} };
+            tokio::select! {
+                sent = input.send(FrameKind::Stdin.encode(data)) => sent.is_ok(),
+                () = ended => false,
+            }
+        };
+        let sent = self.runtime.block_on(async { tokio::time::timeout(IDLE_TIMEOUT, sent).await });
+        sent.map_err(|_| stall_error())
+    }
+
+    /// Returns the next piece of stdout, or `None` when the command has ended.
+    fn next_output(&mut self) -> CliResult<Option<Vec<u8>>> {
+        let stdout = &mut self.stdout;
+        let next = async { tokio::time::timeout(IDLE_TIMEOUT, stdout.recv()).await };
+        self.runtime.block_on(next).map_err(|_| stall_error())
+    }
+
+    /// Ends the input, discards the rest of the output, and fails unless the command exits with 0.
+    pub fn finish(mut self) -> CliResult {
+        self.send(&[])?;
+        while self.next_output()?.is_some() {}
+        self.runtime.block_on(&mut self.result).map_err(|e| e.to_string())?
+    }
+
+    /// Streams a dump to the command's stdin.
+    pub fn load(
+        mut self,
+        repository: &Repository,
+        dump: &Dump,
+        progress: ProgressFn<'_>,
+    ) -> CliResult {
+        let mut done = 0;
+        'input: for chunk in dump.read(repository) {
+            for piece in chunk.map_err(|e| e.to_string())?.chunks(FRAME_BYTES_MAX) {
+                if !self.send(piece)? {
+                    break 'input;
+                }
+                done += piece.len() as u64;
+                progress("loading a dump", done, Some(dump.bytes));
+            }
+        }
+        self.finish()?;
+        if done < dump.bytes {
+            return Err("the command exited without reading the whole dump".into());
+        }
+        Ok(())
+    }
+
+    /// Stores the command's output. The inner error comes from the command, the outer one from the
+    /// backup target.
+    fn dump(
+        mut self,
+        repository: &Repository,
+        progress: ProgressFn<'_>,
+    ) -> Result<CliResult<Dump>, BackupError> {
+        let mut writer = DumpWriter::new(repository);
+        // The queue is empty, so this neither waits nor discards any output.
+        let _ = self.input.try_send(FrameKind::Stdin.encode(&[]));
+        let mut next = self.next_output();
+        while let Ok(Some(data)) = &next {
+            progress("saving a dump", writer.write(data)?, None);
+            next = self.next_output();
+        }
+        let dump = writer.finish()?;
+        Ok(next.and_then(|_| self.finish()).and_then(|()| match dump.bytes {
+            0 => Err("the command wrote nothing to stdout".into()),
+            _ => Ok(dump),
+        }))
+    }
+}
+
+/// Dumps the volumes of every instance whose service has a dump command, and lists all other
+/// volumes as skipped.
+pub(super) fn dump_all(
+    runtime: &Runtime,
+    connect: &ConnectArgs,
+    repository: &Repository,
+    progress: ProgressFn<'_>,
+) -> Result<Vec<InstanceVolumes>, BackupError> {
+    let read_view = || {
+        block_on(runtime, Duration::from_secs(connect.timeout), async {
+            let jobs = JobClient::new(connect_client(&connect.endpoints).await?);
+            jobs.view().await.map_err(|e| e.to_string())
+        })
+    };
+    let mut view = with_retries(read_view).map_err(BackupError::Cluster)?;
+    let mut read_at = Instant::now();
+    let mut volumes = Vec::new();
+    for DumpTarget { service, instance, volumes: created_ms, mut action } in view.dump_targets() {
+        // An instance may have restarted during the previous dump.
+        if read_at.elapsed() > VIEW_MAX_AGE {
+            view = with_retries(read_view).map_err(BackupError::Cluster)?;
+            read_at = Instant::now();
+        }
+        if matches!(action, DumpAction::Run(_)) {
+            action = view.dump_action(&service, instance);
+        }
+        let data = match action {
+            DumpAction::Skip(reason) => VolumeData::Skipped(reason),
+            DumpAction::Fail(reason) => VolumeData::Failed(reason),
+            DumpAction::Run(command) => {
+                let dumped =
+                    match RemoteCommand::start(connect, &view, (&service, instance), &command) {
+                        Ok(running) => running.dump(repository, progress)?,
+                        Err(reason) => Err(reason),
+                    };
+                let failed = |reason| format!("the dump of service {service} failed: {reason}");
+                dumped.map_err(failed).map_or_else(VolumeData::Failed, VolumeData::Dump)
+            }
+        };
+        let names = created_ms.keys().cloned().collect();
+        volumes.push(InstanceVolumes { service, instance, names, created_ms, data });
+    }
+    Ok(volumes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_inside_a_pipe_fails_the_command() {
+        let run = |command: &str| {
+            let argv = shell_argv(command);
+            let output = std::process::Command::new(&argv[0]).args(&argv[1..]).output().unwrap();
+            (output.status.code(), String::from_utf8(output.stdout).unwrap())
+        };
+        assert_eq!(run("(echo half; exit 3) | cat"), (Some(3), "half\n".into()));
+        assert_eq!(run("echo 'a \"b' | tr a c"), (Some(0), "c \"b\n".into()));
+        assert_eq!(run("false || echo ok"), (Some(0), "ok\n".into()));
+    }
+}

@@ -1,0 +1,117 @@
+//! Stores dashboards in the keyspace, for `synod dashboard` and the console.
+//!
+//! **Invariant**: a dashboard's JSON and its index entry are written in one transaction. They are
+//! ordinary keys, so the caller's key permissions apply.
+
+use crate::{
+    BUILTIN_DASHBOARDS, Dashboard, DashboardSummary, builtin_summaries, check_dashboard_name,
+};
+use synod_client::{Change, Client, Condition};
+
+/// Maximum stored dashboards.
+const DASHBOARDS_MAX: usize = 200;
+/// The key prefixes of the dashboards' JSON and of their summaries, which are cheap to list.
+const JSON: &str = "synod/dashboard/json/";
+const INDEX: &str = "synod/dashboard/index/";
+/// Maximum attempts to add a panel while others change the dashboard.
+const ATTEMPTS_MAX: usize = 5;
+
+fn not_found(name: &str) -> String {
+    format!("dashboard {name:?} not found; `synod dashboard list` shows the names")
+}
+
+/// Returns the stored dashboards, followed by the built-in ones.
+pub async fn list(client: &Client) -> Result<Vec<DashboardSummary>, String> {
+    let stored = client.list(INDEX).await.map_err(|e| e.to_string())?;
+    let stored = stored.iter().filter_map(|(_, value)| serde_json::from_slice(value).ok());
+    Ok(stored.chain(builtin_summaries()).collect())
+}
+
+/// Returns a stored or built-in dashboard.
+pub async fn get(client: &Client, name: &str) -> Result<Dashboard, String> {
+    if let Some((_, text)) = BUILTIN_DASHBOARDS.iter().find(|(builtin, _)| *builtin == name) {
+        return Dashboard::parse(text.as_bytes()).map_err(|e| e.to_string());
+    }
+    let text = client.get(&format!("{JSON}{name}")).await.map_err(|e| e.to_string())?;
+    Dashboard::parse(&text.ok_or_else(|| not_found(name))?).map_err(|e| e.to_string())
+}
+
+/// Returns the revision at which a dashboard was last written, or 0 if it is new. Fails if a new
+/// one would exceed the limit.
+async fn revision(client: &Client, name: &str) -> Result<i64, String> {
+    check_dashboard_name(name).map_err(|e| e.to_string())?;
+    let (_, index) = client.read_all(INDEX).await.map_err(|e| e.to_string())?;
+    match index.get(format!("{INDEX}{name}").as_bytes()) {
+        Some(entry) => Ok(entry.modified),
+        None if index.len() < DASHBOARDS_MAX => Ok(0),
+        None => {
+            Err(format!("the limit of {DASHBOARDS_MAX} dashboards is reached; remove one first"))
+        }
+    }
+}
+
+/// Writes a dashboard, and returns `false` if it has changed since revision `seen`.
+async fn write(
+    client: &Client,
+    name: &str,
+    dashboard: &Dashboard,
+    seen: i64,
+) -> Result<bool, String> {
+    let text = dashboard.encode().map_err(|e| e.to_string())?;
+    let summary = serde_json::to_vec(&dashboard.summary(name)).map_err(|e| e.to_string())?;
+    let unchanged = vec![Condition::Modified(format!("{INDEX}{name}"), seen)];
+    let changes = vec![
+        Change::Put(format!("{JSON}{name}"), text.into(), 0),
+        Change::Put(format!("{INDEX}{name}"), summary.into(), 0),
+    ];
+    let written = client.write_if(unchanged, changes, None).await.map_err(|e| e.to_string())?;
+    Ok(written.is_some())
+}
+
+/// Stores a dashboard. Fails if the name is taken, unless `replace` is set.
+pub async fn import(
+    client: &Client,
+    name: &str,
+    dashboard: &Dashboard,
+    replace: bool,
+) -> Result<(), String> {
+    let seen = revision(client, name).await?;
+    if seen != 0 && !replace {
+        return Err(format!("the dashboard {name} exists; pass --replace, or another --name"));
+    }
+    if write(client, name, dashboard, seen).await? {
+        Ok(())
+    } else {
+        Err(format!("the dashboard {name} was changed concurrently; try again"))
+    }
+}
+
+/// Deletes a stored dashboard.
+pub async fn remove(client: &Client, name: &str) -> Result<(), String> {
+    check_dashboard_name(name).map_err(|e| e.to_string())?;
+    let keys = [INDEX, JSON].map(|prefix| format!("{prefix}{name}"));
+    client.get(&keys[0]).await.map_err(|e| e.to_string())?.ok_or_else(|| not_found(name))?;
+    let deleted = client.write_if(Vec::new(), keys.map(Change::Delete).into(), None).await;
+    deleted.map(drop).map_err(|e| e.to_string())
+}
+
+/// Adds a panel for a query to a dashboard, which is created if necessary.
+pub async fn add_panel(
+    client: &Client,
+    name: &str,
+    title: &str,
+    query: &str,
+    unit: &str,
+) -> Result<(), String> {
+    synod_promql::parse(query).map_err(|e| format!("invalid query: {e}"))?;
+    for _ in 0..ATTEMPTS_MAX {
+        let seen = revision(client, name).await?;
+        let mut dashboard =
+            if seen == 0 { Dashboard::new(name) } else { get(client, name).await? };
+        dashboard.add_panel(title, query, unit);
+        if write(client, name, &dashboard, seen).await? {
+            return Ok(());
+        }
+    }
+    Err(format!("the dashboard {name} was changed concurrently; try again"))
+}

@@ -1,0 +1,13 @@
+//! The diagnosis of services: reads their signals from the monitor, has `synod-diagnose-ranker`
+//! rank them, and reports their usage.
+//!
+//! **Must not know**: the node's settings, how a task runs.
+
+mod program_signals;
+pub mod ranking;
+mod service_signals;
+pub mod usage;
+mod zones;
+
+pub use usage::{CallUsage, InstanceUsage, ServiceUsage, USAGE_PATH};
+pub use zones::{ZONES_PATH, ZoneLoss, ZoneReport};

@@ -1,0 +1,228 @@
+//! `/synod/usage`: the requests, errors, latency, CPU and memory of a service's instances, and its
+//! calls. The console, `synod top SERVICE` and `synod explain service` show it.
+
+use crate::ranking::Reader;
+use http::StatusCode;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::BTreeMap;
+use synod_console::query_param;
+use synod_http::{Caller, Request, Router, respond};
+use synod_kv_coordination::RequiredAccess;
+use synod_monitor::Monitor;
+use synod_promql::SeriesSource;
+
+/// The path of the report.
+pub const USAGE_PATH: &str = "/synod/usage";
+/// The window of rates and percentiles, in seconds.
+const WINDOW_SECS: f64 = 30.0;
+/// An instance is slow if its median exceeds its siblings' by this factor and by this margin.
+const SLOW_FACTOR: f64 = 3.0;
+const SLOW_MARGIN_SECS: f64 = 0.02;
+/// With fewer requests in the window, an instance is not compared.
+const REQUESTS_MIN: f64 = 3.0;
+
+/// A service's usage over a short window.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceUsage {
+    /// The service's name.
+    pub service: String,
+    /// The length of the window.
+    pub window_seconds: f64,
+    /// Its instances, by name.
+    pub instances: Vec<InstanceUsage>,
+    /// The calls that it receives from, and makes to, other services.
+    pub calls: Vec<CallUsage>,
+    /// The reasons why values may be missing.
+    pub warnings: Vec<String>,
+}
+
+/// One instance's values. `None` means that nothing is recorded.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct InstanceUsage {
+    /// Its name; empty for requests that reached no instance.
+    pub instance: String,
+    /// The request rate.
+    pub requests_per_second: Option<f64>,
+    /// The share of 5xx responses.
+    pub error_share: Option<f64>,
+    /// The median latency.
+    pub p50_seconds: Option<f64>,
+    /// The 99th percentile of the latency.
+    pub p99_seconds: Option<f64>,
+    /// The CPU use.
+    pub cpu_cores: Option<f64>,
+    /// The memory use.
+    pub memory_bytes: Option<u64>,
+    /// The memory limit.
+    pub memory_limit_bytes: Option<u64>,
+    /// Its median latency relative to its siblings', if that stands out.
+    pub times_slower: Option<f64>,
+}
+
+/// The requests from one service to another.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CallUsage {
+    /// The calling service.
+    pub caller: String,
+    /// The called service.
+    pub service: String,
+    /// The request rate.
+    pub requests_per_second: f64,
+    /// The share of 5xx responses.
+    pub error_share: f64,
+}
+
+/// Stores a query result in an instance's row.
+type Setter = fn(&mut InstanceUsage, f64);
+
+/// Returns the query for each field. Request metrics are summed over all balancers.
+fn queries(service: &str) -> [(Setter, String); 7] {
+    let rate = |name: &str, extra_matchers: &str, group_by: &str| {
+        format!(
+            "sum by ({group_by}) (rate({name}{{service={service}{extra_matchers}}}[{WINDOW_SECS}s]))"
+        )
+    };
+    let requests =
+        |extra_matchers: &str| rate("synod_service_requests_total", extra_matchers, "task");
+    let errors = format!("{} / {}", requests(",code_class=\"5xx\""), requests(""));
+    let buckets = rate("synod_service_request_seconds_bucket", "", "task, le");
+    let gauge = |name: &str| format!("max by (task) ({name}{{service={service}}})");
+    let query = |setter: Setter, text: String| (setter, text);
+    [
+        query(|row, x| row.requests_per_second = Some(x), requests("")),
+        query(|row, x| row.error_share = Some(x), errors),
+        query(|row, x| row.p50_seconds = Some(x), format!("histogram_quantile(0.5, {buckets})")),
+        query(|row, x| row.p99_seconds = Some(x), format!("histogram_quantile(0.99, {buckets})")),
+        query(|row, x| row.cpu_cores = Some(x), rate("synod_task_cpu_seconds_total", "", "task")),
+        query(|row, x| row.memory_bytes = Some(x as u64), gauge("synod_task_memory_bytes")),
+        query(
+            |row, x| row.memory_limit_bytes = Some(x as u64),
+            gauge("synod_task_memory_limit_bytes"),
+        ),
+    ]
+}
+
+/// Sets `times_slower` for the instances that stand out.
+fn mark_slow(rows: &mut [InstanceUsage]) {
+    let comparable = |row: &InstanceUsage| {
+        let requests = row.requests_per_second.unwrap_or(0.0) * WINDOW_SECS;
+        row.p50_seconds.filter(|p50| *p50 > 0.0 && requests >= REQUESTS_MIN)
+    };
+    let mut medians: Vec<f64> = rows.iter().filter_map(comparable).collect();
+    medians.sort_by(f64::total_cmp);
+    // Compute the median as if one slow instance were removed, which leaves the indexes of the
+    // faster ones unchanged.
+    let Some(usual) = medians.len().checked_sub(2).map(|last| medians[last / 2]) else { return };
+    for row in rows {
+        let is_slow =
+            |latency: &f64| *latency >= SLOW_FACTOR * usual && latency - usual >= SLOW_MARGIN_SECS;
+        row.times_slower = comparable(row).filter(is_slow).map(|latency| latency / usual);
+    }
+}
+
+fn calls(reader: &mut Reader<'_>, service: &str) -> Vec<CallUsage> {
+    let rate = |matchers: String| {
+        let rate = format!("rate(synod_service_requests_total{{{matchers}}}[{WINDOW_SECS}s])");
+        format!("sum by (caller, service, code_class) ({rate}) > 0")
+    };
+    let incoming = rate(format!("service={service},caller!=\"\""));
+    let outgoing = rate(format!("caller={service}"));
+    let mut sums = BTreeMap::<(String, String), (f64, f64)>::new();
+    for (labels, rate) in reader.query(&format!("{incoming} or {outgoing}")) {
+        let pair = (labels.get("caller").to_owned(), labels.get("service").to_owned());
+        let (total, failed) = sums.entry(pair).or_default();
+        *total += rate;
+        *failed += if labels.get("code_class") == "5xx" { rate } else { 0.0 };
+    }
+    let call = |((caller, service), (total, failed)): ((String, String), (f64, f64))| CallUsage {
+        caller,
+        service,
+        requests_per_second: total,
+        error_share: failed / total,
+    };
+    sums.into_iter().map(call).collect()
+}
+
+fn report(source: &dyn SeriesSource, service: String, at_ms: u64) -> ServiceUsage {
+    let mut reader = Reader::new(source, at_ms);
+    let quoted = synod_promql::quoted(&service);
+    let mut rows = BTreeMap::<String, InstanceUsage>::new();
+    for (set, query) in queries(&quoted) {
+        for (labels, value) in reader.query(&query).into_iter().filter(|entry| entry.1.is_finite())
+        {
+            set(rows.entry(labels.get("task").to_owned()).or_default(), value);
+        }
+    }
+    rows.retain(|name, row| !name.is_empty() || row.requests_per_second > Some(0.0));
+    let usages = rows.into_iter().map(|(instance, row)| InstanceUsage { instance, ..row });
+    let mut instances: Vec<InstanceUsage> = usages.collect();
+    mark_slow(&mut instances);
+    let calls = calls(&mut reader, &quoted);
+    let warnings = reader.problem.into_iter().collect();
+    ServiceUsage { service, window_seconds: WINDOW_SECS, instances, calls, warnings }
+}
+
+async fn handle_request(
+    monitor: Monitor,
+    request: Request,
+) -> Result<ServiceUsage, (StatusCode, String)> {
+    let invalid = |reason: &str| (StatusCode::BAD_REQUEST, reason.to_owned());
+    let service = query_param(&request, "service");
+    let service = service.ok_or_else(|| invalid("the query parameter `service` is missing"))?;
+    let at_ms = match query_param(&request, "at").map(|text| text.parse::<u64>()) {
+        None => synod_jobs::now_ms(),
+        Some(Ok(at_ms)) if at_ms < 1 << 53 => at_ms,
+        Some(_) => return Err(invalid("`at` is not a Unix time in milliseconds")),
+    };
+    if !monitor.is_ready() {
+        return Err((StatusCode::SERVICE_UNAVAILABLE, "the monitor is starting".into()));
+    }
+    let found = tokio::task::spawn_blocking(move || report(&monitor, service, at_ms)).await;
+    found.map_err(|e| (StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
+}
+
+/// Registers the report's route. Responses use the JSON envelope of the Prometheus API.
+pub fn route(router: &mut Router, monitor: &Monitor) {
+    let monitor = monitor.clone();
+    let handler = move |request: Request, _: Caller| {
+        let monitor = monitor.clone();
+        async move {
+            let (status, body) = match handle_request(monitor, request).await {
+                Ok(usage) => (StatusCode::OK, json!({"status": "success", "data": usage})),
+                Err((status, reason)) => (status, json!({"status": "error", "error": reason})),
+            };
+            respond(status, "application/json", format!("{body}\n"))
+        }
+    };
+    router.route(USAGE_PATH, |_| RequiredAccess::READ_SERIES, handler);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns which instances are slow, given each one's request rate and median.
+    fn slow(stats: &[(f64, f64)]) -> Vec<bool> {
+        let row = |&(requests, p50): &(f64, f64)| InstanceUsage {
+            requests_per_second: Some(requests),
+            p50_seconds: Some(p50),
+            ..InstanceUsage::default()
+        };
+        let mut rows: Vec<InstanceUsage> = stats.iter().map(row).collect();
+        mark_slow(&mut rows);
+        rows.iter().map(|row| row.times_slower.is_some()).collect()
+    }
+
+    #[test]
+    fn instance_is_slow_only_by_a_clear_margin_and_with_enough_requests() {
+        assert_eq!(slow(&[(1.0, 0.04), (1.0, 1.5), (1.0, 0.05)]), [false, true, false]);
+        assert_eq!(slow(&[(1.0, 0.04), (1.0, 1.5), (1.0, 1.5)]), [false, true, true]);
+        assert_eq!(slow(&[(1.0, 0.001), (1.0, 0.01)]), [false, false]);
+        assert_eq!(slow(&[(1.0, 0.04), (0.03, 1.5)]), [false, false]);
+        assert_eq!(slow(&[(1.0, 1.5)]), [false]);
+    }
+}

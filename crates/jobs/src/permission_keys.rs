@@ -1,0 +1,34 @@
+//! The placeholder keys whose permissions limit a role to an application.
+
+/// The prefix of the placeholder keys of applications.
+pub const APPLICATIONS: &str = "synod/application/";
+
+/// Returns the prefix of an application's placeholder keys.
+pub fn application_prefix(application: &str) -> String {
+    format!("{APPLICATIONS}{application}/")
+}
+
+/// Returns the permission key for an application's jobs, logs and volumes.
+pub fn jobs_key(application: &str) -> String {
+    application_prefix(application) + "jobs"
+}
+
+/// Returns the key that lets an application run programs outside isolated containers.
+pub fn unconfined_key(application: &str) -> String {
+    application_prefix(application) + "unconfined"
+}
+
+/// Returns the key that lets an application route the requests for a host.
+pub fn host_key(application: &str, host: &str) -> String {
+    format!("{}host/{host}", application_prefix(application))
+}
+
+/// Returns the key that lets an application join a network that applications share.
+pub fn network_key(application: &str, network: &str) -> String {
+    format!("{}network/{network}", application_prefix(application))
+}
+
+/// Returns the permission prefix for an image repository and those below it.
+pub fn image_prefix(repository: &str) -> String {
+    format!("synod/s3/{}/{repository}/", synod_jobs_containers::IMAGES)
+}

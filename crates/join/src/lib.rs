@@ -1,0 +1,23 @@
+//! Joining a cluster as a worker, with a token that expires.
+//!
+//! The token names the cluster's CA by its hash, so the new machine can verify the cluster. The machine
+//! sends the token's secret and a public key. A node, which has the CA's key in its cluster file, signs
+//! that key and adds a user for the worker.
+//!
+//! **Invariants**
+//! - The secret is sent only to a verified node, and only its hash is stored.
+//! - A certificate names one host: the caller's address, or one that the token allows.
+//! - All certificates of a worker count as issued when it joined, so deleting its user revokes them
+//!   all.
+//!
+//! **Must not know**: the node's settings, how a task runs.
+
+mod attempts;
+pub mod identity;
+pub mod messages;
+mod records;
+pub mod routes;
+mod scope;
+mod service;
+mod token;
+pub mod worker_args;

@@ -1,0 +1,44 @@
+//! The stored records of tokens and of joined workers.
+
+use crate::messages::TokenInfo;
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+use synod_kv_coordination::{JOINS, UserDeletion, worker_user};
+use synod_kv_state::AuthStore;
+
+pub(super) fn token_key(id: &str) -> String {
+    format!("{JOINS}token/{id}")
+}
+
+pub(super) fn worker_key(name: &str) -> String {
+    format!("{JOINS}worker/{name}")
+}
+
+/// Hashes a token's secret. It is random and long, so it needs no salt and no slow hash.
+pub(super) fn hash_secret(secret: &str) -> String {
+    BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, secret.as_bytes()))
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct TokenRecord {
+    pub hash: String,
+    pub info: TokenInfo,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct WorkerRecord {
+    /// The ID of the token that the worker joined with.
+    pub token: String,
+    /// Its public key, in Base64.
+    pub public_key: String,
+    pub host: String,
+    /// The join time in Unix ms. Always later than any deletion of an earlier worker with this
+    /// name.
+    pub joined_ms: u64,
+}
+
+/// Returns when the last worker of this name was revoked, or 0.
+pub(super) fn revoked_ms(users: &AuthStore, name: &str) -> u64 {
+    UserDeletion::last(users, &worker_user(name)).map_or(0, |deletion| deletion.at_ms)
+}

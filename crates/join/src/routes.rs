@@ -1,0 +1,225 @@
+//! The HTTP routes of the join protocol, with their authorization, rate limit and audit log.
+
+use crate::attempts::Attempts;
+use crate::messages::{
+    CLUSTER_PATH, ClusterInfo, ENROLL_PATH, Enrollment, JoinRequest, RENEW_PATH, REVOKE_PATH,
+    Revocation, TOKENS_PATH,
+};
+use crate::service::{JoinService, Refusal};
+use http::header::{CACHE_CONTROL, HeaderValue};
+use http::{Method, Response, StatusCode};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use synod_http::{Body, Caller, Request, RevocationFuture, Router, read_body, respond};
+use synod_jobs::now_ms;
+use synod_kv_coordination::{
+    ClientCertificate, Principal, RequiredAccess, worker_name, worker_user,
+};
+use synod_kv_services::Keyspace;
+use synod_kv_services::access::{CallerContext, run_as_caller};
+use synod_metrics::{Counter, Family, counter};
+use synod_tls::audit::Entry;
+
+const REQUEST_BYTES_MAX: usize = 32 << 10;
+/// How long a revoked worker stays connected, so that it can learn why it is refused.
+const DISCONNECT_DELAY: Duration = Duration::from_secs(1);
+/// Maximum characters of a caller's text in the audit log.
+const AUDITED_CHARS_MAX: usize = 200;
+
+/// The metrics of joining.
+pub const METRICS: &[Family] = &[counter(
+    "synod_worker_joins_total",
+    "Number of requests to join as a worker, by result: joined, bad_token, paused or failed.",
+)];
+const RESULTS: [&str; 4] = ["joined", "bad_token", "paused", "failed"];
+
+struct Routes {
+    service: JoinService,
+    attempts: Mutex<Attempts>,
+    /// Serializes enrollments, since writes for workers with the same token would conflict.
+    enroll_lock: tokio::sync::Mutex<()>,
+    results: [Counter; RESULTS.len()],
+}
+
+fn permission(request: &Request) -> RequiredAccess {
+    match (request.uri().path(), request.method()) {
+        (CLUSTER_PATH, &Method::GET) | (ENROLL_PATH, &Method::POST) => RequiredAccess::Public,
+        (RENEW_PATH, &Method::POST) => RequiredAccess::Worker,
+        _ => RequiredAccess::Root,
+    }
+}
+
+/// Registers the routes, and gives joined workers their permissions. Without a `cluster_file`,
+/// this node cannot sign their certificates.
+pub fn route(router: &mut Router, keyspace: &Keyspace, cluster_file: Option<std::path::PathBuf>) {
+    keyspace.set_worker_scope(super::scope::is_in_scope);
+    let routes = Arc::new(Routes {
+        service: JoinService { keyspace: keyspace.clone(), cluster_file },
+        attempts: Mutex::default(),
+        enroll_lock: tokio::sync::Mutex::default(),
+        results: Default::default(),
+    });
+    let counted = routes.clone();
+    router.register_metrics(move |page| {
+        page.describe(METRICS);
+        let counts = RESULTS.into_iter().zip(&counted.results);
+        page.samples(
+            "synod_worker_joins_total",
+            counts.map(|(result, count)| (format!("result=\"{result}\""), count.get())),
+        );
+    });
+    router.route("/synod/join", permission, move |request: Request, caller: Caller| {
+        let routes = routes.clone();
+        let member = CallerContext::new(Principal::Member, Some(caller.address.ip()));
+        run_as_caller(member, async move { to_response(routes.handle(request, &caller).await) })
+    });
+}
+
+/// For a worker's certificate, returns a future that resolves once it is revoked.
+pub fn revocation(
+    keyspace: &Keyspace,
+    certificate: &Arc<ClientCertificate>,
+) -> Option<RevocationFuture> {
+    certificate.name()?.strip_prefix(&worker_user(""))?;
+    let (keyspace, certificate) = (keyspace.clone(), certificate.clone());
+    Some(Box::pin(async move {
+        let mut changes = keyspace.changes();
+        while !is_revoked(&keyspace, &certificate) {
+            if changes.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+        tokio::time::sleep(DISCONNECT_DELAY).await;
+    }))
+}
+
+fn is_revoked(keyspace: &Keyspace, certificate: &ClientCertificate) -> bool {
+    let users = keyspace.users();
+    certificate.is_revoked(&users) || certificate.is_of_deleted_user(&users)
+}
+
+fn describe(refusal: &Refusal) -> (StatusCode, &str) {
+    match refusal {
+        Refusal::BadToken(reason) => (StatusCode::UNPROCESSABLE_ENTITY, reason),
+        Refusal::Paused => (
+            StatusCode::TOO_MANY_REQUESTS,
+            "too many invalid join tokens came from this address; try again in a minute",
+        ),
+        Refusal::Revoked => (StatusCode::GONE, "this worker is revoked"),
+        Refusal::Invalid(reason) => (StatusCode::BAD_REQUEST, reason),
+        Refusal::Conflict(reason) => (StatusCode::CONFLICT, reason),
+        Refusal::Unavailable(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason),
+    }
+}
+
+fn to_response(result: Result<Value, Refusal>) -> Response<Body> {
+    let mut response = match result {
+        Ok(value) => respond(StatusCode::OK, "application/json", value.to_string()),
+        Err(refusal) => {
+            let (status, reason) = describe(&refusal);
+            respond(status, "text/plain; charset=utf-8", format!("{reason}\n"))
+        }
+    };
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+async fn parse<T: DeserializeOwned>(request: Request) -> Result<T, Refusal> {
+    let body = read_body(request.into_body(), REQUEST_BYTES_MAX).await;
+    let too_long = || format!("the request is incomplete, or has over {REQUEST_BYTES_MAX} bytes");
+    let body = body.map_err(|_| Refusal::Invalid(too_long()))?;
+    serde_json::from_slice(&body).map_err(|e| Refusal::Invalid(format!("invalid request: {e}")))
+}
+
+fn audit<T>(caller: &Caller, method: &str, key: &str, result: &Result<T, Refusal>) {
+    let truncate = |text: &str| text.escape_debug().take(AUDITED_CHARS_MAX).collect::<String>();
+    let (user, address) = (caller.identity.user().map(|user| &**user), Some(caller.address.ip()));
+    let key = truncate(key);
+    let entry = Entry { user, address, method, key: Some(&key), code: "OK" };
+    match result.as_ref().map_err(describe) {
+        Ok(_) => entry.log_change(),
+        Err((status, reason)) => {
+            Entry { code: status.as_str(), ..entry }.log_refusal(Some(&truncate(reason)))
+        }
+    }
+}
+
+impl Routes {
+    async fn handle(&self, request: Request, caller: &Caller) -> Result<Value, Refusal> {
+        let (path, method) = (request.uri().path().to_owned(), request.method().clone());
+        match (path.as_str(), method) {
+            (CLUSTER_PATH, Method::GET) => Ok(json!(self.cluster(caller).await?)),
+            (ENROLL_PATH, Method::POST) => {
+                Ok(json!(self.enroll(parse(request).await?, caller).await?))
+            }
+            (RENEW_PATH, Method::POST) => {
+                let name = worker_name(&self.service.keyspace.users(), &caller.identity);
+                let reason = "only a worker that has joined can renew its certificate";
+                Ok(json!(
+                    self.service.certify(name.ok_or_else(|| Refusal::Invalid(reason.into()))?)?
+                ))
+            }
+            (TOKENS_PATH, Method::GET) => Ok(json!(self.service.tokens().await?)),
+            (TOKENS_PATH, Method::POST) => {
+                let user = caller.identity.user().map_or("", |user| &**user);
+                let result = self.service.create_token(parse(request).await?, user).await;
+                let id = result.as_ref().map_or("", |new| new.info.id.as_str());
+                audit(caller, "JoinTokenCreate", id, &result);
+                Ok(json!(result?))
+            }
+            (REVOKE_PATH, Method::POST) => {
+                let revocation: Revocation = parse(request).await?;
+                let (method, key, done) = match &revocation {
+                    Revocation::Token(id) => {
+                        ("JoinTokenRevoke", id, self.service.revoke_token(id).await)
+                    }
+                    Revocation::Worker(name) => {
+                        ("WorkerRevoke", name, self.service.revoke_worker(name).await)
+                    }
+                };
+                audit(caller, method, key, &done);
+                done.map(|()| json!({}))
+            }
+            _ => Err(Refusal::Invalid("unknown method".into())),
+        }
+    }
+
+    async fn cluster(&self, caller: &Caller) -> Result<ClusterInfo, Refusal> {
+        let keyspace = &self.service.keyspace;
+        if caller.certificate.as_ref().is_some_and(|cert| is_revoked(keyspace, cert)) {
+            return Err(Refusal::Revoked);
+        }
+        let is_worker = worker_name(&keyspace.users(), &caller.identity).is_some();
+        let endpoints = if is_worker { self.service.endpoints() } else { Vec::new() };
+        Ok(ClusterInfo { ca: self.service.ca()?, endpoints })
+    }
+
+    fn attempts(&self) -> MutexGuard<'_, Attempts> {
+        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn enroll(&self, request: JoinRequest, caller: &Caller) -> Result<Enrollment, Refusal> {
+        let from = caller.address.ip().to_canonical();
+        let _guard = self.enroll_lock.lock().await;
+        let is_rate_limited = self.attempts().is_rate_limited(from, now_ms());
+        let result = if is_rate_limited {
+            Err(Refusal::Paused)
+        } else {
+            self.service.enroll(&request, from).await
+        };
+        let [joined, bad_token, paused, failed] = &self.results;
+        match &result {
+            Ok(_) => joined.inc(),
+            Err(Refusal::BadToken(_)) => {
+                self.attempts().record_failure(from, now_ms());
+                bad_token.inc();
+            }
+            Err(Refusal::Paused) => paused.inc(),
+            Err(_) => failed.inc(),
+        }
+        audit(caller, "WorkerJoin", &format!("{} {}", request.name, request.id), &result);
+        result
+    }
+}

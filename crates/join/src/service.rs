@@ -1,0 +1,343 @@
+//! The node side of joining: stores the tokens, signs the workers' keys and manages their users.
+
+use crate::messages::{ClusterInfo, Enrollment, JoinRequest, NewToken, TokenInfo, TokenRequest};
+use crate::records::{TokenRecord, WorkerRecord, hash_secret, revoked_ms, token_key, worker_key};
+use crate::token::JoinToken;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
+use synod_client::address_of;
+use synod_jobs::now_ms;
+use synod_jobs_placement::validate_name;
+use synod_kv_coordination::txn::{change_if, delete, mod_revision_eq, put, single_key};
+use synod_kv_coordination::{
+    JOBS, RequiredAccess, WORKER_ROLE, prefix_range, worker_role_grants, worker_user,
+};
+use synod_kv_services::{Error, Keyspace, users};
+use synod_kv_state::{AuthChange, Command, KeyRange, KeyValue, Outcome, RangeGrant, TxnRequest};
+use synod_tls::{ClusterCa, PublicKey, fingerprints};
+
+/// The additional role of workers that may store objects.
+const STORAGE_ROLE: &str = "synod:storage-worker";
+const DAY_S: u64 = 86_400;
+/// Maximum lifetime of a token.
+const TTL_MAX_S: u64 = 30 * DAY_S;
+/// Maximum tokens that have not expired.
+const TOKENS_MAX: usize = 100;
+/// Maximum workers and hosts per token, and the length of a host.
+const USES_MAX: u32 = 10_000;
+const HOSTS_MAX: usize = 100;
+const HOST_BYTES_MAX: usize = 253;
+/// Maximum endpoints in a token's text.
+const TOKEN_ENDPOINTS_MAX: usize = 5;
+/// The lifetime of a worker's certificate.
+pub(super) const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(90 * DAY_S);
+
+/// The reason that a request failed.
+pub(super) enum Refusal {
+    /// The token is unknown, expired or used up.
+    BadToken(String),
+    /// The caller's address has sent too many bad tokens.
+    Paused,
+    /// The worker is revoked.
+    Revoked,
+    /// The request is wrong.
+    Invalid(String),
+    /// The cluster's state or settings forbid it.
+    Conflict(String),
+    /// The caller should try again.
+    Unavailable(String),
+}
+
+impl From<Error> for Refusal {
+    fn from(e: Error) -> Refusal {
+        Refusal::Unavailable(e.to_string())
+    }
+}
+
+/// The join operations. They run with the member's permissions, so the routes must authorize the
+/// caller.
+pub(super) struct JoinService {
+    pub keyspace: Keyspace,
+    /// The cluster file, if this node identifies users by the certificates that it signs.
+    pub cluster_file: Option<PathBuf>,
+}
+
+fn parse_key(text: &str) -> Result<PublicKey, Refusal> {
+    let key = BASE64_STANDARD.decode(text).ok().and_then(PublicKey::from_bytes);
+    key.ok_or_else(|| Refusal::Invalid("the public key must be a P-256 point".into()))
+}
+
+fn check_token_request(request: &TokenRequest) -> Result<(), Refusal> {
+    let is_host = |host: &String| {
+        let is_plain = host.chars().all(|c| c.is_ascii_alphanumeric() || ".-".contains(c));
+        host.parse::<IpAddr>().is_ok() || is_plain && (1..=HOST_BYTES_MAX).contains(&host.len())
+    };
+    let reason = if !(1..=TTL_MAX_S).contains(&request.ttl_s) {
+        format!("--ttl must be between 1 second and {} days", TTL_MAX_S / DAY_S)
+    } else if !(1..=USES_MAX).contains(&request.uses) {
+        format!("--uses must be between 1 and {USES_MAX}")
+    } else if request.hosts.len() > HOSTS_MAX || !request.hosts.iter().all(is_host) {
+        format!("--hosts accepts at most {HOSTS_MAX} host names or IP addresses, without ports")
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::Invalid(reason))
+}
+
+/// Returns the host for a worker's certificate: its source address, or a host that the token
+/// allows. With an arbitrary host, a worker could impersonate a member.
+fn choose_host(
+    requested: Option<&str>,
+    from: IpAddr,
+    token: &TokenInfo,
+) -> Result<String, Refusal> {
+    match requested.filter(|host| host.parse::<IpAddr>().ok() != Some(from)) {
+        None => Ok(from.to_string()),
+        Some(host) if token.hosts.iter().any(|known| known == host) => Ok(host.to_owned()),
+        Some(host) => Err(Refusal::Invalid(format!(
+            "the worker advertises {host:?}, but connects from {from}: change \
+             --listen or --advertise-url, or create a token with --hosts"
+        ))),
+    }
+}
+
+impl JoinService {
+    fn authority(&self) -> Result<ClusterCa, Refusal> {
+        let file = self.cluster_file.as_ref().filter(|_| self.keyspace.users().enabled);
+        let reason = "joining with a token requires that authentication is enabled, and that the nodes use only their cluster-file for TLS";
+        ClusterCa::open(file.ok_or_else(|| Refusal::Conflict(reason.into()))?).map_err(|error| {
+            tracing::warn!(error, "cannot sign the certificates of workers");
+            Refusal::Unavailable("this node cannot read its cluster file".into())
+        })
+    }
+
+    /// Returns the certificates of the cluster's CAs.
+    pub fn ca(&self) -> Result<String, Refusal> {
+        Ok(self.authority()?.pem())
+    }
+
+    /// Returns the members' client addresses.
+    pub fn endpoints(&self) -> Vec<String> {
+        let published = self.keyspace.handle().published();
+        let urls = published.members().values().filter_map(|member| member.client_urls.first());
+        urls.map(|url| address_of(url).to_owned()).collect()
+    }
+
+    fn page(&self, range: &KeyRange) -> Result<Vec<KeyValue>, Refusal> {
+        let found = self.keyspace.handle().published().page(range, usize::MAX, usize::MAX);
+        found.map_err(|e| Refusal::Unavailable(e.to_string()))
+    }
+
+    /// Returns a record, and its revision or 0.
+    fn read<T: DeserializeOwned>(&self, key: String) -> Result<(Option<T>, i64), Refusal> {
+        let found = self.page(&single_key(key))?.pop();
+        Ok(found.map_or((None, 0), |kv| (serde_json::from_slice(&kv.value).ok(), kv.mod_revision)))
+    }
+
+    async fn commit(&self, txn: TxnRequest) -> Result<(), Refusal> {
+        match self.keyspace.commit(&Command::Txn(txn)).await?.0 {
+            Outcome::Txn(result) if result.succeeded => Ok(()),
+            _ => Err(Refusal::Unavailable("conflict with a concurrent request; try again".into())),
+        }
+    }
+
+    /// Lists the tokens, sorted by expiry.
+    pub async fn tokens(&self) -> Result<Vec<TokenInfo>, Refusal> {
+        self.keyspace.barrier().await?;
+        let pairs = self.page(&prefix_range(token_key("").as_bytes()))?;
+        let records =
+            pairs.iter().filter_map(|kv| serde_json::from_slice::<TokenRecord>(&kv.value).ok());
+        let mut tokens: Vec<TokenInfo> = records.map(|record| record.info).collect();
+        tokens.sort_by_key(|token| token.expires_ms);
+        Ok(tokens)
+    }
+
+    /// Creates a token, and deletes those that have expired.
+    pub async fn create_token(
+        &self,
+        request: TokenRequest,
+        user: &str,
+    ) -> Result<NewToken, Refusal> {
+        check_token_request(&request)?;
+        let (known, ca, now_ms) = (self.tokens().await?, self.ca()?, now_ms());
+        let (expired, live) =
+            known.split_at(known.partition_point(|existing| existing.expires_ms <= now_ms));
+        if live.iter().filter(|existing| existing.problem(now_ms).is_none()).count() >= TOKENS_MAX {
+            let reason = format!(
+                "the limit of {TOKENS_MAX} valid tokens is reached: revoke some, or share one token among workers with --uses"
+            );
+            return Err(Refusal::Conflict(reason));
+        }
+        self.ensure_role(WORKER_ROLE, worker_role_grants()).await?;
+        if let (true, RequiredAccess::Api(key, _)) =
+            (request.storage, RequiredAccess::STORE_OBJECTS)
+        {
+            let grant = RangeGrant { range: single_key(key), read: false, write: true };
+            self.ensure_role(STORAGE_ROLE, vec![grant]).await?;
+        }
+        // The first CA of a cluster file is the one that signs.
+        let ca_hash = fingerprints(&ca).into_iter().next().map(|(hash, _)| hash);
+        let ca_hash =
+            ca_hash.ok_or_else(|| Refusal::Conflict("the cluster file is damaged".into()))?;
+        let endpoints = self.endpoints().into_iter().take(TOKEN_ENDPOINTS_MAX).collect();
+        let token = JoinToken::generate(ca_hash, endpoints).map_err(Refusal::Unavailable)?;
+        let info = TokenInfo {
+            id: token.id.clone(),
+            created_by: user.to_owned(),
+            expires_ms: now_ms + request.ttl_s * 1_000,
+            uses: request.uses,
+            used: 0,
+            hosts: request.hosts,
+            storage: request.storage,
+        };
+        let record = TokenRecord { hash: hash_secret(&token.secret_text()), info: info.clone() };
+        let key = token_key(&token.id);
+        let deletions = expired
+            .iter()
+            .take(TOKENS_MAX)
+            .map(|existing| delete(single_key(token_key(&existing.id))));
+        let changes = deletions.chain([put(key.clone(), json!(record).to_string(), 0)]).collect();
+        self.commit(change_if(vec![mod_revision_eq(key, 0)], changes)).await?;
+        Ok(NewToken { token: token.to_text(), info })
+    }
+
+    /// Creates a role if necessary, and adds any missing grants. Permissions that an operator has
+    /// added are kept.
+    async fn ensure_role(&self, role: &str, grants: Vec<RangeGrant>) -> Result<(), Refusal> {
+        let existing_grants = self.keyspace.users().roles.get(role).cloned();
+        if existing_grants.is_none() {
+            users::change(&self.keyspace, AuthChange::AddRole(role.into())).await?;
+        }
+        for grant in grants {
+            if !existing_grants.iter().flatten().any(|existing| existing.range == grant.range) {
+                let change = AuthChange::GrantPermission(role.into(), grant);
+                users::change(&self.keyspace, change).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes a token. The workers that joined with it stay.
+    pub async fn revoke_token(&self, id: &str) -> Result<(), Refusal> {
+        if !self.tokens().await?.iter().any(|token| token.id == id) {
+            let reason = format!("token {id:?} not found; `synod join-token list` shows the IDs");
+            return Err(Refusal::Invalid(reason));
+        }
+        self.commit(change_if(Vec::new(), vec![delete(single_key(token_key(id)))])).await
+    }
+
+    /// Deletes a worker's user, which revokes all of its certificates, and frees its name.
+    pub async fn revoke_worker(&self, name: &str) -> Result<(), Refusal> {
+        self.keyspace.barrier().await?;
+        let (key, user) = (worker_key(name), worker_user(name));
+        let (_, revision) = self.read::<WorkerRecord>(key.clone())?;
+        if self.keyspace.users().users.contains_key(&user) {
+            users::change(&self.keyspace, AuthChange::DeleteUser(user)).await?;
+        } else if revision == 0 {
+            return Err(Refusal::Invalid(format!("no worker {name:?} has joined with a token")));
+        }
+        let unchanged = mod_revision_eq(key.clone(), revision);
+        self.commit(change_if(vec![unchanged], vec![delete(single_key(key))])).await
+    }
+
+    /// Returns a worker's record unless it is revoked, and the revision of the record's key.
+    fn worker(&self, name: &str) -> Result<(Option<WorkerRecord>, i64), Refusal> {
+        let (record, revision) = self.read::<WorkerRecord>(worker_key(name))?;
+        let revoked_ms = revoked_ms(&self.keyspace.users(), name);
+        Ok((record.filter(|record| record.joined_ms > revoked_ms), revision))
+    }
+
+    fn is_taken(&self, name: &str) -> Result<bool, Refusal> {
+        let published = self.keyspace.handle().published();
+        Ok(published.users().users.contains_key(&worker_user(name))
+            || published.members().values().any(|member| member.name == name)
+            || !self.page(&single_key(format!("{JOBS}offer/{name}")))?.is_empty())
+    }
+
+    /// Admits a worker. A request that is retried after a lost response counts as one use of the
+    /// token.
+    pub async fn enroll(&self, request: &JoinRequest, from: IpAddr) -> Result<Enrollment, Refusal> {
+        let JoinRequest { id, secret, name, public_key, host } = request;
+        self.keyspace.barrier().await?;
+        let (token, token_revision) = self.read::<TokenRecord>(token_key(id))?;
+        let mut token =
+            token.filter(|token| token.hash == hash_secret(secret)).ok_or_else(|| {
+                Refusal::BadToken("the token is unknown: it was revoked, or has expired".into())
+            })?;
+        let (known, revision) = self.worker(name)?;
+        let is_repeated = known
+            .as_ref()
+            .is_some_and(|known| known.token == *id && known.public_key == *public_key);
+        if is_repeated {
+            token.info.used = 0;
+        }
+        if let Some(problem) = token.info.problem(now_ms()) {
+            return Err(Refusal::BadToken(format!("the token is {problem}")));
+        }
+        if !is_repeated {
+            validate_name("the worker's name", name).map_err(Refusal::Invalid)?;
+            parse_key(public_key)?;
+            self.authority()?;
+            if known.is_some() || self.is_taken(name)? {
+                return Err(Refusal::Conflict(format!(
+                    "the name {name:?} is taken: choose another with --name, or free it with \
+                     `synod job revoke-node {name}`"
+                )));
+            }
+            let record = WorkerRecord {
+                token: id.clone(),
+                public_key: public_key.clone(),
+                host: choose_host(host.as_deref(), from, &token.info)?,
+                joined_ms: now_ms().max(revoked_ms(&self.keyspace.users(), name) + 1),
+            };
+            token.info.used += 1;
+            let unchanged = vec![
+                mod_revision_eq(token_key(id), token_revision),
+                mod_revision_eq(worker_key(name), revision),
+            ];
+            let changes = vec![
+                put(token_key(id), json!(token).to_string(), 0),
+                put(worker_key(name), json!(record).to_string(), 0),
+            ];
+            self.commit(change_if(unchanged, changes)).await?;
+        }
+        self.create_user(name, token.info.storage).await?;
+        self.certify(name)
+    }
+
+    async fn create_user(&self, name: &str, with_storage: bool) -> Result<(), Refusal> {
+        let user = worker_user(name);
+        let existing_roles = self.keyspace.users().users.get(&user).map(|user| user.roles.clone());
+        if existing_roles.is_none() {
+            users::change(&self.keyspace, AuthChange::AddUser(user.clone(), String::new())).await?;
+        }
+        let roles: &[&str] =
+            if with_storage { &[WORKER_ROLE, STORAGE_ROLE] } else { &[WORKER_ROLE] };
+        for role in roles {
+            if !existing_roles.as_ref().is_some_and(|granted| granted.contains(*role)) {
+                let change = AuthChange::GrantRole(user.clone(), (*role).to_owned());
+                users::change(&self.keyspace, change).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Signs the key with which a worker has joined.
+    pub fn certify(&self, name: &str) -> Result<Enrollment, Refusal> {
+        let unknown = || Refusal::Conflict(format!("the cluster has no record of worker {name:?}"));
+        let WorkerRecord { public_key, host, joined_ms, .. } =
+            self.worker(name)?.0.ok_or_else(unknown)?;
+        let (authority, key) = (self.authority()?, parse_key(&public_key)?);
+        let user = worker_user(name);
+        let issued = UNIX_EPOCH + Duration::from_millis(joined_ms);
+        let certificate = authority
+            .certify(&user, vec![host.clone()], CERTIFICATE_LIFETIME, issued, &key)
+            .map_err(Refusal::Invalid)?;
+        let cluster = ClusterInfo { ca: authority.pem(), endpoints: self.endpoints() };
+        Ok(Enrollment { certificate, host, cluster })
+    }
+}
