@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
-use synod_s3::client::{S3Account, S3Client, S3Url};
+use synod_s3_client::{S3Account, S3Client, S3Url};
 
 /// The maximum size of a valid file.
 pub(crate) const FILE_BYTES_MAX: u64 = 64 << 20;

@@ -14,7 +14,9 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use synod_base::Rng;
-use synod_s3::{KeyPair, now, presign};
+use synod_s3_client::KeyPair;
+use synod_s3_client::signing::presign;
+use synod_s3_client::time::now;
 use tokio::net::TcpStream;
 
 /// Lifetime of a signature in seconds. It outlasts a run.

@@ -21,8 +21,9 @@ use synod_client::{Client, address_of};
 use synod_jobs_placement::format_bytes;
 use synod_s3::{
     ActionDecision, KEY_PAIR_KEY, KeyPair, NODES, NodeRecord, NodeStatus, ObjectReport,
-    ScrubProgress, StorageStatus, now, presign,
+    ScrubProgress, StorageStatus, now,
 };
+use synod_s3_client::signing::presign;
 use synod_supervisor::{note, printable, progress::Progress};
 
 /// Lifetime of a presigned request, in seconds.

@@ -12,9 +12,10 @@ use std::collections::BTreeMap;
 use synod_client::Client;
 use synod_jobs_placement::format_bytes;
 use synod_s3::{
-    BlobId, IMAGES, KeyPair, MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob,
+    BlobId, KeyPair, MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob,
     RecoveredObject,
 };
+use synod_s3_client::cluster::IMAGES;
 use synod_supervisor::{note, printable, progress::Progress};
 
 /// S3's smallest size for a part of a multipart upload, except for the last one.

@@ -13,8 +13,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::{fs, io};
 use synod_client::{Client, Error};
-use synod_jobs::model::keys;
-use synod_jobs::model::runs::{grants_of, rebind, run_name};
+use synod_jobs::model::state::keys;
+use synod_jobs::model::state::runs::{grants_of, rebind, run_name};
 use synod_jobs::{Grant, Job};
 
 /// The file name of the run manifest.

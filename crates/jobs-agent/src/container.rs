@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_client::Client;
-use synod_jobs::model::run_outcome::RunOutcome;
+use synod_jobs::model::state::run_outcome::RunOutcome;
 use synod_jobs::{Job, RunEnd, StopReason};
 use synod_jobs_containers::{
     ContainerRuntime, ContainerTask, Image, ImageCache, Network, NetworkSpec, Registry,

@@ -5,8 +5,8 @@ use crate::cgroups::ParentCgroup;
 use crate::machine_settings::BUILTIN_ATTRIBUTES;
 use std::path::Path;
 use std::time::Duration;
-use synod_jobs::model::spec::SERVICES_ATTRIBUTE;
-use synod_jobs::model::volume::VOLUMES_ATTRIBUTE;
+use synod_jobs::model::spec::job::SERVICES_ATTRIBUTE;
+use synod_jobs::model::volumes::placement::VOLUMES_ATTRIBUTE;
 use synod_jobs::{Gpu, NodeOffer, now_ms};
 use tokio::process::Command;
 

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_client::{Change, Client, Condition, Error};
-use synod_jobs::model::keys;
-use synod_jobs::model::records::encode;
+use synod_jobs::model::state::keys;
+use synod_jobs::model::state::records::encode;
 use synod_jobs::{JobSnapshot, NodeRecord, NodeState, now_ms};
 use tokio::sync::watch;
 

@@ -5,8 +5,8 @@ use crate::task_runner::TaskRunner;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use synod_client::Error;
-use synod_jobs::model::keys;
-use synod_jobs::model::stateful::Peer;
+use synod_jobs::model::state::keys;
+use synod_jobs::model::volumes::stateful::Peer;
 use synod_jobs::{Job, JobSnapshot, RELAY_PORT};
 
 /// Delay before retrying a failed read.

@@ -3,7 +3,7 @@
 use crate::registration::{CheckStatus, Registration};
 use std::time::Duration;
 use synod_client::Session;
-use synod_jobs::model::rollout::HEALTHY_DEADLINE_MS;
+use synod_jobs::model::services::rollout::HEALTHY_DEADLINE_MS;
 use synod_jobs::{Job, TaskRecord, now_ms};
 use tokio::time::Instant;
 

@@ -15,10 +15,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use synod_client::{Change, Client, Condition, Error, Session, SessionState};
-use synod_jobs::model::keys;
-use synod_jobs::model::records::{decode, encode};
-use synod_jobs::model::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
-use synod_jobs::model::runs::run_name;
+use synod_jobs::model::state::keys;
+use synod_jobs::model::state::records::{decode, encode};
+use synod_jobs::model::state::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
+use synod_jobs::model::state::runs::run_name;
 use synod_jobs::{
     Attempt, Grant, Job, JobEvent, JobRecord, NodeOffer, RunEnd, S3_URL_VARIABLE, StopReason,
     TaskRecord, TaskState, now_ms,

@@ -9,8 +9,8 @@ use crate::task_runner::TaskRunner;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use synod_jobs::model::run_outcome::RunOutcome;
-use synod_jobs::model::runs::run_name;
+use synod_jobs::model::state::run_outcome::RunOutcome;
+use synod_jobs::model::state::runs::run_name;
 use synod_jobs::{Job, RunEnd, now_ms};
 use synod_jobs_containers::Calls;
 

@@ -14,9 +14,9 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use synod_client::{Change, Client, Condition, Error};
-use synod_jobs::model::keys;
-use synod_jobs::model::records::encode;
-use synod_jobs::model::volume::DATA_MISSING;
+use synod_jobs::model::state::keys;
+use synod_jobs::model::state::records::encode;
+use synod_jobs::model::volumes::placement::DATA_MISSING;
 use synod_jobs::{JobSnapshot, Stored, VolumeId, VolumeKey, VolumeRecord};
 use tokio::sync::watch;
 

@@ -7,11 +7,14 @@ use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read};
 use std::time::Duration;
 use synod_client::Client;
+use synod_kv_coordination::S3_ACCESS;
 use synod_oci::{
     Descriptor, Digest, ImageConfig, ImageReference, MANIFEST_MAX, MEDIA_TYPES, Manifest,
 };
-use synod_s3::client::{Repository, S3Account, S3Client, S3Url};
-use synod_s3::{IMAGES, KEY_PAIR_KEY, KeyPair, NODES, NodeRecord};
+use synod_s3_client::KeyPair;
+use synod_s3_client::cluster::IMAGES;
+use synod_s3_client::cluster::{NODES, NodeRecord};
+use synod_s3_client::{Repository, S3Account, S3Client, S3Url};
 use tokio::net::TcpStream;
 
 /// The connect timeout, after which the next node is tried.
@@ -98,7 +101,7 @@ impl Registry {
         let variable = |name: &str| std::env::var(name).ok();
         let has_endpoint =
             variable("AWS_ENDPOINT_URL").or(variable("AWS_ENDPOINT_URL_S3")).is_some();
-        let (mut pair, nodes) = (client.get(KEY_PAIR_KEY).await, client.list(NODES).await);
+        let (mut pair, nodes) = (client.get(S3_ACCESS).await, client.list(NODES).await);
         let mut ca = ca;
         // A joined worker may list the storage nodes, and has a key pair of its own.
         if pair.is_err()

@@ -5,11 +5,11 @@
 
 use crate::api::{ChangeResponse, ErrorResponse, JOB_API_PATH, ReadRequest, ReadResponse};
 use crate::images::pin_image;
-use crate::model::records::encode;
+use crate::model::state::keys;
+use crate::model::state::records::encode;
 use crate::{
     BalancerLoad, Drain, DryRun, Entries, Job, JobChange, JobError, JobRecord, JobSnapshot,
-    JobWrite, LicencePool, PAGE_JOBS_MAX, Scope, Stored, Visibility, VolumeKey, model::keys,
-    now_ms,
+    JobWrite, LicencePool, PAGE_JOBS_MAX, Scope, Stored, Visibility, VolumeKey, now_ms,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;

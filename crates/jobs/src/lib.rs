@@ -1,7 +1,7 @@
 //! Jobs: their specs and records, the decisions about them, and a client. `synod-jobs-agent` runs
 //! them, and placement decisions come from `synod-jobs-placement`.
 //!
-//! All state lives in keys under [`model::keys::ROOT`]: node offers, jobs, task records, and grants, which
+//! All state lives in keys under [`model::state::keys::ROOT`]: node offers, jobs, task records, and grants, which
 //! assign a task to a node.
 //!
 //! **Must not know**: consensus, the keyspace, how a task runs.
@@ -25,48 +25,48 @@ pub use aliases::*;
 pub use client::{ATTEMPTS_MAX, JobClient};
 pub use clock::now_ms;
 pub use images::{image_volumes, pin_image};
-pub use model::autoscale::{BalancerLoad, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
-pub use model::autoscale_latency::Latency;
-pub use model::backoff::{FailedRun, RestartBackoff};
-pub use model::calendar::ZoneRules;
-pub use model::canary::RequestCounts;
-pub use model::change::{JobChange, JobWrite};
-pub use model::custom_metric::CustomMetric;
-pub use model::detail::{FinishedRun, JobDetail, TaskDetail};
-pub use model::drain::Drain;
-pub use model::dry_run::DryRun;
-pub use model::error::JobError;
-pub use model::event::{JobEvent, ScalingSignal};
-pub use model::isolation::{CommandCheck, Isolation, NetworkMembership, RELAY_PORT};
-pub use model::keys::label as volume_label;
-pub use model::lifecycle::{CheckSettings, StopSettings};
-pub use model::locality::{DataLocality, S3_URL_VARIABLE};
-pub use model::mass_loss::ReplacementDelay;
-pub use model::node_state::{NodeRecord, NodeState, NodeStatus, NodeUpkeep};
-pub use model::ownership::{DEFAULT_APPLICATION, is_named_after, qualified_name};
-pub use model::records::{
+pub use model::periodic::calendar::ZoneRules;
+pub use model::periodic::schedule::{
+    MissedRuns, Overlap, Schedule, ScheduleState, ScheduleStatus, SkipReason,
+};
+pub use model::scheduling::drain::Drain;
+pub use model::scheduling::dry_run::DryRun;
+pub use model::scheduling::mass_loss::ReplacementDelay;
+pub use model::services::autoscale::{BalancerLoad, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
+pub use model::services::autoscale_latency::Latency;
+pub use model::services::canary::RequestCounts;
+pub use model::services::custom_metric::CustomMetric;
+pub use model::services::release::ReleaseStep;
+pub use model::services::versions::{Rollout, RolloutFailure, ServiceVersion};
+pub use model::spec::isolation::{CommandCheck, Isolation, NetworkMembership, RELAY_PORT};
+pub use model::spec::job::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
+pub use model::spec::lifecycle::{CheckSettings, StopSettings};
+pub use model::spec::locality::{DataLocality, S3_URL_VARIABLE};
+pub use model::spec::ownership::{DEFAULT_APPLICATION, is_named_after, qualified_name};
+pub use model::spec::volume_mount::VolumeMount;
+pub use model::state::backoff::{FailedRun, RestartBackoff};
+pub use model::state::change::{JobChange, JobWrite};
+pub use model::state::error::JobError;
+pub use model::state::event::{JobEvent, ScalingSignal};
+pub use model::state::keys::label as volume_label;
+pub use model::state::node_state::{NodeRecord, NodeState, NodeStatus, NodeUpkeep};
+pub use model::state::records::{
     Attempt, ExtraAllocation, Grant, JobRecord, LicencePool, NodeOffer, RunEnd, StopReason,
     TaskRecord, TaskState,
 };
-pub use model::release::ReleaseStep;
-pub use model::report::{
+pub use model::state::scope::{Entries, Obstacles, PAGE_JOBS_MAX, ReadRange, Scope, Visibility};
+pub use model::state::snapshot::{JobSnapshot, Stored};
+pub use model::status::detail::{FinishedRun, JobDetail, TaskDetail};
+pub use model::status::report::{
     ClusterReport, JobReport, JobTotals, NodeReport, QueueReport, ServiceStatus,
 };
-pub use model::schedule::{
-    MissedRuns, Overlap, Schedule, ScheduleState, ScheduleStatus, SkipReason,
-};
-pub use model::scope::{Entries, Obstacles, PAGE_JOBS_MAX, ReadRange, Scope, Visibility};
-pub use model::snapshot::{JobSnapshot, Stored};
-pub use model::spec::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
-pub use model::status_json::explanation_json;
-pub use model::versions::{Rollout, RolloutFailure, ServiceVersion};
-pub use model::volume::{VolumeKey, VolumeRecord};
-pub use model::volume_load::{
+pub use model::status::status_json::explanation_json;
+pub use model::volumes::load::{
     DUMP_VARIABLE, DumpAction, DumpTarget, LoadRequest, LoadStep, PendingLoad, RESTORE_VARIABLE,
     VolumeCondition,
 };
-pub use model::volume_orphans::VolumeId;
-pub use model::volume_spec::VolumeMount;
+pub use model::volumes::orphans::VolumeId;
+pub use model::volumes::placement::{VolumeKey, VolumeRecord};
 pub use synod_jobs_containers::{PinnedImage, Registry};
 pub use synod_jobs_placement::{
     Gpu, GpuAllocation, GpuRequest, NAME_MAX, Preferences, QueueShare, Strategy,

@@ -1,8 +1,9 @@
 //! Updates and deletes the records of offline nodes.
 
-use crate::model::node_state::RecordChange;
-use crate::model::records::encode;
-use crate::{JobClient, JobError, NodeUpkeep, Scope, model::keys};
+use crate::model::state::keys;
+use crate::model::state::node_state::RecordChange;
+use crate::model::state::records::encode;
+use crate::{JobClient, JobError, NodeUpkeep, Scope};
 use synod_client::{Change, Condition};
 
 /// Maximum records changed per transaction. A server accepts 128 conditions.

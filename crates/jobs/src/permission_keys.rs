@@ -30,5 +30,5 @@ pub fn network_key(application: &str, network: &str) -> String {
 
 /// Returns the permission prefix for an image repository and those below it.
 pub fn image_prefix(repository: &str) -> String {
-    format!("synod/s3/{}/{repository}/", synod_jobs_containers::IMAGES)
+    format!("synod/s3/{}/{repository}/", synod_s3_client::cluster::IMAGES)
 }

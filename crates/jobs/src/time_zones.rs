@@ -39,7 +39,7 @@ impl Job {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::calendar::{DAY, HISTORY_START};
+    use crate::model::periodic::calendar::{DAY, HISTORY_START};
     use std::fmt::Write;
     use std::process::Command;
 

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
 use synod_mapreduce::{Compression, FailureCause, FileRange, InputSplit, SplitReader};
-use synod_s3::client::{S3Client, S3Url};
+use synod_s3_client::{S3Client, S3Url};
 
 /// The read buffer size.
 const READ_BUFFER_BYTES: usize = 256 << 10;

@@ -5,7 +5,7 @@ use glob::{MatchOptions, Pattern};
 use std::fs;
 use std::path::{Path, PathBuf};
 use synod_mapreduce::{Compression, InputFile};
-use synod_s3::client::{Listing, ObjectInfo, S3Client, S3Url};
+use synod_s3_client::{Listing, ObjectInfo, S3Client, S3Url};
 
 /// The glob metacharacters.
 const GLOB_CHARS: [char; 3] = ['*', '?', '['];

@@ -5,7 +5,7 @@ use crate::input;
 use crate::prepare::JobError;
 use crate::program::FeedError;
 use synod_mapreduce::{Compression, FailureCause, FileRange, InputFile, InputSplit, MAPS_MAX};
-use synod_s3::client::S3Client;
+use synod_s3_client::S3Client;
 
 /// Returns the start offset of each batch of `lines` lines. Stops early once there are more than
 /// `MAPS_MAX` batches.

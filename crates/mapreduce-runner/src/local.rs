@@ -5,7 +5,7 @@ use crate::shared_store::SharedStore;
 use crate::task::TaskContext;
 use std::sync::{Condvar, Mutex, PoisonError};
 use synod_mapreduce::{JobStatus, Plan, TaskFailure, TaskId, TaskTracker};
-use synod_s3::client::S3Client;
+use synod_s3_client::S3Client;
 
 /// An observer of a job's progress.
 pub trait ProgressObserver: Sync {

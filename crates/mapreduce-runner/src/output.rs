@@ -9,7 +9,7 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_mapreduce::{JobSummary, TaskFailure, TaskId, TaskOutputs, TaskReport};
-use synod_s3::client::{PendingUpload, S3Client, S3Url};
+use synod_s3_client::{PendingUpload, S3Client, S3Url};
 
 /// Timeout for the output lock. A just-forked child can briefly hold a finished job's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);

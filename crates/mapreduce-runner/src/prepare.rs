@@ -12,7 +12,7 @@ use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use synod_mapreduce::{InvalidJob, Job, Plan, plan_splits, uses_input_file_vars};
-use synod_s3::client::{S3Account, S3Client, S3Url};
+use synod_s3_client::{S3Account, S3Client, S3Url};
 
 /// The variables that set a program's language, collation and time zone.
 const LOCALE_VARIABLES: [&str; 6] =

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use synod_mapreduce::{Attempt, Plan, TaskId};
-use synod_s3::client::{S3Client, S3Url};
+use synod_s3_client::{S3Client, S3Url};
 
 /// Maximum concurrent fetches of map output.
 const MAX_PARALLEL_FETCHES: usize = 4;

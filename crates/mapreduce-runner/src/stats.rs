@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_mapreduce::{JobSummary, Plan, TaskId, TaskReport};
-use synod_s3::client::S3Url;
+use synod_s3_client::S3Url;
 
 /// The minimum interval between writes.
 const WRITE_INTERVAL: Duration = Duration::from_secs(2);

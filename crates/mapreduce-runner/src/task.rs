@@ -20,7 +20,7 @@ use synod_mapreduce::{
     Attempt, Counters, FailureCause, FileRange, HotKey, KeyValueConverter, OutputUpload, Phase,
     Plan, TaskFailure, TaskId, TaskOutputs, TaskReport, task_environment,
 };
-use synod_s3::client::{S3Client, S3Url};
+use synod_s3_client::{S3Client, S3Url};
 
 /// A program's default `PATH`, used if this process has none.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";

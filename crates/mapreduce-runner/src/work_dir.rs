@@ -10,7 +10,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use synod_base::crc32c_concat;
 use synod_mapreduce::{Attempt, Plan};
-use synod_s3::client::S3Url;
+use synod_s3_client::S3Url;
 
 /// The working subdirectory of the output directory.
 pub const TEMPORARY: &str = "_temporary";

@@ -4,7 +4,6 @@
 use crate::api::encryption::Encryption;
 use crate::api::query::{encode, encode_path};
 use crate::api::router::S3Request;
-use crate::auth::sigv4::sign_outgoing;
 use crate::context::StoreContext;
 use crate::disk::blob_id::BlobId;
 use crate::disk::format::{BlobLabel, FrameEncoder, data_length, encode_header, frames};
@@ -28,6 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_http::{Body, respond};
 use synod_kv_coordination::txn::{mod_revision_eq, single_key};
+use synod_s3_client::signing::sign_outgoing;
 use synod_s3_placement::{Candidate, Redundancy, choose_holders};
 
 /// The query parameter of a [`BackupRequest`].

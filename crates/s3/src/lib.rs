@@ -17,7 +17,8 @@ mod api;
 mod auth;
 pub mod backup;
 mod body;
-pub mod client;
+#[cfg(test)]
+mod client_tests;
 mod context;
 mod disk;
 mod error;
@@ -29,22 +30,18 @@ mod server;
 mod system_bucket;
 #[cfg(test)]
 mod test_nodes;
-mod time;
 mod workers;
 
 pub use access::ActionDecision;
 pub use api::explain::{ObjectReport, PieceReport, ReplicaReport};
-pub use api::locality::ObjectHolders;
 pub use api::query::encode as encode_name;
 pub use auth::credentials::new_secrets;
 pub use auth::identity::{may_write, user_key_pair};
-pub use auth::sigv4::presign;
 pub use disk::blob_id::BlobId;
 pub use metadata::keyspace::{
     KEY_PAIR_KEY, KeyPair, Keyspace, KeyspaceError, KeyspaceFuture, KvPair, Location, NodeRecord,
     ROOT, Snapshot, WorkerState, WriteBatch, bucket_grant_prefix,
 };
-pub use registry::BUCKET as IMAGES;
 pub use repair::quarantine::{
     MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob,
 };
@@ -53,15 +50,14 @@ pub use repair::scrub::ScrubProgress;
 pub use repair::status::{NodeStatus, StorageStatus};
 pub use repair::zones::{ObjectLoss, ObjectsByZone};
 pub use server::{ObjectStore, ObjectStoreConfig, start};
+pub use synod_s3_client::cluster::NODES;
+use synod_s3_client::time;
 pub use synod_s3_placement::Redundancy;
 pub use system_bucket::SystemBucket;
 pub use workers::commands::{WORKER_PARAM, WorkerCommand, WorkerProgress};
 pub use workers::remote::{ClusterLink, LinkFuture, RemoteKeyspace};
 pub use workers::server::{StorageWorkerConfig, start_worker};
 pub use workers::service::{WORKER_REQUEST_BYTES_MAX, WorkerCallError};
-
-/// The key prefix of the node addresses: `synod/s3/node/NAME`.
-pub const NODES: &str = "synod/s3/node/";
 
 /// Returns the Unix time in ms.
 pub fn now() -> u64 {

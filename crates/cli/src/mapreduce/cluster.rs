@@ -17,7 +17,7 @@ use synod_mapreduce::{
 use synod_mapreduce_runner::{
     AttemptBatch as Together, JobError, PreparedJob, ProgressObserver, SharedStore,
 };
-use synod_s3::client::ENV_VARIABLES;
+use synod_s3_client::ENV_VARIABLES;
 use synod_supervisor::note;
 use tokio::task::JoinSet;
 

@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use synod_jobs::{DataLocality, S3_URL_VARIABLE};
 use synod_mapreduce::{Attempt, FileRange, MAPS_MAX, Phase, Plan};
-use synod_s3::ObjectHolders;
-use synod_s3::client::{S3Client, S3Url};
+use synod_s3_client::cluster::ObjectHolders;
+use synod_s3_client::{S3Client, S3Url};
 
 /// Environment variable that passes the storage nodes' addresses to tasks.
 const STORE_NODES_ENV: &str = "SYNOD_MAPREDUCE_STORE";

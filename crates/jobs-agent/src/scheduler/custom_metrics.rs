@@ -6,8 +6,8 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use synod_client::{Change, Client};
-use synod_jobs::model::keys;
-use synod_jobs::model::records::encode;
+use synod_jobs::model::state::keys;
+use synod_jobs::model::state::records::encode;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

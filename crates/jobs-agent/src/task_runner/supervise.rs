@@ -10,11 +10,11 @@ use crate::task_health::{TaskHealth, next_health};
 use std::pin::Pin;
 use std::time::Duration;
 use synod_client::{Change, since_boot_ms};
-use synod_jobs::model::container_check::ContainerCheck;
-use synod_jobs::model::keys;
-use synod_jobs::model::lifecycle::DRAIN_TIMEOUT;
-use synod_jobs::model::records::encode;
-use synod_jobs::model::run_outcome::RunOutcome;
+use synod_jobs::model::spec::container_check::ContainerCheck;
+use synod_jobs::model::spec::lifecycle::DRAIN_TIMEOUT;
+use synod_jobs::model::state::keys;
+use synod_jobs::model::state::records::encode;
+use synod_jobs::model::state::run_outcome::RunOutcome;
 use synod_jobs::{Job, JobEvent, RunEnd, StopReason, TaskRecord, TaskState, now_ms};
 use tokio::sync::mpsc;
 

@@ -3,7 +3,7 @@
 use super::Registry;
 use std::io::ErrorKind;
 use synod_oci::{Descriptor, Digest, ImageReference};
-use synod_s3::client::{ImageCopy, RegistryLogin};
+use synod_s3_client::{ImageCopy, RegistryLogin};
 
 const DOCKER_HUB: &str = "registry-1.docker.io";
 const DOCKER_HUB_NAMES: [&str; 3] = ["docker.io", "index.docker.io", DOCKER_HUB];

@@ -1,12 +1,12 @@
 //! ACLs as XML documents, grant headers and canned ACLs.
 
-use crate::api::buckets::OWNER;
 use crate::api::xml::{Element, XmlWriter};
 use crate::auth::identity::{Identity, Requester};
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::is_default;
 use http::HeaderMap;
 use serde::{Deserialize, Serialize};
+use synod_s3_client::xml::OWNER;
 
 const CANNED_ACL_HEADER: &str = "x-amz-acl";
 /// The prefix of grant headers.

@@ -4,8 +4,9 @@ use super::tests::{assert_as_user, with_ann};
 use crate::metadata::keyspace::WriteBatch;
 use crate::test_nodes::Rights;
 use crate::test_nodes::TestCluster;
-use crate::{KeyPair, presign, time};
+use crate::{KeyPair, time};
 use serde_json::{Value, json};
+use synod_s3_client::signing::presign;
 
 const NONE: &[(&str, &str)] = &[];
 const PUBLIC: &[(&str, &str)] = &[("x-amz-acl", "public-read")];

@@ -194,7 +194,7 @@ fn requested_acl(
         (HeaderAcl::Acl(grants), None) => Ok(bind_grants(&call.ctx, grants)),
         (HeaderAcl::Absent, Some(body_acl)) => {
             let (grants, acl_owner) = acl::from_xml(body_acl, &user_exists)?;
-            let current_owner = owner.as_deref().unwrap_or(crate::api::buckets::OWNER);
+            let current_owner = owner.as_deref().unwrap_or(synod_s3_client::xml::OWNER);
             if let Some(other) = acl_owner.filter(|acl_owner| acl_owner != current_owner) {
                 let message =
                     format!("An ACL cannot change the owner from {current_owner:?} to {other:?}.");

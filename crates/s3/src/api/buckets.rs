@@ -20,14 +20,13 @@ use std::net::Ipv4Addr;
 use synod_http::Body;
 use synod_kv_coordination::prefix_range;
 use synod_kv_coordination::txn::{key_exists, mod_revision_eq, range_is_empty, single_key};
+use synod_s3_client::xml::OWNER;
 
 /// Uploads aborted per batch.
 const ABORT_BATCH_SIZE: usize = 100;
 
 const MAX_CONFIG_BYTES: usize = 16 << 10;
 const BUCKETS_MAX: usize = 10_000;
-/// The owner of all buckets, regardless of who created them.
-pub const OWNER: &str = "synod";
 
 /// Checks S3's naming rules, which make a bucket name valid in a host name.
 fn check_name(name: &str) -> S3Result<()> {

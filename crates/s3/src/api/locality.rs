@@ -8,54 +8,16 @@ use crate::metadata::keyspace::{self as keys, BlobRecord, NodeRecord};
 use crate::metadata::versioning::require_version;
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_http::Body;
-
-/// The query parameter that requests an object's [`ObjectHolders`], or the node addresses if its value is
-/// [`NODES`].
-pub(crate) const HOLDERS_PARAM: &str = "synod-holders";
-pub(crate) const NODES: &str = "nodes";
-/// The header that marks the response. Other stores ignore the parameter and return the object.
-pub(crate) const HOLDERS_HEADER: &str = "x-synod-holders";
-
-/// The holders of each piece of an object, in order.
-#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
-pub struct ObjectHolders(Vec<PieceHolders>);
-
-#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-struct PieceHolders {
-    bytes: u64,
-    /// The holders of replicas or data shards, but not of parity.
-    nodes: Vec<String>,
-    /// The number of data shards; 1 for replicas.
-    #[serde(rename = "parts")]
-    data_shards: u64,
-}
-
-impl ObjectHolders {
-    /// Returns the nodes that hold bytes in `from..to`, with their byte counts. A node may appear
-    /// more than once.
-    pub fn in_range(&self, from: u64, to: u64) -> impl Iterator<Item = (&str, u64)> {
-        let mut end = 0_u64;
-        self.0.iter().flat_map(move |piece| {
-            let start = end;
-            end = end.saturating_add(piece.bytes);
-            let bytes_per_shard =
-                to.min(end).saturating_sub(from.max(start)) / piece.data_shards.max(1);
-            piece
-                .nodes
-                .iter()
-                .filter(move |_| bytes_per_shard > 0)
-                .map(move |node| (&**node, bytes_per_shard))
-        })
-    }
-}
+use synod_s3_client::cluster::{
+    HOLDERS_HEADER, HOLDERS_PARAM, NODES_VALUE, ObjectHolders, PieceHolders,
+};
 
 /// Handles a request with the [`HOLDERS_PARAM`] parameter.
 pub(crate) async fn handle(call: &S3Request) -> S3Result<Response<Body>> {
     let text = match call.query.get(HOLDERS_PARAM) {
-        Some(NODES) => {
+        Some(NODES_VALUE) => {
             let nodes = call.ctx.peers.nodes().await?.into_iter().filter(|(_, node)| !node.lost);
             // A storage worker serves no clients, so it is listed without an address.
             let url =

@@ -1,22 +1,8 @@
-//! Percent-encoding and query strings.
+//! Query strings.
 
 use crate::error::{S3Error, S3Result};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-
-/// The characters to escape in signatures and listings: all but RFC 3986's unreserved ones.
-const QUERY_ESCAPES: &AsciiSet =
-    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-const PATH_ESCAPES: &AsciiSet = &QUERY_ESCAPES.remove(b'/');
-
-/// Percent-encodes a query parameter.
-pub fn encode(text: &str) -> String {
-    utf8_percent_encode(text, QUERY_ESCAPES).to_string()
-}
-
-/// Percent-encodes a path, preserving slashes.
-pub fn encode_path(text: &str) -> String {
-    utf8_percent_encode(text, PATH_ESCAPES).to_string()
-}
+use percent_encoding::percent_decode_str;
+pub use synod_s3_client::signing::{encode, encode_path};
 
 /// Decodes percent-encoded UTF-8.
 pub fn decode(text: &str) -> S3Result<String> {

@@ -1,24 +1,22 @@
-//! AWS Signature Version 4 for headers, presigned URLs, body chunks and trailers.
+//! Verifies AWS Signature Version 4 in headers, presigned URLs, body chunks and trailers.
 
-use crate::api::query::{Query, decode, encode, encode_path};
+use crate::api::query::{Query, decode, encode_path};
 use crate::api::virtual_host::original_path;
 use crate::auth::sigv2;
-use crate::disk::blob_id::hex;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::KeyPair;
 use crate::time;
-use http::Method;
-use http::header::{AUTHORIZATION, DATE, HOST, HeaderValue};
+use http::header::{AUTHORIZATION, DATE};
 use http::request::Parts;
-use ring::{digest, hmac};
 use std::collections::BTreeMap;
+use synod_s3_client::signing::{
+    ALGORITHM, SigningKey, UNSIGNED_PAYLOAD, canonical_request, sha256,
+};
 
-const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 /// The tolerated clock skew, in seconds.
 const MAX_SKEW_SECS: u64 = 15 * 60;
 /// The maximum lifetime of a presigned URL, in seconds.
 const EXPIRES_MAX: u64 = 7 * 86_400;
-const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
 /// The encoding and signing mode of a request body.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -56,47 +54,6 @@ impl PayloadMode {
                 return Err(S3Error::bad_request("InvalidArgument", message));
             }
         })
-    }
-}
-
-/// The signing key, date and scope, which all chunks of a body share.
-#[derive(Clone)]
-pub struct SigningKey {
-    key: hmac::Key,
-    date: String,
-    scope: String,
-}
-
-impl SigningKey {
-    /// Derives the signing key. `date` looks like `20130524T000000Z`, and `scope` like
-    /// `20130524/us-east-1/s3/aws4_request`.
-    fn new(secret: &str, date: &str, scope: &str) -> SigningKey {
-        let mut key = format!("AWS4{secret}").into_bytes();
-        for part in scope.split('/') {
-            key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes())
-                .as_ref()
-                .to_vec();
-        }
-        let key = hmac::Key::new(hmac::HMAC_SHA256, &key);
-        SigningKey { key, date: date.to_owned(), scope: scope.to_owned() }
-    }
-
-    fn string_to_sign(&self, algorithm: &str, rest: &str) -> String {
-        format!("{algorithm}\n{}\n{}\n{rest}", self.date, self.scope)
-    }
-
-    fn sign_request(&self, canonical: &[u8]) -> String {
-        let text = self.string_to_sign(ALGORITHM, &sha256(canonical));
-        hex(hmac::sign(&self.key, text.as_bytes()).as_ref())
-    }
-
-    fn verify(&self, text: &str, signature: &str) -> bool {
-        // Compared in constant time.
-        let provided = (0..signature.len()).step_by(2).map(|pos| {
-            signature.get(pos..pos + 2).and_then(|digits| u8::from_str_radix(digits, 16).ok())
-        });
-        let provided = provided.collect::<Option<Vec<u8>>>().unwrap_or_default();
-        hmac::verify(&self.key, text.as_bytes(), &provided).is_ok()
     }
 }
 
@@ -225,7 +182,7 @@ pub fn verify_request(
     // Accept the path as sent or in S3's canonical encoding, since a proxy may have re-encoded it.
     let paths = [sent_path.to_owned(), encode_path(&decode(sent_path)?)];
     let valid = paths.iter().any(|path| {
-        let canonical = canonical_request(head, path, query, &claimed.headers, &claimed.payload);
+        let canonical = canonical_request(head, path, &query.0, &claimed.headers, &claimed.payload);
         let text = signing.string_to_sign(ALGORITHM, &sha256(&canonical));
         signing.verify(&text, &claimed.signature)
     });
@@ -398,111 +355,10 @@ fn split_credential(credential: &str) -> S3Result<(String, String)> {
     Ok((credential[..index].to_owned(), credential[index + 1..].to_owned()))
 }
 
-fn sha256(bytes: &[u8]) -> String {
-    hex(digest::digest(&digest::SHA256, bytes).as_ref())
-}
-
-/// Builds the canonical request.
-fn canonical_request(
-    head: &Parts,
-    path: &str,
-    query: &Query,
-    signed_headers: &str,
-    payload: &str,
-) -> Vec<u8> {
-    let pairs = query.0.iter().filter(|(name, _)| name != "X-Amz-Signature");
-    let mut pairs: Vec<_> = pairs.map(|(name, value)| (encode(name), encode(value))).collect();
-    pairs.sort();
-    let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    let mut out = format!("{}\n{path}\n{}\n", head.method, pairs.join("&")).into_bytes();
-    for name in signed_headers.split(';') {
-        out.extend_from_slice(name.as_bytes());
-        out.push(b':');
-        let values = head.headers.get_all(name);
-        let mut values: Vec<&[u8]> = values.iter().map(HeaderValue::as_bytes).collect();
-        // HTTP/2 carries the host in `authority`.
-        if name == HOST.as_str() && values.is_empty() {
-            values.extend(head.uri.authority().map(|host| host.as_str().as_bytes()));
-        }
-        for (number, value) in values.iter().enumerate() {
-            if number > 0 {
-                out.push(b',');
-            }
-            let tokens = value.split(|byte| *byte == b' ').filter(|word| !word.is_empty());
-            out.extend_from_slice(&tokens.collect::<Vec<_>>().join(&b' '));
-        }
-        out.push(b'\n');
-    }
-    out.extend_from_slice(format!("\n{signed_headers}\n{payload}").as_bytes());
-    out
-}
-
-/// Returns a presigned path and query that is valid for `expires` seconds from `now`.
-pub fn presign(
-    key_pair: &KeyPair,
-    method: &Method,
-    host: &str,
-    path: &str,
-    extra_params: &[(&str, &str)],
-    now: u64,
-    expires: u64,
-) -> String {
-    let date = time::compact(now);
-    let scope = format!("{}/us-east-1/s3/aws4_request", &date[..8]);
-    let credential = format!("{}/{scope}", key_pair.access_key);
-    let expires = expires.to_string();
-    let auth_params = [
-        ("X-Amz-Algorithm", ALGORITHM),
-        ("X-Amz-Credential", &credential),
-        ("X-Amz-Date", &date),
-        ("X-Amz-Expires", &expires),
-        ("X-Amz-SignedHeaders", "host"),
-    ];
-    let mut pairs: Vec<(String, String)> = auth_params
-        .iter()
-        .chain(extra_params)
-        .map(|(name, value)| (encode(name), encode(value)))
-        .collect();
-    pairs.sort();
-    let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    let (path, query) = (encode_path(path), pairs.join("&"));
-    let canonical = format!("{method}\n{path}\n{query}\nhost:{host}\n\nhost\n{UNSIGNED_PAYLOAD}");
-    let signature =
-        SigningKey::new(&key_pair.secret_key, &date, &scope).sign_request(canonical.as_bytes());
-    format!("{path}?{query}&X-Amz-Signature={signature}")
-}
-
-/// Signs an outgoing request, covering all headers and the body.
-pub fn sign_outgoing(
-    head: &mut Parts,
-    key_pair: &KeyPair,
-    region: &str,
-    body: &[u8],
-    now: u64,
-) -> Result<(), String> {
-    let (date, payload) = (time::compact(now), sha256(body));
-    let value = |text: &str| HeaderValue::from_str(text).map_err(|e| e.to_string());
-    head.headers.insert("x-amz-date", value(&date)?);
-    head.headers.insert("x-amz-content-sha256", value(&payload)?);
-    let mut names: Vec<&str> = head.headers.keys().map(http::HeaderName::as_str).collect();
-    names.sort_unstable();
-    let names = names.join(";");
-    let query = Query::parse(head.uri.query().unwrap_or_default()).map_err(|e| e.to_string())?;
-    let canonical = canonical_request(head, head.uri.path(), &query, &names, &payload);
-    let scope = format!("{}/{region}/s3/aws4_request", &date[..8]);
-    let signature = SigningKey::new(&key_pair.secret_key, &date, &scope).sign_request(&canonical);
-    let credential = format!("Credential={}/{scope}", key_pair.access_key);
-    let authorization =
-        format!("{ALGORITHM} {credential}, SignedHeaders={names}, Signature={signature}");
-    head.headers.insert(AUTHORIZATION, value(&authorization)?);
-    Ok(())
-}
-
 /// Signs a form's policy.
 #[cfg(test)]
 pub fn sign_policy(key_pair: &KeyPair, date: &str, scope: &str, policy: &str) -> String {
-    let signing = SigningKey::new(&key_pair.secret_key, date, scope);
-    hex(hmac::sign(&signing.key, policy.as_bytes()).as_ref())
+    SigningKey::new(&key_pair.secret_key, date, scope).sign(policy)
 }
 
 /// Returns the signed headers for a request whose path needs no encoding.

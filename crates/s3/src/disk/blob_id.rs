@@ -3,6 +3,7 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
+pub use synod_s3_client::signing::hex;
 
 /// A blob ID: a timestamp plus random bytes, so generating one needs no coordination.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -32,11 +33,6 @@ pub fn random<const N: usize>() -> [u8; N] {
         panic!("cannot generate random bytes: {e}");
     }
     bytes
-}
-
-/// Encodes bytes as lowercase hex, as signatures require.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl fmt::Display for BlobId {

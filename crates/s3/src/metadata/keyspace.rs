@@ -34,6 +34,8 @@ use std::sync::Arc;
 use synod_kv_coordination::prefix_range;
 use synod_kv_coordination::txn::{change_if, delete, put};
 use synod_kv_state::{AuthStore, Compare, KeyRange, TxnRequest};
+pub use synod_s3_client::KeyPair;
+pub use synod_s3_client::cluster::{Location, NodeRecord, WorkerState, is_default};
 
 /// A boxed future for a keyspace operation.
 pub type KeyspaceFuture<'a, T> =
@@ -298,62 +300,10 @@ pub fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
-/// An S3 key pair.
-#[derive(Clone, Serialize, Deserialize)]
-pub struct KeyPair {
-    /// AWS_ACCESS_KEY_ID
-    pub access_key: String,
-    /// AWS_SECRET_ACCESS_KEY
-    pub secret_key: String,
-}
-
 /// The shared secret that authenticates requests between nodes.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ClusterSecret {
     pub secret: String,
-}
-
-/// The registration of a storage node.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct NodeRecord {
-    /// `http://host:port` or `https://host:port`.
-    pub url: String,
-    /// Whether the node has been unreachable for so long that others rebuild its data.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub lost: bool,
-    /// The node's failure domains.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub location: Location,
-    /// `None` for a member.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub worker: Option<WorkerState>,
-}
-
-impl NodeRecord {
-    /// Returns whether the node is moving its data to other nodes.
-    pub fn is_draining(&self) -> bool {
-        self.worker.as_ref().is_some_and(|worker| worker.draining)
-    }
-}
-
-/// The failure domains of a node. An empty name means that the node has none.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Location {
-    /// The attribute `zone`.
-    pub zone: String,
-    /// The attribute `rack`.
-    pub rack: String,
-}
-
-/// The part of a registration that only storage workers have.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct WorkerState {
-    /// The user that the worker connects as. Empty in a cluster without users.
-    pub user: String,
-    /// Whether the worker is moving its data to other nodes.
-    pub draining: bool,
 }
 
 #[derive(Clone, Serialize, Deserialize, Default)]
@@ -479,10 +429,6 @@ impl ObjectMeta {
         let is_encrypted = self.encryption.is_some();
         self.pieces.iter().map(|(_, stored)| data_size(*stored, is_encrypted)).collect()
     }
-}
-
-pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 #[derive(Clone, Serialize, Deserialize, Debug)]

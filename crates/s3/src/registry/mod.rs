@@ -45,12 +45,8 @@ use std::sync::Arc;
 use synod_http::{Body, Request};
 use synod_kv_coordination::txn::mod_revision_eq;
 use synod_oci::Digest;
+pub use synod_s3_client::cluster::{IMAGES as BUCKET, OWN_PARAM};
 
-/// The bucket with all images.
-pub const BUCKET: &str = "synod-images";
-/// The query parameter with which a `HEAD` asks only whether the repository itself has a blob or a
-/// manifest. The answer is status 204 or 404. An older node ignores it, and never answers with 204.
-pub const OWN_PARAM: &str = "synod-own";
 /// Days after which an incomplete push is aborted.
 const UNFINISHED_DAYS: u32 = 1;
 /// Registry error codes that pass through unchanged. Others are derived from the HTTP status.

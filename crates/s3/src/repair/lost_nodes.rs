@@ -101,7 +101,7 @@ async fn check_nodes(
             change.put(key, &NodeRecord { lost: true, ..node_record });
         } else if let Some(state) = &mut node_record.worker
             && !state.draining
-            && state.is_revoked(&ctx.keys.users())
+            && crate::workers::service::is_revoked(state, &ctx.keys.users())
         {
             state.draining = true;
             change.put(key, &node_record);

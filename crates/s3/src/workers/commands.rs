@@ -76,7 +76,7 @@ async fn run(ctx: &StoreContext, worker: &str, command: WorkerCommand) -> S3Resu
         }
         WorkerCommand::Progress => request_rounds(ctx).await?,
         WorkerCommand::Forget => {
-            if !state.is_revoked(&ctx.keys.users())
+            if !super::service::is_revoked(&state, &ctx.keys.users())
                 && ctx.peers.status_at(worker, &record, false).await.is_ok()
             {
                 return Err(conflict(format!(

@@ -52,13 +52,11 @@ pub fn check_worker_name(name: &str) -> Result<(), String> {
     ))
 }
 
-impl WorkerState {
-    /// Returns whether the worker's user has lost permission to store objects.
-    pub(crate) fn is_revoked(&self, users: &AuthStore) -> bool {
-        let is_permitted = matches!(RequiredAccess::STORE_OBJECTS, RequiredAccess::Api(key, permission)
-            if users.is_permitted(&self.user, &single_key(key), permission));
-        users.enabled && !self.user.is_empty() && !is_permitted
-    }
+/// Returns whether the worker's user has lost permission to store objects.
+pub(crate) fn is_revoked(worker: &WorkerState, users: &AuthStore) -> bool {
+    let is_permitted = matches!(RequiredAccess::STORE_OBJECTS, RequiredAccess::Api(key, permission)
+        if users.is_permitted(&worker.user, &single_key(key), permission));
+    users.enabled && !worker.user.is_empty() && !is_permitted
 }
 
 /// Returns whether a worker may read the keys in `from..to`.
@@ -90,7 +88,7 @@ pub async fn handle(ctx: &StoreContext, user: &str, request: &[u8]) -> CallResul
     let is_own = state.is_some_and(|state| state.user == user);
     let users = ctx.keys.users();
     let is_taken = |state: &&WorkerState| {
-        !is_own && users.enabled && !state.user.is_empty() && !state.is_revoked(&users)
+        !is_own && users.enabled && !state.user.is_empty() && !is_revoked(state, &users)
     };
     if let Some(state) = state.filter(is_taken) {
         return refuse(format!("the storage worker {worker} belongs to the user {:?}", state.user));

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use synod_base::Rng;
 use synod_s3::KeyPair;
-use synod_s3::client::{S3Account, S3Client, S3Url};
+use synod_s3_client::{S3Account, S3Client, S3Url};
 use synod_testkit::{Process, scaled, skip};
 
 const ZONES: [&str; 3] = ["a", "b", "c"];

@@ -1,0 +1,8 @@
+//! The scheduler's rounds: which task runs where, and when.
+
+pub mod decide;
+pub(crate) mod drain;
+pub(crate) mod dry_run;
+pub(crate) mod every_node;
+pub mod incremental;
+pub(crate) mod mass_loss;

@@ -1,0 +1,10 @@
+//! Services: their versions, rollouts, scaling and networks.
+
+pub mod applications;
+pub(crate) mod autoscale;
+pub(crate) mod autoscale_latency;
+pub(crate) mod canary;
+pub(crate) mod custom_metric;
+pub(crate) mod release;
+pub mod rollout;
+pub(crate) mod versions;

@@ -1,0 +1,506 @@
+//! Zero-downtime rolling updates, computed from a snapshot.
+//!
+//! A service with N instances has tasks 0 to N-1. During a rollout, an extra task N runs the new
+//! version as a canary. Once the canary is healthy, the others are replaced one by one, each when N
+//! others are healthy. A service that cannot have an extra task is updated stop-first instead: each
+//! instance stops before its replacement starts. A rollout is complete only when the new version
+//! has stayed healthy for a while, because a program that is about to crash passes its first checks.
+
+use crate::model::scheduling::decide::{Transaction, request_stop};
+use crate::model::scheduling::drain::DRAIN_PREEMPTOR;
+use crate::model::scheduling::every_node;
+use crate::model::services::canary::CanaryComparison;
+use crate::model::services::release;
+use crate::model::state::keys;
+use crate::model::state::records::encode;
+use crate::model::state::snapshot::GrantKey;
+use crate::{
+    Grant, JobEvent, JobRecord, JobSnapshot, ReleaseStep, RolloutFailure, StopReason, Stored,
+    TaskRecord, TaskState,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use synod_base::is_planted;
+use synod_client::{Change, Condition};
+
+/// Separates service name and version in the preemptor name of a replaced instance.
+pub(crate) const VERSION_SEPARATOR: &str = ", version ";
+/// Consecutive exits of one instance that fail a version.
+const CRASHES_MAX: u32 = 3;
+/// Maximum crashing services reported.
+const CRASHING_MAX: usize = 5;
+/// An instance that is not healthy this long after starting fails its version.
+pub const HEALTHY_DEADLINE_MS: u64 = 300_000;
+/// An instance whose checks fail this long after starting is reported.
+const UNHEALTHY_REPORT_MS: u64 = 30_000;
+/// The least time that the canary must be healthy before other instances are replaced.
+const CANARY_MS: u64 = 5_000;
+/// Replaces `CANARY_MS` while the canary's error rate is suspicious.
+const SUSPECT_CANARY_MS: u64 = 30_000;
+/// A time that is further in the future comes from a wrong clock, and starts no timer.
+const CLOCK_SKEW_MAX_MS: u64 = 60_000;
+
+/// A placed task of a service.
+struct Instance<'a> {
+    number: u32,
+    key: &'a GrantKey,
+    grant: &'a Stored<Grant>,
+    record: Option<&'a TaskRecord>,
+    /// Whether a drain requires the instance to leave its node.
+    draining: bool,
+}
+
+impl Instance<'_> {
+    fn is_stopping(&self) -> bool {
+        self.grant.record.stop_reason.is_some()
+    }
+
+    fn has_volumes(&self) -> bool {
+        !self.grant.record.extras.volumes.is_empty()
+    }
+
+    /// Returns the time it became healthy, unless it is unhealthy or stopping.
+    fn healthy_since(&self) -> Option<u64> {
+        let record = self.record.filter(|_| !self.is_stopping())?;
+        match record.state {
+            // Ignore the record of an earlier run.
+            TaskState::Running { token, .. } if token == self.grant.created => record.healthy_ms,
+            _ => None,
+        }
+    }
+}
+
+/// Returns the time left until `since_ms + duration_ms`, where another node's clock gave `since_ms`.
+fn remaining_ms(since_ms: u64, duration_ms: u64, now_ms: u64) -> u64 {
+    let remaining = since_ms.saturating_add(duration_ms).saturating_sub(now_ms);
+    if since_ms > now_ms.saturating_add(CLOCK_SKEW_MAX_MS) { 0 } else { remaining }
+}
+
+impl JobSnapshot {
+    /// Returns the services that have not been stopped.
+    fn services(&self) -> impl Iterator<Item = (&String, &Stored<JobRecord>)> {
+        self.jobs
+            .iter()
+            .filter(|(_, stored)| stored.record.job.is_service && !stored.record.stopped)
+    }
+
+    /// Returns the instances of each service.
+    fn instances(&self) -> BTreeMap<&str, Vec<Instance<'_>>> {
+        let mut by_service: BTreeMap<&str, Vec<Instance<'_>>> =
+            self.services().map(|(name, _)| (&**name, Vec::new())).collect();
+        for (key, grant) in &self.grants {
+            let (_, job, number) = key;
+            if let Some(instances) = by_service.get_mut(&**job) {
+                let record = self.task(job, *number);
+                let draining = (self.drains.get(&key.0)).is_some_and(|drain| {
+                    !self.jobs[job].record.job.every_node
+                        && (drain.leave_volumes || grant.record.extras.volumes.is_empty())
+                });
+                instances.push(Instance { number: *number, key, grant, record, draining });
+            }
+        }
+        by_service
+    }
+
+    /// Returns whether a service's instances stop before their replacements start.
+    pub(crate) fn stops_first(&self, record: &JobRecord) -> bool {
+        let job = &record.job;
+        if job.at_most_once || job.stop_first || job.every_node || !job.volumes.is_empty() {
+            return true;
+        }
+        if !record.rollout.in_progress || job.extras.ports.iter().all(|port| port.number.is_none())
+        {
+            return false;
+        }
+        // With a fixed port, the extra task needs a machine of its own.
+        let constraints = job.constraints();
+        let eligible = self.offers.iter().filter(|(node, offer)| {
+            !self.drains.contains_key(*node)
+                && constraints.iter().all(|c| c.matches(&offer.record.attributes))
+        });
+        let machines: BTreeSet<&String> =
+            eligible.map(|(_, offer)| &offer.record.machine).collect();
+        machines.len() <= job.count as usize
+    }
+
+    /// Returns each service's current task count, including a rollout's extra task.
+    pub(crate) fn service_task_counts(&self) -> BTreeMap<&str, u32> {
+        let mut by_job = BTreeMap::new();
+        for (name, instances) in self.instances() {
+            let stored = self.jobs.get(name);
+            by_job
+                .extend(stored.map(|stored| (name, task_count(self, &stored.record, &instances))));
+        }
+        by_job
+    }
+
+    /// Counts each service's healthy instances of any version, excluding those that are stopping.
+    pub(crate) fn serving_counts(&self) -> BTreeMap<String, usize> {
+        let count_healthy = |instances: Vec<Instance<'_>>| {
+            instances.iter().filter(|instance| instance.healthy_since().is_some()).count()
+        };
+        let by_service = self.instances().into_iter();
+        by_service.map(|(name, instances)| (name.to_owned(), count_healthy(instances))).collect()
+    }
+
+    /// Returns the number of tasks to display, including a rollout's extra task.
+    pub fn shown_tasks(&self, job: &JobRecord) -> u32 {
+        if job.job.schedule.is_some() {
+            return 0;
+        }
+        let extra = job.job.is_service && self.task(&job.job.name, job.job.count).is_some();
+        job.job.count + u32::from(extra)
+    }
+
+    /// Returns the version that an instance runs, if it is placed.
+    pub fn version_of(&self, job: &str, number: u32) -> Option<u64> {
+        let mut grants = self.grants.iter();
+        let grant = grants.find(|((_, name, task), _)| name == job && *task == number);
+        grant.map(|(_, grant)| grant.record.version)
+    }
+
+    /// Counts a service's healthy instances of the desired version.
+    pub fn healthy_count(&self, job: &JobRecord) -> usize {
+        let instances = self.instances();
+        let job_instances = instances.get(&*job.job.name).into_iter().flatten();
+        let healthy = |instance: &&Instance<'_>| {
+            instance.number < job.job.count
+                && is_current(job, instance)
+                && instance.healthy_since().is_some()
+        };
+        job_instances.filter(healthy).count()
+    }
+
+    /// Returns the evidence that a service's current version has failed, if any.
+    pub fn failure(&self, job: &JobRecord, now_ms: u64) -> Option<RolloutFailure> {
+        if let Some(step) = job.rollout.release {
+            return job.rollout.failed.clone().filter(|_| step == ReleaseStep::Failed);
+        }
+        let version = job.rollout.version;
+        let task_failure = |number: u32| {
+            let record = self.task(&job.job.name, number)?;
+            let backoff = record.backoff.as_ref().filter(|backoff| backoff.version == version);
+            if let Some(backoff) = backoff.filter(|backoff| backoff.exits >= CRASHES_MAX) {
+                let last = record.attempts.last();
+                let node = last.map_or_else(String::new, |last| last.node.clone());
+                let end = last.map_or_else(String::new, |last| last.end.to_string());
+                let reason = format!("an instance exited {} times in a row: {end}", backoff.exits);
+                return Some(RolloutFailure {
+                    version,
+                    task: number,
+                    node,
+                    reason,
+                    stderr: backoff.stderr.clone(),
+                });
+            }
+            let TaskState::Running { node, since_ms, .. } = &record.state else { return None };
+            let is_overdue = remaining_ms(*since_ms, HEALTHY_DEADLINE_MS, now_ms) == 0;
+            let runs_version = self.grants.iter().any(|((_, name, n), grant)| {
+                *name == job.job.name && *n == number && grant.record.version == version
+            });
+            (record.healthy_ms.is_none() && is_overdue && runs_version).then(|| RolloutFailure {
+                version,
+                task: number,
+                node: node.clone(),
+                reason: format!(
+                    "its health checks did not pass within {} min: {}",
+                    HEALTHY_DEADLINE_MS / 60_000,
+                    record.health_error
+                ),
+                stderr: String::new(),
+            })
+        };
+        (0..=job.job.count).find_map(task_failure).or_else(|| {
+            let reason = self.compare_canary(job).filter(CanaryComparison::is_worse)?.to_string();
+            Some(RolloutFailure { version, reason, ..RolloutFailure::default() })
+        })
+    }
+
+    /// Returns the first few services with a crash-looping or unhealthy instance, each with a
+    /// description.
+    pub(crate) fn crashing_services(&self, now_ms: u64) -> Vec<(String, String)> {
+        let describe_service = |(name, stored): (&String, &Stored<JobRecord>)| {
+            let version = stored.record.rollout.version;
+            let describe_task = |number: u32| {
+                let record = self.task(name, number).filter(|task| task.healthy_ms.is_none())?;
+                if let TaskState::Running { node, since_ms, .. } = &record.state
+                    && !record.health_error.is_empty()
+                    && remaining_ms(*since_ms, UNHEALTHY_REPORT_MS, now_ms) == 0
+                {
+                    let reason = &record.health_error;
+                    return Some((name.clone(), format!("{name}/{number} on {node}: {reason}")));
+                }
+                let backoff =
+                    record.backoff.as_ref().filter(|backoff| backoff.version == version)?;
+                let last = record.attempts.last().filter(|_| backoff.exits >= CRASHES_MAX)?;
+                let detail = format!(
+                    "{name}/{number} on {}: {} ({} times)",
+                    last.node, last.end, backoff.exits
+                );
+                Some((name.clone(), detail))
+            };
+            (0..=stored.record.job.count).find_map(describe_task)
+        };
+        self.services().filter_map(describe_service).take(CRASHING_MAX).collect()
+    }
+
+    /// Returns the time a job's tasks became pending, which for a service can be long after
+    /// submission.
+    pub(crate) fn pending_since(&self, job: &JobRecord) -> u64 {
+        let pending_tasks =
+            (0..job.job.count).filter(|number| job.job.is_service && self.is_pending(job, *number));
+        let pending_since_ms = |number: u32| {
+            let record = self.task(&job.job.name, number)?;
+            let due = record.backoff.as_ref().map_or(0, |backoff| backoff.not_before_ms);
+            record.attempts.last().map(|last| last.at_ms.max(due))
+        };
+        let since =
+            pending_tasks.map(|number| pending_since_ms(number).unwrap_or(job.submitted_ms)).min();
+        since.unwrap_or(job.submitted_ms)
+    }
+
+    /// Returns the time until the next rollout timer fires, ms.
+    pub(crate) fn rollout_timer_ms(&self, now_ms: u64) -> Option<u64> {
+        let is_replacing = |stored: &Stored<JobRecord>, by_service: &[Instance<'_>]| {
+            stored.record.rollout.in_progress || by_service.iter().any(|i| i.draining)
+        };
+        let by_service = self.instances();
+        let replacing = self.services().filter_map(|(name, stored)| {
+            let instances = by_service.get(&**name).filter(|found| is_replacing(stored, found))?;
+            Some(instances.iter().map(move |instance| (&stored.record.job, instance)))
+        });
+        let due = replacing.flatten().filter_map(|(job, instance)| {
+            match (&instance.record?.state, instance.healthy_since()) {
+                (_, Some(since)) => [job.min_healthy_millis(), CANARY_MS, SUSPECT_CANARY_MS]
+                    .into_iter()
+                    .map(|duration_ms| remaining_ms(since, duration_ms, now_ms))
+                    .filter(|remaining| *remaining > 0)
+                    .min(),
+                (TaskState::Running { since_ms, .. }, None) => {
+                    Some(remaining_ms(*since_ms, HEALTHY_DEADLINE_MS, now_ms))
+                }
+                _ => None,
+            }
+        });
+        due.filter(|remaining| *remaining > 0).min()
+    }
+}
+
+fn is_current(job: &JobRecord, instance: &Instance<'_>) -> bool {
+    instance.grant.record.version == job.rollout.version
+}
+
+/// Returns whether an instance runs the desired version on a node that is not draining.
+fn is_settled(job: &JobRecord, instance: &Instance<'_>) -> bool {
+    is_current(job, instance) && !instance.draining
+}
+
+/// Returns whether an instance of another version can be replaced without a canary: it is
+/// unhealthy, and there is no rollback target. Otherwise a failed update would leave two versions
+/// running.
+fn is_expendable(job: &JobRecord, instance: &Instance<'_>) -> bool {
+    job.rollout.previous.is_none()
+        && !is_current(job, instance)
+        && instance.record.is_none_or(|record| record.healthy_ms.is_none())
+}
+
+/// Returns a service's current task count: one extra from the start of replacements until all
+/// instances are healthy.
+fn task_count(view: &JobSnapshot, job: &JobRecord, instances: &[Instance<'_>]) -> u32 {
+    let count = job.job.count;
+    let has_no_extra =
+        view.stops_first(job) && !is_planted("service: an update starts too many instances");
+    if has_no_extra || job.rollout.release.is_some() {
+        return count;
+    }
+    let is_old = |i: &Instance<'_>| !is_settled(job, i) && !is_expendable(job, i);
+    let has_old = instances.iter().any(|i| i.number < count && is_old(i));
+    let is_extra = |i: &Instance<'_>| i.number == count && is_settled(job, i) && !i.is_stopping();
+    let healthy =
+        |i: &&Instance<'_>| i.number < count && is_settled(job, i) && i.healthy_since().is_some();
+    let all_healthy = instances.iter().filter(healthy).count() == count as usize;
+    count + u32::from(has_old || !all_healthy && instances.iter().any(is_extra))
+}
+
+/// Returns the rollout transactions of all services.
+pub(crate) fn transactions(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
+    let by_service = view.instances();
+    let mut moving = view.is_move_in_progress();
+    let service_txns = |(name, stored): (&String, &Stored<JobRecord>)| {
+        if stored.record.rollout.release.is_some() {
+            return Vec::from_iter(release::advance(view, stored, now_ms));
+        }
+        let steps = every_node::transactions(view, stored);
+        if !steps.is_empty() {
+            return steps;
+        }
+        let instances = by_service.get(&**name).map_or(&[][..], |instances| instances);
+        let steps = advance(view, stored, instances, now_ms);
+        if steps.is_empty() {
+            replace_next_instance(view, stored, instances, now_ms, &mut moving)
+                .into_iter()
+                .collect()
+        } else {
+            steps
+        }
+    };
+    view.services().flat_map(service_txns).collect()
+}
+
+/// Builds the transaction that replaces a job's record if it is unchanged.
+pub(crate) fn update_job(
+    stored: &Stored<JobRecord>,
+    record: &JobRecord,
+    event: JobEvent,
+) -> Transaction {
+    let key = keys::job(&stored.record.job.name);
+    Transaction {
+        events: vec![event],
+        conditions: vec![Condition::Modified(key.clone(), stored.modified)],
+        changes: vec![Change::Put(key, encode(record), 0)],
+    }
+}
+
+/// Returns whether the desired version has been healthy for long enough to count as deployed.
+fn has_stayed_healthy(record: &JobRecord, instances: &[Instance<'_>], now_ms: u64) -> bool {
+    let JobRecord { job, rollout, .. } = record;
+    let has_stayed = |instance: &Instance<'_>| {
+        let since = instance.healthy_since();
+        since.is_some_and(|since| remaining_ms(since, job.min_healthy_millis(), now_ms) == 0)
+    };
+    let current = || instances.iter().filter(|instance| is_current(record, instance));
+    // In an update, the first instance has been on trial for the others.
+    rollout.is_rollback()
+        || current().filter(|instance| instance.number < job.count).all(has_stayed)
+        || rollout.previous.is_some() && current().any(has_stayed)
+}
+
+/// Completes or rolls back a rollout, and removes surplus tasks and their records.
+fn advance(
+    view: &JobSnapshot,
+    stored: &Stored<JobRecord>,
+    instances: &[Instance<'_>],
+    now_ms: u64,
+) -> Vec<Transaction> {
+    let record = &stored.record;
+    let (name, count, version) = (&record.job.name, record.job.count, record.rollout.version);
+    if record.rollout.in_progress {
+        if record.rollout.previous.is_some()
+            && !is_planted("service: a bad version is not rolled back")
+            && let Some(failed) = view.failure(record, now_ms)
+            && let Some(rollback) = record.rolled_back(failed.clone())
+        {
+            let event =
+                JobEvent::RollingBack { job: name.clone(), to: rollback.rollout.version, failed };
+            return vec![update_job(stored, &rollback, event)];
+        }
+        let healthy = |i: &&Instance<'_>| {
+            i.number < count && is_current(record, i) && i.healthy_since().is_some()
+        };
+        if instances.iter().filter(healthy).count() == view.desired_count(&record.job)
+            && has_stayed_healthy(record, instances, now_ms)
+        {
+            let mut done = record.clone();
+            done.rollout.complete(&record.job);
+            return vec![update_job(
+                stored,
+                &done,
+                JobEvent::Updated { job: name.clone(), version },
+            )];
+        }
+    }
+    let target_count = task_count(view, record, instances);
+    let surplus = instances.iter().filter(|i| i.number >= target_count && !i.is_stopping());
+    let mut steps: Vec<Transaction> = surplus
+        .map(|instance| {
+            let (node, job, task) = instance.key.clone();
+            let events = vec![JobEvent::Surplus { job, task, node }];
+            Transaction {
+                events,
+                ..request_stop(instance.key, instance.grant, StopReason::Stopped)
+            }
+        })
+        .collect();
+    let surplus_records = view.tasks.range((name.clone(), target_count)..=(name.clone(), u32::MAX));
+    for ((_, number), task) in surplus_records {
+        if instances.iter().all(|instance| instance.number != *number) {
+            let key = keys::task(name, *number);
+            steps.push(Transaction {
+                events: Vec::new(),
+                conditions: vec![
+                    Condition::Modified(key.clone(), task.modified),
+                    Condition::Modified(keys::job(name), stored.modified),
+                ],
+                changes: vec![Change::Delete(key)],
+            });
+        }
+    }
+    steps
+}
+
+/// Stops the next instance that is due for replacement, if any. `moving` is set while a stop-first
+/// instance is leaving a draining node.
+fn replace_next_instance(
+    view: &JobSnapshot,
+    stored: &Stored<JobRecord>,
+    instances: &[Instance<'_>],
+    now_ms: u64,
+    moving: &mut bool,
+) -> Option<Transaction> {
+    let record = &stored.record;
+    let suspicious = view.compare_canary(record).is_some_and(|compared| compared.is_suspicious());
+    let canary_ms = if suspicious { SUSPECT_CANARY_MS } else { CANARY_MS };
+    let steady_ms = canary_ms.max(record.job.min_healthy_millis());
+    let is_stable = |i: &Instance<'_>| {
+        is_settled(record, i)
+            && i.healthy_since().is_some_and(|since| remaining_ms(since, steady_ms, now_ms) == 0)
+    };
+    let count = record.job.count;
+    let old = || instances.iter().filter(|i| !is_settled(record, i) && !i.is_stopping());
+    let has_surplus = instances.iter().filter(|i| i.healthy_since().is_some()).count()
+        > count as usize
+        || is_planted("service: an old instance does not wait for the next");
+    // Replace unhealthy instances first, since they serve no traffic.
+    let next = match instances.iter().any(is_stable) {
+        // No extra task: each instance stops before its replacement starts, while the others serve.
+        _ if view.stops_first(record) => {
+            let is_unsettled =
+                |i: &Instance<'_>| i.is_stopping() || is_settled(record, i) && !is_stable(i);
+            let needs_move = |i: &Instance<'_>| i.draining && !i.has_volumes();
+            let all_stable = instances.len() == view.desired_count(&record.job)
+                && !instances.iter().any(is_unsettled);
+            // A replacement that is never placed would never fail, so nothing would roll it back.
+            let has_capacity =
+                |i: &Instance<'_>| i.draining || view.has_capacity_for_update(i.key, now_ms);
+            let replaceable = old().filter(|i| all_stable && has_capacity(i));
+            let mut due = old().filter(|i| i.healthy_since().is_none()).chain(replaceable);
+            let found = due
+                .find(|i| !needs_move(i) || !*moving && view.has_capacity_elsewhere(i.key, now_ms));
+            *moving |= found.is_some_and(needs_move);
+            found
+        }
+        true => old()
+            .find(|i| i.healthy_since().is_none())
+            .or_else(|| old().next().filter(|_| has_surplus)),
+        // A canary of an earlier version blocks this version's canary. An unhealthy instance on a
+        // draining node can also move at once.
+        false => old().find(|i| {
+            let is_extra = i.number >= count && !is_current(record, i);
+            is_extra && has_surplus
+                || is_expendable(record, i)
+                || i.healthy_since().is_none() && (is_extra || is_current(record, i))
+        }),
+    }?;
+    let (job, version) = (record.job.name.clone(), record.rollout.version);
+    // Like any preempted task, the instance is requeued once it has stopped.
+    let is_move = is_current(record, next);
+    let preemptor =
+        if is_move { DRAIN_PREEMPTOR.into() } else { format!("{job}{VERSION_SEPARATOR}{version}") };
+    let mut step = request_stop(next.key, next.grant, StopReason::Preempted { preemptor });
+    step.conditions.push(Condition::Modified(keys::job(&job), stored.modified));
+    let (node, task) = (next.key.0.clone(), next.number);
+    step.events = vec![match is_move {
+        true => JobEvent::Moved { job, task, node },
+        false => JobEvent::Replaced { job, task, node, version },
+    }];
+    Some(step)
+}

@@ -1,0 +1,203 @@
+//! The versions of a service: the desired one, the one to roll back to, and earlier healthy ones.
+
+use crate::model::spec::job::is_zero;
+use crate::model::state::records::encode;
+use crate::{Job, JobRecord, ReleaseStep, ScheduleState};
+use serde::{Deserialize, Serialize};
+
+/// Limits on the history of healthy versions: count and total bytes.
+const HISTORY_MAX: usize = 10;
+const HISTORY_BYTES_MAX: usize = 256 << 10;
+
+/// A service's desired version and rollout progress.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug, Default)]
+pub struct Rollout {
+    /// The version number; 0 for a batch job.
+    pub version: u64,
+    /// Whether the rollout is in progress: not all instances have been healthy on this version yet.
+    #[serde(rename = "open", default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_progress: bool,
+    /// The version to roll back to if this one fails.
+    #[serde(rename = "before", default, skip_serializing_if = "Option::is_none")]
+    pub previous: Option<Box<ServiceVersion>>,
+    /// The state of this version's release step, until it has succeeded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<ReleaseStep>,
+    /// The last version that was rolled back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed: Option<RolloutFailure>,
+    /// Earlier healthy versions, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub past: Vec<ServiceVersion>,
+}
+
+/// A version of a service.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+pub struct ServiceVersion {
+    /// Its number.
+    pub number: u64,
+    /// The job spec of that version.
+    pub job: Job,
+}
+
+/// The reason a version failed.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct RolloutFailure {
+    /// The version number.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub version: u64,
+    /// The task that failed.
+    pub task: u32,
+    /// The node it last ran on; empty if no single task was at fault.
+    pub node: String,
+    /// A description of the failure.
+    #[serde(rename = "why")]
+    pub reason: String,
+    /// The tail of the task's stderr.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub stderr: String,
+}
+
+impl RolloutFailure {
+    /// Describes the failure and where it occurred.
+    pub fn describe(&self, job: &str) -> String {
+        let RolloutFailure { task, node, reason, .. } = self;
+        if node.is_empty() { reason.clone() } else { format!("{job}/{task} on {node}: {reason}") }
+    }
+}
+
+impl Rollout {
+    pub(crate) fn is_none(&self) -> bool {
+        self.version == 0
+    }
+
+    /// Completes the rollout of `job` and moves the previous version to the history.
+    pub(crate) fn complete(&mut self, job: &Job) {
+        self.in_progress = false;
+        let has_changed = |before: &ServiceVersion| before.job.with_size_of(job) != *job;
+        // A version that differs only by a restart is not a useful rollback target.
+        if let Some(before) = self.previous.take().filter(|before| has_changed(before)) {
+            self.past.insert(0, *before);
+        }
+        let mut bytes = 0;
+        let retained = self.past.iter().take(HISTORY_MAX).take_while(|version| {
+            bytes += encode(*version).len();
+            bytes <= HISTORY_BYTES_MAX
+        });
+        self.past.truncate(retained.count());
+    }
+
+    /// Returns whether the desired version is the target of a rollback, and so was healthy before.
+    pub(crate) fn is_rollback(&self) -> bool {
+        self.failed.as_ref().is_some_and(|failed| failed.version > self.version)
+    }
+
+    /// Returns the next version number. Numbers are never reused.
+    pub(crate) fn next_version(&self) -> u64 {
+        self.version.max(self.failed.as_ref().map_or(0, |failed| failed.version)) + 1
+    }
+}
+
+impl JobRecord {
+    /// Creates the record of a new job, replacing the finished job `previous`.
+    pub(crate) fn from_submission(
+        job: &Job,
+        previous: Option<&JobRecord>,
+        now_ms: u64,
+    ) -> JobRecord {
+        let version = if job.is_service {
+            previous.map_or(1, |previous| previous.rollout.next_version())
+        } else {
+            0
+        };
+        let rollout = Rollout {
+            version,
+            in_progress: job.is_service,
+            release: job.release_step(),
+            ..Rollout::default()
+        };
+        let schedule = ScheduleState::initial(job, previous, now_ms);
+        JobRecord { job: job.to_stored(), submitted_ms: now_ms, stopped: false, rollout, schedule }
+    }
+
+    /// Returns the record after updating a running service to `job`. Scaling alone keeps the
+    /// version, unless `force_restart` is set.
+    pub(crate) fn with_update(&self, job: &Job, force_restart: bool, now_ms: u64) -> JobRecord {
+        let mut job = job.to_stored();
+        if job.every_node {
+            job.count = self.job.count;
+        }
+        let is_unchanged = job.with_size_of(&self.job) == self.job;
+        if is_unchanged && !force_restart {
+            return JobRecord { job, ..self.clone() };
+        }
+        let rollout = &self.rollout;
+        // The target of a rollback in progress remains the rollback target.
+        let previous = if rollout.in_progress && !rollout.is_rollback() {
+            rollout.previous.clone()
+        } else {
+            Some(Box::new(ServiceVersion { number: rollout.version, job: self.job.clone() }))
+        };
+        let rollout = Rollout {
+            version: rollout.next_version(),
+            in_progress: true,
+            previous,
+            // A plain restart does not rerun the release step.
+            release: job.release_step().filter(|_| !is_unchanged || rollout.release.is_some()),
+            ..rollout.clone()
+        };
+        JobRecord { job, submitted_ms: now_ms, stopped: false, rollout, ..JobRecord::default() }
+    }
+
+    /// Returns the record after rolling back the failed version.
+    pub(crate) fn rolled_back(&self, failed: RolloutFailure) -> Option<JobRecord> {
+        let previous = self.rollout.previous.as_ref()?;
+        let job = previous.job.with_size_of(&self.job);
+        let (version, past) = (previous.number, self.rollout.past.clone());
+        let rollout = Rollout {
+            version,
+            in_progress: true,
+            failed: Some(failed),
+            past,
+            ..Rollout::default()
+        };
+        Some(JobRecord { job, rollout, ..self.clone() })
+    }
+}
+
+impl JobRecord {
+    /// Returns the record after a manual rollback, abandoning any rollout in progress.
+    pub(crate) fn with_rollback(
+        &self,
+        target_version: Option<u64>,
+        now_ms: u64,
+    ) -> Result<JobRecord, String> {
+        let Rollout { version, in_progress: open, previous: before, past, .. } = &self.rollout;
+        let name = &self.job.name;
+        let before = before.as_ref().filter(|_| *open);
+        if before.is_some_and(|before| {
+            target_version.is_none_or(|target_version| target_version == before.number)
+        }) {
+            let reason = "the version was reverted".into();
+            let failed = RolloutFailure { version: *version, reason, ..RolloutFailure::default() };
+            return self
+                .rolled_back(failed)
+                .ok_or_else(|| format!("{name} has no earlier version"));
+        }
+        let stored = || before.into_iter().map(|before| &**before).chain(past);
+        let found = stored().find(|stored| {
+            target_version.is_none_or(|target_version| target_version == stored.number)
+        });
+        let Some(found) = found else {
+            let stored: Vec<String> = stored().map(|version| version.number.to_string()).collect();
+            return Err(match stored.is_empty() {
+                true => format!("{name} has no other healthy version to revert to"),
+                false => format!("{name} can only be reverted to versions {}", stored.join(", ")),
+            });
+        };
+        let mut record = self.with_update(&found.job.with_size_of(&self.job), false, now_ms);
+        // That version's release step has run before, and an old migration may reject a newer schema.
+        record.rollout.release = None;
+        Ok(record)
+    }
+}

@@ -1,0 +1,11 @@
+//! What a user asks for: job specs, and the rules for their parts.
+
+pub mod container_check;
+pub(crate) mod diff;
+pub(crate) mod isolation;
+pub mod job;
+pub mod lifecycle;
+pub(crate) mod locality;
+pub(crate) mod ownership;
+pub mod units;
+pub(crate) mod volume_mount;

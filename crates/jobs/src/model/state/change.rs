@@ -1,0 +1,243 @@
+//! User changes to jobs, and the writes that apply them.
+
+use crate::model::state::keys;
+use crate::model::state::records::encode;
+use crate::{Job, JobError, JobRecord, JobSnapshot, Scope, Stored, Visibility};
+use serde::{Deserialize, Serialize};
+use synod_client::{Change, Condition};
+
+/// A user's change. In the job API, the variant is the method and its fields are the request.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum JobChange {
+    /// Submits a job, replacing a finished or a scheduled job of the same name.
+    Submit {
+        /// The spec.
+        job: Box<Job>,
+        /// Whether to accept a job that no current node can run.
+        #[serde(default)]
+        anyway: bool,
+        /// Whether to replace a service, or mount a volume, of another application.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        take_over: bool,
+    },
+    /// Creates or updates a service.
+    Deploy {
+        /// The spec.
+        job: Box<Job>,
+        /// Whether to accept a service that no current node can run.
+        #[serde(default)]
+        anyway: bool,
+        /// Whether to restart all instances even if the spec is unchanged.
+        #[serde(default)]
+        restart: bool,
+        /// The revision of the record on which the spec is based; 0 if there was none.
+        #[serde(default)]
+        revision: Option<i64>,
+        /// Whether to replace a service, or mount a volume, of another application.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        take_over: bool,
+    },
+    /// Rolls a service back.
+    Revert {
+        /// The service.
+        name: String,
+        /// The version, or `None` for the previous one.
+        #[serde(default)]
+        version: Option<u64>,
+    },
+    /// Stops a job.
+    Stop {
+        /// The job.
+        name: String,
+    },
+    /// Asks a volume's node to delete it.
+    RemoveVolume {
+        /// The volume's name.
+        volume: String,
+        /// The number of the instance that it belongs to.
+        instance: u32,
+        /// The create revision of its record, so that a newer volume of the same name is kept.
+        created: i64,
+        /// Whether to delete only the record, because the node is lost.
+        #[serde(default)]
+        forget: bool,
+    },
+}
+
+/// The conditional write that applies a change. Empty if the change is a no-op.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct JobWrite {
+    /// The preconditions of the write.
+    pub conditions: Vec<Condition>,
+    /// The changes to keys.
+    pub changes: Vec<Change>,
+    /// The job's new record, if it changes.
+    pub record: Option<JobRecord>,
+}
+
+impl JobWrite {
+    /// Returns the service version that the write stores, or 0.
+    pub fn version(&self) -> u64 {
+        self.record.as_ref().map_or(0, |record| record.rollout.version)
+    }
+
+    fn replacing(previous: Option<&Stored<JobRecord>>, record: JobRecord) -> JobWrite {
+        let key = keys::job(&record.job.name);
+        JobWrite {
+            conditions: vec![Condition::Modified(key.clone(), previous.map_or(0, |p| p.modified))],
+            changes: vec![Change::Put(key, encode(&record), 0)],
+            record: Some(record),
+        }
+    }
+
+    /// Also deletes the task records of the finished job being replaced.
+    fn with_fresh_tasks(mut self, name: &str) -> JobWrite {
+        self.changes.insert(0, Change::DeleteAll(keys::tasks(name)));
+        self
+    }
+}
+
+impl JobChange {
+    /// Returns the name of the affected job or volume.
+    pub fn name(&self) -> &str {
+        match self {
+            JobChange::Submit { job, .. } | JobChange::Deploy { job, .. } => &job.name,
+            JobChange::Revert { name, .. } | JobChange::Stop { name } => name,
+            JobChange::RemoveVolume { volume, .. } => volume,
+        }
+    }
+
+    /// Returns the job spec in this change, if any.
+    pub fn job_mut(&mut self) -> Option<&mut Job> {
+        match self {
+            JobChange::Submit { job, .. } | JobChange::Deploy { job, .. } => Some(&mut **job),
+            _ => None,
+        }
+    }
+
+    /// Returns the state that [`JobSnapshot::prepare`] needs. Any job may be using a volume.
+    pub fn scope(&self) -> Scope {
+        match self {
+            JobChange::Submit { job, .. } | JobChange::Deploy { job, .. }
+                if job.volumes.is_empty() =>
+            {
+                Scope::Job(job.name.clone())
+            }
+            JobChange::Stop { name } => Scope::Job(name.clone()),
+            _ => Scope::All,
+        }
+    }
+}
+
+impl JobSnapshot {
+    /// Checks a change against this state, and returns its write.
+    pub fn prepare(&self, change: &JobChange, now_ms: u64) -> Result<JobWrite, JobError> {
+        match change {
+            JobChange::Submit { job, anyway, take_over } => {
+                self.check_spec(job, *anyway, *take_over, now_ms)?;
+                self.prepare_submit(job, now_ms)
+            }
+            JobChange::Deploy { job, anyway, restart, revision, take_over } => {
+                let current = self.jobs.get(&job.name).map_or(0, |stored| stored.modified);
+                if revision.is_some_and(|revision| revision != current) {
+                    return Err(JobError::Contended(job.name.clone()));
+                }
+                self.check_spec(job, *anyway, *take_over, now_ms)?;
+                self.prepare_deploy(job, *restart, now_ms)
+            }
+            JobChange::Revert { name, version } => self.prepare_revert(name, *version, now_ms),
+            JobChange::Stop { name } => {
+                let stored = self.jobs.get(name).ok_or_else(|| JobError::NotFound(name.clone()))?;
+                if stored.record.stopped || self.has_ended(&stored.record) {
+                    return Ok(JobWrite::default());
+                }
+                let record = JobRecord { stopped: true, ..stored.record.clone() };
+                Ok(JobWrite::replacing(Some(stored), record))
+            }
+            JobChange::RemoveVolume { volume, instance, created, forget } => {
+                let key = (volume.clone(), *instance);
+                if self.volumes.get(&key).is_none_or(|stored| stored.created != *created) {
+                    return Ok(JobWrite::default());
+                }
+                let txn = self.volume_removal(&key, *forget, now_ms).map_err(JobError::Invalid)?;
+                Ok(JobWrite { conditions: txn.conditions, changes: txn.changes, record: None })
+            }
+        }
+    }
+
+    fn check_spec(
+        &self,
+        job: &Job,
+        allow_unplaceable: bool,
+        take_over: bool,
+        now_ms: u64,
+    ) -> Result<(), JobError> {
+        job.validate().map_err(JobError::Invalid)?;
+        if !take_over {
+            self.check_namesakes(job).map_err(JobError::Invalid)?;
+        }
+        if !allow_unplaceable
+            && let Some(explanation) =
+                self.explain_unplaceable_at(job, now_ms).filter(|w| !w.fits_empty)
+        {
+            let explanation = self.redact(explanation, Visibility::Applications(&|_: &str| false));
+            let (name, needs) = (&job.name, job.resources());
+            let message = format!("no node can run job {name:?}: it needs {needs}\n{explanation}");
+            return Err(JobError::Invalid(message));
+        }
+        Ok(())
+    }
+
+    fn prepare_submit(&self, job: &Job, now_ms: u64) -> Result<JobWrite, JobError> {
+        let previous = self.jobs.get(&job.name);
+        let active = previous.filter(|stored| !self.has_ended(&stored.record));
+        if let Some(stored) = active.filter(|stored| !stored.record.is_replaceable_by(job)) {
+            let name = job.name.clone();
+            return Err(if stored.record.stopped {
+                JobError::Stopping(name)
+            } else {
+                JobError::StillActive(name)
+            });
+        }
+        self.admit(job).map_err(JobError::Invalid)?;
+        let record = JobRecord::from_submission(job, previous.map(|stored| &stored.record), now_ms);
+        Ok(JobWrite::replacing(previous, record).with_fresh_tasks(&job.name))
+    }
+
+    fn prepare_deploy(&self, job: &Job, restart: bool, now_ms: u64) -> Result<JobWrite, JobError> {
+        if !job.is_service {
+            return Err(JobError::Invalid(format!("job {:?} is not a service", job.name)));
+        }
+        let previous = self.jobs.get(&job.name);
+        let Some(active) = previous.filter(|stored| !self.has_ended(&stored.record)) else {
+            return self.prepare_submit(job, now_ms);
+        };
+        if active.record.stopped {
+            return Err(JobError::Stopping(job.name.clone()));
+        }
+        if !active.record.job.is_service {
+            return Err(JobError::StillActive(job.name.clone()));
+        }
+        self.admit(job).map_err(JobError::Invalid)?;
+        // Retry a failed version, since the cause may have been external.
+        let restart = restart || self.failure(&active.record, now_ms).is_some();
+        Ok(JobWrite::replacing(previous, active.record.with_update(job, restart, now_ms)))
+    }
+
+    fn prepare_revert(
+        &self,
+        name: &str,
+        version: Option<u64>,
+        now_ms: u64,
+    ) -> Result<JobWrite, JobError> {
+        let stored = self.jobs.get(name).filter(|stored| stored.record.job.is_service);
+        let stored = stored.ok_or_else(|| JobError::NotFound(name.into()))?;
+        if stored.record.stopped {
+            return Err(JobError::Stopping(name.into()));
+        }
+        let record = stored.record.with_rollback(version, now_ms).map_err(JobError::Invalid)?;
+        self.admit(&record.job).map_err(JobError::Invalid)?;
+        Ok(JobWrite::replacing(Some(stored), record))
+    }
+}

@@ -1,0 +1,427 @@
+//! A snapshot of all job state at one revision.
+
+use crate::model::scheduling::drain;
+use crate::model::state::keys::{self, Key};
+use crate::model::state::records::decode;
+use crate::{
+    BalancerLoad, Drain, Grant, Job, JobRecord, LicencePool, NodeOffer, TaskRecord, TaskState,
+    VolumeKey, VolumeRecord,
+};
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use synod_client::Entry;
+use synod_jobs_placement::{
+    ClusterState, Constraint, GrantedReservation, PlacementRequest, Preferences, QueueShare,
+    ReservationRequest, Resources, RunningTask, SettledUsage,
+};
+
+/// A record with its key's metadata.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Stored<T> {
+    /// The decoded value.
+    pub record: T,
+    /// The key's create revision.
+    pub created: i64,
+    /// The revision of its last write.
+    pub modified: i64,
+    /// The session the key is bound to, or 0.
+    pub session: i64,
+}
+
+fn decode_entry<T: DeserializeOwned>(entry: &Entry) -> Option<Stored<T>> {
+    let Entry { created, modified, session, .. } = *entry;
+    decode(&entry.value).map(|record| Stored { record, created, modified, session })
+}
+
+/// Inserts a value, or removes the key if `value` is `None`.
+fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
+}
+
+/// A placement: node, job and task number.
+pub(crate) type GrantKey = (String, String, u32);
+
+/// A snapshot of all job state. Undecodable records, such as manual edits, are skipped.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct JobSnapshot {
+    /// The revision of the last placement; 0 if there was none.
+    pub fence_revision: i64,
+    /// Offers by node name.
+    pub offers: BTreeMap<String, Stored<NodeOffer>>,
+    /// Node records by name, including those of nodes that are gone.
+    pub nodes: BTreeMap<String, Stored<crate::NodeRecord>>,
+    /// Jobs by name.
+    pub jobs: BTreeMap<String, Stored<JobRecord>>,
+    /// Task records by job and number. Tasks that were never placed are absent.
+    pub tasks: BTreeMap<(String, u32), Stored<TaskRecord>>,
+    /// Grants by node, job and task number.
+    pub grants: BTreeMap<GrantKey, Stored<Grant>>,
+    /// Licence pools by name.
+    pub licences: BTreeMap<String, LicencePool>,
+    /// Queue shares by name. Absent queues have the default share.
+    pub queues: BTreeMap<String, QueueShare>,
+    /// Draining nodes.
+    pub drains: BTreeMap<String, Drain>,
+    /// Load reports by balancer name.
+    pub loads: BTreeMap<String, Stored<BalancerLoad>>,
+    /// The latest autoscaling query results, by service name.
+    pub query_results: BTreeMap<String, f64>,
+    /// Reservation requests of programs that are not jobs, by ID.
+    pub reservation_requests: BTreeMap<String, Stored<ReservationRequest>>,
+    /// Granted reservations, by the same ID.
+    pub reservations: BTreeMap<String, Stored<GrantedReservation>>,
+    /// Volumes by name and instance number.
+    pub volumes: BTreeMap<VolumeKey, Stored<VolumeRecord>>,
+    /// The marks of the volumes whose dumps have not been loaded.
+    pub pending_loads: BTreeMap<VolumeKey, Stored<crate::PendingLoad>>,
+    /// Why each job is blocked, as computed by a node. Set if the snapshot holds only some jobs.
+    pub blocked_reasons: Option<BTreeMap<String, crate::Obstacles>>,
+    /// The resources of the settled jobs that the scheduler has left out of its snapshot.
+    pub settled_usage: Arc<SettledUsage>,
+    /// The number of those settled jobs that have finished.
+    pub settled_finished: usize,
+}
+
+/// The prefix that marks a scheduler request as a reservation. No job name starts with it.
+const RESERVATION_PREFIX: char = '~';
+
+/// Returns the reservation ID, if the request is a reservation.
+pub(crate) fn reservation_id(request: &PlacementRequest) -> Option<&str> {
+    request.job.strip_prefix(RESERVATION_PREFIX)
+}
+
+impl JobSnapshot {
+    /// Builds a snapshot from raw entries.
+    pub fn from_entries(entries: &BTreeMap<Bytes, Entry>) -> JobSnapshot {
+        let mut view = JobSnapshot::default();
+        for (key, entry) in entries {
+            if let Some(key) = keys::parse(key) {
+                view.apply(key, Some(entry));
+            }
+        }
+        view
+    }
+
+    /// Applies a key's new value, or its deletion.
+    pub(crate) fn apply(&mut self, key: Key, entry: Option<&Entry>) {
+        fn decode_stored<T: DeserializeOwned>(entry: Option<&Entry>) -> Option<Stored<T>> {
+            decode_entry(entry?)
+        }
+        fn decode_value<T: DeserializeOwned>(entry: Option<&Entry>) -> Option<T> {
+            decode(&entry?.value)
+        }
+        match key {
+            Key::PlacementFence => self.fence_revision = entry.map_or(0, |entry| entry.modified),
+            Key::Offer(node) => set(&mut self.offers, node, decode_stored(entry)),
+            Key::Node(node) => set(&mut self.nodes, node, decode_stored(entry)),
+            Key::Job(name) => set(&mut self.jobs, name, decode_stored(entry)),
+            Key::Task(job, n) => set(&mut self.tasks, (job, n), decode_stored(entry)),
+            Key::Grant(node, job, n) => set(&mut self.grants, (node, job, n), decode_stored(entry)),
+            Key::Licences(name) => set(&mut self.licences, name, decode_value(entry)),
+            Key::Queue(name) => set(&mut self.queues, name, decode_value(entry)),
+            Key::Drain(node) => set(&mut self.drains, node, decode_value(entry)),
+            Key::Load(name) => set(&mut self.loads, name, decode_stored(entry)),
+            Key::QueryResults => self.query_results = decode_value(entry).unwrap_or_default(),
+            Key::ReservationRequest(id) => {
+                set(&mut self.reservation_requests, id, decode_stored(entry))
+            }
+            Key::Reservation(id) => set(&mut self.reservations, id, decode_stored(entry)),
+            Key::Volume(name, n) => set(&mut self.volumes, (name, n), decode_stored(entry)),
+            Key::PendingLoad(name, n) => {
+                set(&mut self.pending_loads, (name, n), decode_stored(entry))
+            }
+        }
+    }
+
+    /// Returns a task's record, if it was ever placed.
+    pub fn task(&self, job: &str, number: u32) -> Option<&TaskRecord> {
+        self.tasks.get(&(job.to_owned(), number)).map(|stored| &stored.record)
+    }
+
+    /// Returns whether a task is pending.
+    pub fn is_pending(&self, job: &JobRecord, number: u32) -> bool {
+        let state = self.task(&job.job.name, number).map(|task| &task.state);
+        let ended = matches!(state, Some(TaskState::Ended { .. }));
+        !job.stopped
+            && (matches!(state, None | Some(TaskState::Waiting)) || job.job.is_service && ended)
+            && job.job.schedule.is_none()
+            && !self.is_vacant(&job.job, number)
+    }
+
+    /// Returns a pending task's remaining restart backoff or replacement delay, ms.
+    fn backoff_ms(&self, job: &str, number: u32, now_ms: u64) -> u64 {
+        let Some(task) = self.task(job, number) else { return 0 };
+        let runnable = self.jobs.get(job).and_then(|stored| stored.record.runnable());
+        let version = runnable.map_or(0, |(version, _)| version);
+        // A new version does not inherit the old one's backoff.
+        let backoff = task.backoff.as_ref().filter(|backoff| backoff.version == version);
+        let backoff_ms = backoff.map_or(0, |backoff| backoff.remaining_ms(now_ms));
+        backoff_ms.max(self.replacement_wait_ms(task, now_ms))
+    }
+
+    /// Returns the time until the scheduler's next timer fires, ms.
+    pub(crate) fn next_timer_ms(&self, now_ms: u64) -> Option<u64> {
+        let pending =
+            self.tasks.iter().filter(|(_, stored)| stored.record.state == TaskState::Waiting);
+        let delay_ms =
+            |((job, number), _): (&(String, u32), _)| self.backoff_ms(job, *number, now_ms);
+        let delays_ms = pending.map(delay_ms).filter(|delay_ms| *delay_ms > 0);
+        let timers = [
+            self.rollout_timer_ms(now_ms),
+            self.autoscale_timer_ms(),
+            self.schedule_timer_ms(now_ms),
+        ];
+        delays_ms.chain(timers.into_iter().flatten()).min()
+    }
+
+    /// Returns whether none of a job's tasks will run again.
+    pub fn has_ended(&self, job: &JobRecord) -> bool {
+        if job.job.is_service || job.job.schedule.is_some() {
+            return job.stopped && !self.grants.keys().any(|(_, name, _)| *name == job.job.name);
+        }
+        let has_ended = |number| match self.task(&job.job.name, number).map(|task| &task.state) {
+            Some(TaskState::Ended { .. }) => true,
+            Some(TaskState::Granted { .. } | TaskState::Running { .. }) => false,
+            Some(TaskState::Waiting) | None => job.stopped,
+        };
+        (0..job.job.count).all(has_ended)
+    }
+
+    /// Returns the median run time of each job's successful tasks.
+    fn median_run_ms(&self) -> BTreeMap<&str, u64> {
+        let mut by_job: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
+        for ((job, _), stored) in &self.tasks {
+            if let TaskState::Ended { end, ran_ms: ran_ms @ 1.., .. } = &stored.record.state
+                && end.is_success()
+            {
+                by_job.entry(job).or_default().push(*ran_ms);
+            }
+        }
+        let median = |(job, mut ran): (_, Vec<u64>)| {
+            ran.sort_unstable();
+            (job, ran[ran.len() / 2])
+        };
+        by_job.into_iter().map(median).collect()
+    }
+
+    /// Returns whether a placed task has not started yet or, for a service instance, is not healthy
+    /// yet.
+    fn is_starting(&self, job: &str, number: u32) -> bool {
+        let is_service = self.jobs.get(job).is_some_and(|stored| stored.record.job.is_service);
+        self.task(job, number).is_none_or(|task| {
+            !matches!(task.state, TaskState::Running { .. })
+                || is_service && task.healthy_ms.is_none()
+        })
+    }
+
+    /// Lists the placed tasks for the placement algorithm.
+    pub(crate) fn running_tasks(&self) -> Vec<RunningTask> {
+        let medians = self.median_run_ms();
+        let running = |((node, job, task), stored): (&GrantKey, &Stored<Grant>)| RunningTask {
+            job: job.clone(),
+            application: (self.jobs.get(job))
+                .map_or(String::new(), |stored| stored.record.job.stored_application()),
+            task: *task,
+            node: node.clone(),
+            allocation: stored
+                .record
+                .extras
+                .to_allocation(stored.record.cores_milli, stored.record.memory),
+            queue: stored.record.queue.clone(),
+            priority: stored.record.priority,
+            since: stored.created.unsigned_abs(),
+            ends_ms: stored.record.ends_ms,
+            expected_end_ms: medians
+                .get(&**job)
+                .map(|ms| stored.record.since_ms.saturating_add(*ms)),
+            // An instance with volumes cannot run anywhere else.
+            protected_tasks: if stored.record.extras.volumes.is_empty() {
+                self.jobs.get(job).map_or(0, |stored| stored.record.job.protected_tasks)
+            } else {
+                u32::MAX
+            },
+            stopping: stored.record.stop_reason.is_some(),
+            starting: self.is_starting(job, *task),
+            // A rollout's extra task is temporary.
+            temporary: (self.jobs.get(job)).is_some_and(|stored| *task >= stored.record.job.count),
+            // Not needed: the grant expires together with its node's offer.
+            machine: String::new(),
+            is_reservation: false,
+        };
+        self.grants.iter().map(running).collect()
+    }
+
+    /// Builds the input for the placement algorithm.
+    pub fn cluster_state(&self, now_ms: u64) -> ClusterState {
+        self.state_with(self.pending_tasks(now_ms), now_ms)
+    }
+
+    /// Like `cluster_state`, but returns `None` if there is nothing to place.
+    pub(crate) fn state_if_pending(&self, now_ms: u64) -> Option<ClusterState> {
+        let pending = self.pending_tasks(now_ms);
+        let has_pending_reservations =
+            self.reservation_requests.keys().any(|id| !self.reservations.contains_key(id));
+        (has_pending_reservations || !pending.is_empty()).then(|| self.state_with(pending, now_ms))
+    }
+
+    fn state_with(&self, mut pending: Vec<PlacementRequest>, now_ms: u64) -> ClusterState {
+        let reservation_task = |stored: &Stored<GrantedReservation>| RunningTask {
+            // For display only.
+            job: stored.record.owner.chars().filter(|c| !c.is_control()).collect(),
+            node: stored.record.node.clone(),
+            allocation: stored.record.allocation.clone(),
+            queue: stored.record.queue.clone(),
+            since: stored.created.unsigned_abs(),
+            machine: stored.record.machine.clone(),
+            is_reservation: true,
+            ..RunningTask::default()
+        };
+        let pending_reservations =
+            self.reservation_requests.iter().filter(|(id, _)| !self.reservations.contains_key(*id));
+        let offers = self.offers.iter().map(|(node, stored)| {
+            let mut offer = offer(node, &stored.record);
+            offer.attributes.extend(self.drains.get(node).map(|_| drain::attribute()));
+            offer
+        });
+        let offers: Vec<_> = offers.collect();
+        let reserved_capacity = self.reserved_capacity(&pending, &offers);
+        pending
+            .extend(pending_reservations.map(|(id, stored)| self.reservation_request(id, stored)));
+        ClusterState {
+            offers,
+            settled: self.settled_usage.clone(),
+            running: self
+                .running_tasks()
+                .into_iter()
+                .chain(self.reservations.values().map(reservation_task))
+                .chain(reserved_capacity)
+                .collect(),
+            pending,
+            queues: self.queues.clone(),
+            licences: self.licences.iter().map(|(name, l)| (name.clone(), l.count)).collect(),
+            now_ms,
+        }
+    }
+
+    /// Builds the placement requests of the tasks that can start now.
+    fn pending_tasks(&self, now_ms: u64) -> Vec<PlacementRequest> {
+        let services = self.service_task_counts();
+        let disk = self.disk_constraint();
+        let mut requests = Vec::new();
+        for stored in self.jobs.values() {
+            let Some((_, job)) = stored.record.runnable() else { continue };
+            let count = services.get(&*job.name).copied().unwrap_or(job.count);
+            let numbers = (0..count).filter(|number| {
+                self.is_pending(&stored.record, *number)
+                    && self.backoff_ms(&job.name, *number, now_ms) == 0
+            });
+            let mut tasks: Vec<u32> = numbers.collect();
+            self.retain_placeable(job, &mut tasks);
+            // A batch job's record is written only at submission and when it is stopped.
+            let since = stored.modified.unsigned_abs();
+            let request = |tasks: Vec<u32>| self.request_with(job, tasks, since, disk.as_ref());
+            if !job.gang {
+                requests.extend(tasks.into_iter().map(|task| request(vec![task])));
+            } else if !tasks.is_empty() {
+                requests.push(request(tasks));
+            }
+        }
+        requests
+    }
+
+    /// Returns the constraint that excludes draining nodes, if there are any.
+    fn drain_constraint(&self) -> Option<Constraint> {
+        (!self.drains.is_empty()).then(drain::not_draining)
+    }
+
+    /// Builds the placement request for some of a job's tasks.
+    pub(crate) fn request(&self, job: &Job, tasks: Vec<u32>, since: u64) -> PlacementRequest {
+        self.request_with(job, tasks, since, self.disk_constraint().as_ref())
+    }
+
+    /// Builds a request with a precomputed disk constraint, since computing it scans all offers.
+    fn request_with(
+        &self,
+        job: &Job,
+        tasks: Vec<u32>,
+        since: u64,
+        disk: Option<&Constraint>,
+    ) -> PlacementRequest {
+        let first = tasks.first().copied().unwrap_or(0);
+        let mut constraints = job.constraints();
+        constraints.extend(self.volume_constraints(job, first));
+        constraints.extend(self.every_node_constraint(job, first));
+        constraints
+            .extend(self.drain_constraint().filter(|_| !self.is_exempt_from_drain(job, first)));
+        // An instance whose volume exists can run nowhere else, so it restarts on a full node too.
+        let is_movable = self.volumes_of(job, first).next().is_none();
+        constraints.extend(disk.filter(|_| is_movable).cloned());
+        PlacementRequest {
+            job: job.name.clone(),
+            application: job.stored_application(),
+            preferred_nodes: tasks
+                .first()
+                .map(|task| job.locality.preferred_nodes(*task))
+                .unwrap_or_default(),
+            tasks,
+            requirements: self.requirements_of(job, first),
+            constraints,
+            queue: job.queue.clone(),
+            priority: job.priority,
+            since,
+            run_ms: job.run_s.map(|s| s.saturating_mul(1_000)),
+            preferences: job.preferences.clone(),
+            spread: job.is_service,
+        }
+    }
+
+    fn reservation_request(
+        &self,
+        id: &str,
+        stored: &Stored<ReservationRequest>,
+    ) -> PlacementRequest {
+        let request = &stored.record;
+        PlacementRequest {
+            job: format!("{RESERVATION_PREFIX}{id}"),
+            application: String::new(),
+            tasks: vec![0],
+            requirements: request.requirements.clone(),
+            constraints: request
+                .constraints
+                .iter()
+                .cloned()
+                .chain(self.drain_constraint())
+                .chain(self.disk_constraint())
+                .collect(),
+            queue: request.queue.clone(),
+            priority: request.priority,
+            since: stored.created.unsigned_abs(),
+            run_ms: None,
+            preferences: Preferences::default(),
+            spread: false,
+            preferred_nodes: Vec::new(),
+        }
+    }
+}
+
+fn offer(node: &str, offer: &NodeOffer) -> synod_jobs_placement::Offer {
+    synod_jobs_placement::Offer {
+        node: node.to_owned(),
+        machine: offer.machine.clone(),
+        total: Resources {
+            cores: offer.cores_milli,
+            memory: offer.memory,
+            disk: offer.disk,
+            bandwidth: offer.bandwidth,
+            gpus: 0,
+        },
+        gpus: offer.gpus.clone(),
+        ports: offer.ports,
+        attributes: offer.attributes.clone(),
+    }
+}

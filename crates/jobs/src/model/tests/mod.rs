@@ -1,0 +1,10 @@
+//! Tests of the whole model, on an in-memory keyspace.
+
+pub(crate) mod fake_keyspace;
+pub(crate) mod fault_simulation;
+mod fleet_simulation;
+pub(crate) mod incremental;
+mod lifecycle;
+pub(crate) mod rollout;
+mod volume;
+mod volume_load;

@@ -1,0 +1,134 @@
+//! Orphans: the directories of volumes that no record assigns to their node. They remain when a
+//! node is renamed, when a volume is abandoned while its node is down, and after a restore.
+
+use crate::model::state::keys;
+use crate::model::state::records::encode;
+use crate::{Job, JobSnapshot, JobWrite, VolumeCondition, VolumeKey, VolumeRecord};
+use serde::{Deserialize, Serialize};
+use synod_client::Change;
+use synod_jobs_placement::validate_name;
+
+/// Identifies a volume's directory.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct VolumeId {
+    /// The volume's name.
+    pub name: String,
+    /// The number of the instance that it belongs to.
+    pub instance: u32,
+    /// Its creation time, which tells it from its namesakes.
+    pub created_ms: u64,
+}
+
+impl VolumeId {
+    /// Identifies the volume that a record describes.
+    pub fn new((name, instance): &VolumeKey, record: &VolumeRecord) -> VolumeId {
+        VolumeId { name: name.clone(), instance: *instance, created_ms: record.created_ms }
+    }
+
+    /// Returns the name of the volume's directory.
+    pub fn dir_name(&self) -> String {
+        format!("{}.{}.{}", self.name, self.instance, self.created_ms)
+    }
+
+    /// Parses the result of [`VolumeId::dir_name`].
+    pub fn from_dir_name(dir: &str) -> Option<VolumeId> {
+        let (rest, created_ms) = dir.rsplit_once('.')?;
+        let (name, instance) = rest.rsplit_once('.')?;
+        validate_name("volume", name).ok()?;
+        let (instance, created_ms) = (instance.parse().ok()?, created_ms.parse().ok()?);
+        Some(VolumeId { name: name.into(), instance, created_ms })
+    }
+
+    /// Returns the volume's name and instance number.
+    pub fn key(&self) -> VolumeKey {
+        (self.name.clone(), self.instance)
+    }
+
+    /// Returns whether this is the volume that a record describes, on whichever node.
+    pub fn is(&self, key: &VolumeKey, record: &VolumeRecord) -> bool {
+        *self == VolumeId::new(key, record)
+    }
+}
+
+impl JobSnapshot {
+    /// Returns whether a record assigns a directory to this node.
+    pub fn is_assigned(&self, node: &str, id: &VolumeId) -> bool {
+        let record = self.volumes.get(&id.key()).map(|stored| &stored.record);
+        record.is_some_and(|record| record.node == node && record.created_ms == id.created_ms)
+    }
+
+    /// Returns the orphans of the nodes that are up, each with its node.
+    pub fn orphaned_volumes(&self) -> impl Iterator<Item = (&str, &VolumeId)> {
+        let reported = self.offers.iter().flat_map(|(node, offer)| {
+            offer.record.orphaned_volumes.iter().map(move |id| (node.as_str(), id))
+        });
+        reported.filter(|(node, id)| !self.is_assigned(node, id))
+    }
+
+    /// Describes the orphans that have the name of one of a job's volumes that does not exist, or
+    /// whose data is lost. Such an orphan may have the data that the job needs.
+    pub fn describe_namesake_orphans(&self, job: &Job) -> Vec<String> {
+        let describe = |(node, orphan): (&str, &VolumeId)| {
+            let key = orphan.key();
+            let condition = self.volume_condition(&job.name, &key);
+            let is_wanted = job.mounts(&key.0) && key.1 < job.count && !condition.has_data();
+            (is_wanted && !matches!(condition, VolumeCondition::Stranded(_))).then(|| {
+                let (label, created_ms) = (keys::label(&key), orphan.created_ms);
+                format!(
+                    "{node} has other data of a volume {label}; to use that data, run `synod volume \
+                     adopt {node} {label} --created {created_ms} --replace`"
+                )
+            })
+        };
+        self.orphaned_volumes().filter_map(describe).collect()
+    }
+
+    /// Builds the write that makes an orphan its volume's directory again. Without `replace`, it
+    /// must not take the place of other data. A directory that it displaces becomes an orphan.
+    pub fn adopt_volume(
+        &self,
+        node: &str,
+        orphan: &VolumeId,
+        replace: bool,
+        now_ms: u64,
+    ) -> Result<JobWrite, String> {
+        let (key, mut write) = (orphan.key(), JobWrite::fenced(self, now_ms));
+        let (stored, user) = (self.volumes.get(&key), self.volume_user(&key));
+        let current = stored.map(|stored| &stored.record);
+        if let Some(current) = current.filter(|_| !replace) {
+            let is_lost = !self.offers.contains_key(&current.node)
+                || self.lacks_volume_data(user.unwrap_or_default(), &key);
+            if !(orphan.is(&key, current) && is_lost) {
+                return Err(format!(
+                    "volume {} has other data on {}. With --replace, its service switches to the \
+                     orphan, and that data becomes an orphan",
+                    keys::label(&key),
+                    current.node
+                ));
+            }
+        }
+        if current.is_some_and(|current| current.removing) {
+            return Err(format!("volume {} is being removed", keys::label(&key)));
+        }
+        let mut jobs = self.jobs.values().map(|stored| &stored.record.job);
+        let owner = jobs.find(|job| job.volumes.iter().any(|mount| mount.name == key.0));
+        let application = owner.map(|job| job.stored_application()).unwrap_or_default();
+        let record = VolumeRecord {
+            node: node.to_owned(),
+            created_ms: orphan.created_ms,
+            initialized: true,
+            loaded_from: String::new(),
+            ..current.cloned().unwrap_or(VolumeRecord { application, ..VolumeRecord::default() })
+        };
+        write.require(keys::volume(&key.0, key.1), stored);
+        write.changes.push(Change::Put(keys::volume(&key.0, key.1), encode(&record), 0));
+        // An unfinished load has written only to the recorded directory.
+        if current.is_none_or(|current| !orphan.is(&key, current)) {
+            write.changes.push(Change::Delete(keys::pending_load(&key.0, key.1)));
+        }
+        if let Some(job) = user {
+            write.restart(self, job, key.1);
+        }
+        Ok(write)
+    }
+}

@@ -1,0 +1,132 @@
+//! Copies an image from another registry into the cluster's.
+
+mod login;
+mod repository;
+
+pub use login::RegistryLogin;
+pub use repository::Repository;
+
+use crate::S3Account;
+use bytes::Bytes;
+use repository::Source;
+use ring::digest::{SHA256, digest};
+use serde_json::Value;
+use synod_oci::{Descriptor, Digest, Manifest};
+
+/// A request to copy an image. Names, tags and digests must be valid.
+pub struct ImageCopy<'a> {
+    /// The source registry's `HOST` or `HOST:PORT`. TLS is used unless it is a loopback address.
+    pub host: &'a str,
+    /// The source repository.
+    pub repository: &'a str,
+    /// The source tag or digest.
+    pub reference: &'a str,
+    /// The repository of the copy.
+    pub copy_repository: &'a str,
+    /// The tag of the copy.
+    pub copy_tag: &'a str,
+    /// The architectures to copy from a multi-platform image, in Rust's naming.
+    pub architectures: &'a [String],
+    /// The credentials for the source registry, if there are any.
+    pub login: Option<RegistryLogin>,
+}
+
+/// A manifest, as its registry sent it.
+struct Fetched {
+    media_type: String,
+    text: Bytes,
+    manifest: Manifest,
+}
+
+fn digest_of(content: &[u8]) -> Digest {
+    Digest::from_sha256(digest(&SHA256, content).as_ref())
+}
+
+impl ImageCopy<'_> {
+    /// Copies the blobs that the cluster lacks, and returns the copy's digest. The tag is written
+    /// last, so a failed copy leaves no image behind. `on_blob` is called before each transfer.
+    pub async fn run(
+        &self,
+        account: &S3Account,
+        on_blob: &dyn Fn(&Descriptor),
+    ) -> Result<Digest, String> {
+        let mut source = Source::new(self.host, self.repository, self.login.clone())?;
+        let destination = Repository::new(account, self.copy_repository)?;
+        let mut top = fetch(&mut source, self.reference).await?;
+        if let Manifest::Index(entries) = &top.manifest {
+            let chosen = select_platforms(entries, self.architectures)?;
+            for entry in chosen.iter().map(|index| &entries[*index]) {
+                let digest = entry.digest.as_str();
+                let image = fetch(&mut source, digest).await?;
+                copy_blobs(&mut source, &destination, &image.manifest, on_blob).await?;
+                destination.put_manifest(digest, &image.media_type, image.text).await?;
+            }
+            // The cluster's registry accepts an index only if it has every manifest that the index
+            // lists.
+            if chosen.len() < entries.len() {
+                top.text = keep_entries(&top.text, &chosen)?;
+            }
+        } else {
+            copy_blobs(&mut source, &destination, &top.manifest, on_blob).await?;
+        }
+        let digest = digest_of(&top.text);
+        destination.put_manifest(self.copy_tag, &top.media_type, top.text).await?;
+        Ok(digest)
+    }
+}
+
+/// Fetches a manifest, and verifies it if `reference` is a digest.
+async fn fetch(source: &mut Source, reference: &str) -> Result<Fetched, String> {
+    let (media_type, text) = source.manifest(reference).await?;
+    if reference.parse::<Digest>().is_ok_and(|wanted| wanted != digest_of(&text)) {
+        return Err(format!("the manifest does not match its digest {reference}"));
+    }
+    let manifest = Manifest::parse(&media_type, &text)?;
+    Ok(Fetched { media_type, text, manifest })
+}
+
+async fn copy_blobs(
+    source: &mut Source,
+    destination: &Repository,
+    image: &Manifest,
+    on_blob: &dyn Fn(&Descriptor),
+) -> Result<(), String> {
+    if matches!(image, Manifest::Index(_)) {
+        return Err("nested image indexes are not supported".into());
+    }
+    for blob in image.required_blobs() {
+        if !destination.has_blob(&blob.digest).await? {
+            on_blob(blob);
+            destination.put_blob(blob, source.blob(&blob.digest).await?).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the positions of the entries that nodes of these architectures would run.
+fn select_platforms(
+    entries: &[Descriptor],
+    architectures: &[String],
+) -> Result<Vec<usize>, String> {
+    let position = |architecture: &String| {
+        let chosen = Descriptor::select(entries, architecture)?;
+        entries.iter().position(|entry| entry == chosen)
+    };
+    let mut chosen: Vec<usize> = architectures.iter().filter_map(position).collect();
+    chosen.sort_unstable();
+    chosen.dedup();
+    if chosen.is_empty() {
+        Err(format!("no image found for Linux on {}", architectures.join(" or ")))
+    } else {
+        Ok(chosen)
+    }
+}
+
+/// Returns an index with only the entries at these positions.
+fn keep_entries(index: &[u8], chosen: &[usize]) -> Result<Bytes, String> {
+    let mut index: Value = serde_json::from_slice(index).map_err(|e| e.to_string())?;
+    let manifests: Value =
+        chosen.iter().map(|position| index["manifests"][*position].clone()).collect();
+    *index.get_mut("manifests").ok_or("the index has no manifests")? = manifests;
+    Ok(index.to_string().into())
+}

@@ -1,0 +1,30 @@
+//! A blocking client for any S3-compatible store, and for image registries.
+//!
+//! **Why a crate**: jobs and MapReduce need a client, but no server. The server shares its
+//! signing, XML and time formats.
+//!
+//! **Invariants**
+//! - Each request's signature covers the SHA-256 of its body, so corruption in transit is detected.
+//! - A reader gets the bytes of one version of an object, or an error.
+//! - An upload becomes visible atomically on [`S3Client::complete`].
+
+mod account;
+pub mod cluster;
+mod images;
+mod nodes;
+mod objects;
+mod reader;
+pub mod signing;
+pub mod time;
+mod transport;
+mod upload;
+mod url;
+pub mod xml;
+
+pub use account::{ENV_VARIABLES, KeyPair, S3Account};
+pub use images::{ImageCopy, RegistryLogin, Repository};
+pub use objects::{Listing, ObjectInfo};
+pub use reader::ObjectReader;
+pub use transport::S3Client;
+pub use upload::PendingUpload;
+pub use url::S3Url;

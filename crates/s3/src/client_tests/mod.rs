@@ -1,0 +1,4 @@
+//! Tests of `synod-s3-client` against this server.
+
+mod images;
+mod objects;
