@@ -38,26 +38,48 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-testkit", 4, &[]),
     ("synod-client", 4, &[]),
     ("synod-jobs-placement", 1, &[]),
-    ("synod-jobs-containers", 4, &["synod-client", "synod-s3"]),
+    ("synod-jobs-containers", 4, &["synod-client", "synod-s3-client"]),
     ("synod-compose", 4, &["synod-jobs"]),
-    ("synod-jobs", 4, &["synod-client", "synod-supervisor", "synod-jobs-containers"]),
+    ("synod-jobs", 4, &["synod-client", "synod-jobs-containers", "synod-s3-client"]),
+    (
+        "synod-jobs-agent",
+        4,
+        &["synod-client", "synod-jobs", "synod-jobs-containers", "synod-supervisor"],
+    ),
+    (
+        "synod-api-jobs",
+        4,
+        &[
+            "synod-client",
+            "synod-console",
+            "synod-proxy",
+            "synod-jobs",
+            "synod-jobs-agent",
+            "synod-s3",
+            "synod-s3-client",
+        ],
+    ),
+    ("synod-join", 4, &["synod-client", "synod-jobs", "synod-supervisor"]),
+    ("synod-diagnose-services", 4, &["synod-console", "synod-jobs", "synod-monitor", "synod-s3"]),
     ("synod-diagnose-collector", 4, &[]),
-    ("synod-console", 4, &["synod-diagnose-collector"]),
+    ("synod-console", 4, &["synod-client", "synod-diagnose-collector"]),
     ("synod-proxy-balance", 1, &[]),
     ("synod-proxy", 4, &["synod-client"]),
     ("synod-kv-twophase", 1, &["synod-kv-state"]),
     ("synod-s3-placement", 1, &[]),
     ("synod-s3-md5", 1, &[]),
     ("synod-oci", 1, &[]),
-    ("synod-s3", 4, &["synod-client"]),
-    ("synod-backup", 4, &["synod-s3"]),
+    ("synod-s3-client", 4, &[]),
+    ("synod-s3", 4, &["synod-client", "synod-s3-client"]),
+    ("synod-backup", 4, &["synod-s3", "synod-s3-client"]),
     ("synod-mapreduce", 1, &[]),
-    ("synod-mapreduce-runner", 4, &["synod-s3"]),
+    ("synod-mapreduce-runner", 4, &["synod-s3-client"]),
     ("synod-supervisor", 4, &["synod-client"]),
     ("synod-server", 5, &[]),
-    ("synod-cli", 5, &["synod-server"]),
+    ("synod-cli", 5, &[]),
+    ("synod-cli-tools", 5, &["synod-server", "synod-cli"]),
     ("synod-bench", 5, &[]),
-    ("synod", 5, &["synod-server", "synod-cli", "synod-bench"]),
+    ("synod", 5, &["synod-server", "synod-cli", "synod-cli-tools", "synod-bench"]),
     ("xtask", 6, &[]),
 ];
 
@@ -100,12 +122,12 @@ const BANNED: [(&str, &str); 10] = [
 /// The pure core of `crates/jobs`. It also leaves logging to its callers.
 const JOBS_MODEL: &str = "crates/jobs/src/model/";
 
-/// Directories of `crates/jobs`, and the modules of that crate that each must not import from.
-const JOBS_LAYERS: [(&str, &[&str]); 3] = [
-    (JOBS_MODEL, &["scheduler", "agent", "client", "node", "clock"]),
-    ("crates/jobs/src/scheduler/", &["agent"]),
-    ("crates/jobs/src/agent/", &["scheduler"]),
-];
+/// The modules of `crates/jobs` that its model must not import from.
+const JOBS_SHELL: [&str; 3] = ["client", "clock", "images"];
+
+/// Crates that the client commands must not depend on, so that a change to the agent does not
+/// recompile them.
+const NOT_FOR_CLIENTS: [&str; 2] = ["synod-jobs-agent", "synod-api-jobs"];
 
 /// Maximum line counts of a source file and a function.
 const FILE_LINES_MAX: usize = 700;
@@ -193,7 +215,8 @@ fn check_layers(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
             let to = dep["name"].as_str().unwrap_or("");
             let Some((below, _)) = known.get(to) else { continue };
             let dev = dep["kind"].as_str() == Some("dev");
-            if below >= layer && !same.contains(&to) && !dev {
+            let is_barred = name == "synod-cli" && NOT_FOR_CLIENTS.contains(&to);
+            if (below >= layer && !same.contains(&to) || is_barred) && !dev {
                 findings.push(format!("{name} (L{layer}) must not depend on {to} (L{below})"));
             }
         }
@@ -250,13 +273,13 @@ fn check_banned(name: &str, text: &str, findings: &mut Vec<String>) {
 
 /// Checks [`JOBS_LAYERS`], including the names that `lib`, the crate's root, re-exports.
 fn check_jobs_imports(name: &str, text: &str, lib: &str, findings: &mut Vec<String>) {
-    let Some((_, modules)) = JOBS_LAYERS.iter().find(|(dir, _)| name.starts_with(dir)) else {
+    if !name.starts_with(JOBS_MODEL) {
         return;
-    };
+    }
     let lines: Vec<&str> = text.lines().map(|line| line.split("//").next().unwrap_or("")).collect();
     let code = lines.join("\n");
-    for module in *modules {
-        let mut banned = BTreeSet::from([*module]);
+    for module in JOBS_SHELL {
+        let mut banned = BTreeSet::from([module]);
         for export in lib.split(&format!("pub use {module}::")).skip(1) {
             let path = export.split(';').next().unwrap_or("");
             banned.extend(identifiers(path.rsplit("::").next().unwrap_or("")));
@@ -368,11 +391,9 @@ mod tests {
             ("model", "use crate::{Job, model::keys};\nfn f(now_ms: u64, node: u8) {}", 0),
             ("model", "use crate::{\n    Job, JobClient,\n};", 1),
             ("model", "let now = crate::now_ms();", 1),
-            ("model", "use super::super::agent::adopt;", 1),
+            ("model", "use super::super::images::pin_image;", 1),
             ("model", "use tracing::Level;\nuse tokio::sync;", 2),
-            ("agent", "use crate::scheduler::leader;", 1),
-            ("agent", "use crate::now_ms;\nuse tracing::Level;", 0),
-            ("scheduler", "use crate::{Job, agent::shim};", 1),
+            ("logs", "use crate::now_ms;\nuse tracing::Level;", 0),
         ] {
             let (name, mut findings) = (format!("crates/jobs/src/{dir}/x.rs"), Vec::new());
             super::check_banned(&name, text, &mut findings);
