@@ -376,31 +376,9 @@ pub fn number_field(json: &Value, name: &str) -> Result<u64> {
     }
 }
 
-/// Parses a duration in Go's notation, such as `1m30s` or `0.5s`, unless it is negative.
+/// Parses a duration in Go's notation.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    if text == "0" {
-        return Some(Duration::ZERO);
-    }
-    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let (mut nanos, mut rest) = (0.0, text);
-    loop {
-        let (number, tail) = rest.split_at(rest.find(|c| !is_numeric(c))?);
-        let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));
-        let scale = match unit {
-            "ns" => 1.0,
-            "us" | "µs" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 60e9,
-            "h" => 3_600e9,
-            _ => return None,
-        };
-        nanos += number.parse::<f64>().ok()? * scale;
-        if tail.is_empty() {
-            return Some(Duration::from_nanos(f64::round(nanos) as u64));
-        }
-        rest = tail;
-    }
+    synod_base::parse_duration_ns(text).map(Duration::from_nanos)
 }
 
 #[cfg(test)]
@@ -485,15 +463,5 @@ mod tests {
         headers.insert("x-consul-token", HeaderValue::from_static("two"));
         assert_eq!(token(&empty, &headers).as_deref(), Some("two"));
         assert_eq!(token(&tokens, &headers).as_deref(), Some("a:b"));
-    }
-
-    #[test]
-    fn durations_follow_go() {
-        for (text, us) in [("1m30s", 90_000_000), ("0.001s", 1_000), ("5µs", 5), ("0", 0)] {
-            assert_eq!(parse_duration(text), Some(Duration::from_micros(us)), "{text}");
-        }
-        for bad in ["", "5", "s", "5d", "-5s", "1.2.3s"] {
-            assert_eq!(parse_duration(bad), None, "{bad}");
-        }
     }
 }

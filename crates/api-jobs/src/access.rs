@@ -185,10 +185,21 @@ impl Permissions<'_> {
     }
 
     fn check_scheduling(&self, job: &Job) -> Result<(), JobError> {
+        // There is no `..`, so that a new field does not compile until you decide who may set it.
+        #[rustfmt::skip]
+        let Job {
+            queue, priority, isolation,
+            // `check_job` and `check_inputs` check these.
+            name: _, application: _, scaling: _, volumes: _, extras: _, env_from: _, image: _,
+            // An application may set these as it likes.
+            command: _, env: _, count: _, gang: _, cores_milli: _, memory: _, memory_max: _,
+            run_s: _, reruns: _, constraints: _, preferences: _, locality: _, protected_tasks: _,
+            is_service: _, at_most_once: _, check_path: _, check: _, tcp: _, stop_first: _, stop: _,
+            user: _, schedule: _, release_command: _, every_node: _, restart_unhealthy_ms: _,
+            min_healthy_ms: _, absent_volumes: _,
+        } = job;
         let (application, default) = (job.application_name(), Job::default());
-        if job.queue != application
-            && (job.queue != default.queue || job.priority > default.priority)
-        {
+        if queue != application && (*queue != default.queue || *priority > default.priority) {
             return deny(format!(
                 "application {application:?} may use only the queue {:?} up to \
                  priority {}, or its own queue (--queue {application}) with any priority",
@@ -197,14 +208,14 @@ impl Permissions<'_> {
         }
         // A program without isolation can read the worker's credentials and its neighbours' data.
         let unconfined = single_key(unconfined_key(application));
-        if job.isolation.is_none() && !self.has_permission(&unconfined, KeyPermission::Write) {
+        if isolation.is_none() && !self.has_permission(&unconfined, KeyPermission::Write) {
             return deny(format!(
                 "application {application:?} may run only isolated containers: use --image, \
                  or ask an administrator to run `synod role grant-application --unconfined`"
             ));
         }
         // On a shared network, a service can call other applications and answer to their names.
-        for network in job.isolation.iter().flat_map(|isolation| &isolation.networks) {
+        for network in isolation.iter().flat_map(|isolation| &isolation.networks) {
             let key = single_key(network_key(application, &network.name));
             if network.shared && !self.has_permission(&key, KeyPermission::Write) {
                 return deny(format!(

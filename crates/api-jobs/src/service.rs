@@ -59,9 +59,27 @@ fn is_blank(value: &Value) -> bool {
     }
 }
 
+/// The fields of a spec that are stored under another name, which requests may use too.
+const STORED_NAMES: [(&str, &str); 6] = [
+    ("service", "stays"),
+    ("gang", "together"),
+    ("preferences", "wishes"),
+    ("locality", "near"),
+    ("protected_tasks", "keeps"),
+    ("at_most_once", "once"),
+];
+
 /// Fills in the defaults of a request's spec. A field that this node would drop is an error.
 fn complete_spec(spec: &mut Value) -> Result<(), JobError> {
-    let overrides: Map<String, Value> = parse(spec.take())?;
+    let mut overrides: Map<String, Value> = parse(spec.take())?;
+    for (name, stored) in STORED_NAMES {
+        let Some(value) = overrides.remove(name) else { continue };
+        if overrides.insert(stored.into(), value).is_some() {
+            return Err(JobError::Invalid(format!(
+                "{name:?} and {stored:?} are the same field: set only one"
+            )));
+        }
+    }
     let mut fields: Map<String, Value> = parse(json!(Job::default()))?;
     fields.extend(overrides.clone());
     let job: Job = parse(Value::Object(fields))?;
@@ -210,5 +228,16 @@ mod tests {
         let error = complete_spec(&mut json!({ "name": "a", "replicas": 3 })).expect_err("a typo");
         assert!(error.to_string().contains("\"replicas\""), "{error}");
         assert!(complete_spec(&mut json!("a")).is_err());
+    }
+
+    #[test]
+    fn field_has_its_standard_and_its_stored_name() {
+        let mut standard =
+            json!({ "name": "a", "service": true, "gang": true, "protected_tasks": 2 });
+        let mut stored = json!({ "name": "a", "stays": true, "together": true, "keeps": 2 });
+        complete_spec(&mut standard).unwrap();
+        complete_spec(&mut stored).unwrap();
+        assert_eq!((&standard, &standard["stays"]), (&stored, &json!(true)));
+        assert!(complete_spec(&mut json!({ "service": true, "stays": false })).is_err());
     }
 }

@@ -1,5 +1,5 @@
-//! Utilities shared by all layers: IDs, ticks, seeded randomness, checksums, the binary codec, and
-//! helpers for user-written text files.
+//! Utilities shared by all layers: IDs, ticks, seeded randomness, checksums, the binary codec,
+//! dates, and helpers for user-written text files.
 //!
 //! **Why a crate**: the pure layers can depend on it without gaining access to I/O.
 //!
@@ -10,12 +10,14 @@
 
 mod checksum;
 pub mod codec;
+mod dates;
 mod id;
 mod planted_bugs;
 mod rng;
 mod text;
 
 pub use checksum::{crc32c, crc32c_concat, hash64};
+pub use dates::{civil_from_days, month_start, parse_duration_ns};
 pub use id::{CellId, NodeId, Tick};
 pub use planted_bugs::is_planted;
 #[cfg(feature = "planted")]

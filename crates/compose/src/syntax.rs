@@ -38,26 +38,10 @@ fn split_number(text: &str) -> Option<(f64, &str)> {
 
 /// Parses a duration such as `1m30s` into milliseconds, rounding up.
 pub(crate) fn duration_ms(value: &Value) -> Result<u64, String> {
-    const UNITS: [(&str, f64); 7] = [
-        ("ns", 1e-6),
-        ("us", 1e-3),
-        ("µs", 1e-3),
-        ("ms", 1.0),
-        ("s", 1e3),
-        ("m", 6e4),
-        ("h", 36e5),
-    ];
     let text = scalar(value)?;
-    let invalid = || format!("{text:?} is not a duration such as 10s or 1m30s");
-    let (mut total, mut rest) = (0.0_f64, if text == "0" { "" } else { text.as_str() });
-    while !rest.is_empty() {
-        let (number, after) = split_number(rest).ok_or_else(invalid)?;
-        let unit = UNITS.iter().find_map(|(unit, ms)| Some((after.strip_prefix(unit)?, *ms)));
-        let (after, ms) = unit.ok_or_else(invalid)?;
-        total += number * ms;
-        rest = after;
-    }
-    Ok(total.ceil() as u64)
+    let nanos = if text.is_empty() { Some(0) } else { synod_base::parse_duration_ns(&text) };
+    let nanos = nanos.ok_or_else(|| format!("{text:?} is not a duration such as 10s or 1m30s"))?;
+    Ok(nanos.div_ceil(1_000_000))
 }
 
 /// Parses a size such as `512m` or `1.5GB`. As in Docker, all units are powers of 1024.

@@ -81,31 +81,16 @@ pub fn years_after(ms: u64, years: u64) -> u64 {
     target_days.map_or(u64::MAX, |days| days * DAY_MS + ms % DAY_MS)
 }
 
-/// Returns the days before a month, in a year that starts in March so that the leap day comes last.
-fn days_before_month(month: u64) -> u64 {
-    (153 * month + 2) / 5
-}
-
-/// Converts days since 1970 to year, month and day, using 400-year eras that start in March.
 fn civil_from_days(days: u64) -> (u64, u64, u64) {
-    let days = days + 719_468;
-    let (era, day) = (days / 146_097, days % 146_097);
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let (number, later) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
-    (era * 400 + year + later, number, day - days_before_month(month) + 1)
+    let (year, month, day) = synod_base::civil_from_days(days as i64);
+    (year as u64, month as u64, day as u64)
 }
 
 fn days_from_civil(year: u64, month: u64, day: u64) -> Option<u64> {
     if !(1970..=9999).contains(&year) || !(1..=12).contains(&month) || !(1..=31).contains(&day) {
         return None;
     }
-    let year = if month < 3 { year - 1 } else { year };
-    let (era, in_era) = (year / 400, year % 400);
-    let in_year = days_before_month((month + 9) % 12) + day - 1;
-    let in_era = in_era * 365 + in_era / 4 - in_era / 100 + in_year;
-    (era * 146_097 + in_era).checked_sub(719_468)
+    Some(synod_base::month_start(year as i64, month as i64) as u64 + day - 1)
 }
 
 #[cfg(test)]

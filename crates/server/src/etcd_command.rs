@@ -329,29 +329,11 @@ fn log_level(value: &str) -> String {
 
 /// Parses a Go duration, such as `1h30m` or `500ms`, into milliseconds.
 pub(crate) fn parse_duration_ms(name: &str, text: &str) -> CliResult<u64> {
-    let invalid_duration = || format!("--{name}: {text:?} is not a duration such as 10m or 1h30m");
-    let mut rest = text;
-    let mut total = 0.0;
-    while !rest.is_empty() {
-        let digits =
-            rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid_duration)?;
-        let number: f64 = rest[..digits].parse().map_err(|_| invalid_duration())?;
-        let unit_end =
-            rest[digits..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |i| i + digits);
-        total += number
-            * match &rest[digits..unit_end] {
-                "h" => 3_600_000.0,
-                "m" => 60_000.0,
-                "s" => 1_000.0,
-                "ms" => 1.0,
-                "us" | "µs" => 0.001,
-                "ns" => 0.000_001,
-                _ => return Err(invalid_duration()),
-            };
-        rest = &rest[unit_end..];
-    }
+    let nanos = if text.is_empty() { Some(0) } else { synod_base::parse_duration_ns(text) };
+    let nanos = nanos
+        .ok_or_else(|| format!("--{name}: {text:?} is not a duration such as 10m or 1h30m"))?;
     // Do not round a nonzero duration down to 0, which often means never.
-    Ok((total as u64).max(u64::from(total > 0.0)))
+    Ok((nanos / 1_000_000).max(u64::from(nanos > 0)))
 }
 
 #[cfg(test)]

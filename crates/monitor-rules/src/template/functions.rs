@@ -287,22 +287,9 @@ fn seconds_to_ms(seconds: f64) -> Result<i64, String> {
     }
 }
 
-/// Converts days since 1970 to a year and a 1-based month and day.
-fn date(days: i64) -> (i64, i64, i64) {
-    // Years start in March, so that the leap day comes last. An era is 400 years, or 146,097 days.
-    let shifted = days + 719_468;
-    let (era, day) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day_of_year = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day_of_year + 2) / 153;
-    let day_of_month = day_of_year - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    (era * 400 + year + i64::from(month <= 2), month, day_of_month)
-}
-
 /// Formats a time as Go does, in UTC.
 pub(crate) fn format_go_time(ms: i64) -> String {
-    let (year, month, day) = date(ms.div_euclid(86_400_000));
+    let (year, month, day) = synod_base::civil_from_days(ms.div_euclid(86_400_000));
     let rest = ms.rem_euclid(86_400_000);
     let (hours, minutes, seconds) = (rest / 3_600_000, rest / 60_000 % 60, rest / 1_000 % 60);
     let fraction = match rest % 1_000 {
@@ -318,7 +305,7 @@ pub(crate) fn format_go_time(ms: i64) -> String {
 pub(crate) fn time_part(ms: i64, name: &str) -> Option<Value> {
     let days = ms.div_euclid(86_400_000);
     let rest = ms.rem_euclid(86_400_000);
-    let (year, month, day) = date(days);
+    let (year, month, day) = synod_base::civil_from_days(days);
     Some(match name {
         "Year" => Value::Int(year),
         "Month" => Value::Text(MONTHS[(month - 1) as usize].to_owned()),

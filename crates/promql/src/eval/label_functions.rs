@@ -4,6 +4,7 @@ use super::{Column, Evaluator, format_float};
 use crate::Error;
 use crate::labels::is_valid_name;
 use std::cmp::Ordering;
+use synod_base::{civil_from_days, month_start};
 
 pub(super) fn check_name(name: &str, role: &str, function: &str) -> Result<(), Error> {
     if !is_valid_name(name) {
@@ -136,33 +137,12 @@ pub(super) fn date_part(part: &str, time: f64) -> f64 {
         "hour" => second / 3_600,
         "day_of_week" => (days + 4).rem_euclid(7),
         "day_of_month" => day,
-        "day_of_year" => days - days_before(year, 1) + 1,
+        "day_of_year" => days - month_start(year, 1) + 1,
         "days_in_month" => match month {
             12 => 31,
-            _ => days_before(year, month + 1) - days_before(year, month),
+            _ => month_start(year, month + 1) - month_start(year, month),
         },
         "month" => month,
         _ => year,
     }) as f64
-}
-
-/// Returns the days from the epoch to the first of a Gregorian month. Relies on the regular lengths
-/// of 400-year cycles and of months counted from March (Richards, "Mapping Time", chapter 25).
-fn days_before(year: i64, month: i64) -> i64 {
-    let (y, m) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-    365 * y + y.div_euclid(4) - y.div_euclid(100) + y.div_euclid(400) + (153 * m + 2) / 5 - 719_468
-}
-
-/// Converts days since the epoch to year, month and day. The year is estimated from the mean year
-/// length, which is off by at most one.
-fn civil_from_days(days: i64) -> (i64, i64, i64) {
-    let mut year = 1970 + (days * 400).div_euclid(146_097);
-    while days_before(year + 1, 1) <= days {
-        year += 1;
-    }
-    while days_before(year, 1) > days {
-        year -= 1;
-    }
-    let month = (1..=12).rev().find(|m| days_before(year, *m) <= days).unwrap_or(1);
-    (year, month, days - days_before(year, month) + 1)
 }

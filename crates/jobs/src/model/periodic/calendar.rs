@@ -1,6 +1,7 @@
 //! Calendar dates, and the UTC offsets of a time zone. Times are Unix times in seconds.
 
 use serde::{Deserialize, Serialize};
+use synod_base::{civil_from_days, month_start};
 use tz::TimeZone;
 use tz::timezone::{RuleDay, TransitionRule};
 
@@ -17,13 +18,6 @@ pub(crate) struct Date {
     pub day: i64,
 }
 
-/// Returns the days from 1970 to the first of a month. Month 13 is the next January.
-fn month_start(year: i64, month: i64) -> i64 {
-    // Count from March, so that the leap day comes last.
-    let (year, month) = if month < 3 { (year - 1, month + 9) } else { (year, month - 3) };
-    365 * year + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 - 719_468
-}
-
 /// Returns the day of the week for a number of days since 1970. Sunday is 0.
 pub(crate) fn weekday(days: i64) -> i64 {
     (days + 4).rem_euclid(7)
@@ -32,12 +26,8 @@ pub(crate) fn weekday(days: i64) -> i64 {
 impl Date {
     /// Converts days since 1970.
     pub fn from_days(days: i64) -> Date {
-        let mut year = 1970 + days.div_euclid(366);
-        while month_start(year + 1, 1) <= days {
-            year += 1;
-        }
-        let month = (1..=12).rfind(|month| month_start(year, *month) <= days).unwrap_or(1);
-        Date { year, month, day: days - month_start(year, month) + 1 }
+        let (year, month, day) = civil_from_days(days);
+        Date { year, month, day }
     }
 }
 

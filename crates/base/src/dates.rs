@@ -1,0 +1,79 @@
+//! The Gregorian calendar, and durations as users write them.
+
+/// Returns the days from the epoch to the first of a Gregorian month. Month 13 is the next
+/// January. Relies on the regular lengths of
+/// 400-year cycles and of months counted from March (Richards, "Mapping Time", chapter 25).
+pub fn month_start(year: i64, month: i64) -> i64 {
+    let (y, m) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
+    365 * y + y.div_euclid(4) - y.div_euclid(100) + y.div_euclid(400) + (153 * m + 2) / 5 - 719_468
+}
+
+/// Converts days since the epoch to year, month and day. The year is estimated from the mean year
+/// length, which is off by at most one.
+pub fn civil_from_days(days: i64) -> (i64, i64, i64) {
+    let mut year = 1970 + (days * 400).div_euclid(146_097);
+    while month_start(year + 1, 1) <= days {
+        year += 1;
+    }
+    while month_start(year, 1) > days {
+        year -= 1;
+    }
+    let month = (1..=12).rev().find(|m| month_start(year, *m) <= days).unwrap_or(1);
+    (year, month, days - month_start(year, month) + 1)
+}
+
+/// Parses a duration in Go's notation, such as `1m30s` or `0.5s`, into nanoseconds. It must
+/// not be negative.
+pub fn parse_duration_ns(text: &str) -> Option<u64> {
+    if text == "0" {
+        return Some(0);
+    }
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let (mut nanos, mut rest) = (0.0, text);
+    loop {
+        let (number, tail) = rest.split_at(rest.find(|c| !is_numeric(c))?);
+        let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));
+        let scale = match unit {
+            "ns" => 1.0,
+            "us" | "µs" => 1e3,
+            "ms" => 1e6,
+            "s" => 1e9,
+            "m" => 60e9,
+            "h" => 3_600e9,
+            _ => return None,
+        };
+        nanos += number.parse::<f64>().ok()? * scale;
+        if tail.is_empty() {
+            return Some(f64::round(nanos) as u64);
+        }
+        rest = tail;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dates_are_converted_both_ways() {
+        assert_eq!(
+            [-1, 0, 11_016].map(civil_from_days),
+            [(1969, 12, 31), (1970, 1, 1), (2000, 2, 29)]
+        );
+        for days in (-800_000..800_000).step_by(17) {
+            let (year, month, day) = civil_from_days(days);
+            assert_eq!(month_start(year, month) + day - 1, days);
+            assert!(days < month_start(year, month + 1));
+        }
+    }
+
+    #[test]
+    fn durations_follow_go() {
+        for (text, us) in [("1m30s", 90_000_000), ("0.001s", 1_000), ("5µs", 5), ("0", 0)] {
+            assert_eq!(parse_duration_ns(text), Some(us * 1_000), "{text}");
+        }
+        for bad in ["", "5", "s", "5d", "-5s", "1.2.3s"] {
+            assert_eq!(parse_duration_ns(bad), None, "{bad}");
+        }
+    }
+}
