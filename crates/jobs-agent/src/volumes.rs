@@ -160,6 +160,7 @@ pub(crate) struct Scan {
 
 fn scan(settings: &NodeSettings, view: &JobSnapshot) -> Scan {
     let dirs = fs::read_dir(settings.dir.join(VOLUMES_DIR)).into_iter().flatten().flatten();
+    let dirs = dirs.filter(|dir| dir.path().join(DATA_DIR).exists());
     let ids = dirs.filter_map(|dir| VolumeId::from_dir_name(dir.file_name().to_str()?));
     let mut orphans: Vec<VolumeId> =
         ids.filter(|id| !view.is_assigned(&settings.name, id)).collect();

@@ -149,12 +149,11 @@ fn bucket_is_recovered_with_its_tags_and_large_objects() {
     target.assert_fails(at, "recover --bucket other", "the backup has no bucket");
 }
 
-/// Returns the file in the volume `shop-data`.
+/// Returns the file in the newest volume `shop-data`.
 fn volume_file(cluster: &Cluster) -> PathBuf {
-    let mut volumes = std::fs::read_dir(cluster.nodes[0].dir.join("jobs/volumes")).unwrap();
-    let name = |entry: &std::fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
-    let volume = volumes.find_map(|entry| entry.ok().filter(|e| name(e).starts_with("shop-data.")));
-    volume.unwrap().path().join("data/rows")
+    let volumes = std::fs::read_dir(cluster.nodes[0].dir.join("jobs/volumes")).unwrap().flatten();
+    let named = volumes.filter(|dir| dir.file_name().to_string_lossy().starts_with("shop-data."));
+    named.map(|dir| dir.path()).max().unwrap().join("data/rows")
 }
 
 #[test]
