@@ -339,8 +339,12 @@ fn is_function(code: &str) -> bool {
 
 /// Checks that every path in `ARCHITECTURE.md` exists and that every crate is listed there.
 fn check_architecture(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
-    let text = std::fs::read_to_string(root.join("ARCHITECTURE.md"))
-        .map_err(|e| format!("ARCHITECTURE.md: {e}"))?;
+    let mut text = String::new();
+    for page in
+        ["ARCHITECTURE.md", "docs/internals/invariants.md", "docs/internals/request-paths.md"]
+    {
+        text += &std::fs::read_to_string(root.join(page)).map_err(|e| format!("{page}: {e}"))?;
+    }
     let mentioned_paths: BTreeSet<&str> = text
         .split('`')
         .skip(1)
@@ -349,7 +353,7 @@ fn check_architecture(root: &Path, findings: &mut Vec<String>) -> Result<(), Str
         .collect();
     for path in &mentioned_paths {
         if !root.join(path.trim_end_matches('/')).exists() {
-            findings.push(format!("ARCHITECTURE.md names `{path}`, which does not exist"));
+            findings.push(format!("the architecture pages name `{path}`, which does not exist"));
         }
     }
     for entry in std::fs::read_dir(root.join("crates")).map_err(|e| e.to_string())?.flatten() {
