@@ -114,7 +114,9 @@ pub fn run_cluster(runner: Runner, tests: &[Test]) -> Result<(), String> {
         peers::docker(&root)?;
     }
     let upgrades = tests.iter().any(|test| {
-        ["upgrade::", "storage_workers::"].iter().any(|module| test.name.starts_with(module))
+        ["applications::", "storage_workers::", "upgrade::"]
+            .iter()
+            .any(|module| test.name.starts_with(module))
     });
     let mut env = runner.env.to_vec();
     let previous;
