@@ -271,7 +271,7 @@ fn check_banned(name: &str, text: &str, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks [`JOBS_LAYERS`], including the names that `lib`, the crate's root, re-exports.
+/// Checks that the job model imports nothing from [`JOBS_SHELL`], also by the re-exports in `lib`.
 fn check_jobs_imports(name: &str, text: &str, lib: &str, findings: &mut Vec<String>) {
     if !name.starts_with(JOBS_MODEL) {
         return;

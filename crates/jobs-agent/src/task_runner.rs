@@ -359,7 +359,7 @@ impl TaskRunner {
         }
     }
 
-    /// Returns the task's current deadline, on the [`since_boot_ms`] clock.
+    /// Returns the task's current deadline, on the [`synod_client::since_boot_ms`] clock.
     fn may_run_until_ms(&self, job: &Job) -> u64 {
         if survives_partition(job) { u64::MAX } else { self.shared.session.may_run_until_ms() }
     }

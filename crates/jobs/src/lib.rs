@@ -1,7 +1,7 @@
 //! Jobs: their specs and records, the decisions about them, and a client. `synod-jobs-agent` runs
 //! them, and placement decisions come from `synod-jobs-placement`.
 //!
-//! All state lives in keys under [`model::state::keys::ROOT`]: node offers, jobs, task records, and grants, which
+//! All state lives in keys under `synod/job/`: node offers, jobs, task records, and grants, which
 //! assign a task to a node.
 //!
 //! **Must not know**: consensus, the keyspace, how a task runs.

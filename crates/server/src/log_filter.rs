@@ -31,7 +31,9 @@ const FORMER_TARGETS: &[(&str, &str)] = &[
     ("synod_host::peer_server", "synod_kv_runtime::peer::server"),
     ("synod_host::rebuild", "synod_kv_runtime::storage::rebuild"),
     ("synod_host::transport", "synod_kv_runtime::peer::transport"),
-    ("synod_jobs::agent", "synod_jobs_agent"),
+    ("synod_jobs::agent", "synod_jobs_agent::reconciler"),
+    // The modules below it. The rest of the directive begins with the second colon.
+    ("synod_jobs::agent:", "synod_jobs_agent:"),
     ("synod_jobs::logs", "synod_jobs_agent::logs"),
     ("synod_jobs::machine", "synod_jobs_agent::fingerprint"),
     ("synod_jobs::measure", "synod_jobs_agent::scheduler::custom_metrics"),
@@ -70,6 +72,9 @@ const FORMER_TARGETS: &[(&str, &str)] = &[
     ("synod_services::silence", "synod_kv_services::failure_detector"),
 ];
 
+/// Crates that a directive for `synod_server` selects too.
+const SERVER_PARTS: [&str; 3] = ["synod_api_jobs", "synod_diagnose_services", "synod_join"];
+
 /// Parses a level, or per-module directives such as `synod_kv_runtime=debug`.
 pub(crate) fn parse(text: &str) -> CliResult<EnvFilter> {
     let levels = ["error", "warn", "info", "debug", "trace", "off"];
@@ -87,6 +92,10 @@ pub(crate) fn parse(text: &str) -> CliResult<EnvFilter> {
 
 /// Replaces the longest legacy target that prefixes `directive` with its current name.
 fn with_current_target(directive: &str) -> String {
+    let level = directive.trim().strip_prefix("synod_server");
+    if let Some(level) = level.filter(|rest| rest.is_empty() || rest.starts_with('=')) {
+        return SERVER_PARTS.map(|part| format!("{part}{level},")).concat() + directive.trim();
+    }
     let renamed = FORMER_TARGETS.iter().filter_map(|(former, current)| {
         let rest = directive.trim_start().strip_prefix(former)?;
         (rest.is_empty() || rest.starts_with([':', '=', '['])).then_some((current, rest))
@@ -118,6 +127,11 @@ mod tests {
             ("synod_host::bootstrap", "synod_kv_runtime::bootstrap"),
             ("synod_console::record=off", "synod_diagnose_collector::recording=off"),
             ("synod_jobs::agent::volumes=debug", "synod_jobs_agent::volumes=debug"),
+            ("synod_jobs::agent=off", "synod_jobs_agent::reconciler=off"),
+            (
+                "synod_server=off",
+                "synod_api_jobs=off,synod_diagnose_services=off,synod_join=off,synod_server=off",
+            ),
             ("synod_hostile=debug", "synod_hostile=debug"),
             ("synod::event=off", "synod::event=off"),
         ] {

@@ -1,6 +1,6 @@
 """A minimal S3 client for the tasks of `spark.py`, using only the standard library.
 
-It reads the same variables, and signs and uploads in the same way, as the client in synod-s3.
+It reads the same variables, and signs and uploads in the same way, as the client in synod-s3-client.
 """
 
 import hashlib
