@@ -27,6 +27,9 @@ pub const LOCKED_KEY_TIMEOUT: Duration = Duration::from_secs(5);
 const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The polling interval for leader changes.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a write is authorized again because users have changed. A worker that joins changes them
+/// several times in a row.
+const REAUTHORIZATIONS_MAX: usize = 8;
 /// Maximum number of concurrent large reads.
 const LARGE_READS_MAX: usize = 2;
 
@@ -299,7 +302,10 @@ impl Keyspace {
             return Err(Error::TooLarge);
         }
         let mut done = self.propose(encoded).await;
-        if done.as_ref().is_err_and(|reason| *reason == STALE_USERS) {
+        for _ in 0..REAUTHORIZATIONS_MAX {
+            if !done.as_ref().is_err_and(|reason| *reason == STALE_USERS) {
+                break;
+            }
             // Users have changed, so authorize again.
             self.sync_users().await?;
             done = self.propose(self.authorize_and_encode(command, &permit)?).await;
