@@ -109,6 +109,9 @@ function upgrade(raw) {
   if (raw.type === "graph") return { ...raw, ...from_graph(raw) };
   if (raw.type === "singlestat") return { ...raw, ...from_singlestat(raw) };
   if (raw.type === "table-old" || (raw.type === "table" && raw.styles)) return { ...raw, ...from_old_table(raw) };
+  // A pie chart's slices are drawn as bars.
+  if (raw.type === "piechart") return { ...raw, type: "bargauge" };
+  if (raw.type === "grafana-piechart-panel") return { ...raw, ...from_singlestat({ format: raw.format, valueName: raw.valueName }), type: "bargauge" };
   if (raw.type === "text") return { ...raw, options: { content: raw.options?.content ?? raw.content } };
   // Grafana 6 kept a gauge's field options here.
   const old = raw.options?.fieldOptions;

@@ -15,8 +15,8 @@ from typing import Any
 from browser import NODE
 
 VARIABLE = re.compile(r"\$\{[^}]*\}|\$[A-Za-z_]\w*|\[\[\w+\]\]")
-#: The value of every label that a variable selects.
-SELECTED = "demo"
+#: The value of every label that a variable selects. It sorts before the node's own address.
+SELECTED = "0demo"
 Labels = dict[str, str]
 
 
@@ -31,7 +31,7 @@ def walk(value: Any) -> Iterator[dict[str, Any]]:
 def selectors(query: str) -> list[list[Labels]]:
     """Returns the matchers of each selector in a query."""
     query = re.sub(rf"\[({VARIABLE.pattern})(:[^\]]*)?\]", "[1m]", query)
-    query = re.sub(r'"[^"]*"', lambda text: VARIABLE.sub(SELECTED, text[0]), query)
+    query = re.sub("\"[^\"]*\"|'[^']*'", lambda text: VARIABLE.sub(SELECTED, text[0]), query)
     form = urllib.parse.urlencode({"query": VARIABLE.sub("1", query)})
     try:
         with urllib.request.urlopen(f"{NODE}/api/v1/parse_query?{form}") as response:
@@ -42,7 +42,7 @@ def selectors(query: str) -> list[list[Labels]]:
 
 def example(pattern: str) -> str:
     """Returns text that a simple regular expression matches."""
-    first = re.sub(r"[()^$]|\.\*", "", pattern).split("|")[0]
+    first = re.sub(r"\([^()]*\)\?|[()^$]|\.\*", "", pattern).split("|")[0]
     return first.replace(".+", SELECTED).replace("\\", "") or SELECTED
 
 
