@@ -35,6 +35,8 @@ mod session;
 mod session_store;
 
 pub use metrics::METRICS;
-pub use proxy::{ProxyApi, Registrar, RegistrarFuture, Registration, ServiceTable};
+pub use proxy::{
+    ConsulRegistrar, ProxyApi, Registrar, RegistrarFuture, Registration, ServiceTable,
+};
 pub use request::token;
 pub use server::{ConsulApi, required_access};

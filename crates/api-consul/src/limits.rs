@@ -40,11 +40,8 @@ pub const RECORD_BYTES_MAX: usize = 16 << 10;
 pub const OUTPUT_BYTES_MAX: usize = 4 << 10;
 /// The nodes of the catalog.
 pub const NODES_MAX: usize = 5_000;
-/// The name of a node.
 pub const NODE_NAME_BYTES_MAX: usize = 256;
-/// The services of one node.
 pub const NODE_SERVICES_MAX: usize = 1_000;
-/// The checks of one node.
 pub const NODE_CHECKS_MAX: usize = 2_000;
 /// The shortest interval of an HTTP or TCP check, as in Consul. A shorter one is raised.
 pub const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);

@@ -36,7 +36,6 @@ pub struct ReadOptions {
 /// The form in which keys are returned.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum View {
-    /// One entry.
     Entry,
     /// One entry's value.
     Raw,

@@ -75,7 +75,6 @@ impl ConsulApi {
         spawn_as_member(self.0.agent.clone().run());
     }
 
-    /// Writes the API's metrics.
     pub fn write_metrics(&self, page: &mut MetricsPage) {
         let (store, unregistered) = (self.0.store(), Node::default());
         let catalog = store.catalog.current();

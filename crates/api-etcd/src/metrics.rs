@@ -87,7 +87,6 @@ pub(crate) struct CallMetrics {
     fast: [Arc<MethodStats>; FAST_PATHS.len()],
     /// Keyed by path.
     pub by_path: BTreeMap<String, MethodMetrics>,
-    /// Slow-call log.
     pub slow: Arc<SlowLog>,
     /// Client connection and byte counts.
     pub connections: Arc<ServerStats>,

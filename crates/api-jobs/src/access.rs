@@ -15,8 +15,8 @@ use synod_jobs::{
 };
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{
-    AuthAction, ErrorCode, JOB_RECORDS, JOBS, Principal, RequiredAccess, ResourcePolicy,
-    check_access, file::FilePath, key_of_file, prefix_range,
+    AuthAction, ErrorCode, JOBS, Principal, RequiredAccess, ResourcePolicy, check_access,
+    file::FilePath, key_of_file, prefix_range,
 };
 use synod_kv_services::{Keyspace, audit};
 use synod_kv_state::{AuthStore, KeyPermission, KeyRange};
@@ -85,13 +85,7 @@ impl Permissions<'_> {
 
     /// Returns whether the caller may write the key that a change affects.
     pub fn may_write_directly(&self, change: &JobChange) -> bool {
-        let key = match change {
-            JobChange::RemoveVolume { volume, instance, .. } => {
-                format!("{JOBS}volume/{volume}/{instance}")
-            }
-            _ => format!("{JOB_RECORDS}{}", change.name()),
-        };
-        self.has_permission(&single_key(key), KeyPermission::Write)
+        self.has_permission(&single_key(change.key()), KeyPermission::Write)
     }
 
     /// Returns the application that a name is reserved for. Among the applications granted to
@@ -138,7 +132,10 @@ impl Permissions<'_> {
                 let owner = stored.map(|stored| stored.record.application_name());
                 return owner.map_or(Ok(()), |owner| self.check_owner("volume", name, owner));
             }
-            _ => view.jobs.get(name).map(|stored| stored.record.job.application_name()),
+            JobChange::Revert { .. } | JobChange::Stop { .. } => {
+                view.jobs.get(name).map(|stored| stored.record.job.application_name())
+            }
+            _ => return deny(format!("this change needs WRITE on the prefix {JOBS}")),
         };
         match owner {
             Some(owner) => self.check_owner("job", name, owner),

@@ -13,14 +13,13 @@ use futures_util::future::join_all;
 use http::StatusCode;
 use serde_json::{Value, json};
 use std::time::Duration;
-use synod_client::{Access, address_of, read_page};
+use synod_client::{Access, address_of};
 use synod_http::{Caller, Request, Router, respond};
 use synod_jobs::api::{OFFSET_HEADER, OUTPUT_PATH};
 use synod_jobs::logs::OutputStream;
 use synod_jobs::{Scope, Visibility, now_ms};
 use synod_kv_services::Keyspace;
 use synod_kv_state::KeyPermission;
-use tokio::io::AsyncReadExt;
 
 /// Path of the page; takes `?job=NAME`.
 pub(crate) const LOGS_PATH: &str = "/synod/job/logs";
@@ -109,13 +108,8 @@ pub(super) async fn fetch_output(
 ) -> Option<(u64, Vec<u8>)> {
     let path = format!("{OUTPUT_PATH}?{query}");
     // In a cluster without tickets, a worker's address contains its key.
-    let auth_header = access
-        .header_at(address)
-        .map_or(String::new(), |auth_header| format!("Authorization: {auth_header}\r\n"));
-    let (from, to) = tokio::io::split(access.dial(address, "http/1.1").await.ok()?);
-    let bounded = tokio::io::join(from.take(bytes_max), to);
-    let (status, head, bytes) =
-        read_page(bounded, address_of(address), &path, &auth_header).await.ok()?;
-    let offset = head.lines().find_map(|line| line.strip_prefix(OFFSET_HEADER)?.strip_prefix(':'));
-    Some((offset.filter(|_| status == 200)?.trim().parse().ok()?, bytes))
+    let request = access.request(http::Method::GET, address, &path).body(bytes::Bytes::new());
+    let response = access.exchange(address, request, bytes_max as usize).await.ok()?;
+    let offset = response.headers().get(OFFSET_HEADER).filter(|_| response.status() == 200)?;
+    Some((offset.to_str().ok()?.parse().ok()?, response.into_body().into()))
 }

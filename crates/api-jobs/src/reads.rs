@@ -4,13 +4,13 @@ use crate::logs::fetch_output;
 use crate::service::JobApi;
 use crate::tickets::{self, TicketSigner};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 use synod_http::Caller;
+use synod_jobs::api::{GetRequest, ListRequest, OutputRequest, PlanRequest};
 use synod_jobs::api::{ReadEntry, ReadRequest, ReadResponse, WAIT_MS_MAX};
-use synod_jobs::{Entries, Job, JobError, JobSnapshot, PAGE_JOBS_MAX, Scope, Visibility, now_ms};
+use synod_jobs::{Entries, JobError, JobSnapshot, PAGE_JOBS_MAX, Scope, Visibility, now_ms};
 use tokio::time::Instant;
 
 /// The minimum interval between checks of a scope while other keys change.
@@ -18,38 +18,6 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// Limits on fetching a part of a task's output from its node.
 const OUTPUT_BYTES_MAX: u64 = 8 << 20;
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(3);
-
-#[derive(Deserialize, Default)]
-#[serde(default, deny_unknown_fields)]
-pub(super) struct OutputRequest {
-    name: String,
-    task: u32,
-    stderr: bool,
-    offset: u64,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct GetRequest {
-    name: String,
-    #[serde(default)]
-    fingerprint: Option<String>,
-    #[serde(default)]
-    wait_ms: u64,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default, deny_unknown_fields)]
-pub(super) struct ListRequest {
-    after: String,
-    application: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct PlanRequest {
-    job: Job,
-}
 
 fn fingerprint(entries: &Entries) -> String {
     let mut hasher = DefaultHasher::new();

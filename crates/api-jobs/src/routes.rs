@@ -3,24 +3,14 @@
 use crate::access::Permissions;
 use crate::service::{JobApi, job_error};
 use bytes::Bytes;
-use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use synod_http::Caller;
+use synod_jobs::api::RouteRequest;
 use synod_jobs::{JobError, Scope, Visibility};
 use synod_kv_coordination::{Principal, check_service_name, prefix_range, txn};
 use synod_kv_services::access::run_as;
 use synod_kv_state::{KeyPermission, KeyRange, KeyValue, RangeRequest};
 use synod_proxy::{ROUTES, RouteTarget, route_key};
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RouteRequest {
-    /// `HOST/PATH`.
-    route: String,
-    /// The new target, or `None` to remove the route.
-    #[serde(default)]
-    target: Option<RouteTarget>,
-}
 
 fn service_of(route: &KeyValue) -> Option<String> {
     serde_json::from_slice::<RouteTarget>(&route.value).ok().map(|target| target.service)
@@ -91,7 +81,7 @@ impl JobApi {
     /// Sets or removes a route.
     pub(super) async fn change_route(
         &self,
-        RouteRequest { route, target }: RouteRequest,
+        RouteRequest { route, target }: RouteRequest<RouteTarget>,
         caller: &Caller,
     ) -> Result<Value, JobError> {
         let key = route_key(&route).map_err(JobError::Invalid)?;

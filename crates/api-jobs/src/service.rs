@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 use synod_http::{Body, Caller, IdleTime, InProcess, Request, Router, read_body, respond};
-use synod_jobs::api::{ErrorResponse, JOB_API_PATH};
+use synod_jobs::api::{ErrorResponse, JOB_API_PATH, PingResponse, UNKNOWN_METHOD};
 use synod_jobs::{Job, JobError};
 use synod_kv_coordination::{ErrorCode, RequiredAccess};
 use synod_kv_services::{Error, Keyspace};
@@ -179,7 +179,7 @@ impl JobApi {
             "ping" => {
                 let permissions =
                     Permissions { users: &self.keyspace.users(), principal: &caller.identity };
-                json!({ "reads_all_images": permissions.reads_all_images() })
+                json!(PingResponse { reads_all_images: Some(permissions.reads_all_images()) })
             }
             "read" => json!(self.read(parse(request)?, caller).await?),
             "get" => self.get(parse(request)?, caller).await?,
@@ -187,12 +187,13 @@ impl JobApi {
             "output" => self.output(parse(request)?, caller).await?,
             "plan" => self.plan(parse(request)?, caller).await?,
             "image" => self.image(parse(request)?, caller).await?,
-            "submit" | "deploy" | "revert" | "stop" | "remove-volume" => {
+            "submit" | "deploy" | "revert" | "stop" | "remove-volume" | "adopt-volume"
+            | "cancel-load" | "drain" | "forget-node" | "set-queue" | "set-licences" => {
                 json!(self.change(parse(json!({ method: request }))?, caller).await?)
             }
             "routes" => self.routes(caller).await?,
             "route" => self.change_route(parse(request)?, caller).await?,
-            _ => return Err(JobError::Invalid(format!("the job API has no method {method:?}"))),
+            _ => return Err(JobError::Invalid(format!("{UNKNOWN_METHOD} {method:?}"))),
         };
         Ok(response.to_string())
     }

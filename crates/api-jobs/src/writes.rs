@@ -3,10 +3,10 @@
 use crate::access::{Permissions, scope_to_check};
 use crate::replica::unavailable;
 use crate::service::{JobApi, REQUEST_BYTES_MAX, job_error};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use synod_client::{Access, Change, Client, Condition};
 use synod_http::Caller;
+use synod_jobs::api::ImageRequest;
 use synod_jobs::api::{ChangeResponse, ImageResponse};
 use synod_jobs::{
     ATTEMPTS_MAX, Job, JobChange, JobError, JobSnapshot, JobWrite, PinnedImage, Visibility, now_ms,
@@ -16,12 +16,6 @@ use synod_kv_coordination::{prefix_range, txn};
 use synod_kv_services::access::{CallerContext, run_as_caller};
 use synod_kv_services::{Error, WriteCredentials};
 use synod_kv_state::{AuthStore, Command, CompareTarget, Op, Outcome, TxnRequest};
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ImageRequest {
-    name: String,
-}
 
 fn transaction(write: &JobWrite) -> TxnRequest {
     let compare = |condition: &Condition| match condition.clone() {

@@ -5,7 +5,7 @@
 //!
 //! **Must not know**: anything of Synod.
 
-#![allow(clippy::all, missing_docs)]
+#![allow(clippy::all)]
 
 /// Pairs and events.
 pub mod mvccpb {

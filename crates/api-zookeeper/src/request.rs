@@ -8,7 +8,6 @@ use crate::watches::{WatchAspect, WatchMode};
 use bytes::Bytes;
 use synod_kv_state::{Acl, AclEntry, AuthId, NewZnode, ZNODE_PATH_MAX, ZnodeMode, ZnodeOp};
 
-/// The connect request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConnectRequest {
     /// Latest zxid that the client has seen.
@@ -37,7 +36,6 @@ pub fn parse_connect(frame: Bytes) -> Result<ConnectRequest, Malformed> {
 pub enum ResultShape {
     /// The path of a new node.
     Path,
-    /// The path and its `Stat`.
     PathAndStat,
     /// The node's `Stat`.
     Stat,
@@ -52,13 +50,11 @@ pub enum ResultShape {
 pub struct RestoredWatches {
     /// Latest zxid that the client has seen.
     pub last_zxid: i64,
-    /// Data watches.
     pub data: Vec<Bytes>,
     /// Existence watches.
     pub exists: Vec<Bytes>,
     /// Child watches.
     pub children: Vec<Bytes>,
-    /// Persistent watches.
     pub persistent: Vec<Bytes>,
     /// Persistent recursive watches.
     pub recursive: Vec<Bytes>,

@@ -166,7 +166,6 @@ impl Server {
         &self.inner.problems
     }
 
-    /// Writes the server's metrics.
     pub fn write_metrics(&self, page: &mut MetricsPage) {
         self.inner.metrics.write_to(self.counts(), page);
     }

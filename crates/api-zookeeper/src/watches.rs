@@ -17,7 +17,6 @@ use synod_kv_state::{Event, join_path, split_path, znode_of_key};
 const NODE_OVERHEAD: usize = 800;
 const WATCH_OVERHEAD: usize = 200;
 
-/// A connection ID.
 pub type ConnectionId = u64;
 
 /// The watched aspect of a node.
@@ -38,17 +37,14 @@ pub enum EventType {
     Children,
 }
 
-/// A watch's mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WatchMode {
     Once,
-    /// Persistent.
     Persistent,
     /// Persistent and recursive.
     Recursive,
 }
 
-/// A watch event.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WatchEvent {
     pub change: EventType,

@@ -40,7 +40,6 @@ pub trait ClusterSource: ObjectSource {
 /// A new backup.
 #[derive(Debug)]
 pub struct Created {
-    /// Its manifest.
     pub manifest: Manifest,
     /// The reasons to doubt that it protects the cluster's data.
     pub warnings: Vec<String>,

@@ -21,11 +21,9 @@ pub struct History {
 /// A dump, and the backup that holds it.
 #[derive(Clone, Copy, Debug)]
 pub struct VolumeCopy<'a> {
-    /// The backup.
     pub backup: &'a Manifest,
     /// The volumes that the dump covers.
     pub volumes: &'a InstanceVolumes,
-    /// The dump.
     pub dump: &'a Dump,
 }
 

@@ -57,15 +57,11 @@ pub struct RecordList {
 /// One cell of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CellManifest {
-    /// The cell's name.
     pub name: String,
-    /// The cell's number.
     pub number: u32,
-    /// The cell's revision.
     pub revision: i64,
     /// The number of live keys.
     pub keys: u64,
-    /// The records of the cell's state.
     pub state: RecordList,
 }
 
@@ -104,7 +100,6 @@ pub struct InstanceVolumes {
     pub service: String,
     /// The instance's number.
     pub instance: u32,
-    /// The volumes' names.
     pub names: Vec<String>,
     /// The creation time of each volume by name, which tells it from its namesakes.
     #[serde(default)]
@@ -139,7 +134,6 @@ impl InstanceVolumes {
 /// A blob whose data the cluster could not read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct UnreadableBlob {
-    /// The blob.
     pub blob: BlobId,
     /// A description of its object.
     pub object: String,

@@ -21,7 +21,6 @@ const CACHED_CHUNKS: usize = 4;
 pub struct NewMember {
     /// The data directory.
     pub data_dir: PathBuf,
-    /// The member's name.
     pub name: String,
     /// The names of all members of the new cluster.
     pub members: Vec<String>,

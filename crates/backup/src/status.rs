@@ -6,9 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// The prefix of the keys about a cluster's own backups. A restore deletes them.
 pub const ROOT: &str = "synod/backup/";
-/// The key of the [`Identity`].
 pub const IDENTITY_KEY: &str = "synod/backup/identity";
-/// The key of the [`LastBackup`].
 pub const LAST_BACKUP_KEY: &str = "synod/backup/last";
 
 /// The ID under which a cluster's backups are stored and pruned.
@@ -48,7 +46,6 @@ impl Identity {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LastBackup {
-    /// The backup's ID.
     pub id: String,
     /// When it began, in Unix ms.
     pub began_ms: u64,

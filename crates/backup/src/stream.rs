@@ -29,9 +29,7 @@ pub struct StateHeader {
 /// One cell of a stream.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CellHeader {
-    /// The cell's name.
     pub name: String,
-    /// The cell's number.
     pub number: u32,
 }
 

@@ -12,7 +12,6 @@ const TEMP_DIR: &str = "unfinished";
 
 /// A store of files that appear whole or not at all. Names are relative paths.
 pub enum Target {
-    /// A directory.
     Directory(PathBuf),
     /// A prefix in a bucket.
     S3(S3Client, S3Url),

@@ -116,3 +116,12 @@ pub fn frame<M: Message>(message: &M) -> Bytes {
     let _ = message.encode(&mut out);
     out.freeze()
 }
+
+/// Opens a plain HTTP/1.1 connection.
+pub async fn http1<B: synod_client::http::RequestBody>(
+    address: &str,
+) -> crate::CliResult<hyper::client::conn::http1::SendRequest<B>> {
+    let stream = synod_client::Access::default().dial(address, "http/1.1").await;
+    let stream = stream.map_err(|e| format!("{address}: {e}"))?;
+    synod_client::http::handshake(stream).await.map_err(|e| e.to_string())
+}

@@ -6,14 +6,12 @@ use bytes::Bytes;
 use hdrhistogram::Histogram;
 use http::{Method, Request};
 use http_body_util::{BodyExt, Full};
-use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::http1::SendRequest;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use synod_base::Rng;
-use tokio::net::TcpStream;
 use tokio::task::{JoinSet, LocalSet};
 
 /// Operation to benchmark.
@@ -33,11 +31,7 @@ struct Connection {
 impl Connection {
     async fn open(args: &CommonArgs, number: usize) -> CliResult<Connection> {
         let host = args.endpoints[number % args.endpoints.len()].clone();
-        let stream = TcpStream::connect(&host).await.map_err(|e| format!("{host}: {e}"))?;
-        stream.set_nodelay(true).map_err(|e| e.to_string())?;
-        let (sender, driver) = handshake(TokioIo::new(stream)).await.map_err(|e| e.to_string())?;
-        tokio::spawn(driver);
-        Ok(Connection { host, sender })
+        Ok(Connection { sender: crate::conn::http1(&host).await?, host })
     }
 
     /// Sends a request for a key below `bench/`, and returns the `X-Consul-Index` or 0.

@@ -8,8 +8,7 @@ use clap::{Args, ValueEnum};
 use hdrhistogram::Histogram;
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full};
-use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::http1::SendRequest;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -17,7 +16,6 @@ use synod_base::Rng;
 use synod_s3_client::KeyPair;
 use synod_s3_client::signing::presign;
 use synod_s3_client::time::now;
-use tokio::net::TcpStream;
 
 /// Lifetime of a signature in seconds. It outlasts a run.
 const PRESIGN_TTL_SECS: u64 = 86_400;
@@ -110,15 +108,7 @@ impl S3Connection {
         );
         let mut sender = match self.sender.take() {
             Some(open) => open,
-            None => {
-                let stream = TcpStream::connect(&self.host).await;
-                let stream = stream.map_err(|e| format!("{}: {e}", self.host))?;
-                stream.set_nodelay(true).map_err(|e| e.to_string())?;
-                let (sender, connection) =
-                    handshake(TokioIo::new(stream)).await.map_err(|e| e.to_string())?;
-                tokio::task::spawn_local(connection);
-                sender
-            }
+            None => crate::conn::http1(&self.host).await?,
         };
         let request = Request::builder().method(method).uri(&path).header("host", &self.host);
         let request = request.body(Full::new(body.clone())).map_err(|e| e.to_string())?;

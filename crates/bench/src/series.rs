@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_base::Rng;
 use synod_promql::{Labels, parse_selector};
 use synod_supervisor::progress::Progress;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::Barrier;
 
 /// Number of samples per request.
@@ -193,11 +193,7 @@ async fn push(
     let mut all_series = args.host_series(&hosts);
     all_series.extend(extra.iter().cloned());
     let address = args.url.authority().ok_or("--url names no host")?.to_string();
-    let stream = TcpStream::connect(&address).await.map_err(|e| format!("{address}: {e}"))?;
-    stream.set_nodelay(true).map_err(|e| e.to_string())?;
-    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = handshake.map_err(|e| e.to_string())?;
-    tokio::spawn(connection);
+    let mut sender = crate::conn::http1(&address).await?;
     for step in 0..args.samples {
         if step % SYNC_STEPS == 0 {
             barrier.wait().await;

@@ -235,7 +235,6 @@ fn put_path(out: &mut BytesMut, path: &[u8]) {
     out.put_u8(0);
 }
 
-/// An imported tree.
 pub struct ImportedTree {
     /// The tree as key-value state.
     pub state: Arc<PublishedState<<MemStore as Store>::StoreView>>,

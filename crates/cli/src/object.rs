@@ -10,13 +10,13 @@ use crate::client::node_http::{get_hedged, rejection_message};
 use crate::client::table::print;
 use crate::client::{ConnectArgs, OutputFormat};
 use clap::{Args, Subcommand};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::BodyExt;
 use hyper::Method;
-use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use serde_json::from_slice;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use synod_client::http::anonymous;
 use synod_client::{Client, address_of};
 use synod_jobs_placement::format_bytes;
 use synod_s3::{
@@ -266,8 +266,11 @@ async fn print_explanation(
 
 /// Returns the cluster's S3 key pair.
 pub async fn cluster_key_pair(client: &Client) -> CliResult<KeyPair> {
-    let found = client.get(KEY_PAIR_KEY).await.map_err(|e| e.to_string())?;
-    let found = found.ok_or(
+    parse_key_pair(client.get(KEY_PAIR_KEY).await)
+}
+
+fn parse_key_pair(found: Result<Option<bytes::Bytes>, synod_client::Error>) -> CliResult<KeyPair> {
+    let found = found.map_err(|e| e.to_string())?.ok_or(
         "the cluster has no object store: start its nodes with --listen-s3-urls, such as \
          http://HOST:9000",
     )?;
@@ -351,18 +354,10 @@ pub async fn call_node(
 ) -> CliResult<(u16, Vec<u8>)> {
     let host = address_of(url);
     let path = presign(access, method, host, path, &[query], now() / 1_000, PRESIGN_TTL_SECS);
-    let dialled = synod_supervisor::access::access().dial(url, "http/1.1").await;
-    let stream = dialled.map_err(|e| e.to_string())?;
-    let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
-    tokio::spawn(connection);
-    let request = hyper::Request::builder().method(method).uri(path).header("host", host);
-    let request = request.body(Full::new(bytes::Bytes::copy_from_slice(body)));
-    let response = sender.send_request(request.map_err(|e| e.to_string())?).await;
-    let response = response.map_err(|e| e.to_string())?;
-    let status = response.status().as_u16();
-    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
-    Ok((status, Vec::from(body.map_err(|e| e.to_string())?.to_bytes())))
+    let request = anonymous(method.clone(), url, &path).body(bytes::Bytes::copy_from_slice(body));
+    let response =
+        synod_supervisor::access::access().exchange(url, request, MAX_RESPONSE_BYTES).await;
+    response.map(|r| (r.status().as_u16(), r.into_body().into())).map_err(|e| e.to_string())
 }
 
 /// Formats an object's details as text.

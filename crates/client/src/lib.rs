@@ -27,6 +27,8 @@
 //!
 //! **Must not know**: how the cluster reaches consensus.
 
+#![warn(missing_docs)]
+
 mod access;
 mod backoff;
 mod client;
@@ -35,7 +37,8 @@ mod endpoints;
 mod error;
 mod external_txn;
 mod files;
-mod http_get;
+#[doc(hidden)]
+pub mod http;
 mod instance_watch;
 mod keys;
 mod lock;
@@ -52,7 +55,7 @@ pub use election::{Candidacy, Candidate, Leadership, Observer, Stop};
 pub use error::{Error, NO_GRPC, WENT_AWAY, reason};
 pub use external_txn::{Outside, outside_key, outside_mark, outside_mark_of, outside_part};
 pub use files::{Events, Files, SetOptions};
-pub use http_get::{Page, read_page};
+pub use http::{Page, read_page};
 pub use instance_watch::InstanceFollower;
 pub use keys::{Change, Condition, Entry, Mirror, MirrorUpdate};
 pub use lock::{Lock, LockOptions, Wait};

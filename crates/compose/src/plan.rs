@@ -32,9 +32,7 @@ impl Action {
 /// A service, and the action planned for it.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Step<'a> {
-    /// The service.
     pub service: &'a Service,
-    /// The action.
     pub action: Action,
     /// The fields of the job that an update changes.
     pub changes: Vec<String>,

@@ -8,9 +8,6 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs::{CommandCheck, Isolation, Job, JobConstraint, PinnedImage};
 
-/// The default reservation of a service.
-const DEFAULT_CORES_MILLI: u64 = 100;
-const DEFAULT_MEMORY: u64 = 256 << 20;
 /// Docker sets no memory limit by default. A job always has one, so this is effectively unlimited.
 const UNLIMITED_MEMORY: u64 = 1 << 40;
 /// Docker's default for `stop_grace_period`.
@@ -151,12 +148,10 @@ pub(crate) fn translate(
     findings: &mut Findings,
 ) -> Service {
     let job = Job {
-        name: job_name(context.application, name),
         command: words(&mut section, "command", findings).unwrap_or_default(),
         env: environment(&mut section, context, findings),
         user: section.parse("user", findings, scalar).filter(|user| !user.is_empty()),
-        is_service: true,
-        ..Job::default()
+        ..Job::service(&job_name(context.application, name))
     };
     let mut service = Service { name: name.to_owned(), job, ..Service::default() };
     apply_image(&mut service, &mut section, context, findings);
@@ -363,10 +358,10 @@ fn apply_deploy(service: &mut Section, job: &mut Job, findings: &mut Findings) {
     let (reserved, mut reservations) =
         memory(service, "mem_reservation", &mut resources, "reservations", findings);
     let limit = limit.unwrap_or(UNLIMITED_MEMORY);
-    job.memory = reserved.unwrap_or(DEFAULT_MEMORY.min(limit));
+    job.memory = reserved.unwrap_or(job.memory.min(limit));
     job.memory_max = Some(limit);
     let cores = reservations.parse("cpus", findings, millicores).filter(|cores| *cores > 0);
-    job.cores_milli = cores.unwrap_or(DEFAULT_CORES_MILLI);
+    job.cores_milli = cores.unwrap_or(job.cores_milli);
     limits.finish(&["cpus", "pids"], findings);
     reservations.finish(&[], findings);
     resources.finish(&[], findings);

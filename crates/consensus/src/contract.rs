@@ -85,7 +85,6 @@ pub enum Input {
     Receive {
         /// The sender, authenticated by the transport.
         from: NodeId,
-        /// The message.
         message: Message,
     },
     /// Proposes these commands in order. A non-leader refuses each with a leader hint.
@@ -107,7 +106,6 @@ pub enum Input {
     Reconfigure {
         /// The driver's request ID.
         ticket: u64,
-        /// The change.
         change: Box<Change>,
         /// Opaque data stored in the configuration entry (addresses, names).
         context: Bytes,
@@ -160,7 +158,6 @@ pub enum Output {
     Send {
         /// The recipient.
         to: NodeId,
-        /// The message.
         message: Message,
         /// The write that the message depends on, or `WriteSeq(0)` for none.
         after: WriteSeq,
@@ -189,7 +186,6 @@ pub enum Output {
     Refused {
         /// The driver's request ID.
         ticket: u64,
-        /// The reason.
         reason: Refusal,
         /// The leader hint.
         leader: Option<NodeId>,
@@ -277,9 +273,7 @@ pub enum Role {
 /// The protocol's current state, for status output, metrics and tests.
 #[derive(Clone, Debug)]
 pub struct Status {
-    /// This node.
     pub id: NodeId,
-    /// Its role.
     pub role: Role,
     /// The current ballot.
     pub term: u64,

@@ -112,7 +112,6 @@ pub enum Event {
         term: u64,
         /// Whether this is a pre-vote, which changes no state.
         pre: bool,
-        /// The reason.
         reason: CampaignReason,
     },
     /// A campaign can no longer win.
@@ -128,7 +127,6 @@ pub enum Event {
     VoteGranted {
         /// The candidate.
         to: NodeId,
-        /// The term.
         term: u64,
     },
     /// This node refused a vote or pre-vote.
@@ -139,33 +137,24 @@ pub enum Event {
         term: u64,
         /// Whether it was a pre-vote.
         pre: bool,
-        /// The reason.
         reason: VoteRefusal,
     },
     /// This node became the leader.
     BecameLeader {
-        /// The term.
         term: u64,
         /// The index of its first entry; reads and changes wait for it.
         index: u64,
     },
     /// This node follows a (new) leader.
-    FollowsLeader {
-        /// The leader.
-        leader: NodeId,
-        /// The term.
-        term: u64,
-    },
+    FollowsLeader { leader: NodeId, term: u64 },
     /// This node stepped down as leader or candidate.
     StoodDown {
         /// The term it had.
         term: u64,
-        /// The reason.
         reason: StandDownReason,
     },
     /// A follower timed out waiting for the leader.
     LeaderLost {
-        /// The leader.
         leader: NodeId,
         /// Time since the leader's last message.
         silent_ms: u64,
@@ -191,7 +180,6 @@ pub enum Event {
     TransferStarted {
         /// The target.
         to: NodeId,
-        /// The reason.
         reason: TransferReason,
     },
     /// The transfer target became the leader.
@@ -210,7 +198,6 @@ pub enum Event {
     SnapshotNeeded {
         /// The peer.
         to: NodeId,
-        /// The reason.
         reason: SnapshotReason,
     },
     /// An installed snapshot became the start of the log.
@@ -255,42 +242,30 @@ pub enum Event {
     Synchronised {
         /// The peer.
         to: NodeId,
-        /// The method.
         how: SyncMethod,
         /// The last index that both have.
         after: u64,
     },
     /// This node has the epoch's complete initial history and acknowledges it.
-    EpochEntered {
-        /// The epoch.
-        epoch: u64,
-        /// Its leader.
-        leader: NodeId,
-    },
+    EpochEntered { epoch: u64, leader: NodeId },
     /// A membership took effect.
     MembersChanged {
         /// Index of its entry.
         index: u64,
-        /// Voters.
         voters: Vec<NodeId>,
         /// Old voters while joint.
         outgoing: Vec<NodeId>,
-        /// Learners.
         learners: Vec<NodeId>,
         /// Whether this membership was restored because a later one was truncated.
         fell_back: bool,
     },
     /// Proposals are being refused because too many bytes are uncommitted. Emitted once per period
     /// of overload.
-    Overloaded {
-        /// Uncommitted bytes.
-        uncommitted_bytes: u64,
-    },
+    Overloaded { uncommitted_bytes: u64 },
     /// A number of reads were refused together.
     ReadsRefused {
         /// The number of reads.
         count: usize,
-        /// The reason.
         reason: crate::Refusal,
     },
     /// Values of earlier ballots were proposed again (Multi-Paxos).

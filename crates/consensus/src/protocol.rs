@@ -11,17 +11,14 @@ use synod_base::{NodeId, Tick};
 /// A cell's consensus protocol, fixed when the cell is created.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub enum Protocol {
-    /// Raft.
     #[default]
     Raft,
     /// Multi-Paxos.
     Paxos,
-    /// Zab.
     Zab,
 }
 
 impl Protocol {
-    /// All protocols.
     pub const ALL: [Protocol; 3] = [Protocol::Raft, Protocol::Paxos, Protocol::Zab];
 
     /// Starts a member from recovered state. A new cell passes a [`SnapshotMeta`] with the initial
@@ -70,11 +67,9 @@ impl std::str::FromStr for Protocol {
 /// is a driver bug.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Message {
-    /// A Raft message.
     Raft(raft::Message),
     /// A Multi-Paxos message.
     Paxos(paxos::Message),
-    /// A Zab message.
     Zab(zab::Message),
 }
 
@@ -138,11 +133,9 @@ impl fmt::Display for Message {
 /// A journal record of any protocol. It shares the entries with the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Record {
-    /// A Raft record.
     Raft(raft::Record),
     /// A Multi-Paxos record.
     Paxos(paxos::Record),
-    /// A Zab record.
     Zab(zab::Record),
 }
 

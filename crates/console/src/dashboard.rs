@@ -95,7 +95,6 @@ pub fn check_dashboard_name(name: &str) -> Result<(), DashboardError> {
 pub struct DashboardSummary {
     /// The name under which it is stored.
     pub name: String,
-    /// Its title.
     pub title: String,
     /// The number of panels, without rows.
     pub panels: usize,
@@ -216,7 +215,6 @@ impl Dashboard {
         }
     }
 
-    /// Returns its JSON.
     pub fn json(&self) -> &Value {
         &self.0
     }

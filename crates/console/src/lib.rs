@@ -7,6 +7,7 @@
 //!
 //! **Must not know**: how signals are collected, or how the diagnosis reaches a verdict.
 
+pub mod actions;
 mod dashboard;
 pub mod dashboard_store;
 mod pages;

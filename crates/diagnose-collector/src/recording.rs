@@ -323,7 +323,7 @@ impl Recording {
         // The OS returns the same error for running out of space and out of inodes.
         let inodes = synod_kv_runtime::machine::inodes(self.0.members.handle.data_dir());
         let out_of_inodes =
-            reason.contains("No space left") && inodes.is_some_and(|(_, free)| free == 0);
+            reason != synod_diagnose::GRACEFUL_STOP && inodes.is_some_and(|(_, free)| free == 0);
         let reason =
             &if out_of_inodes { format!("{reason}; {NO_INODES}") } else { reason.to_owned() };
         self.0.members.announce_shutdown(reason).await;

@@ -41,7 +41,6 @@ pub struct Observation {
     pub owner: String,
     /// The instance, if the signal has an instance label.
     pub instance: Option<String>,
-    /// The value.
     pub value: f64,
 }
 

@@ -56,7 +56,6 @@ pub struct InstanceUsage {
     pub cpu_cores: Option<f64>,
     /// The memory use.
     pub memory_bytes: Option<u64>,
-    /// The memory limit.
     pub memory_limit_bytes: Option<u64>,
     /// Its median latency relative to its siblings', if that stands out.
     pub times_slower: Option<f64>,

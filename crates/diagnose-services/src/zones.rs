@@ -28,7 +28,6 @@ pub struct ZoneReport {
 pub struct ZoneLoss {
     /// The zone's name.
     pub zone: String,
-    /// The voters in the zone.
     pub voters: usize,
     /// Whether the other voters are a majority.
     pub keeps_quorum: bool,

@@ -18,13 +18,11 @@ const SETTLED_MS: u64 = 10_000;
 /// An instance's current health.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckResult<'a> {
-    /// Its service.
     pub service: &'a str,
     /// Its name.
     pub instance: &'a str,
     /// `healthy`, `failing` or `not checked`.
     pub state: &'static str,
-    /// The check's message.
     pub message: &'a str,
 }
 

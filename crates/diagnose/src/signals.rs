@@ -184,7 +184,6 @@ pub struct ClientErrors {
 pub struct SeriesUsage {
     /// The number of series.
     pub count: u64,
-    /// The series limit.
     pub limit: u64,
     /// The metric with the most series, and their count.
     pub metric: (String, u64),
@@ -196,7 +195,6 @@ pub struct SeriesUsage {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FailingInstance {
-    /// Its service.
     pub service: String,
     /// Its name.
     pub instance: String,
@@ -215,7 +213,6 @@ pub struct ZooKeeperSignals {
     pub listens: bool,
     /// Connected sessions.
     pub sessions: usize,
-    /// Their watches.
     pub watches: usize,
     /// The reason new sessions are refused; empty if they are not.
     #[serde(rename = "no_session")]
@@ -248,7 +245,6 @@ pub struct LockWait {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CellSignals {
-    /// The cell's name.
     pub name: String,
     /// The cell's alarms, as in [`Signals::alarms`].
     pub alarms: Vec<String>,
@@ -313,7 +309,6 @@ pub struct ClientPattern {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PeerView {
-    /// Its id.
     pub id: String,
     /// Whether the connection is up.
     pub connected: bool,
@@ -345,7 +340,6 @@ pub struct PeerView {
     pub rejoining: bool,
 }
 
-/// A change of leader.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LeaderChange {
@@ -358,9 +352,7 @@ pub struct LeaderChange {
 /// A member and its response to the request for signals.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its id.
     pub id: String,
-    /// Its name.
     pub name: String,
     /// Its client URL.
     pub url: String,
@@ -390,7 +382,6 @@ pub struct Node {
 /// A node's self-reported exit.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeExit {
-    /// The exit reason.
     #[serde(rename = "why")]
     pub reason: String,
     /// The time since the exit, ms.
@@ -400,7 +391,6 @@ pub struct NodeExit {
 /// A registered user service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ServiceSummary {
-    /// Its name.
     pub name: String,
     /// The number of instances.
     pub instances: u32,
@@ -427,7 +417,6 @@ pub struct ServiceSummary {
 /// The instances of one version of a service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ReleaseSummary {
-    /// Its version.
     pub version: String,
     /// The number of instances.
     pub instances: u32,

@@ -23,7 +23,6 @@ const CLOCK_JUMP_MS: u64 = 2_000;
 /// still attached to the rollback, ms.
 const VERDICT_LAG_MS: u64 = 60_000;
 
-/// The kind of a change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ChangeKind {
@@ -78,12 +77,10 @@ impl ChangeKind {
     }
 }
 
-/// One change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChangeEvent {
     /// The time of the change, or of its detection if that is unknown; Unix time, ms.
     pub at_ms: u64,
-    /// The kind of change.
     pub kind: ChangeKind,
     /// The name of the changed object.
     #[serde(rename = "thing")]

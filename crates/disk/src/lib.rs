@@ -91,7 +91,6 @@ impl DiskSpace {
 /// A file or directory that can be evicted.
 #[derive(Clone, Debug)]
 pub struct CacheEntry {
-    /// Its path.
     pub path: PathBuf,
     /// The time of its last use.
     pub last_used: SystemTime,

@@ -35,7 +35,6 @@ pub enum Body {
 }
 
 impl Body {
-    /// Returns an empty body.
     pub fn empty() -> Body {
         Body::Full(None, None)
     }

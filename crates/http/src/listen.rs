@@ -40,7 +40,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The minimum interval between log messages about rejected connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Connection limits.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionLimits {
     /// The maximum number of concurrent connections.

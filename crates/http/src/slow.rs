@@ -40,7 +40,6 @@ pub struct RequestId {
 pub struct SlowRequest {
     /// The completion time.
     pub finished_at: SystemTime,
-    /// The duration.
     pub duration: Duration,
     /// The correlation ID.
     pub id: RequestId,

@@ -28,9 +28,7 @@ const USER_SAMPLE_EVERY: u64 = 13;
 pub enum Resource {
     /// A key of the etcd or Consul API.
     Key,
-    /// A lock.
     Lock,
-    /// A bucket.
     Bucket,
 }
 

@@ -29,7 +29,6 @@ pub(crate) struct RunManifest {
     pub task: u32,
     pub token: i64,
     pub grant: Grant,
-    /// The shim's PID.
     #[serde(rename = "keeper")]
     pub shim_pid: i32,
 }

@@ -19,9 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The mechanism that enforces a task's limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Enforcement {
-    /// Cgroup v2.
     CgroupV2,
-    /// Cgroup v1.
     CgroupV1,
     /// No cgroups, so no limit covers all of a task's processes.
     Unlimited,

@@ -276,7 +276,6 @@ impl Container {
         }
     }
 
-    /// Deletes the container.
     pub async fn delete(&self) {
         self.runtime.delete(&self.name).await;
     }

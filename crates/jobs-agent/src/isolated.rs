@@ -9,13 +9,13 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
+use synod_health::{CheckFailure, CheckPass, CheckResult};
 use synod_jobs::model::services::applications::relay_tag;
 use synod_jobs::model::spec::container_check::{CheckHistory, ContainerCheck};
 use synod_jobs::model::state::records::{decode, encode};
 use synod_jobs::{Isolation, Job, RELAY_PORT};
 use synod_jobs_containers::{ContainerRuntime, Endpoint, NameTable, NetworkSpec, Services};
 use synod_oci::ImageConfig;
-use synod_supervisor::health_check::{CheckPass, CheckResult};
 use tokio::sync::mpsc;
 
 /// The file in the bundle that holds an [`IsolatedTask`].
@@ -117,19 +117,20 @@ impl IsolatedTask {
         check: &ContainerCheck,
         runtime: &ContainerRuntime,
         name: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), CheckFailure> {
         let NetworkSpec { dir, relay, published, .. } = &self.network;
         let limit = Duration::from_millis(check.timeout_ms);
         if !ContainerRuntime::pid_file(dir).exists() {
-            return Err("the container has not started".into());
+            return Err("the container has not started".to_owned().into());
         }
         if !check.command.is_empty() {
             return runtime.check_health(name, dir, &check.command, limit).await;
         }
         // Published host ports always accept connections, so probe the container's ports through
         // the relay.
-        let mut address =
-            relay.ok_or("the container has no network relay, so its ports cannot be checked")?;
+        let mut address = relay.ok_or_else(|| {
+            "the container has no network relay, so its ports cannot be checked".to_owned()
+        })?;
         if address.ip().is_unspecified() {
             address.set_ip(Ipv4Addr::LOCALHOST.into());
         }
@@ -139,15 +140,15 @@ impl IsolatedTask {
         if ports.is_empty() {
             ports.push(0);
         }
-        let mut errors = Vec::new();
+        let (mut errors, mut has_timed_out) = (Vec::new(), false);
         for port in ports {
             match tokio::time::timeout(limit, endpoint.connect(port)).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(e)) => errors.push(e.to_string()),
-                Err(_) => errors.push(format!("no answer within {} ms", check.timeout_ms)),
+                Err(_) => has_timed_out = true,
             }
         }
-        Err(errors.join("; "))
+        Err(if has_timed_out { CheckFailure::TimedOut(limit) } else { errors.join("; ").into() })
     }
 }
 
@@ -197,7 +198,7 @@ impl IsolatedInstance {
                 let age_ms = started.elapsed().as_millis() as u64;
                 let (decides, pause_ms) = history.record(&check, result.is_ok(), age_ms);
                 if decides {
-                    let _ = sender.send(result.map(|()| CheckPass::All).map_err(Into::into)).await;
+                    let _ = sender.send(result.map(|()| CheckPass::All)).await;
                 }
                 let pause = Duration::from_millis(pause_ms);
                 if tokio::time::timeout(pause, sender.closed()).await.is_ok() {

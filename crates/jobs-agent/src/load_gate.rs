@@ -8,9 +8,9 @@ use crate::task_runner::TaskRunner;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use synod_client::{Client, Error};
+use synod_health::CheckResult;
 use synod_jobs::model::state::keys;
 use synod_jobs::{Entries, Job, JobSnapshot, VolumeKey};
-use synod_supervisor::health_check::CheckResult;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 

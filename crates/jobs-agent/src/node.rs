@@ -34,7 +34,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The configuration of a node's agent and scheduler.
 #[derive(Clone, Debug, Default)]
 pub struct NodeSettings {
-    /// The node's name.
     pub name: String,
     /// The node's own cluster endpoints.
     pub endpoints: Vec<String>,

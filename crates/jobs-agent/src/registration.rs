@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use synod_client::{
     Client, Error, InstanceRecord, LeftSession, Session, SessionOptions, address_of,
 };
+use synod_health::{Check, CheckFailure, CheckFlags, CheckResult, HttpTarget};
 use synod_jobs::CheckSettings;
 use synod_kv_coordination::{HealthTracker, ServiceMode};
-use synod_supervisor::health_check::{Check, CheckFailure, CheckFlags, CheckResult};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
@@ -66,8 +66,12 @@ impl InstanceSpec {
         let (address, settings) = (self.address(), &self.check);
         let check = match self.path.clone() {
             Some(path) => {
-                let host = settings.host.clone().unwrap_or_else(|| address.clone());
-                Check::HttpHost { authority: address, host, path }
+                let headers =
+                    settings.host.iter().map(|host| ("host".into(), host.clone())).collect();
+                Check::Http(HttpTarget {
+                    headers,
+                    ..HttpTarget::get(format!("http://{address}{path}"))
+                })
             }
             None => Check::Tcp(address),
         };
@@ -114,7 +118,6 @@ enum Directive {
     Run,
     /// Stop receiving new requests.
     Drain,
-    /// Deregister.
     Deregister,
     /// Stay registered for the next agent.
     HandOver,
@@ -373,8 +376,8 @@ impl Registrar {
 /// Returns a health check's error, with a hint for the most common mistakes.
 fn explain_failure(result: Result<(), CheckFailure>, port: u16) -> String {
     let Err(failure) = result else { return String::new() };
-    let mut reason: String = failure.message.chars().take(ERROR_MAX).collect();
-    if failure.is_refused {
+    let mut reason: String = failure.to_string().chars().take(ERROR_MAX).collect();
+    if matches!(failure, CheckFailure::Refused(_)) {
         reason += if has_socket(port, LISTEN) {
             ": the program listens on that port at another address; bind it to 0.0.0.0"
         } else {
@@ -405,7 +408,7 @@ mod tests {
     fn wrong_bind_address_is_distinguished_from_wrong_port() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let failure = CheckFailure { message: "Connection refused".into(), is_refused: true };
+        let failure = CheckFailure::Refused("Connection refused".into());
         let explanation = || explain_failure(Err(failure.clone()), port);
         assert!(explanation().contains("at another address"), "{}", explanation());
         drop(listener);

@@ -5,6 +5,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
+use synod_health::CheckFailure;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 
@@ -23,7 +24,7 @@ impl ContainerRuntime {
         bundle: &Path,
         command: &[String],
         limit: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), CheckFailure> {
         let pid_file = bundle.join(PID_FILE);
         let _ = std::fs::remove_file(&pid_file);
         let mut exec = self.exec(name, &pid_file, command);
@@ -40,14 +41,14 @@ impl ContainerRuntime {
             if timeout(REAP_TIMEOUT, child.wait()).await.is_err() {
                 let _ = child.start_kill();
             }
-            return Err(format!("the health check took longer than {} ms", limit.as_millis()));
+            return Err(CheckFailure::TimedOut(limit));
         };
         let status = status.map_err(|e| format!("cannot wait for the health check: {e}"))?;
         let output = format!("{stdout}{stderr}");
         if status.success() {
             Ok(())
         } else {
-            Err(format!("the health check failed ({status}): {:?}", output.trim()))
+            Err(format!("the health check failed ({status}): {:?}", output.trim()).into())
         }
     }
 }

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The capacity of a node's machine, which other nodes may share.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeCapacity {
-    /// Total resources.
     pub total: Resources,
     /// Unallocated resources.
     pub free: Resources,

@@ -97,7 +97,6 @@ pub struct QueueFull {
 /// A shortfall of one resource.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Shortfall {
-    /// The resource.
     pub resource: Resource,
     /// The amount needed.
     pub needed: u64,
@@ -132,7 +131,6 @@ pub struct ClosestNode {
     pub node: String,
     /// Whether the task would fit if the node were empty.
     pub fits_empty: bool,
-    /// The shortfalls.
     pub shortfalls: Vec<Shortfall>,
     /// The tasks that hold the lacking resources, largest first.
     pub holders: Vec<Holder>,
@@ -172,7 +170,6 @@ pub struct Explanation {
     pub nearest: Option<ClosestNode>,
     /// The request's queue, if it is at its limit.
     pub queue: Option<QueueFull>,
-    /// Licence shortfalls.
     pub licences: Vec<Shortfall>,
     /// The tasks that hold those licences.
     pub licence_holders: Vec<Holder>,

@@ -49,7 +49,6 @@ pub struct BackfillReservation {
 pub struct Plan {
     /// The placements, in order.
     pub placements: Vec<Placement>,
-    /// The preemptions.
     pub preemptions: Vec<Preemption>,
     /// The reservation for the first blocked request.
     pub reserved: Option<BackfillReservation>,

@@ -104,7 +104,6 @@ impl fmt::Display for GpuRequest {
 pub struct Requirements {
     /// Amounts, excluding GPUs.
     pub amounts: Resources,
-    /// GPUs.
     pub gpus: Option<GpuRequest>,
     /// One entry per port: a static number, or `None` for a dynamic port.
     pub ports: Vec<Option<u16>>,
@@ -186,7 +185,6 @@ impl fmt::Display for Requirements {
 /// An allocated GPU or GPU share.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct GpuAllocation {
-    /// The GPU's ID ([`Gpu::id`]).
     pub id: String,
     /// The share, in thousandths.
     pub milli: u32,

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 /// Maximum constraints per request.
 const CONSTRAINTS_MAX: usize = 16;
 
-/// A reservation request.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 pub struct ReservationRequest {
@@ -53,11 +52,9 @@ impl ReservationRequest {
     }
 }
 
-/// A granted reservation.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 pub struct GrantedReservation {
-    /// The node.
     pub node: String,
     /// The node's machine, whose resources stay reserved even if the node is gone.
     pub machine: String,

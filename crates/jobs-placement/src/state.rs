@@ -15,7 +15,6 @@ pub struct Offer {
     pub machine: String,
     /// The machine's total resources, excluding GPUs.
     pub total: Resources,
-    /// Its GPUs.
     pub gpus: Vec<Gpu>,
     /// The dynamic port range, inclusive; `(0, 0)` if there is none.
     pub ports: (u16, u16),
@@ -38,7 +37,6 @@ pub enum Operator {
 pub struct Constraint {
     /// The attribute's name.
     pub attribute: String,
-    /// The operator.
     #[serde(rename = "test")]
     pub operator: Operator,
     /// The value to compare with.
@@ -63,7 +61,6 @@ impl fmt::Display for Constraint {
 /// A pending placement request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PlacementRequest {
-    /// Its job.
     pub job: String,
     /// The job's application, to which its priority is scoped. Empty means none.
     pub application: String,
@@ -81,7 +78,6 @@ pub struct PlacementRequest {
     pub since: u64,
     /// The run time limit, if any.
     pub run_ms: Option<u64>,
-    /// Placement preferences.
     pub preferences: Preferences,
     /// Whether to prefer the machines, zones and racks with the fewest tasks of this job, and then
     /// the nodes with the fewest tasks of all jobs. That limits the impact of a failure.
@@ -94,13 +90,11 @@ pub struct PlacementRequest {
 /// A placed task.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RunningTask {
-    /// Its job.
     pub job: String,
     /// The job's application, or empty.
     pub application: String,
     /// Its number in the job.
     pub task: u32,
-    /// The node.
     pub node: String,
     /// The allocated resources.
     pub allocation: Allocation,

@@ -1,6 +1,6 @@
 //! The messages of the job API, which the nodes serve as JSON over HTTP.
 
-use crate::{Entries, JobError, JobSnapshot, Obstacles, Scope};
+use crate::{Entries, Job, JobError, JobSnapshot, Obstacles, Scope};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_client::Entry;
@@ -20,6 +20,8 @@ pub const ISSUE_EXEC_PATH: &str = "/synod/job/exec-ticket";
 /// `POST ?job=NAME` stores a segment; an empty one only asks whether there is an archive.
 /// `GET ?job=NAME` with the parameters of a `LogFilter` returns a `LogPage`.
 pub const ARCHIVE_PATH: &str = "/synod/job/archive";
+/// The words with which nodes of all releases refuse a method that they lack.
+pub const UNKNOWN_METHOD: &str = "the job API has no method";
 /// The longest that a request waits for a change, ms.
 pub const WAIT_MS_MAX: u64 = 10_000;
 
@@ -42,7 +44,6 @@ pub struct ReadRequest {
 /// A key of a scope.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub struct ReadEntry {
-    /// The key.
     pub key: String,
     /// The value, omitted if the caller already has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -58,7 +59,6 @@ pub struct ReadEntry {
 /// The keys of a scope at one revision.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct ReadResponse {
-    /// The revision.
     pub revision: i64,
     /// Changes whenever the keys do.
     pub fingerprint: String,
@@ -102,6 +102,58 @@ impl ReadResponse {
     }
 }
 
+#[derive(Serialize, Deserialize, Default)]
+#[serde(default, deny_unknown_fields)]
+pub struct OutputRequest {
+    pub name: String,
+    pub task: u32,
+    pub stderr: bool,
+    pub offset: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GetRequest {
+    pub name: String,
+    #[serde(default)]
+    pub fingerprint: Option<String>,
+    #[serde(default)]
+    pub wait_ms: u64,
+}
+
+#[derive(Serialize, Deserialize, Default)]
+#[serde(default, deny_unknown_fields)]
+pub struct ListRequest {
+    pub after: String,
+    pub application: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PlanRequest {
+    pub job: Job,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ImageRequest {
+    pub name: String,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RouteRequest<T> {
+    /// `HOST/PATH`.
+    pub route: String,
+    /// The new target, or `None` to remove the route.
+    pub target: Option<T>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct PingResponse {
+    pub reads_all_images: Option<bool>,
+}
+
 /// The response to a change.
 #[derive(Serialize, Deserialize, Clone, Copy, Debug)]
 pub struct ChangeResponse {
@@ -125,7 +177,6 @@ pub struct ErrorResponse {
     pub code: u8,
     /// The message for the user.
     pub message: String,
-    /// The kind of error.
     pub kind: String,
     /// The job's name or the reason, depending on the kind.
     pub detail: String,

@@ -1,22 +1,25 @@
 //! The client for jobs.
 //!
-//! It calls the nodes' job API. Nodes of older releases lack that API, so the client then reads and
-//! writes the keys directly, following the same rules.
+//! It calls the nodes' job API. Nodes of older releases lack that API or some of its
+//! methods, so the client then reads and writes the keys directly, following the same rules.
 
-use crate::api::{ChangeResponse, ErrorResponse, JOB_API_PATH, ReadRequest, ReadResponse};
+use crate::api::{
+    ChangeResponse, ErrorResponse, ImageRequest, ImageResponse, JOB_API_PATH, PingResponse,
+    PlanRequest, ReadRequest, ReadResponse, UNKNOWN_METHOD,
+};
 use crate::images::pin_image;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::{
     BalancerLoad, Drain, DryRun, Entries, Job, JobChange, JobError, JobRecord, JobSnapshot,
-    JobWrite, LicencePool, PAGE_JOBS_MAX, Scope, Stored, Visibility, VolumeKey, now_ms,
+    JobWrite, PAGE_JOBS_MAX, Scope, Stored, Visibility, VolumeKey, now_ms,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::time::Duration;
 use synod_client::{Change, Client, Error, Mirror};
-use synod_jobs_placement::{Explanation, QueueShare, validate_name};
+use synod_jobs_placement::{Explanation, QueueShare};
 
 /// Maximum attempts at a write that conflicts with concurrent changes.
 pub const ATTEMPTS_MAX: usize = 10;
@@ -62,7 +65,7 @@ impl JobClient {
         self.client.clone()
     }
 
-    /// Calls a method of the job API, and returns `None` if the node has no such API. With a
+    /// Calls a method of the job API, and returns `None` if the node has no such method. With a
     /// timeout, the request is sent once; without, it is retried on other endpoints.
     pub async fn call<R: DeserializeOwned>(
         &self,
@@ -82,6 +85,7 @@ impl JobClient {
             return response.map(Some).map_err(JobError::Invalid);
         }
         match serde_json::from_slice::<ErrorResponse>(&reply.body) {
+            Ok(error) if error.message.starts_with(UNKNOWN_METHOD) => Ok(None),
             Ok(error) => Err(error.into()),
             // Older nodes return 404 for an unknown path only to root.
             Err(_) if matches!(reply.status, 403..=405 | 501) => Ok(None),
@@ -100,7 +104,7 @@ impl JobClient {
         request: &(impl Serialize + Sync),
     ) -> Result<Option<R>, JobError> {
         // Find a node that has a quorum first, since the write cannot be retried on another.
-        match self.call::<Value>("ping", &json!({}), None).await? {
+        match self.ping().await? {
             Some(_) => self.call(method, request, Some(CHANGE_TIMEOUT)).await,
             None => Ok(None),
         }
@@ -150,14 +154,14 @@ impl JobClient {
 
     /// Runs the scheduler for a job without writing anything.
     pub async fn plan(&self, job: &Job) -> Result<DryRun, JobError> {
-        match self.call("plan", &json!({ "job": job }), None).await? {
+        match self.call("plan", &PlanRequest { job: job.clone() }, None).await? {
             Some(plan) => Ok(plan),
             None => Ok(self.read(Scope::All, false).await?.dry_run(job, Visibility::All)),
         }
     }
 
     /// Makes a change, and returns the service's version.
-    async fn change(&self, mut change: JobChange) -> Result<u64, JobError> {
+    pub async fn change(&self, mut change: JobChange) -> Result<u64, JobError> {
         let mut pinned = Ok(());
         if let Some(job) = change.job_mut() {
             job.validate().map_err(JobError::Invalid)?;
@@ -248,50 +252,17 @@ impl JobClient {
     /// Sets the size of a licence pool; 0 deletes the pool. Running tasks keep their licences even
     /// if the pool shrinks below the number in use.
     pub async fn set_licences(&self, name: &str, count: u64) -> Result<(), JobError> {
-        validate_name("licence", name).map_err(JobError::Invalid)?;
-        let key = keys::licences(name);
-        self.write_setting(match count {
-            0 => Change::Delete(key),
-            count => Change::Put(key, encode(&LicencePool { count }), 0),
-        })
-        .await
+        self.change(JobChange::SetLicences { name: name.into(), count }).await.map(drop)
     }
 
     /// Sets a queue's share of the cluster.
     pub async fn set_queue(&self, name: &str, share: QueueShare) -> Result<(), JobError> {
-        validate_name("queue", name).and_then(|()| share.validate()).map_err(JobError::Invalid)?;
-        let key = keys::queue(name);
-        self.write_setting(match share == QueueShare::default() {
-            true => Change::Delete(key),
-            false => Change::Put(key, encode(&share), 0),
-        })
-        .await
+        self.change(JobChange::SetQueue { name: name.into(), share }).await.map(drop)
     }
 
     /// Starts draining a node, or with `None` makes it schedulable again.
     pub async fn drain(&self, node: &str, drain: Option<Drain>) -> Result<(), JobError> {
-        let view = self.read(Scope::Node(node.into()), false).await?;
-        let exists =
-            view.offers.contains_key(node) || drain.is_none() && view.drains.contains_key(node);
-        if !exists {
-            return Err(JobError::Invalid(format!(
-                "node {node:?} does not exist or does not run jobs; see `synod job nodes`"
-            )));
-        }
-        let volumes = view.volumes_on(node);
-        if drain.as_ref().is_some_and(|drain| !drain.leave_volumes) && !volumes.is_empty() {
-            return Err(JobError::Invalid(format!(
-                "node {node:?} holds volumes, which cannot move: {}. With `synod job drain \
-                 --leave-volumes`, their instances stop and wait until the drain ends",
-                volumes.join(", ")
-            )));
-        }
-        let key = keys::drain(node);
-        self.write_setting(match drain {
-            Some(drain) => Change::Put(key, encode(&Drain { since_ms: now_ms(), ..drain }), 0),
-            None => Change::Delete(key),
-        })
-        .await
+        self.change(JobChange::Drain { node: node.into(), drain }).await.map(drop)
     }
 
     /// Asks a volume's node to delete it. With `forget`, deletes only the record of a volume whose
@@ -312,12 +283,18 @@ impl JobClient {
         Ok(self.client.write_if(write.conditions, write.changes, None).await?.is_some())
     }
 
-    /// Writes a cluster-wide scheduling setting.
-    async fn write_setting(&self, change: Change) -> Result<(), JobError> {
-        // Invalidate placements computed from the old setting.
-        let fence = Change::Put(keys::PLACEMENT_FENCE.into(), encode(&now_ms()), 0);
-        self.client.write_if(Vec::new(), vec![change, fence], None).await?;
-        Ok(())
+    /// Returns whether the user may read every image, and so can pin images without a node.
+    pub async fn reads_all_images(&self) -> Result<bool, JobError> {
+        Ok(self.ping().await?.is_none_or(|response| response.reads_all_images != Some(false)))
+    }
+
+    async fn ping(&self) -> Result<Option<PingResponse>, JobError> {
+        self.call("ping", &json!({}), None).await
+    }
+
+    /// Looks up an image through a node. Returns `None` if the node is too old.
+    pub async fn image(&self, name: &str) -> Result<Option<ImageResponse>, JobError> {
+        self.call("image", &ImageRequest { name: name.into() }, None).await
     }
 }
 

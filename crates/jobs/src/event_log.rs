@@ -3,7 +3,6 @@
 use crate::JobEvent;
 
 impl JobEvent {
-    /// Logs the event.
     pub fn log(&self) {
         let (job, task, node) = self.subject();
         let event = self;

@@ -3,7 +3,7 @@
 use crate::model::state::keys;
 use crate::model::state::node_state::RecordChange;
 use crate::model::state::records::encode;
-use crate::{JobClient, JobError, NodeUpkeep, Scope};
+use crate::{JobClient, JobError, NodeUpkeep};
 use synod_client::{Change, Condition};
 
 /// Maximum records changed per transaction. A server accepts 128 conditions.
@@ -13,21 +13,7 @@ impl JobClient {
     /// Deletes an offline node's record and drain request. The node is listed again if it
     /// reconnects.
     pub async fn forget_node(&self, node: &str) -> Result<(), JobError> {
-        let view = self.scoped(Scope::Node(node.into())).view().await?;
-        if !view.offers.contains_key(node) {
-            if !view.nodes.contains_key(node) {
-                let reason = format!("there is no node {node:?}; `synod job nodes` lists all");
-                return Err(JobError::Invalid(reason));
-            }
-            let no_offer = vec![Condition::Modified(keys::offer(node), 0)];
-            let changes = vec![Change::Delete(keys::node(node)), Change::Delete(keys::drain(node))];
-            if self.client().write_if(no_offer, changes, None).await?.is_some() {
-                return Ok(());
-            }
-        }
-        Err(JobError::Invalid(format!(
-            "node {node:?} is still connected; drain and stop it before you forget it"
-        )))
+        self.change(crate::JobChange::ForgetNode { node: node.into() }).await.map(drop)
     }
 
     /// Applies the changes, except in batches where a record has changed since it was read.

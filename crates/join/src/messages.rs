@@ -66,7 +66,6 @@ pub struct TokenRequest {
 /// The public part of a token.
 #[derive(Serialize, Deserialize, Clone)]
 pub struct TokenInfo {
-    /// Its ID.
     pub id: String,
     /// The user who created it.
     pub created_by: String,

@@ -60,9 +60,9 @@ pub use auth::workers::{
 };
 pub use discovery::heartbeats::{HeartbeatMonitor, LivenessChange, Suspicion};
 pub use discovery::instance::{
-    HealthReport, HealthTracker, InstanceAction, InstanceRecord, InstanceRole, LEADER_LOCKS,
-    SERVICES, SILENCES, ServiceMode, WARNING_PREFIX, handover_key, instance_key, leader_lock_name,
-    report_key, silence_key,
+    CHECK_TIMED_OUT, HealthReport, HealthTracker, InstanceAction, InstanceRecord, InstanceRole,
+    LEADER_LOCKS, SERVICES, SILENCES, ServiceMode, WARNING_PREFIX, handover_key, instance_key,
+    leader_lock_name, report_key, silence_key,
 };
 pub use discovery::phi_accrual::{PhiDetector, PhiOptions};
 pub use discovery::registry::{

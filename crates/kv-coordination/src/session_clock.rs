@@ -54,7 +54,6 @@ impl SessionClock {
         self.state
     }
 
-    /// Returns the session's TTL.
     pub fn ttl_ms(&self) -> u64 {
         self.ttl_ms
     }

@@ -31,7 +31,6 @@ use synod_kv_state::{
 pub struct CellLimits {
     /// The consensus protocol's limits.
     pub consensus: Limits,
-    /// The request timeout.
     pub request_timeout_ms: u64,
     /// Maximum bytes of pending requests on this node.
     pub pending_bytes_max: usize,
@@ -92,7 +91,6 @@ pub enum CellInput {
     Peer {
         /// The sender.
         from: NodeId,
-        /// The message.
         message: PeerMessage,
     },
     /// A client's write. Tickets are unique across restarts of the node.
@@ -183,7 +181,6 @@ pub enum CellOutput {
     Send {
         /// The recipient.
         to: NodeId,
-        /// The message.
         message: PeerMessage,
     },
     /// Respond to a request.
@@ -232,7 +229,6 @@ pub enum CellOutput {
     Members(Membership),
     /// A peer requested or reported a keyspace hash.
     Hash {
-        /// The peer.
         peer: NodeId,
         /// [`PeerMessage::HashRequest`] or [`PeerMessage::HashResponse`].
         message: PeerMessage,
@@ -246,7 +242,6 @@ pub enum CellOutput {
 /// An applied log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObservedEntry {
-    /// Its index.
     pub index: u64,
     /// The ballot it was proposed in.
     pub term: u64,

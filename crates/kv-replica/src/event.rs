@@ -36,7 +36,6 @@ pub enum CellEvent {
     SnapshotRefused {
         /// The peer.
         from: NodeId,
-        /// The reason.
         reason: String,
     },
     /// The leader is revoking expired leases.
@@ -52,7 +51,6 @@ pub enum CellEvent {
         member: NodeId,
         /// The alarm type.
         kind: AlarmKind,
-        /// The reason.
         reason: String,
     },
     /// A long command was applied in the background.
@@ -62,14 +60,12 @@ pub enum CellEvent {
         /// The duration in milliseconds.
         took_ms: u64,
     },
-    /// A request timed out.
     RequestTimedOut {
         /// Whether the request was in the log or had been sent to a leader.
         placed: bool,
     },
     /// The store started or stopped throttling commits to let flushing and merging catch up.
     Slowed {
-        /// The store's backlog.
         backlog: StoreBacklog,
         /// The duration of the throttling in milliseconds, or `None` at its start.
         ended_ms: Option<u64>,
@@ -77,7 +73,6 @@ pub enum CellEvent {
     /// The failure detector suspects that a peer is down or partitioned. This is informational and
     /// triggers no action.
     PeerSuspected {
-        /// The peer.
         peer: NodeId,
         /// Time since the peer's last heartbeat.
         silence_ms: u64,
@@ -89,7 +84,6 @@ pub enum CellEvent {
     },
     /// A suspected peer responded again.
     PeerHeard {
-        /// The peer.
         peer: NodeId,
         /// The length of the silence.
         silence_ms: u64,

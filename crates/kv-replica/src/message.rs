@@ -41,7 +41,6 @@ pub enum PeerMessage {
     },
     /// The leader's response to `Forward`.
     ForwardResponse(Vec<ForwardResult>),
-    /// A snapshot chunk.
     SnapshotChunk {
         /// The sender's stream ID.
         stream: u64,
@@ -64,13 +63,9 @@ pub enum PeerMessage {
         failed: bool,
     },
     /// Requests the keyspace hash at a revision.
-    HashRequest {
-        /// The revision.
-        revision: i64,
-    },
+    HashRequest { revision: i64 },
     /// The response to `HashRequest`.
     HashResponse {
-        /// The revision.
         revision: i64,
         /// The hash and the compacted revision that it was computed with, or `None` if the revision
         /// is compacted or not yet applied.

@@ -55,7 +55,6 @@ pub enum ClusterState {
 /// The configuration of a member.
 #[derive(Clone, Debug)]
 pub struct MemberConfig {
-    /// The member's name.
     pub name: String,
     /// The data directory, created if missing.
     pub data_dir: PathBuf,

@@ -31,7 +31,6 @@ pub type HostView = <synod_kv_store::DiskStore as Store>::StoreView;
 pub struct LoggedEvent {
     /// The wall-clock time.
     pub time: SystemTime,
-    /// The event.
     pub event: CellEvent,
 }
 
@@ -159,7 +158,6 @@ impl MemberHandle {
         self.0.reader.published()
     }
 
-    /// Returns this member's ID.
     pub fn id(&self) -> NodeId {
         self.0.id
     }
@@ -169,7 +167,6 @@ impl MemberHandle {
         self.0.protocol
     }
 
-    /// Returns the cluster ID.
     pub fn cluster_id(&self) -> u64 {
         self.0.cluster
     }

@@ -55,7 +55,6 @@ impl RevisionFeed {
         self.lock().since(revision)
     }
 
-    /// Returns the newest revision.
     pub fn newest(&self) -> i64 {
         self.lock().newest()
     }

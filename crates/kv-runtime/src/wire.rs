@@ -60,7 +60,6 @@ pub(crate) enum Handshake {
     Rejoin { cluster: u64, member: PeerInfo },
 }
 
-/// The handshake response.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub(crate) enum HandshakeResponse {

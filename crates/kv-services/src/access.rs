@@ -32,7 +32,6 @@ use tokio::task::JoinHandle;
 /// The caller's identity and address.
 #[derive(Clone, Default)]
 pub struct CallerContext {
-    /// The principal.
     pub principal: Principal,
     /// The address of a client.
     pub address: Option<IpAddr>,

@@ -87,9 +87,7 @@ fn collect_ranges(txn: &TxnRequest, ranges: &mut Vec<KeyRange>) {
 /// A cell's status as seen by this node.
 #[derive(Clone, Debug)]
 pub struct CellStatus {
-    /// The cell's number.
     pub number: u32,
-    /// The cell's name.
     pub name: String,
     /// The key prefix, which is empty for the first cell.
     pub prefix: Bytes,
@@ -147,7 +145,6 @@ pub async fn list(cell: &Keyspace) -> Result<Vec<CellStatus>> {
 /// A request to create a cell.
 #[derive(Clone, Debug)]
 pub struct CreateCellRequest {
-    /// The cell's name.
     pub name: String,
     /// The key prefix.
     pub prefix: Bytes,

@@ -169,7 +169,6 @@ async fn withdraw_inner(cell: &Keyspace, name: &[u8], session: i64) -> Result<Re
 /// The leader of an election.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Leader {
-    /// The session.
     pub session: i64,
     /// The fencing token.
     pub token: i64,

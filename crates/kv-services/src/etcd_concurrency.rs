@@ -26,11 +26,9 @@ const NOT_LEADER: Error = Error::Etcd(ErrorCode::Unknown, "election: not leader"
 /// A leader's proof of leadership.
 #[derive(Clone, Debug)]
 pub struct LeaderKey {
-    /// The key.
     pub key: Bytes,
     /// The key's create revision.
     pub revision: i64,
-    /// The key's lease.
     pub lease: i64,
 }
 

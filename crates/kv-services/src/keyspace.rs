@@ -238,7 +238,6 @@ impl Keyspace {
         &self.0.large_reads
     }
 
-    /// Returns the file metrics.
     pub fn file_metrics(&self) -> &FileMetrics {
         &self.0.files
     }

@@ -28,7 +28,6 @@ pub trait LeaderJob: Send + Sync + 'static {
     fn follow(&self, _cell: &MemberHandle) {}
 }
 
-/// A job's metrics.
 #[derive(Default)]
 pub struct LeaderJobMetrics {
     /// The number of cells in which the job runs on this member.

@@ -71,7 +71,6 @@ impl RenewalBatcher {
 /// A lease that was granted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GrantedLease {
-    /// The lease ID.
     pub id: i64,
     /// The TTL in seconds.
     pub ttl_s: i64,

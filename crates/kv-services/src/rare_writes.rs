@@ -34,9 +34,7 @@ const LEASE_DIGITS: usize = 12;
 pub enum WriteTarget {
     /// An ordinary key.
     Key,
-    /// A file.
     File,
-    /// An object.
     Object,
 }
 

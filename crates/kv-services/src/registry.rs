@@ -104,7 +104,6 @@ pub fn list_local(handle: &MemberHandle, service: &str) -> Result<Vec<Instance>>
 /// Instances, in the order of their names.
 #[derive(Clone, Debug)]
 pub struct InstanceList {
-    /// The instances.
     pub instances: Vec<Instance>,
     /// Whether more instances follow.
     pub has_more: bool,

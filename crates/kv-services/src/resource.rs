@@ -219,7 +219,6 @@ pub async fn release(cell: &Keyspace, session: i64, attempt: u64) -> Result<Resp
 /// A session's request and its grant.
 #[derive(Clone, Debug)]
 pub struct RequestInfo {
-    /// The session.
     pub session: i64,
     /// The request's number within the session.
     pub attempt: u64,

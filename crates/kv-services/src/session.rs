@@ -228,7 +228,6 @@ pub struct SessionDetails {
 /// Sessions, in the order of their keys.
 #[derive(Clone, Debug)]
 pub struct SessionList {
-    /// The sessions.
     pub sessions: Vec<SessionDetails>,
     /// Whether more sessions follow.
     pub has_more: bool,

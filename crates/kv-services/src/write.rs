@@ -15,7 +15,6 @@ use synod_kv_state::{
 /// The credentials that accompany a write request.
 #[derive(Clone, Debug, Default)]
 pub struct WriteCredentials {
-    /// The sequencer that fences the write.
     pub fence: Option<Sequencer>,
     /// Whether the request declares that it writes job keys.
     pub writes_job_keys: bool,

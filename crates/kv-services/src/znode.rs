@@ -40,7 +40,6 @@ pub type Password = [u8; 16];
 /// A session on one connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Session {
-    /// The session ID.
     pub id: i64,
     /// The session timeout in milliseconds.
     pub timeout_ms: u32,
@@ -275,7 +274,6 @@ pub async fn write(
 /// A znode.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// The znode's stat.
     pub stat: ZnodeStat,
     /// The znode's ACL.
     pub acl: Acl,
@@ -353,12 +351,10 @@ pub struct TreeView {
 }
 
 impl TreeView {
-    /// Returns a view of the current tree.
     pub fn current(cell: &Keyspace) -> TreeView {
         TreeView { cell: cell.clone(), published: cell.handle().published() }
     }
 
-    /// Returns the view's revision.
     pub fn revision(&self) -> i64 {
         self.published.revision()
     }

@@ -30,7 +30,6 @@ pub enum KeyPermission {
 /// A role's permissions on a key range.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RangeGrant {
-    /// The keys.
     pub range: KeyRange,
     /// Whether the role may read the keys.
     pub read: bool,
@@ -38,14 +37,12 @@ pub struct RangeGrant {
     pub write: bool,
 }
 
-/// One user.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct User {
     /// A unique number that changes with each password.
     pub number: u64,
     /// The bcrypt password hash. Empty for a user who authenticates only by certificate.
     pub hash: String,
-    /// The user's roles.
     pub roles: BTreeSet<String>,
 }
 
@@ -97,7 +94,6 @@ pub enum AuthChange {
     Disable,
     /// Adds a user with a password hash.
     AddUser(String, String),
-    /// Deletes a user.
     DeleteUser(String),
     /// Replaces a user's password hash.
     SetPassword(String, String),
@@ -105,7 +101,6 @@ pub enum AuthChange {
     GrantRole(String, String),
     /// Revokes a role from a user.
     RevokeRole(String, String),
-    /// Adds a role.
     AddRole(String),
     /// Deletes a role and revokes it from all users.
     DeleteRole(String),

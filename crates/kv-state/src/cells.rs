@@ -30,7 +30,6 @@ const RESERVED_PREFIX: &[u8] = b"synod/";
 pub struct CellInfo {
     /// The number assigned by the directory.
     pub number: u32,
-    /// The cell's name.
     pub name: String,
     /// The key prefix that the cell owns.
     pub prefix: Bytes,
@@ -51,9 +50,7 @@ pub struct CellInfo {
 pub struct InitialMember {
     /// The member's ID in the first cell.
     pub id: NodeId,
-    /// The member's name.
     pub name: String,
-    /// The member's peer URLs.
     pub peer_urls: Vec<String>,
 }
 
@@ -87,7 +84,6 @@ pub enum CellsChange {
     Close(bool),
     /// Updates a cell's quota and port offset.
     Set {
-        /// The cell's name.
         name: String,
         /// See [`CellInfo::quota_bytes`].
         quota_bytes: u64,
@@ -153,7 +149,6 @@ impl CellDirectory {
         number > FIRST_CELL && number <= self.last_number
     }
 
-    /// Returns a cell's name.
     pub fn name(&self, number: u32) -> &str {
         self.by_number.get(&number).map_or("main", |cell| &cell.name)
     }

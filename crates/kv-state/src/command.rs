@@ -35,7 +35,6 @@ const ZNODES: u8 = 22;
 pub const TXN_DEPTH_MAX: usize = 64;
 
 impl Command {
-    /// Encodes the command.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(self.size_hint());
         self.encode_into(&mut out);
@@ -114,7 +113,6 @@ impl Command {
         }
     }
 
-    /// Decodes a command.
     pub fn decode(bytes: Bytes) -> Result<Command, DecodeError> {
         Command::decode_one(bytes, false)
     }

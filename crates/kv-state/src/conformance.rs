@@ -9,7 +9,6 @@ use synod_base::Rng;
 
 /// The test fixture for a store.
 pub trait StoreFixture {
-    /// The store.
     type Store: Store;
 
     /// Creates an empty store, abandoning earlier ones.

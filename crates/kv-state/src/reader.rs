@@ -18,7 +18,6 @@ use synod_base::NodeId;
 /// The current state of a lease.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeaseInfo {
-    /// The lease ID.
     pub id: i64,
     /// Granted time to live, seconds.
     pub granted_ttl: i64,
@@ -100,7 +99,6 @@ impl<V> PublishedState<V> {
         self.key_counts.as_ref().map(KeyCountIndex::len)
     }
 
-    /// Returns the members.
     pub fn members(&self) -> &Arc<BTreeMap<NodeId, MemberInfo>> {
         &self.members
     }

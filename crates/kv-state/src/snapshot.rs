@@ -33,7 +33,6 @@ const HEADER_FRAME: u8 = 1;
 const PAIRS_FRAME: u8 = 2;
 const FOOTER_FRAME: u8 = 3;
 
-/// A snapshot's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotHeader {
     /// Index of the last applied command.
@@ -178,7 +177,6 @@ impl<V: StoreView> SnapshotWriter<V> {
 /// An error in reading a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotError {
-    /// The error message.
     pub message: String,
     /// The stream offset of the invalid frame.
     pub offset: u64,

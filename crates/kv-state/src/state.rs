@@ -177,7 +177,6 @@ impl<S: Store> StateMachine<S> {
         &mut self.store
     }
 
-    /// Returns the store.
     pub fn store(&self) -> &S {
         &self.store
     }
@@ -212,7 +211,6 @@ impl<S: Store> StateMachine<S> {
         self.meta.lease_clock
     }
 
-    /// Returns the members.
     pub fn members(&self) -> &BTreeMap<NodeId, MemberInfo> {
         &self.members
     }

@@ -19,7 +19,6 @@ pub struct KeyValue {
     pub mod_revision: i64,
     /// Changes since the creation, from 1; 0 in a delete event.
     pub version: i64,
-    /// The value.
     pub value: Bytes,
     /// The attached lease, or 0.
     pub lease: i64,
@@ -74,11 +73,9 @@ pub struct RangeRequest {
     pub revision: i64,
     /// Sort direction.
     pub order: SortOrder,
-    /// Sort target.
     pub target: SortTarget,
     /// Leave the values out.
     pub keys_only: bool,
-    /// Only count.
     pub count_only: bool,
     /// Lower bound on the modification revision, or 0 for none.
     pub min_mod_revision: i64,
@@ -104,9 +101,7 @@ pub struct RangeResult {
 /// A write of one key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PutRequest {
-    /// The key.
     pub key: Bytes,
-    /// The value.
     pub value: Bytes,
     /// The lease to bind it to, or 0.
     pub lease: i64,
@@ -130,22 +125,18 @@ pub struct DeleteRequest {
 /// The field that a comparison tests, with the operand.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CompareTarget {
-    /// The version.
     Version(i64),
     /// The create revision.
     Create(i64),
     /// The modification revision.
     Mod(i64),
-    /// The value.
     Value(Bytes),
-    /// The lease.
     Lease(i64),
 }
 
 /// A comparison operator, with the stored field on the left.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CompareResult {
-    /// Equal.
     Equal,
     /// Stored is greater.
     Greater,
@@ -225,7 +216,6 @@ pub enum AlarmKind {
 /// A member's addresses. They are replicated so that every node reports the same.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemberInfo {
-    /// The member's ID.
     pub id: NodeId,
     /// The member's name, empty until it has started.
     pub name: String,
@@ -246,10 +236,7 @@ pub enum Command {
     /// See [`TxnRequest`].
     Txn(TxnRequest),
     /// Discards the versions superseded at or below this revision.
-    Compact {
-        /// The revision.
-        revision: i64,
-    },
+    Compact { revision: i64 },
     /// Creates a lease. The API layer picks a nonzero `id`.
     LeaseGrant {
         /// The lease ID.
@@ -290,7 +277,6 @@ pub enum Command {
         raise: bool,
         /// The affected member.
         member: NodeId,
-        /// The kind of alarm.
         kind: AlarmKind,
     },
     /// Changes the cell directory, which only the first cell has.

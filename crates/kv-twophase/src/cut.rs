@@ -16,7 +16,6 @@ use synod_kv_state::{
 /// A cell's progress at the time of a sample.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CellMark {
-    /// The cell's revision.
     pub revision: i64,
     /// The decisions that the cell retains.
     pub decisions: BTreeMap<TxnId, TxnDecision>,

@@ -42,7 +42,6 @@ pub struct SortRecord<'a> {
 }
 
 impl<'a> SortRecord<'a> {
-    /// Returns the sort key.
     pub fn sort_key(&self) -> &'a [u8] {
         &self.bytes[..self.key_len]
     }

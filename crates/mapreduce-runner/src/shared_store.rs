@@ -97,7 +97,6 @@ impl SharedStore {
         self.write(&format!("round-{number}.json"), round)
     }
 
-    /// Reads a round.
     pub fn read_round(&self, number: u32) -> io::Result<AttemptBatch> {
         self.read(&format!("round-{number}.json"))
     }

@@ -147,7 +147,6 @@ fn add_duration(sum: &AtomicU64, time: Duration) {
     sum.fetch_add(time.as_micros() as u64, Ordering::Relaxed);
 }
 
-/// A running attempt.
 struct RunningAttempt<'a> {
     context: &'a TaskContext<'a>,
     attempt: &'a Attempt,

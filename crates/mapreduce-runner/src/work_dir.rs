@@ -60,7 +60,6 @@ impl WorkDir {
         WorkDir(plan.work_dir.clone().into())
     }
 
-    /// Returns the path.
     pub fn path(&self) -> &Path {
         &self.0
     }

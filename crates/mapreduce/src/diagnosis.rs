@@ -28,19 +28,15 @@ pub struct JobSummary {
     pub tasks: (u32, u32),
     /// Memory per task, bytes.
     pub memory: u64,
-    /// The completed tasks.
     pub done: Vec<CompletedTask>,
 }
 
-/// A completed task.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 pub struct CompletedTask {
-    /// The task's ID.
     pub task: TaskId,
     /// The input path, if it read a single file.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub input: String,
-    /// The task's report.
     #[serde(flatten)]
     pub report: TaskReport,
 }
@@ -51,9 +47,7 @@ pub struct CompletedTask {
 pub enum SlowCause {
     /// One task had to read a whole compressed file.
     Packed {
-        /// The task.
         task: TaskId,
-        /// The file.
         file: String,
         /// The task's duration.
         ms: u64,
@@ -78,7 +72,6 @@ pub enum SlowCause {
     },
     /// A node is slower than others.
     SlowNode {
-        /// The node.
         node: String,
         /// The median read rate of its maps, bytes per second.
         rate: u64,
@@ -115,7 +108,6 @@ pub enum SlowCause {
     },
     /// A straggler without a known cause.
     Late {
-        /// The task.
         task: TaskId,
         /// The task's duration.
         ms: u64,

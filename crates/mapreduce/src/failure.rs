@@ -60,11 +60,9 @@ pub enum FailureCause {
 /// A failed attempt.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct TaskFailure {
-    /// The task.
     pub task: TaskId,
     /// The attempt's number.
     pub attempt: u32,
-    /// The cause.
     pub cause: FailureCause,
 }
 

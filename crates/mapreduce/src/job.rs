@@ -87,7 +87,6 @@ impl Default for Job {
 pub struct InvalidJob(pub String);
 
 impl Job {
-    /// Validates the job.
     pub fn validate(&self) -> Result<(), InvalidJob> {
         let invalid = |message: String| Err(InvalidJob(message));
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);

@@ -19,11 +19,9 @@ pub struct TaskReport {
     pub written: u64,
     /// The counters its programs reported.
     pub counters: Counters,
-    /// Its outputs.
     #[serde(skip_serializing_if = "TaskOutputs::is_nothing")]
     #[serde(rename = "left")]
     pub outputs: TaskOutputs,
-    /// Its timings.
     #[serde(skip_serializing_if = "TaskTimings::is_nothing")]
     pub times: TaskTimings,
 }
@@ -75,7 +73,6 @@ pub struct TaskOutputs {
 pub struct OutputUpload {
     /// The object's name within the output.
     pub name: String,
-    /// The upload ID.
     pub id: String,
     /// The ETags of the parts, in order.
     #[serde(rename = "tags")]

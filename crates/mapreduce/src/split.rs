@@ -42,7 +42,6 @@ impl Compression {
     }
 }
 
-/// An input file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InputFile {
     /// The path or URL.
@@ -76,7 +75,6 @@ impl InputFile {
 /// A byte range of a file. It owns the lines that start in it.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct FileRange {
-    /// The file.
     pub path: String,
     /// The first byte.
     pub start: u64,

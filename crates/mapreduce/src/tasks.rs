@@ -22,7 +22,6 @@ pub enum Phase {
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[serde(try_from = "String", into = "String")]
 pub struct TaskId {
-    /// The phase.
     pub kind: Phase,
     /// The 0-based number within the phase.
     pub number: u32,
@@ -65,7 +64,6 @@ impl FromStr for TaskId {
 /// One attempt at a task.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Attempt {
-    /// The task.
     pub task: TaskId,
     /// The number of earlier attempts.
     pub number: u32,
@@ -78,7 +76,6 @@ pub struct Attempt {
     pub skip: Vec<u64>,
 }
 
-/// A job's status.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum JobStatus {
     /// Still running.
@@ -233,7 +230,6 @@ impl TaskTracker {
         }
     }
 
-    /// Returns a task's running attempts.
     fn running_attempts(
         &self,
         task: TaskId,

@@ -6,8 +6,6 @@
 //!
 //! **Must not know**: what the settings mean.
 
-#![allow(missing_docs, reason = "see Prometheus's documentation for the valid fields")]
-
 use serde::de::{Deserialize, DeserializeOwned, Deserializer, IgnoredAny};
 use std::collections::BTreeMap;
 

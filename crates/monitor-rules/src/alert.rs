@@ -12,14 +12,12 @@ const RESOLVED_RETENTION_MS: i64 = 15 * 60_000;
 /// A sent alert is valid for this many resend intervals.
 const VALIDITY_INTERVALS: i64 = 4;
 
-/// An alert's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AlertState {
     /// Its condition does not hold.
     Inactive,
     /// Its condition holds, but not yet for long enough.
     Pending,
-    /// The alert is firing.
     Firing,
 }
 

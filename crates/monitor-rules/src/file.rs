@@ -11,20 +11,16 @@ use synod_promql::{Labels, NAME, Node, ValueType, parse};
 /// A position in a file. Line and column are 1-based.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct FilePosition {
-    /// Line.
     pub line: u64,
-    /// Column.
     pub column: u64,
 }
 
-/// An error in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileError {
     /// The position, if known.
     pub position: Option<FilePosition>,
     /// The group name, 1-based rule number and rule name, if the error is in a rule.
     pub rule: Option<(String, usize, String)>,
-    /// The error message.
     pub message: String,
 }
 
@@ -45,7 +41,6 @@ impl std::error::Error for FileError {}
 /// A validated rule file.
 #[derive(Clone, Debug, Default)]
 pub struct RuleFile {
-    /// Its groups.
     pub groups: Vec<GroupSpec>,
 }
 
@@ -73,7 +68,6 @@ pub struct RuleSpec {
     pub expr: Node,
     /// Labels to add to the output, including the group's. For alerts, they are templates.
     pub labels: Vec<(String, Template)>,
-    /// Its position in the file.
     pub position: FilePosition,
 }
 

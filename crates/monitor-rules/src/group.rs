@@ -29,7 +29,6 @@ pub trait RuleStorage: SeriesSource {
 /// Settings shared by all groups.
 #[derive(Clone, Debug, Default)]
 pub struct RuleEnvironment {
-    /// `$externalLabels`.
     pub external_labels: Labels,
     /// `$externalURL`: the base URL of this server's UI.
     pub external_url: String,

@@ -41,10 +41,8 @@ use synod_promql::{
     Histogram, Labels, Limits, Node, QueryRange, QueryValue, Series, SeriesSource, evaluate,
 };
 
-/// A sample's value.
 #[derive(Clone, PartialEq, Debug)]
 pub enum SampleValue {
-    /// A number.
     Number(f64),
     /// A native histogram.
     Histogram(Arc<Histogram>),

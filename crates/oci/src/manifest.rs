@@ -47,7 +47,6 @@ pub struct Platform {
 /// An image manifest or index.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Manifest {
-    /// One image.
     Image {
         /// The image configuration.
         config: Descriptor,

@@ -97,7 +97,6 @@ pub struct Mount {
     /// Whether writes fail.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
-    /// The source of the mount.
     pub source: MountSource,
 }
 

@@ -88,7 +88,6 @@ pub fn validate_name(name: &str) -> Result<(), String> {
     ))
 }
 
-/// Validates a tag.
 pub fn validate_tag(tag: &str) -> Result<(), String> {
     let is_word_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let is_valid = tag.chars().all(|c| is_word_char(c) || ".-".contains(c));

@@ -5,9 +5,7 @@ use std::fmt;
 /// A name that the `passwd` or `group` file does not list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum UnknownAccount {
-    /// An unknown user.
     User(String),
-    /// An unknown group.
     Group(String),
 }
 

@@ -11,6 +11,7 @@ mod callers;
 mod group_guard;
 pub mod process_tree;
 mod program;
+pub mod shell;
 
 pub use callers::{CallerSlot, Callers};
 pub use group_guard::GroupGuard;

@@ -65,7 +65,6 @@ struct State {
 }
 
 impl Program {
-    /// Starts the program.
     pub fn start(command: &mut Command, tracking: Tracking) -> io::Result<Program> {
         if tracking != Tracking::Group {
             rustix::process::set_child_subreaper(Some(getpid()))?;

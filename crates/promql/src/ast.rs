@@ -47,7 +47,6 @@ pub enum Expr {
     },
     /// A function call.
     Call {
-        /// The function.
         function: &'static Function,
         /// The arguments.
         args: Vec<Node>,
@@ -179,7 +178,6 @@ pub enum AtModifier {
 
 /// An aggregation operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)] // PromQL's own names
 pub enum Aggregation {
     Sum,
     Avg,
@@ -244,7 +242,6 @@ pub struct Grouping {
 
 /// A binary operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)] // PromQL's own names
 pub enum BinaryOp {
     Add,
     Sub,
@@ -359,7 +356,6 @@ pub struct VectorMatching {
 /// The cardinality of a vector match. See [`VectorMatching::cardinality`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Cardinality {
-    /// One-to-one.
     #[default]
     OneToOne,
     /// `group_left`.
@@ -371,7 +367,6 @@ pub enum Cardinality {
 /// The type of an expression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueType {
-    /// A scalar.
     Scalar,
     /// A string.
     Text,

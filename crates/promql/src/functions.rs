@@ -5,7 +5,6 @@ use crate::ast::ValueType;
 /// A function signature.
 #[derive(Debug, PartialEq)]
 pub struct Function {
-    /// The function name.
     pub name: &'static str,
     /// The parameter types.
     pub arg_types: &'static [ValueType],
@@ -13,7 +12,6 @@ pub struct Function {
     pub optional: usize,
     /// Whether the last parameter may repeat.
     pub variadic: bool,
-    /// The return type.
     pub return_type: ValueType,
 }
 

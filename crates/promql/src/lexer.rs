@@ -3,12 +3,10 @@
 use crate::Error;
 use std::ops::Range;
 
-/// One token.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Token {
     /// An identifier, keyword or metric name (which may contain colons).
     Name(String),
-    /// A number.
     Number(f64),
     /// A duration, in ms.
     Duration(i64),

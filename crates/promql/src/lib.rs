@@ -50,7 +50,6 @@ pub struct Error {
     pub kind: ErrorKind,
     /// The byte range in the query, if known.
     pub span: Option<Range<usize>>,
-    /// The error message.
     pub message: String,
 }
 

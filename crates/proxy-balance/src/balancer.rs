@@ -61,11 +61,9 @@ pub enum PickError {
 /// An endpoint's status, for display and metrics.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
-    /// The endpoint's ID.
     pub id: EndpointId,
     /// Its registry entry.
     pub member: Member,
-    /// Its availability.
     pub availability: Availability,
     /// Its in-flight requests.
     pub in_flight: u32,

@@ -38,7 +38,6 @@ pub struct Member {
     pub address: String,
     /// The relative weight; 0 means no new requests.
     pub weight: u32,
-    /// The registry status.
     pub status: RegistryStatus,
 }
 
@@ -138,7 +137,6 @@ impl EndpointState {
         self.ejected
     }
 
-    /// Returns the end of its ejection.
     pub fn ejection_end(&self) -> Option<Tick> {
         self.ejected.then_some(self.ejected_until)
     }

@@ -32,7 +32,6 @@ impl RetryBudget {
         &mut self.seconds[self.last as usize % WINDOW_S]
     }
 
-    /// Records a request.
     pub fn record_request(&mut self, now: Tick) {
         self.current_bucket(now).0 += 1;
     }

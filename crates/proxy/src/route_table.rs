@@ -17,7 +17,6 @@ const PATTERN_MAX: usize = 1_024;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RouteTarget {
-    /// Target service.
     pub service: String,
     /// Whether to strip the route's path prefix before forwarding.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -19,7 +19,6 @@ pub struct Settings {
     pub balance: BalancerOptions,
     /// Key source for the `hash` policy.
     pub hash_by: HashBy,
-    /// Timeouts.
     pub timeouts: Timeouts,
     /// TLS configuration for clients; `None` for plaintext.
     pub tls: Option<Arc<Tls>>,

@@ -32,7 +32,6 @@ pub struct S3Account {
     pub endpoint: String,
     /// The region that requests are signed for.
     pub region: String,
-    /// The key pair.
     pub credentials: KeyPair,
     /// The session token for temporary credentials.
     pub token: Option<String>,

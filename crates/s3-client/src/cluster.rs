@@ -21,7 +21,6 @@ pub const HOLDERS_HEADER: &str = "x-synod-holders";
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct ObjectHolders(pub Vec<PieceHolders>);
 
-/// The holders of one piece.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct PieceHolders {
     /// The piece's size.

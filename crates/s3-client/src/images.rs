@@ -21,9 +21,7 @@ pub struct ImageCopy<'a> {
     pub repository: &'a str,
     /// The source tag or digest.
     pub reference: &'a str,
-    /// The repository of the copy.
     pub copy_repository: &'a str,
-    /// The tag of the copy.
     pub copy_tag: &'a str,
     /// The architectures to copy from a multi-platform image, in Rust's naming.
     pub architectures: &'a [String],

@@ -14,7 +14,6 @@ const DELETE_BATCH_SIZE: usize = 1_000;
 /// An object's summary.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObjectInfo {
-    /// The key.
     pub key: String,
     /// The size in bytes.
     pub size: u64,

@@ -31,7 +31,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// A pending response.
 pub(crate) type PendingResponse = Receiver<io::Result<Response<Bytes>>>;
 
 /// An S3 client for one account. Cheap to clone.
@@ -62,7 +61,6 @@ impl std::fmt::Debug for S3Client {
     }
 }
 
-/// A request.
 #[derive(Clone)]
 pub(crate) struct ClientRequest {
     pub method: Method,

@@ -17,7 +17,6 @@ const MAX_PARTS: u64 = 10_000;
 /// An upload that has been sent but not completed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PendingUpload {
-    /// The upload ID.
     pub id: String,
     /// The ETags of the parts, in order.
     pub etags: Vec<String>,

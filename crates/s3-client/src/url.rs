@@ -5,7 +5,6 @@ use std::fmt;
 /// `s3://BUCKET/KEY`
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct S3Url {
-    /// The bucket.
     pub bucket: String,
     /// An object key or a key prefix.
     pub key: String,

@@ -11,7 +11,6 @@ const DEPTH_MAX: usize = 8;
 /// 10,000 parts need 180,000.
 const TAGS_MAX: usize = 250_000;
 
-/// An XML writer.
 pub struct XmlWriter {
     out: String,
     open: Vec<&'static str>,

@@ -48,7 +48,6 @@ const HOLD_PAGE_SIZE: usize = 500;
 /// A blob that an object, a version or an uploaded part refers to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BlobRef {
-    /// The blob.
     pub blob: BlobId,
     /// Its length in bytes.
     pub size: u64,
@@ -106,7 +105,6 @@ pub fn referenced_blobs(key: &[u8], value: &[u8]) -> Result<Vec<BlobRef>, String
 /// The bytes `from..to` of a blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BlobRange {
-    /// The blob.
     pub blob: BlobId,
     /// The length of the whole blob.
     pub size: u64,
@@ -391,7 +389,6 @@ pub fn object_prefix(bucket: &str) -> Vec<u8> {
 
 /// The metadata needed to write an object again through the S3 API.
 pub struct ObjectRecord {
-    /// The object's key.
     pub key: String,
     /// Its length.
     pub size: u64,
@@ -426,15 +423,12 @@ impl ObjectRecord {
 
 /// A request to a storage node that is not signed yet.
 pub struct UnsignedRequest<'a> {
-    /// The method.
     pub method: Method,
     /// `/BUCKET/KEY`, not encoded.
     pub path: &'a str,
     /// The query parameters.
     pub query: &'a [(&'a str, &'a str)],
-    /// The headers.
     pub headers: &'a BTreeMap<String, String>,
-    /// The body.
     pub body: Bytes,
 }
 

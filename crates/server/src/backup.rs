@@ -1,70 +1,62 @@
-//! The endpoint `/synod/backup`, which streams a point-in-time snapshot of all cells. The stream's
-//! format is in [`synod_backup::stream`]. The submodules run scheduled backups and report on them.
+//! The node's backup settings.
 
-mod identity;
-pub(crate) mod schedule;
-pub(crate) mod status;
+use crate::CliResult;
+use crate::settings::Settings;
+use synod_backup_service::Config;
 
-use bytes::Bytes;
-use http::{Method, Response, StatusCode};
-use http_body::Frame;
-use std::io;
-use synod_backup::stream::{STATE_PATH, StateWriter};
-use synod_http::{Body, Caller, Request, Router, respond};
-use synod_kv_coordination::RequiredAccess;
-use synod_kv_services::Keyspace;
-use synod_kv_services::access::{CallerContext, run_as_caller};
-use synod_kv_services::cut::{CellStates, pin_all_cells};
-use tokio::sync::{Semaphore, SemaphorePermit};
-
-/// The maximum number of streams per node. Each stream pins old state tables on disk.
-const STREAMS_MAX: usize = 4;
-static STREAM_PERMITS: Semaphore = Semaphore::const_new(STREAMS_MAX);
-
-/// Registers the endpoint.
-pub(crate) fn route(router: &mut Router, keyspace: &Keyspace) {
-    let keyspace = keyspace.clone();
-    let permission = |_: &Request| RequiredAccess::Root;
-    router.route(STATE_PATH, permission, move |request: Request, caller: Caller| {
-        let is_get = request.method() == Method::GET;
-        let context = CallerContext::new(caller.identity, Some(caller.address.ip()));
-        run_as_caller(context, handle(keyspace.clone(), is_get))
-    });
-}
-
-async fn handle(keyspace: Keyspace, is_get: bool) -> Response<Body> {
-    let refuse =
-        |status, reason: &str| respond(status, "text/plain; charset=utf-8", format!("{reason}\n"));
-    if !is_get {
-        return refuse(StatusCode::METHOD_NOT_ALLOWED, "send a GET");
+pub(crate) fn config(settings: &Settings) -> Config {
+    Config {
+        name: settings.name.clone(),
+        data_dir: settings.data_dir.clone(),
+        cluster_file: settings.cluster_file.clone(),
+        target: settings.backup_to.clone(),
+        key_file: settings.backup_key_file.clone(),
+        schedule: settings.backup_schedule.value().clone(),
+        keep: settings.backup_keep.value().as_ref().map(|_| settings.backup_keep.text().into()),
+        verify_schedule: settings.backup_verify_schedule.value().clone(),
+        max_age_s: settings.backup_max_age_s,
     }
-    let Ok(permit) = STREAM_PERMITS.try_acquire() else {
-        let reason = format!("{STREAMS_MAX} backups are reading from this node: try again later");
-        return refuse(StatusCode::TOO_MANY_REQUESTS, &reason);
-    };
-    let opened = async {
-        let cluster = identity::cluster_id(&keyspace).await?;
-        let states = pin_all_cells(&keyspace).await.map_err(|e| e.to_string())?;
-        Ok(stream(cluster, states, permit))
-    };
-    opened.await.unwrap_or_else(|reason: String| refuse(StatusCode::SERVICE_UNAVAILABLE, &reason))
 }
 
-fn stream(cluster: String, states: CellStates, permit: SemaphorePermit<'static>) -> Response<Body> {
-    let export = Export { writer: StateWriter::new(cluster, states), _permit: permit };
-    let frames = futures_util::stream::try_unfold(export, next_frame);
-    let body = Body::stream(http_body_util::StreamBody::new(frames));
-    respond(StatusCode::OK, "application/octet-stream", body)
+/// Checks that the backup settings are consistent.
+pub(crate) fn validate(settings: &Settings) -> CliResult {
+    let has_key = !settings.backup_key_file.as_os_str().is_empty();
+    let has_schedule = settings.backup_schedule.value().is_some();
+    let has_other =
+        settings.backup_keep.value().is_some() || settings.backup_verify_schedule.value().is_some();
+    if settings.backup_to.is_empty() && (has_schedule || has_other) {
+        return Err(
+            "backup-to must be set to use backup-schedule, backup-keep or backup-verify-schedule"
+                .into(),
+        );
+    }
+    if !(settings.backup_to.is_empty() || has_key && has_schedule) {
+        return Err(
+            "backup-to requires backup-schedule and backup-key-file; `synod backup key` creates a key".into(),
+        );
+    }
+    Ok(())
 }
 
-/// A stream that is being sent.
-struct Export {
-    writer: StateWriter,
-    _permit: SemaphorePermit<'static>,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::PathBuf;
 
-async fn next_frame(mut export: Export) -> io::Result<Option<(Frame<Bytes>, Export)>> {
-    let read = tokio::task::spawn_blocking(move || (export.writer.next_frame(), export));
-    let (data, export) = read.await.map_err(io::Error::other)?;
-    Ok(data?.map(|data| (Frame::data(data), export)))
+    fn settings() -> Settings {
+        Settings {
+            backup_to: "/backups".into(),
+            backup_key_file: "key".into(),
+            backup_schedule: "0 3 * * *".parse().unwrap(),
+            ..Settings::default()
+        }
+    }
+
+    #[test]
+    fn settings_that_would_be_ignored_are_refused() {
+        assert!(validate(&settings()).is_ok() && validate(&Settings::default()).is_ok());
+        assert!(validate(&Settings { backup_to: String::new(), ..settings() }).is_err());
+        assert!(validate(&Settings { backup_key_file: PathBuf::new(), ..settings() }).is_err());
+        assert!(validate(&Settings { backup_schedule: Default::default(), ..settings() }).is_err());
+    }
 }

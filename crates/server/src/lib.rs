@@ -5,9 +5,7 @@ mod alerts;
 mod backup;
 mod cell_listeners;
 pub mod config;
-mod console_actions;
 mod consul;
-mod consul_registrar;
 mod deployed_targets;
 mod etcd_command;
 mod etcd_log_format;
@@ -56,7 +54,7 @@ pub const METRICS: [&[Family]; 12] = [
     synod_diagnose_services::ranking::METRICS,
     synod_api_jobs::status::METRICS,
     object_store::METRICS,
-    backup::status::METRICS,
+    synod_backup_service::status::METRICS,
     synod_api_zookeeper::METRICS,
     synod_api_consul::METRICS,
     synod_join::routes::METRICS,

@@ -63,7 +63,9 @@ const FORMER_TARGETS: &[(&str, &str)] = &[
     ("synod_server::service_ranking", "synod_diagnose_services::ranking"),
     ("synod_server::jobs", "synod_server::job_agent"),
     ("synod_server::notify", "synod_server::sd_notify"),
-    ("synod_server::registrar", "synod_server::consul_registrar"),
+    ("synod_server::registrar", "synod_api_consul::proxy::agent"),
+    ("synod_server::consul_registrar", "synod_api_consul::proxy::agent"),
+    ("synod_server::backup", "synod_backup_service"),
     ("synod_server::secure", "synod_server::security::certificates"),
     ("synod_server::variables", "synod_server::config::env_vars"),
     ("synod_services", "synod_kv_services"),
@@ -73,7 +75,13 @@ const FORMER_TARGETS: &[(&str, &str)] = &[
 ];
 
 /// Crates that a directive for `synod_server` selects too.
-const SERVER_PARTS: [&str; 3] = ["synod_api_jobs", "synod_diagnose_services", "synod_join"];
+const SERVER_PARTS: [&str; 5] = [
+    "synod_api_consul::proxy::agent",
+    "synod_api_jobs",
+    "synod_backup_service",
+    "synod_diagnose_services",
+    "synod_join",
+];
 
 /// Parses a level, or per-module directives such as `synod_kv_runtime=debug`.
 pub(crate) fn parse(text: &str) -> CliResult<EnvFilter> {

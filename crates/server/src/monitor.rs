@@ -255,3 +255,15 @@ fn instances(handle: &MemberHandle, service: &str) -> Result<Vec<Labels>, String
     };
     Ok(found.into_iter().filter(|i| !i.record.address.is_empty()).map(labels).collect())
 }
+
+/// Returns the client with which the console's actions reach other members.
+pub fn member_client(settings: &Settings) -> synod_console::actions::MemberClient {
+    const RESPONSE_BYTES_MAX: usize = 4 << 10;
+    let settings = settings.clone();
+    std::sync::Arc::new(move |request, timeout| {
+        let client = members_job(&settings, timeout).client();
+        Box::pin(async move {
+            client?.send(request, RESPONSE_BYTES_MAX).await.map_err(|e| e.to_string())
+        })
+    })
+}

@@ -1,8 +1,6 @@
 //! A node's lifecycle: starting its member and APIs, and shutting down.
 
-use crate::backup::status::BackupStatus;
 use crate::config::{env_vars, origins, preflight};
-use crate::console_actions::ConsoleActions;
 use crate::security::guard::guard;
 use crate::settings::{LogFormat, ServerArgs, Settings};
 use crate::{
@@ -15,7 +13,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_api_etcd::{DiskSpaceProbe, EtcdApi, EtcdConfig};
 use synod_api_jobs::status::{self, JobScanner};
+use synod_backup_service::status::BackupStatus;
 use synod_console::RootRedirect;
+use synod_console::actions::ConsoleActions;
 use synod_diagnose_collector::{CollectorConfig, Recording};
 use synod_http::{
     ConnectionLimits, ListenConfig, Request, Router, ServerHandle, ServerStats, reserve_descriptors,
@@ -163,7 +163,11 @@ async fn serve(settings: &Settings) -> CliResult {
     let objects = object_store::start(settings, &keyspace, &clients, &object_slot).await?;
     let jobs = job_agent::start(settings, &handle, &listening, serving.in_process(), offered)?;
     let scheduler = job_agent::start_scheduler(settings, &keyspace, serving.in_process());
-    crate::backup::schedule::start(settings, &keyspace, &listening, serving.in_process())?;
+    let endpoint = listening
+        .first()
+        .map(|listener| crate::security::certificates::own_address(settings, listener));
+    let backups = crate::backup::config(settings);
+    synod_backup_service::schedule::start(&backups, &keyspace, endpoint, serving.in_process())?;
     let (mut ready, mut stop) = (false, synod_jobs_agent::AgentStop::Shutdown);
     let member_exit = loop {
         tokio::select! {
@@ -279,8 +283,8 @@ async fn start_apis(
     }
     objects.route(&mut router);
     crate::zones::start(&mut router, keyspace, objects, settings);
-    crate::backup::route(&mut router, keyspace);
-    let backups = BackupStatus::new(settings, handle);
+    synod_backup_service::endpoint::route(&mut router, keyspace);
+    let backups = BackupStatus::new(&crate::backup::config(settings), handle);
     router.register_metrics(move |page| backups.write_metrics(page));
     crate::security::s3_key::route(&mut router, keyspace);
     crate::security::sealing::start(&mut router, keyspace);
@@ -302,7 +306,7 @@ async fn start_apis(
     let job_api = synod_api_jobs::route(&mut router, keyspace, job_api_config(settings, objects));
     synod_join::routes::route(&mut router, keyspace, signing_file(settings));
     crate::log_tail::route(&mut router);
-    let actions = ConsoleActions::route(&mut router, handle, settings);
+    let actions = ConsoleActions::route(&mut router, handle, monitor::member_client(settings));
     let diagnosis_config =
         collector_config(context, load.clone(), zookeeper.clone(), all_listeners.clone());
     synod_diagnose_services::ranking::publish(&router, monitor, &diagnosis_config.findings);
@@ -393,11 +397,11 @@ fn collector_config(
         },
         sealing: crate::security::sealing::watch(keyspace.clone()),
         backups: {
-            let status = BackupStatus::new(settings, handle);
+            let status = BackupStatus::new(&crate::backup::config(settings), handle);
             Arc::new(move || status.problems())
         },
         backup_warnings: {
-            let status = BackupStatus::new(settings, handle);
+            let status = BackupStatus::new(&crate::backup::config(settings), handle);
             Arc::new(move || status.warnings())
         },
         open_addresses: {

@@ -348,7 +348,6 @@ const OBJECT_KEY: &[u8] = b"the key of an object";
 /// The object store's view of this member's keyspace.
 struct MemberKeyspace(Keys);
 
-/// A snapshot of this member's keyspace.
 struct MemberSnapshot<V>(Arc<PublishedState<V>>);
 
 impl<V: StoreView + 'static> Snapshot for MemberSnapshot<V> {

@@ -1,6 +1,5 @@
 //! `synod proxy`: a load balancer in front of the registered services.
 
-use crate::consul_registrar::ConsulRegistrar;
 use crate::series_reports::Reporter;
 use crate::settings::{LogFormat, Parsed, Settings as NodeSettings};
 use crate::{CliResult, consul, node, proxy_load, sd_notify};
@@ -10,6 +9,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use synod_api_consul::ConsulRegistrar;
 use synod_api_consul::Registrar;
 use synod_proxy::{
     AcmeSettings, AdminServer, Catalog, DnsServer, HashBy, LETS_ENCRYPT, Proxy, Settings, Timeouts,

@@ -41,7 +41,6 @@ impl<T> Parsed<T> {
         &self.text
     }
 
-    /// Returns the parsed value.
     pub fn value(&self) -> &T {
         &self.value
     }

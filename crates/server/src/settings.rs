@@ -432,7 +432,7 @@ impl Settings {
         if self.jobs && !self.cluster_file.as_os_str().is_empty() {
             return Err(crate::job_agent::cluster_file_error(&self.cluster_file));
         }
-        crate::backup::schedule::validate(self)?;
+        crate::backup::validate(self)?;
         crate::zookeeper::limits(self)?;
         if self.s3_lost_after_s < 4 {
             return Err("s3-lost-after-s must be at least 4".into());

@@ -18,7 +18,6 @@ const REQUESTS_AFTER_FAULTS: u64 = 3;
 pub struct Violation {
     /// Name of the violated rule.
     pub rule: &'static str,
-    /// Details of the violation.
     pub detail: String,
     /// Simulated time of the violation, in ms.
     pub at_ms: u64,

@@ -11,7 +11,6 @@ use synod_consensus::Protocol;
 pub enum Fault {
     /// Messages are lost, duplicated, delayed and reordered.
     Storm,
-    /// A link is slow.
     SlowLink,
     /// A node is cut off from all others.
     Isolate,

@@ -125,7 +125,7 @@ pub fn has_explicit_endpoints() -> bool {
 
 /// Returns a hint for an error message that does not already suggest a fix.
 pub fn hint_for(failure: &str) -> Option<&'static str> {
-    if failure.contains(synod_client::NO_GRPC) || failure.contains("does not speak HTTP") {
+    if failure.contains(synod_client::NO_GRPC) || failure.contains(synod_client::http::NO_HTTP) {
         return Some(
             "for TLS, pass the cluster file with --cluster-file, or the CA certificate with \
              --cacert",

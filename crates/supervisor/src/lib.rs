@@ -6,12 +6,10 @@
 
 pub mod access;
 pub mod guarded;
-pub mod health_check;
 pub mod heartbeats;
 pub mod print;
 pub mod progress;
 pub mod service;
-pub mod shell;
 pub mod signals;
 pub mod terminal;
 pub mod toml_text;
@@ -19,7 +17,7 @@ pub mod watchdog;
 
 pub use print::{note, printable};
 pub use synod_client::reason as words;
-pub use synod_process::process_tree;
+pub use synod_process::{process_tree, shell};
 
 /// A result whose error is a message for the user.
 pub type CliResult<T = ()> = Result<T, String>;

@@ -20,7 +20,6 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// The handshake timeout.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval for polling the certificate files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);

@@ -162,7 +162,6 @@ impl BitWriter {
 /// A bit stream reader.
 pub(crate) struct BitReader<'a> {
     bytes: &'a [u8],
-    /// Position in bits.
     position: usize,
 }
 

@@ -64,7 +64,6 @@ pub(crate) fn plan(
     None
 }
 
-/// A compaction error.
 #[derive(Debug)]
 pub(crate) enum CompactionError {
     /// The input block at this index cannot be read.

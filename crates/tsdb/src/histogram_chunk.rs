@@ -398,7 +398,6 @@ fn read_indices(reader: &mut BitReader<'_>) -> Result<Vec<i32>, CorruptChunk> {
     Histogram::indices(spans).map_err(|_| CorruptChunk)
 }
 
-/// A decoded sample.
 pub(crate) enum DecodedSample {
     Histogram(HistogramSample),
     /// A staleness marker at this timestamp.

@@ -36,7 +36,6 @@ pub struct ScannedBatch {
     pub number: u64,
     /// The batch's offset in the file.
     pub offset: u64,
-    /// Its records.
     pub records: Vec<Record>,
 }
 

@@ -1,7 +1,6 @@
 //! Runs the checks of the agent's node, each in a task of its own. Only changed results are written.
 
 use super::Agent;
-use super::probe::Prober;
 use crate::catalog::definition::truncate_output;
 use crate::catalog::{Check, Node, Probe, Schedule, Status};
 use crate::limits::DEREGISTER_AFTER_MIN;
@@ -118,9 +117,9 @@ impl Agent {
     }
 
     async fn run_probe(&self, id: &str, schedule: &Schedule, probe: &Probe) {
-        let (prober, mut streak) = (Prober::new(probe), Streak::default());
+        let mut streak = Streak::default();
         loop {
-            let (result, output) = prober.run().await;
+            let (result, output) = super::probe::run(probe).await;
             self.store.metrics.probes.inc();
             if let Some(status) = streak.record(probe, result) {
                 self.store_result(id, schedule, &|_: &Check| Some((status, output.clone()))).await;

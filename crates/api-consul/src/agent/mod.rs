@@ -4,7 +4,6 @@
 //! stores and renews nothing.
 
 mod checks;
-mod dial;
 mod probe;
 
 use crate::catalog::change::Change;

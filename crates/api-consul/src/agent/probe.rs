@@ -1,207 +1,32 @@
-//! Sends the requests of HTTP and TCP checks, and maps the results to statuses as Consul does.
-//!
-//! An output never quotes a response's body, because anyone who can register a check could
-//! otherwise read pages that only the node can reach.
+//! Runs HTTP and TCP checks, and words their results as Consul does.
 
-use super::dial::{self, Connector};
-use crate::catalog::{HttpTarget, Probe, Status, Target};
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
-use http::header::{ACCEPT, AUTHORIZATION, LOCATION, USER_AGENT};
-use http::{HeaderValue, Request, StatusCode, Uri};
-use http_body_util::Full;
-use hyper_rustls::{
-    ConfigBuilderExt, FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder,
-};
-use hyper_util::rt::TokioExecutor;
-use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore};
-use std::error::Error;
-use std::sync::{Arc, OnceLock};
-use synod_tls::InsecureVerifier;
+use crate::catalog::{Probe, Status, Target};
+use synod_health::{CheckFailure, CheckPass, CheckRules, Reach, with_timeout};
 
-const REDIRECTS_MAX: usize = 10;
-
-type HttpClient = hyper_util::client::legacy::Client<HttpsConnector<Connector>, Full<Bytes>>;
-
-/// Runs one check.
-pub struct Prober<'a> {
-    probe: &'a Probe,
-    client: OnceLock<Result<HttpClient, String>>,
-}
-
-/// Returns a TLS configuration that trusts the system's CAs, or any server with `skip_verify`.
-fn tls_config(skip_verify: bool) -> Result<ClientConfig, String> {
-    static VERIFYING: OnceLock<ClientConfig> = OnceLock::new();
-    let provider = Arc::new(synod_tls::provider());
-    let builder = ClientConfig::builder_with_provider(provider.clone())
-        .with_safe_default_protocol_versions()
-        .map_err(|reason| reason.to_string())?;
-    if skip_verify {
-        let verifier = Arc::new(InsecureVerifier(provider));
-        return Ok(builder
-            .dangerous()
-            .with_custom_certificate_verifier(verifier)
-            .with_no_client_auth());
-    }
-    // Fall back to no root CAs: plain HTTP needs none, and HTTPS then fails with an unknown issuer.
-    let verifying = VERIFYING.get_or_init(|| {
-        let roots = builder.clone().with_native_roots();
-        let roots =
-            roots.unwrap_or_else(|_| builder.with_root_certificates(RootCertStore::empty()));
-        roots.with_no_client_auth()
-    });
-    Ok(verifying.clone())
-}
-
-fn http_client(target: &HttpTarget) -> Result<HttpClient, String> {
-    let config = tls_config(target.tls_skip_verify)?;
-    let mut connector = HttpsConnectorBuilder::new().with_tls_config(config).https_or_http();
-    if !target.tls_server_name.is_empty() {
-        let name = ServerName::try_from(target.tls_server_name.clone());
-        let name = name.map_err(|reason| format!("TLSServerName: {reason}"))?;
-        connector = connector.with_server_name_resolver(FixedServerNameResolver::new(name));
-    }
-    // Each run opens a new connection, so that a server that has stopped accepting connections
-    // fails.
-    let mut client = hyper_util::client::legacy::Client::builder(TokioExecutor::new());
-    Ok(client.pool_max_idle_per_host(0).build(connector.enable_http1().wrap_connector(Connector)))
-}
-
-fn root_cause(mut error: &(dyn Error + 'static)) -> String {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error.to_string()
-}
-
-/// Resolves a redirect's `Location`.
-fn resolve_redirect(from: &Uri, location: &str) -> Option<Uri> {
-    let (scheme, host, path) = (from.scheme_str()?, from.authority()?, from.path());
-    let url = match location.split(['/', '?']).next()? {
-        first if first.ends_with(':') => location.to_owned(),
-        _ if location.starts_with("//") => format!("{scheme}:{location}"),
-        _ if location.starts_with('/') => format!("{scheme}://{host}{location}"),
-        "" => format!("{scheme}://{host}{path}{location}"),
-        _ => format!("{scheme}://{host}{}/{location}", path.rsplit_once('/')?.0),
+/// Returns the result of one run, and its output.
+pub async fn run(probe: &Probe) -> (Status, String) {
+    let result = with_timeout(probe.timeout, attempt(&probe.target)).await;
+    let (status, detail) = result.unwrap_or_else(|failure| (Status::Critical, failure.to_string()));
+    let request = match &probe.target {
+        Target::Tcp(address) => format!("TCP connect {address}"),
+        Target::Http(target) => format!("HTTP {} {}", target.method, target.redacted_url()),
     };
-    url.parse().ok()
+    (status, format!("{request}: {detail}"))
 }
 
-/// Returns the `Authorization` header for a URL that has a user and a password.
-fn basic_credentials(uri: &Uri) -> Option<String> {
-    let (user, _) = uri.authority()?.as_str().rsplit_once('@')?;
-    let decoded: Vec<u8> = percent_encoding::percent_decode_str(user).collect();
-    Some(format!("Basic {}", BASE64_STANDARD.encode(decoded)))
-}
-
-/// Returns the URL without its user, password and query, which may be secrets.
-fn redacted_url(url: &str) -> String {
-    let Ok(uri) = url.parse::<Uri>() else { return String::new() };
-    let host = uri.authority().and_then(|authority| authority.as_str().rsplit('@').next());
-    format!("{}://{}{}", uri.scheme_str().unwrap_or_default(), host.unwrap_or_default(), uri.path())
-}
-
-impl Prober<'_> {
-    pub fn new(probe: &Probe) -> Prober<'_> {
-        Prober { probe, client: OnceLock::new() }
-    }
-
-    /// Returns the result and its output.
-    pub async fn run(&self) -> (Status, String) {
-        let timeout = self.probe.timeout;
-        let result = tokio::time::timeout(timeout, self.attempt()).await;
-        let result = result.unwrap_or_else(|_| Err(format!("no answer within {timeout:?}")));
-        let (status, detail) = result.unwrap_or_else(|reason| (Status::Critical, reason));
-        let request = match &self.probe.target {
-            Target::Tcp(address) => format!("TCP connect {address}"),
-            Target::Http(target) => format!("HTTP {} {}", target.method, redacted_url(&target.url)),
-        };
-        (status, format!("{request}: {detail}"))
-    }
-
-    async fn attempt(&self) -> Result<(Status, String), String> {
-        match &self.probe.target {
-            Target::Tcp(address) => {
-                dial::connect(address.as_str()).await.map_err(|reason| reason.to_string())?;
-                Ok((Status::Passing, "Success".into()))
-            }
-            Target::Http(target) => {
-                let code = self.fetch(target).await?;
-                let status = match code.as_u16() {
-                    200..=299 => Status::Passing,
-                    429 => Status::Warning,
-                    _ => Status::Critical,
-                };
-                Ok((status, code.to_string()))
-            }
+async fn attempt(target: &Target) -> Result<(Status, String), CheckFailure> {
+    match target {
+        Target::Tcp(address) => {
+            Reach::Restricted.connect(address).await.map_err(|e| CheckFailure::from(&e))?;
+            Ok((Status::Passing, "Success".into()))
         }
-    }
-
-    /// Returns the status of the last response, after any redirects.
-    async fn fetch(&self, target: &HttpTarget) -> Result<StatusCode, String> {
-        let client =
-            self.client.get_or_init(|| http_client(target)).as_ref().map_err(String::clone)?;
-        let original_uri = target.url.parse::<Uri>().map_err(|reason| reason.to_string())?;
-        let (mut uri, mut method, mut body) =
-            (original_uri.clone(), target.method.as_str(), &*target.body);
-        for _ in 0..REDIRECTS_MAX {
-            let mut request = Request::builder().method(method).uri(uri.clone());
-            // The headers may hold credentials, which must not be sent to other hosts.
-            if uri.authority() == original_uri.authority() {
-                for (name, value) in &target.headers {
-                    request = request.header(name, value);
-                }
-                if let Some(credentials) = basic_credentials(&original_uri) {
-                    request = request.header(AUTHORIZATION, credentials);
-                }
-            }
-            let request = request.body(Full::from(body.to_owned()));
-            let mut request = request.map_err(|reason| reason.to_string())?;
-            for (name, value) in
-                [(USER_AGENT, "Consul Health Check"), (ACCEPT, "text/plain, text/*, */*")]
-            {
-                request.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
-            }
-            let response = client.request(request).await.map_err(|reason| root_cause(&reason))?;
-            let code = response.status();
-            let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
-            match (code.as_u16(), location) {
-                (number @ (301..=303 | 307 | 308), Some(location)) if !target.disable_redirects => {
-                    uri = resolve_redirect(&uri, location)
-                        .ok_or("the redirect response has an invalid Location header")?;
-                    if number <= 303 {
-                        (method, body) = ("GET", "");
-                    }
-                }
-                _ => return Ok(code),
-            }
+        Target::Http(target) => {
+            let rules = CheckRules::Consul { follow_redirects: !target.disable_redirects };
+            let code = target.fetch(rules).await?;
+            Ok(match rules.judge(code, code.to_string())? {
+                CheckPass::Warning(message) => (Status::Warning, message),
+                _ => (Status::Passing, code.to_string()),
+            })
         }
-        Err(format!("stopped after {REDIRECTS_MAX} redirects"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn redirects_are_resolved_against_the_request() {
-        let from = Uri::from_static("https://a:1/x/y?q");
-        for (location, expected) in [
-            ("http://b/", "http://b/"),
-            ("//b/z", "https://b/z"),
-            ("/z", "https://a:1/z"),
-            ("?r", "https://a:1/x/y?r"),
-            ("z", "https://a:1/x/z"),
-        ] {
-            assert_eq!(resolve_redirect(&from, location), Some(Uri::from_static(expected)));
-        }
-    }
-
-    #[test]
-    fn output_has_no_credentials() {
-        assert_eq!(redacted_url("http://ann:secret@a:1/x?token=secret"), "http://a:1/x");
     }
 }

@@ -15,6 +15,7 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+pub use synod_health::HttpTarget;
 use synod_kv_coordination::Instance;
 
 /// The check that fails when an agent's node does.
@@ -140,17 +141,6 @@ pub enum Target {
     /// `HOST:PORT`.
     Tcp(String),
     Http(HttpTarget),
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct HttpTarget {
-    pub url: String,
-    pub method: String,
-    pub headers: Vec<(String, String)>,
-    pub body: String,
-    pub tls_server_name: String,
-    pub tls_skip_verify: bool,
-    pub disable_redirects: bool,
 }
 
 /// A node with everything that is registered on it.

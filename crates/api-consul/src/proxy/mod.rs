@@ -3,8 +3,10 @@
 //! A proxy has no keyspace. It answers from the instances that it follows, and a [`Registrar`] keeps
 //! the services that register with it.
 
+mod agent;
 mod registration;
 
+pub use agent::ConsulRegistrar;
 pub use registration::{Registrar, RegistrarFuture, Registration};
 
 use crate::catalog::filter::Filter;

@@ -2,10 +2,9 @@
 
 use crate::CliResult;
 use bytes::{Buf, Bytes};
-use http_body_util::{BodyExt, Empty, Limited};
+use http_body_util::{BodyExt, Empty};
 use hyper::Method;
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 use std::io::{self, Read};
 use std::time::{Duration, Instant};
 use synod_backup::stream::STATE_PATH;
@@ -13,6 +12,7 @@ use synod_backup::{ObjectSource, ReadError};
 use synod_cli::client::{ConnectArgs, unreachable_message};
 use synod_cli::object::call_node;
 use synod_client::address_of;
+use synod_client::http::{read_body, text_of};
 use synod_s3::backup::{BACKUP_PARAM, BackupRequest, BlobRange, HOLD_TTL_MS};
 use synod_s3::{BlobId, KeyPair, NODES, NodeRecord};
 use synod_supervisor::access::{access, connect as connect_client};
@@ -74,26 +74,15 @@ async fn request_state(
     endpoint: &str,
     method: Method,
 ) -> CliResult<Result<Incoming, (u16, String)>> {
-    let stream = access().dial(endpoint, "http/1.1").await.map_err(|e| e.to_string())?;
-    let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
-    tokio::spawn(connection);
-    let request = hyper::Request::builder().method(method).uri(STATE_PATH);
-    let mut request = request.header("host", address_of(endpoint));
-    if let Some(credentials) = access().header_at(endpoint) {
-        request = request.header("authorization", credentials);
-    }
-    let request = request.body(Empty::<Bytes>::new()).map_err(|e| e.to_string())?;
-    let response = sender.send_request(request).await;
-    let response =
-        response.map_err(|e| format!("the endpoint does not speak HTTP as expected: {e}"))?;
+    let request = access().request(method, endpoint, STATE_PATH).body(Empty::<Bytes>::new());
+    let response = access().send(endpoint, request.map_err(|e| e.to_string())?).await;
+    let response = response.map_err(|e| e.to_string())?;
     let status = response.status().as_u16();
     if status == 200 || status == 405 {
         return Ok(Ok(response.into_body()));
     }
-    let text = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await;
-    let text = text.map(|text| text.to_bytes()).unwrap_or_default();
-    Ok(Err((status, String::from_utf8_lossy(&text).trim_end().to_owned())))
+    let text = read_body(response, ERROR_BYTES_MAX).await.map(|response| text_of(&response));
+    Ok(Err((status, text.unwrap_or_default())))
 }
 
 /// The stream of all cells, from one node.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use synod_client::Client;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 pub(super) const HEALTH_PATH: &str = "/up";
@@ -88,13 +88,9 @@ impl Instance {
 
 /// Calls a service through the load balancer, and returns the status if a response arrives in time.
 pub(super) async fn call(proxy: &str, callee: Service) -> Option<StatusCode> {
-    let exchange = async {
-        let stream = TokioIo::new(TcpStream::connect(proxy).await.ok()?);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.ok()?;
-        tokio::spawn(connection);
-        let request = Request::get("/").header("host", name(callee));
-        let response = sender.send_request(request.body(Empty::<Bytes>::new()).ok()?).await.ok()?;
-        Some(response.status())
-    };
-    tokio::time::timeout(CALL_TIMEOUT, exchange).await.ok()?
+    let request =
+        Request::get("/").header("host", name(callee)).body(Empty::<Bytes>::new()).ok()?;
+    let access = synod_client::Access::default();
+    let response = tokio::time::timeout(CALL_TIMEOUT, access.send(proxy, request)).await;
+    Some(response.ok()?.ok()?.status())
 }

@@ -10,9 +10,9 @@ use super::observe;
 use crate::CliResult;
 use clap::Args;
 use synod_client::{Candidacy, Candidate, Client, Error, Leadership, Session, Stop};
+use synod_health::{Check, CheckFlags, CheckResult};
 use synod_kv_coordination::HealthTracker;
 use synod_supervisor::guarded::{CommandEnd, HeldResource, run_until};
-use synod_supervisor::health_check::{Check, CheckFlags, CheckResult};
 use synod_supervisor::signals::{Signals, interrupted_message};
 use synod_supervisor::{print, terminal};
 use tokio::sync::mpsc;
@@ -228,7 +228,10 @@ impl HealthMonitor {
         loop {
             let Some(result) = results.recv().await else { return std::future::pending().await };
             if let Some(healthy) = self.health.record_check(result.is_ok()) {
-                return (healthy, result.err().map(|failure| failure.message).unwrap_or_default());
+                return (
+                    healthy,
+                    result.err().map(|failure| failure.to_string()).unwrap_or_default(),
+                );
             }
         }
     }

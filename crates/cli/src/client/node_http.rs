@@ -2,9 +2,8 @@
 
 use super::ConnectArgs;
 use std::time::Duration;
-use synod_client::{Page as HttpResponse, read_page as http_get};
+use synod_client::{Access, Page as HttpResponse};
 use synod_supervisor::access::access;
-use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 /// Delay before also trying the next node (a hedged request).
@@ -83,6 +82,6 @@ pub(crate) async fn get_bytes(url: &str, path: &str) -> std::io::Result<HttpResp
 
 /// Like `get`, but sends no credentials. Use it for servers that are not cluster nodes.
 pub(super) async fn get_plain(address: &str, path: &str) -> std::io::Result<(u16, String)> {
-    let (status, _, body) = http_get(TcpStream::connect(address).await?, address, path, "").await?;
+    let (status, _, body) = Access::default().get(address, path).await?;
     String::from_utf8(body).map(|body| (status, body)).map_err(std::io::Error::other)
 }

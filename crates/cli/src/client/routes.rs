@@ -128,9 +128,8 @@ async fn set(client: &Client, route: &str, service: &str, strip: bool) -> CliRes
     }
 }
 
-/// Returns whether access to the route keys was denied. A role that is limited to an application
-/// goes through the job API instead.
-fn is_denied(error: &Error) -> bool {
+/// Returns whether the user's roles deny a request.
+pub(crate) fn is_denied(error: &Error) -> bool {
     matches!(error, Error::Refused(status) if status.code() == tonic::Code::PermissionDenied)
 }
 
@@ -145,7 +144,7 @@ async fn retry_through_job_api(
     if !is_denied(&error) {
         return Err(error.to_string());
     }
-    let request = json!({ "route": route, "target": target });
+    let request = synod_jobs::api::RouteRequest { route: route.into(), target };
     let result = JobClient::new(client.clone()).call_once::<Value>("route", &request).await;
     result.map_err(|e| e.to_string())?.map(drop).ok_or_else(|| error.to_string())
 }

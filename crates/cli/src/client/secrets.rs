@@ -4,10 +4,9 @@ use super::ConnectArgs;
 use super::node_http::get_hedged;
 use crate::CliResult;
 use clap::{Args, Subcommand};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
+use http_body_util::BodyExt;
 use std::time::Duration;
-use synod_client::address_of;
+use synod_client::http::text_of;
 use synod_kv_services::sealing::{CONFIRM_HEADER, LOST_KEY, SEALED, SECRETS_PATH};
 use synod_supervisor::access::access;
 
@@ -84,24 +83,14 @@ pub(super) async fn require_sealed(connect: &ConnectArgs) -> CliResult {
 }
 
 async fn rotate(endpoint: &str, lost_key: bool) -> CliResult<String> {
-    let stream = access().dial(endpoint, "http/1.1").await.map_err(|e| e.to_string())?;
-    let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
-    tokio::spawn(connection);
     let path =
         if lost_key { format!("{SECRETS_PATH}?{LOST_KEY}") } else { SECRETS_PATH.to_owned() };
-    let mut request =
-        hyper::Request::post(path).header("host", address_of(endpoint)).header(CONFIRM_HEADER, "1");
-    if let Some(credentials) = access().header_at(endpoint) {
-        request = request.header("authorization", credentials);
-    }
-    let request = request.body(Empty::<bytes::Bytes>::new()).map_err(|e| e.to_string())?;
-    let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
-    let succeeded = response.status().is_success();
-    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
-    let body = body.map_err(|e| e.to_string())?.to_bytes();
-    let text = String::from_utf8_lossy(&body).trim_end().to_owned();
-    if succeeded { Ok(text) } else { Err(text) }
+    let request =
+        access().request(hyper::Method::POST, endpoint, &path).header(CONFIRM_HEADER, "1");
+    let response =
+        access().exchange(endpoint, request.body(bytes::Bytes::new()), MAX_RESPONSE_BYTES).await;
+    let response = response.map_err(|e| e.to_string())?;
+    if response.status().is_success() { Ok(text_of(&response)) } else { Err(text_of(&response)) }
 }
 
 /// Makes the object storage nodes catch up. Fails in a cluster without object storage.

@@ -20,9 +20,6 @@ use synod_jobs::{
 };
 use synod_supervisor::{line, note};
 
-/// Default CPU request. It is small because most servers are idle most of the time.
-const DEFAULT_CORES_MILLI: u64 = 100;
-const DEFAULT_MEMORY: u64 = 256 << 20;
 const MEMORY_MIN: u64 = 1 << 20;
 /// Polling interval for time-based conditions.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -258,7 +255,7 @@ impl DeployArgs {
                 Job { count: current.map_or(file.count, |current| current.count), ..file.clone() }
             }
             Some(file) => file.clone(),
-            None => current.cloned().unwrap_or_else(|| default_service(&self.name)),
+            None => current.cloned().unwrap_or_else(|| Job::service(&self.name)),
         };
         let mut job = self.resources.apply(base);
         // The current user owns the volumes' files, so keep that user if the job file names none.
@@ -310,12 +307,6 @@ impl DeployArgs {
             false => Ok(job),
         }
     }
-}
-
-/// Returns a service with default settings.
-pub(super) fn default_service(name: &str) -> Job {
-    let (cores_milli, memory) = (DEFAULT_CORES_MILLI, DEFAULT_MEMORY);
-    Job { name: name.into(), cores_milli, memory, is_service: true, ..Job::default() }
 }
 
 /// Returns whether the argument is a job file rather than a job name.
@@ -578,7 +569,7 @@ mod tests {
     fn volumes_stay_attached_until_they_are_unset() {
         let db = deployed_job("--volume a:data --volume b --run-as db --command db", None, None);
         assert_eq!(deployed_job("--volume a:data", None, Some(&db)), db);
-        let file = Job { command: vec!["db2".into()], ..default_service("db") };
+        let file = Job { command: vec!["db2".into()], ..Job::service("db") };
         let from_file = deployed_job("--detach", Some(&file), Some(&db));
         assert_eq!((&from_file.volumes, &from_file.user), (&db.volumes, &db.user));
         assert_eq!(deployed_job("--unset-volume a", None, Some(&db)).volumes, db.volumes[1..]);

@@ -6,13 +6,12 @@ use bytes::Bytes;
 use clap::Args;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper::header::{AUTHORIZATION, HOST};
-use hyper_util::rt::TokioIo;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use std::convert::Infallible;
 use std::io::{self, IsTerminal, Read, Write};
 use std::time::Duration;
 use synod_client::address_of;
+use synod_client::http::{read_body, text_of};
 use synod_jobs::api::{EXEC_PATH, ISSUE_EXEC_PATH};
 use synod_jobs::exec::{ExecRequest, FRAME_BYTES_MAX, FrameKind, Terminal};
 use synod_jobs::{JobError, JobSnapshot, TaskState};
@@ -158,27 +157,18 @@ async fn open(
     ticket: &str,
     input: mpsc::Receiver<Vec<u8>>,
 ) -> CliResult<Incoming> {
-    let stream = access().dial(address, "http/1.1").await.map_err(|e| e.to_string())?;
-    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = handshake.map_err(|e| e.to_string())?;
-    tokio::spawn(connection);
     let request: String = form_urlencoded::byte_serialize(request.as_bytes()).collect();
-    let mut post = hyper::Request::post(format!("{EXEC_PATH}?request={request}&ticket={ticket}"))
-        .header(HOST, address_of(address));
+    let path = format!("{EXEC_PATH}?request={request}&ticket={ticket}");
     // In a cluster without users, a worker's address contains its key. Send no other credentials.
-    if let Some(key) = synod_client::Access::default().header_at(address) {
-        post = post.header(AUTHORIZATION, key);
-    }
+    let post = synod_client::Access::default().request(hyper::Method::POST, address, &path);
     let frame = |bytes: Vec<u8>| Ok::<_, Infallible>(Frame::data(Bytes::from(bytes)));
     let body = StreamBody::new(ReceiverStream::new(input).map(frame));
     let post = post.body(body).map_err(|e| e.to_string())?;
-    let response = sender.send_request(post).await.map_err(|e| e.to_string())?;
+    let response = access().send(address, post).await.map_err(|e| e.to_string())?;
     if response.status().is_success() {
         return Ok(response.into_body());
     }
-    let reason =
-        response.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-    Err(String::from_utf8_lossy(&reason).trim_end().to_owned())
+    Err(read_body(response, FRAME_BYTES_MAX).await.map_or_else(|e| e.to_string(), |r| text_of(&r)))
 }
 
 fn send_stdin(frames: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {

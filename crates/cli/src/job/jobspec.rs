@@ -3,7 +3,6 @@
 mod constraints;
 mod resources;
 
-use super::deploy::default_service;
 use super::jobspec_blocks::{
     move_port_first, parse_network, parse_scaling, parse_service, parse_variables,
     resolve_program_path,
@@ -244,7 +243,7 @@ fn parse_job(
     let name =
         if has_siblings { format!("{job_name}-{}", label(group)?) } else { job_name.clone() };
     let mut job = if field("type")?.map_or(is_service, |kind| kind != "batch") {
-        default_service(&name)
+        Job::service(&name)
     } else {
         Job { name, ..Job::default() }
     };

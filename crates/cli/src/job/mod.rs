@@ -157,7 +157,6 @@ enum JobCommand {
 
 /// The commands with which a node's agent starts a task.
 #[derive(Subcommand)]
-#[allow(missing_docs)]
 pub enum InternalCommand {
     /// Supervise a task on this node
     #[command(hide = true)]

@@ -6,7 +6,6 @@ use synod_jobs::{CustomMetric, DEFAULT_TARGET_REQUESTS, Job, ScalingPolicy};
 /// An instance count: `3` or `2..10`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum InstanceCount {
-    /// A fixed count.
     Fixed(u32),
     /// An autoscaling range, from minimum to maximum.
     Between(u32, u32),

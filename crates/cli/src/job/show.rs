@@ -92,7 +92,6 @@ pub(super) fn job_status(job: &JobRecord, task_counts: [usize; 4]) -> &'static s
     }
 }
 
-/// Formats a task's state.
 pub(super) fn format_task_state(view: &JobSnapshot, job: &JobRecord, number: u32) -> String {
     display_inline(view.task_status(job, number, now_ms()).as_bytes())
 }

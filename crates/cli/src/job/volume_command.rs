@@ -7,9 +7,10 @@ use crate::client::{ConnectArgs, table};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::time::Duration;
+use synod_jobs::JobChange;
 use synod_jobs::{
-    ATTEMPTS_MAX, Job, JobClient, JobSnapshot, JobWrite, Stored, VolumeCondition, VolumeId,
-    VolumeKey, VolumeRecord, now_ms, volume_label as label,
+    Job, JobClient, JobSnapshot, Stored, VolumeCondition, VolumeId, VolumeKey, VolumeRecord,
+    volume_label as label,
 };
 use synod_supervisor::{line, note, printable};
 
@@ -169,22 +170,6 @@ pub(super) fn warn_about_orphans(view: &JobSnapshot, job: &Job) {
     }
 }
 
-/// Commits the write that `build` makes from the latest state.
-async fn commit(
-    connect: &ConnectArgs,
-    jobs: &JobClient,
-    build: impl Fn(&JobSnapshot) -> CliResult<JobWrite>,
-) -> CliResult {
-    let jobs = jobs.scoped(synod_jobs::Scope::All);
-    for _ in 0..ATTEMPTS_MAX {
-        let write = build(&with_timeout(connect, jobs.view()).await?)?;
-        if with_timeout(connect, jobs.commit(write)).await? {
-            return Ok(());
-        }
-    }
-    Err("the jobs kept changing: try again".into())
-}
-
 fn select_orphans(
     view: &JobSnapshot,
     node: &str,
@@ -238,7 +223,8 @@ async fn adopt(
     replace: bool,
 ) -> CliResult {
     for orphan in orphans {
-        commit(connect, jobs, |view| view.adopt_volume(node, orphan, replace, now_ms())).await?;
+        let change = JobChange::AdoptVolume { node: node.into(), volume: orphan.clone(), replace };
+        with_timeout(connect, jobs.change(change)).await?;
         match connect.is_json() {
             true => println!(
                 "{}",
@@ -264,7 +250,8 @@ async fn cancel_load(
         ));
     }
     for (key, _) in marks {
-        commit(connect, jobs, |view| Ok(view.cancel_load(key))).await?;
+        let (volume, instance) = key.clone();
+        with_timeout(connect, jobs.change(JobChange::CancelLoad { volume, instance })).await?;
         match connect.is_json() {
             true => {
                 println!("{}", json!({ "volume": key.0, "instance": key.1, "cancelled": true }))

@@ -16,9 +16,9 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the cluster's pair to a caller who may read it, and their own pair to any other user.
 pub(super) async fn credentials(connect: &ConnectArgs, client: &Client) -> CliResult<KeyPair> {
-    match cluster_key_pair(client).await {
-        Err(error) if error.contains("permission denied") => own_key_pair(connect).await,
-        found => found,
+    match client.get(synod_s3::KEY_PAIR_KEY).await {
+        Err(error) if crate::client::routes::is_denied(&error) => own_key_pair(connect).await,
+        found => super::parse_key_pair(found),
     }
 }
 

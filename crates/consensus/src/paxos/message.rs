@@ -63,7 +63,6 @@ pub enum Body {
     Accepted {
         /// The first slot.
         first: u64,
-        /// The last one.
         last: u64,
         /// Everything up to here is chosen and durable at the sender.
         reached: u64,

@@ -60,12 +60,10 @@ impl Run {
     }
 }
 
-/// The value of one slot.
 #[derive(Debug)]
 pub struct SlotValue<'a> {
     /// The ballot in which this node accepted the value.
     pub ballot: u64,
-    /// The value.
     pub entry: &'a Entry,
     /// Whether it is known to be chosen.
     pub chosen: bool,

@@ -41,11 +41,9 @@ pub enum Body {
     Append {
         /// Index before the first entry.
         prev_index: u64,
-        /// Its term.
         prev_term: u64,
         /// The leader's commit index.
         commit: u64,
-        /// The entries.
         entries: Entries,
     },
     /// Acknowledges an append.
@@ -59,7 +57,6 @@ pub enum Body {
         rejected: u64,
         /// The last index that may still match (thesis p. 21).
         hint_index: u64,
-        /// Its term.
         hint_term: u64,
     },
     /// The leader's heartbeat. Refers only to entries known to match.
@@ -70,10 +67,7 @@ pub enum Body {
         round: u64,
     },
     /// Confirms that the follower still followed the leader when the heartbeat arrived.
-    HeartbeatAnswer {
-        /// The round.
-        round: u64,
-    },
+    HeartbeatAnswer { round: u64 },
     /// Announces the commit index, capped at the receiver's match index. Has no response.
     Committed {
         /// The index.
@@ -95,20 +89,16 @@ pub enum Body {
     Borrow {
         /// An index at which the logs may match.
         last_index: u64,
-        /// Its term.
         last_term: u64,
     },
     /// Entries from the sender's log, in response to `Borrow`.
     Lend {
         /// The sender's last index.
         last_index: u64,
-        /// Its term.
         last_term: u64,
         /// Index before the first entry.
         prev_index: u64,
-        /// Its term.
         prev_term: u64,
-        /// The entries.
         entries: Entries,
     },
     /// Tells the receiver to campaign immediately (3.10).

@@ -45,7 +45,6 @@ pub struct Boundary {
 /// One journal record.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Record {
-    /// Hard state.
     pub hard: HardState,
     /// A new start of the log.
     pub boundary: Option<Box<Boundary>>,

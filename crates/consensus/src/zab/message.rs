@@ -79,7 +79,6 @@ pub enum Body {
     Refused {
         /// The epoch of the leader.
         epoch: u64,
-        /// The reason.
         reason: VoteRefusal,
     },
     /// ACKEPOCH: a durable promise, with the rank of the sender's history. Also requests
@@ -98,7 +97,6 @@ pub enum Body {
         prev_index: u64,
         /// Its epoch.
         prev_term: u64,
-        /// The entries.
         entries: Entries,
     },
     /// DIFF or TRUNC: tells the follower to truncate after a common position and append the
@@ -110,12 +108,10 @@ pub enum Body {
         prev_index: u64,
         /// Its epoch.
         prev_term: u64,
-        /// The entries.
         entries: Entries,
     },
     /// Rejects `Sync` and suggests a position at which the histories may match.
     Diverged {
-        /// Its index.
         index: u64,
         /// Its epoch.
         term: u64,
@@ -146,7 +142,6 @@ pub enum Body {
         prev_index: u64,
         /// The commit index.
         commit: u64,
-        /// The entries.
         entries: Entries,
     },
     /// ACK: the history is durable up to `matched`, in the leader's epoch.
@@ -154,7 +149,6 @@ pub enum Body {
         /// Last index.
         matched: u64,
     },
-    /// COMMIT.
     Commit {
         /// The commit index.
         commit: u64,
@@ -170,7 +164,6 @@ pub enum Body {
     },
     /// Confirms that the follower still followed the leader when the ping arrived.
     Pong {
-        /// The round.
         round: u64,
         /// The index of the last membership that the follower durably knows to be committed.
         active: u64,

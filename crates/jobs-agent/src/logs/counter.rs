@@ -19,9 +19,7 @@ const SAMPLE_BYTES_MAX: u64 = 64 << 10;
 /// The lines of one template.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LineCount {
-    /// The service.
     pub service: String,
-    /// The template.
     pub template: String,
     /// The number of lines.
     pub lines: u64,

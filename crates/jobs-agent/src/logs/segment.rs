@@ -36,7 +36,6 @@ pub fn read_segment(segment: &[u8], mut visit: impl FnMut(LogLine)) -> io::Resul
 /// A stored segment.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SegmentInfo {
-    /// The job.
     pub job: String,
     /// The time of its oldest line, Unix time, ms.
     pub first_ms: u64,

@@ -28,7 +28,6 @@ struct Progress {
 
 /// A segment that is ready to be stored.
 pub struct Shipment {
-    /// The job.
     pub job: String,
     /// The segment. It is empty if there are no new lines.
     pub bytes: Vec<u8>,

@@ -18,7 +18,6 @@ pub struct LogLine {
     pub time_ms: u64,
     /// The run, `JOB.TASK.TOKEN`.
     pub run: String,
-    /// The stream.
     pub stream: OutputStream,
     /// Its position in the stream, bytes.
     pub offset: u64,

@@ -22,7 +22,6 @@ pub enum OutputStream {
 }
 
 impl OutputStream {
-    /// Both streams.
     pub const BOTH: [OutputStream; 2] = [OutputStream::Stdout, OutputStream::Stderr];
 
     /// Returns the name used in file names and URLs.

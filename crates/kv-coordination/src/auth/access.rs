@@ -10,7 +10,6 @@ pub enum Principal {
     /// An anonymous caller.
     #[default]
     Anonymous,
-    /// A user.
     User(UserId),
     /// A member of the cluster.
     Member,

@@ -25,7 +25,6 @@ pub fn is_record(role: &str) -> bool {
     role.starts_with(DELETED_PREFIX) || role.starts_with(REVOKED_PREFIX)
 }
 
-/// The deletion of a user.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct UserDeletion {
     /// The user's last number. Later users with the same name have higher numbers.
@@ -89,7 +88,6 @@ impl UserId {
         UserId { name, number, revocation: None }
     }
 
-    /// Returns the user's name.
     pub fn name(&self) -> &Arc<str> {
         &self.name
     }

@@ -165,9 +165,7 @@ pub fn is_job_range(range: &KeyRange) -> bool {
 pub struct AffectedReserved {
     /// Sessions, their locks and other internal records.
     pub records: bool,
-    /// Files.
     pub files: bool,
-    /// The keyring.
     pub keyring: bool,
 }
 

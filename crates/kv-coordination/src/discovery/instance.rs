@@ -103,7 +103,6 @@ pub struct InstanceRecord {
     /// The address for clients.
     #[serde(default)]
     pub address: String,
-    /// The service's mode.
     pub mode: ServiceMode,
     /// Whether the health checks pass, or `None` if not yet known.
     pub healthy: Option<bool>,
@@ -134,8 +133,15 @@ pub struct InstanceRecord {
 
 /// The prefix that marks a health message as a warning.
 pub const WARNING_PREFIX: &str = "warning: ";
+/// The words with which agents of all releases report a check that timed out.
+pub const CHECK_TIMED_OUT: &str = "no result within";
 
 impl InstanceRecord {
+    /// Returns whether the last failed check timed out, so the instance may only be overloaded.
+    pub fn check_timed_out(&self) -> bool {
+        self.why.contains(CHECK_TIMED_OUT)
+    }
+
     /// Returns the warning of a passing check, if any.
     pub fn warning(&self) -> Option<&str> {
         self.why.strip_prefix(WARNING_PREFIX).filter(|_| self.healthy == Some(true))

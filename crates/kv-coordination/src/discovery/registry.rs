@@ -33,7 +33,6 @@ pub struct Instance {
     pub service: String,
     /// The instance name.
     pub instance: String,
-    /// The instance's session.
     pub session: i64,
     /// The session's expiry in milliseconds of the cell's lease clock, or 0 if unknown.
     pub ends_ms: u64,

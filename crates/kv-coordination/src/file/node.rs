@@ -19,7 +19,6 @@ const HEADER_BYTES: usize = 5;
 /// A node as it was read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
-    /// The contents.
     pub contents: Bytes,
     /// The create revision. A node that is deleted and recreated at the same path is a new
     /// instance.

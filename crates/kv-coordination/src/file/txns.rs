@@ -42,7 +42,6 @@ pub enum Expect {
 pub struct FileWrite {
     /// The node's path, which must not be the root.
     pub path: FilePath,
-    /// The change.
     pub change: FileChange,
     /// The precondition.
     pub expect: Expect,

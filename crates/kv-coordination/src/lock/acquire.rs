@@ -191,7 +191,6 @@ impl Acquisition {
         };
     }
 
-    /// Returns the kind of acquisition.
     pub fn kind(&self) -> AcquireKind {
         self.kind
     }

@@ -97,7 +97,6 @@ impl LockClaim {
     }
 }
 
-/// The record of a session.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SessionRecord {
     /// The name chosen by the session's owner.

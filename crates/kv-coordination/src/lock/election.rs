@@ -71,7 +71,6 @@ impl CandidateRecord {
 /// A candidate in an election.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Candidate {
-    /// The candidate's session.
     pub session: i64,
     /// The revision at which the candidacy began.
     pub since: i64,

@@ -79,7 +79,6 @@ pub struct QueueEntry {
 }
 
 impl QueueEntry {
-    /// Returns the entry's key.
     pub fn key(&self) -> Bytes {
         queue_key(&self.name, self.session)
     }
@@ -136,7 +135,6 @@ pub fn enqueue(entry: &QueueEntry) -> TxnRequest {
     }
 }
 
-/// The result of [`enqueue`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum EnqueueResult {
     /// The queue was empty, so the lock is held.

@@ -27,7 +27,6 @@ const ATTEMPT_BYTES_MAX: usize = 4 << 10;
 const SLOW_ATTEMPTS_AFTER_MS: u64 = 5_000;
 const SLOW_ATTEMPT_INTERVAL_MS: u64 = 500;
 
-/// A relayed message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct RelayedMessage {
     pub from: NodeId,

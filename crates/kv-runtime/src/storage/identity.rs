@@ -19,7 +19,6 @@ pub struct MemberIdentity {
     pub format: u32,
     /// The cluster ID.
     pub cluster: u64,
-    /// The member ID.
     pub id: u64,
     /// The consensus protocol.
     pub protocol: String,

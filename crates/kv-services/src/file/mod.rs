@@ -163,7 +163,6 @@ pub struct ListRequest {
 /// Children of a node, in the order of their names.
 #[derive(Clone, Debug)]
 pub struct ListResponse {
-    /// The children.
     pub children: Vec<Child>,
     /// The revision of the new cache registration, or 0.
     pub registered: i64,

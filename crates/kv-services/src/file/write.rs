@@ -85,7 +85,6 @@ async fn check_mode(cell: &Keyspace, sequencer: Option<&Sequencer>) -> Result<()
 pub struct SetRequest {
     /// The node's path.
     pub path: String,
-    /// The contents.
     pub contents: Bytes,
     /// Whether to seal the contents. A secret file stays secret until it is deleted.
     pub secret: bool,

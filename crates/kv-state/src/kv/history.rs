@@ -14,7 +14,6 @@ use synod_base::{crc32c_concat, is_planted};
 /// Maximum events scanned per call. Bounds the time for a watcher that matches few of many keys.
 const SCAN_EVENTS_MAX: usize = 20_000;
 
-/// A page of history.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HistoryPage {
     /// Whole revisions that hold matching events.

@@ -21,7 +21,6 @@ const _: () =
     assert!(SLOTS_MAX.is_power_of_two() && SLOTS_MAX <= 1 << 16 && INITIAL_SLOTS.is_power_of_two());
 const _: () = assert!(SLOTS_MAX * PAIR_BYTES_MAX <= 32 << 20);
 
-/// A cache entry.
 enum CacheEntry {
     Live(LiveRecord),
     Missing(Bytes),

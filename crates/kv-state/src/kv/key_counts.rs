@@ -170,7 +170,6 @@ impl KeyCountIndex {
 
 /// The build status of the key count index.
 pub(crate) enum KeyCountStatus {
-    /// Not started.
     NotStarted,
     /// The [`KeyCountTask`] of this generation is running, and these keys were created or deleted since it
     /// started.

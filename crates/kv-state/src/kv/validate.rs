@@ -13,7 +13,6 @@ pub enum InvalidTxn {
     TooManyOps,
     /// A key is put twice in one branch, or put within a delete's range.
     DuplicateKey,
-    /// A key is empty.
     EmptyKey,
     /// The key of a put exceeds [`KEY_BYTES_MAX`].
     KeyTooLong,
@@ -25,7 +24,6 @@ pub enum InvalidTxn {
     InvalidSortOption,
 }
 
-/// Checks a put.
 pub fn check_put(req: &PutRequest) -> Result<(), InvalidTxn> {
     if req.key.is_empty() {
         Err(InvalidTxn::EmptyKey)

@@ -68,7 +68,6 @@ impl RecentRevisions {
         *self = RecentRevisions::new(revision, self.bytes_max);
     }
 
-    /// Returns the newest revision.
     pub fn newest(&self) -> i64 {
         self.newest
     }

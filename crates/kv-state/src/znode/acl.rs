@@ -57,7 +57,6 @@ impl AuthId {
 pub struct AclEntry {
     /// A bit mask of [`perms`].
     pub perms: i32,
-    /// The grantee.
     pub grantee: AuthId,
 }
 
@@ -115,7 +114,6 @@ fn is_in_cidr(address: &[u8], range: &[u8]) -> bool {
     width == other && (address ^ range).checked_shr(width - bits).unwrap_or_default() == 0
 }
 
-/// Returns the key of a znode's ACL.
 pub fn znode_acl_key(path: &[u8]) -> Bytes {
     [ACL_PREFIX, path].concat().into()
 }

@@ -74,7 +74,6 @@ pub enum ZnodeMode {
 /// A znode to create.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NewZnode {
-    /// The path.
     pub path: Bytes,
     /// The data. Null data differs from empty data.
     pub data: Option<Bytes>,
@@ -89,18 +88,15 @@ pub struct NewZnode {
 /// An operation on the tree. A version of -1 matches any version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ZnodeOp {
-    /// Creates a znode.
     Create(NewZnode),
     /// Deletes a node without children.
     Delete {
-        /// The znode's path.
         path: Bytes,
         /// The expected version.
         version: i32,
     },
     /// Replaces a node's data.
     Set {
-        /// The znode's path.
         path: Bytes,
         /// The new data.
         data: Option<Bytes>,
@@ -109,14 +105,12 @@ pub enum ZnodeOp {
     },
     /// Checks a znode's version without changing it.
     Check {
-        /// The znode's path.
         path: Bytes,
         /// The expected version.
         version: i32,
     },
     /// Replaces a node's ACL.
     SetAcl {
-        /// The znode's path.
         path: Bytes,
         /// The new ACL.
         acl: Acl,
@@ -157,7 +151,6 @@ pub enum ZnodeError {
     NoAuth,
     /// The version does not match.
     BadVersion,
-    /// The parent is ephemeral.
     EphemeralParent,
     /// The znode already exists.
     NodeExists,
@@ -271,7 +264,6 @@ pub(crate) fn zookeeper_range() -> KeyRange {
     KeyRange { key: ZNODES.into(), end: "synod/znode0".into() }
 }
 
-/// Returns the key of a session.
 pub fn znode_session_key(session: i64) -> Bytes {
     [SESSIONS, format!("{session:016x}").as_bytes()].concat().into()
 }

@@ -5,7 +5,6 @@ use super::TemplateError;
 /// A token in an action.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Token {
-    /// `.`
     Dot,
     /// `.name`
     Field(String),
@@ -20,9 +19,7 @@ pub(crate) enum Token {
     Open,
     Close,
     Comma,
-    /// `:=`
     Declare,
-    /// `=`
     Assign,
 }
 

@@ -24,7 +24,6 @@ const TEXT_MAX: usize = 64 << 10;
 pub struct TemplateError {
     /// The 1-based line in the template.
     pub line: usize,
-    /// The error message.
     pub message: String,
 }
 
@@ -45,11 +44,8 @@ pub struct Template {
 
 /// The data available to a template.
 pub struct TemplateContext<'a> {
-    /// `$labels`.
     pub labels: &'a Labels,
-    /// `$value`.
     pub value: f64,
-    /// `$externalLabels`.
     pub external_labels: &'a Labels,
     /// `$externalURL`: the base URL of this server's UI.
     pub external_url: &'a str,
@@ -85,7 +81,6 @@ impl Template {
         &self.text
     }
 
-    /// Expands the template.
     pub fn expand(&self, context: &TemplateContext<'_>) -> Result<String, TemplateError> {
         exec::expand(&self.tree, context)
     }

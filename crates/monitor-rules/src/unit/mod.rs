@@ -41,7 +41,6 @@ pub struct TestFile {
 pub struct RuleTest {
     /// Its name; may be empty.
     pub name: String,
-    /// Its position in the file.
     pub position: FilePosition,
     pub(crate) interval: i64,
     pub(crate) start: i64,
@@ -179,7 +178,6 @@ fn duration_or(text: Option<&str>, default: i64) -> Result<i64, String> {
 }
 
 impl TestFile {
-    /// Parses a test file.
     pub fn parse(text: &str) -> Result<TestFile, FileError> {
         let raw: Option<RawFile> = yaml(text)?;
         let Some(raw) = raw else {

@@ -92,7 +92,6 @@ pub struct Job {
     pub relabel: Vec<Rule>,
     /// Relabelling rules for samples.
     pub metric_relabel: Vec<Rule>,
-    /// Scrape limits.
     pub limits: ScrapeLimits,
     /// Service discovery sources.
     pub discovery: Vec<Discovery>,
@@ -147,7 +146,6 @@ pub enum Discovery {
     Dns {
         /// Names to resolve.
         names: Vec<String>,
-        /// Record type.
         kind: DnsRecordType,
         /// Target port. 0 for SRV records, which carry their own.
         port: u16,

@@ -16,7 +16,6 @@ use synod_monitor_config::{self as yaml, File, Section};
 use synod_promql::SCHEMAS;
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// Default scrape timeout.
 const DEFAULT_SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Poll interval for file-based discovery. Polling is cheap, and changes should apply promptly.
 const FILE_SD_INTERVAL: Duration = Duration::from_secs(5);

@@ -8,7 +8,6 @@ use synod_promql::{BUCKETS_MAX, Histogram, InvalidHistogram, ResetHint, SCHEMAS}
 /// Default zero bucket threshold for points that specify none.
 const ZERO_THRESHOLD: f64 = 1e-128;
 
-/// `ExponentialHistogram`.
 #[derive(Message)]
 pub(crate) struct ExponentialHistogram {
     #[prost(message, repeated, tag = "1")]

@@ -143,7 +143,6 @@ pub(crate) struct NumberPoint {
     pub flags: u32,
 }
 
-/// `Exemplar`.
 #[derive(Message)]
 pub(crate) struct PointExemplar {
     /// Attributes that are not part of the series.

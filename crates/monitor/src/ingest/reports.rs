@@ -50,7 +50,6 @@ pub enum ReportKind {
 }
 
 impl ReportKind {
-    /// All kinds.
     pub const ALL: [ReportKind; 4] =
         [ReportKind::Requests, ReportKind::Tasks, ReportKind::Logs, ReportKind::Traces];
 

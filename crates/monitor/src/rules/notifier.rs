@@ -87,7 +87,6 @@ impl Notification {
 pub(crate) enum ReceiverKind {
     /// Alertmanager's API.
     Alertmanager,
-    /// A webhook.
     Webhook,
 }
 

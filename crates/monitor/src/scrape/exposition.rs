@@ -9,7 +9,6 @@ use synod_promql::{Labels, NAME};
 pub struct SampleLine<'a> {
     /// Name and labels, as written.
     pub series: &'a str,
-    /// Sample value.
     pub value: f64,
     /// Explicit timestamp in Unix milliseconds, if any.
     pub timestamp_ms: Option<i64>,

@@ -60,7 +60,6 @@ pub enum Health {
 /// The scrape status of a target.
 #[derive(Clone, Debug)]
 pub struct TargetStatus {
-    /// The target.
     pub target: Target,
     /// Result of the last scrape.
     pub health: Health,

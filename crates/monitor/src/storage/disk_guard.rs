@@ -32,7 +32,6 @@ pub(crate) enum IngestLevel {
 /// Tracks free disk space and the resulting ingestion level.
 pub(crate) struct DiskGuard {
     disk: DiskUsageFn,
-    /// The configured reserve.
     configured_reserve: u64,
     level: AtomicU8,
     /// Free bytes at the last check. `reserve` is the effective reserve for that disk.

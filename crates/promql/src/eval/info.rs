@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 
 /// The labels that join a series with its info metrics.
 const IDENTIFYING: [&str; 2] = ["instance", "job"];
-/// The default info metric.
 const DEFAULT_INFO_METRIC: &str = "target_info";
 /// The name pattern used when all name matchers are negative.
 const ANY_INFO_PATTERN: &str = ".+_info";

@@ -46,14 +46,12 @@ const TIME_MAX: i64 = i64::MAX / 4;
 pub struct Sample {
     /// Unix time, in ms.
     pub timestamp_ms: i64,
-    /// The value.
     pub value: f64,
 }
 
 /// A series with its samples in time order.
 #[derive(Clone, Debug)]
 pub struct Series {
-    /// Its labels.
     pub labels: Labels,
     /// Its float samples, including staleness markers.
     pub samples: Vec<Sample>,
@@ -141,7 +139,6 @@ impl QueryRange {
         }
     }
 
-    /// Returns the time of a step.
     pub fn step_time(&self, step: usize) -> i64 {
         self.start + step as i64 * self.step
     }

@@ -93,7 +93,6 @@ impl Evaluator<'_> {
         Ok(total.finish())
     }
 
-    /// Returns the sum or the mean.
     fn sum_or_mean(
         &self,
         node: &Node,

@@ -61,12 +61,10 @@ pub struct Histogram {
     pub bounds: Vec<f64>,
 }
 
-/// A histogram sample.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HistogramSample {
     /// Unix time, in ms.
     pub timestamp_ms: i64,
-    /// The histogram.
     pub value: Arc<Histogram>,
 }
 

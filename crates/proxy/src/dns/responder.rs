@@ -27,7 +27,6 @@ const ADDRESS: &str = "addr";
 /// Label of the zone's name server.
 const SERVER: &str = "ns";
 
-/// The context of a query.
 #[derive(Clone, Copy)]
 pub(crate) struct QueryContext {
     pub transport: Transport,

@@ -26,7 +26,6 @@ const LINE_MAX: usize = 4 << 10;
 const HEAD_READ_BYTES: usize = 8 << 10;
 const BODY_READ_BYTES: usize = 64 << 10;
 
-/// A parse error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ParseError {
     Syntax(httparse::Error),

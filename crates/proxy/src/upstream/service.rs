@@ -24,8 +24,6 @@ const EVENTS_MAX: usize = 20;
 /// Threshold for a slow response. A client that gives up sooner does not count against the
 /// instance.
 pub(crate) const SLOW_RESPONSE: Duration = Duration::from_secs(1);
-/// The message that agents of all releases report for a health check that timed out.
-const CHECK_TIMEOUT_MESSAGE: &str = "no result within";
 /// Cap on instance weights.
 const WEIGHT_MAX: u32 = 1_000;
 /// Maximum characters shown of externally supplied text.
@@ -64,7 +62,7 @@ impl State {
                     && self.targets.get(&id).is_some_and(|known| Arc::ptr_eq(known, target))
             };
             instance.record.mode == ServiceMode::ActiveActive
-                && instance.record.why.contains(CHECK_TIMEOUT_MESSAGE)
+                && instance.record.check_timed_out()
                 && self.named_targets.iter().any(is_endpoint)
         };
         self.balancer.is_out(id) && !self.instances.iter().any(check_timed_out)

@@ -7,7 +7,6 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 pub struct RegistryLogin {
     /// The user's name.
     pub username: String,
-    /// The password.
     pub password: String,
 }
 

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use synod_s3_client::xml::OWNER;
 
 const CANNED_ACL_HEADER: &str = "x-amz-acl";
-/// The prefix of grant headers.
 const GRANT_HEADER_PREFIX: &str = "x-amz-grant-";
 /// S3's limit.
 const GRANTS_MAX: usize = 100;

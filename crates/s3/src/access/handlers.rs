@@ -322,7 +322,6 @@ pub async fn get_policy_status(call: &S3Request) -> S3Result<Response<Body>> {
     Ok(xml_response(xml))
 }
 
-/// PutPublicAccessBlock.
 pub async fn put_public_access_block(
     call: &S3Request,
     body: Incoming,
@@ -351,7 +350,6 @@ pub async fn put_public_access_block(
     Ok(Response::new(Body::empty()))
 }
 
-/// GetPublicAccessBlock.
 pub async fn get_public_access_block(call: &S3Request) -> S3Result<Response<Body>> {
     let block = load_rules(call).await?.block.ok_or_else(|| {
         not_configured(call, "public access block", "NoSuchPublicAccessBlockConfiguration")
@@ -364,7 +362,6 @@ pub async fn get_public_access_block(call: &S3Request) -> S3Result<Response<Body
     Ok(xml_response(xml))
 }
 
-/// DeletePublicAccessBlock.
 pub async fn delete_public_access_block(call: &S3Request) -> S3Result<Response<Body>> {
     clear_rule(call, |rules| rules.block = None).await
 }

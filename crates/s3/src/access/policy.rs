@@ -38,7 +38,6 @@ enum Principal {
     User(String),
 }
 
-/// One statement.
 #[derive(Debug)]
 pub struct Statement {
     /// The `Sid`, or the statement's number in the policy.

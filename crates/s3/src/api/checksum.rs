@@ -7,7 +7,6 @@ use http::HeaderMap;
 use ring::digest;
 use serde::{Deserialize, Serialize};
 
-/// A checksum algorithm.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ChecksumAlgorithm {
@@ -145,7 +144,6 @@ pub fn decode(text: &str) -> Option<Vec<u8>> {
 /// The checksum that a request declares for its body.
 pub enum DeclaredChecksum {
     Absent,
-    /// The checksum is in a header.
     InHeader(ChecksumAlgorithm, String),
     /// The checksum follows in a trailer.
     InTrailer(ChecksumAlgorithm),

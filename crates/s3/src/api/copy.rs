@@ -26,7 +26,6 @@ use http::{Response, StatusCode};
 use std::sync::Arc;
 use synod_http::Body;
 
-/// The source of a copy.
 struct CopySource {
     head: ObjectMeta,
     /// Whether the source is also the destination.
@@ -149,7 +148,6 @@ fn is_replace(call: &S3Request, directive: &str) -> S3Result<bool> {
     }
 }
 
-/// CopyObject.
 pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
     let headers = &call.head.headers;
     reject_unsupported(headers)?;
@@ -224,7 +222,6 @@ fn parse_source_range(text: &str, size: u64) -> S3Result<(u64, u64)> {
     Ok(found)
 }
 
-/// UploadPartCopy.
 pub async fn upload_part_copy(call: &S3Request) -> S3Result<Response<Body>> {
     let (number, upload) = multipart::find_upload(call).await?;
     let CopySource { head: source, version, .. } = find_source(call, false).await?;

@@ -66,7 +66,6 @@ enum Expiration {
     LoneMarkers,
 }
 
-/// A lifecycle rule.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LifecycleRule {
     id: String,

@@ -134,7 +134,6 @@ pub async fn require_upload(call: &S3Request) -> S3Result<UploadRecord> {
     Ok(keys::decode(&pair.ok_or_else(|| S3Error::no_such_upload(upload_id(call)))?)?)
 }
 
-/// UploadPart.
 pub async fn upload_part(
     call: &S3Request,
     body: Incoming,
@@ -465,7 +464,6 @@ pub async fn abort_upload(
     Ok(ctx.keys.commit(change).await?)
 }
 
-/// ListParts.
 pub async fn list_parts(call: &S3Request) -> S3Result<Response<Body>> {
     let upload = require_upload(call).await?;
     let limit = call.query.number("max-parts", PAGE_SIZE)?;

@@ -29,7 +29,6 @@ pub enum ObjectWrite<'a> {
     },
 }
 
-/// The result of a write.
 #[derive(Clone, Default, Debug)]
 pub struct WriteResult {
     /// The ID of the version created or deleted, or `None` in an unversioned bucket.

@@ -44,9 +44,7 @@ pub type KeyspaceFuture<'a, T> =
 /// A key-value pair.
 #[derive(Clone, PartialEq, Eq)]
 pub struct KvPair {
-    /// The key.
     pub key: Bytes,
-    /// The value.
     pub value: Bytes,
     /// The revision of the last write; never 0.
     pub revision: i64,
@@ -59,7 +57,6 @@ impl fmt::Debug for KvPair {
     }
 }
 
-/// A keyspace error.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum KeyspaceError {
     /// No leader, or a timeout. A write may or may not have been applied.

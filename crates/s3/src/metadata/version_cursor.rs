@@ -6,11 +6,9 @@ use crate::metadata::keyspace::{
     self as keys, KeyspaceError, ObjectMeta, Snapshot, prefix_end, successor,
 };
 
-/// One version.
 pub struct VersionEntry {
     pub key: String,
     pub head: ObjectMeta,
-    /// The key of the version's record.
     pub record_key: Vec<u8>,
     pub revision: i64,
     /// Whether this is the key's latest version.

@@ -78,7 +78,6 @@ pub fn unknown_upload(id: &str) -> S3Error {
     S3Error::new(StatusCode::NOT_FOUND, "BLOB_UPLOAD_UNKNOWN", message)
 }
 
-/// Parses a digest.
 pub fn parse_digest(text: &str) -> S3Result<Digest> {
     text.parse().map_err(|reason| S3Error::bad_request("DIGEST_INVALID", format!("{reason}.")))
 }

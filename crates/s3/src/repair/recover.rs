@@ -26,9 +26,7 @@ use synod_oci::{Digest, MANIFEST_MAX, MEDIA_TYPES, Manifest};
 /// An object that was recovered.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RecoveredObject {
-    /// Its bucket.
     pub bucket: String,
-    /// Its key.
     pub key: String,
     /// Its length in bytes.
     pub size: u64,

@@ -183,7 +183,6 @@ pub struct StorageStatus {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeStatus {
-    /// The node's name.
     pub name: String,
     /// The URL of the node's object store.
     pub url: String,

@@ -9,7 +9,6 @@ use http::header::AUTHORIZATION;
 pub(crate) enum Credentials {
     /// No credentials.
     None,
-    /// A token.
     Token(String),
     /// Name and password.
     Password(String, String),

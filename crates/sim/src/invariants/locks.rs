@@ -17,7 +17,6 @@ struct Holder {
     delay_until: u64,
 }
 
-/// The lock checker.
 #[derive(Default)]
 pub struct LockChecker {
     /// Current or last hold, by lock and client.

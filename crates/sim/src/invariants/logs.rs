@@ -29,7 +29,6 @@ struct ChosenEntry {
     commit_term: u64,
 }
 
-/// The log checker.
 #[derive(Default)]
 pub struct LogChecker {
     /// By index.

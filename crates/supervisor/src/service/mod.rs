@@ -5,7 +5,6 @@ mod record;
 mod supervisor;
 
 use crate::CliResult;
-use crate::health_check::{CheckFlags, CheckResult};
 use crate::heartbeats::{HealthReports, PhiFlags};
 use crate::print;
 use crate::signals::Signals;
@@ -14,6 +13,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 use supervisor::Supervisor;
 use synod_client::{Client, Session, SessionOptions};
+use synod_health::{CheckFlags, CheckResult};
 use synod_kv_coordination::{
     HealthReport, HealthTracker, InstanceRecord, ServiceMode, handover_key,
 };
@@ -106,7 +106,9 @@ pub async fn run_until(
     let is_running = watch::Sender::new(config.command.is_empty());
     let mut inbox = Inbox {
         silences: reports.silences(config.checks.ttl()),
-        checks: config.checks.run(Some(reports), Some(is_running.subscribe())),
+        checks: config
+            .checks
+            .run(Some(Box::new(move |ttl| reports.verdict(ttl))), Some(is_running.subscribe())),
         is_running,
         handovers: follow_handovers(client.clone(), &config),
         interrupt,

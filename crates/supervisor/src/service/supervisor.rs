@@ -5,13 +5,13 @@ use super::record::publish;
 use super::{Inbox, InstanceConfig, RELEASE_TIMEOUT, RETRY_DELAY, SessionEnd};
 use crate::CliResult;
 use crate::guarded::{GuardedCommand, HeldResource};
-use crate::health_check::{CheckPass, CheckResult};
 use crate::shell::{self, Leftovers};
 use std::future::Future;
 use std::pin::Pin;
 use std::process::Stdio;
 use std::time::Duration;
 use synod_client::{Client, Error, Lock, LockOptions, Session, SessionState};
+use synod_health::{CheckPass, CheckResult};
 use synod_kv_coordination::{
     HealthTracker, InstanceAction, InstanceRecord, InstanceRole, ServiceMode, WARNING_PREFIX,
     can_stop_yielding, leader_lock_name,
@@ -233,7 +233,7 @@ impl<'a> Supervisor<'a> {
 
     /// Handles the result of a round of checks.
     fn on_check_result(&mut self, result: CheckResult, health: &mut HealthTracker) {
-        let result = result.map_err(|failure| failure.message);
+        let result = result.map_err(|failure| failure.to_string());
         if let Ok(passed) = &result {
             self.own_ports.get_or_insert(*passed == CheckPass::PortsPending);
         }

@@ -26,7 +26,6 @@ const BUFFER_BYTES: usize = 256 << 10;
 
 /// File system write operations. Tests implement this trait to inject disk failures.
 pub trait FileSystem: Send + Sync {
-    /// Creates a file.
     fn create(&self, path: &Path) -> io::Result<Box<dyn WritableFile>>;
 
     /// Renames `from` to `to` durably.
@@ -69,7 +68,6 @@ pub struct ChunkData {
     pub min: i64,
     /// Timestamp of the last sample.
     pub max: i64,
-    /// Encoding of `data`.
     pub encoding: u8,
     /// See [`crate::Chunk`].
     pub data: Box<[u8]>,

@@ -7,9 +7,8 @@ use crate::backup::cluster::{
 };
 use crate::backup::progress_printer;
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::BodyExt;
 use hyper::{Method, Response, StatusCode};
-use hyper_util::rt::TokioIo;
 use std::collections::BTreeMap;
 use synod_backup::BucketReader;
 use synod_client::address_of;
@@ -32,14 +31,7 @@ fn request<'a>(
 }
 
 async fn exchange(url: &str, request: hyper::Request<Bytes>) -> CliResult<Response<Bytes>> {
-    let stream = access().dial(url, "http/1.1").await.map_err(|e| e.to_string())?;
-    let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
-    tokio::spawn(connection);
-    let response = sender.send_request(request.map(Full::new)).await;
-    let (head, body) = response.map_err(|e| e.to_string())?.into_parts();
-    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-    Ok(Response::from_parts(head, body.map_err(|e| e.to_string())?.to_bytes()))
+    access().exchange(url, Ok(request), RESPONSE_BYTES_MAX).await.map_err(|e| e.to_string())
 }
 
 fn require_success(response: Response<Bytes>) -> CliResult<Response<Bytes>> {

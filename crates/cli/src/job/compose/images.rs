@@ -4,11 +4,9 @@ use super::{ComposeArgs, build, logins};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::with_timeout;
-use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use synod_compose::{Build, ImageSource, Project};
-use synod_jobs::api::ImageResponse;
 use synod_jobs::{JobClient, JobSnapshot};
 use synod_jobs_containers::Registry;
 use synod_jobs_placement::format_bytes;
@@ -31,8 +29,7 @@ pub(super) async fn pin(
     project: &mut Project,
     args: &ComposeArgs,
 ) -> CliResult<Missing> {
-    let rights = with_timeout(connect, jobs.call::<Value>("ping", &json!({}), None)).await?;
-    if rights.is_some_and(|rights| rights["reads_all_images"] == false) {
+    if !with_timeout(connect, jobs.reads_all_images()).await? {
         return pin_through_node(connect, jobs, view, project).await;
     }
     let dry_run = args.dry_run;
@@ -114,9 +111,7 @@ async fn pin_through_node(
 ) -> CliResult<Missing> {
     let (mut declared, mut names, mut reasons) = (BTreeMap::new(), Vec::new(), Vec::new());
     for name in sources(project).into_keys() {
-        let request = json!({ "name": name });
-        let found =
-            with_timeout(connect, jobs.call::<ImageResponse>("image", &request, None)).await;
+        let found = with_timeout(connect, jobs.image(&name)).await;
         match found.and_then(|found| {
             found.ok_or_else(|| {
                 "the node is too old to look up images: upgrade all nodes".to_owned()

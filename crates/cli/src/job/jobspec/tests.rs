@@ -169,7 +169,7 @@ job "shop" {
             ports: vec![Port { name: "http".into(), number: None }],
             ..ExtraResources::default()
         },
-        ..default_service("shop")
+        ..Job::service("shop")
     };
     assert_eq!(
         (&job, job.validate(), &notes.hosts[..]),

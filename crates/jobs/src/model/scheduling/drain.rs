@@ -19,6 +19,7 @@ const ATTRIBUTE: (&str, &str) = ("drained", "yes");
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Drain {
     /// The start of the drain, Unix time, ms.
+    #[serde(default)]
     pub since_ms: u64,
     /// Whether to also preempt batch tasks, which then restart elsewhere.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

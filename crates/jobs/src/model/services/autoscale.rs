@@ -137,7 +137,6 @@ impl JobSnapshot {
         self.autoscaled_services().next().map(|_| EVALUATION_INTERVAL_MS)
     }
 
-    /// Returns the autoscaled services.
     fn autoscaled_services(
         &self,
     ) -> impl Iterator<Item = (&String, &Stored<JobRecord>, ScalingPolicy)> {

@@ -53,7 +53,6 @@ pub(crate) enum Recommendation {
     Ineffective,
 }
 
-/// A scale-up step.
 #[derive(Clone, Copy)]
 struct ScaleUpStep {
     /// The instance count and latency before the step.

@@ -31,10 +31,8 @@ pub struct Rollout {
     pub past: Vec<ServiceVersion>,
 }
 
-/// A version of a service.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 pub struct ServiceVersion {
-    /// Its number.
     pub number: u64,
     /// The job spec of that version.
     pub job: Job,

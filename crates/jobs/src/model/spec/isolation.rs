@@ -72,7 +72,6 @@ pub struct Isolation {
 /// A container's membership in a network.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct NetworkMembership {
-    /// The network's name.
     pub name: String,
     /// Whether all applications that name the network share it. Otherwise it is this application's.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

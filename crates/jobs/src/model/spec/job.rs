@@ -159,7 +159,6 @@ pub struct ExtraResources {
     /// Bandwidth, bits per second.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub bandwidth: u64,
-    /// GPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpus: Option<GpuRequest>,
     /// Ports to listen on.
@@ -192,7 +191,6 @@ pub struct JobConstraint {
     /// Whether the attribute must equal the value or differ from it.
     #[serde(rename = "is")]
     pub equals: bool,
-    /// The value.
     pub value: String,
 }
 
@@ -250,6 +248,18 @@ impl Port {
 }
 
 impl Job {
+    /// Returns a service with default settings. It reserves little CPU, because most servers are
+    /// idle most of the time.
+    pub fn service(name: &str) -> Job {
+        Job {
+            name: name.into(),
+            cores_milli: 100,
+            memory: 256 << 20,
+            is_service: true,
+            ..Job::default()
+        }
+    }
+
     /// Validates the job. Errors are user-facing messages.
     pub fn validate(&self) -> Result<(), String> {
         validate_name("name", &self.name)?;

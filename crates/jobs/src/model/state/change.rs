@@ -2,9 +2,13 @@
 
 use crate::model::state::keys;
 use crate::model::state::records::encode;
-use crate::{Job, JobError, JobRecord, JobSnapshot, Scope, Stored, Visibility};
+use crate::{
+    Drain, Job, JobError, JobRecord, JobSnapshot, LicencePool, QueueShare, Scope, Stored,
+    Visibility, VolumeId,
+};
 use serde::{Deserialize, Serialize};
 use synod_client::{Change, Condition};
+use synod_jobs_placement::validate_name;
 
 /// A user's change. In the job API, the variant is the method and its fields are the request.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
@@ -46,9 +50,7 @@ pub enum JobChange {
         #[serde(default)]
         version: Option<u64>,
     },
-    /// Stops a job.
     Stop {
-        /// The job.
         name: String,
     },
     /// Asks a volume's node to delete it.
@@ -62,6 +64,36 @@ pub enum JobChange {
         /// Whether to delete only the record, because the node is lost.
         #[serde(default)]
         forget: bool,
+    },
+    /// Makes an orphaned directory on a node the volume of its name.
+    AdoptVolume {
+        node: String,
+        volume: VolumeId,
+        replace: bool,
+    },
+    /// Lets clients reach a volume whose load has not succeeded.
+    CancelLoad {
+        volume: String,
+        instance: u32,
+    },
+    /// Starts draining a node, or with `None` makes it schedulable again.
+    Drain {
+        node: String,
+        drain: Option<Drain>,
+    },
+    /// Deletes an offline node's record and drain request.
+    ForgetNode {
+        node: String,
+    },
+    /// Sets a queue's share of the cluster.
+    SetQueue {
+        name: String,
+        share: QueueShare,
+    },
+    /// Sets the size of a licence pool; 0 deletes the pool.
+    SetLicences {
+        name: String,
+        count: u64,
     },
 }
 
@@ -91,6 +123,16 @@ impl JobWrite {
         }
     }
 
+    /// Sets or deletes a cluster-wide setting, and invalidates placements computed from the old one.
+    fn setting(key: String, value: Option<impl Serialize>, now_ms: u64) -> JobWrite {
+        let change = match value {
+            Some(value) => Change::Put(key, encode(&value), 0),
+            None => Change::Delete(key),
+        };
+        let fence = Change::Put(keys::PLACEMENT_FENCE.into(), encode(&now_ms), 0);
+        JobWrite { changes: vec![change, fence], ..JobWrite::default() }
+    }
+
     /// Also deletes the task records of the finished job being replaced.
     fn with_fresh_tasks(mut self, name: &str) -> JobWrite {
         self.changes.insert(0, Change::DeleteAll(keys::tasks(name)));
@@ -99,12 +141,35 @@ impl JobWrite {
 }
 
 impl JobChange {
-    /// Returns the name of the affected job or volume.
+    /// Returns the name of the affected job, volume, node, queue or pool.
     pub fn name(&self) -> &str {
         match self {
             JobChange::Submit { job, .. } | JobChange::Deploy { job, .. } => &job.name,
             JobChange::Revert { name, .. } | JobChange::Stop { name } => name,
-            JobChange::RemoveVolume { volume, .. } => volume,
+            JobChange::RemoveVolume { volume, .. } | JobChange::CancelLoad { volume, .. } => volume,
+            JobChange::AdoptVolume { volume, .. } => &volume.name,
+            JobChange::Drain { node, .. } | JobChange::ForgetNode { node } => node,
+            JobChange::SetQueue { name, .. } | JobChange::SetLicences { name, .. } => name,
+        }
+    }
+
+    /// Returns the key whose writers may make this change without an application's limits.
+    pub fn key(&self) -> String {
+        let name = self.name();
+        match self {
+            JobChange::Submit { .. }
+            | JobChange::Deploy { .. }
+            | JobChange::Revert { .. }
+            | JobChange::Stop { .. } => keys::job(name),
+            JobChange::RemoveVolume { instance, .. }
+            | JobChange::CancelLoad { instance, .. }
+            | JobChange::AdoptVolume { volume: VolumeId { instance, .. }, .. } => {
+                format!("{}volume/{name}/{instance}", keys::ROOT)
+            }
+            JobChange::Drain { .. } => keys::drain(name),
+            JobChange::ForgetNode { .. } => keys::node(name),
+            JobChange::SetQueue { .. } => keys::queue(name),
+            JobChange::SetLicences { .. } => keys::licences(name),
         }
     }
 
@@ -125,6 +190,9 @@ impl JobChange {
                 Scope::Job(job.name.clone())
             }
             JobChange::Stop { name } => Scope::Job(name.clone()),
+            JobChange::Drain { node, .. } | JobChange::ForgetNode { node } => {
+                Scope::Node(node.clone())
+            }
             _ => Scope::All,
         }
     }
@@ -163,7 +231,68 @@ impl JobSnapshot {
                 let txn = self.volume_removal(&key, *forget, now_ms).map_err(JobError::Invalid)?;
                 Ok(JobWrite { conditions: txn.conditions, changes: txn.changes, record: None })
             }
+            JobChange::AdoptVolume { node, volume, replace } => {
+                self.adopt_volume(node, volume, *replace, now_ms).map_err(JobError::Invalid)
+            }
+            JobChange::CancelLoad { volume, instance } => {
+                Ok(self.cancel_load(&(volume.clone(), *instance)))
+            }
+            JobChange::Drain { node, drain } => {
+                self.check_drain(node, drain.as_ref()).map_err(JobError::Invalid)?;
+                let drain = drain.clone().map(|drain| Drain { since_ms: now_ms, ..drain });
+                Ok(JobWrite::setting(change.key(), drain, now_ms))
+            }
+            JobChange::ForgetNode { node } => self.prepare_forget(node).map_err(JobError::Invalid),
+            JobChange::SetQueue { name, share } => {
+                validate_name("queue", name)
+                    .and_then(|()| share.validate())
+                    .map_err(JobError::Invalid)?;
+                Ok(JobWrite::setting(
+                    change.key(),
+                    (*share != QueueShare::default()).then_some(share),
+                    now_ms,
+                ))
+            }
+            JobChange::SetLicences { name, count } => {
+                validate_name("licence", name).map_err(JobError::Invalid)?;
+                Ok(JobWrite::setting(
+                    change.key(),
+                    (*count > 0).then_some(LicencePool { count: *count }),
+                    now_ms,
+                ))
+            }
         }
+    }
+
+    fn check_drain(&self, node: &str, drain: Option<&Drain>) -> Result<(), String> {
+        if !(self.offers.contains_key(node) || drain.is_none() && self.drains.contains_key(node)) {
+            return Err(format!(
+                "node {node:?} does not exist or does not run jobs; see `synod job nodes`"
+            ));
+        }
+        let volumes = self.volumes_on(node);
+        if drain.is_some_and(|drain| !drain.leave_volumes) && !volumes.is_empty() {
+            return Err(format!(
+                "node {node:?} holds volumes, which cannot move: {}. With `synod job drain \
+                 --leave-volumes`, their instances stop and wait until the drain ends",
+                volumes.join(", ")
+            ));
+        }
+        Ok(())
+    }
+
+    fn prepare_forget(&self, node: &str) -> Result<JobWrite, String> {
+        if self.offers.contains_key(node) {
+            return Err(format!(
+                "node {node:?} is still connected; drain and stop it before you forget it"
+            ));
+        }
+        if !self.nodes.contains_key(node) {
+            return Err(format!("there is no node {node:?}; `synod job nodes` lists all"));
+        }
+        let conditions = vec![Condition::Modified(keys::offer(node), 0)];
+        let changes = vec![Change::Delete(keys::node(node)), Change::Delete(keys::drain(node))];
+        Ok(JobWrite { conditions, changes, record: None })
     }
 
     fn check_spec(

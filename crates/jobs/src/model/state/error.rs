@@ -10,7 +10,6 @@ pub enum JobError {
     Invalid(String),
     /// A job with this name is still active.
     StillActive(String),
-    /// The job is stopping.
     Stopping(String),
     /// There is no job of this name.
     NotFound(String),

@@ -13,7 +13,6 @@ pub enum JobEvent {
         job: String,
         /// The task number.
         task: u32,
-        /// The node.
         node: String,
         /// Resources allocated besides cores and memory.
         extras: ExtraAllocation,
@@ -26,7 +25,6 @@ pub enum JobEvent {
         job: String,
         /// The task number.
         task: u32,
-        /// The node.
         node: String,
         /// Whether the task is rescheduled.
         rescheduled: bool,
@@ -50,16 +48,13 @@ pub enum JobEvent {
         job: String,
         /// The task number.
         task: u32,
-        /// The node.
         node: String,
-        /// The reason.
         reason: StopReason,
     },
     /// Resources were reserved for a program that is not a job.
     Reserved {
         /// The reservation's owner.
         owner: String,
-        /// The node.
         node: String,
         /// Resources allocated besides cores and memory.
         extras: ExtraAllocation,
@@ -68,7 +63,6 @@ pub enum JobEvent {
     Released {
         /// The former owner.
         owner: String,
-        /// The node.
         node: String,
     },
     /// A finished job was deleted to stay within the retention limit.
@@ -82,7 +76,6 @@ pub enum JobEvent {
         job: String,
         /// The instance's number.
         task: u32,
-        /// The node.
         node: String,
         /// The replacing version.
         version: u64,
@@ -93,7 +86,6 @@ pub enum JobEvent {
         job: String,
         /// The instance's number.
         task: u32,
-        /// The node.
         node: String,
     },
     /// The autoscaler changed a service's instance count.
@@ -120,14 +112,12 @@ pub enum JobEvent {
         job: String,
         /// The instance's number.
         task: u32,
-        /// The node.
         node: String,
     },
     /// A rollout finished: all instances run the new version and are healthy.
     Updated {
         /// The service name.
         job: String,
-        /// The version.
         version: u64,
     },
     /// A service is rolling back from a failed version.
@@ -136,7 +126,6 @@ pub enum JobEvent {
         job: String,
         /// The version being restored.
         to: u64,
-        /// The failure.
         failed: RolloutFailure,
     },
     /// A run of a scheduled job was submitted.
@@ -152,7 +141,6 @@ pub enum JobEvent {
         job: String,
         /// The name that the run would have had.
         run: String,
-        /// The reason.
         reason: SkipReason,
     },
     /// A service's release step was submitted.
@@ -166,14 +154,12 @@ pub enum JobEvent {
     ReleaseSucceeded {
         /// The service name.
         job: String,
-        /// The version.
         version: u64,
     },
     /// A service's release step failed.
     ReleaseFailed {
         /// The service name.
         job: String,
-        /// The failure.
         failed: RolloutFailure,
     },
     /// The set of machines changed for a service that runs on every node.
@@ -189,7 +175,6 @@ pub enum JobEvent {
         job: String,
         /// The instance's number.
         task: u32,
-        /// The node.
         node: String,
     },
     /// A task started.
@@ -198,7 +183,6 @@ pub enum JobEvent {
         job: String,
         /// The task number.
         task: u32,
-        /// The node.
         node: String,
     },
     /// An agent adopted a task started by a previous agent.
@@ -207,7 +191,6 @@ pub enum JobEvent {
         job: String,
         /// The task number.
         task: u32,
-        /// The node.
         node: String,
     },
     /// An agent found a previous agent's task whose grant has expired.
@@ -216,7 +199,6 @@ pub enum JobEvent {
         job: String,
         /// The task number.
         task: u32,
-        /// The node.
         node: String,
     },
     /// A task's run ended.
@@ -225,7 +207,6 @@ pub enum JobEvent {
         job: String,
         /// The task number.
         task: u32,
-        /// The node.
         node: String,
         /// The outcome.
         end: RunEnd,

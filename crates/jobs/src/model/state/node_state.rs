@@ -40,7 +40,6 @@ pub enum NodeState {
 }
 
 impl NodeState {
-    /// All states.
     pub const ALL: [NodeState; 6] = [
         NodeState::Ready,
         NodeState::Recovering,
@@ -138,7 +137,6 @@ impl NodeRecord {
 pub struct NodeStatus {
     /// Its name.
     pub node: String,
-    /// Its state.
     pub state: NodeState,
     /// The start of that state, Unix time, ms. Unknown for a node of an older release, and for a loss
     /// that the leader has not recorded yet.

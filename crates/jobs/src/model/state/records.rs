@@ -206,10 +206,7 @@ pub enum RunEnd {
     },
     /// The task exceeded its run time limit.
     #[serde(rename = "time_over")]
-    TimedOut {
-        /// The limit, s.
-        limit_s: u64,
-    },
+    TimedOut { limit_s: u64 },
     /// Its job was stopped.
     Stopped,
     /// The task was preempted.
@@ -352,13 +349,8 @@ pub enum TaskState {
     /// Requeued and waiting for placement.
     Waiting,
     /// Placed and about to start.
-    Granted {
-        /// The node.
-        node: String,
-    },
-    /// Running.
+    Granted { node: String },
     Running {
-        /// The node.
         node: String,
         /// The HTTP address that serves the output.
         address: String,

@@ -20,10 +20,8 @@ fn truncate_middle(error: String) -> String {
     format!("{}{ELLIPSIS}{}", &error[..head], &error[tail..])
 }
 
-/// The outcome of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RunOutcome {
-    /// The run ended.
     Ended {
         end: RunEnd,
         /// The tail of its stderr.

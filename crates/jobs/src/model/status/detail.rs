@@ -30,7 +30,6 @@ pub struct JobDetail {
     pub open_requests: Option<f64>,
 }
 
-/// A task.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
 pub struct TaskDetail {
     /// A human-readable status.
@@ -50,7 +49,6 @@ pub struct TaskDetail {
     pub attempts: Vec<FinishedRun>,
 }
 
-/// A finished run.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
 pub struct FinishedRun {
     /// The node it ran on.

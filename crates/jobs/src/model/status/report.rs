@@ -33,7 +33,6 @@ pub struct NodeReport {
     pub free: Resources,
 }
 
-/// A queue.
 #[derive(Serialize, Clone, PartialEq, Debug)]
 pub struct QueueReport {
     /// Its name.
@@ -42,14 +41,12 @@ pub struct QueueReport {
     pub share: f64,
 }
 
-/// A job.
 #[derive(Serialize, Clone, PartialEq, Debug)]
 pub struct JobReport {
     /// Its name.
     pub job: String,
     /// A one-word status.
     pub state: &'static str,
-    /// Its queue.
     pub queue: String,
     /// When it was submitted, Unix time, ms.
     pub submitted_ms: u64,
@@ -103,7 +100,6 @@ pub struct JobTotals {
     pub queues: Vec<(String, f64)>,
 }
 
-/// The status of a service.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ServiceStatus {
     /// Its name.

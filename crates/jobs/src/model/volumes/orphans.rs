@@ -11,7 +11,6 @@ use synod_jobs_placement::validate_name;
 /// Identifies a volume's directory.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct VolumeId {
-    /// The volume's name.
     pub name: String,
     /// The number of the instance that it belongs to.
     pub instance: u32,

@@ -1,4 +1,4 @@
-//! Opens the connections of checks, except to addresses that only the machine itself should reach.
+//! Opens the connections of checks, and keeps them from addresses that only the machine should reach.
 //!
 //! The rule applies to the resolved address of each connection, so neither a DNS name nor a
 //! redirect can bypass it.
@@ -35,17 +35,25 @@ fn filter_allowed(resolved: impl Iterator<Item = SocketAddr>) -> io::Result<Vec<
     Ok(allowed)
 }
 
-/// Connects to the first allowed address of `target` that accepts the connection.
-pub async fn connect(target: impl ToSocketAddrs) -> io::Result<TcpStream> {
-    let addresses = filter_allowed(lookup_host(target).await?)?;
-    TcpStream::connect(addresses.as_slice()).await
+/// The addresses that a check may connect to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reach {
+    Anywhere,
+    /// No link-local or metadata address.
+    Restricted,
 }
 
-/// The connector of HTTP checks.
-#[derive(Clone)]
-pub struct Connector;
+impl Reach {
+    /// Connects to the first allowed address of `target` that accepts the connection.
+    pub async fn connect(self, target: impl ToSocketAddrs) -> io::Result<TcpStream> {
+        if self == Reach::Anywhere {
+            return TcpStream::connect(target).await;
+        }
+        TcpStream::connect(filter_allowed(lookup_host(target).await?)?.as_slice()).await
+    }
+}
 
-impl Service<Uri> for Connector {
+impl Service<Uri> for Reach {
     type Response = TokioIo<TcpStream>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
@@ -58,7 +66,8 @@ impl Service<Uri> for Connector {
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let port =
             uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
-        Box::pin(async move { connect((host, port)).await.map(TokioIo::new) })
+        let reach = *self;
+        Box::pin(async move { reach.connect((host, port)).await.map(TokioIo::new) })
     }
 }
 

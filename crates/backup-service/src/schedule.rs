@@ -6,9 +6,7 @@
 //! isolates its memory use and failures from the node.
 
 use super::status::read_key;
-use crate::CliResult;
-use crate::security::certificates::own_address;
-use crate::settings::Settings;
+use crate::Config;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,12 +14,11 @@ use std::process::Stdio;
 use std::time::Duration;
 use synod_backup::{CLOCK_SKEW_MAX_MS, PRUNE_DEFERRED_EXIT_CODE};
 use synod_client::{Access, Change, Client, Condition, SessionOptions};
-use synod_http::{InProcess, ListenConfig};
+use synod_http::InProcess;
 use synod_jobs::{Schedule, now_ms};
 use synod_kv_services::Keyspace;
 use tokio::process::Command;
 
-/// The key of the [`Runs`].
 pub(super) const RUNS_KEY: &str = "synod/backup/runs";
 /// Exists while a node runs a step, and holds that node's name.
 const RUNNING_KEY: &str = "synod/backup/running";
@@ -57,14 +54,13 @@ impl Step {
     }
 
     /// Returns the steps that a node runs, in priority order.
-    pub fn configured_steps(settings: &Settings) -> Vec<Step> {
+    pub fn configured_steps(config: &Config) -> Vec<Step> {
         let steps = [
-            (Step::Prune, settings.backup_keep.value().is_some()),
-            (Step::Verify, settings.backup_verify_schedule.value().is_some()),
+            (Step::Prune, config.keep.is_some()),
+            (Step::Verify, config.verify_schedule.is_some()),
             (Step::Create, true),
         ];
-        let enabled =
-            steps.into_iter().filter(|(_, is_set)| *is_set && !settings.backup_to.is_empty());
+        let enabled = steps.into_iter().filter(|(_, is_set)| *is_set && !config.target.is_empty());
         enabled.map(|(step, _)| step).collect()
     }
 }
@@ -95,7 +91,7 @@ fn correct_future_times(runs: &mut Runs, seen_ms: u64) {
 /// Returns when a step is due on this node, if ever. A step that has never run is due immediately,
 /// so that misconfiguration shows up right away. Scheduled times that pass during a run are
 /// skipped.
-fn due_ms(step: Step, runs: &Runs, settings: &Settings) -> Option<u64> {
+fn due_ms(step: Step, runs: &Runs, config: &Config) -> Option<u64> {
     let backup = runs.get(Step::Create.name());
     let Some(last) = runs.get(step.name()) else {
         let is_ready = match step {
@@ -108,39 +104,19 @@ fn due_ms(step: Step, runs: &Runs, settings: &Settings) -> Option<u64> {
     let next = |cron: &Schedule| cron.next_after(last.ended_ms);
     let due = match step {
         Step::Create => {
-            let scheduled = settings.backup_schedule.value().as_ref().and_then(next);
+            let scheduled = config.schedule.as_ref().and_then(next);
             let retry = last.failed.then(|| last.ended_ms.saturating_add(RETRY_DELAY_MS));
             scheduled.into_iter().chain(retry).min()
         }
         Step::Prune => backup.map(|backup| backup.ended_ms).filter(|ended| *ended > last.ended_ms),
-        Step::Verify => settings.backup_verify_schedule.value().as_ref().and_then(next),
+        Step::Verify => config.verify_schedule.as_ref().and_then(next),
     };
-    let has_failed_here = last.failed && last.node == settings.name;
+    let has_failed_here = last.failed && last.node == config.name;
     due.map(|due| due.saturating_add(if has_failed_here { HEAD_START_MS } else { 0 }))
 }
 
-/// Checks that the backup settings are consistent.
-pub(crate) fn validate(settings: &Settings) -> CliResult {
-    let has_key = !settings.backup_key_file.as_os_str().is_empty();
-    let has_schedule = settings.backup_schedule.value().is_some();
-    let has_other =
-        settings.backup_keep.value().is_some() || settings.backup_verify_schedule.value().is_some();
-    if settings.backup_to.is_empty() && (has_schedule || has_other) {
-        return Err(
-            "backup-to must be set to use backup-schedule, backup-keep or backup-verify-schedule"
-                .into(),
-        );
-    }
-    if !(settings.backup_to.is_empty() || has_key && has_schedule) {
-        return Err(
-            "backup-to requires backup-schedule and backup-key-file; `synod backup key` creates a key".into(),
-        );
-    }
-    Ok(())
-}
-
 struct Scheduler {
-    settings: Settings,
+    config: Config,
     keyspace: Keyspace,
     /// The revision of the [`Runs`], and when this node first saw it, in Unix ms.
     runs_seen: (i64, u64),
@@ -150,26 +126,25 @@ struct Scheduler {
     endpoint: String,
 }
 
-/// Starts running the schedule, if this node has one.
-pub(crate) fn start(
-    settings: &Settings,
+/// Starts running the schedule, if this node has one. `endpoint` is its client URL.
+pub fn start(
+    config: &Config,
     keyspace: &Keyspace,
-    listening: &[ListenConfig],
+    endpoint: Option<String>,
     in_process: InProcess,
-) -> CliResult {
-    if settings.backup_to.is_empty() {
+) -> Result<(), String> {
+    if config.target.is_empty() {
         return Ok(());
     }
-    let listener =
-        listening.first().ok_or("backup-to needs a TCP address in listen-client-urls")?;
+    let endpoint = endpoint.ok_or("backup-to needs a TCP address in listen-client-urls")?;
     let mut scheduler = Scheduler {
-        settings: settings.clone(),
+        config: config.clone(),
         keyspace: keyspace.clone(),
         runs_seen: (0, 0),
         access: Access::default().with_inside(move || in_process.connect()),
         program: std::env::current_exe()
             .map_err(|e| format!("cannot find the current executable: {e}"))?,
-        endpoint: own_address(settings, listener),
+        endpoint,
     };
     tokio::spawn(async move {
         // A node that was killed during a verification has left its copy of the data.
@@ -186,7 +161,7 @@ pub(crate) fn start(
 }
 
 impl Scheduler {
-    async fn run_due_step(&mut self) -> CliResult {
+    async fn run_due_step(&mut self) -> Result<(), String> {
         let handle = self.keyspace.handle();
         let stored = read_key(handle, RUNS_KEY).unwrap_or_default();
         let mut runs: Runs = serde_json::from_slice(&stored.value).unwrap_or_default();
@@ -195,15 +170,15 @@ impl Scheduler {
         }
         correct_future_times(&mut runs, self.runs_seen.1);
         let is_due =
-            |step: &Step| due_ms(*step, &runs, &self.settings).is_some_and(|due| due <= now_ms());
-        let Some(step) = Step::configured_steps(&self.settings).into_iter().find(is_due) else {
+            |step: &Step| due_ms(*step, &runs, &self.config).is_some_and(|due| due <= now_ms());
+        let Some(step) = Step::configured_steps(&self.config).into_iter().find(is_due) else {
             return Ok(());
         };
         if handle.leader().is_none() || read_key(handle, RUNNING_KEY).is_some() {
             return Ok(());
         }
         let cluster = super::identity::cluster_id(&self.keyspace).await?;
-        let (node, message) = (&self.settings.name, |e: synod_client::Error| e.to_string());
+        let (node, message) = (&self.config.name, |e: synod_client::Error| e.to_string());
         let client =
             Client::connect_as([self.endpoint.clone()], &self.access).await.map_err(message)?;
         let options = SessionOptions::named(&format!("backups at {node}"));
@@ -236,24 +211,24 @@ impl Scheduler {
                 tracing::error!(step = name, took_ms, error, "a scheduled backup step failed");
             }
         }
-        Run { node: self.settings.name.clone(), began_ms, ended_ms, failed: result.is_err() }
+        Run { node: self.config.name.clone(), began_ms, ended_ms, failed: result.is_err() }
     }
 
     fn command(&self, step: Step, cluster: &str) -> Command {
-        let Settings { backup_to, backup_key_file, cluster_file, data_dir, .. } = &self.settings;
+        let Config { target, key_file, cluster_file, data_dir, .. } = &self.config;
         let mut command = Command::new(&self.program);
         // The program acts as etcd if it is called by that name.
-        command.arg0("synod").args(["backup", step.name(), "--key-file"]).arg(backup_key_file);
+        command.arg0("synod").args(["backup", step.name(), "--key-file"]).arg(key_file);
         if step == Step::Create {
-            command.arg("--to").arg(backup_to).arg("--endpoints").arg(&self.endpoint);
+            command.arg("--to").arg(target).arg("--endpoints").arg(&self.endpoint);
             if !cluster_file.as_os_str().is_empty() && self.endpoint.starts_with("https://") {
                 command.arg("--cluster-file").arg(cluster_file);
             }
         } else {
-            command.arg("--from").arg(backup_to).arg("--cluster").arg(cluster);
+            command.arg("--from").arg(target).arg("--cluster").arg(cluster);
         }
         if step == Step::Prune {
-            command.arg("--keep").arg(self.settings.backup_keep.text());
+            command.arg("--keep").arg(self.config.keep.as_deref().unwrap_or_default());
         } else if step == Step::Verify {
             command.arg("--dir").arg(data_dir.join(VERIFY_DIR));
         }
@@ -261,7 +236,7 @@ impl Scheduler {
     }
 
     /// Runs a step's command, and returns what it printed.
-    async fn execute(&self, step: Step, cluster: &str) -> CliResult<String> {
+    async fn execute(&self, step: Step, cluster: &str) -> Result<String, String> {
         let mut command = self.command(step, cluster);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let child = command.kill_on_drop(true).spawn();
@@ -283,7 +258,7 @@ impl Scheduler {
     }
 
     async fn remove_verify_dir(&self) {
-        let dir = self.settings.data_dir.join(VERIFY_DIR);
+        let dir = self.config.data_dir.join(VERIFY_DIR);
         let _ = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(dir)).await;
     }
 }
@@ -294,25 +269,25 @@ mod tests {
 
     const HOUR_MS: u64 = 3_600_000;
 
-    fn settings() -> Settings {
-        Settings {
+    fn config() -> Config {
+        Config {
             name: "a".into(),
-            backup_to: "/backups".into(),
-            backup_key_file: "key".into(),
-            backup_schedule: "0 3 * * *".parse().unwrap(),
-            backup_keep: "last=1".parse().unwrap(),
-            backup_verify_schedule: "0 5 * * *".parse().unwrap(),
-            ..Settings::default()
+            target: "/backups".into(),
+            key_file: "key".into(),
+            schedule: Schedule::new("0 3 * * *").with_zone_rules().ok(),
+            keep: Some("last=1".into()),
+            verify_schedule: Schedule::new("0 5 * * *").with_zone_rules().ok(),
+            ..Config::default()
         }
     }
 
     #[test]
     fn steps_run_at_once_and_then_follow_their_schedules() {
-        let (settings, mut runs) = (settings(), Runs::new());
+        let (config, mut runs) = (config(), Runs::new());
         let mut after = |step: Step, hour: u64, node: &str, failed: bool| {
             let run = Run { node: node.into(), began_ms: 0, ended_ms: hour * HOUR_MS, failed };
             runs.insert(step.name().into(), run);
-            [Step::Create, Step::Prune, Step::Verify].map(|step| due_ms(step, &runs, &settings))
+            [Step::Create, Step::Prune, Step::Verify].map(|step| due_ms(step, &runs, &config))
         };
         let (hours, retry) = (|hours: u64| Some(hours * HOUR_MS), HOUR_MS + RETRY_DELAY_MS);
         assert_eq!(after(Step::Create, 1, "b", true), [Some(retry), Some(0), None]);
@@ -321,7 +296,7 @@ mod tests {
         after(Step::Prune, 2, "a", false);
         assert_eq!(after(Step::Verify, 2, "a", false), [hours(3), None, hours(5)]);
         assert_eq!(after(Step::Create, 4, "b", false), [hours(27), hours(4), hours(5)]);
-        assert_eq!(due_ms(Step::Create, &Runs::new(), &settings), Some(0));
+        assert_eq!(due_ms(Step::Create, &Runs::new(), &config), Some(0));
     }
 
     #[test]
@@ -329,14 +304,6 @@ mod tests {
         let run = Run { ended_ms: 10_000 * HOUR_MS, ..Run::default() };
         let mut runs = Runs::from([(Step::Create.name().into(), run)]);
         correct_future_times(&mut runs, HOUR_MS);
-        assert_eq!(due_ms(Step::Create, &runs, &settings()), Some(3 * HOUR_MS));
-    }
-
-    #[test]
-    fn settings_that_would_be_ignored_are_refused() {
-        assert!(validate(&settings()).is_ok() && validate(&Settings::default()).is_ok());
-        assert!(validate(&Settings { backup_to: String::new(), ..settings() }).is_err());
-        assert!(validate(&Settings { backup_key_file: PathBuf::new(), ..settings() }).is_err());
-        assert!(validate(&Settings { backup_schedule: Default::default(), ..settings() }).is_err());
+        assert_eq!(due_ms(Step::Create, &runs, &config()), Some(3 * HOUR_MS));
     }
 }

@@ -2,7 +2,7 @@
 //! diagnosis.
 
 use super::schedule::{RUNS_KEY, Runs, Step};
-use crate::settings::Settings;
+use crate::Config;
 use serde::de::DeserializeOwned;
 use std::time::UNIX_EPOCH;
 use synod_backup::status::{LAST_BACKUP_KEY, LastBackup};
@@ -57,7 +57,7 @@ fn read_record<T: DeserializeOwned>(handle: &MemberHandle, key: &'static str) ->
 
 /// This node's view of the backups.
 #[derive(Clone)]
-pub(crate) struct BackupStatus {
+pub struct BackupStatus {
     handle: MemberHandle,
     max_age_s: u64,
     /// The steps that this node runs. Records of other steps may be left over from an earlier
@@ -68,14 +68,14 @@ pub(crate) struct BackupStatus {
 }
 
 impl BackupStatus {
-    pub fn new(settings: &Settings, handle: &MemberHandle) -> BackupStatus {
-        let identity = settings.data_dir.join("member.json").metadata();
+    pub fn new(config: &Config, handle: &MemberHandle) -> BackupStatus {
+        let identity = config.data_dir.join("member.json").metadata();
         let created = identity.and_then(|file| file.modified()).ok();
         let created = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         BackupStatus {
             handle: handle.clone(),
-            max_age_s: settings.backup_max_age_s,
-            steps: Step::configured_steps(settings),
+            max_age_s: config.max_age_s,
+            steps: Step::configured_steps(config),
             created_ms: created.map_or_else(now_ms, |since| since.as_millis() as u64),
         }
     }

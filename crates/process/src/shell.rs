@@ -1,9 +1,8 @@
 //! Runs check and hook commands with `sh -c`. Each gets its own process group, which is killed as a
 //! whole along with descendants in other groups.
 
-use crate::CliResult;
+use crate::{Program, Tracking};
 use std::process::{Command, Stdio};
-use synod_process::{Program, Tracking};
 
 /// The policy for processes that a successful command leaves running.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -21,7 +20,7 @@ pub async fn run(
     environment: &[(&'static str, String)],
     stdout: Stdio,
     leftovers: Leftovers,
-) -> CliResult {
+) -> Result<(), String> {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).stdin(Stdio::null()).stdout(stdout);
     shell.envs(environment.iter().map(|(name, value)| (name, value)));
@@ -106,6 +105,6 @@ mod tests {
         let pid =
             std::fs::read_to_string(dir.path().join("beats.pid")).expect("the file is readable");
         let group = rustix::process::Pid::from_raw(pid.trim().parse().unwrap());
-        synod_process::process_tree::kill_tree(group.unwrap());
+        crate::process_tree::kill_tree(group.unwrap());
     }
 }

@@ -2,16 +2,16 @@
 //! register`, each gets a session and health checks. Registrations are persisted in a directory for
 //! the next start.
 
-use crate::CliResult;
+use crate::{Registrar, RegistrarFuture, Registration};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use synod_api_consul::{Registrar, RegistrarFuture, Registration};
 use synod_client::Client;
+use synod_health::{Check, CheckFlags, CheckRules};
 use synod_kv_coordination::{HealthReport, ServiceMode, check_service_name};
-use synod_supervisor::health_check::{Check, CheckFlags, CheckRules};
+use synod_supervisor::CliResult;
 use synod_supervisor::heartbeats::PhiFlags;
 use synod_supervisor::service::{InstanceConfig, run_until};
 use tokio::sync::{mpsc, watch};

@@ -2,7 +2,6 @@
 
 use super::schedule::RUNS_KEY;
 use super::status::read_key;
-use crate::CliResult;
 use synod_backup::status::{IDENTITY_KEY, Identity, LAST_BACKUP_KEY};
 use synod_kv_coordination::txn::{change_if, mod_revision_eq, put};
 use synod_kv_services::Keyspace;
@@ -10,7 +9,7 @@ use synod_kv_state::{Command, Outcome};
 
 /// Returns the ID of the cluster's backups. Call it before writing any other key about backups,
 /// which would pass for the trace of an older release.
-pub(super) async fn cluster_id(keyspace: &Keyspace) -> CliResult<String> {
+pub(super) async fn cluster_id(keyspace: &Keyspace) -> Result<String, String> {
     let handle = keyspace.handle();
     loop {
         keyspace.barrier().await.map_err(|e| e.to_string())?;

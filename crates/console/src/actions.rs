@@ -7,16 +7,15 @@
 //!   [`CSRF_HEADER`], which browsers send cross-origin only if the server allows it, and no node
 //!   does.
 
-use crate::CliResult;
-use crate::monitor::members_job;
-use crate::settings::Settings;
+use crate::{dashboard_store, query_param};
+use bytes::Bytes;
 use http::{Method, StatusCode};
 use serde_json::json;
+use std::pin::Pin;
 use std::str::FromStr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use synod_client::{Access, Client};
-use synod_console::{dashboard_store, query_param};
 use synod_http::{Caller, InProcess, Request, Router, respond};
 use synod_jobs::{Drain, Job, JobClient};
 use synod_kv_coordination::{JOBS, RequiredAccess};
@@ -33,13 +32,16 @@ const SAVE_PANEL: &str = "save-panel";
 const ACTION_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a restart may continue after its request. It exceeds a task's longest grace period.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(2 * 3_600);
-const RESPONSE_BYTES_MAX: usize = 4 << 10;
+
+/// Sends a request to another member with this member's credentials, within a timeout.
+pub type MemberClient = Arc<dyn Fn(http::Request<Bytes>, Duration) -> MemberResponse + Send + Sync>;
+type MemberResponse = Pin<Box<dyn Future<Output = Result<http::Response<Bytes>, String>> + Send>>;
 
 /// A node's handler for console actions.
 #[derive(Clone)]
-pub(crate) struct ConsoleActions {
+pub struct ConsoleActions {
     handle: MemberHandle,
-    settings: Arc<Settings>,
+    members: MemberClient,
     /// In-process connection to the APIs, set once the listeners are open.
     in_process: Arc<OnceLock<InProcess>>,
 }
@@ -70,13 +72,13 @@ struct Arguments {
     unit: String,
 }
 
-fn number<T: FromStr>(request: &Request, name: &str) -> CliResult<Option<T>> {
+fn number<T: FromStr>(request: &Request, name: &str) -> Result<Option<T>, String> {
     let parse = |text: String| text.parse::<T>().map_err(|_| format!("invalid {name} {text:?}"));
     query_param(request, name).map(parse).transpose()
 }
 
 impl Arguments {
-    fn parse(request: &Request) -> CliResult<Arguments> {
+    fn parse(request: &Request) -> Result<Arguments, String> {
         let text = |name: &str| query_param(request, name).unwrap_or_default();
         Ok(Arguments {
             count: number(request, "count")?,
@@ -89,7 +91,7 @@ impl Arguments {
     }
 
     /// Returns the service with its new size. An autoscaled service stays autoscaled.
-    fn resize(&self, job: Option<&Job>) -> CliResult<Job> {
+    fn resize(&self, job: Option<&Job>) -> Result<Job, String> {
         let mut job = job.ok_or("service not found")?.clone();
         match (&mut job.scaling, self.count, self.range) {
             (None, Some(count @ 1..), None) => job.count = count,
@@ -109,10 +111,10 @@ impl ConsoleActions {
     pub fn route(
         router: &mut Router,
         handle: &MemberHandle,
-        settings: &Settings,
+        members: MemberClient,
     ) -> ConsoleActions {
-        let (handle, settings) = (handle.clone(), Arc::new(settings.clone()));
-        let actions = ConsoleActions { handle, settings, in_process: Arc::default() };
+        let actions =
+            ConsoleActions { handle: handle.clone(), members, in_process: Arc::default() };
         let shared = actions.clone();
         router.route(PATH_PREFIX, permission, move |request: Request, caller: Caller| {
             let actions = shared.clone();
@@ -174,7 +176,7 @@ impl ConsoleActions {
         action: String,
         name: String,
         arguments: Arguments,
-    ) -> CliResult {
+    ) -> Result<(), String> {
         match &*action {
             LEAD => self.transfer_leadership(&name).await?,
             _ => self.run_as(caller.clone(), &action, &name, &arguments).await?,
@@ -198,7 +200,7 @@ impl ConsoleActions {
         action: &str,
         name: &str,
         arguments: &Arguments,
-    ) -> CliResult {
+    ) -> Result<(), String> {
         let in_process = self.in_process.get().ok_or("this node is still starting")?.clone();
         let access = Access::default().with_inside(move || in_process.connect_for(&caller));
         // The address is a placeholder and is never dialed.
@@ -220,7 +222,7 @@ impl ConsoleActions {
     }
 
     /// Forwards a leadership transfer to the leader, since the browser reaches only this node.
-    async fn transfer_leadership(&self, name: &str) -> CliResult {
+    async fn transfer_leadership(&self, name: &str) -> Result<(), String> {
         let members = self.handle.published().members().clone();
         let to = members.values().find(|member| member.name == name);
         let to = to.ok_or_else(|| format!("member {name:?} not found"))?;
@@ -230,8 +232,7 @@ impl ConsoleActions {
         let url = format!("{}/v3/maintenance/transfer-leadership", url.trim_end_matches('/'));
         let body = json!({"targetID": to.id.0.to_string()}).to_string();
         let request = http::Request::post(url).body(body.into()).map_err(|e| e.to_string())?;
-        let client = members_job(&self.settings, ACTION_TIMEOUT).client()?;
-        let response = client.send(request, RESPONSE_BYTES_MAX).await;
+        let response = (self.members)(request, ACTION_TIMEOUT).await;
         let response = response.map_err(|e| format!("the leader is not responding: {e}"))?;
         if response.status().is_success() {
             return Ok(());

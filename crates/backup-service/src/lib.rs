@@ -1,0 +1,28 @@
+//! A node's part in backups: it streams the state, runs the schedule, and reports on both.
+//!
+//! **Why a crate**: it needs the keyspace and the HTTP server, which the format must not know.
+//!
+//! **Must not know**: the node's other settings.
+
+pub mod endpoint;
+mod identity;
+pub mod schedule;
+pub mod status;
+
+use std::path::PathBuf;
+use synod_jobs::Schedule;
+
+/// The `backup-*` settings, and the node that has them.
+#[derive(Clone, Default)]
+pub struct Config {
+    pub name: String,
+    pub data_dir: PathBuf,
+    pub cluster_file: PathBuf,
+    /// Empty if this node makes no backups.
+    pub target: String,
+    pub key_file: PathBuf,
+    pub schedule: Option<Schedule>,
+    pub keep: Option<String>,
+    pub verify_schedule: Option<Schedule>,
+    pub max_age_s: u64,
+}
