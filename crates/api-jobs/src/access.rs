@@ -4,7 +4,6 @@
 //! directly, so the job API checks nothing more for it. A role that is limited to an application has
 //! no such permission. It has placeholder keys instead, and the node writes on its behalf.
 
-use std::collections::BTreeSet;
 use synod_http::{Caller, Rejection};
 use synod_jobs::permission_keys::{
     APPLICATIONS, host_key, image_prefix, jobs_key, network_key, unconfined_key,
@@ -29,6 +28,16 @@ pub(super) fn scope_to_check(change: &JobChange) -> Scope {
         }
         _ => change.scope(),
     }
+}
+
+/// Returns the applications that roles were granted, with repetitions.
+pub(crate) fn granted_applications(users: &AuthStore) -> impl Iterator<Item = &str> {
+    let keys = users
+        .roles
+        .values()
+        .flatten()
+        .filter_map(|grant| std::str::from_utf8(&grant.range.key).ok());
+    keys.filter_map(|key| key.strip_prefix(APPLICATIONS)?.split('/').next())
 }
 
 fn deny(reason: String) -> Result<(), JobError> {
@@ -91,12 +100,8 @@ impl Permissions<'_> {
     /// Returns the application that a name is reserved for. Among the applications granted to
     /// roles, the longest match wins, so that `shop` cannot take the names of `shop-eu`.
     pub fn owner_of_name(&self, name: &str) -> Option<String> {
-        let grants = self.users.roles.values().flatten();
-        let keys = grants.filter_map(|grant| std::str::from_utf8(&grant.range.key).ok());
-        let applications: BTreeSet<&str> =
-            keys.filter_map(|key| key.strip_prefix(APPLICATIONS)?.split('/').next()).collect();
-        let matching =
-            applications.into_iter().filter(|application| is_named_after(application, name));
+        let matching = granted_applications(self.users)
+            .filter(|application| is_named_after(application, name));
         matching.max_by_key(|application| application.len()).map(str::to_owned)
     }
 

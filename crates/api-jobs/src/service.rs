@@ -188,9 +188,11 @@ impl JobApi {
             "plan" => self.plan(parse(request)?, caller).await?,
             "image" => self.image(parse(request)?, caller).await?,
             "submit" | "deploy" | "revert" | "stop" | "remove-volume" | "adopt-volume"
-            | "cancel-load" | "drain" | "forget-node" | "set-queue" | "set-licences" => {
+            | "cancel-load" | "drain" | "forget-node" | "set-application" | "set-queue"
+            | "set-licences" => {
                 json!(self.change(parse(json!({ method: request }))?, caller).await?)
             }
+            "applications" => json!(self.applications(parse(request)?, caller).await?),
             "routes" => self.routes(caller).await?,
             "route" => self.change_route(parse(request)?, caller).await?,
             _ => return Err(JobError::Invalid(format!("{UNKNOWN_METHOD} {method:?}"))),

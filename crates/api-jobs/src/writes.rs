@@ -9,8 +9,8 @@ use synod_http::Caller;
 use synod_jobs::api::ImageRequest;
 use synod_jobs::api::{ChangeResponse, ImageResponse};
 use synod_jobs::{
-    ATTEMPTS_MAX, Job, JobChange, JobError, JobSnapshot, JobWrite, PinnedImage, Visibility, now_ms,
-    pin_image,
+    ATTEMPTS_MAX, Job, JobChange, JobError, JobRecord, JobSnapshot, JobWrite, PinnedImage, Scope,
+    Visibility, now_ms, pin_image,
 };
 use synod_kv_coordination::{prefix_range, txn};
 use synod_kv_services::access::{CallerContext, run_as_caller};
@@ -97,12 +97,19 @@ impl JobApi {
             let requested = change.clone();
             let prepared = self.with_state(caller, move |replica, permissions| {
                 let scope = if is_direct { requested.scope() } else { scope_to_check(&requested) };
-                let view = replica.view(&scope, Visibility::All)?;
+                let mut view = replica.view(&scope, Visibility::All)?;
                 // Check permissions first, because the other errors reveal details of the job.
                 if !is_direct {
                     permissions.check_change(&view, &requested)?;
                 }
-                let write = view.prepare(&requested, now_ms())?;
+                let mut write = view.prepare(&requested, now_ms())?;
+                let has_quota = |record: &JobRecord| {
+                    view.application(record.job.application_name()).limits_jobs()
+                };
+                if scope != Scope::All && write.record.as_ref().is_some_and(has_quota) {
+                    view = replica.view(&Scope::All, Visibility::All)?;
+                    write = view.prepare(&requested, now_ms())?;
+                }
                 Ok((view, write))
             });
             let (view, write) = prepared.await?;

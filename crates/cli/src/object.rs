@@ -10,7 +10,6 @@ use crate::client::node_http::{get_hedged, rejection_message};
 use crate::client::table::print;
 use crate::client::{ConnectArgs, OutputFormat};
 use clap::{Args, Subcommand};
-use http_body_util::BodyExt;
 use hyper::Method;
 use serde::de::DeserializeOwned;
 use serde_json::from_slice;

@@ -154,6 +154,34 @@ pub struct PingResponse {
     pub reads_all_images: Option<bool>,
 }
 
+#[derive(Serialize, Deserialize, Default)]
+#[serde(default, deny_unknown_fields)]
+pub struct ApplicationsRequest {
+    /// Only this application.
+    pub name: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct ApplicationsResponse {
+    pub applications: Vec<ApplicationStatus>,
+}
+
+/// An application's record, with who has access to it and what it uses.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub struct ApplicationStatus {
+    pub name: String,
+    #[serde(flatten)]
+    pub record: crate::Application,
+    /// The revision of the record; 0 if it has none.
+    pub revision: i64,
+    /// The roles that may change it, each with its users.
+    pub owners: BTreeMap<String, Vec<String>>,
+    /// The roles that may only view it, each with its users.
+    pub viewers: BTreeMap<String, Vec<String>>,
+    /// A resource is absent if this node cannot measure it.
+    pub usage: crate::Amounts,
+}
+
 /// The response to a change.
 #[derive(Serialize, Deserialize, Clone, Copy, Debug)]
 pub struct ChangeResponse {

@@ -4,7 +4,6 @@ use super::ConnectArgs;
 use super::node_http::get_hedged;
 use crate::CliResult;
 use clap::{Args, Subcommand};
-use http_body_util::BodyExt;
 use std::time::Duration;
 use synod_client::http::text_of;
 use synod_kv_services::sealing::{CONFIRM_HEADER, LOST_KEY, SEALED, SECRETS_PATH};

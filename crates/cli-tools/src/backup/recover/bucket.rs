@@ -7,7 +7,6 @@ use crate::backup::cluster::{
 };
 use crate::backup::progress_printer;
 use bytes::Bytes;
-use http_body_util::BodyExt;
 use hyper::{Method, Response, StatusCode};
 use std::collections::BTreeMap;
 use synod_backup::BucketReader;

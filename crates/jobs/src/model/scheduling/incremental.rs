@@ -125,7 +125,10 @@ impl Scheduler {
             Key::Load(_) | Key::QueryResults => self.fire([Trigger::Load]),
             Key::Volume(name, _) => self.fire([Trigger::Volume(name.clone())]),
             Key::PlacementFence | Key::Node(_) | Key::Licences(_) | Key::Queue(_) => {}
-            Key::ReservationRequest(_) | Key::Reservation(_) | Key::PendingLoad(..) => {}
+            Key::Application(_)
+            | Key::ReservationRequest(_)
+            | Key::Reservation(_)
+            | Key::PendingLoad(..) => {}
         }
         let job = if let Key::Job(name) = &key { Some(name.clone()) } else { None };
         self.view.apply(key, entry);

@@ -1,5 +1,6 @@
 //! What a user asks for: job specs, and the rules for their parts.
 
+pub mod application;
 pub mod container_check;
 pub(crate) mod diff;
 pub(crate) mod isolation;

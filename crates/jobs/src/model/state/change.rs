@@ -85,6 +85,12 @@ pub enum JobChange {
     ForgetNode {
         node: String,
     },
+    /// Replaces an application's record if it has this `revision`, or with `None` deletes it.
+    SetApplication {
+        name: String,
+        application: Option<crate::Application>,
+        revision: Option<i64>,
+    },
     /// Sets a queue's share of the cluster.
     SetQueue {
         name: String,
@@ -141,7 +147,7 @@ impl JobWrite {
 }
 
 impl JobChange {
-    /// Returns the name of the affected job, volume, node, queue or pool.
+    /// Returns the name of the affected job, volume, node or setting.
     pub fn name(&self) -> &str {
         match self {
             JobChange::Submit { job, .. } | JobChange::Deploy { job, .. } => &job.name,
@@ -149,7 +155,9 @@ impl JobChange {
             JobChange::RemoveVolume { volume, .. } | JobChange::CancelLoad { volume, .. } => volume,
             JobChange::AdoptVolume { volume, .. } => &volume.name,
             JobChange::Drain { node, .. } | JobChange::ForgetNode { node } => node,
-            JobChange::SetQueue { name, .. } | JobChange::SetLicences { name, .. } => name,
+            JobChange::SetApplication { name, .. }
+            | JobChange::SetQueue { name, .. }
+            | JobChange::SetLicences { name, .. } => name,
         }
     }
 
@@ -168,6 +176,7 @@ impl JobChange {
             }
             JobChange::Drain { .. } => keys::drain(name),
             JobChange::ForgetNode { .. } => keys::node(name),
+            JobChange::SetApplication { .. } => keys::application(name),
             JobChange::SetQueue { .. } => keys::queue(name),
             JobChange::SetLicences { .. } => keys::licences(name),
         }
@@ -201,6 +210,23 @@ impl JobChange {
 impl JobSnapshot {
     /// Checks a change against this state, and returns its write.
     pub fn prepare(&self, change: &JobChange, now_ms: u64) -> Result<JobWrite, JobError> {
+        let mut write = self.plan_write(change, now_ms)?;
+        let Some(record) = write.record.as_ref().filter(|record| !record.stopped) else {
+            return Ok(write);
+        };
+        self.check_job_quotas(record).map_err(JobError::Invalid)?;
+        let name = record.job.application_name();
+        if let Some(stored) =
+            self.applications.get(name).filter(|stored| stored.record.limits_jobs())
+        {
+            // Concurrent changes must not both count on the same part of the quota.
+            write.conditions.push(Condition::Modified(keys::application(name), stored.modified));
+            write.changes.push(Change::Put(keys::application(name), encode(&stored.record), 0));
+        }
+        Ok(write)
+    }
+
+    fn plan_write(&self, change: &JobChange, now_ms: u64) -> Result<JobWrite, JobError> {
         match change {
             JobChange::Submit { job, anyway, take_over } => {
                 self.check_spec(job, *anyway, *take_over, now_ms)?;
@@ -243,6 +269,18 @@ impl JobSnapshot {
                 Ok(JobWrite::setting(change.key(), drain, now_ms))
             }
             JobChange::ForgetNode { node } => self.prepare_forget(node).map_err(JobError::Invalid),
+            JobChange::SetApplication { name, application, revision } => {
+                validate_name("application", name).map_err(JobError::Invalid)?;
+                let current = self.applications.get(name).map_or(0, |stored| stored.modified);
+                if revision.is_some_and(|revision| revision != current) {
+                    return Err(JobError::Contended(name.clone()));
+                }
+                let conditions = vec![Condition::Modified(change.key(), current)];
+                Ok(JobWrite {
+                    conditions,
+                    ..JobWrite::setting(change.key(), application.as_ref(), now_ms)
+                })
+            }
             JobChange::SetQueue { name, share } => {
                 validate_name("queue", name)
                     .and_then(|()| share.validate())

@@ -22,6 +22,8 @@ const LICENCES: &str = "synod/job/licence/";
 const QUEUES: &str = "synod/job/queue/";
 const DRAINS: &str = "synod/job/drain/";
 const LOADS: &str = "synod/job/load/";
+/// The prefix of the records of applications.
+pub const APPLICATIONS: &str = "synod/job/application/";
 /// The prefix of the volume records.
 pub const VOLUMES: &str = "synod/job/volume/";
 /// The prefix of the marks of unloaded volumes.
@@ -42,6 +44,7 @@ pub(crate) enum Key {
     Task(String, u32),
     /// A grant, by node, job and task number.
     Grant(String, String, u32),
+    Application(String),
     /// A licence pool.
     Licences(String),
     /// A queue's share.
@@ -90,6 +93,10 @@ pub fn grants(node: &str) -> String {
 
 pub fn grant(node: &str, job: &str, number: u32) -> String {
     format!("{GRANTS}{node}/{job}/{number}")
+}
+
+pub fn application(name: &str) -> String {
+    format!("{APPLICATIONS}{name}")
 }
 
 pub(crate) fn licences(name: &str) -> String {
@@ -149,6 +156,9 @@ pub(crate) fn parse(key: &[u8]) -> Option<Key> {
     }
     if let Some(name) = key.strip_prefix(LICENCES) {
         return Some(Key::Licences(name.into()));
+    }
+    if let Some(name) = key.strip_prefix(APPLICATIONS) {
+        return Some(Key::Application(name.into()));
     }
     if let Some(name) = key.strip_prefix(QUEUES) {
         return Some(Key::Queue(name.into()));

@@ -211,6 +211,7 @@ impl Selection<'_> {
                     true
                 }
                 Some(Key::Offer(_) | Key::Node(_) | Key::Drain(_)) => true,
+                Some(Key::Application(name)) => visibility.includes(&name),
                 Some(Key::Licences(_) | Key::Queue(_)) => true,
                 Some(Key::Volume(name, _)) => decode::<VolumeRecord>(&entry.value)
                     .is_some_and(|volume| wants_volume(&name, volume.application_name())),
