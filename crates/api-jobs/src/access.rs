@@ -115,6 +115,35 @@ impl Permissions<'_> {
         Ok(())
     }
 
+    /// The balancer finds a service by the request's host name, in any case, unless a route has
+    /// that name.
+    fn check_host_name(&self, view: &JobSnapshot, job: &Job) -> Result<(), JobError> {
+        let (application, name) = (job.application_name(), job.name.to_ascii_lowercase());
+        let is_running = view
+            .jobs
+            .get(&job.name)
+            .is_some_and(|stored| stored.record.job.is_service && !stored.record.stopped);
+        if !job.is_service || is_running {
+            return Ok(());
+        }
+        if name.get(application.len()..).is_some_and(|own| own.contains('.'))
+            && !self.has_host(application, &name)
+        {
+            return deny(format!(
+                "service {:?} would receive the requests for that host name: choose a name without a dot",
+                job.name
+            ));
+        }
+        let recorded = view.applications.keys().map(String::as_str);
+        let mut others = granted_applications(self.users)
+            .chain(recorded)
+            .filter(|other| *other != application && other.len() >= application.len());
+        if others.any(|other| is_named_after(&other.to_ascii_lowercase(), &name)) {
+            return deny(format!("job {:?}: the name belongs to another application", job.name));
+        }
+        Ok(())
+    }
+
     fn check_owner(&self, kind: &str, name: &str, owner: &str) -> Result<(), JobError> {
         if self.has_application(owner, KeyPermission::Write) {
             return Ok(());
@@ -170,20 +199,28 @@ impl Permissions<'_> {
             return deny("autoscaling on a query needs READ permission on synod/api/series".into());
         }
         view.check_claims(job).map_err(JobError::Denied)?;
-        // A team may restart and resize what an administrator has deployed for it.
+        // A team may restart and resize what an administrator has deployed for it, while that runs.
         let is_size = |field: &String| field == "count" || field == "scaling";
-        if current.is_some_and(|current| current.changed_fields(job).iter().all(is_size)) {
+        let active = current.filter(|current| !current.stopped && !view.has_ended(current));
+        if active.is_some_and(|current| current.changed_fields(job).iter().all(is_size)) {
             return Ok(());
         }
         if current.is_none() {
             self.check_name(application, "job", &job.name)?;
         }
-        self.check_scheduling(job)?;
-        self.check_inputs(job)?;
+        self.check_host_name(view, job)?;
+        self.check_powers(view, job)?;
         let exists = |name: &String| view.volumes.keys().any(|(volume, _)| volume == name);
         let mut new_volumes = job.volumes.iter().filter(|mount| !exists(&mount.name));
         new_volumes.try_for_each(|mount| self.check_name(application, "volume", &mount.name))?;
         view.check_volume_owners(job).map_err(JobError::Denied)
+    }
+
+    /// Checks that the caller may have what a spec's tasks have.
+    pub fn check_powers(&self, view: &JobSnapshot, job: &Job) -> Result<(), JobError> {
+        self.check_scheduling(job)?;
+        view.application(job.application_name()).check_privileges(job).map_err(JobError::Denied)?;
+        self.check_inputs(job)
     }
 
     fn check_scheduling(&self, job: &Job) -> Result<(), JobError> {

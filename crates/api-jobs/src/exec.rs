@@ -5,33 +5,35 @@
 
 use crate::access::{Permissions, check_job_access, log_denied};
 use crate::replica::Replica;
-use crate::tickets::{self, INVALID, TicketSigner, VERIFY_EXEC_PATH, query_param};
-use bytes::Bytes;
-use futures_util::stream;
+use crate::shells::{Authority, Shells};
+use crate::tickets::{
+    self, Claims, INVALID, RECHECK_EXEC_PATH, TicketSigner, VALID, VERIFY_EXEC_PATH, query_param,
+};
 use http::{Method, Response, StatusCode};
-use http_body::Frame;
-use http_body_util::{BodyExt, StreamBody};
 use std::collections::BTreeMap;
-use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_http::{Body, Caller, Rejection, Request, Router, read_body, respond};
 use synod_jobs::api::{EXEC_PATH, ISSUE_EXEC_PATH};
-use synod_jobs::exec::{ExecRequest, FRAME_BYTES_MAX};
+use synod_jobs::exec::{ExecRequest, Shell, ShellsRequest};
 use synod_jobs::logs::parse_run;
-use synod_jobs::{JobSnapshot, Scope, Visibility, now_ms};
+use synod_jobs::{Scope, Visibility, now_ms};
 use synod_jobs_agent::exec;
 use synod_jobs_placement::validate_name;
-use synod_kv_coordination::{AuthAction, ErrorCode, RequiredAccess, ResourcePolicy, check_access};
+use synod_kv_coordination::{
+    AuthAction, ErrorCode, Principal, RequiredAccess, ResourcePolicy, check_access,
+};
 use synod_kv_services::Keyspace;
 use synod_kv_state::KeyPermission;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// Maximum size of a request's JSON, in bytes.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 /// How long a used ticket is remembered. It exceeds a ticket's lifetime, even with clock skew.
 const USED_RETENTION: Duration = Duration::from_secs(600);
+
+/// How long an issuer waits to learn the other members' versions.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Parses a request, and returns it with its job and task.
 fn parse_request(json: &str) -> Result<(ExecRequest, String, u32), String> {
@@ -61,21 +63,54 @@ fn authorize(keyspace: &Keyspace, caller: &Caller, job: &str, run: &str) -> Resu
         return Ok(());
     }
     let view = Replica::from_keyspace(keyspace).view(&Scope::Job(job.into()), Visibility::All);
-    let record = view.ok().and_then(|mut view| view.jobs.remove(job)).map(|stored| stored.record);
-    let checked = record.ok_or_else(|| "the job no longer exists".to_owned()).and_then(|record| {
-        // The instance may still run an earlier version.
-        let mut specs = record.specs();
-        let permissions = Permissions { users: &users, principal };
-        let checked =
-            specs.try_for_each(|spec| permissions.check_job(&JobSnapshot::default(), spec));
-        checked.map_err(|e| e.to_string())
-    });
+    let view = view.unwrap_or_default();
+    let checked = view.jobs.get(job).ok_or_else(|| "the job no longer exists".to_owned()).and_then(
+        |stored| {
+            // The instance may still run the previous version.
+            let previous = stored.record.rollout.previous.iter().map(|version| &version.job);
+            let permissions = Permissions { users: &users, principal };
+            let checked = previous
+                .chain([&stored.record.job])
+                .try_for_each(|spec| permissions.check_powers(&view, spec));
+            checked.map_err(|e| e.to_string())
+        },
+    );
     checked.map_err(|reason| {
         log_denied(caller, "JobExec", job);
         let reason =
             format!("permission denied: the user is not allowed to deploy this job: {reason}");
         Rejection(ErrorCode::PermissionDenied, reason)
     })
+}
+
+/// Returns whether the user of a running command has lost the right to it, or `None` if this node
+/// cannot tell.
+pub(crate) fn is_revoked(keyspace: &Keyspace, json: &str, ticket: &str) -> Option<bool> {
+    let (users, signer) = (keyspace.users(), TicketSigner::from_keyspace(keyspace));
+    // A command that began before authentication was enabled has no ticket.
+    if !users.enabled || ticket.is_empty() {
+        return Some(users.enabled);
+    }
+    let revision = Claims::unverified(ticket).map_or(0, |claims| claims.revision);
+    if !signer.has_key() || users.revision < revision {
+        return None;
+    }
+    let mut signers = signer.with_earlier_secrets(keyspace);
+    let claims = signers.find_map(|signer| Claims::verified(&signer.for_commands(), json, ticket));
+    let (Some(claims), Ok((request, job, _))) = (claims, parse_request(json)) else {
+        return Some(true);
+    };
+    // In a cluster with older members, a ticket names no user, and any change may concern it.
+    let Some(user) = claims.user else { return Some(users.revision > revision) };
+    let caller = Caller {
+        identity: Principal::User(user),
+        address: ([0, 0, 0, 0], 0).into(),
+        certificate: None,
+        encrypted: false,
+        tls_version: None,
+        job: None,
+    };
+    Some(authorize(keyspace, &caller, &job, &request.run).is_err())
 }
 
 /// Returns whether this cluster has granted a run. The task records of a restored copy name runs
@@ -93,6 +128,9 @@ async fn is_granted(keyspace: &Keyspace, job: &str, run: &str) -> bool {
 async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Body> {
     // A role change after this point invalidates the ticket.
     let signer = TicketSigner::from_keyspace(keyspace).for_commands();
+    if let Ok(request) = serde_json::from_str::<ShellsRequest>(json) {
+        return issue_for_shells(keyspace, &signer, caller, &request, json);
+    }
     let (request, job, task) = match parse_request(json) {
         Ok(parsed) => parsed,
         Err(reason) => return respond(StatusCode::BAD_REQUEST, "text/plain", reason + "\n"),
@@ -104,7 +142,18 @@ async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Bod
         let reason = format!("task {task} of job {job} is not running in this cluster\n");
         return respond(StatusCode::CONFLICT, "text/plain", reason);
     }
-    let ticket = tickets::issue(&signer, json, now_ms());
+    let outdated =
+        tokio::time::timeout(VERSION_TIMEOUT, keyspace.handle().outdated_for_named_tickets());
+    let named = match &caller.identity {
+        Principal::User(_)
+            if outdated.await.is_ok_and(|members| members.iter().any(|m| m.is_old)) =>
+        {
+            None
+        }
+        Principal::User(user) => Some(user),
+        _ => None,
+    };
+    let ticket = tickets::issue_to(&signer, json, named, now_ms());
     if ticket.is_none() && signer.has_users() {
         let reason = "this node does not have the key to unseal the secrets\n";
         return respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", reason);
@@ -124,12 +173,39 @@ async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Bod
     respond(StatusCode::OK, "text/plain", ticket.unwrap_or_default())
 }
 
+/// Returns the ticket with which an administrator lists or ends commands on any machine.
+fn issue_for_shells(
+    keyspace: &Keyspace,
+    signer: &TicketSigner,
+    caller: &Caller,
+    request: &ShellsRequest,
+    json: &str,
+) -> Response<Body> {
+    let all_jobs = AuthAction::Call(RequiredAccess::WRITE_JOBS);
+    if check_access(&keyspace.users(), &caller.identity, all_jobs, ResourcePolicy::Abstains)
+        .is_err()
+    {
+        log_denied(caller, "JobShells", "");
+        let reason = "permission denied: listing and ending shells needs WRITE on all jobs";
+        return Rejection(ErrorCode::PermissionDenied, reason.into()).to_response();
+    }
+    if let ShellsRequest::End { id } = request {
+        let (user, address) = (caller.identity.user().map(|user| &**user), caller.address.ip());
+        tracing::info!(target: "synod::audit", event = "exec_end", user, %address, id, "authorized a user to end a command inside a task");
+    }
+    respond(
+        StatusCode::OK,
+        "text/plain",
+        tickets::issue(signer, json, now_ms()).unwrap_or_default(),
+    )
+}
+
 /// Registers a node's endpoints that issue and verify tickets.
 pub(crate) fn route_tickets(router: &mut Router, keyspace: &Keyspace) {
     let permission = |request: &Request| match (request.uri().path(), request.method()) {
         // The handler checks the job.
         (ISSUE_EXEC_PATH, &Method::POST) => RequiredAccess::User,
-        (VERIFY_EXEC_PATH, _) => RequiredAccess::Public,
+        (VERIFY_EXEC_PATH | RECHECK_EXEC_PATH, _) => RequiredAccess::Public,
         _ => RequiredAccess::Root,
     };
     let issuer = keyspace.clone();
@@ -141,6 +217,15 @@ pub(crate) fn route_tickets(router: &mut Router, keyspace: &Keyspace) {
                 Err(reason) => reason.into(),
             }
         }
+    });
+    let judge = keyspace.clone();
+    router.route(RECHECK_EXEC_PATH, permission, move |request: Request, _: Caller| {
+        let (json, ticket) = (query_param(&request, "task"), query_param(&request, "ticket"));
+        let (status, verdict) = match is_revoked(&judge, &json, &ticket) {
+            Some(is_revoked) => (StatusCode::OK, if is_revoked { INVALID } else { VALID }),
+            None => (StatusCode::SERVICE_UNAVAILABLE, ""),
+        };
+        std::future::ready(respond(status, "text/plain", verdict))
     });
     let verifier = keyspace.clone();
     router.route(VERIFY_EXEC_PATH, permission, move |request: Request, _: Caller| {
@@ -165,7 +250,8 @@ impl UsedTickets {
 
 /// Registers the endpoint for the tasks in `dir`. A worker has no keyspace, and its guard checks the
 /// ticket instead.
-pub(crate) fn route(router: &mut Router, dir: PathBuf, keyspace: Option<Keyspace>) {
+pub(crate) fn route(router: &mut Router, dir: PathBuf, authority: Authority) {
+    let (keyspace, shells) = (authority.keyspace(), Shells::new(authority));
     let is_allowed = move |json: &str, ticket: &str| {
         let signer =
             keyspace.as_ref().map(|keyspace| TicketSigner::from_keyspace(keyspace).for_commands());
@@ -179,7 +265,8 @@ pub(crate) fn route(router: &mut Router, dir: PathBuf, keyspace: Option<Keyspace
     router.route(EXEC_PATH, permission, move |request: Request, caller: Caller| {
         let (json, ticket) = (query_param(&request, "request"), query_param(&request, "ticket"));
         let is_exec = request.uri().path() == EXEC_PATH && request.method() == Method::POST;
-        let admitted = match parse_request(&json) {
+        let control = serde_json::from_str::<ShellsRequest>(&json).ok();
+        let admitted = match control.is_none().then(|| parse_request(&json)).transpose() {
             _ if !is_exec => Err((StatusCode::METHOD_NOT_ALLOWED, format!("use POST {EXEC_PATH}"))),
             Err(reason) => Err((StatusCode::BAD_REQUEST, reason)),
             Ok(parsed) if is_allowed(&json, &ticket) && used.admit(&ticket) => Ok(parsed),
@@ -188,10 +275,11 @@ pub(crate) fn route(router: &mut Router, dir: PathBuf, keyspace: Option<Keyspace
                 "the one-time access ticket is invalid or was already used".into(),
             )),
         };
-        let dir = dir.clone();
+        let (dir, shells) = (dir.clone(), shells.clone());
         async move {
             let (wanted, job, task) = match admitted {
-                Ok(parsed) => parsed,
+                Ok(Some(parsed)) => parsed,
+                Ok(None) => return shells.control(control),
                 Err((status, reason)) => return respond(status, "text/plain", reason + "\n"),
             };
             let Ok(shim) = exec::connect(&dir.join(&wanted.run), &wanted).await else {
@@ -210,29 +298,14 @@ pub(crate) fn route(router: &mut Router, dir: PathBuf, keyspace: Option<Keyspace
                 command,
                 "a command was started in a task"
             );
-            relay(request, shim)
+            let user = Claims::unverified(&ticket)
+                .and_then(|claims| Some(claims.user?.name().to_string()));
+            let (id, address) = (String::new(), address.to_string());
+            let shell =
+                Shell { id, job, task, user, address, command: wanted.command, since_ms: now_ms() };
+            shells.relay(shell, (json, ticket), request, shim)
         }
     });
-}
-
-/// Connects the request and response bodies to the shim, which treats EOF on its input as a hangup.
-fn relay(request: Request, shim: tokio::net::UnixStream) -> Response<Body> {
-    let (from_shim, mut to_shim) = shim.into_split();
-    let mut input = request.into_body();
-    tokio::spawn(async move {
-        while let Some(Ok(frame)) = input.frame().await {
-            let data = frame.into_data().unwrap_or_default();
-            if to_shim.write_all(&data).await.is_err() {
-                return;
-            }
-        }
-    });
-    let output = stream::unfold(from_shim, |mut from_shim| async move {
-        let mut data = Vec::with_capacity(FRAME_BYTES_MAX);
-        from_shim.read_buf(&mut data).await.ok().filter(|count| *count > 0)?;
-        Some((Ok::<_, io::Error>(Frame::data(Bytes::from(data))), from_shim))
-    });
-    respond(StatusCode::OK, "application/octet-stream", Body::stream(StreamBody::new(output)))
 }
 
 #[cfg(test)]

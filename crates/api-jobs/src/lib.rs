@@ -18,6 +18,8 @@ mod relay_secret;
 mod replica;
 mod routes;
 mod service;
+mod shells;
+mod spec;
 pub mod status;
 pub mod tickets;
 pub mod worker_guard;
@@ -25,6 +27,7 @@ mod workers;
 mod writes;
 
 pub use service::JobApi;
+pub use shells::Authority;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -11,7 +11,6 @@ use synod_jobs::logs::{LogFilter, OutputStream};
 use synod_jobs_agent::logs::search_stream;
 use synod_jobs_agent::output::{length, read};
 use synod_kv_coordination::RequiredAccess;
-use synod_kv_services::Keyspace;
 
 /// Returns the permission required to read jobs and their output.
 pub(crate) fn permission(request: &Request) -> RequiredAccess {
@@ -26,8 +25,9 @@ pub(crate) fn permission(request: &Request) -> RequiredAccess {
 
 /// Registers the endpoints for the tasks in `dir`. A worker has no keyspace, and its guard
 /// checks a ticket instead.
-pub fn route(router: &mut Router, dir: PathBuf, keyspace: Option<Keyspace>) {
-    crate::exec::route(router, dir.clone(), keyspace.clone());
+pub fn route(router: &mut Router, dir: PathBuf, authority: crate::Authority) {
+    let keyspace = authority.keyspace();
+    crate::exec::route(router, dir.clone(), authority);
     router.route(OUTPUT_PATH, permission, move |request: Request, caller: Caller| {
         let (dir, query) = (dir.clone(), request.uri().query().unwrap_or("").to_owned());
         let (keyspace, run) = (keyspace.clone(), crate::tickets::query_param(&request, "task"));

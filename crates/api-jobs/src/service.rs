@@ -3,15 +3,16 @@
 use crate::Config;
 use crate::access::{self, Permissions};
 use crate::replica::{Replica, unavailable};
+use crate::spec::{complete_spec, read_request};
 use http::{Method, Response, StatusCode};
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 use synod_http::{Body, Caller, IdleTime, InProcess, Request, Router, read_body, respond};
+use synod_jobs::JobError;
 use synod_jobs::api::{ErrorResponse, JOB_API_PATH, PingResponse, UNKNOWN_METHOD};
-use synod_jobs::{Job, JobError};
 use synod_kv_coordination::{ErrorCode, RequiredAccess};
 use synod_kv_services::{Error, Keyspace};
 
@@ -46,52 +47,6 @@ pub(super) fn job_error(error: Error) -> JobError {
 
 pub(super) fn parse<T: DeserializeOwned>(request: Value) -> Result<T, JobError> {
     serde_json::from_value(request).map_err(|e| JobError::Invalid(format!("invalid request: {e}")))
-}
-
-fn is_blank(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(set) => !set,
-        Value::Number(number) => number.as_u64() == Some(0),
-        Value::String(text) => text.is_empty(),
-        Value::Array(items) => items.is_empty(),
-        Value::Object(items) => items.values().all(is_blank),
-    }
-}
-
-/// The fields of a spec that are stored under another name, which requests may use too.
-const STORED_NAMES: [(&str, &str); 6] = [
-    ("service", "stays"),
-    ("gang", "together"),
-    ("preferences", "wishes"),
-    ("locality", "near"),
-    ("protected_tasks", "keeps"),
-    ("at_most_once", "once"),
-];
-
-/// Fills in the defaults of a request's spec. A field that this node would drop is an error.
-fn complete_spec(spec: &mut Value) -> Result<(), JobError> {
-    let mut overrides: Map<String, Value> = parse(spec.take())?;
-    for (name, stored) in STORED_NAMES {
-        let Some(value) = overrides.remove(name) else { continue };
-        if overrides.insert(stored.into(), value).is_some() {
-            return Err(JobError::Invalid(format!(
-                "{name:?} and {stored:?} are the same field: set only one"
-            )));
-        }
-    }
-    let mut fields: Map<String, Value> = parse(json!(Job::default()))?;
-    fields.extend(overrides.clone());
-    let job: Job = parse(Value::Object(fields))?;
-    *spec = json!(job);
-    let is_dropped =
-        |(name, value): &(&String, &Value)| spec.get(name.as_str()).is_none() && !is_blank(value);
-    match overrides.iter().find(is_dropped) {
-        Some((name, _)) => Err(JobError::Invalid(format!(
-            "this node does not recognize the job field {name:?}; check its spelling, or upgrade the node"
-        ))),
-        None => Ok(()),
-    }
 }
 
 fn error_response(error: &JobError) -> Response<Body> {
@@ -141,10 +96,9 @@ impl JobApi {
                 "the job API accepts only POST requests".into(),
             ));
         }
-        let request = if body.is_empty() { Ok(json!({})) } else { serde_json::from_slice(&body) };
-        let request: Value = match request {
+        let request = match read_request(&body) {
             Ok(request) => request,
-            Err(e) => return error_response(&JobError::Invalid(format!("invalid JSON: {e}"))),
+            Err(error) => return error_response(&error),
         };
         let method = head.uri.path().strip_prefix(JOB_API_PATH).unwrap_or_default();
         let name = request["name"].as_str().or(request["job"]["name"].as_str());
@@ -216,31 +170,5 @@ impl JobApi {
             )
         };
         self.keyspace.run_blocking(work).await.map_err(job_error)?
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn spec_gets_defaults_and_unknown_fields_are_refused() {
-        let mut spec = json!({ "name": "a", "command": ["true"], "env": {}, "image": null });
-        complete_spec(&mut spec).unwrap();
-        assert_eq!((spec["count"].as_u64(), spec["queue"].as_str()), (Some(1), Some("default")));
-        let error = complete_spec(&mut json!({ "name": "a", "replicas": 3 })).expect_err("a typo");
-        assert!(error.to_string().contains("\"replicas\""), "{error}");
-        assert!(complete_spec(&mut json!("a")).is_err());
-    }
-
-    #[test]
-    fn field_has_its_standard_and_its_stored_name() {
-        let mut standard =
-            json!({ "name": "a", "service": true, "gang": true, "protected_tasks": 2 });
-        let mut stored = json!({ "name": "a", "stays": true, "together": true, "keeps": 2 });
-        complete_spec(&mut standard).unwrap();
-        complete_spec(&mut stored).unwrap();
-        assert_eq!((&standard, &standard["stays"]), (&stored, &json!(true)));
-        assert!(complete_spec(&mut json!({ "service": true, "stays": false })).is_err());
     }
 }

@@ -10,6 +10,7 @@ use synod_client::Entry;
 use synod_console::query_param;
 use synod_diagnose::{FailingInstance, JobSignals};
 use synod_http::{Caller, InProcess, Request, Router, respond};
+use synod_jobs::model::scheduling::stall::StallDetector;
 use synod_jobs::{
     JobSnapshot, JobTotals, NodeState, NodeStatus, NodeUpkeep, RequestCounts, now_ms,
 };
@@ -17,12 +18,15 @@ use synod_jobs_placement::{RESOURCE_KINDS, ResourceKind};
 use synod_kv_coordination::{JOB_LEADER_LOCK, JOBS, prefix_range};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_state::{KeyValue, RangeRequest};
+use synod_metrics::progress::Progress;
 use synod_metrics::{Family, MetricsPage, gauge};
 
 /// Path of the jobs page.
 pub(crate) const JOBS_PATH: &str = "/synod/jobs";
 /// Interval at which the leader scans all jobs.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// The time without a finished scan after which the scanner counts as stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(300);
 /// Interval at which other members check whether they have become the leader.
 const FOLLOWER_INTERVAL: Duration = Duration::from_millis(500);
 /// Seconds after which an unplaceable service counts as down. Before that, its node may just be
@@ -93,6 +97,8 @@ struct Scan {
     totals: JobTotals,
     has_scheduler: bool,
     nodes: Vec<NodeStatus>,
+    overdue_write: Option<(String, u64)>,
+    noisy_applications: Vec<(String, String)>,
 }
 
 /// Scans the cluster's jobs while this node is the leader.
@@ -118,6 +124,30 @@ pub fn read_snapshot(handle: &MemberHandle) -> Option<(JobSnapshot, bool)> {
     Some((JobSnapshot::from_entries(&entries), has_scheduler))
 }
 
+fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeUpkeep)> {
+    let ((view, has_scheduler), now_ms) = (read_snapshot(handle)?, now_ms());
+    // Without a scheduler, writes are due for a known reason.
+    if has_scheduler {
+        stall.observe(&view, now_ms)
+    } else {
+        *stall = StallDetector::default()
+    }
+    let overdue_write = stall.stalled(now_ms).map(|(job, waited_ms)| {
+        let subject = match job.and_then(|job| view.jobs.get(job)).map(|stored| &stored.record.job)
+        {
+            Some(job) => format!("job {} of application {}", job.name, job.application_name()),
+            None => "the jobs".into(),
+        };
+        (subject, waited_ms / 1_000)
+    });
+    let (totals, nodes) = (view.totals(now_ms), view.node_statuses(now_ms));
+    let noisy_applications = view.noisy_applications(now_ms);
+    Some((
+        Scan { totals, has_scheduler, nodes, overdue_write, noisy_applications },
+        view.node_upkeep(now_ms),
+    ))
+}
+
 impl JobScanner {
     /// Starts scanning. Must be called within a Tokio runtime.
     pub fn watch(handle: MemberHandle) -> JobScanner {
@@ -128,29 +158,35 @@ impl JobScanner {
         tokio::spawn(async move {
             let mut due_ms: Option<u64> = None;
             let (mut seen, mut is_degraded) = (None, false);
+            let (mut stall, progress) =
+                (StallDetector::default(), Progress::new("the scan of jobs"));
             while let Some(last_scan) = weak_scan.upgrade() {
+                progress.expect_within(STALLED_AFTER);
                 // There may be many finished jobs, so skip the scan if nothing was written. But
                 // keep scanning while an instance is unhealthy, since time alone turns that into a
                 // fault.
                 let revision = handle.is_leader().then(|| handle.published().revision());
-                let is_due = is_degraded || due_ms.is_some_and(|due_ms| due_ms <= now_ms());
+                let is_due = is_degraded
+                    || stall.is_waiting()
+                    || due_ms.is_some_and(|due_ms| due_ms <= now_ms());
                 if std::mem::replace(&mut seen, revision) != revision || is_due {
                     let handle = handle.clone();
+                    let mut detector = std::mem::take(&mut stall);
                     let scan = move || {
-                        let (view, has_scheduler) = read_snapshot(&handle)?;
-                        let (totals, nodes) = (view.totals(now_ms()), view.node_statuses(now_ms()));
-                        Some((Scan { totals, has_scheduler, nodes }, view.node_upkeep(now_ms())))
+                        scan(&handle, &mut detector).map(|(scan, upkeep)| (scan, upkeep, detector))
                     };
                     let scanned = match revision {
                         Some(_) => tokio::task::spawn_blocking(scan).await.ok().flatten(),
                         None => None,
                     };
-                    let (scanned, upkeep): (Scan, NodeUpkeep) = scanned.unwrap_or_default();
-                    is_degraded = scanned
-                        .totals
-                        .services
-                        .iter()
-                        .any(|service| service.healthy < service.desired as usize);
+                    let (scanned, upkeep, detector) = scanned.unwrap_or_default();
+                    stall = detector;
+                    is_degraded = !scanned.noisy_applications.is_empty()
+                        || scanned
+                            .totals
+                            .services
+                            .iter()
+                            .any(|service| service.healthy < service.desired as usize);
                     *last_scan.lock().unwrap_or_else(PoisonError::into_inner) = scanned;
                     due_ms = upkeep.due_ms;
                     if let Some(in_process) = connection.get().filter(|_| !upkeep.is_empty()) {
@@ -176,7 +212,8 @@ impl JobScanner {
 
     /// Returns the job signals for the diagnosis.
     pub fn signals(&self) -> JobSignals {
-        let Scan { totals, has_scheduler, nodes } = self.last_scan();
+        let Scan { totals, has_scheduler, nodes, overdue_write, noisy_applications } =
+            self.last_scan();
         let is_stuck = |name: &&String| {
             totals.crashing.iter().any(|(job, _)| job == *name)
                 || totals.unschedulable.iter().any(|(job, _)| job == *name)
@@ -202,12 +239,14 @@ impl JobScanner {
             unschedulable: totals.unschedulable,
             unschedulable_tasks: totals.unschedulable_tasks as u64,
             crashing: totals.crashing,
+            overdue_write,
+            noisy_applications,
         }
     }
 
     /// Writes the job metrics, unless there are no job nodes and no waiting tasks.
     pub fn write_metrics(&self, page: &mut MetricsPage) {
-        let Scan { totals, has_scheduler, nodes } = self.last_scan();
+        let Scan { totals, has_scheduler, nodes, .. } = self.last_scan();
         if nodes.is_empty() && totals.waiting == 0 {
             return;
         }

@@ -13,11 +13,14 @@ use synod_jobs::api::ISSUE_PATH;
 use synod_jobs::now_ms;
 use synod_kv_coordination::RequiredAccess;
 use synod_kv_services::Keyspace;
+use synod_kv_services::access::UserId;
 
 /// Verifies a ticket: `?task=JOB.NUMBER.TOKEN&ticket=TICKET`. The body is one of the three words below.
 pub(crate) const VERIFY_PATH: &str = "/synod/job/verify";
 /// Like [`VERIFY_PATH`], with a command's request in place of the run.
 pub(crate) const VERIFY_EXEC_PATH: &str = "/synod/job/exec-verify";
+/// Like [`VERIFY_EXEC_PATH`], for a command that runs already: checks that its user is still allowed.
+pub(crate) const RECHECK_EXEC_PATH: &str = "/synod/job/exec-recheck";
 pub(crate) const VALID: &str = "valid";
 pub(crate) const INVALID: &str = "invalid";
 pub(crate) const NO_USERS: &str = "no-users";
@@ -53,6 +56,20 @@ impl TicketSigner {
         TicketSigner { secret, ..self }
     }
 
+    /// Returns the signers of the current secret and of those before it.
+    pub(crate) fn with_earlier_secrets(
+        self,
+        keyspace: &Keyspace,
+    ) -> impl Iterator<Item = TicketSigner> {
+        let secrets = keyspace.sealer().signing_secrets(&keyspace.users());
+        secrets.into_iter().map(move |secret| TicketSigner { secret, ..self })
+    }
+
+    /// Returns whether this node can judge a signature.
+    pub(crate) fn has_key(&self) -> bool {
+        signing_key(self).is_some()
+    }
+
     /// Returns whether the cluster needs tickets.
     pub(crate) fn has_users(&self) -> bool {
         self.has_users
@@ -80,22 +97,56 @@ fn signing_key(signer: &TicketSigner) -> Option<hmac::Key> {
 
 /// Returns a ticket for a run, or `None` in a cluster without users.
 pub(crate) fn issue(signer: &TicketSigner, run: &str, now_ms: u64) -> Option<String> {
-    let claims = format!("{}.{}", now_ms + LIFETIME_MS, signer.revision);
+    issue_to(signer, run, None, now_ms)
+}
+
+/// Like [`issue`], for a ticket that names its user.
+pub(crate) fn issue_to(
+    signer: &TicketSigner,
+    run: &str,
+    user: Option<&UserId>,
+    now_ms: u64,
+) -> Option<String> {
+    let user = user.map(|user| format!(".{}", BASE64_URL_SAFE_NO_PAD.encode(user.encode())));
+    let claims =
+        format!("{}.{}{}", now_ms + LIFETIME_MS, signer.revision, user.unwrap_or_default());
     let tag = hmac::sign(&signing_key(signer)?, format!("{claims} {run}").as_bytes());
     Some(format!("{claims}.{}", BASE64_URL_SAFE_NO_PAD.encode(tag)))
 }
 
-fn is_valid(signer: &TicketSigner, run: &str, ticket: &str, now_ms: u64) -> bool {
-    let check = || {
+/// What a ticket says: `EXPIRY.REVISION[.USER].SIGNATURE`.
+pub(crate) struct Claims {
+    expiry_ms: u64,
+    /// The revision of the users and roles when it was issued.
+    pub revision: u64,
+    pub user: Option<UserId>,
+}
+
+impl Claims {
+    /// Reads a ticket without checking its signature.
+    pub(crate) fn unverified(ticket: &str) -> Option<Claims> {
+        let mut parts = ticket.rsplit_once('.')?.0.split('.');
+        let (expiry_ms, revision) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let user = parts
+            .next()
+            .and_then(|user| UserId::decode(&BASE64_URL_SAFE_NO_PAD.decode(user).ok()?));
+        Some(Claims { expiry_ms, revision, user })
+    }
+
+    /// Reads a ticket that the cluster has signed for this run, however long ago.
+    pub(crate) fn verified(signer: &TicketSigner, run: &str, ticket: &str) -> Option<Claims> {
         let (claims, tag) = ticket.rsplit_once('.')?;
         let tag = BASE64_URL_SAFE_NO_PAD.decode(tag).ok()?;
         hmac::verify(&signing_key(signer)?, format!("{claims} {run}").as_bytes(), &tag).ok()?;
-        let (expiry, revision) = claims.split_once('.')?;
-        // The issuer may have seen a change that this node has not applied yet.
-        let is_current = revision.parse::<u64>().ok()? >= signer.revision;
-        Some(is_current && now_ms < expiry.parse::<u64>().ok()?)
-    };
-    check().unwrap_or(false)
+        Claims::unverified(ticket).filter(|_| !claims.contains(' '))
+    }
+}
+
+fn is_valid(signer: &TicketSigner, run: &str, ticket: &str, now_ms: u64) -> bool {
+    // The issuer may have seen a change that this node has not applied yet.
+    let is_current =
+        |claims: Claims| claims.revision >= signer.revision && now_ms < claims.expiry_ms;
+    Claims::verified(signer, run, ticket).is_some_and(is_current)
 }
 
 fn permission(request: &Request) -> RequiredAccess {

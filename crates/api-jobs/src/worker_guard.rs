@@ -47,6 +47,11 @@ impl Verifier {
         self.verify("", "").await == Verdict::Invalid
     }
 
+    /// Returns whether a node says that a running command's user has lost the right to it.
+    pub(crate) async fn is_revoked(&self, request: &str, ticket: &str) -> bool {
+        self.verify_at(crate::tickets::RECHECK_EXEC_PATH, request, ticket).await == Verdict::Invalid
+    }
+
     async fn verify(&self, run: &str, ticket: &str) -> Verdict {
         self.verify_at(VERIFY_PATH, run, ticket).await
     }

@@ -17,6 +17,9 @@ use synod_kv_services::access::{CallerContext, run_as_caller};
 use synod_kv_services::{Error, WriteCredentials};
 use synod_kv_state::{AuthStore, Command, CompareTarget, Op, Outcome, TxnRequest};
 
+/// Retries take turns, or the changes that compete for one quota would keep defeating each other.
+static RETRIES: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 fn transaction(write: &JobWrite) -> TxnRequest {
     let compare = |condition: &Condition| match condition.clone() {
         Condition::Created(key, revision) => txn::compare_eq(key, CompareTarget::Create(revision)),
@@ -93,7 +96,8 @@ impl JobApi {
                 *job = self.pin(job.clone()).await?;
             }
         }
-        for _ in 0..ATTEMPTS_MAX {
+        for attempt in 0..ATTEMPTS_MAX {
+            let _turn = if attempt > 0 { Some(RETRIES.lock().await) } else { None };
             let requested = change.clone();
             let prepared = self.with_state(caller, move |replica, permissions| {
                 let scope = if is_direct { requested.scope() } else { scope_to_check(&requested) };
@@ -116,7 +120,7 @@ impl JobApi {
             let is_done = if write.changes.is_empty() {
                 true
             } else if is_direct {
-                self.commit_as(caller, transaction(&write)).await?
+                self.commit_as(caller, &change, &write).await?
             } else {
                 let check =
                     |permissions: Permissions<'_>| check_write(permissions, &view, &change, &write);
@@ -131,13 +135,32 @@ impl JobApi {
     }
 
     /// Commits a transaction with the caller's own permissions. Returns whether its conditions held.
-    async fn commit_as(&self, caller: &Caller, txn: TxnRequest) -> Result<bool, JobError> {
+    async fn commit_as(
+        &self,
+        caller: &Caller,
+        change: &JobChange,
+        write: &JobWrite,
+    ) -> Result<bool, JobError> {
         let context = CallerContext::new(caller.identity.clone(), Some(caller.address.ip()));
-        let write = self
-            .keyspace
-            .write(Op::Txn(txn), WriteCredentials { fence: None, writes_job_keys: true });
-        let (outcome, _) = run_as_caller(context, write).await.map_err(job_error)?;
-        Ok(matches!(outcome, Outcome::Txn(result) if result.succeeded))
+        let credentials = WriteCredentials { fence: None, writes_job_keys: true };
+        match run_as_caller(context, self.keyspace.write(Op::Txn(transaction(write)), credentials))
+            .await
+        {
+            // A job whose record exceeds the limit of a user's write must still be stoppable.
+            Err(Error::TooLarge) if matches!(change, JobChange::Stop { .. }) => {
+                let check = |permissions: Permissions<'_>| {
+                    permissions
+                        .may_write_directly(change)
+                        .then_some(())
+                        .ok_or(job_error(Error::Denied))
+                };
+                self.commit_for(caller, transaction(write), ("JobWrite", change.name()), check)
+                    .await
+            }
+            written => Ok(
+                matches!(written.map_err(job_error)?.0, Outcome::Txn(result) if result.succeeded),
+            ),
+        }
     }
 
     /// Commits a transaction on the caller's behalf if `check` passes. The check runs again if

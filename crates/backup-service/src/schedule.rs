@@ -17,6 +17,7 @@ use synod_client::{Access, Change, Client, Condition, SessionOptions};
 use synod_http::InProcess;
 use synod_jobs::{Schedule, now_ms};
 use synod_kv_services::Keyspace;
+use synod_metrics::progress::Progress;
 use tokio::process::Command;
 
 pub(super) const RUNS_KEY: &str = "synod/backup/runs";
@@ -25,6 +26,8 @@ const RUNNING_KEY: &str = "synod/backup/running";
 /// The directory of the temporary cluster, in the data directory.
 const VERIFY_DIR: &str = "backup-verify";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time without progress after which the loop counts as stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(24 * 3_600);
 /// The pause after the cluster could not be read or written.
 const ERROR_PAUSE: Duration = Duration::from_secs(10);
 /// The delay in ms before a failed backup is retried, unless the next one is due earlier.
@@ -149,7 +152,9 @@ pub fn start(
     tokio::spawn(async move {
         // A node that was killed during a verification has left its copy of the data.
         scheduler.remove_verify_dir().await;
+        let progress = Progress::new("the backup schedule");
         loop {
+            progress.expect_within(STALLED_AFTER);
             tokio::time::sleep(POLL_INTERVAL).await;
             if let Err(error) = scheduler.run_due_step().await {
                 tracing::warn!(error, "cannot coordinate the scheduled backups");

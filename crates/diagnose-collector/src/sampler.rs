@@ -424,6 +424,7 @@ impl SignalSampler {
             series: (self.config.series)(),
             election_ms: self.config.election_ms,
             jobs: (self.config.jobs)(),
+            stalled_loops: synod_metrics::progress::stalled(),
             zookeeper: (self.config.zookeeper)(),
             lost_copies: (self.config.lost_replicas)(),
             sealing: (self.config.sealing)(),

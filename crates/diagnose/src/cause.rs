@@ -125,6 +125,10 @@ causes! {
     NoWorkers = "no workers",
     /// Tasks are pending, but no scheduler is active.
     NoScheduler = "no scheduler",
+    /// The scheduler or another background loop makes no progress.
+    LoopStalled = "loop stalled",
+    /// An application's tasks exhaust their machines. The location is the application.
+    NoisyNeighbour = "noisy neighbour",
     /// A worker's session ended without a clean stop.
     WorkerLost = "worker lost",
     /// A worker has no disk space for the output of tasks.

@@ -59,7 +59,7 @@ fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind])
         }
         Cause::NoWorkers | Cause::NoScheduler => (&[], &[Drain, Stop, Setting]),
         Cause::WorkerLost => (&[], &[Users, Certificate]),
-        Cause::WorkerDiskFull => (&[], &[Deployment]),
+        Cause::WorkerDiskFull | Cause::LoopStalled | Cause::NoisyNeighbour => (&[], &[Deployment]),
         Cause::NodeStoodStill
         | Cause::SlowLink
         | Cause::PacketsLost

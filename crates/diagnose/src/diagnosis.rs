@@ -145,6 +145,7 @@ pub fn analyze_with(
     incidents.extend(services::incidents(services));
     incidents.extend(jobs::service_incidents(&nodes, services));
     incidents.extend(jobs::incidents(&nodes));
+    incidents.extend(crate::progress::incidents(&nodes));
     let mut incidents = suffering::merge(incidents, findings);
     let workers = crate::workers::incidents(&nodes, &incidents);
     incidents.extend(workers);

@@ -23,6 +23,7 @@ mod links;
 mod load;
 mod lost_state;
 mod machine;
+mod progress;
 mod proxies;
 mod recurrence;
 mod remediation;

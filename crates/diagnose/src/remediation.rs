@@ -54,6 +54,8 @@ fn slows_leader(cause: Cause) -> bool {
         | Cause::WorkerLost
         | Cause::WorkerDiskFull
         | Cause::NoWorkers
+        | Cause::LoopStalled
+        | Cause::NoisyNeighbour
         | Cause::NoScheduler => false,
     }
 }

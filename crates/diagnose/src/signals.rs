@@ -131,6 +131,9 @@ pub struct Signals {
     pub leaders: Vec<LeaderChange>,
     /// The cluster's job status, if it is the leader.
     pub jobs: JobSignals,
+    /// Its background loops that have stopped, with the seconds since their last progress.
+    #[serde(skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub stalled_loops: std::collections::BTreeMap<String, u64>,
     /// A cycle of waiting sessions, if it is the leader.
     pub deadlock: Vec<LockWait>,
     /// The status of its ZooKeeper API.
@@ -286,6 +289,12 @@ pub struct JobSignals {
     /// Nodes that take no tasks because their disk is full.
     #[serde(skip_serializing_if = "crate::FaultyWorkers::is_empty")]
     pub full_workers: crate::FaultyWorkers,
+    /// The write that the scheduler has failed to make for longest: its subject, and the seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overdue_write: Option<(String, u64)>,
+    /// Applications whose tasks were stopped to protect a machine, each with what happened.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub noisy_applications: Vec<(String, String)>,
 }
 
 /// A request pattern: one client, method and key prefix.

@@ -2,13 +2,16 @@
 //! processes are found by ancestry.
 
 use rustix::process::{Pid, Signal, kill_process};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_base::hash64;
+use synod_jobs::RunEnd;
+use synod_jobs::model::scheduling::oom::TaskMemory;
 
 /// Maximum processes and threads per task.
 const PROCESSES_MAX: u64 = 4_096;
@@ -57,6 +60,8 @@ pub struct ParentCgroup {
     dirs: Vec<PathBuf>,
     /// This process's own memory limit, bytes.
     memory_limit: Option<u64>,
+    /// The memory that each task has reserved. Recent kernels do not store it in a v1 cgroup.
+    reservations: Mutex<BTreeMap<String, u64>>,
 }
 
 /// A task's resource limits.
@@ -111,6 +116,15 @@ fn read_number(file: &Path) -> Option<u64> {
     std::fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 
+/// Reads a number from a file whose lines are `NAME NUMBER`.
+fn read_field(file: &Path, name: &str) -> Option<u64> {
+    field(&std::fs::read_to_string(file).ok()?, name)
+}
+
+fn field(text: &str, name: &str) -> Option<u64> {
+    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
 fn write(dir: &Path, file: &str, value: impl ToString) -> io::Result<()> {
     let file = dir.join(file);
     let with_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", file.display()));
@@ -138,6 +152,7 @@ impl ParentCgroup {
                 enforcement: Enforcement::CgroupV2,
                 dirs: vec![dir],
                 memory_limit: v2_memory_limit,
+                reservations: Mutex::default(),
             };
         }
         let own_dir = CONTROLLERS.map(|controller| own_cgroup_dir(Some(controller)));
@@ -151,10 +166,18 @@ impl ParentCgroup {
         };
         let dirs: Option<Vec<PathBuf>> = own_dir.into_iter().map(dir).collect();
         match dirs {
-            Some(dirs) => ParentCgroup { enforcement: Enforcement::CgroupV1, dirs, memory_limit },
-            None => {
-                ParentCgroup { enforcement: Enforcement::Unlimited, dirs: Vec::new(), memory_limit }
-            }
+            Some(dirs) => ParentCgroup {
+                enforcement: Enforcement::CgroupV1,
+                dirs,
+                memory_limit,
+                reservations: Mutex::default(),
+            },
+            None => ParentCgroup {
+                enforcement: Enforcement::Unlimited,
+                dirs: Vec::new(),
+                memory_limit,
+                reservations: Mutex::default(),
+            },
         }
     }
 
@@ -190,6 +213,23 @@ impl ParentCgroup {
         Some(self.dirs.first()?.join(task))
     }
 
+    /// Returns each task's cgroup, with its reservation and the memory that cannot be reclaimed.
+    pub(crate) fn memory_of_tasks(&self) -> Vec<(PathBuf, TaskMemory)> {
+        let fields = match self.enforcement {
+            Enforcement::CgroupV2 => ["anon", "shmem"],
+            _ => ["total_rss", "total_shmem"],
+        };
+        let mut reservations = self.reservations.lock().unwrap_or_else(PoisonError::into_inner);
+        reservations.retain(|task, _| self.memory_dir(task).is_some_and(|dir| dir.exists()));
+        let measure = |(task, &reserved): (&String, &u64)| {
+            let dir = self.memory_dir(task)?;
+            let stat = std::fs::read_to_string(dir.join("memory.stat")).ok()?;
+            let used = fields.iter().filter_map(|name| field(&stat, name)).sum();
+            Some((dir, TaskMemory { reserved, used }))
+        };
+        reservations.iter().filter_map(measure).collect()
+    }
+
     /// Creates a task's cgroup.
     pub fn create(&self, task: &str, limits: &ResourceLimits) -> io::Result<Cgroup> {
         let dirs = self.dirs.iter().map(|dir| dir.join(task)).collect();
@@ -202,6 +242,8 @@ impl ParentCgroup {
             Enforcement::CgroupV1 => set_limits_v1(&group.dirs, limits)?,
             Enforcement::Unlimited => {}
         }
+        let mut reservations = self.reservations.lock().unwrap_or_else(PoisonError::into_inner);
+        reservations.insert(task.to_owned(), limits.memory);
         Ok(group)
     }
 
@@ -314,16 +356,28 @@ impl Cgroup {
         self.dirs.first().and_then(|dir| dir.file_name()).unwrap_or_default()
     }
 
-    /// Returns whether the OOM killer killed a process in this cgroup.
-    pub fn was_oom_killed(&self) -> bool {
-        let file = match self.enforcement {
-            Enforcement::CgroupV2 => "memory.events",
-            Enforcement::CgroupV1 => "memory.oom_control",
-            Enforcement::Unlimited => return false,
+    /// Returns the task's end if the OOM killer killed one of its processes.
+    pub fn oom_kill(&self, limit: u64) -> Option<RunEnd> {
+        let dir = self.dirs.first()?;
+        let (events, reached_limit) = if self.enforcement == Enforcement::CgroupV2 {
+            ("memory.events", read_field(&dir.join("memory.events"), "oom") > Some(0))
+        } else {
+            let has_failed = |file| read_number(&dir.join(file)) > Some(0);
+            // Some kernels do not count the failures of the limit that includes swap.
+            let peak = read_number(&dir.join("memory.max_usage_in_bytes")).unwrap_or(0);
+            (
+                "memory.oom_control",
+                has_failed("memory.failcnt")
+                    || has_failed("memory.memsw.failcnt")
+                    || peak >= limit / 16 * 15,
+            )
         };
-        let text = std::fs::read_to_string(self.dirs[0].join(file)).unwrap_or_default();
-        let killed = text.lines().find_map(|line| line.strip_prefix("oom_kill "));
-        killed.and_then(|count| count.trim().parse::<u64>().ok()).unwrap_or(0) > 0
+        let end = if reached_limit {
+            RunEnd::OutOfMemory { limit }
+        } else {
+            RunEnd::MACHINE_OUT_OF_MEMORY
+        };
+        (read_field(&dir.join(events), "oom_kill") > Some(0)).then_some(end)
     }
 
     /// Kills all processes in the cgroup and removes it.

@@ -31,6 +31,7 @@ mod load_gate;
 pub mod logs;
 mod machine_settings;
 mod main_process;
+mod memory_pressure;
 mod node;
 pub mod output;
 mod peers;

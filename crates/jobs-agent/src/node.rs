@@ -108,7 +108,7 @@ pub async fn run_node(
             stop = &mut stop => break stop,
         };
         (machine, runs) = (Some((offer.clone(), containers.clone())), BTreeSet::new());
-        let session = Arc::new(session);
+        let (session, memory) = (Arc::new(session), offer.memory);
         let shared = Arc::new(AgentContext {
             settings: settings.clone(),
             client: client.clone(),
@@ -126,6 +126,7 @@ pub async fn run_node(
         let recovering_until = lost_session.then(|| Instant::now() + RECOVERY_TIME);
         let stopped = tokio::select! {
             () = agent.run(recovering_until) => None,
+            never = crate::memory_pressure::run(groups.clone(), memory) => match never {},
             () = leader::run(&client, &session, &settings), if settings.schedules => None,
             stop = &mut stop => Some(stop),
         };

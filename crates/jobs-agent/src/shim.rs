@@ -157,6 +157,9 @@ pub fn exec_task(
     run_as: Option<&str>,
     command: &[String],
 ) -> (i32, String) {
+    // Make the OOM killer prefer tasks to servers. The agent refines this once the process is in
+    // its cgroup. Some kernels lack this file.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "500");
     for procs_file in procs_files {
         if let Err(e) = std::fs::write(procs_file, "0") {
             return (
@@ -170,8 +173,6 @@ pub fn exec_task(
     }
     // Unlike the node's own files, a task's files are world-readable.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
-    // Make the OOM killer prefer tasks to servers. Some kernels lack this file.
-    let _ = std::fs::write("/proc/self/oom_score_adj", "500");
     if let Some(run_as) = run_as {
         let user = serde_json::from_str::<RunAs>(run_as).map_err(io::Error::from);
         if let Err(e) = user.and_then(|user| user.assume()) {

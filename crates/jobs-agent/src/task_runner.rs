@@ -263,7 +263,7 @@ impl TaskRunner {
         if let Ok(Outcome::HandedOver(_)) = &done {
             return done;
         }
-        let oom_killed = cgroup.was_oom_killed();
+        let oom_kill = cgroup.oom_kill(limits.memory_max);
         let done = done.map(|done| match (&container, done) {
             (Some(container), Outcome::Finished(run)) => {
                 Outcome::Finished(container.translate_outcome(job, run))
@@ -282,10 +282,10 @@ impl TaskRunner {
         }
         let mut done = done?;
         if let Outcome::Finished(RunOutcome::Ended { end, .. }) = &mut done
-            && oom_killed
+            && let Some(oom_kill) = oom_kill
             && !end.is_success()
         {
-            *end = RunEnd::OutOfMemory { limit: limits.memory_max };
+            *end = oom_kill;
         }
         Ok(done)
     }

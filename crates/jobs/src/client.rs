@@ -4,8 +4,9 @@
 //! methods, so the client then reads and writes the keys directly, following the same rules.
 
 use crate::api::{
-    ChangeResponse, ErrorResponse, ImageRequest, ImageResponse, JOB_API_PATH, PingResponse,
-    PlanRequest, ReadRequest, ReadResponse, UNKNOWN_METHOD,
+    ApplicationStatus, ApplicationsRequest, ApplicationsResponse, ChangeResponse, ErrorResponse,
+    ImageRequest, ImageResponse, JOB_API_PATH, PingResponse, PlanRequest, ReadRequest,
+    ReadResponse, UNKNOWN_METHOD,
 };
 use crate::images::pin_image;
 use crate::model::state::keys;
@@ -160,7 +161,7 @@ impl JobClient {
         }
     }
 
-    /// Makes a change, and returns the service's version.
+    /// Makes any change, and returns the service's version.
     pub async fn change(&self, mut change: JobChange) -> Result<u64, JobError> {
         let mut pinned = Ok(());
         if let Some(job) = change.job_mut() {
@@ -290,6 +291,18 @@ impl JobClient {
 
     async fn ping(&self) -> Result<Option<PingResponse>, JobError> {
         self.call("ping", &json!({}), None).await
+    }
+
+    /// Reports the applications that the user may see, or only the one with this name.
+    pub async fn applications(
+        &self,
+        name: Option<&str>,
+    ) -> Result<Vec<ApplicationStatus>, JobError> {
+        let request = ApplicationsRequest { name: name.map(str::to_owned) };
+        let response = self.call::<ApplicationsResponse>("applications", &request, None).await?;
+        let too_old =
+            || JobError::Invalid("this node is too old to report applications: upgrade it".into());
+        Ok(response.ok_or_else(too_old)?.applications)
     }
 
     /// Looks up an image through a node. Returns `None` if the node is too old.

@@ -19,6 +19,28 @@ pub struct ExecRequest {
     pub terminal: Option<Terminal>,
 }
 
+/// An administrator's request to a node or worker, sent like an [`ExecRequest`]. The response is the
+/// JSON of the running commands, or of the one that was ended.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum ShellsRequest {
+    List {},
+    End { id: String },
+}
+
+/// A command that runs in a task.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub struct Shell {
+    pub id: String,
+    pub job: String,
+    pub task: u32,
+    /// `None` in a cluster without users.
+    pub user: Option<String>,
+    pub address: String,
+    pub command: Vec<String>,
+    pub since_ms: u64,
+}
+
 /// A client's terminal.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Terminal {

@@ -28,6 +28,11 @@ pub fn network_key(application: &str, network: &str) -> String {
     format!("{}network/{network}", application_prefix(application))
 }
 
+/// Returns the key that records why a role may read a shared image repository.
+pub fn shared_image_key(application: &str, repository: &str) -> String {
+    format!("{}image/{repository}", application_prefix(application))
+}
+
 /// Returns the permission prefix for an image repository and those below it.
 pub fn image_prefix(repository: &str) -> String {
     format!("synod/s3/{}/{repository}/", synod_s3_client::cluster::IMAGES)

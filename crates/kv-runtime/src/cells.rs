@@ -36,7 +36,7 @@ const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a user change waits for an unresponsive cell. Shorter than etcdctl's timeout.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(4);
 /// This version's feature level. A member stops if it encounters an unknown command.
-pub(crate) const FEATURE_LEVEL: u32 = LEVEL_STORAGE_WORKERS;
+pub(crate) const FEATURE_LEVEL: u32 = LEVEL_NAMED_TICKETS;
 /// The feature level that adds commands for multiple cells.
 const LEVEL_CELLS: u32 = 3;
 /// The feature level that adds ZooKeeper znodes, including containers.
@@ -49,6 +49,8 @@ const LEVEL_ZNODE_TTL: u32 = 7;
 const LEVEL_ENCRYPTION: u32 = 8;
 /// The feature level that adds storage workers, and the placement of objects by zone.
 const LEVEL_STORAGE_WORKERS: u32 = 9;
+/// The level that added the user to the tickets of `job exec`.
+const LEVEL_NAMED_TICKETS: u32 = 10;
 
 /// The members running in this process, by cell number.
 pub(crate) struct CellRegistry {
@@ -492,6 +494,11 @@ impl MemberHandle {
     /// Returns the members that may not support sealed secrets.
     pub async fn outdated_for_sealing(&self) -> Vec<OutdatedMember> {
         self.members_below_level(LEVEL_SEALING).await
+    }
+
+    /// Returns the members that may reject a ticket that names its user.
+    pub async fn outdated_for_named_tickets(&self) -> Vec<OutdatedMember> {
+        self.members_below_level(LEVEL_NAMED_TICKETS).await
     }
 
     async fn members_below_level(&self, needed: u32) -> Vec<OutdatedMember> {

@@ -6,6 +6,7 @@
 //! **Must not know**: which subsystem records which metric.
 
 mod exposition;
+pub mod progress;
 pub mod requests;
 
 pub use exposition::{Collector, Family, Format, MetricsPage, counter, gauge, histogram};

@@ -230,6 +230,11 @@ impl ContainerOptions {
         ADDABLE_CAPABILITIES.contains(&capability) || CAPABILITIES.contains(&capability)
     }
 
+    /// Returns whether Docker gives every container this capability.
+    pub fn is_default_in_docker(capability: &str) -> bool {
+        capability == "CAP_NET_RAW" || CAPABILITIES.contains(&capability)
+    }
+
     /// Validates the settings. Errors are user-facing messages.
     pub fn validate(&self) -> Result<(), String> {
         if self.mounts.len() > MOUNTS_MAX {

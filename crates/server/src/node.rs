@@ -293,7 +293,7 @@ async fn start_apis(
         synod_api_jobs::output::route(
             &mut router,
             job_agent::jobs_dir(&settings.data_dir),
-            Some(keyspace.clone()),
+            synod_api_jobs::Authority::Member(keyspace.clone()),
         );
     }
     let zookeeper_listeners = settings.listen_zookeeper()?;

@@ -108,8 +108,9 @@ async fn serve(mut args: WorkerArgs) -> CliResult {
     } else {
         url_with_key
     };
+    let authority = synod_api_jobs::Authority::Worker(verifier.clone());
     let mut router = Router::new(OutputGuard { verifier, key_header }, Vec::new(), Arc::default());
-    synod_api_jobs::output::route(&mut router, job_agent::jobs_dir(&args.data_dir), None);
+    synod_api_jobs::output::route(&mut router, job_agent::jobs_dir(&args.data_dir), authority);
     let connections = reserve_descriptors(node::raise_open_file_limit());
     let limits = ConnectionLimits {
         connections,

@@ -83,6 +83,8 @@ enum Command {
     Deploy(Box<job::DeployArgs>),
     /// Run, list and stop jobs on the cluster
     Job(Box<job::JobArgs>),
+    /// Show and set the quotas and privileges of applications
+    Application(job::ApplicationArgs),
     /// List and remove the volumes that store service data
     Volume(job::VolumeArgs),
     /// Run Hadoop Streaming scripts; accepts the same arguments as the hadoop command
@@ -202,6 +204,7 @@ fn main() -> ExitCode {
             Some(command) => task::run(command),
             None => job::run(*args),
         },
+        Command::Application(args) => job::run_application(args),
         Command::Volume(args) => job::run_volume(args),
         Command::Mapreduce(args) => mapreduce::run(args),
         Command::Hadoop { words: argv } => hadoop::run(&argv),

@@ -74,6 +74,22 @@ pub(super) struct RemoteCommand {
     result: tokio::task::JoinHandle<CliResult>,
 }
 
+/// What is left of the time and the bytes that an application's dumps may take in this backup.
+struct DumpBudget {
+    application: String,
+    time: Duration,
+    bytes: u64,
+}
+
+impl DumpBudget {
+    fn exceeded(&self, what: &str) -> String {
+        let application = &self.application;
+        format!(
+            "the dumps of application {application} exceed their {what} limit; raise it with `synod application set {application} --dump-{what}`"
+        )
+    }
+}
+
 fn stall_error() -> String {
     format!("the command has made no progress for {} s", IDLE_TIMEOUT.as_secs())
 }
@@ -153,18 +169,37 @@ impl RemoteCommand {
     fn dump(
         mut self,
         repository: &Repository,
+        budget: &mut DumpBudget,
         progress: ProgressFn<'_>,
     ) -> Result<CliResult<Dump>, BackupError> {
         let mut writer = DumpWriter::new(repository);
         // The queue is empty, so this neither waits nor discards any output.
         let _ = self.input.try_send(FrameKind::Stdin.encode(&[]));
-        let mut next = self.next_output();
-        while let Ok(Some(data)) = &next {
-            progress("saving a dump", writer.write(data)?, None);
-            next = self.next_output();
-        }
+        let next = loop {
+            let (started, stdout) = (Instant::now(), &mut self.stdout);
+            let limit = budget.time.min(IDLE_TIMEOUT);
+            let next =
+                self.runtime.block_on(async { tokio::time::timeout(limit, stdout.recv()).await });
+            let end = match next {
+                Ok(None) => Some(Ok(())),
+                Err(_) if limit == IDLE_TIMEOUT => Some(Err(stall_error())),
+                Ok(Some(data)) if data.len() as u64 > budget.bytes => {
+                    Some(Err(budget.exceeded("size")))
+                }
+                Ok(Some(data)) if !limit.is_zero() => {
+                    budget.bytes -= data.len() as u64;
+                    progress("saving a dump", writer.write(&data)?, None);
+                    None
+                }
+                _ => Some(Err(budget.exceeded("time"))),
+            };
+            budget.time = budget.time.saturating_sub(started.elapsed());
+            if let Some(end) = end {
+                break end;
+            }
+        };
         let dump = writer.finish()?;
-        Ok(next.and_then(|_| self.finish()).and_then(|()| match dump.bytes {
+        Ok(next.and_then(|()| self.finish()).and_then(|()| match dump.bytes {
             0 => Err("the command wrote nothing to stdout".into()),
             _ => Ok(dump),
         }))
@@ -187,7 +222,7 @@ pub(super) fn dump_all(
     };
     let mut view = with_retries(read_view).map_err(BackupError::Cluster)?;
     let mut read_at = Instant::now();
-    let mut volumes = Vec::new();
+    let (mut volumes, mut budgets) = (Vec::new(), std::collections::BTreeMap::new());
     for DumpTarget { service, instance, volumes: created_ms, mut action } in view.dump_targets() {
         // An instance may have restarted during the previous dump.
         if read_at.elapsed() > VIEW_MAX_AGE {
@@ -201,9 +236,23 @@ pub(super) fn dump_all(
             DumpAction::Skip(reason) => VolumeData::Skipped(reason),
             DumpAction::Fail(reason) => VolumeData::Failed(reason),
             DumpAction::Run(command) => {
+                let owner =
+                    view.jobs.get(&service).map(|stored| stored.record.job.application_name());
+                let application = owner.unwrap_or(synod_jobs::DEFAULT_APPLICATION).to_owned();
+                let (seconds, bytes) = view.application(&application).dump_limits();
+                // The services without an application are unrelated, so each has its own budget.
+                let key = (
+                    application.clone(),
+                    (application == synod_jobs::DEFAULT_APPLICATION).then(|| service.clone()),
+                );
+                let budget = budgets.entry(key).or_insert(DumpBudget {
+                    application,
+                    time: Duration::from_secs(seconds),
+                    bytes,
+                });
                 let dumped =
                     match RemoteCommand::start(connect, &view, (&service, instance), &command) {
-                        Ok(running) => running.dump(repository, progress)?,
+                        Ok(running) => running.dump(repository, budget, progress)?,
                         Err(reason) => Err(reason),
                     };
                 let failed = |reason| format!("the dump of service {service} failed: {reason}");

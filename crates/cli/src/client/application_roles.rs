@@ -9,7 +9,8 @@ use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::auth_client::AuthClient;
 use synod_client::Connection;
 use synod_jobs::permission_keys::{
-    application_prefix, host_key, image_prefix, jobs_key, network_key, unconfined_key,
+    APPLICATIONS, application_prefix, host_key, image_prefix, jobs_key, network_key,
+    shared_image_key, unconfined_key,
 };
 use synod_jobs::{DEFAULT_APPLICATION, ImageReference};
 use synod_jobs_placement::validate_name;
@@ -54,6 +55,17 @@ fn files_prefix(application: &str) -> String {
     format!("{FILES}{application}/")
 }
 
+/// Returns the repository that an image has in the cluster's registry.
+fn repository_of(image: &str) -> CliResult<String> {
+    let (host, rest) = image.split_once('/').unwrap_or_default();
+    if host.contains(':') {
+        return Err(format!(
+            "--image {image}: leave out the registry's address, as in --image {rest}"
+        ));
+    }
+    Ok(image.parse::<ImageReference>()?.name)
+}
+
 impl GrantApplicationArgs {
     fn permissions(&self) -> CliResult<Vec<Permission>> {
         let application = &self.application;
@@ -65,8 +77,9 @@ impl GrantApplicationArgs {
         let mut permissions = Vec::new();
         // A later permission on the same keys replaces an earlier one.
         for image in &self.images {
-            let reference: ImageReference = image.parse()?;
-            permissions.push(prefix_permission(image_prefix(&reference.name), Type::Read));
+            let name = repository_of(image)?;
+            permissions.push(key_permission(shared_image_key(application, &name), Type::Read));
+            permissions.push(prefix_permission(image_prefix(&name), Type::Read));
         }
         permissions.push(prefix_permission(image_prefix(application), kind));
         if !self.read_only {
@@ -100,6 +113,10 @@ impl GrantApplicationArgs {
         if !c.call(auth.role_list(pb::AuthRoleListRequest {})).await?.roles.contains(&self.role) {
             c.call(auth.role_add(pb::AuthRoleAddRequest { name: self.role.clone() })).await?;
         }
+        // Revoking first means that an interrupted command leaves too few rights, never too many.
+        let mut stale = granted(c, auth, &self.role, &self.application).await?;
+        stale.retain(|old| !permissions.contains(old));
+        revoke_all(c, auth, &self.role, stale).await?;
         for permission in permissions {
             let (name, perm) = (self.role.clone(), Some(permission));
             c.call(auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name, perm }))
@@ -109,28 +126,68 @@ impl GrantApplicationArgs {
     }
 }
 
-/// Revokes a role's permissions on an application. Permissions on shared images are kept.
+/// Returns the permissions that a role has through its grant of an application. The placeholder keys
+/// come last, so that an interrupted revocation can be repeated.
+async fn granted(
+    c: &ConnectArgs,
+    auth: &mut AuthClient<Connection>,
+    role: &str,
+    application: &str,
+) -> CliResult<Vec<Permission>> {
+    let all = c.call(auth.role_get(pb::AuthRoleGetRequest { role: role.into() })).await?.perm;
+    // By repository: whether only this application's grant gives access to it.
+    let mut shared = std::collections::BTreeMap::new();
+    for key in all.iter().filter_map(|permission| std::str::from_utf8(&permission.key).ok()) {
+        let Some((owner, rest)) =
+            key.strip_prefix(APPLICATIONS).and_then(|key| key.split_once('/'))
+        else {
+            continue;
+        };
+        let repository = rest.strip_prefix("image/").unwrap_or(owner);
+        *shared.entry(image_prefix(repository)).or_insert(true) &= owner == application;
+    }
+    let prefixes =
+        [application_prefix(application), files_prefix(application), image_prefix(application)];
+    let directory = format!("{FILES}{application}");
+    let is_granted = |permission: &&Permission| {
+        let key = String::from_utf8_lossy(&permission.key);
+        match shared.get(&*key).filter(|_| permission.perm_type == i32::from(Type::Read)) {
+            Some(is_only_for_this) => *is_only_for_this,
+            None => key == directory || prefixes.iter().any(|prefix| key.starts_with(prefix)),
+        }
+    };
+    let mut granted: Vec<Permission> = all.iter().filter(is_granted).cloned().collect();
+    granted.sort_by_key(|permission| permission.key.starts_with(APPLICATIONS.as_bytes()));
+    Ok(granted)
+}
+
+async fn revoke_all(
+    c: &ConnectArgs,
+    auth: &mut AuthClient<Connection>,
+    role: &str,
+    permissions: Vec<Permission>,
+) -> CliResult {
+    for Permission { key, range_end, .. } in permissions {
+        let revoke = pb::AuthRoleRevokePermissionRequest { role: role.into(), key, range_end };
+        c.call(auth.role_revoke_permission(revoke)).await?;
+    }
+    Ok(())
+}
+
+/// Revokes a role's grant of an application.
 pub(super) async fn revoke(
     c: &ConnectArgs,
     auth: &mut AuthClient<Connection>,
     role: &str,
     application: &str,
 ) -> CliResult {
-    let prefixes =
-        [application_prefix(application), files_prefix(application), image_prefix(application)];
-    let directory = format!("{FILES}{application}");
-    let mut granted =
-        c.call(auth.role_get(pb::AuthRoleGetRequest { role: role.into() })).await?.perm;
-    granted.retain(|permission| {
-        permission.key[..] == *directory.as_bytes()
-            || prefixes.iter().any(|prefix| permission.key.starts_with(prefix.as_bytes()))
-    });
+    let granted = granted(c, auth, role, application).await?;
     if granted.is_empty() {
         return Err(format!("role {role:?} has no permission on application {application:?}"));
     }
-    for Permission { key, range_end, .. } in granted {
-        let revoke = pb::AuthRoleRevokePermissionRequest { role: role.into(), key, range_end };
-        c.call(auth.role_revoke_permission(revoke)).await?;
-    }
+    revoke_all(c, auth, role, granted).await?;
+    synod_supervisor::note(&format!(
+        "the application's services, schedules, routes, volumes and files remain; see `synod application show {application}`"
+    ));
     Ok(())
 }

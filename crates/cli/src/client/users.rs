@@ -161,7 +161,8 @@ enum RoleCommand {
         #[command(flatten)]
         keys: KeyRangeArgs,
     },
-    /// Give a role one application: its jobs, logs, volumes, secret files, images and hosts
+    /// Give a role one application: its jobs, logs, volumes, secret files, images and hosts. Replaces
+    /// the role's earlier grant of that application
     GrantApplication(GrantApplicationArgs),
     /// Take an application away from a role
     RevokeApplication {

@@ -133,7 +133,7 @@ async fn start_session(
 }
 
 /// Fetches an exec ticket. Tries the endpoints sequentially, to avoid duplicate audit entries.
-async fn fetch_ticket(connect: &ConnectArgs, request: &str) -> CliResult<String> {
+pub(super) async fn fetch_ticket(connect: &ConnectArgs, request: &str) -> CliResult<String> {
     let mut errors = Vec::new();
     for endpoint in &connect.endpoints {
         let response = access().post(endpoint, ISSUE_EXEC_PATH, request.as_bytes());
@@ -151,7 +151,7 @@ async fn fetch_ticket(connect: &ConnectArgs, request: &str) -> CliResult<String>
 }
 
 /// Starts the command, and returns the body that carries its output.
-async fn open(
+pub(super) async fn open(
     address: &str,
     request: &str,
     ticket: &str,

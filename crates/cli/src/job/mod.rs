@@ -1,5 +1,6 @@
 //! `synod job`: runs programs on the cluster and shows their status and logs.
 
+mod application_command;
 mod compose;
 mod deploy;
 mod drain;
@@ -17,6 +18,7 @@ pub(crate) mod output;
 mod placement_bench;
 mod scaling;
 mod schedule;
+mod shells;
 mod show;
 mod spec_args;
 mod volume_command;
@@ -24,6 +26,7 @@ mod volumes;
 
 use crate::CliResult;
 use crate::client::ConnectArgs;
+pub use application_command::{ApplicationArgs, run as run_application};
 use clap::{Args, Subcommand};
 pub use deploy::{DeployArgs, run as run_deploy, service_help};
 use spec_args::JobSpecArgs;
@@ -68,6 +71,12 @@ enum JobCommand {
     Logs(logs::LogsArgs),
     /// Run a command, or a shell, inside a running task, with its user and environment
     Exec(exec::ExecArgs),
+    /// List the commands and shells that `job exec` is running, or end one
+    Shells {
+        /// End the shell with this ID
+        #[arg(long, value_name = "ID")]
+        end: Option<String>,
+    },
     /// Stop a job and wait for its tasks to exit; they are signalled, then killed after their grace
     /// period
     Stop {
@@ -193,9 +202,10 @@ impl JobCommand {
             | JobCommand::Scale { job, .. }
             | JobCommand::Revert { job, .. }
             | JobCommand::Restart { job } => Scope::Job(job.clone()),
-            JobCommand::Nodes(_) | JobCommand::Licence { .. } | JobCommand::Queue { .. } => {
-                Scope::Capacity
-            }
+            JobCommand::Shells { .. }
+            | JobCommand::Nodes(_)
+            | JobCommand::Licence { .. }
+            | JobCommand::Queue { .. } => Scope::Capacity,
             _ => Scope::All,
         }
     }
@@ -262,6 +272,9 @@ impl JobArgs {
             JobCommand::Exec(args) => {
                 let view = with_timeout(&connect, jobs.view()).await?;
                 terminal::exit(args.run(&connect, &view).await?)
+            }
+            JobCommand::Shells { end } => {
+                shells::run(&connect, &with_timeout(&connect, jobs.view()).await?, end).await
             }
             JobCommand::Stop { job } => {
                 with_timeout(&connect, jobs.stop(&job)).await?;

@@ -347,7 +347,7 @@ fn attempt_result(
         RunEnd::Exited { code: EXIT_CANNOT_RUN } => {
             FailureCause::Final { error: format!("{node}: {message}") }
         }
-        RunEnd::OutOfMemory { limit } => {
+        RunEnd::OutOfMemory { limit: limit @ 1.. } => {
             let limit = limit >> 20;
             let error = format!("{node}: the task used more than {limit} MiB: increase `memory`");
             FailureCause::Other { error }

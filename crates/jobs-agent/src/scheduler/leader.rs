@@ -84,7 +84,13 @@ async fn lead(client: &Client, leadership: &Lock, queries: &watch::Sender<Querie
         tracing::debug!(count = examined, "examined records in a scheduling round");
         due = timer_ms.map(|ms| started + Duration::from_millis(ms));
         match commit(client, leadership, transactions).await {
-            Ok(revision) => written = revision,
+            Ok((revision, refused)) => {
+                written = revision;
+                for txn in &refused {
+                    scheduler.record_refusal(txn, now_ms());
+                    due = Some(Instant::now() + RETRY_DELAY);
+                }
+            }
             Err(Error::Stale(_)) => return,
             Err(e) => {
                 tracing::warn!(error = %e, "a scheduling round failed; retrying");
@@ -151,29 +157,39 @@ async fn sleep_or_pend(due: Option<Instant>) {
     }
 }
 
-/// Writes a round's transactions, and returns the revision of the last change.
-async fn commit(client: &Client, leadership: &Lock, txns: Vec<Transaction>) -> Result<i64, Error> {
-    let (mut txns, mut writes, mut written) = (txns.into_iter(), JoinSet::new(), 0);
+/// Writes a round's transactions. Returns the revision of the last change, and the transactions that
+/// the cluster refused, which stop no other.
+async fn commit(
+    client: &Client,
+    leadership: &Lock,
+    txns: Vec<Transaction>,
+) -> Result<(i64, Vec<Transaction>), Error> {
+    let (mut txns, mut writes) = (txns.into_iter(), JoinSet::new());
+    let (mut written, mut refused) = (0, Vec::new());
     loop {
-        for Transaction { events, conditions, changes } in
-            txns.by_ref().take(WRITES_MAX - writes.len())
-        {
+        for txn in txns.by_ref().take(WRITES_MAX - writes.len()) {
             let (client, sequencer) = (client.clone(), leadership.sequencer().clone());
             writes.spawn(async move {
-                // The mirror never sees the revision of a transaction that changes nothing.
-                let has_changes = !changes.is_empty();
-                let write = client.write_if(conditions, changes, Some(&sequencer));
-                let timed_out = |_| Error::Unavailable("timed out".into());
-                let done =
-                    tokio::time::timeout(WRITE_TIMEOUT, write).await.map_err(timed_out)??;
-                // If a condition failed, the conflicting change triggers another round.
-                if done.is_some() {
-                    events.iter().for_each(JobEvent::log);
-                }
-                Ok::<i64, Error>(done.filter(|_| has_changes).unwrap_or(0))
+                let write =
+                    client.write_if(txn.conditions.clone(), txn.changes.clone(), Some(&sequencer));
+                let done = tokio::time::timeout(WRITE_TIMEOUT, write).await;
+                (txn, done.unwrap_or_else(|_| Err(Error::Unavailable("timed out".into()))))
             });
         }
-        let Some(done) = writes.join_next().await else { return Ok(written) };
-        written = written.max(done.map_err(|e| Error::Unavailable(e.to_string()))??);
+        let Some(done) = writes.join_next().await else { return Ok((written, refused)) };
+        match done.map_err(|e| Error::Unavailable(e.to_string()))? {
+            (txn, Ok(Some(revision))) => {
+                txn.events.iter().for_each(JobEvent::log);
+                // The mirror never sees the revision of a transaction that changes nothing.
+                written = written.max(if txn.changes.is_empty() { 0 } else { revision });
+            }
+            // The conflicting change triggers another round.
+            (_, Ok(None)) => {}
+            (txn, Err(error @ Error::Refused(_))) => {
+                tracing::warn!(job = txn.job(), %error, "the cluster refused a write of the scheduler; will retry");
+                refused.push(txn);
+            }
+            (_, Err(error)) => return Err(error),
+        }
     }
 }

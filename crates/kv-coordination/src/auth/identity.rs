@@ -97,6 +97,19 @@ impl UserId {
         self.number
     }
 
+    /// Encodes the identity, for a node that will check its rights again later.
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(&(&*self.name, self.number, self.revocation.as_deref()))
+            .unwrap_or_default()
+    }
+
+    /// Decodes the result of [`UserId::encode`]. The caller must have verified where it comes from.
+    pub fn decode(bytes: &[u8]) -> Option<UserId> {
+        let (name, number, revocation): (String, u64, Option<String>) =
+            serde_json::from_slice(bytes).ok()?;
+        Some(UserId { name: name.into(), number, revocation: revocation.map(Into::into) })
+    }
+
     /// Returns whether this user still exists. A new password changes a user's number too, so a
     /// different number proves nothing without a recorded deletion.
     pub fn exists(&self, users: &AuthStore) -> bool {

@@ -152,6 +152,15 @@ impl Keyring {
         Ok(Bytes::copy_from_slice(&derive(&self.current()?, "signing")))
     }
 
+    pub fn signing_secrets(&self) -> Vec<Bytes> {
+        self.keys
+            .iter()
+            .rev()
+            .flatten()
+            .map(|key| Bytes::copy_from_slice(&derive(key, "signing")))
+            .collect()
+    }
+
     /// Adds a data key, and rewraps every key that this node can open with only `masters`. Other
     /// keys are unchanged, because their master key may be recovered.
     pub fn rotated(&self, masters: &MasterKeys) -> Result<Keyring> {

@@ -114,6 +114,12 @@ impl Sealer {
         if keyring.is_empty() { Ok(users.secret.clone()) } else { keyring.signing_secret() }
     }
 
+    /// Returns every secret that has signed tickets, newest first. The earlier ones must admit nobody.
+    pub fn signing_secrets(&self, users: &AuthStore) -> Vec<Bytes> {
+        let sealed = self.keyring().map(|keyring| keyring.signing_secrets()).unwrap_or_default();
+        [sealed, vec![users.secret.clone()]].concat()
+    }
+
     /// Returns the value to store under `name`, sealed if the cluster is. Run a read barrier first,
     /// or this node may not yet know that the cluster is sealed.
     pub fn seal(&self, name: &[u8], value: &[u8]) -> Result<Bytes> {

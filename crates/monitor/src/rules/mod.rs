@@ -16,6 +16,7 @@ use notifier::Notifier;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
+use synod_metrics::progress::Progress;
 use synod_monitor_rules::{
     Alert, AlertState, RestoreOptions, Rule, RuleEnvironment, RuleGroup, RuleStorage,
     scheduled_time,
@@ -26,6 +27,8 @@ use tokio::task::JoinHandle;
 
 /// Poll interval for reloaded rules.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time without progress after which the loop counts as stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(1800);
 /// Resend interval of firing alerts, in milliseconds.
 const RESEND_MS: i64 = 60_000;
 
@@ -300,7 +303,9 @@ async fn run_group(monitor: Monitor, group: Arc<GroupHandle>, interval: i64) {
     let (file, name) = (&group.file, &group.name);
     let mut last = scheduled_time(file, name, interval, now_ms());
     let mut rounds = 0u32;
+    let progress = Progress::new("rule evaluation");
     loop {
+        progress.expect_within(STALLED_AFTER + Duration::from_millis(interval.unsigned_abs()));
         // Never wait longer than the interval, even if the clock was set back.
         let wait = (last + interval - now_ms()).clamp(0, interval);
         tokio::time::sleep(Duration::from_millis(wait as u64)).await;

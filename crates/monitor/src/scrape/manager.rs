@@ -17,6 +17,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime};
+use synod_metrics::progress::Progress;
 use synod_promql::Labels;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -24,6 +25,8 @@ use tokio::time::MissedTickBehavior;
 
 /// Poll interval for the target list.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time without progress after which the loop counts as stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(300);
 /// Retry delay for a job that failed to start.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Poll interval while waiting for log replay.
@@ -123,7 +126,9 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
     log_failures(&failed, &JobFailures::new());
     let (mut tried, mut reread) = (Instant::now(), Instant::now());
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    let progress = Progress::new("the discovery of scrape targets");
     loop {
+        progress.expect_within(STALLED_AFTER);
         ticker.tick().await;
         let latest = monitor.config();
         let retry = !failed.is_empty() && tried.elapsed() > RETRY_DELAY;
@@ -321,7 +326,9 @@ async fn scrape_loop(
     tokio::time::sleep(Duration::from_millis(offset_ms)).await;
     let mut ticker = tokio::time::interval(target.interval);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let progress = Progress::new("scraping");
     loop {
+        progress.expect_within(STALLED_AFTER + 2 * target.interval);
         ticker.tick().await;
         let started = Instant::now();
         let timestamp_ms = now_ms();

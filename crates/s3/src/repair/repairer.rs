@@ -15,6 +15,7 @@ use crate::time;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_kv_coordination::txn::{mod_revision_eq, single_key};
+use synod_metrics::progress::Progress;
 use synod_s3_placement::{Candidate, RebalanceStep, Redundancy, plan_rebalance, read_order};
 use tokio::sync::mpsc;
 
@@ -44,6 +45,8 @@ pub const PAGE_SIZE: usize = 500;
 const AUDIT_PAUSE_FACTOR: u32 = 10;
 /// The number of failed repairs rechecked per loop iteration.
 const RECHECK_BATCH_SIZE: usize = 20;
+/// The time without progress after which repair counts as stalled. An audit reads all metadata.
+const STALLED_AFTER: Duration = Duration::from_secs(3_600);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// A repair that has been failing for this long is retried only in full rounds, since the cause is
 /// no longer that its source nodes are starting.
@@ -58,6 +61,7 @@ pub async fn run(ctx: Arc<StoreContext>, mut corrupt: mpsc::Receiver<BlobId>) {
     let store = repairer.ctx.store.clone();
     tokio::spawn(run_blocking(move || store.scan_usage()));
     loop {
+        repairer.progress.expect_within(STALLED_AFTER);
         let store = repairer.ctx.store.clone();
         if let Ok(room) = run_blocking(move || store.disk_space()).await {
             repairer.ctx.repair.set_disk_space(room);
@@ -147,6 +151,7 @@ struct Repairer {
     scrubbed_until: u64,
     /// Whether the last round has left a blob that may need another step.
     is_rebalancing: bool,
+    progress: Progress,
 }
 
 impl Repairer {
@@ -157,6 +162,7 @@ impl Repairer {
             recheck_cursor: BlobId([0; 16]),
             scrubbed_until,
             is_rebalancing: false,
+            progress: Progress::new("object repair"),
         }
     }
 
@@ -202,6 +208,7 @@ impl Repairer {
             self.ctx.keys.page(prefix.clone(), tombstone_prefix(&self.ctx.name), PAGE_SIZE).await?;
         self.ctx.repair.set_missing(entries.len());
         for entry in entries {
+            self.progress.expect_within(STALLED_AFTER);
             let name = String::from_utf8_lossy(&entry.key[prefix.len()..]).into_owned();
             if let Ok(blob) = name.parse::<BlobId>() {
                 if self.ctx.repair.failing_for(blob).is_some_and(|lost| lost > LOST_AFTER) {
@@ -252,6 +259,7 @@ impl Repairer {
             from = keys::successor(&last.key);
             let nodes = self.rebalanced_nodes().await?;
             for pair in &page {
+                self.progress.expect_within(STALLED_AFTER);
                 let Some((blob, record)) = read_record(pair)? else { continue };
                 let record = self.rebalance(&nodes, blob, record, pair.revision).await?;
                 decided &= !awaits_new_holder(&record, &nodes);

@@ -17,14 +17,14 @@ use synod_jobs::{Job, JobConstraint};
 use synod_testkit::skip;
 
 /// Runs commands as one user, whose password is its name. An empty name means no user.
-struct User<'a> {
-    endpoints: &'a str,
-    name: &'a str,
+pub struct User<'a> {
+    pub endpoints: &'a str,
+    pub name: &'a str,
 }
 
 impl User<'_> {
     /// Runs a command whose words are separated by spaces, and returns all that it printed.
-    fn run(&self, line: &str) -> Result<String, String> {
+    pub fn run(&self, line: &str) -> Result<String, String> {
         let mut words: Vec<&str> = line.split(' ').collect();
         let login = format!("--user={0}:{0}", self.name);
         if !self.name.is_empty() {
@@ -36,18 +36,18 @@ impl User<'_> {
     }
 
     #[track_caller]
-    fn ok(&self, line: &str) -> String {
+    pub fn ok(&self, line: &str) -> String {
         self.run(line).unwrap_or_else(|error| panic!("{}: synod {line}: {error}", self.name))
     }
 
     #[track_caller]
-    fn fails(&self, line: &str, reason: &str) {
+    pub fn fails(&self, line: &str, reason: &str) {
         let result = self.run(line);
         let is_refused = result.as_ref().is_err_and(|error| error.contains(reason));
         assert!(is_refused, "{}: synod {line}: expected {reason:?}, got {result:?}", self.name);
     }
 
-    fn status(&self, job: &str) -> Value {
+    pub fn status(&self, job: &str) -> Value {
         let printed = self.ok(&format!("job status {job} --output json"));
         serde_json::from_str(&printed).expect(&printed)
     }
@@ -57,7 +57,7 @@ impl User<'_> {
     }
 
     /// Sends a request to the node, and returns the status and the body.
-    fn request(&self, method: &str, path: &str, body: &str) -> (u16, String) {
+    pub fn request(&self, method: &str, path: &str, body: &str) -> (u16, String) {
         let login = BASE64_STANDARD.encode(format!("{0}:{0}", self.name));
         let headers = format!("Authorization: Basic {login}\r\n");
         let address = self.endpoints.trim_start_matches("http://");
@@ -79,7 +79,7 @@ impl User<'_> {
     }
 
     /// Pushes an image without layers as `NAME:1`, and returns the status of the last request.
-    fn push(&self, cluster: &Cluster, name: &str) -> u16 {
+    pub fn push(&self, cluster: &Cluster, name: &str) -> u16 {
         let config = json!({ "config": { "Cmd": [self.name], "Volumes": { "/data": {} } } });
         let config = config.to_string().into_bytes();
         let digest = format!("sha256:{:x}", Sha256::digest(&config));
@@ -99,11 +99,15 @@ fn wait_for_node(user: &User<'_>) {
 
 /// Starts a node with two cores, on which `ann` has the application `shop`, `bob` has `blog`, `cy`
 /// has `wiki` for containers only, and `dan` may look at `shop`.
-fn start_with_teams() -> Cluster {
+pub fn start_with_teams() -> Cluster {
+    start_with_teams_and(&[])
+}
+
+pub fn start_with_teams_and(extra: &[&str]) -> Cluster {
     let settings = ["--jobs", "--job-offer", "cores=2", "--bcrypt-cost", "4"];
     let cluster = Cluster::with_settings(
         1,
-        &[&settings[..], &["--listen-s3-urls", "http://127.0.0.1:0"]].concat(),
+        &[&settings[..], &["--listen-s3-urls", "http://127.0.0.1:0"], extra].concat(),
     );
     let endpoints = cluster.endpoints();
     let admin = User { endpoints: &endpoints, name: "" };

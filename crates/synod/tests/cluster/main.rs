@@ -49,6 +49,7 @@ mod members;
 mod memory_budgets;
 mod monitor;
 mod monitor_crashes;
+mod neighbours;
 mod node_starts;
 mod objects;
 mod objects_faults;

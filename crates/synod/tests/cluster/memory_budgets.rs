@@ -27,10 +27,10 @@ type RequestResult = Result<(), String>;
 type Limit<'a> = (&'a str, usize, usize, &'a str, &'a dyn Fn(usize) -> RequestResult);
 
 /// A control group that limits memory. It is removed on drop, if it is empty by then.
-struct MemoryCap(PathBuf);
+pub struct MemoryCap(pub PathBuf);
 
 impl MemoryCap {
-    fn new(name: &str, bytes: usize) -> MemoryCap {
+    pub fn new(name: &str, bytes: usize) -> MemoryCap {
         require_root("limit a node's memory");
         let (parent, file) = match Path::new("/sys/fs/cgroup/memory") {
             v1 if v1.exists() => (v1, "memory.limit_in_bytes"),

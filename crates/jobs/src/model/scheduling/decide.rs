@@ -43,6 +43,27 @@ pub struct Transaction {
     pub changes: Vec<Change>,
 }
 
+impl Transaction {
+    /// Returns the keys that it writes or deletes, except the fence, which belongs to no job.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &String> {
+        let keys = self.changes.iter().map(|change| match change {
+            Change::Put(key, ..) | Change::Delete(key) | Change::DeleteAll(key) => key,
+        });
+        keys.filter(|key| *key != keys::PLACEMENT_FENCE)
+    }
+
+    /// Returns the first job that it changes.
+    pub fn job(&self) -> Option<String> {
+        self.keys().find_map(|key| {
+            super::incremental::job_of(&keys::parse(key.as_bytes())?).map(str::to_owned)
+        })
+    }
+
+    pub(crate) fn is_refused(&self, view: &JobSnapshot) -> bool {
+        self.keys().any(|key| view.refused_keys.contains(key))
+    }
+}
+
 /// Returns the transactions to write now. They are independent of each other.
 pub(crate) fn decide(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
     let mut txns = handle_lost_tasks(view, now_ms);
@@ -51,6 +72,7 @@ pub(crate) fn decide(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
     txns.extend(stop_unwanted_tasks(view));
     txns.extend(drain::transactions(view));
     txns.extend(rollout::transactions(view, now_ms));
+    txns.retain(|txn| !txn.is_refused(view));
     // Place tasks only after lost ones have been marked as pending.
     if txns.is_empty()
         && let Some(state) = view.state_if_pending(now_ms)
@@ -65,6 +87,7 @@ pub(crate) fn decide(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
     }
     txns.extend(schedule::transactions(view, now_ms));
     txns.extend(prune_finished_jobs(view));
+    txns.retain(|txn| !txn.is_refused(view));
     txns.truncate(TRANSACTIONS_MAX);
     txns
 }

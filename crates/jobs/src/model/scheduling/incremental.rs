@@ -21,6 +21,9 @@ use std::sync::Arc;
 use synod_client::{Condition, Entry};
 use synod_jobs_placement::{PRIORITY_GAP, RunningTask, plan};
 
+/// The delay before a write that the cluster has refused is tried again, ms.
+const REFUSED_RETRY_MS: u64 = 2_000;
+
 /// A reason to wake a parked family.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Trigger {
@@ -75,6 +78,8 @@ pub struct Scheduler {
     /// The parked jobs that have ended: the revision of each record, and its name.
     finished: BTreeSet<(i64, String)>,
     autoscaler: Autoscaler,
+    /// When the view's refused keys are tried again, Unix time, ms.
+    retry_ms: Option<u64>,
     queries: BTreeMap<String, String>,
 }
 
@@ -83,7 +88,7 @@ fn family_of(job: &str) -> &str {
 }
 
 /// Returns the job that a key belongs to.
-fn job_of(key: &Key) -> Option<&str> {
+pub(crate) fn job_of(key: &Key) -> Option<&str> {
     match key {
         Key::Job(job) | Key::Task(job, _) | Key::Grant(_, job, _) => Some(job),
         _ => None,
@@ -149,8 +154,23 @@ impl Scheduler {
         &self.queries
     }
 
+    /// Holds back the keys of a transaction that the cluster has refused for a while, so that the
+    /// other jobs go on.
+    pub fn record_refusal(&mut self, txn: &Transaction, now_ms: u64) {
+        self.view.refused_keys.extend(txn.keys().cloned());
+        self.retry_ms.get_or_insert(now_ms + REFUSED_RETRY_MS);
+    }
+
     /// Decides what to write now.
     pub fn round(&mut self, now_ms: u64) -> Round {
+        // The clock may have been set back.
+        if self
+            .retry_ms
+            .take_if(|at_ms| !(now_ms + 1..=now_ms + REFUSED_RETRY_MS).contains(at_ms))
+            .is_some()
+        {
+            self.view.refused_keys.clear();
+        }
         self.fire_range(Trigger::Time(0)..=Trigger::Time(now_ms));
         let volumes: Vec<Trigger> =
             volume_names(&self.view).cloned().map(Trigger::Volume).collect();
@@ -160,6 +180,7 @@ impl Scheduler {
         let view = &self.view;
         let examined = view.jobs.len() + view.tasks.len() + view.grants.len() + view.volumes.len();
         let mut transactions = self.autoscaler.transactions(view, now_ms);
+        transactions.retain(|txn| !txn.is_refused(view));
         let decided = decide(view, now_ms);
         let is_complete = decided.len() < TRANSACTIONS_MAX;
         transactions.extend(decided);
@@ -170,7 +191,12 @@ impl Scheduler {
             Some(Trigger::Time(at_ms)) => Some(at_ms.saturating_sub(now_ms).clamp(1, TIMER_MAX_MS)),
             _ => None,
         };
-        let timer_ms = self.view.next_timer_ms(now_ms).into_iter().chain(parked_timer_ms).min();
+        let timers = [
+            self.view.next_timer_ms(now_ms),
+            parked_timer_ms,
+            self.retry_ms.map(|at_ms| at_ms - now_ms),
+        ];
+        let timer_ms = timers.into_iter().flatten().min();
         Round { transactions, timer_ms, examined }
     }
 
@@ -259,8 +285,10 @@ impl Scheduler {
     fn park_settled(&mut self, transactions: &[Transaction], now_ms: u64) {
         let mut busy = unsettled_families(&self.view);
         // Each transaction about a job is conditional on one of its keys.
-        for condition in transactions.iter().flat_map(|txn| &txn.conditions) {
-            let (Condition::Created(key, _) | Condition::Modified(key, _)) = condition;
+        let conditions = transactions.iter().flat_map(|txn| &txn.conditions);
+        let compared =
+            conditions.map(|(Condition::Created(key, _) | Condition::Modified(key, _))| key);
+        for key in compared.chain(&self.view.refused_keys) {
             let key = keys::parse(key.as_bytes());
             busy.extend(key.as_ref().and_then(job_of).map(|job| family_of(job).to_owned()));
         }

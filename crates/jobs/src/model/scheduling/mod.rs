@@ -6,3 +6,5 @@ pub(crate) mod dry_run;
 pub(crate) mod every_node;
 pub mod incremental;
 pub(crate) mod mass_loss;
+pub mod oom;
+pub mod stall;

@@ -1,9 +1,13 @@
 //! An application's record: its quotas, and what its containers may do.
 
-use crate::{Job, JobRecord, JobSnapshot, Overlap};
+use crate::{Job, JobRecord, JobSnapshot, Overlap, RELAY_PORT, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs_placement::format_bytes;
+use synod_oci::ContainerOptions;
+
+const DEFAULT_DUMP_TIME_S: u64 = 2 * 3_600;
+const DEFAULT_DUMP_BYTES: u64 = 256 << 30;
 
 /// What an administrator has decided for an application. One without a record has the default.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
@@ -12,8 +16,13 @@ pub struct Application {
     pub quota: Amounts,
     /// The capabilities beyond Docker's defaults that its team may add, without `CAP_`.
     pub capabilities: BTreeSet<String>,
-    /// The ranges of fixed ports that its team may publish. `None` allows any free port.
+    /// The ranges of ports that its team may publish, where 0 stands for the dynamic ones. `None`
+    /// allows any free port.
     pub host_ports: Option<Vec<(u16, u16)>>,
+    /// The time that all its dumps may take in one backup, s.
+    pub dump_time_s: Option<u64>,
+    /// The size that all its dumps may have in one backup.
+    pub dump_bytes: Option<u64>,
 }
 
 /// Quotas, or usage. A resource that is absent has no quota.
@@ -88,7 +97,45 @@ impl Application {
         ))
     }
 
-    /// Returns whether [`JobSnapshot::check_job_quotas`] needs to see all jobs.
+    /// Returns the seconds and the bytes that its dumps may take in one backup.
+    pub fn dump_limits(&self) -> (u64, u64) {
+        (
+            self.dump_time_s.unwrap_or(DEFAULT_DUMP_TIME_S),
+            self.dump_bytes.unwrap_or(DEFAULT_DUMP_BYTES),
+        )
+    }
+
+    /// Checks the capabilities and host ports that a team asks for.
+    pub fn check_privileges(&self, job: &Job) -> Result<(), String> {
+        let ask = format!(
+            "an administrator can allow it with `synod application set {}",
+            job.application_name()
+        );
+        let added = job.isolation.iter().flat_map(|isolation| &isolation.container.cap_add);
+        let beyond_docker = added.filter(|name| !ContainerOptions::is_default_in_docker(name));
+        let mut names = beyond_docker.map(|name| name.trim_start_matches("CAP_"));
+        if let Some(name) = names.find(|name| !self.capabilities.contains(*name)) {
+            return Err(format!(
+                "the application may not add the capability {name}; {ask} --capabilities`"
+            ));
+        }
+        let Some(ranges) = &self.host_ports else { return Ok(()) };
+        for port in job.extras.ports.iter().filter(|port| {
+            port.name != RELAY_PORT || port.number.is_some() || job.isolation.is_none()
+        }) {
+            if !ranges
+                .iter()
+                .any(|(first, last)| (*first..=*last).contains(&port.number.unwrap_or(0)))
+            {
+                let port =
+                    port.number.map_or("a dynamic port".into(), |number| format!("port {number}"));
+                return Err(format!("the application may not publish {port}; {ask} --host-ports`"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether checking its quotas takes a snapshot of all jobs.
     pub fn limits_jobs(&self) -> bool {
         self.quota.keys().any(|kind| *kind <= QuotaKind::Jobs)
     }
@@ -111,15 +158,41 @@ impl JobSnapshot {
         })
     }
 
+    fn schedule_of<'a>(&self, run: &'a Job) -> Option<&'a str> {
+        let (name, _) = run.name.rsplit_once('.')?;
+        let schedule = &self.jobs.get(name)?.record.job;
+        let is_alike = (schedule.memory, schedule.cores_milli, schedule.count)
+            == (run.memory, run.cores_milli, run.count);
+        (schedule.schedule.is_some() && is_alike).then_some(name)
+    }
+
     fn sum_reservations<'a>(&self, records: impl Iterator<Item = &'a JobRecord>) -> Amounts {
         let mut sums = [0_u64; 3];
-        for record in records {
+        let records: BTreeMap<&str, &JobRecord> =
+            records.map(|record| (&*record.job.name, record)).collect();
+        // While a schedule has a run, the run stands for it.
+        let runs = records
+            .values()
+            .filter(|record| !record.job.is_service && record.job.schedule.is_none());
+        let running: BTreeSet<&str> = runs.filter_map(|run| self.schedule_of(&run.job)).collect();
+        let is_represented = |record: &JobRecord| {
+            running.contains(&*record.job.name)
+                && self.jobs.get(&record.job.name).is_some_and(|stored| stored.record == *record)
+        };
+        for record in records.values().filter(|record| !is_represented(record)) {
             let job = &record.job;
             let tasks = match &job.scaling {
                 Some(scaling) => u64::from(scaling.max.max(job.count)),
                 None if job.every_node => self.offers.len().max(1) as u64,
                 None => job.count.into(),
             };
+            // Surplus instances stay until the rollout lets them go. It may add one of its own.
+            let placed = self.tasks.range((job.name.clone(), 0)..=(job.name.clone(), u32::MAX));
+            let is_placed = |state: &TaskState| {
+                matches!(state, TaskState::Granted { .. } | TaskState::Running { .. })
+            };
+            let placed = placed.filter(|(_, task)| is_placed(&task.record.state)).count() as u64;
+            let tasks = tasks.max(placed.saturating_sub(1));
             // A rollout may return to the previous version.
             let previous = record.rollout.previous.iter().filter(|_| record.rollout.in_progress);
             let specs = || previous.clone().map(|version| &version.job).chain([job]);
@@ -139,7 +212,17 @@ impl JobSnapshot {
         if !application.limits_jobs() {
             return Ok(());
         }
-        if record.job.schedule.as_ref().is_some_and(|schedule| schedule.overlap == Overlap::Allow) {
+        let overlaps = |record: &JobRecord| {
+            !record.stopped
+                && record
+                    .job
+                    .schedule
+                    .as_ref()
+                    .is_some_and(|schedule| schedule.overlap == Overlap::Allow)
+        };
+        if overlaps(record)
+            && !self.jobs.get(&record.job.name).is_some_and(|stored| overlaps(&stored.record))
+        {
             return Err(format!(
                 "application {name} has a quota, so the runs of a schedule must not overlap"
             ));

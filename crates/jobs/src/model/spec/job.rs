@@ -27,6 +27,10 @@ const DEFAULT_MIN_HEALTHY_MS: u64 = 10_000;
 const MIN_HEALTHY_MS_MAX: u64 = 3_600_000;
 /// Maximum combined size of a job's command and environment, bytes.
 const COMMAND_BYTES_MAX: usize = 256 << 10;
+/// Maximum size of a spec as JSON, bytes. The scheduler must be able to write the job's record in one
+/// request, and that of a service or a schedule holds or comes with several specs.
+const SPEC_BYTES_MAX: usize = 1 << 20;
+const SERVICE_SPEC_BYTES_MAX: usize = 384 << 10;
 
 /// A job: a command that runs as one task or as many.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
@@ -280,6 +284,7 @@ impl Job {
             isolation.validate(self)?;
         }
         self.validate_command()?;
+        self.validate_size()?;
         let max_tasks = if self.gang { GANG_MAX } else { TASKS_MAX };
         let together = if self.gang { " that start together" } else { "" };
         if self.count == 0 || self.count > max_tasks {
@@ -333,6 +338,21 @@ impl Job {
         self.validate_lifecycle()?;
         self.preferences.validate()?;
         self.resources().validate()
+    }
+
+    fn validate_size(&self) -> Result<(), String> {
+        let limit = if self.is_service || self.schedule.is_some() {
+            SERVICE_SPEC_BYTES_MAX
+        } else {
+            SPEC_BYTES_MAX
+        };
+        match crate::model::state::records::encode(self).len() {
+            bytes if bytes > limit => Err(format!(
+                "job {:?}: its spec has {bytes} bytes as JSON, over the limit of {limit}",
+                self.name
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// Checks that the commands and the environment can be passed to a process.

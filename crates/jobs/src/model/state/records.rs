@@ -230,6 +230,9 @@ pub enum RunEnd {
 }
 
 impl RunEnd {
+    /// The task was killed below its own limit, because its machine ran out of memory.
+    pub const MACHINE_OUT_OF_MEMORY: RunEnd = RunEnd::OutOfMemory { limit: 0 };
+
     /// Returns whether the task exited with code 0.
     pub fn is_success(&self) -> bool {
         *self == RunEnd::Exited { code: 0 }
@@ -242,6 +245,10 @@ impl fmt::Display for RunEnd {
             RunEnd::Exited { code: 0 } => write!(f, "done"),
             RunEnd::Exited { code } => write!(f, "failed with exit code {code}"),
             RunEnd::Signalled { signal } => write!(f, "ended by signal {signal}"),
+            RunEnd::OutOfMemory { limit: 0 } => write!(
+                f,
+                "killed because its machine ran out of memory; the task that is furthest over its reservation (--memory) goes first"
+            ),
             RunEnd::OutOfMemory { limit } => {
                 let limit = synod_jobs_placement::format_bytes(*limit);
                 write!(f, "out of memory: its limit is {limit} (--memory)")

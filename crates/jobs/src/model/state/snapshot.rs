@@ -87,6 +87,8 @@ pub struct JobSnapshot {
     pub settled_usage: Arc<SettledUsage>,
     /// The number of those settled jobs that have finished.
     pub settled_finished: usize,
+    /// The keys that the scheduler leaves alone for now, because the cluster refused to write them.
+    pub refused_keys: std::collections::BTreeSet<String>,
 }
 
 /// The prefix that marks a scheduler request as a reservation. No job name starts with it.

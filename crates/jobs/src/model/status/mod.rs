@@ -1,5 +1,6 @@
 //! Reports for people and programs.
 
 pub(crate) mod detail;
+mod noisy;
 pub(crate) mod report;
 pub(crate) mod status_json;

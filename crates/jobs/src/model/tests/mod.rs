@@ -5,6 +5,7 @@ pub(crate) mod fault_simulation;
 mod fleet_simulation;
 pub(crate) mod incremental;
 mod lifecycle;
+mod neighbours;
 pub(crate) mod rollout;
 mod volume;
 mod volume_load;

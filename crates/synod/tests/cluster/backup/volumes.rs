@@ -310,3 +310,32 @@ fn namesake_gets_neither_the_volume_nor_the_job_of_another_application() {
     wait_for("the takeover", WITHIN, || try_synod(&at, &taking, &[]));
     assert_eq!(rows(&at, "blog-db"), "private");
 }
+
+#[test]
+fn endless_dumps_fail_alone() {
+    let (target, _cluster, at) = start();
+    deploy(&at, &target, "orders");
+    write(&at, "orders", "saved");
+    for (application, limit, dump) in [
+        ("slow", "--dump-time 2s", "while sleep 0.2; do echo; done"),
+        ("fast", "--dump-size 1MiB", "yes"),
+    ] {
+        succeeds(&at, &format!("application set {application} {limit}"), &[]);
+        let line = format!(
+            "deploy db --application {application} --volume {application}-data --no-port --cores 0.01"
+        );
+        succeeds(
+            &at,
+            &line,
+            &[&format!("--env=SYNOD_BACKUP_DUMP={dump}"), "--command", "sleep", "600"],
+        );
+    }
+    let error = target.run(&at, "create").unwrap_err();
+    assert!(
+        error.contains("set slow --dump-time") && error.contains("set fast --dump-size"),
+        "{error}"
+    );
+    write(&at, "orders", "newer");
+    target.run(&at, "recover --service orders --replace").unwrap();
+    assert_eq!(rows(&at, "orders"), "saved");
+}

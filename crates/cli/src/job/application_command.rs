@@ -1,0 +1,296 @@
+//! `synod application`: shows and sets the quotas and privileges of applications.
+
+use super::spec_args::parse_seconds;
+use super::with_timeout;
+use crate::CliResult;
+use crate::client::{ConnectArgs, table};
+use clap::{Args, Subcommand};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use synod_jobs::api::ApplicationStatus;
+use synod_jobs::model::spec::units::{parse_bytes, parse_cores};
+use synod_jobs::{Application, JobChange, JobClient, QuotaKind};
+use synod_jobs_placement::format_bytes;
+use synod_oci::ContainerOptions;
+use synod_supervisor::{line, note};
+
+/// Arguments of `synod application`.
+#[derive(Args)]
+pub struct ApplicationArgs {
+    #[command(subcommand)]
+    command: Option<ApplicationCommand>,
+    #[command(flatten)]
+    connect: ConnectArgs,
+}
+
+#[derive(Subcommand)]
+enum ApplicationCommand {
+    /// List the applications, with what they use of their quotas (the default)
+    List,
+    /// Show an application's owners, quotas, usage and privileges
+    Show {
+        /// Application name
+        name: String,
+    },
+    /// Set an application's quotas and privileges. What you omit stays as it is, and `none` removes a
+    /// quota
+    Set(Box<SetArgs>),
+    /// Remove all of an application's quotas and privileges. Its jobs and data stay
+    Reset {
+        /// Application name
+        name: String,
+    },
+}
+
+#[derive(Args)]
+struct SetArgs {
+    /// Application name
+    name: String,
+    /// Memory that its jobs may reserve, such as 8GiB
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<String>,
+    /// Cores that its jobs may reserve, such as 2.5
+    #[arg(long, value_name = "CORES")]
+    cpu: Option<String>,
+    /// Jobs and services that it may have at once
+    #[arg(long, value_name = "COUNT")]
+    jobs: Option<String>,
+    /// Size of its secret files
+    #[arg(long, value_name = "SIZE")]
+    files: Option<String>,
+    /// Size of its images in the registry
+    #[arg(long, value_name = "SIZE")]
+    images: Option<String>,
+    /// Size of its volumes and of its containers' writable layers
+    #[arg(long, value_name = "SIZE")]
+    volumes: Option<String>,
+    /// Size of its part of the log archive
+    #[arg(long, value_name = "SIZE")]
+    logs: Option<String>,
+    /// Series that are scraped from its services
+    #[arg(long, value_name = "COUNT")]
+    series: Option<String>,
+    /// Time that its dumps may take in one backup [default: 2h]
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    dump_time: Option<u64>,
+    /// Size that its dumps may have in one backup [default: 256GiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    dump_size: Option<u64>,
+    /// Capabilities that its team may add to Docker's defaults, such as NET_ADMIN,SYS_PTRACE [default: none]
+    #[arg(long, value_name = "LIST")]
+    capabilities: Option<String>,
+    /// Ports that its team may publish on the machines, such as dynamic,8080-8089; or none [default: any]
+    #[arg(long, value_name = "LIST")]
+    host_ports: Option<String>,
+}
+
+fn list_items(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim).filter(move |_| text != "none")
+}
+
+fn parse_capabilities(text: &str) -> CliResult<BTreeSet<String>> {
+    let parse = |name: &str| {
+        let name = name.to_ascii_uppercase().trim_start_matches("CAP_").to_owned();
+        match ContainerOptions::may_add(&format!("CAP_{name}")) {
+            true => Ok(name),
+            false => Err(format!("--capabilities: no container can have the capability {name:?}")),
+        }
+    };
+    list_items(text).map(parse).collect()
+}
+
+fn parse_host_ports(text: &str) -> CliResult<Option<Vec<(u16, u16)>>> {
+    let parse = |item: &str| {
+        let (first, last) = item.split_once('-').unwrap_or((item, item));
+        let range = first
+            .parse()
+            .ok()
+            .zip(last.parse().ok())
+            .filter(|(first, last)| (1..=*last).contains(first));
+        range.or((item == "dynamic").then_some((0, 0))).ok_or_else(|| {
+            format!("--host-ports: {item:?} is not a port, a range such as 8080-8089, or `dynamic`")
+        })
+    };
+    (text != "any").then(|| list_items(text).map(parse).collect()).transpose()
+}
+
+fn format_host_ports(ranges: &[(u16, u16)]) -> Vec<String> {
+    let format = |range: &(u16, u16)| match range {
+        (0, 0) => "dynamic".into(),
+        (first, last) if first == last => first.to_string(),
+        (first, last) => format!("{first}-{last}"),
+    };
+    ranges.iter().map(format).collect()
+}
+
+impl SetArgs {
+    fn apply(&self, mut record: Application) -> CliResult<Application> {
+        let SetArgs { memory, cpu, jobs, files, images, volumes, logs, series, .. } = self;
+        for (kind, text) in QuotaKind::ALL
+            .into_iter()
+            .zip([memory, cpu, jobs, files, images, volumes, logs, series])
+        {
+            let Some(text) = text else { continue };
+            let amount = match kind {
+                _ if text == "none" => {
+                    record.quota.remove(&kind);
+                    continue;
+                }
+                QuotaKind::Cpu => parse_cores(text),
+                QuotaKind::Jobs | QuotaKind::Series => {
+                    text.parse().map_err(|_| format!("{text:?} is not a whole number"))
+                }
+                _ => parse_bytes(text)
+                    .map_err(|_| format!("{text:?} is not a size such as 300MiB or 2GiB")),
+            };
+            record
+                .quota
+                .insert(kind, amount.map_err(|reason| format!("--{}: {reason}", kind.name()))?);
+        }
+        if let Some(text) = &self.capabilities {
+            record.capabilities = parse_capabilities(text)?;
+        }
+        if let Some(text) = &self.host_ports {
+            record.host_ports = parse_host_ports(text)?;
+        }
+        record.dump_time_s = self.dump_time.or(record.dump_time_s);
+        record.dump_bytes = self.dump_size.or(record.dump_bytes);
+        Ok(record)
+    }
+}
+
+/// Runs `synod application`.
+pub fn run(ApplicationArgs { command, connect }: ApplicationArgs) -> CliResult {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|e| format!("cannot start a runtime: {e}"))?.block_on(async {
+        let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
+        let find = async |name: &str| {
+            Ok::<_, String>(with_timeout(&connect, jobs.applications(Some(name))).await?.pop())
+        };
+        let existing = async |name: &str| {
+            find(name).await?.ok_or_else(|| {
+                format!("application {name:?} not found; see `synod application list`")
+            })
+        };
+        let (name, application) = match command.unwrap_or(ApplicationCommand::List) {
+            ApplicationCommand::List => {
+                list(&connect, &with_timeout(&connect, jobs.applications(None)).await?);
+                return Ok(());
+            }
+            ApplicationCommand::Show { name } => {
+                return existing(&name).await.map(|status| show(&connect, &status));
+            }
+            ApplicationCommand::Reset { name } => (existing(&name).await?.name, None),
+            ApplicationCommand::Set(args) => {
+                let current = find(&args.name).await?;
+                if current.is_none() {
+                    note(&format!("application {} has no jobs and no owner yet", args.name));
+                }
+                let record = args.apply(current.map(|status| status.record).unwrap_or_default())?;
+                (args.name, Some(record))
+            }
+        };
+        with_timeout(
+            &connect,
+            jobs.change(JobChange::SetApplication {
+                name: name.clone(),
+                application,
+                revision: None,
+            }),
+        )
+        .await?;
+        find(&name).await?.iter().for_each(|status| show(&connect, status));
+        Ok(())
+    })
+}
+
+fn usage(status: &ApplicationStatus, kind: QuotaKind) -> String {
+    let used = status.usage.get(&kind).map_or("?".into(), |used| kind.format(*used));
+    match status.record.quota.get(&kind) {
+        Some(quota) => format!("{used} of {}", kind.format(*quota)),
+        None => used,
+    }
+}
+
+fn list(connect: &ConnectArgs, applications: &[ApplicationStatus]) {
+    if connect.is_json() {
+        return applications.iter().for_each(|status| println!("{}", json!(status)));
+    }
+    let row = |status: &ApplicationStatus| {
+        let [memory, cpu, jobs] =
+            [QuotaKind::Memory, QuotaKind::Cpu, QuotaKind::Jobs].map(|kind| usage(status, kind));
+        [status.name.clone(), memory, cpu, jobs, join(status.owners.keys().cloned().collect())]
+    };
+    table::print(
+        ["APPLICATION", "MEMORY", "CPU", "JOBS", "OWNERS"],
+        &applications.iter().map(row).collect::<Vec<_>>(),
+    );
+}
+
+fn join(items: Vec<String>) -> String {
+    if items.is_empty() { "none".into() } else { items.join(", ") }
+}
+
+fn show(connect: &ConnectArgs, status: &ApplicationStatus) {
+    if connect.is_json() {
+        return println!("{}", json!(status));
+    }
+    let roles = |roles: &BTreeMap<String, Vec<String>>| {
+        join(
+            roles
+                .iter()
+                .map(|(role, users)| format!("{role} (users: {})", join(users.clone())))
+                .collect(),
+        )
+    };
+    let (record, (seconds, bytes)) = (&status.record, status.record.dump_limits());
+    let mut rows = vec![
+        ("application".to_owned(), status.name.clone()),
+        ("owners".into(), roles(&status.owners)),
+        ("viewers".into(), roles(&status.viewers)),
+    ];
+    rows.extend(QuotaKind::ALL.map(|kind| {
+        let is_over = status
+            .record
+            .quota
+            .get(&kind)
+            .is_some_and(|quota| status.usage.get(&kind) > Some(quota));
+        (kind.name(), usage(status, kind) + if is_over { " (over its quota)" } else { "" })
+    }));
+    let time = humantime::format_duration(Duration::from_secs(seconds));
+    rows.extend([
+        ("dumps".into(), format!("at most {time} and {} in a backup", format_bytes(bytes))),
+        ("capabilities".into(), join(record.capabilities.iter().cloned().collect())),
+        (
+            "host ports".into(),
+            record
+                .host_ports
+                .as_ref()
+                .map_or("any".into(), |ranges| join(format_host_ports(ranges))),
+        ),
+    ]);
+    for (label, value) in rows {
+        line!("{label:<13} {value}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_are_parsed_or_name_the_bad_item() {
+        let ports = parse_host_ports("dynamic, 80,8080-8089").unwrap().unwrap();
+        assert_eq!(format_host_ports(&ports), ["dynamic", "80", "8080-8089"]);
+        assert_eq!(
+            (parse_host_ports("any"), parse_host_ports("none")),
+            (Ok(None), Ok(Some(vec![])))
+        );
+        for bad in ["0", "9-8", "65536", ""] {
+            assert!(parse_host_ports(bad).is_err(), "{bad}");
+        }
+        assert_eq!(parse_capabilities("cap_net_admin"), Ok(["NET_ADMIN".into()].into()));
+        assert!(parse_capabilities("SYS_ADMIN").unwrap_err().contains("SYS_ADMIN"));
+    }
+}
