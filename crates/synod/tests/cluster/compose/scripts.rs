@@ -79,6 +79,14 @@ fn reference_application_keeps_its_rows_through_mistakes() {
 }
 
 #[test]
+fn reference_application_is_unharmed_by_a_careless_team() {
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    require_program("mkfs.ext4", "apt-get install e2fsprogs");
+    run("careless.py", &["deb/runc"], &[]);
+}
+
+#[test]
 fn containers_run_under_crun_within_their_limits() {
     run("crun.py", &["deb/crun", "deb/libyajl2", "deb/docker.io"], &[]);
 }
