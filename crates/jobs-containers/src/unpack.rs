@@ -36,6 +36,8 @@ const PATHS_MAX: usize = 256 << 20;
 /// on disk, since a directory takes 512 bytes in the archive and a 4 KiB block on disk.
 const CLAIM_STEP: usize = 512 << 10;
 const CLAIM_BYTES: u64 = 8 * CLAIM_STEP as u64;
+/// The space that a directory takes on disk.
+const DIR_BYTES: u64 = 4 << 10;
 /// The read buffer size.
 const READ_BUFFER_BYTES: usize = 256 << 10;
 /// The whiteout prefix, which deletes a lower layer's file. The opaque whiteout below clears a
@@ -98,6 +100,12 @@ struct ClaimingReader<'a, R> {
     remaining: usize,
 }
 
+impl<'a, R> ClaimingReader<'a, R> {
+    fn new(archive: R, dir: &'a Path) -> Self {
+        ClaimingReader { archive, dir, claim: None, remaining: 0 }
+    }
+}
+
 impl<R: Read> Read for ClaimingReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.remaining == 0 {
@@ -141,13 +149,9 @@ pub fn apply_layer(
 ) -> io::Result<()> {
     let mut reader = HashingReader { source, hasher: Context::new(&SHA256), size: 0 };
     let fd = fs::open(root, OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
-    let mut layer = Layer { root: fd, added: BTreeSet::new(), added_bytes: 0, remaining };
-    layer.unpack(ClaimingReader {
-        archive: decompress(&mut reader)?,
-        dir: root,
-        claim: None,
-        remaining: 0,
-    })?;
+    let mut layer =
+        Layer { root: fd, dir: root, added: BTreeSet::new(), added_bytes: 0, remaining };
+    layer.unpack(ClaimingReader::new(decompress(&mut reader)?, root))?;
     // Read the bytes after the end of the archive, so that the digest covers them.
     io::copy(&mut reader, &mut io::sink())?;
     if reader.size != descriptor.size {
@@ -188,6 +192,8 @@ fn decompress<'a>(source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
 /// A layer that is being unpacked.
 struct Layer<'a> {
     root: OwnedFd,
+    /// The path of `root`, for claiming space.
+    dir: &'a Path,
     /// The paths that this layer has added, with their ancestors.
     added: BTreeSet<PathBuf>,
     /// The total length of those paths.
@@ -299,6 +305,8 @@ impl Layer<'_> {
             return Err(ErrorKind::NotFound.into());
         };
         let parent = self.create_dirs(parent)?;
+        // One entry's path can imply two thousand directories.
+        let _claim = synod_disk::claim(self.dir, WriteClass::Bulk, DIR_BYTES)?;
         match fs::mkdirat(&parent, name, DIR_MODE) {
             Err(e) if e != Errno::EXIST => Err(e.into()),
             Err(_) => self.open(path),
@@ -378,7 +386,14 @@ impl Layer<'_> {
         let mode = Mode::from_raw_mode(0o600);
         let file = fs::openat(&location.dir, &location.name, flags | OFlags::CLOEXEC, mode)?;
         let mut file = File::from(file);
-        let size = io::copy(&mut entry.take(*self.remaining + 1), &mut file)?;
+        let is_sparse = entry.header().entry_type() == EntryType::GNUSparse;
+        let mut content = entry.take(*self.remaining + 1);
+        // The holes are written as zeros, but are not among the archive's bytes.
+        let size = if is_sparse {
+            io::copy(&mut ClaimingReader::new(content, self.dir), &mut file)?
+        } else {
+            io::copy(&mut content, &mut file)?
+        };
         *self.remaining = self.remaining.checked_sub(size).ok_or_else(|| {
             let max = BYTES_MAX >> 30;
             invalid(format!("the unpacked image is larger than {max} GiB"))
