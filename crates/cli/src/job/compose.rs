@@ -41,7 +41,7 @@ pub(super) async fn run(
     connect: &ConnectArgs,
     DeployOptions { allow_unplaceable, take_over, min_healthy_ms }: DeployOptions,
 ) -> CliResult {
-    let mut project = load::load(file, args)?;
+    let (mut project, outside_files) = load::load(file, args)?;
     if args.print_config {
         return print_config(&project);
     }
@@ -94,7 +94,7 @@ pub(super) async fn run(
     let view = with_timeout(connect, jobs.view()).await?;
     let steps = plan(&project, &view)?;
     let orphans = synod_compose::orphans(&project, &view);
-    print_plan(connect, args, &project, &steps, &orphans, &missing.names);
+    print_plan(connect, args, &project, &steps, &orphans, &missing.names, &outside_files);
     if let Some(advice) = missing.advice {
         if !args.dry_run {
             return Err(format!("nothing was deployed: {advice}"));
@@ -204,6 +204,7 @@ fn print_plan(
     steps: &[Step<'_>],
     orphans: &[String],
     missing_images: &[String],
+    outside_files: &BTreeSet<String>,
 ) {
     if connect.is_json() {
         let step = |Step { service, action, changes }: &Step<'_>| {
@@ -221,8 +222,12 @@ fn print_plan(
         plan["services"] = steps.iter().map(step).collect();
         plan["orphans"] = json!(orphans);
         plan["missing_images"] = json!(missing_images);
+        plan["outside_files"] = json!(outside_files);
         println!("{plan}");
         return;
+    }
+    for path in outside_files {
+        line!("uses {}, which is outside the project", printable(path));
     }
     for Step { service, action, changes } in steps {
         match changes.is_empty() {

@@ -2,9 +2,11 @@
 
 use super::ComposeArgs;
 use crate::CliResult;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
-use synod_compose::{FILE_BYTES_MAX, Input, PathKind, Project, Variables};
+use synod_compose::{FILE_BYTES_MAX, Input, PathKind, Project, Source, Variables};
 use synod_supervisor::note;
 
 /// File stems for which Docker Compose looks for an override file in the same directory.
@@ -49,7 +51,30 @@ fn override_file(file: &Path) -> Option<PathBuf> {
     candidates.into_iter().find(|path| path.exists())
 }
 
-pub(super) fn load(file: &Path, args: &ComposeArgs) -> CliResult<Project> {
+/// Returns the files and directories whose content a deployment sends to the cluster or builds from.
+fn sources(project: &Project) -> impl Iterator<Item = &String> {
+    let uploads = project.services.iter().flat_map(|service| &service.uploads);
+    let sources = uploads.map(|upload| &upload.source).chain(project.secrets.values().flatten());
+    let files = sources.filter_map(|source| match source {
+        Source::File(path) => Some(path),
+        Source::Text(_) => None,
+    });
+    let builds = project.services.iter().flat_map(|service| &service.build);
+    files.chain(builds.flat_map(|build| build.dockerfile.iter().chain([&build.context])))
+}
+
+/// Returns the real paths of those of `paths` that exist outside the project's directory.
+fn outside(directory: &Path, paths: impl IntoIterator<Item = PathBuf>) -> BTreeSet<String> {
+    let directory = directory.canonicalize().unwrap_or_else(|_| directory.to_owned());
+    let real = paths.into_iter().filter_map(|path| path.canonicalize().ok());
+    real.filter(|path| !path.starts_with(&directory))
+        .map(|path| path.display().to_string())
+        .collect()
+}
+
+/// Returns the project, and the files from outside its directory that it uses. Its author may not be
+/// the user, who may read more. Files that the user has named are left out.
+pub(super) fn load(file: &Path, args: &ComposeArgs) -> CliResult<(Project, BTreeSet<String>)> {
     let mut paths = vec![file.to_owned()];
     paths.extend(args.overrides.iter().cloned());
     if paths.len() == 1
@@ -74,14 +99,23 @@ pub(super) fn load(file: &Path, args: &ComposeArgs) -> CliResult<Project> {
     let environment: Variables = std::env::vars_os()
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
         .collect();
-    Ok(synod_compose::read(&Input {
+    let mut implied = paths.split_off(1 + args.overrides.len());
+    implied.extend(env_paths.iter().filter(|_| args.env_files.is_empty()).cloned());
+    let used = RefCell::new(implied);
+    let project = synod_compose::read(&Input {
         files: &files,
         directory: &directory.to_string_lossy(),
         project_name: args.project_name.as_deref(),
         profiles: &args.profiles,
         environment: &environment,
         env_files: &read_all(&env_paths)?,
-        read_file: &|path: &str| read_text(Path::new(path)),
+        read_file: &|path: &str| {
+            used.borrow_mut().push(path.into());
+            read_text(Path::new(path))
+        },
         path_kind: &path_kind,
-    }))
+    });
+    let used = used.into_inner().into_iter().chain(sources(&project).map(PathBuf::from));
+    let outside_files = outside(&directory, used);
+    Ok((project, outside_files))
 }
