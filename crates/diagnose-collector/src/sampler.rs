@@ -430,6 +430,7 @@ impl SignalSampler {
             backups: (self.config.backups)(),
             backup_warnings: (self.config.backup_warnings)(),
             open_addresses: (self.config.open_addresses)(),
+            image_bucket_roles: crate::image_grants::image_bucket_roles(published.users()),
             exposed_proxies: exposed_proxies(handle),
             certificate_problems: certificate_problems(handle),
             deadlock: history.deadlock.clone(),

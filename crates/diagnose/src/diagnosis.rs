@@ -223,6 +223,13 @@ fn warnings(nodes: &[Node]) -> Vec<Warning> {
             "use the same value on all nodes: a node with a lower value starts elections too early",
         );
     }
+    let roles = reporting(nodes).flat_map(|(_, signals)| &signals.image_bucket_roles);
+    for role in roles.collect::<std::collections::BTreeSet<_>>() {
+        warn(
+            format!("Role {role} lets an application's team overwrite every application's images"),
+            "revoke its permission on synod/s3/synod-images/; `synod role grant-application` covers the team's own images and mounted files",
+        );
+    }
     for (node, signals) in reporting(nodes) {
         let name = &node.name;
         let left_s = signals.certificate_expiry_s - (signals.clock_ms / 1_000) as i64;

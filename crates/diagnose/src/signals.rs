@@ -80,6 +80,9 @@ pub struct Signals {
     pub lost_copies: u64,
     /// Addresses that allow unauthenticated reads and writes without an explicit opt-in.
     pub open_addresses: Vec<String>,
+    /// The roles through which a user of one application may overwrite the images of all.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub image_bucket_roles: Vec<String>,
     /// The node's problem with the sealing of secrets, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sealing: Option<crate::SealingProblem>,
