@@ -1,13 +1,73 @@
 //! The job API's method that reports applications: their records, owners and usage.
 
 use crate::access::granted_applications;
+use crate::log_archive;
+use crate::replica::Replica;
 use crate::service::JobApi;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_http::Caller;
 use synod_jobs::api::{ApplicationStatus, ApplicationsRequest, ApplicationsResponse};
+use synod_jobs::model::state::{keys, records::decode};
 use synod_jobs::permission_keys::jobs_key;
-use synod_jobs::{JobError, JobSnapshot, Scope, Visibility};
+use synod_jobs::{
+    Application, DEFAULT_APPLICATION, JobError, JobSnapshot, QuotaKind, Scope, Visibility,
+};
+use synod_kv_coordination::txn::single_key;
+use synod_kv_runtime::MemberHandle;
+use synod_kv_services::Keyspace;
+use synod_kv_services::file::{QuotaCheck, directory_bytes};
 use synod_kv_state::AuthStore;
+use synod_s3_client::cluster::IMAGES;
+
+/// Returns an application's quota and the function that checks it, from this node's replica.
+pub fn find_quota(first: &MemberHandle, name: &str, kind: QuotaKind) -> Option<(u64, QuotaCheck)> {
+    let stored = first.published().page(&single_key(keys::application(name)), 1, usize::MAX);
+    let (record, name) = (decode::<Application>(&stored.ok()?.pop()?.value)?, name.to_owned());
+    let quota = *record.quota.get(&kind)?;
+    Some((quota, Box::new(move |used, needed| record.check_quota(&name, kind, used, needed))))
+}
+
+/// Returns the applications that have a record, a grant, a job or a volume.
+fn known_names<'a>(view: &'a JobSnapshot, users: &'a AuthStore) -> BTreeSet<&'a str> {
+    let mut names: BTreeSet<&str> = granted_applications(users).collect();
+    names.extend(view.applications.keys().map(String::as_str));
+    names.extend(view.jobs.values().map(|job| job.record.job.application_name()));
+    names.extend(view.volumes.values().map(|volume| volume.record.application_name()));
+    names
+}
+
+/// Finds the application of a job, whose archived lines outlive its record.
+pub(crate) struct JobOwners {
+    jobs: BTreeMap<String, String>,
+    applications: BTreeSet<String>,
+}
+
+impl JobOwners {
+    fn new(view: &JobSnapshot, users: &AuthStore) -> JobOwners {
+        let jobs = view.jobs.iter();
+        JobOwners {
+            jobs: jobs
+                .map(|(name, job)| (name.clone(), job.record.job.application_name().into()))
+                .collect(),
+            applications: known_names(view, users).into_iter().map(str::to_owned).collect(),
+        }
+    }
+
+    /// Reads all jobs from this node's replica. Blocks.
+    pub fn read(keyspace: &Keyspace) -> Result<JobOwners, JobError> {
+        let view = Replica::from_keyspace(keyspace).view(&Scope::All, Visibility::All)?;
+        Ok(JobOwners::new(&view, &keyspace.users()))
+    }
+
+    /// A job without a record belongs to the application with the longest name that its own name
+    /// starts with.
+    pub fn of<'a>(&'a self, job: &'a str) -> &'a str {
+        let mut prefixes = job.rmatch_indices(['-', '_']).map(|(end, _)| &job[..end]);
+        let recorded = self.jobs.get(job).map(String::as_str);
+        let owner = recorded.or_else(|| prefixes.find(|name| self.applications.contains(*name)));
+        owner.unwrap_or(DEFAULT_APPLICATION)
+    }
+}
 
 /// Returns the roles whose grant on an application is, or is not, read-only, with their users.
 fn roles_of(
@@ -26,14 +86,25 @@ fn roles_of(
     roles.map(|(role, _)| (role.clone(), members(role))).collect()
 }
 
-fn status(view: &JobSnapshot, users: &AuthStore, name: &str) -> ApplicationStatus {
+/// Reports all that the replica knows of an application. Blocks.
+fn status(
+    keyspace: &Keyspace,
+    view: &JobSnapshot,
+    users: &AuthStore,
+    name: &str,
+) -> ApplicationStatus {
+    let mut usage = view.reserved_by(name);
+    usage.extend(directory_bytes(keyspace, name).ok().map(|bytes| (QuotaKind::Files, bytes)));
+    let on_nodes = view.offers.values().filter_map(|offer| offer.record.volume_bytes.get(name));
+    usage
+        .insert(QuotaKind::Volumes, on_nodes.fold(0, |sum: u64, bytes| sum.saturating_add(*bytes)));
     ApplicationStatus {
         name: name.to_owned(),
         record: view.application(name),
         revision: view.applications.get(name).map_or(0, |stored| stored.modified),
         owners: roles_of(users, name, false),
         viewers: roles_of(users, name, true),
-        usage: view.reserved_by(name),
+        usage,
     }
 }
 
@@ -45,19 +116,50 @@ impl JobApi {
         ApplicationsRequest { name: wanted }: ApplicationsRequest,
         caller: &Caller,
     ) -> Result<ApplicationsResponse, JobError> {
+        let keyspace = self.keyspace.clone();
         let report = self.with_state(caller, move |replica, permissions| {
             permissions.with_visibility(|visibility| {
-                let view = replica.view(&Scope::All, Visibility::All)?;
-                let mut names: BTreeSet<&str> = granted_applications(permissions.users).collect();
-                names.extend(view.applications.keys().map(String::as_str));
-                names.extend(view.jobs.values().map(|job| job.record.job.application_name()));
-                names.extend(view.volumes.values().map(|volume| volume.record.application_name()));
+                let (view, users) =
+                    (replica.view(&Scope::All, Visibility::All)?, permissions.users);
+                let mut names = known_names(&view, users);
                 names.retain(|name| {
                     visibility.includes(name) && wanted.as_deref().is_none_or(|w| w == *name)
                 });
-                Ok(names.into_iter().map(|name| status(&view, permissions.users, name)).collect())
+                let statuses = names.into_iter().map(|name| status(&keyspace, &view, users, name));
+                Ok((statuses.collect::<Vec<_>>(), JobOwners::new(&view, users)))
             })
         });
-        Ok(ApplicationsResponse { applications: report.await? })
+        let (mut applications, owners) = report.await?;
+        let logs = log_archive::usage(&self.open_bucket, &owners).await;
+        let registry = (self.open_bucket)(IMAGES);
+        for ApplicationStatus { name, usage, .. } in &mut applications {
+            if let Some(logs) = &logs {
+                usage.insert(QuotaKind::Logs, logs.get(name).copied().unwrap_or(0));
+            }
+            if let Some(registry) = &registry {
+                let bytes = registry.image_bytes(name).await;
+                usage.extend(bytes.ok().map(|bytes| (QuotaKind::Images, bytes)));
+            }
+            usage.extend((self.series_of)(name).map(|count| (QuotaKind::Series, count)));
+        }
+        Ok(ApplicationsResponse { applications })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn job_without_a_record_belongs_to_the_longest_prefix() {
+        let owners = JobOwners {
+            jobs: [("shop-old".into(), "blog".into())].into(),
+            applications: ["shop".into(), "shop-eu".into()].into(),
+        };
+        let jobs = ["shop-old", "shop-web-17", "shop-eu_db", "shopping-web"];
+        assert_eq!(
+            jobs.map(|job| owners.of(job)),
+            ["blog", "shop", "shop-eu", DEFAULT_APPLICATION]
+        );
     }
 }

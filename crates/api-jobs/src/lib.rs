@@ -24,6 +24,7 @@ pub mod worker_guard;
 mod workers;
 mod writes;
 
+pub use applications::find_quota;
 pub use service::JobApi;
 
 use std::path::PathBuf;
@@ -34,6 +35,9 @@ use synod_s3::SystemBucket;
 
 /// Returns a bucket for the node's own use, once the node's object store runs.
 pub type OpenBucket = Arc<dyn Fn(&'static str) -> Option<SystemBucket> + Send + Sync>;
+
+/// Returns the series that the node's monitor, if it has one, holds of an application.
+pub type SeriesOf = Arc<dyn Fn(&str) -> Option<u64> + Send + Sync>;
 
 /// The API's settings.
 pub struct Config {
@@ -47,11 +51,15 @@ pub struct Config {
     pub has_object_store: bool,
     /// Opens the log archive's bucket.
     pub open_bucket: OpenBucket,
+    pub series_of: SeriesOf,
 }
 
 /// Registers the endpoints that every member has.
 pub fn route(router: &mut Router, keyspace: &Keyspace, config: Config) -> JobApi {
     let api = JobApi::route(router, keyspace, &config);
+    keyspace.file_quotas().set_lookup(|keyspace, name| {
+        Some(find_quota(keyspace.handle(), name, synod_jobs::QuotaKind::Files)?.1)
+    });
     logs::route(router, keyspace, &config);
     relay_secret::route(router, keyspace);
     log_archive::start(router, keyspace, config);

@@ -4,17 +4,19 @@
 //! bucket within its budget.
 
 use crate::access::check_job_access;
+use crate::applications::JobOwners;
 use crate::tickets::query_param;
 use crate::{Config, OpenBucket};
 use bytes::Bytes;
 use http::{Method, Response, StatusCode};
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 use synod_http::{Body, Caller, Rejection, Request, Router, read_body, respond};
 use synod_jobs::api::ARCHIVE_PATH;
 use synod_jobs::logs::{LogFilter, LogPage, Matches, parse_run};
-use synod_jobs::now_ms;
+use synod_jobs::{QuotaKind, now_ms};
 use synod_jobs_agent::logs::{ArchiveBudget, SEGMENT_BYTES_MAX, SegmentInfo, read_segment};
 use synod_jobs_placement::validate_name;
 use synod_kv_coordination::txn::single_key;
@@ -46,6 +48,7 @@ fn unavailable(e: impl std::fmt::Display) -> Refusal {
 
 #[derive(Clone)]
 struct Archive {
+    keyspace: Keyspace,
     open_bucket: OpenBucket,
     budget: ArchiveBudget,
     searches: Arc<Semaphore>,
@@ -78,6 +81,7 @@ fn authorize(keyspace: &Keyspace, caller: &Caller, job: &str) -> Result<i64, Rej
 pub(crate) fn start(router: &mut Router, keyspace: &Keyspace, config: Config) {
     let age_ms = config.log_days.saturating_mul(DAY_MS);
     let archive = Archive {
+        keyspace: keyspace.clone(),
         open_bucket: config.open_bucket,
         budget: ArchiveBudget { bytes: config.log_bytes, age_ms },
         searches: Arc::new(Semaphore::new(SEARCHES_MAX)),
@@ -143,7 +147,14 @@ impl Archive {
     async fn maintain(&self, bucket: &SystemBucket) -> io::Result<()> {
         let mut objects = list(bucket, "").await?;
         objects.sort();
-        let evicted = self.budget.evict(&mut objects, now_ms());
+        let keyspace = self.keyspace.clone();
+        let owners = tokio::task::spawn_blocking(move || JobOwners::read(&keyspace)).await?;
+        let owners = owners.map_err(|e| io::Error::other(e.to_string()))?;
+        let quota_of = |name: &str| {
+            crate::find_quota(self.keyspace.handle(), name, QuotaKind::Logs).map(|(bytes, _)| bytes)
+        };
+        let evicted =
+            self.budget.evict(&mut objects, now_ms(), |job| owners.of(job).into(), quota_of);
         for segment in &evicted {
             bucket.delete(segment.key()).await?;
         }
@@ -195,6 +206,15 @@ fn inspect_segment(job: String, segment: &Bytes) -> Result<SegmentInfo, String> 
     }
     let (unique, bytes) = (synod_base::hash64(&[&segment[..]]), segment.len() as u64);
     Ok(SegmentInfo { job, first_ms, last_ms, unique, bytes })
+}
+
+/// Returns the bytes that each application has in the archive, or `None` if this node cannot tell.
+pub(crate) async fn usage(open: &OpenBucket, owners: &JobOwners) -> Option<BTreeMap<String, u64>> {
+    let mut usage = BTreeMap::<String, u64>::new();
+    for segment in list(&open(BUCKET)?, "").await.ok()? {
+        *usage.entry(owners.of(&segment.job).into()).or_default() += segment.charged_bytes();
+    }
+    Some(usage)
 }
 
 async fn list(bucket: &SystemBucket, prefix: &str) -> io::Result<Vec<SegmentInfo>> {

@@ -28,6 +28,8 @@ pub struct JobApi {
     pub(super) output_access: synod_client::Access,
     /// In-process connection to the APIs, set once the listeners are open.
     pub(super) in_process: Arc<OnceLock<InProcess>>,
+    pub(super) open_bucket: crate::OpenBucket,
+    pub(super) series_of: crate::SeriesOf,
 }
 
 /// Converts an error of the keyspace.
@@ -117,6 +119,8 @@ impl JobApi {
             registry_ca,
             output_access: super::logs::output_access(config),
             in_process: Arc::default(),
+            open_bucket: config.open_bucket.clone(),
+            series_of: config.series_of.clone(),
         };
         let shared = api.clone();
         router.route(JOB_API_PATH, permission, move |request: Request, caller: Caller| {

@@ -6,7 +6,16 @@
 //!
 //! Free space is read from the file system, so the budget also counts what other processes write.
 //!
+//! The keyspace and the tasks cannot claim space before they write. [`KeyspaceGauge`] and
+//! [`GrowthLedger`] decide from measurements when they must stop.
+//!
 //! **Must not know**: what the files hold.
+
+mod growth;
+mod keyspace;
+
+pub use growth::GrowthLedger;
+pub use keyspace::{KeyspaceGauge, KeyspacePressure};
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -148,6 +157,13 @@ pub fn claim(dir: &Path, class: WriteClass, bytes: u64) -> io::Result<SpaceClaim
 /// remaining space. May block.
 pub fn keep_headroom(dir: &Path) -> io::Result<DiskSpace> {
     evict_until_available(dir, WriteClass::Logs, |space| reserve(space.total) / 8)
+}
+
+/// Evicts cached data until `bytes` are free above the reserve, and returns whether they are. May
+/// block.
+pub fn make_room(dir: &Path, bytes: u64) -> io::Result<bool> {
+    let space = evict_until_available(dir, WriteClass::Logs, |_| bytes)?;
+    Ok(space.shortfall(WriteClass::Logs, bytes) == 0)
 }
 
 /// Evicts entries on the file system of `dir` until there is enough space or none are left.

@@ -90,6 +90,7 @@ pub(crate) async fn build_offer(
     let builtin = builtin.map(|(name, value)| (name.into(), value.into()));
     NodeOffer {
         orphaned_volumes: Vec::new(),
+        volume_bytes: Default::default(),
         missing_volumes: None,
         address: address.to_owned(),
         machine: format!("{} {}", boot_id.trim(), pid_namespace.display()),

@@ -17,6 +17,7 @@ pub(crate) async fn complete(
     job: &Job,
     spec: &mut LaunchSpec,
 ) -> Result<(), String> {
+    crate::disk_pressure::admit(runner).await?;
     spec.env.extend(read_env(&runner.shared, job).await?);
     spec.env.extend(runner.assigned_variables(job));
     spec.env.extend(peers::environment(runner, job).await?);

@@ -22,6 +22,7 @@ mod adopt;
 pub mod cgroups;
 mod container;
 mod directory;
+mod disk_pressure;
 pub mod exec;
 mod fingerprint;
 mod health;

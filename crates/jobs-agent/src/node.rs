@@ -115,6 +115,7 @@ pub async fn run_node(
             session: session.clone(),
             cgroups: groups.clone(),
             offer: Mutex::new(offer),
+            disk_users: Default::default(),
             containers,
             shutdown_started: OnceLock::new(),
         });

@@ -4,7 +4,7 @@ use crate::adopt::{AdoptableRuns, RunManifest};
 use crate::node::AgentStop;
 use crate::output::may_be_running;
 use crate::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner};
-use crate::{health, volumes};
+use crate::{disk_pressure, health, volumes};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -76,6 +76,10 @@ impl Agent {
         background.spawn(health::monitor(shared.settings.dir.clone(), recovering_until, sender));
         let (sender, mut scans) = watch::channel(volumes::Scan::default());
         background.spawn(volumes::maintain(shared.client.clone(), shared.settings.clone(), sender));
+        let (sender, mut usages) = watch::channel(BTreeMap::new());
+        let (client, settings, users) =
+            (shared.client.clone(), shared.settings.clone(), shared.disk_users.clone());
+        background.spawn(disk_pressure::guard(client, settings, users, scans.clone(), sender));
         // When the node entered its current state. No offer is published before the disk has been
         // measured.
         let mut since_ms: Option<u64> = None;
@@ -94,9 +98,15 @@ impl Agent {
                     Ok(())
                 }
                 Ok(()) = scans.changed() => {
-                    let volumes::Scan { orphans, missing } = scans.borrow_and_update().clone();
+                    let volumes::Scan { orphans, missing, .. } = scans.borrow_and_update().clone();
                     let mut offer = shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
                     (offer.orphaned_volumes, offer.missing_volumes) = (orphans, missing);
+                    offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                    Ok(())
+                }
+                Ok(()) = usages.changed() => {
+                    let usage = usages.borrow_and_update().clone();
+                    shared.offer.lock().unwrap_or_else(PoisonError::into_inner).volume_bytes = usage;
                     offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                     Ok(())
                 }

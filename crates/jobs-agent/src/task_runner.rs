@@ -52,6 +52,7 @@ pub(crate) struct AgentContext {
     pub session: Arc<Session>,
     pub cgroups: Arc<ParentCgroup>,
     pub offer: Mutex<NodeOffer>,
+    pub disk_users: crate::disk_pressure::DiskUsers,
     /// The container runtime, if available.
     pub containers: Option<ContainerSupport>,
     /// The time the agent began shutting down.
@@ -112,7 +113,7 @@ pub(crate) struct Handover {
 
 impl TaskRunner {
     /// Returns the name of the run's directory and cgroup.
-    fn name(&self) -> String {
+    pub fn name(&self) -> String {
         run_name(&self.job, self.task, self.token)
     }
 

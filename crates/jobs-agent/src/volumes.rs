@@ -21,7 +21,7 @@ use synod_jobs::{JobSnapshot, Stored, VolumeId, VolumeKey, VolumeRecord};
 use tokio::sync::watch;
 
 /// The directory of all volumes, next to the task directories.
-const VOLUMES_DIR: &str = "volumes";
+pub(crate) const VOLUMES_DIR: &str = "volumes";
 /// Entries in a volume's directory.
 pub(crate) const DATA_DIR: &str = "data";
 const LOCK_FILE: &str = "lock";
@@ -149,13 +149,15 @@ fn delete_dir(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// The differences between a node's volume directories and the records.
+/// A node's volumes, and the differences between its directories and the records.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub(crate) struct Scan {
     /// The directories that no record assigns to this node, newest first.
     pub orphans: Vec<VolumeId>,
     /// The volumes whose directories are gone. `None` before the first scan.
     pub missing: Option<Vec<VolumeId>>,
+    /// The volumes that records assign to this node, with their applications.
+    pub assigned: Vec<(VolumeId, String)>,
 }
 
 fn scan(settings: &NodeSettings, view: &JobSnapshot) -> Scan {
@@ -173,7 +175,15 @@ fn scan(settings: &NodeSettings, view: &JobSnapshot) -> Scan {
             && matches!(data().try_exists(), Ok(false))
     });
     let missing = missing.map(|(key, stored)| VolumeId::new(key, &stored.record));
-    Scan { orphans, missing: Some(missing.take(REPORTED_MAX).collect()) }
+    let own = view.volumes.iter().filter(|(_, stored)| stored.record.node == settings.name);
+    let assigned = own.map(|(key, Stored { record, .. })| {
+        (VolumeId::new(key, record), record.application_name().to_owned())
+    });
+    Scan {
+        orphans,
+        missing: Some(missing.take(REPORTED_MAX).collect()),
+        assigned: assigned.collect(),
+    }
 }
 
 /// Deletes this node's volumes when they are marked for removal, and reports each [`Scan`]. Runs

@@ -50,6 +50,8 @@ pub enum Error {
     Precondition(String),
     /// A limit is reached.
     Exhausted(String),
+    /// The write could fill a member's disk.
+    DiskFull(String),
     /// A transient failure. Retry.
     Unavailable(String),
     /// The request timed out.
@@ -86,9 +88,9 @@ fn synod_status(kind: ErrorCode, message: impl fmt::Display) -> ErrorStatus {
 }
 
 impl Error {
-    /// Returns whether a write was refused because of the `NOSPACE` alarm.
+    /// Returns whether a write was refused because of the `NOSPACE` alarm or a full disk.
     pub fn is_no_space(&self) -> bool {
-        *self == Error::Cell(RequestError::Failed(RequestFailure::State(StateError::NoSpace)))
+        matches!(self, Error::DiskFull(_)) || *self == Error::from(StateError::NoSpace)
     }
 
     /// Returns the status code.
@@ -149,7 +151,9 @@ impl Error {
             Error::NotFound(reason) => synod_status(ErrorCode::NotFound, reason),
             Error::AlreadyExists(reason) => synod_status(ErrorCode::AlreadyExists, reason),
             Error::Precondition(reason) => synod_status(ErrorCode::FailedPrecondition, reason),
-            Error::Exhausted(reason) => synod_status(ErrorCode::ResourceExhausted, reason),
+            Error::Exhausted(reason) | Error::DiskFull(reason) => {
+                synod_status(ErrorCode::ResourceExhausted, reason)
+            }
             Error::Unavailable(reason) => synod_status(ErrorCode::Unavailable, reason),
             Error::TimedOut(reason) => synod_status(ErrorCode::DeadlineExceeded, reason),
             Error::Corrupt(reason) => synod_status(ErrorCode::DataLoss, reason),

@@ -1,9 +1,10 @@
 //! The client-facing handle to a cell.
 
 use crate::container_reaper::ContainerReaper;
+use crate::disk_guard::{DiskGuard, command_bytes};
 use crate::error::{LOCKED, STALE_USERS};
 use crate::failure_detector::{SilenceDetector, SilenceMetrics};
-use crate::file::FileMetrics;
+use crate::file::{FileMetrics, FileQuotas};
 use crate::lease::RenewalBatcher;
 use crate::queue_reads::QueueReads;
 use crate::rare_writes::{RareWrites, current_author};
@@ -75,6 +76,8 @@ struct Inner {
     sealer: Sealer,
     rare_writes: Arc<RareWrites>,
     worker_scope: OnceLock<WorkerScope>,
+    disk_guard: Arc<DiskGuard>,
+    file_quotas: FileQuotas,
     /// Background tasks, aborted on drop.
     _tasks: JoinSet<()>,
 }
@@ -97,15 +100,15 @@ impl Keyspace {
         let (tx, changes) = watch::channel(0);
         let mut tasks = JoinSet::new();
         tasks.spawn(follow_changes(handle.clone(), tx));
-        let (first, rare_writes) = (handle.clone(), Arc::default());
-        let shared = Shared { first, silences, changes, jobs, sealer, rare_writes };
+        let (first, rare_writes, disk_guard) = (handle.clone(), Arc::default(), Arc::default());
+        let shared = Shared { first, silences, changes, jobs, sealer, rare_writes, disk_guard };
         Keyspace::from_shared(handle, request_bytes_max, shared, tasks)
     }
 
     fn from_shared(
         handle: MemberHandle,
         request_bytes_max: usize,
-        Shared { first, silences, changes, jobs, sealer, rare_writes }: Shared,
+        Shared { first, silences, changes, jobs, sealer, rare_writes, disk_guard }: Shared,
         mut tasks: JoinSet<()>,
     ) -> Keyspace {
         let waiters = Waiters::new(handle.clone());
@@ -128,6 +131,8 @@ impl Keyspace {
             sealer,
             rare_writes,
             worker_scope: OnceLock::new(),
+            disk_guard,
+            file_quotas: FileQuotas::default(),
             _tasks: tasks,
         }))
     }
@@ -153,6 +158,7 @@ impl Keyspace {
             jobs: self.0.jobs.clone(),
             sealer: self.0.sealer.clone(),
             rare_writes: self.0.rare_writes.clone(),
+            disk_guard: self.0.disk_guard.clone(),
         };
         let cell = Keyspace::from_shared(handle, self.0.request_bytes_max, shared, JoinSet::new());
         let mut other_cells = self.0.other_cells.write().unwrap_or_else(|e| e.into_inner());
@@ -184,6 +190,14 @@ impl Keyspace {
 
     pub(crate) fn worker_scope(&self) -> Option<WorkerScope> {
         self.0.worker_scope.get().copied()
+    }
+
+    pub(crate) fn disk_guard(&self) -> &DiskGuard {
+        &self.0.disk_guard
+    }
+
+    pub fn file_quotas(&self) -> &FileQuotas {
+        &self.0.file_quotas
     }
 
     /// Returns the users and roles, which all cells share.
@@ -300,6 +314,7 @@ impl Keyspace {
         if encoded.len() > max_bytes {
             return Err(Error::TooLarge);
         }
+        self.0.disk_guard.admit(|| command_bytes(command))?;
         let mut done = self.propose(encoded).await;
         for _ in 0..REAUTHORIZATIONS_MAX {
             if !done.as_ref().is_err_and(|reason| *reason == STALE_USERS) {
@@ -346,6 +361,7 @@ struct Shared {
     jobs: Arc<LeaderJobs>,
     sealer: Sealer,
     rare_writes: Arc<RareWrites>,
+    disk_guard: Arc<DiskGuard>,
 }
 
 /// Polls the cell directory and users, and counts their changes.

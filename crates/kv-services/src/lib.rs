@@ -23,6 +23,7 @@ mod container_reaper;
 pub mod cut;
 pub mod deadlock;
 mod delegation;
+mod disk_guard;
 pub mod election;
 mod error;
 pub mod etcd_concurrency;

@@ -1,6 +1,7 @@
 //! Cross-cell transactions: the I/O shell around [`TwoPhaseDriver`].
 
 use crate::access::{Principal, permit_txn, run_as};
+use crate::disk_guard::txn_bytes;
 use crate::sealing::writes_secret;
 use crate::write::reject_reserved;
 use crate::{Error, Keyspace, LOCKED_KEY_TIMEOUT, Result, lock_backoff};
@@ -44,6 +45,7 @@ pub(crate) async fn propose(handle: &MemberHandle, command: &Command) -> Proposa
 pub async fn run(cell: &Keyspace, txn: &TxnRequest, mut plan: TxnPlan) -> Result<TxnResult> {
     authorize_plan(cell, txn, &plan)?;
     txn.success.iter().chain(&txn.failure).try_for_each(reject_reserved)?;
+    cell.disk_guard().admit(|| txn_bytes(txn))?;
     if txn.success.iter().chain(&txn.failure).any(writes_secret) {
         cell.barrier().await?;
         plan.parts.values_mut().try_for_each(|part| cell.sealer().seal_txn(part))?;

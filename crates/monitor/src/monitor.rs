@@ -10,6 +10,7 @@ use crate::remote_write::{self, ReceiverStatus, WriteQueue};
 use crate::rules::{self, RuleManager, RuleSettings};
 use crate::scrape::exposition::MetricMetadata;
 use crate::scrape::manager::{self, ClusterContext};
+use crate::scrape::shares::SeriesShares;
 use crate::scrape::targets::{TargetKey, TargetStatus};
 use crate::storage::disk_guard::{DiskGuard, IngestLevel};
 use crate::storage::persistence::{self, Storage};
@@ -113,6 +114,7 @@ pub(crate) struct Shared {
     metadata: RwLock<BTreeMap<String, MetricMetadata>>,
     config: RwLock<Arc<Config>>,
     pub targets: Mutex<Targets>,
+    pub shares: SeriesShares,
     metrics: MonitorMetrics,
     gateway: Gateway,
     delta_sums: DeltaSums,
@@ -172,6 +174,7 @@ impl Monitor {
             metadata: RwLock::default(),
             config: RwLock::new(Arc::new(config)),
             targets: Mutex::default(),
+            shares: SeriesShares::new(cluster.series_quota.clone()),
             gateway: Gateway::default(),
             delta_sums: DeltaSums::default(),
             reports: Ledgers::default(),

@@ -42,6 +42,7 @@ pub use metadata::keyspace::{
     KEY_PAIR_KEY, KeyPair, Keyspace, KeyspaceError, KeyspaceFuture, KvPair, Location, NodeRecord,
     ROOT, Snapshot, WorkerState, WriteBatch, bucket_grant_prefix,
 };
+pub use registry::quota::ImageQuota;
 pub use repair::quarantine::{
     MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob,
 };

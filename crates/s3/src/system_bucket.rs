@@ -5,7 +5,7 @@ use crate::context::StoreContext;
 use crate::error::S3Result;
 use crate::metadata::commit::{ObjectWrite, commit_write};
 use crate::metadata::keyspace::{self as keys, BucketRecord, ObjectMeta, WriteBatch};
-use crate::registry::blobs;
+use crate::registry::{blobs, quota};
 use crate::time;
 use bytes::Bytes;
 use http::StatusCode;
@@ -78,6 +78,12 @@ impl SystemBucket {
                 .map(drop)
         })
         .await
+    }
+
+    /// Returns the bytes in an application's repositories, if this is the registry's bucket.
+    pub async fn image_bytes(&self, application: &str) -> io::Result<u64> {
+        let (ctx, application) = (self.ctx.clone(), application.to_owned());
+        self.run(async move { Ok(quota::measure(&ctx, &application, Vec::new()).await?.0) }).await
     }
 
     /// Returns the keys that start with `prefix` in order, each with its object's size.

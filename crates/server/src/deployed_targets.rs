@@ -17,11 +17,12 @@ pub(crate) fn list(handle: &MemberHandle) -> Vec<Labels> {
     let path_of = |service: &str| {
         let key = single_key(format!("{JOB_RECORDS}{service}"));
         let stored = published.page(&key, 1, usize::MAX).ok()?.pop()?;
-        metrics_path(&serde_json::from_slice::<JobRecord>(&stored.value).ok()?.job)
+        let job = serde_json::from_slice::<JobRecord>(&stored.value).ok()?.job;
+        Some((metrics_path(&job)?, job.application_name().to_owned()))
     };
     let (mut paths, mut targets) = (BTreeMap::new(), Vec::new());
     for instance in registry::list_local(handle, "").unwrap_or_default() {
-        let Some(path) =
+        let Some((path, application)) =
             paths.entry(instance.service.clone()).or_insert_with(|| path_of(&instance.service))
         else {
             continue;
@@ -29,6 +30,7 @@ pub(crate) fn list(handle: &MemberHandle) -> Vec<Labels> {
         targets.push(Labels::new([
             ("__address__", instance.record.address.as_str()),
             ("__metrics_path__", path.as_str()),
+            (synod_monitor::APPLICATION, application.as_str()),
             ("service", instance.service.as_str()),
             ("task", instance.instance.as_str()),
         ]));

@@ -88,13 +88,17 @@ pub fn start(settings: &Settings, handle: &MemberHandle) -> CliResult<Option<Mon
     let options = monitor_settings(settings)?;
     let interval = Duration::from_millis(settings.monitor_scrape_ms);
     let (looks, registered, others) = (handle.clone(), handle.clone(), handle.clone());
-    let (data, deployed) = (settings.data_dir.clone(), handle.clone());
+    let (data, deployed, quotas) = (settings.data_dir.clone(), handle.clone(), handle.clone());
     let cluster_context = ClusterContext {
         node: settings.name.clone(),
         job: members_job(settings, interval),
         members: Arc::new(move || members(&looks, interval)),
         registry: Arc::new(move |service| instances(&registered, service)),
         deployed: Arc::new(move || crate::deployed_targets::list(&deployed)),
+        series_quota: Arc::new(move |name, used, needed| {
+            let quota = synod_api_jobs::find_quota(&quotas, name, synod_jobs::QuotaKind::Series);
+            quota.map(|(_, check)| check(used, needed))
+        }),
         peers: Arc::new(move || peers(&others)),
         disk: Arc::new(move || synod_kv_runtime::machine::disk(&data)),
     };

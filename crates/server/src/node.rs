@@ -259,12 +259,13 @@ fn start_etcd(settings: &Settings, handle: &MemberHandle) -> CliResult<EtcdApi> 
     Ok(EtcdApi::new(handle.clone(), EtcdConfig { master_keys, ..settings.etcd_config()? }))
 }
 
-/// Starts automatic compaction and the renewal of the member token.
+/// Starts automatic compaction, the guard of the disks, and the renewal of the member token.
 fn start_keyspace_tasks(settings: &Settings, keyspace: &Keyspace) {
     let history = (settings.auto_compaction_s, settings.auto_compaction_revisions);
     if let Some(compaction) = AutoCompaction::new(history.0, history.1) {
         keyspace.jobs().add(compaction);
     }
+    tokio::spawn(keyspace.clone().guard_disks());
     tokio::spawn(refresh_member_token(keyspace.clone(), settings.data_dir.join(MEMBER_TOKEN)));
 }
 
@@ -303,7 +304,7 @@ async fn start_apis(
     let all_listeners = [listening, &zookeeper_listeners, &consul_listeners].concat();
     let load = JobScanner::watch(handle.clone());
     status::route(&mut router, handle.clone());
-    let job_api = synod_api_jobs::route(&mut router, keyspace, job_api_config(settings, objects));
+    let job_api = synod_api_jobs::route(&mut router, keyspace, job_api_config(context));
     synod_join::routes::route(&mut router, keyspace, signing_file(settings));
     crate::log_tail::route(&mut router);
     let actions = ConsoleActions::route(&mut router, handle, monitor::member_client(settings));
@@ -355,16 +356,16 @@ fn signing_file(settings: &Settings) -> Option<std::path::PathBuf> {
 }
 
 fn job_api_config(
-    settings: &Settings,
-    objects: &object_store::ObjectStoreSlot,
+    ApiContext { settings, objects, monitor, .. }: ApiContext<'_>,
 ) -> synod_api_jobs::Config {
-    let objects = objects.clone();
+    let (objects, monitor) = (objects.clone(), monitor.cloned());
     synod_api_jobs::Config {
         authorities: [settings.trusted_ca_file.clone(), settings.peer_trusted_ca_file.clone()],
         log_days: settings.job_log_days,
         log_bytes: settings.job_log_bytes,
         has_object_store: !settings.listen_s3_urls.is_empty(),
         open_bucket: Arc::new(move |name| objects.system_bucket(name)),
+        series_of: Arc::new(move |name| Some(monitor.as_ref()?.application_series(name))),
     }
 }
 

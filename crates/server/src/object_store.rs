@@ -455,6 +455,12 @@ impl Keyspace for MemberKeyspace {
         self.0.users()
     }
 
+    fn image_quota(&self, application: &str) -> Option<synod_s3::ImageQuota> {
+        let kind = synod_jobs::QuotaKind::Images;
+        let (bytes, check) = synod_api_jobs::find_quota(self.0.handle(), application, kind)?;
+        Some(synod_s3::ImageQuota { bytes, check })
+    }
+
     fn is_member(&self, node: &str) -> bool {
         let published = self.0.handle().published();
         let members = published.members();

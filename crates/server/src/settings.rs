@@ -280,7 +280,7 @@ settings! {
     backup_verify_schedule: Parsed<Option<Schedule>> = Parsed::default(), "SYNOD_BACKUP_VERIFY_SCHEDULE", "CRON";
     /// Age of the last good backup at which an alert fires and `synod doctor` warns, in seconds. 0 disables both [default: 129600]
     backup_max_age_s: u64 = 129_600, "SYNOD_BACKUP_MAX_AGE_S", "SECONDS";
-    /// Maximum total size of archived job logs, in compressed bytes. Above it, the oldest logs of the job that uses the most space are deleted first. 0 disables the archive [default: 1073741824]
+    /// Maximum total size of archived job logs, in compressed bytes. Above it, the oldest logs of the application that uses the most space are deleted first. 0 disables the archive [default: 1073741824]
     job_log_bytes: u64 = 1 << 30, "SYNOD_JOB_LOG_BYTES", "BYTES";
     /// Retention of archived job logs, in days. 0 disables the archive [default: 7]
     job_log_days: u64 = 7, "SYNOD_JOB_LOG_DAYS", "DAYS";

@@ -64,7 +64,8 @@ impl SegmentInfo {
         (info.key() == key).then_some(info)
     }
 
-    fn charged_bytes(&self) -> u64 {
+    /// Returns what it counts for in the budget and in a quota.
+    pub fn charged_bytes(&self) -> u64 {
         self.bytes.max(CHARGED_BYTES_MIN)
     }
 }
@@ -78,31 +79,67 @@ pub struct ArchiveBudget {
     pub age_ms: u64,
 }
 
+/// The segments of one application, by job, with the bytes that each job is charged.
+#[derive(Default)]
+struct ApplicationSegments {
+    bytes: u64,
+    jobs: BTreeMap<String, (u64, VecDeque<SegmentInfo>)>,
+}
+
+impl ApplicationSegments {
+    /// Removes the oldest segment of the largest job.
+    fn pop(&mut self) -> Option<SegmentInfo> {
+        let (bytes, segments) = self.jobs.values_mut().max_by_key(|job| job.0)?;
+        let oldest = segments.pop_front()?;
+        *bytes -= oldest.charged_bytes();
+        self.bytes -= oldest.charged_bytes();
+        Some(oldest)
+    }
+}
+
 impl ArchiveBudget {
-    /// Removes and returns the segments that exceed the budget. `stored` must be sorted. The oldest
-    /// segments of the largest job are evicted first, so a noisy job does not displace the others.
-    pub fn evict(&self, stored: &mut Vec<SegmentInfo>, now_ms: u64) -> Vec<SegmentInfo> {
+    /// Removes and returns the segments that exceed the budget or their application's quota.
+    /// `stored` must be sorted. The oldest segments of the largest application's largest job are
+    /// evicted first, so that neither a noisy job nor many jobs displace the others.
+    pub fn evict(
+        &self,
+        stored: &mut Vec<SegmentInfo>,
+        now_ms: u64,
+        application_of: impl Fn(&str) -> String,
+        quota_of: impl Fn(&str) -> Option<u64>,
+    ) -> Vec<SegmentInfo> {
         let mut evicted = Vec::new();
-        let mut jobs = BTreeMap::<String, (u64, VecDeque<SegmentInfo>)>::new();
+        let mut applications = BTreeMap::<String, ApplicationSegments>::new();
         for segment in stored.drain(..) {
             if now_ms.saturating_sub(segment.last_ms) > self.age_ms {
                 evicted.push(segment);
             } else {
-                let (bytes, segments) = jobs.entry(segment.job.clone()).or_default();
+                let application = applications.entry(application_of(&segment.job)).or_default();
+                application.bytes += segment.charged_bytes();
+                let (bytes, segments) = application.jobs.entry(segment.job.clone()).or_default();
                 *bytes += segment.charged_bytes();
                 segments.push_back(segment);
             }
         }
-        let mut total: u64 = jobs.values().map(|(bytes, _)| *bytes).sum();
+        for (name, application) in &mut applications {
+            let quota = quota_of(name).unwrap_or(u64::MAX);
+            while application.bytes > quota
+                && let Some(oldest) = application.pop()
+            {
+                evicted.push(oldest);
+            }
+        }
+        let mut total: u64 = applications.values().map(|application| application.bytes).sum();
         while total > self.bytes
-            && let Some((bytes, segments)) = jobs.values_mut().max_by_key(|job| job.0)
-            && let Some(oldest) = segments.pop_front()
+            && let Some(largest) = applications.values_mut().max_by_key(|found| found.bytes)
+            && let Some(oldest) = largest.pop()
         {
-            *bytes -= oldest.charged_bytes();
             total -= oldest.charged_bytes();
             evicted.push(oldest);
         }
-        stored.extend(jobs.into_values().flat_map(|(_, segments)| segments));
+        let jobs = applications.into_values().flat_map(|found| found.jobs.into_values());
+        stored.extend(jobs.flat_map(|(_, segments)| segments));
+        stored.sort();
         evicted
     }
 
@@ -139,11 +176,34 @@ mod tests {
         let noisy = [20, 30, 40].map(|time| segment("noisy", time, 1 << 20));
         let quiet = [segment("quiet", 1, 1), segment("quiet", 15, 1)];
         let mut combined = [&noisy[..], &quiet[..]].concat();
-        let evicted = ArchiveBudget { bytes: 2 << 20, age_ms: 90 }.evict(&mut combined, 100);
+        let evicted = ArchiveBudget { bytes: 2 << 20, age_ms: 90 }.evict(
+            &mut combined,
+            100,
+            |_| String::new(),
+            |_| None,
+        );
         assert_eq!(evicted, [quiet[0].clone(), noisy[0].clone(), noisy[1].clone()]);
         assert_eq!(combined, [noisy[2].clone(), quiet[1].clone()]);
         assert_eq!(SegmentInfo::parse(&combined[1].key(), 1).as_ref(), Some(&combined[1]));
         assert_eq!(SegmentInfo::parse("quiet/1-2-3.jsonl.gz", 1), None);
+    }
+
+    #[test]
+    fn application_displaces_only_its_own_lines() {
+        let mut stored: Vec<_> = (0..8).map(|n| segment(&format!("a-{n}"), 9, 1 << 20)).collect();
+        stored.extend([1, 2].map(|time| segment("b-web", time, 1 << 20)));
+        let left = |bytes: u64, quota: Option<u64>| {
+            let (mut stored, budget) = (stored.clone(), ArchiveBudget { bytes, age_ms: 90 });
+            budget.evict(
+                &mut stored,
+                10,
+                |job| job[..1].into(),
+                |name| quota.filter(|_| name == "a"),
+            );
+            ["a", "b"].map(|name| stored.iter().filter(|s| s.job.starts_with(name)).count())
+        };
+        assert_eq!(left(6 << 20, None), [4, 2]);
+        assert_eq!(left(60 << 20, Some(1 << 20)), [1, 2]);
     }
 
     #[test]

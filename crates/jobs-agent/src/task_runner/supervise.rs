@@ -34,6 +34,7 @@ impl TaskRunner {
         stop_reason: &mut Option<StopReason>,
     ) -> Outcome {
         let _usage_guard = self.track_usage(job, shim.pid);
+        let mut disk_use = crate::disk_pressure::track(self, job);
         let (mut started, mut health) = self.recorded_status(previous);
         // A task adopted without a grant only needs to be stopped.
         let had_grant = !commands.is_closed();
@@ -73,6 +74,7 @@ impl TaskRunner {
                     Some(ShimReport::OutputLost(error)) => self.log_lost_output(&error),
                     report => break self.outcome(report, shutting_down || !had_grant, started.is_some()),
                 },
+                run = disk_use.verdict() => break Outcome::Finished(run),
                 () = await_pending(&mut status_write) => status_write = None,
                 checked = next_health(&mut instance, starting) => {
                     (health, is_dirty) = (health.with_check(checked), true);

@@ -2,10 +2,12 @@
 
 mod events;
 mod invalidation;
+mod quota;
 mod write;
 
 pub use events::{Event, events};
 pub use invalidation::{invalidations, release};
+pub use quota::{FileQuotas, QuotaCheck, directory_bytes};
 pub use write::{DeleteFileRequest, SetRequest, WriteResponse, delete, set};
 
 use crate::sealing::is_sealed;

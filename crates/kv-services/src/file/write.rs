@@ -210,6 +210,7 @@ async fn has_key(cell: &Keyspace, key: Bytes) -> Result<bool> {
 }
 
 async fn write_file(cell: &Keyspace, write: FileWrite, deadline: Instant) -> Result<WriteResponse> {
+    let _turn = super::quota::admit(cell, &write).await?;
     let (path, session) = (write.path.clone(), write.session);
     let sequencer = write.sequencer.clone();
     let exists = has_key(cell, path.key()).await?;

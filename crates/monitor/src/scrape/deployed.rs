@@ -8,7 +8,7 @@ use crate::relabel::{Action, Pattern, Rule};
 use crate::scrape::discovery::ADDRESS;
 use crate::scrape::exposition::parse;
 use crate::scrape::manager::{ClusterContext, fetch};
-use crate::scrape::targets::{PATH, Target};
+use crate::scrape::targets::{APPLICATION, PATH, Target};
 use crate::transport::client::Client;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -87,7 +87,9 @@ pub(crate) async fn discover(cluster: ClusterContext, targets: watch::Sender<Vec
             }
             probe_results.insert(labels.clone(), probe);
         }
-        for (labels, delay, found) in probes.join_all().await {
+        while let Some(probed) = probes.join_next().await {
+            // A page that makes its probe panic must not end the discovery of the others.
+            let Ok((labels, delay, found)) = probed else { continue };
             let (due, delay) = (Instant::now() + delay, RETRY_DELAY_MAX.min(4 * delay));
             probe_results.insert(
                 labels,
@@ -96,8 +98,21 @@ pub(crate) async fn discover(cluster: ClusterContext, targets: watch::Sender<Vec
         }
         let is_target =
             |labels: &Labels| matches!(probe_results.get(labels), Some(Probe::HasMetrics));
-        targets.send_replace(instances.into_iter().filter(is_target).take(TARGETS_MAX).collect());
+        targets.send_replace(take_fairly(instances.into_iter().filter(is_target), TARGETS_MAX));
     }
+}
+
+/// Takes instances from each application in turn, so that one with many cannot displace the others.
+fn take_fairly(instances: impl Iterator<Item = Labels>, count: usize) -> Vec<Labels> {
+    let mut seen = HashMap::<String, usize>::new();
+    let rank = |labels: Labels| {
+        let rank = seen.entry(labels.get(APPLICATION).to_owned()).or_default();
+        *rank += 1;
+        (*rank, labels)
+    };
+    let mut ranked: Vec<_> = instances.map(rank).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().take(count).map(|(_, labels)| labels).collect()
 }
 
 async fn has_metrics(client: &Client, target: &Target) -> bool {
@@ -107,4 +122,16 @@ async fn has_metrics(client: &Client, target: &Target) -> bool {
     let text = String::from_utf8_lossy(&page.text);
     // Many programs respond on every path, and a short response can look like a sample.
     text.contains("# TYPE ") && parse(&text, page.openmetrics, |_| Ok(()), |_, _, _| {}).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn application_with_many_instances_displaces_only_its_own() {
+        let instances = ["a", "a", "a", "a", "b"].map(|name| Labels::new([(APPLICATION, name)]));
+        let taken = take_fairly(instances.into_iter(), 3);
+        assert!(taken.iter().map(|labels| labels.get(APPLICATION)).eq(["a", "b", "a"]));
+    }
 }

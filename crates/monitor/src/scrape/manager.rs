@@ -6,7 +6,8 @@ use crate::config::Job;
 use crate::monitor::{Monitor, Targets, now_ms};
 use crate::scrape::discovery::{Discoverer, Registry};
 use crate::scrape::scraper::{ScrapedPage, Scraper};
-use crate::scrape::targets::{Health, Target, TargetKey, TargetStatus};
+use crate::scrape::shares::{PRUNE_INTERVAL, SeriesQuotaFn};
+use crate::scrape::targets::{APPLICATION, Health, Target, TargetKey, TargetStatus};
 use crate::scrape::{deployed, protobuf};
 use crate::storage::disk_guard::DiskUsageFn;
 use crate::transport::client::Client;
@@ -43,6 +44,7 @@ pub struct ClusterContext {
     pub registry: Registry,
     /// Returns the labels of each deployed instance that may serve metrics. It may block.
     pub deployed: Arc<dyn Fn() -> Vec<Labels> + Send + Sync>,
+    pub series_quota: SeriesQuotaFn,
     /// Returns the other nodes, to which queries fan out.
     pub peers: Arc<dyn Fn() -> Vec<Peer> + Send + Sync>,
     /// Reports the usage of the data disk.
@@ -58,6 +60,7 @@ impl ClusterContext {
             members: Arc::new(Vec::new),
             registry: Arc::new(|_| Ok(Vec::new())),
             deployed: Arc::new(Vec::new),
+            series_quota: Arc::new(|_, _, _| None),
             peers: Arc::new(Vec::new),
             disk: Arc::new(|| None),
         }
@@ -121,7 +124,7 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
     let (mut pools, mut failed) =
         sync_pools(&config.jobs, Vec::new(), true, &cluster.registry, &monitor);
     log_failures(&failed, &JobFailures::new());
-    let (mut tried, mut reread) = (Instant::now(), Instant::now());
+    let (mut tried, mut reread, mut pruned) = (Instant::now(), Instant::now(), Instant::now());
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     loop {
         ticker.tick().await;
@@ -138,6 +141,11 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
         if reread.elapsed() > CERT_RELOAD_INTERVAL {
             cluster_pool.iter_mut().chain(&mut pools).for_each(ScrapePool::reload_certificates);
             reread = Instant::now();
+        }
+        if pruned.elapsed() > PRUNE_INTERVAL {
+            let monitor = monitor.clone();
+            tokio::task::spawn_blocking(move || monitor.prune_shares());
+            pruned = Instant::now();
         }
         if let Some(cluster_pool) = &mut cluster_pool {
             cluster_pool.sync_targets((cluster.members)(), &monitor);
@@ -310,9 +318,7 @@ async fn scrape_loop(
 ) {
     let mut scraper = Scraper::new(monitor.clone(), target.clone());
     if origin == Origin::Deployed {
-        // These series are scraped without being configured, so they must leave capacity for all
-        // other series.
-        scraper.series_max = Some(monitor.0.settings.limits.series / 2);
+        scraper.application = Some(target.discovered.get(APPLICATION).to_owned());
     }
     // Spread the targets across the interval.
     let mut hasher = DefaultHasher::new();

@@ -7,4 +7,5 @@ pub(crate) mod exposition;
 pub(crate) mod manager;
 pub(crate) mod protobuf;
 pub(crate) mod scraper;
+pub(crate) mod shares;
 pub(crate) mod targets;

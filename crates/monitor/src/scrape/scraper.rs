@@ -79,8 +79,8 @@ pub(crate) struct Scraper {
     report_series: HashMap<&'static str, SeriesId>,
     /// Rejections in the current scrape.
     rejected: Rejections,
-    /// The number of series in memory beyond which a page with new series fails.
-    pub series_max: Option<usize>,
+    /// The application that is charged for the series, if the target is a deployed instance.
+    pub application: Option<String>,
 }
 
 /// Samples rejected from an otherwise successful scrape.
@@ -124,7 +124,7 @@ impl Scraper {
         };
         let (cache, report_series, rejected) =
             (ScrapeCache::default(), HashMap::new(), Rejections::default());
-        Scraper { monitor, target, cache, labels, report_series, rejected, series_max: None }
+        Scraper { monitor, target, cache, labels, report_series, rejected, application: None }
     }
 
     /// Returns the final labels of a line, or `None` if relabelling drops it. Without
@@ -228,13 +228,8 @@ impl Scraper {
         if max > 0 && count.kept > max {
             return Err(format!("sample limit exceeded: {} samples, limit {max}", count.kept));
         }
-        let added = new.values().flatten().count();
-        if let Some(max) = self.series_max.filter(|_| added > 0)
-            && self.monitor.head().stats().series + added > max
-        {
-            return Err(format!(
-                "series limit exceeded: this scrape would bring this node above {max} series"
-            ));
+        if let Some(application) = &self.application {
+            self.monitor.admit_series(application, new.values().flatten())?;
         }
         let exemplars = exemplars.into_iter().map(|(row, text)| Ok((row, parse_exemplar(text)?)));
         let exemplars = exemplars.collect::<Result<Vec<_>, String>>()?;
@@ -336,6 +331,9 @@ impl Scraper {
             count.added += usize::from(id.is_some());
             let has_timestamp = row.timestamp_ms.is_some() && self.target.job.honor_timestamps;
             row.slot = Some(self.cache.insert(row.series, id, has_timestamp));
+        }
+        if let Some(application) = &self.application {
+            self.monitor.0.shares.charge(application, &acquired);
         }
         acquired
     }

@@ -16,6 +16,8 @@ const SCHEME: &str = "__scheme__";
 const PARAM: &str = "__param_";
 /// The discovery label that holds a cluster node's name.
 pub const NODE: &str = "__meta_synod_node";
+/// The discovery label that holds the application of a deployed instance.
+pub const APPLICATION: &str = "__meta_synod_application";
 
 /// A scrape target.
 #[derive(Clone, Debug)]
@@ -40,6 +42,7 @@ impl PartialEq for Target {
         self.job == other.job
             && self.labels == other.labels
             && self.node() == other.node()
+            && self.discovered.get(APPLICATION) == other.discovered.get(APPLICATION)
             && self.url == other.url
             && self.interval == other.interval
             && self.timeout == other.timeout

@@ -308,6 +308,10 @@ impl Keyspace for AuthorizedKeyspace {
         self.ctx.keys.open_key(sealed)
     }
 
+    fn image_quota(&self, application: &str) -> Option<crate::ImageQuota> {
+        self.ctx.keys.image_quota(application)
+    }
+
     fn snapshot(&self) -> Box<dyn Snapshot> {
         self.ctx.keys.snapshot()
     }

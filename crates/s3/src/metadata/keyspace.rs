@@ -137,6 +137,10 @@ pub trait Keyspace: Send + Sync + 'static {
     fn check_support_for_workers(&self) -> KeyspaceFuture<'_, ()> {
         Box::pin(async { Ok(()) })
     }
+    /// Returns the quota on an application's repositories, according to local state.
+    fn image_quota(&self, _application: &str) -> Option<crate::ImageQuota> {
+        None
+    }
     /// Returns the connection to the members if this is a storage worker's keyspace.
     fn as_remote(&self) -> Option<&RemoteKeyspace> {
         None

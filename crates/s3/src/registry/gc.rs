@@ -61,7 +61,7 @@ struct RegistryScan {
 }
 
 /// Calls `visit` for every pair under `prefix`.
-fn for_each_pair(
+pub(super) fn for_each_pair(
     snapshot: &dyn Snapshot,
     prefix: &[u8],
     mut visit: impl FnMut(String, &keys::KvPair) -> Result<(), KeyspaceError>,

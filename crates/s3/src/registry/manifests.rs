@@ -2,7 +2,7 @@
 
 use super::ownership::{self, Role};
 use super::path::Reference;
-use super::{blob_key, blobs, ensure_bucket, links, location_response, resolve, tag_key};
+use super::{blob_key, blobs, ensure_bucket, links, location_response, quota, resolve, tag_key};
 use crate::api::checksum::ChecksumAlgorithm;
 use crate::api::objects::set;
 use crate::api::payload::Payload;
@@ -90,6 +90,11 @@ pub async fn put(
             let message = format!("The data of {} is lost: push it again.", needed.digest);
             return Err(S3Error::bad_request("MANIFEST_BLOB_UNKNOWN", message));
         }
+    }
+    let parts = manifest.required_blobs().into_iter().map(|part| (part.digest.clone(), 0));
+    let wanted = parts.chain([(digest.clone(), text.len() as u64)]).collect();
+    quota::admit_links(&call.ctx, name, wanted).await?;
+    for needed in manifest.required_blobs() {
         // Clients do not upload blobs that already exist. Link them here, so pulls need not search.
         links::add_blob(&call.ctx, name, &needed.digest).await?;
     }

@@ -22,6 +22,7 @@ mod lists;
 mod manifests;
 mod ownership;
 mod path;
+pub(crate) mod quota;
 mod uploads;
 
 use crate::api::lifecycle::LifecycleRule;

@@ -1,7 +1,8 @@
 //! Blob pushes, stored as multipart uploads with one part per request.
 
 use super::path::{parse_digest, unknown_upload};
-use super::{BUCKET, blob_key, blobs, ensure_bucket, links, location_response, ownership};
+use super::quota::ImageQuota;
+use super::{BUCKET, blob_key, blobs, ensure_bucket, links, location_response, ownership, quota};
 use crate::api::checksum::{self, ChecksumAlgorithm, ChecksumHasher};
 use crate::api::multipart::{
     PARTS_MAX, abort_upload, all_parts, end_upload, meta_from_parts, record_part, require_upload,
@@ -32,7 +33,7 @@ use synod_oci::Digest;
 /// The retry limit for conflicts with rebalancing.
 const MAX_ATTEMPTS: usize = 20;
 
-fn upload_key(name: &str) -> String {
+pub(super) fn upload_key(name: &str) -> String {
     format!("uploads/{name}")
 }
 
@@ -44,6 +45,7 @@ fn upload_location(name: &str, id: &str) -> String {
 struct BlobPush {
     /// The request, rewritten as an S3 part upload.
     call: S3Request,
+    repository: String,
     id: String,
     uploaded: BTreeMap<u32, PartRecord>,
 }
@@ -58,7 +60,7 @@ impl BlobPush {
             _ => error,
         })?;
         let uploaded = all_parts(&call.ctx, id).await?;
-        Ok(BlobPush { call, id: id.into(), uploaded })
+        Ok(BlobPush { call, repository: name.into(), id: id.into(), uploaded })
     }
 
     fn size(&self) -> u64 {
@@ -97,14 +99,46 @@ impl BlobPush {
             payload::drain_rejected(headers.contains_key(EXPECT), body).await;
             return Err(error);
         }
-        let payload =
-            Payload::with_limit(body, headers, MAX_PUT_BYTES, Some(ChecksumAlgorithm::Sha256));
-        self.call.ctx = self.call.ctx.for_part(&self.id, number);
-        let (written, sums) = store_body(&self.call, payload, None).await?;
-        if written.is_some() {
-            self.uploaded.insert(number, record_part(&self.call, number, written, &sums).await?);
+        let quota = quota::find(&self.call.ctx, &self.repository).await?;
+        let room =
+            quota.as_ref().map_or(u64::MAX, |(quota, used)| quota.bytes.saturating_sub(*used));
+        let declared = self.call.header("content-length").and_then(|text| text.parse().ok());
+        if let Some(((quota, used), bytes)) =
+            quota.as_ref().zip(declared.filter(|bytes| *bytes > room))
+        {
+            payload::drain_rejected(headers.contains_key(EXPECT), body).await;
+            return self.abort_over_quota(quota, *used, bytes).await;
         }
+        let sum = Some(ChecksumAlgorithm::Sha256);
+        let payload = Payload::with_limit(body, headers, MAX_PUT_BYTES.min(room), sum);
+        self.call.ctx = self.call.ctx.for_part(&self.id, number);
+        let stored = store_body(&self.call, payload, None).await;
+        if let (Err(error), Some((quota, used))) = (&stored, &quota)
+            && error.status == StatusCode::PAYLOAD_TOO_LARGE
+            && room < MAX_PUT_BYTES
+        {
+            self.abort_over_quota(quota, *used, room + 1).await?;
+        }
+        let (written, sums) = stored?;
+        if written.is_none() {
+            return Ok(());
+        }
+        let part = record_part(&self.call, number, written, &sums).await?;
+        // Parallel pushes have all counted on the same room.
+        if let Some((quota, used)) = quota::find(&self.call.ctx, &self.repository).await? {
+            self.abort_over_quota(&quota, used.saturating_sub(part.size), part.size).await?;
+        }
+        self.uploaded.insert(number, part);
         Ok(())
+    }
+
+    /// Fails if `added` bytes exceed the quota, and then frees what the push has stored.
+    async fn abort_over_quota(&self, quota: &ImageQuota, used: u64, added: u64) -> S3Result<()> {
+        let admitted = quota.admit(used, added);
+        if admitted.is_err() {
+            abort_upload(&self.call.ctx, (BUCKET, &self.call.key), &self.id).await?;
+        }
+        admitted
     }
 
     /// Returns the SHA-256 of all data received.
@@ -148,6 +182,7 @@ pub async fn start_upload(call: S3Request, name: &str, body: Incoming) -> S3Resu
         if ownership::may_mount(&call, from, &digest).await?
             && blobs::exists(&call.ctx, &digest).await?
         {
+            quota::admit_links(&call.ctx, name, vec![(digest.clone(), 0)]).await?;
             links::add_blob(&call.ctx, name, &digest).await?;
             return Ok(location_response(
                 StatusCode::CREATED,

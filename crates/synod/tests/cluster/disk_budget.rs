@@ -1,13 +1,17 @@
-//! Three voters on small disks survive chatty jobs, image pushes and uploads.
+//! Voters on small disks survive chatty jobs, image pushes, uploads, writes of keys, and tasks that
+//! fill their volumes.
 
 use crate::common::load::{Load, check};
-use crate::common::shell::{run, text};
-use crate::common::{Cluster, Mounted, fault_time, peers};
+use crate::common::shell::{fails_with, run, succeeds, text, try_synod};
+use crate::common::{Cluster, Mounted, block_on, fault_time, peers};
 use crate::storage_client::{Reply, Storage, WITHIN};
+use crate::storage_quotas::{deploy_writer, keeps_running, wait_for_status};
+use std::io::Read;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
+use synod_client::{Client, SessionOptions};
 use synod_testkit::{require_root, wait_for};
 
 /// Writes 20 MB to each stream, which is more than a node keeps of a task.
@@ -101,12 +105,14 @@ fn other_disk_users_leave_space_for_the_journal() {
 }
 
 /// A compressed layer with busybox and a file of this size.
-fn layer(busybox: &Path, mib: u64) -> Vec<u8> {
+fn layer(busybox: &Path, mib: u64, is_sparse: bool) -> Vec<u8> {
     let root = tempfile::tempdir().unwrap();
     std::fs::copy(busybox, root.path().join("busybox")).unwrap();
     let filler = std::fs::File::create(root.path().join("filler")).unwrap();
     filler.set_len(mib << 20).unwrap();
-    let tar = Command::new("tar").args(["czf", "-", "."]).current_dir(root.path()).output();
+    let mut tar = Command::new("tar");
+    tar.args(["czf", "-", "--format=gnu"]).args(is_sparse.then_some("--sparse")).arg(".");
+    let tar = tar.current_dir(root.path()).output();
     tar.expect("tar runs").stdout
 }
 
@@ -122,20 +128,92 @@ fn unused_images_are_evicted_and_oversized_image_is_rejected() {
     let dir = cluster.nodes[0].dir.clone();
     let _disk = Mounted::new(&dir, "250m");
     let storage = Storage::start(&mut cluster);
-    let run_image = |mib: u64| {
+    let run_layer = |mib: u64, is_sparse: bool| {
         let name = format!("image{mib}");
-        storage.push(&name, &layer(&busybox, mib)).unwrap();
+        storage.push(&name, &layer(&busybox, mib, is_sparse)).unwrap();
         let job = ["job", "run", "--anyway", "--reruns", "0", "--image", &format!("{name}:1")];
         let args = [&job[..], &["--cores", "0.5", "--command", "/busybox", "true"]].concat();
         let output = run(&cluster.endpoints(), &args);
         if output.status.success() { Ok(()) } else { Err(text(&output.stderr)) }
     };
+    let run_image = |mib| run_layer(mib, false);
     // The disk has room for one of these at a time.
     assert_eq!([50, 51, 52].map(run_image), [Ok(()), Ok(()), Ok(())]);
     assert_eq!(std::fs::read_dir(dir.join("jobs/images")).unwrap().count(), 1);
     let refused = run_image(300).expect_err("run_image fails");
     assert!(refused.contains("the disk is full"), "{refused}");
+    let refused = run_layer(2_048, true).expect_err("the holes do not fit");
+    assert!(refused.contains("the disk is full"), "{refused}");
     assert!(free_mib(&dir) > 120, "the partial image is removed");
     assert!(run(&cluster.endpoints(), &["put", "key", "value"]).status.success());
+    let job = "job run --anyway --reruns 0 --image image50:1 --cores 0.5 --command /busybox sh -c";
+    let fill = "while :; do /busybox head -c 1000000 /dev/zero >> /big; /busybox sleep 0.05; done";
+    fails_with(&cluster.endpoints(), job, &[fill], "killed: it was filling its node's disk");
+    assert!(run(&cluster.endpoints(), &["put", "key", "value"]).status.success());
+    cluster.kill(0);
+}
+
+/// Overwrites one file with contents that do not compress, and returns the first error.
+fn overwrite_until_refused(endpoint: &str) -> String {
+    block_on(async {
+        let client = Client::connect(&[endpoint.to_owned()]).await.unwrap();
+        let session = client.open_session(SessionOptions::default()).await.unwrap();
+        let (mut random, mut contents) =
+            (std::fs::File::open("/dev/urandom").unwrap(), vec![0; 256 << 10]);
+        for _ in 0..2_000 {
+            random.read_exact(&mut contents).unwrap();
+            if let Err(error) = session.files().set("big", contents.clone()).await {
+                return error.to_string();
+            }
+        }
+        panic!("nothing is refused");
+    })
+}
+
+#[test]
+fn history_of_one_file_does_not_fill_the_smallest_disk() {
+    require_root("mount small disks");
+    let mut cluster = Cluster::prepare(3, &["--jobs"]);
+    let disks = cluster.nodes.iter().zip(["600m", "600m", "250m"]);
+    let _disks: Vec<Mounted> = disks.map(|(node, size)| Mounted::new(&node.dir, size)).collect();
+    cluster.start_all();
+    let at = cluster.endpoint(0);
+    succeeds(&at, "put old value", &[]);
+    let refusal = overwrite_until_refused(&at);
+    assert!(refusal.contains("the disk of member n2 is nearly full"), "{refusal}");
+    let large = "x".repeat(64 << 10);
+    fails_with(&at, "put key", &[&large], "nearly full");
+    succeeds(&at, "del old", &[]);
+    succeeds(&at, "job run --anyway --where node=n0 --cores 0.5 --command true", &[]);
+    succeeds(&at, "file del big", &[]);
+    let revision = cluster.status(0).unwrap().header.unwrap().revision;
+    succeeds(&at, &format!("compact {revision}"), &[]);
+    wait_for("room for large writes", WITHIN, || try_synod(&at, "put key", &[&large]));
+    assert_eq!(cluster.nodes[2].child.as_mut().unwrap().try_wait().unwrap(), None);
+    (0..3).for_each(|i| cluster.kill(i));
+}
+
+#[test]
+fn task_that_fills_its_volume_is_killed_and_its_neighbour_is_not() {
+    require_root("mount a small disk");
+    let mut cluster = Cluster::prepare(1, &["--jobs"]);
+    let dir = cluster.nodes[0].dir.clone();
+    let _disk = Mounted::new(&dir, "300m");
+    cluster.start_all();
+    let at = cluster.endpoints();
+    deploy_writer(&at, "shop-db", "n0", 100, 1_000);
+    keeps_running(&at, "shop-db", || {
+        deploy_writer(&at, "blog-hog", "n0", 0, 1_000_000);
+        wait_for_status(&at, "blog-hog", "killed: it was filling its node's disk");
+        wait_for_status(&at, "blog-hog", "waits for space");
+    });
+    assert!(free_mib(&dir) >= 80, "only {} MiB are free", free_mib(&dir));
+    let volumes = std::fs::read_dir(dir.join("jobs/volumes")).unwrap().flatten();
+    let sizes = volumes.map(|volume| volume.path().join("data/file").metadata().unwrap().len());
+    assert!(sizes.min() > Some(1_000_000), "the volumes keep their data");
+    succeeds(&at, "put key value", &[]);
+    for job in ["shop-db", "blog-hog"] {
+        succeeds(&at, "job stop", &[job]);
+    }
     cluster.kill(0);
 }

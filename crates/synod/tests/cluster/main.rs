@@ -70,6 +70,7 @@ mod snapshots;
 mod stale_data_dir;
 mod stateful;
 mod storage_client;
+mod storage_quotas;
 mod storage_workers;
 mod takeover;
 mod task_processes;

@@ -72,9 +72,20 @@ impl Storage {
     }
 
     pub fn registry(&self, method: &str, path: &str, body: &[u8]) -> Reply {
+        self.registry_with(method, path, &format!("Content-Type: {MANIFEST}"), body)
+    }
+
+    /// Uploads a blob without announcing its length, as Docker does.
+    pub fn upload_chunked(&self, name: &str, blob: &[u8]) -> Reply {
+        let body = [format!("{:x}\r\n", blob.len()).as_bytes(), blob, b"\r\n0\r\n\r\n"].concat();
+        let path = format!("{name}/blobs/uploads/?digest={}", digest(blob));
+        self.registry_with("POST", &path, "Transfer-Encoding: chunked", &body)
+    }
+
+    fn registry_with(&self, method: &str, path: &str, header: &str, body: &[u8]) -> Reply {
         let pair = format!("{}:{}", self.access.access_key, self.access.secret_key);
         let pair = BASE64_STANDARD.encode(pair);
-        let headers = format!("Authorization: Basic {pair}\r\nContent-Type: {MANIFEST}\r\n");
+        let headers = format!("Authorization: Basic {pair}\r\n{header}\r\n");
         self.send(method, &format!("/v2/{path}"), &headers, body)
     }
 

@@ -47,6 +47,9 @@ pub struct NodeOffer {
     /// The node's volumes whose directories are gone, or `None` if it has not looked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing_volumes: Option<Vec<crate::VolumeId>>,
+    /// The approximate bytes of each application's volumes and writable layers on the node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volume_bytes: BTreeMap<String, u64>,
 }
 
 /// A cluster-wide licence pool.
@@ -229,7 +232,15 @@ pub enum RunEnd {
     },
 }
 
+/// Marks the error of [`RunEnd::killed`].
+const KILLED: &str = "killed: ";
+
 impl RunEnd {
+    /// Describes a run that its node has killed, in a form that older releases can read.
+    pub fn killed(reason: &str) -> RunEnd {
+        RunEnd::Unhealthy { error: format!("{KILLED}{reason}") }
+    }
+
     /// Returns whether the task exited with code 0.
     pub fn is_success(&self) -> bool {
         *self == RunEnd::Exited { code: 0 }
@@ -261,6 +272,7 @@ impl fmt::Display for RunEnd {
                 None => write!(f, "preempted by job {preemptor}"),
             },
             RunEnd::NodeLost => write!(f, "its node was lost"),
+            RunEnd::Unhealthy { error } if error.starts_with(KILLED) => f.write_str(error),
             RunEnd::Unhealthy { error } => write!(f, "restarted because it was unhealthy: {error}"),
             RunEnd::NotStarted { error } => write!(f, "not started: {error}"),
         }

@@ -201,9 +201,10 @@ impl Selection<'_> {
             let is_wanted = match keys::parse(&key) {
                 // Orphans have no owner, and their names may be those of any application.
                 Some(Key::Offer(_)) if !matches!(self.visibility, Visibility::All) => {
-                    let offer: NodeOffer = decode(&entry.value).unwrap_or_default();
+                    let mut offer: NodeOffer = decode(&entry.value).unwrap_or_default();
+                    let has_usage = !std::mem::take(&mut offer.volume_bytes).is_empty();
                     let missing = offer.missing_volumes.iter().flatten();
-                    if offer.orphaned_volumes.iter().chain(missing).next().is_some() {
+                    if has_usage || offer.orphaned_volumes.iter().chain(missing).next().is_some() {
                         let (orphaned_volumes, missing_volumes) = (Vec::new(), None);
                         entry.value =
                             encode(&NodeOffer { orphaned_volumes, missing_volumes, ..offer });

@@ -1,0 +1,340 @@
+//! Kills the task that takes its application over the quota on volumes, or that fills the disk.
+//!
+//! Tasks write without asking, so the agent measures their volumes and working directories, which
+//! hold the containers' writable layers.
+//!
+//! **Invariants**
+//! - Nothing here deletes or changes a volume.
+//! - Only a task that has grown while a limit was reached is killed, whatever the others' size.
+
+mod policy;
+
+use crate::NodeSettings;
+use crate::shim::WORK_DIR;
+use crate::task_runner::TaskRunner;
+use crate::volumes::{DATA_DIR, Scan, VOLUMES_DIR};
+use policy::{Cause, Growth, LastScan, Policy, QuotaUse, Usage, Verdict};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+use synod_client::{Client, Error};
+use synod_disk::DiskSpace;
+use synod_jobs::model::state::keys;
+use synod_jobs::model::state::run_outcome::RunOutcome;
+use synod_jobs::{Job, JobSnapshot, QuotaKind, RunEnd, VolumeId, VolumeKey};
+use tokio::sync::{oneshot, watch};
+
+/// How often the free space is read.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often usage is exchanged with the other nodes.
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The unit of `st_blocks`.
+const BLOCK_BYTES: u64 = 512;
+
+#[derive(Clone)]
+struct Run {
+    job: String,
+    task: u32,
+    version: u64,
+    is_service: bool,
+    application: String,
+    volumes: Vec<VolumeKey>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The running tasks by run name, each with the channel that kills it.
+    runs: BTreeMap<String, (Run, oneshot::Sender<String>)>,
+    /// The instances that were killed, by job and task, with the version that they ran. Each restart
+    /// would write a little more, so that version waits until the cause is gone.
+    held: BTreeMap<(String, u32), (u64, Verdict)>,
+    /// Each quota, with the application's use on the other nodes.
+    quotas: BTreeMap<String, QuotaUse>,
+    usage: Usage,
+}
+
+impl State {
+    /// Returns each quota with the application's use on all nodes.
+    fn quota_use(&self) -> BTreeMap<String, QuotaUse> {
+        let add_own = |(name, others): (&String, &QuotaUse)| {
+            let used = others.used.saturating_add(self.usage.get(name).copied().unwrap_or(0));
+            (name.clone(), QuotaUse { used, ..*others })
+        };
+        self.quotas.iter().map(add_own).collect()
+    }
+
+    fn kill(&mut self, verdict: Verdict) {
+        let Some((run, sender)) = self.runs.remove(&verdict.run) else { return };
+        let (job, task, reason) = (&*run.job, run.task, &*verdict.reason);
+        tracing::warn!(job, task, reason, "killing a task that uses too much disk space");
+        let _ = sender.send(verdict.reason.clone());
+        if run.is_service {
+            self.held.insert((run.job, run.task), (run.version, verdict));
+        }
+    }
+}
+
+/// The tasks of a node, as users of its disk.
+#[derive(Clone, Default)]
+pub(crate) struct DiskUsers(Arc<Mutex<State>>);
+
+impl DiskUsers {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Keeps a run under observation until it is dropped.
+pub(crate) struct TrackedRun<'a> {
+    runner: &'a TaskRunner,
+    killed: oneshot::Receiver<String>,
+}
+
+pub(crate) fn track<'a>(runner: &'a TaskRunner, job: &Job) -> TrackedRun<'a> {
+    let run = Run {
+        job: runner.job.clone(),
+        task: runner.task,
+        version: runner.grant.version,
+        is_service: job.is_service,
+        application: job.application_name().to_owned(),
+        volumes: job.volume_keys(runner.task).collect(),
+    };
+    let (sender, killed) = oneshot::channel();
+    runner.shared.disk_users.state().runs.insert(runner.name(), (run, sender));
+    TrackedRun { runner, killed }
+}
+
+impl TrackedRun<'_> {
+    /// Waits until the task must be killed. It gets no grace period, in which it would go on
+    /// writing. Cancel safe.
+    pub async fn verdict(&mut self) -> RunOutcome {
+        match (&mut self.killed).await {
+            Ok(reason) => RunOutcome::Ended { end: RunEnd::killed(&reason), stderr: String::new() },
+            Err(_) => std::future::pending().await,
+        }
+    }
+}
+
+impl Drop for TrackedRun<'_> {
+    fn drop(&mut self) {
+        self.runner.shared.disk_users.state().runs.remove(&self.runner.name());
+    }
+}
+
+/// Refuses to start an instance that was killed, until the cause is gone or its version changes.
+pub(crate) async fn admit(runner: &TaskRunner) -> Result<(), String> {
+    let (users, key) = (&runner.shared.disk_users, (runner.job.clone(), runner.task));
+    let Some((version, verdict)) = users.state().held.get(&key).cloned() else { return Ok(()) };
+    let is_held = match verdict.cause {
+        _ if version != runner.grant.version => false,
+        Cause::Quota(name) => {
+            users.state().quota_use().get(&name).is_some_and(|q| q.used > q.quota)
+        }
+        Cause::Disk(bytes) => {
+            let dir = runner.shared.settings.dir.clone();
+            let made = tokio::task::spawn_blocking(move || synod_disk::make_room(&dir, bytes));
+            matches!(made.await, Ok(Ok(false)))
+        }
+    };
+    if is_held {
+        return Err(format!(
+            "it waits for space or a new version, after it was killed: {}",
+            verdict.reason
+        ));
+    }
+    users.state().held.remove(&key);
+    Ok(())
+}
+
+/// Returns the space that the files below a directory take. Follows no links, and stays on the
+/// directory's file system.
+fn tree_bytes(root: &Path, device: u64) -> u64 {
+    let (mut bytes, mut dirs, mut linked) = (0, vec![root.to_owned()], HashSet::new());
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            let Ok(file) = entry.metadata() else { continue };
+            if file.is_dir() && file.dev() != device {
+                continue;
+            }
+            if file.is_dir() {
+                dirs.push(entry.path());
+            }
+            if file.is_dir() || file.nlink() == 1 || linked.insert(file.ino()) {
+                bytes += file.blocks() * BLOCK_BYTES;
+            }
+        }
+    }
+    bytes
+}
+
+/// Measures the tasks' directories, and remembers their sizes.
+#[derive(Default)]
+struct Scanner {
+    dir: PathBuf,
+    sizes: BTreeMap<PathBuf, u64>,
+    /// The runs of the last scan.
+    runs: BTreeSet<String>,
+    policy: Policy,
+    last: Option<(Instant, Duration, DiskSpace)>,
+}
+
+impl Scanner {
+    fn measure(
+        &mut self,
+        runs: &BTreeMap<String, Run>,
+        volumes: &[(VolumeId, String)],
+    ) -> io::Result<(Usage, Vec<Growth>)> {
+        let own_device = self.dir.metadata()?.dev();
+        let (mut sizes, mut usage) = (BTreeMap::new(), Usage::new());
+        // Returns the directory's growth, and the part of it that is on the node's file system.
+        let mut measure = |dir: PathBuf, application: &str| {
+            let device = dir.metadata().map_or(own_device, |dir| dir.dev());
+            let bytes = tree_bytes(&dir, device);
+            *usage.entry(application.to_owned()).or_default() += bytes;
+            // A directory that is seen for the first time may be an old one that was adopted.
+            let before = self.sizes.get(&dir).copied().unwrap_or(bytes);
+            sizes.insert(dir, bytes);
+            let growth = bytes as i64 - before as i64;
+            (growth, if device == own_device { growth } else { 0 })
+        };
+        let mut by_volume = BTreeMap::new();
+        for (id, application) in volumes {
+            let dir = self.dir.join(VOLUMES_DIR).join(id.dir_name()).join(DATA_DIR);
+            by_volume.insert(id.key(), measure(dir, application));
+        }
+        let growths = runs.iter().map(|(name, Run { application, volumes, .. })| {
+            let work = measure(self.dir.join(name).join(WORK_DIR), application);
+            let all = volumes.iter().filter_map(|key| by_volume.get(key).copied());
+            let (bytes, on_disk) = all.fold(work, |sum, part| (sum.0 + part.0, sum.1 + part.1));
+            Growth { run: name.clone(), application: application.clone(), bytes, on_disk }
+        });
+        let growths = growths.collect();
+        self.sizes = sizes;
+        usage.retain(|_, bytes| *bytes > 0);
+        Ok((usage, growths))
+    }
+
+    /// Measures if it is time to, and kills the tasks that are responsible. Blocks.
+    fn poll(&mut self, users: &DiskUsers, volumes: &[(VolumeId, String)]) -> io::Result<()> {
+        let (started, space) = (Instant::now(), DiskSpace::measure(&self.dir)?);
+        let state = users.state();
+        let runs: BTreeMap<String, Run> =
+            state.runs.iter().map(|(name, (run, _))| (name.clone(), run.clone())).collect();
+        let has_quota = runs.values().any(|run| state.quotas.contains_key(&run.application));
+        drop(state);
+        let last = self.last.map(|(at, took, space)| LastScan { age: started - at, took, space });
+        let has_changed = !runs.keys().eq(&self.runs);
+        if last.as_ref().is_some_and(|last| !last.is_stale(space, has_quota || has_changed)) {
+            return Ok(());
+        }
+        let (usage, growths) = self.measure(&runs, volumes)?;
+        self.runs = runs.into_keys().collect();
+        self.last = Some((started, started.elapsed(), space));
+        let elapsed = last.map_or(Duration::ZERO, |last| last.age);
+        let needed = policy::room_needed(&growths, elapsed, space);
+        let has_room = synod_disk::make_room(&self.dir, needed)?;
+        let mut state = users.state();
+        state.usage = usage;
+        let mut verdicts = self.policy.judge_quotas(&growths, &state.quota_use());
+        verdicts.extend(self.policy.judge_disk(&growths, elapsed, space, has_room));
+        for verdict in verdicts {
+            state.kill(verdict);
+        }
+        Ok(())
+    }
+}
+
+/// Watches the tasks' use of the disk, and sends each application's usage for the node's offer.
+/// Runs until dropped.
+pub(crate) async fn guard(
+    client: Client,
+    settings: NodeSettings,
+    users: DiskUsers,
+    scans: watch::Receiver<Scan>,
+    reports: watch::Sender<Usage>,
+) {
+    // The disk must stay guarded while the cluster is out of reach.
+    let exchanging = async {
+        loop {
+            let Err(e) = exchange(&client, &settings.name, &users, &reports).await;
+            tracing::debug!(error = %e, "cannot read the quotas on volumes; retrying");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    };
+    let polling = async {
+        let dir = settings.dir.clone();
+        let scanner = Arc::new(Mutex::new(Scanner { dir, ..Scanner::default() }));
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let (scanner, users) = (scanner.clone(), users.clone());
+            let volumes = scans.borrow().assigned.clone();
+            let poll = move || {
+                let mut scanner = scanner.lock().unwrap_or_else(PoisonError::into_inner);
+                scanner.poll(&users, &volumes)
+            };
+            if let Ok(Err(e)) = tokio::task::spawn_blocking(poll).await {
+                tracing::debug!(error = %e, "cannot measure the tasks' use of the disk");
+            }
+        }
+    };
+    tokio::select! {
+        () = exchanging => {}
+        () = polling => {}
+    }
+}
+
+/// Follows the quotas and the other nodes' usage, and reports this node's.
+async fn exchange(
+    client: &Client,
+    node: &str,
+    users: &DiskUsers,
+    reports: &watch::Sender<Usage>,
+) -> Result<std::convert::Infallible, Error> {
+    let mut records = client.mirror(keys::APPLICATIONS);
+    records.changed().await?;
+    loop {
+        let usage = users.state().usage.clone();
+        let mut quotas = BTreeMap::new();
+        for (name, stored) in JobSnapshot::from_entries(records.entries()).applications {
+            let quota = stored.record.quota.get(&QuotaKind::Volumes);
+            quotas.extend(quota.map(|quota| (name, QuotaUse { quota: *quota, used: 0 })));
+        }
+        if quotas.keys().any(|name| usage.contains_key(name)) {
+            let (_, offers) = client.read_all(&keys::offer("")).await?;
+            let mut offers = JobSnapshot::from_entries(&offers).offers;
+            offers.remove(node);
+            for (name, bytes) in offers.values().flat_map(|offer| &offer.record.volume_bytes) {
+                if let Some(quota) = quotas.get_mut(name) {
+                    quota.used = quota.used.saturating_add(*bytes);
+                }
+            }
+        }
+        users.state().quotas = quotas;
+        if policy::is_worth_reporting(&reports.borrow(), &usage) {
+            reports.send_replace(usage);
+        }
+        tokio::time::timeout(EXCHANGE_INTERVAL, records.changed()).await.unwrap_or(Ok(()))?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_and_holes_take_no_space() {
+        let [dir, outside] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let (dir, outside) = (dir.path(), outside.path());
+        for file in [dir.join("file"), outside.join("file")] {
+            fs::write(file, vec![1; 1 << 20]).unwrap();
+        }
+        fs::hard_link(dir.join("file"), dir.join("second")).unwrap();
+        std::os::unix::fs::symlink(outside, dir.join("link")).unwrap();
+        fs::File::create(dir.join("sparse")).unwrap().set_len(1 << 30).unwrap();
+        assert!(tree_bytes(dir, dir.metadata().unwrap().dev()) < 3 << 19);
+    }
+}

@@ -1,0 +1,189 @@
+//! Decides from measurements which tasks to kill, and when to measure again. Has no I/O.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+use synod_disk::{DiskSpace, GrowthLedger, WriteClass, reserve};
+use synod_jobs_placement::format_bytes;
+
+/// How far ahead the tasks' rate of growth is projected. It covers measuring and killing.
+const LOOKAHEAD: Duration = Duration::from_secs(1);
+/// How long the disk must have room before the tasks' growth is forgotten.
+const RECOVERY_TIME: Duration = Duration::from_secs(10);
+/// The time between measurements while a running task has a quota or is new, and otherwise.
+const QUOTA_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// Measuring takes at most this fraction of the time, unless the disk is filling.
+const DUTY_DIVISOR: u32 = 10;
+/// The tasks may together grow by this fraction of a limit once it is reached.
+const ALLOWANCE_DIVISOR: u64 = 16;
+/// The smallest change in an application's usage that its node reports.
+const REPORT_STEP_MIN: u64 = 1 << 20;
+
+/// Bytes by application.
+pub(crate) type Usage = BTreeMap<String, u64>;
+
+/// How a run's volumes and working directory have changed since the last measurement.
+pub(super) struct Growth {
+    pub run: String,
+    pub application: String,
+    pub bytes: i64,
+    /// The part of `bytes` on the node's own file system. A volume may be mounted from another.
+    pub on_disk: i64,
+}
+
+/// An application's quota on volumes, and its use on all nodes.
+#[derive(Clone, Copy)]
+pub(super) struct QuotaUse {
+    pub quota: u64,
+    pub used: u64,
+}
+
+/// Why a run is killed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Cause {
+    /// The named application is over its quota.
+    Quota(String),
+    /// The disk is short, until this many bytes are free above the reserve.
+    Disk(u64),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Verdict {
+    pub run: String,
+    pub cause: Cause,
+    pub reason: String,
+}
+
+#[derive(Default)]
+pub(super) struct Policy {
+    over_quota: BTreeMap<String, GrowthLedger>,
+    disk: GrowthLedger,
+    time_with_room: Duration,
+}
+
+/// Returns the bytes that must be free above the reserve for the tasks to go on as they do. The
+/// node takes no tasks once it is down to the reserve, so it must act before that.
+pub(super) fn room_needed(growths: &[Growth], elapsed: Duration, space: DiskSpace) -> u64 {
+    let grown: i64 = growths.iter().map(|growth| growth.on_disk).sum();
+    let projected = grown.max(0) as f64 * LOOKAHEAD.div_duration_f64(elapsed.max(LOOKAHEAD / 4));
+    (projected as u64).saturating_add(reserve(space.total) / ALLOWANCE_DIVISOR)
+}
+
+impl Policy {
+    /// Returns at most one verdict for each application that is over its quota.
+    pub fn judge_quotas(
+        &mut self,
+        growths: &[Growth],
+        quotas: &BTreeMap<String, QuotaUse>,
+    ) -> Vec<Verdict> {
+        let mut before = std::mem::take(&mut self.over_quota);
+        let mut verdicts = Vec::new();
+        for (name, QuotaUse { quota, used }) in quotas.iter().filter(|(_, q)| q.used > q.quota) {
+            let mut ledger = before.remove(name).unwrap_or_default();
+            let own = growths.iter().filter(|growth| growth.application == *name);
+            let own = own.map(|growth| (growth.run.as_str(), growth.bytes));
+            if let Some((run, grown)) = ledger.record(own, quota / ALLOWANCE_DIVISOR) {
+                let [used, quota, grown] = [*used, *quota, grown].map(format_bytes);
+                let reason = format!(
+                    "application {name} exceeds its volumes quota: it uses {used} of {quota}, and \
+                     this task has just added {grown}; see `synod application show {name}`"
+                );
+                verdicts.push(Verdict { run, cause: Cause::Quota(name.clone()), reason });
+            }
+            self.over_quota.insert(name.clone(), ledger);
+        }
+        verdicts
+    }
+
+    /// `has_room` says whether [`room_needed`] is free, after eviction.
+    pub fn judge_disk(
+        &mut self,
+        growths: &[Growth],
+        elapsed: Duration,
+        space: DiskSpace,
+        has_room: bool,
+    ) -> Option<Verdict> {
+        if has_room {
+            self.time_with_room = self.time_with_room.saturating_add(elapsed);
+            if self.time_with_room >= RECOVERY_TIME {
+                self.disk = GrowthLedger::default();
+            }
+            return None;
+        }
+        self.time_with_room = Duration::ZERO;
+        let growths = growths.iter().map(|growth| (growth.run.as_str(), growth.on_disk));
+        let (run, grown) = self.disk.record(growths, reserve(space.total) / ALLOWANCE_DIVISOR)?;
+        let [grown, free, reserved] = [grown, space.free, reserve(space.total)].map(format_bytes);
+        let reason = format!(
+            "it was filling its node's disk: it has just added {grown}, and {free} are left, of \
+             which {reserved} are reserved"
+        );
+        Some(Verdict { run, cause: Cause::Disk(reserve(space.total) / 4), reason })
+    }
+}
+
+/// The last measurement of the tasks' files.
+pub(super) struct LastScan {
+    pub age: Duration,
+    pub took: Duration,
+    pub space: DiskSpace,
+}
+
+impl LastScan {
+    /// Returns whether to measure again. Walking the directories is costly, but the free space is
+    /// cheap to read: the less room is left, the smaller the loss that prompts a walk.
+    pub fn is_stale(&self, space: DiskSpace, is_watched: bool) -> bool {
+        let step = (self.space.available(WriteClass::Logs) / 8).max(reserve(space.total) / 64);
+        let interval = if is_watched { QUOTA_INTERVAL } else { IDLE_INTERVAL };
+        self.space.free.saturating_sub(space.free) > step
+            || self.age >= interval.max(self.took * DUTY_DIVISOR)
+    }
+}
+
+/// Returns whether usage has changed enough to rewrite the node's offer, which makes the scheduler
+/// repeat any placement in progress.
+pub(super) fn is_worth_reporting(reported: &Usage, current: &Usage) -> bool {
+    reported.keys().chain(current.keys()).any(|name| {
+        let [old, new] = [reported, current].map(|usage| usage.get(name).copied().unwrap_or(0));
+        old.abs_diff(new) >= (old / 32).max(REPORT_STEP_MIN) || old > 0 && new == 0
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: i64 = 1 << 20;
+    const SECOND: Duration = Duration::from_secs(1);
+    const SPACE: DiskSpace = DiskSpace { total: 1 << 40, free: 1 << 30 };
+
+    fn growth(run: &str, mib: i64) -> Growth {
+        let application = run.split('-').next().unwrap().into();
+        Growth { run: run.into(), application, bytes: mib * MIB, on_disk: mib * MIB }
+    }
+
+    #[test]
+    fn only_the_growing_task_of_the_application_over_its_quota_is_killed() {
+        let quotas = |used| [("a".to_owned(), QuotaUse { quota: 1 << 30, used })].into();
+        let growths = [growth("a-db", 1), growth("a-hog", 100), growth("b-load", 900)];
+        let mut policy = Policy::default();
+        assert_eq!(policy.judge_quotas(&growths, &quotas(1 << 30)), []);
+        let verdicts = policy.judge_quotas(&growths, &quotas(2 << 30));
+        assert!(verdicts.iter().map(|verdict| &verdict.run).eq(["a-hog"]));
+        assert_eq!(policy.judge_quotas(&growths[..1], &quotas(2 << 30)), []);
+    }
+
+    #[test]
+    fn growth_counts_only_on_a_disk_that_is_short() {
+        let (mut policy, growths) = (Policy::default(), [growth("db", 1), growth("hog", 40)]);
+        let mut judge =
+            |elapsed, has_room| Some(policy.judge_disk(&growths, elapsed, SPACE, has_room)?.run);
+        assert_eq!(
+            [judge(SECOND, true), judge(SECOND, true), judge(SECOND, false)],
+            [None, None, None]
+        );
+        assert_eq!([judge(RECOVERY_TIME, true), judge(SECOND, false)], [None, None]);
+        assert_eq!([judge(SECOND, true), judge(SECOND, false)], [None, Some("hog".into())]);
+        assert_eq!(room_needed(&growths, SECOND, SPACE), (41 + 64) << 20);
+    }
+}
