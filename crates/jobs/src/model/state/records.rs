@@ -47,6 +47,9 @@ pub struct NodeOffer {
     /// The node's volumes whose directories are gone, or `None` if it has not looked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing_volumes: Option<Vec<crate::VolumeId>>,
+    /// The approximate bytes of each application's volumes and writable layers on the node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volume_bytes: BTreeMap<String, u64>,
 }
 
 /// A cluster-wide licence pool.
@@ -229,9 +232,21 @@ pub enum RunEnd {
     },
 }
 
+/// Marks the error of [`RunEnd::killed`].
+const KILLED: &str = "killed: ";
+
 impl RunEnd {
     /// The task was killed below its own limit, because its machine ran out of memory.
     pub const MACHINE_OUT_OF_MEMORY: RunEnd = RunEnd::OutOfMemory { limit: 0 };
+
+    /// Describes a run that its node has killed, in a form that older releases can read.
+    pub fn killed(reason: &str) -> RunEnd {
+        RunEnd::Unhealthy { error: format!("{KILLED}{reason}") }
+    }
+
+    pub(crate) fn is_killed(&self) -> bool {
+        matches!(self, RunEnd::Unhealthy { error } if error.starts_with(KILLED))
+    }
 
     /// Returns whether the task exited with code 0.
     pub fn is_success(&self) -> bool {
@@ -268,6 +283,7 @@ impl fmt::Display for RunEnd {
                 None => write!(f, "preempted by job {preemptor}"),
             },
             RunEnd::NodeLost => write!(f, "its node was lost"),
+            RunEnd::Unhealthy { error } if self.is_killed() => f.write_str(error),
             RunEnd::Unhealthy { error } => write!(f, "restarted because it was unhealthy: {error}"),
             RunEnd::NotStarted { error } => write!(f, "not started: {error}"),
         }

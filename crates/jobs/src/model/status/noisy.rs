@@ -24,7 +24,7 @@ impl JobSnapshot {
             {
                 // A task that cannot exceed its reservation is a victim.
                 let can_exceed = job.memory_max.is_some_and(|max| max > job.memory);
-                if *end == RunEnd::MACHINE_OUT_OF_MEMORY && can_exceed {
+                if end.is_killed() || *end == RunEnd::MACHINE_OUT_OF_MEMORY && can_exceed {
                     let entry = latest.entry(job.application_name()).or_default();
                     *entry =
                         entry.clone().max((at_ms, format!("{name}/{number} on {node}: {end}")));
