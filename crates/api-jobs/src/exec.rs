@@ -18,8 +18,7 @@ use synod_http::{Body, Caller, Rejection, Request, Router, read_body, respond};
 use synod_jobs::api::{EXEC_PATH, ISSUE_EXEC_PATH};
 use synod_jobs::exec::{ExecRequest, Shell, ShellsRequest};
 use synod_jobs::logs::parse_run;
-use synod_jobs::{Scope, Visibility, now_ms};
-use synod_jobs_agent::exec;
+use synod_jobs::{Scope, Visibility, exec, now_ms};
 use synod_jobs_placement::validate_name;
 use synod_kv_coordination::{
     AuthAction, ErrorCode, Principal, RequiredAccess, ResourcePolicy, check_access,

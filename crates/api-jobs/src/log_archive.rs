@@ -17,7 +17,7 @@ use synod_http::{Body, Caller, Rejection, Request, Router, read_body, respond};
 use synod_jobs::api::ARCHIVE_PATH;
 use synod_jobs::logs::{LogFilter, LogPage, Matches, parse_run};
 use synod_jobs::{QuotaKind, now_ms};
-use synod_jobs_agent::logs::{ArchiveBudget, SEGMENT_BYTES_MAX, SegmentInfo, read_segment};
+use synod_jobs_output::{ArchiveBudget, SEGMENT_BYTES_MAX, SegmentInfo, read_segment};
 use synod_jobs_placement::validate_name;
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use synod_http::{Body, Caller, Request, Router};
 use synod_jobs::api::{OFFSET_HEADER, OUTPUT_PATH};
 use synod_jobs::logs::{LogFilter, OutputStream};
-use synod_jobs_agent::logs::search_stream;
-use synod_jobs_agent::output::{length, read};
+use synod_jobs_output::files::{length, read};
+use synod_jobs_output::search_stream;
 use synod_kv_coordination::RequiredAccess;
 
 /// Returns the permission required to read jobs and their output.

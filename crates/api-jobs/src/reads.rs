@@ -8,8 +8,10 @@ use serde_json::{Value, json};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 use synod_http::Caller;
-use synod_jobs::api::{GetRequest, ListRequest, OutputRequest, PlanRequest};
-use synod_jobs::api::{ReadEntry, ReadRequest, ReadResponse, WAIT_MS_MAX};
+use synod_jobs::api::{
+    GetRequest, ListRequest, OutputRequest, PlanRequest, ReadEntry, ReadRequest, ReadResponse,
+    WAIT_MS_MAX,
+};
 use synod_jobs::{Entries, JobError, JobSnapshot, PAGE_JOBS_MAX, Scope, Visibility, now_ms};
 use tokio::time::Instant;
 

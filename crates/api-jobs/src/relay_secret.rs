@@ -8,7 +8,7 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use http::StatusCode;
 use ring::hmac;
 use synod_http::{Caller, Request, Router, respond};
-use synod_jobs_agent::RELAY_SECRET_PATH;
+use synod_jobs::api::RELAY_SECRET_PATH;
 use synod_kv_coordination::RequiredAccess;
 use synod_kv_services::Keyspace;
 

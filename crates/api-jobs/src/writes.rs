@@ -6,8 +6,7 @@ use crate::service::{JobApi, REQUEST_BYTES_MAX, job_error};
 use serde_json::{Value, json};
 use synod_client::{Access, Change, Client, Condition};
 use synod_http::Caller;
-use synod_jobs::api::ImageRequest;
-use synod_jobs::api::{ChangeResponse, ImageResponse};
+use synod_jobs::api::{ChangeResponse, ImageRequest, ImageResponse};
 use synod_jobs::{
     ATTEMPTS_MAX, Job, JobChange, JobError, JobRecord, JobSnapshot, JobWrite, PinnedImage, Scope,
     Visibility, now_ms, pin_image,

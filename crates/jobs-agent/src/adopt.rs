@@ -5,7 +5,6 @@
 //! - The manifest exists from before the task starts until its end is recorded in the cluster.
 //! - A grant is rebound only if it still exists, so the task cannot have been placed elsewhere.
 
-use crate::shim::{FINAL_REPORT, SOCKET, WORK_DIR};
 use crate::shim_handle::ShimHandle;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +15,7 @@ use synod_client::{Client, Error};
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::runs::{grants_of, rebind, run_name};
 use synod_jobs::{Grant, Job};
+use synod_jobs_output::{FINAL_REPORT, SOCKET, WORK_DIR};
 
 /// The file name of the run manifest.
 const MANIFEST_FILE: &str = "run";
@@ -48,7 +48,7 @@ impl RunManifest {
 /// Removes everything but the output from a task's directory.
 pub(crate) fn clean_run_dir(dir: &Path) {
     let _ = fs::remove_dir_all(dir.join(WORK_DIR));
-    for file in [SOCKET, super::exec::SOCKET, FINAL_REPORT, MANIFEST_FILE] {
+    for file in [SOCKET, synod_jobs::exec::SOCKET, FINAL_REPORT, MANIFEST_FILE] {
         let _ = fs::remove_file(dir.join(file));
     }
 }

@@ -4,7 +4,7 @@ use crate::cgroups::{Cgroup, ParentCgroup};
 use crate::directory::Directory;
 use crate::isolated::IsolatedTask;
 use crate::load_gate;
-use crate::shim::{LaunchSpec, WORK_DIR};
+use crate::shim::LaunchSpec;
 use crate::task_runner::{AgentContext, TaskCommand};
 use crate::volumes::DATA_DIR;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +16,7 @@ use synod_jobs::{Job, RunEnd, StopReason};
 use synod_jobs_containers::{
     ContainerRuntime, ContainerTask, Image, ImageCache, Network, NetworkSpec, Registry,
 };
+use synod_jobs_output::WORK_DIR;
 use synod_oci::{ContainerOptions, MountSource};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

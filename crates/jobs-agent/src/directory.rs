@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use synod_client::{Client, InstanceRecord, Mirror};
+use synod_jobs::api::RELAY_SECRET_PATH;
 use synod_jobs::model::services::applications::{Applications, applications, reachable};
 use synod_jobs::model::state::records::decode;
 use synod_jobs::{Isolation, Job, JobRecord};
@@ -23,9 +24,6 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the relay secret is fetched. Relays retry for longer than this, so a rotation does not
 /// fail any calls.
 const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The path at which nodes serve the secret from which relay keys are derived.
-pub const RELAY_SECRET_PATH: &str = "/synod/job/relay-secret";
 
 /// The latest relay secret and list of services, or `None` until both have been read.
 type Updates = watch::Receiver<Option<(String, Applications)>>;

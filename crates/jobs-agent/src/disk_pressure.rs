@@ -10,7 +10,6 @@
 mod policy;
 
 use crate::NodeSettings;
-use crate::shim::WORK_DIR;
 use crate::task_runner::TaskRunner;
 use crate::volumes::{DATA_DIR, Scan, VOLUMES_DIR};
 use policy::{Cause, Growth, LastScan, Policy, QuotaUse, Usage, Verdict};
@@ -25,6 +24,7 @@ use synod_disk::DiskSpace;
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::run_outcome::RunOutcome;
 use synod_jobs::{Job, JobSnapshot, QuotaKind, RunEnd, VolumeId, VolumeKey};
+use synod_jobs_output::WORK_DIR;
 use tokio::sync::{oneshot, watch};
 
 /// How often the free space is read.

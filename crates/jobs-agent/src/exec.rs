@@ -8,7 +8,6 @@
 //! disconnects earlier, the command is killed first, or it might commit half of a dump.
 
 use crate::shim::LaunchSpec;
-use crate::shim_handle::with_short_path;
 use rustix::process::Signal;
 use rustix::termios::{Winsize, tcsetwinsize};
 use std::convert::Infallible;
@@ -20,7 +19,9 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
-use synod_jobs::exec::{ExecRequest, FRAME_BYTES_MAX, FrameKind, Terminal};
+use synod_jobs::exec::{
+    ExecRequest, FRAME_BYTES_MAX, FrameKind, SOCKET, Terminal, with_short_path,
+};
 use synod_process::{EXIT_NOT_EXECUTABLE, Program, Tracking};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
@@ -28,8 +29,6 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-/// The socket in a task's directory.
-pub(crate) const SOCKET: &str = "exec";
 /// Maximum sessions in one task.
 const SESSIONS_MAX: usize = 16;
 /// Timeout for the first frame.
@@ -40,16 +39,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// Exit codes above this mean termination by a signal.
 const SIGNAL_EXIT_BASE: i32 = 128;
-
-/// Starts a command in the task whose directory is `dir`. The connection then carries frames.
-pub async fn connect(dir: &Path, request: &ExecRequest) -> io::Result<UnixStream> {
-    let stream =
-        with_short_path(dir, SOCKET, |path| std::os::unix::net::UnixStream::connect(path))?;
-    stream.set_nonblocking(true)?;
-    let mut stream = UnixStream::from_std(stream)?;
-    stream.write_all(&FrameKind::Start.encode(&serde_json::to_vec(request)?)).await?;
-    Ok(stream)
-}
 
 /// Opens the socket of the task in `dir`.
 pub(crate) fn listen(dir: &Path) -> io::Result<UnixListener> {

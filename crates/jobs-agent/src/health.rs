@@ -1,7 +1,6 @@
 //! Tracks the state that a node reports about itself, and records its clean stop.
 
 use crate::AgentStop;
-use crate::output::OutputCache;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,6 +8,7 @@ use synod_client::{Change, Client, Condition, Error};
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::records::encode;
 use synod_jobs::{JobSnapshot, NodeRecord, NodeState, now_ms};
+use synod_jobs_output::files::OutputCache;
 use tokio::sync::watch;
 
 /// How often the disk is measured, and old output is evicted if it is nearly full.

@@ -1,7 +1,7 @@
 //! Completes a task's launch spec by looking up its secrets, volumes and user.
 
 use crate::run_as::RunAs;
-use crate::shim::{LaunchSpec, WORK_DIR};
+use crate::shim::LaunchSpec;
 use crate::task_runner::{AgentContext, TaskRunner};
 use crate::volumes::{self, DATA_DIR};
 use crate::{load_gate, peers};
@@ -10,6 +10,7 @@ use std::os::unix::fs::{chown, symlink};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 use synod_jobs::Job;
+use synod_jobs_output::WORK_DIR;
 
 /// Adds the job's secrets, the variables that Synod sets, and the volumes and user to `spec`.
 pub(crate) async fn complete(

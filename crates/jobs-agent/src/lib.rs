@@ -23,18 +23,16 @@ pub mod cgroups;
 mod container;
 mod directory;
 mod disk_pressure;
-pub mod exec;
+mod exec;
 mod fingerprint;
 mod health;
 mod isolated;
 mod launch;
 mod load_gate;
-pub mod logs;
 mod machine_settings;
 mod main_process;
 mod memory_pressure;
 mod node;
-pub mod output;
 mod peers;
 mod process_stats;
 mod reconciler;
@@ -49,7 +47,6 @@ mod task_runner;
 mod task_usage;
 mod volumes;
 
-pub use directory::RELAY_SECRET_PATH;
 pub use machine_settings::MachineSettings;
 pub use node::{
     AgentStop, DEFAULT_SESSION_TTL_S, NodeSettings, run_node, run_scheduler, session_ttl,

@@ -2,7 +2,6 @@
 
 use crate::adopt::{AdoptableRuns, RunManifest};
 use crate::node::AgentStop;
-use crate::output::may_be_running;
 use crate::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner};
 use crate::{disk_pressure, health, volumes};
 use std::collections::BTreeMap;
@@ -15,6 +14,7 @@ use synod_jobs::model::state::keys;
 use synod_jobs::model::state::records::encode;
 use synod_jobs::model::state::runs::run_name;
 use synod_jobs::{JobEvent, JobSnapshot, NodeRecord, Stored, now_ms};
+use synod_jobs_output::files::may_be_running;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 

@@ -5,7 +5,6 @@
 //! agent. The protocol is one JSON value per line. The next agent may be a later release, so
 //! messages can only be added.
 
-use crate::output::OutputWriter;
 use crate::run_as::RunAs;
 use crate::{exec, main_process, volumes};
 use rustix::process::{Pid, Signal};
@@ -22,6 +21,8 @@ use synod_client::since_boot_ms;
 use synod_jobs::logs::OutputStream;
 use synod_jobs::{RunEnd, now_ms};
 use synod_jobs_containers::{Network, NetworkSpec};
+use synod_jobs_output::files::OutputWriter;
+use synod_jobs_output::{FINAL_REPORT, SOCKET, WORK_DIR};
 use synod_process::{
     EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, GRACE_PERIOD, GroupGuard, Program, Tracking, exit_code_of,
     process_tree,
@@ -34,10 +35,6 @@ use tokio::sync::mpsc;
 
 /// The shim's process name.
 pub(crate) const PROCESS_NAME: &str = "job-keeper";
-/// Entries in a task's directory: the shim's socket, its final report, and the working directory.
-pub(crate) const SOCKET: &str = "keeper";
-pub(crate) const FINAL_REPORT: &str = "ended";
-pub(crate) const WORK_DIR: &str = "work";
 /// The size of the stderr tail kept in a task's record, bytes.
 const STDERR_MAX: usize = 4 << 10;
 /// Timeout for draining a task's output after it exits.

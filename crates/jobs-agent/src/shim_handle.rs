@@ -1,16 +1,18 @@
 //! The agent's handle to a shim, either newly started or adopted.
 
-use crate::shim::{FINAL_REPORT, PROCESS_NAME, SOCKET, ShimCommand, ShimReport};
+use crate::shim::{PROCESS_NAME, ShimCommand, ShimReport};
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, WaitOptions, waitpid};
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream as BlockingStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use synod_jobs::exec::with_short_path;
+use synod_jobs_output::{FINAL_REPORT, SOCKET};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
@@ -22,17 +24,6 @@ pub(crate) struct ShimHandle {
     stream: Option<UnixStream>,
     /// Received bytes not yet parsed.
     unread: Vec<u8>,
-}
-
-/// Calls `action` with a short path to a socket in `dir`, since the real path may exceed the limit
-/// for socket addresses.
-pub(crate) fn with_short_path<T>(
-    dir: &Path,
-    name: &str,
-    action: impl FnOnce(&Path) -> io::Result<T>,
-) -> io::Result<T> {
-    let dir = File::open(dir)?;
-    action(Path::new(&format!("/proc/self/fd/{}/{name}", dir.as_raw_fd())))
 }
 
 fn connect(dir: &Path) -> io::Result<UnixStream> {

@@ -5,7 +5,7 @@ mod supervise;
 use crate::adopt::{self, RunManifest};
 use crate::cgroups::{Cgroup, ParentCgroup, ResourceLimits};
 use crate::container::{Container, ContainerSupport, Prepared};
-use crate::shim::{LaunchSpec, ShimCommand, WORK_DIR};
+use crate::shim::{LaunchSpec, ShimCommand};
 use crate::shim_handle::ShimHandle;
 use crate::{NodeSettings, launch, start_queue};
 use bytes::Bytes;
@@ -23,6 +23,7 @@ use synod_jobs::{
     Attempt, Grant, Job, JobEvent, JobRecord, NodeOffer, RunEnd, S3_URL_VARIABLE, StopReason,
     TaskRecord, TaskState, now_ms,
 };
+use synod_jobs_output::WORK_DIR;
 use tokio::sync::mpsc;
 
 /// Delay before retrying a failed read or write.

@@ -2,7 +2,6 @@
 
 use crate::cgroups::Enforcement;
 use crate::container::bundle_dir;
-use crate::logs::{LineCount, LogCounter};
 use crate::process_stats::{ProcessTree, Reading};
 use crate::registration::instance_name;
 use crate::task_runner::TaskRunner;
@@ -13,6 +12,7 @@ use synod_jobs::model::state::run_outcome::RunOutcome;
 use synod_jobs::model::state::runs::run_name;
 use synod_jobs::{Job, RunEnd, now_ms};
 use synod_jobs_containers::Calls;
+use synod_jobs_output::{LineCount, LogCounter};
 
 /// Maximum tasks reported per node. Services come first.
 const TASKS_MAX: usize = 1_000;

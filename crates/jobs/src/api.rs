@@ -22,6 +22,8 @@ pub const ISSUE_EXEC_PATH: &str = "/synod/job/exec-ticket";
 pub const ARCHIVE_PATH: &str = "/synod/job/archive";
 /// The words with which nodes of all releases refuse a method that they lack.
 pub const UNKNOWN_METHOD: &str = "the job API has no method";
+/// The path at which nodes serve the secret from which relay keys are derived.
+pub const RELAY_SECRET_PATH: &str = "/synod/job/relay-secret";
 /// The longest that a request waits for a change, ms.
 pub const WAIT_MS_MAX: u64 = 10_000;
 

@@ -2,11 +2,18 @@
 //! added.
 
 use serde::{Deserialize, Serialize};
+use std::fs::File;
 use std::io;
-use tokio::io::{AsyncRead, AsyncReadExt};
+use std::os::fd::AsRawFd;
+use std::path::Path;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
 
 /// Maximum bytes in a frame.
 pub const FRAME_BYTES_MAX: usize = 32 << 10;
+
+/// The socket in a task's directory.
+pub const SOCKET: &str = "exec";
 
 /// A command to run, and its task.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
@@ -91,4 +98,25 @@ impl FrameKind {
             }
         }
     }
+}
+
+/// Starts a command in the task whose directory is `dir`. The connection then carries frames.
+pub async fn connect(dir: &Path, request: &ExecRequest) -> io::Result<UnixStream> {
+    let stream =
+        with_short_path(dir, SOCKET, |path| std::os::unix::net::UnixStream::connect(path))?;
+    stream.set_nonblocking(true)?;
+    let mut stream = UnixStream::from_std(stream)?;
+    stream.write_all(&FrameKind::Start.encode(&serde_json::to_vec(request)?)).await?;
+    Ok(stream)
+}
+
+/// Calls `action` with a short path to a socket in `dir`, since the real path may exceed the limit
+/// for socket addresses.
+pub fn with_short_path<T>(
+    dir: &Path,
+    name: &str,
+    action: impl FnOnce(&Path) -> io::Result<T>,
+) -> io::Result<T> {
+    let dir = File::open(dir)?;
+    action(Path::new(&format!("/proc/self/fd/{}/{name}", dir.as_raw_fd())))
 }

@@ -1,8 +1,11 @@
 //! The node's backup settings.
 
 use crate::CliResult;
+use crate::security::certificates::own_address;
 use crate::settings::Settings;
 use synod_backup_service::Config;
+use synod_http::{InProcess, ListenConfig};
+use synod_kv_services::Keyspace;
 
 pub(crate) fn config(settings: &Settings) -> Config {
     Config {
@@ -36,6 +39,16 @@ pub(crate) fn validate(settings: &Settings) -> CliResult {
         );
     }
     Ok(())
+}
+
+pub(crate) fn start_schedule(
+    settings: &Settings,
+    keyspace: &Keyspace,
+    listening: &[ListenConfig],
+    in_process: InProcess,
+) -> CliResult {
+    let endpoint = listening.first().map(|listener| own_address(settings, listener));
+    synod_backup_service::schedule::start(&config(settings), keyspace, endpoint, in_process)
 }
 
 #[cfg(test)]

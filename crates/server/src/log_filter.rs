@@ -34,7 +34,7 @@ const FORMER_TARGETS: &[(&str, &str)] = &[
     ("synod_jobs::agent", "synod_jobs_agent::reconciler"),
     // The modules below it. The rest of the directive begins with the second colon.
     ("synod_jobs::agent:", "synod_jobs_agent:"),
-    ("synod_jobs::logs", "synod_jobs_agent::logs"),
+    ("synod_jobs::logs", "synod_jobs_output"),
     ("synod_jobs::machine", "synod_jobs_agent::fingerprint"),
     ("synod_jobs::measure", "synod_jobs_agent::scheduler::custom_metrics"),
     ("synod_jobs::node", "synod_jobs_agent::node"),

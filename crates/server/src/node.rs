@@ -163,11 +163,7 @@ async fn serve(settings: &Settings) -> CliResult {
     let objects = object_store::start(settings, &keyspace, &clients, &object_slot).await?;
     let jobs = job_agent::start(settings, &handle, &listening, serving.in_process(), offered)?;
     let scheduler = job_agent::start_scheduler(settings, &keyspace, serving.in_process());
-    let endpoint = listening
-        .first()
-        .map(|listener| crate::security::certificates::own_address(settings, listener));
-    let backups = crate::backup::config(settings);
-    synod_backup_service::schedule::start(&backups, &keyspace, endpoint, serving.in_process())?;
+    crate::backup::start_schedule(settings, &keyspace, &listening, serving.in_process())?;
     let (mut ready, mut stop) = (false, synod_jobs_agent::AgentStop::Shutdown);
     let member_exit = loop {
         tokio::select! {

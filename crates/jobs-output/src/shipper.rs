@@ -1,8 +1,8 @@
 //! Cuts the output on a node into segments for the archive.
 
-use crate::logs::lines::Chunk;
-use crate::output::may_be_running;
-use crate::shim::WORK_DIR;
+use crate::WORK_DIR;
+use crate::files::may_be_running;
+use crate::lines::Chunk;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use std::collections::BTreeMap;
@@ -148,9 +148,9 @@ impl LogShipper {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logs::read_segment;
-    use crate::output::OutputWriter;
-    use crate::shim::SOCKET;
+    use crate::SOCKET;
+    use crate::files::OutputWriter;
+    use crate::read_segment;
 
     fn ship(shipper: &mut LogShipper, now_ms: u64) -> Vec<String> {
         let mut texts = Vec::new();

@@ -1,6 +1,6 @@
 //! Reads a run's output files as lines.
 
-use crate::output::{WriteTimes, may_be_running, read};
+use crate::files::{WriteTimes, may_be_running, read};
 use std::io;
 use std::path::Path;
 use synod_jobs::logs::{LogFilter, LogLine, LogPage, Matches, OutputStream};
@@ -13,7 +13,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 const CHUNKS_MAX: usize = 32;
 
 /// Consecutive lines of a stream.
-pub(super) struct Chunk {
+pub(crate) struct Chunk {
     start: u64,
     bytes: Vec<u8>,
 }
@@ -113,14 +113,14 @@ pub fn search_stream(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::OutputWriter;
+    use crate::files::OutputWriter;
 
     #[test]
     fn lines_have_the_time_of_their_first_byte_and_are_read_whole() {
         let node = tempfile::tempdir().unwrap();
         let (dir, stream) = (node.path().join("web.0.7"), OutputStream::Stdout);
         std::fs::create_dir(&dir).unwrap();
-        std::fs::write(dir.join(crate::shim::SOCKET), "").unwrap();
+        std::fs::write(dir.join(crate::SOCKET), "").unwrap();
         let mut writer = OutputWriter::with_file_size(&dir, stream, 20_000);
         let long_line = "x".repeat(2 * LINE_BYTES_MAX) + "\n";
         for (text, now_ms) in [("a\nb", 100), ("c\n", 200), (&*long_line, 300), ("d", 400)] {

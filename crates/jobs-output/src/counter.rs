@@ -1,7 +1,7 @@
 //! Counts the lines that a node's services write, by template.
 
-use crate::logs::lines::Chunk;
-use crate::output::{length, may_be_running};
+use crate::files::{length, may_be_running};
+use crate::lines::Chunk;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use synod_jobs::logs::{OutputStream, Templates};
@@ -69,7 +69,7 @@ pub struct LogCounter {
 impl LogCounter {
     /// Counts a run's lines until it ends. An adopted run's existing lines are skipped, since they
     /// were already counted.
-    pub(crate) fn follow(&mut self, service: String, dir: PathBuf, is_adopted: bool) {
+    pub fn follow(&mut self, service: String, dir: PathBuf, is_adopted: bool) {
         let start = |stream| if is_adopted { length(&dir, stream).unwrap_or(0) } else { 0 };
         let offsets = OutputStream::BOTH.map(start);
         if self.runs.iter().all(|run| run.dir != dir) {
@@ -78,7 +78,7 @@ impl LogCounter {
     }
 
     /// Reads the new lines, and returns all counts.
-    pub(crate) fn update(&mut self, now_ms: u64) -> Vec<LineCount> {
+    pub fn update(&mut self, now_ms: u64) -> Vec<LineCount> {
         self.runs.retain_mut(|run| {
             let is_running = may_be_running(&run.dir);
             if self.services.len() < SERVICES_MAX || self.services.contains_key(&run.service) {
@@ -145,12 +145,12 @@ impl FollowedRun {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::OutputWriter;
+    use crate::files::OutputWriter;
 
     #[test]
     fn random_lines_cannot_exceed_the_series_limit() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join(crate::shim::SOCKET), "").unwrap();
+        std::fs::write(dir.path().join(crate::SOCKET), "").unwrap();
         let mut writer = OutputWriter::new(dir.path(), OutputStream::Stdout);
         let mut counter = LogCounter::default();
         counter.follow("web".into(), dir.path().to_owned(), false);

@@ -202,7 +202,7 @@ impl<'a> WriteTimes<'a> {
 }
 
 /// The output of all of a node's tasks, evictable when the disk is nearly full.
-pub(crate) struct OutputCache(pub PathBuf);
+pub struct OutputCache(pub PathBuf);
 
 impl EvictableCache for OutputCache {
     fn dir(&self) -> &Path {
@@ -240,8 +240,8 @@ impl EvictableCache for OutputCache {
 
 /// Returns whether the task in `dir` may still be running. Its shim's socket is removed only
 /// after it ends.
-pub(crate) fn may_be_running(dir: &Path) -> bool {
-    dir.join(crate::shim::SOCKET).try_exists().unwrap_or(true)
+pub fn may_be_running(dir: &Path) -> bool {
+    dir.join(crate::SOCKET).try_exists().unwrap_or(true)
 }
 
 /// Returns the total number of bytes written to a stream.
@@ -289,7 +289,7 @@ mod tests {
                 .write(&[0; 25], 0)
                 .unwrap();
         }
-        std::fs::write(running.join(crate::shim::SOCKET), "").unwrap();
+        std::fs::write(running.join(crate::SOCKET), "").unwrap();
         let cache = OutputCache(node.path().to_owned());
         for entry in cache.entries() {
             assert!(cache.evict(&entry.path).unwrap());

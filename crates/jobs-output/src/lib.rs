@@ -1,0 +1,22 @@
+//! The output of tasks on a node's disk: it is stored, searched, counted, and cut into segments for
+//! the log archive.
+//!
+//! **Why a crate**: the agent writes it and the job API reads it, and neither needs the other.
+//!
+//! **Must not know**: how a task runs, or how the archive is reached.
+
+mod counter;
+pub mod files;
+mod lines;
+mod segment;
+mod shipper;
+
+pub use counter::{LineCount, LogCounter};
+pub use lines::search_stream;
+pub use segment::{ArchiveBudget, SEGMENT_BYTES_MAX, SegmentInfo, read_segment};
+pub use shipper::{LogShipper, Shipment};
+
+/// Entries in a task's directory: the shim's socket, its final report, and the working directory.
+pub const SOCKET: &str = "keeper";
+pub const FINAL_REPORT: &str = "ended";
+pub const WORK_DIR: &str = "work";
