@@ -25,6 +25,8 @@ pub enum CheckFailure {
     Refused(String),
     /// There was no result within this time. The instance may only be overloaded.
     TimedOut(Duration),
+    /// A command failed and printed `output`, which can contain secrets.
+    Printed { reason: String, output: String },
     /// Any other failure.
     Failed(String),
 }
@@ -35,7 +37,7 @@ impl CheckFailure {
         match self {
             CheckFailure::Refused(reason) => CheckFailure::Refused(format!("{target}: {reason}")),
             CheckFailure::Failed(reason) => CheckFailure::Failed(format!("{target}: {reason}")),
-            CheckFailure::TimedOut(_) => self,
+            CheckFailure::TimedOut(_) | CheckFailure::Printed { .. } => self,
         }
     }
 }
@@ -44,6 +46,7 @@ impl fmt::Display for CheckFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             CheckFailure::Refused(reason) | CheckFailure::Failed(reason) => f.write_str(reason),
+            CheckFailure::Printed { reason, output } => write!(f, "{reason}: {output:?}"),
             CheckFailure::TimedOut(limit) => {
                 write!(f, "{CHECK_TIMED_OUT} {} ms", limit.as_millis())
             }

@@ -347,6 +347,11 @@ impl Registrar {
                 }
                 Some(result) = self.results.recv() => result.map(drop),
             };
+            // Balancers and other clients read the registry, but may not read the job's output.
+            let without_output = match &result {
+                Err(CheckFailure::Printed { reason, .. }) => Some(reason.clone()),
+                _ => None,
+            };
             let (is_healthy, explanation) =
                 (result.is_ok(), explain_failure(result, self.spec.port));
             let error_changed = match &*self.status.borrow() {
@@ -365,7 +370,7 @@ impl Registrar {
                 if healthy || self.record.healthy.is_some() {
                     let record = &mut self.record;
                     (record.healthy, record.active) = (Some(healthy), healthy);
-                    record.why = explanation;
+                    record.why = without_output.unwrap_or(explanation);
                     registered = false;
                 }
             }

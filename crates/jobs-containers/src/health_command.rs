@@ -48,7 +48,8 @@ impl ContainerRuntime {
         if status.success() {
             Ok(())
         } else {
-            Err(format!("the health check failed ({status}): {:?}", output.trim()).into())
+            let reason = format!("the health check failed ({status})");
+            Err(CheckFailure::Printed { reason, output: output.trim().into() })
         }
     }
 }
