@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 use synod_jobs::logs::{LogFilter, LogLine, LogPage, Matches, OutputStream, Templates, parse_run};
 use synod_jobs::{JobClient, JobError, JobSnapshot, now_ms};
-use synod_supervisor::note;
+use synod_supervisor::{note, printable};
 
 /// Polling interval for new lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -319,7 +319,7 @@ impl Printer {
             let text = if self.is_json {
                 json!({"lines": count, "template": template, "example": example}).to_string() + "\n"
             } else {
-                format!("{count:>7}  {template}\n         {example}\n")
+                format!("{count:>7}  {}\n         {}\n", printable(&template), printable(example))
             };
             write_stream(OutputStream::Stdout, text.as_bytes());
         }
