@@ -2,6 +2,7 @@
 // How a dashboard shows one series or column: its name, unit, value mappings and threshold colours.
 
 import { finite, objects, pattern, text } from "./grafana.js";
+import { match } from "./patterns.js";
 import { formatter } from "./units.js";
 
 /**
@@ -20,7 +21,7 @@ const COLORS = { green: "#2f9e57", red: "#e0463a", orange: "#e08422", yellow: "#
 export function transformed_name({ transformations }, original) {
   let name = original;
   for (const { id, options } of transformations) {
-    const has = (/** @type {any} */ set) => Boolean(set?.names?.includes(name) || (set?.pattern && pattern(text(set.pattern)).test(name)));
+    const has = (/** @type {any} */ set) => Boolean(set?.names?.includes(name) || (set?.pattern && match(pattern(text(set.pattern)), name)));
     if (id === "organize") {
       const included = Object.keys(options?.includeByName ?? {});
       if (options?.excludeByName?.[name] === true || (included.length && !included.includes(name))) return null;
@@ -28,7 +29,7 @@ export function transformed_name({ transformations }, original) {
     } else if (id === "filterFieldsByName") {
       if (has(options?.exclude) || ((options?.include?.names?.length || options?.include?.pattern) && !has(options.include))) return null;
     } else if (id === "renameByRegex") {
-      name = name.replace(pattern(text(options?.regex)), text(options?.renamePattern));
+      name = match(pattern(text(options?.regex)), name, text(options?.renamePattern))?.replaced ?? name;
     }
   }
   return name;
@@ -44,7 +45,7 @@ export function transformed_name({ transformations }, original) {
 export function field_of(panel, name, query) {
   const field = { ...panel.field, custom: { ...panel.field.custom } };
   for (const { matcher: { id: kind, options } = {}, properties } of panel.overrides) {
-    const by_name = (kind === "byName" && options === name) || (kind === "byRegexp" && pattern(text(options)).test(name));
+    const by_name = (kind === "byName" && options === name) || (kind === "byRegexp" && match(pattern(text(options)), name));
     if (!by_name && !(kind === "byFrameRefID" && options === query)) continue;
     for (const { id, value } of objects(properties)) {
       const [target, key] = text(id).startsWith("custom.") ? [field.custom, text(id).slice("custom.".length)] : [field, text(id)];

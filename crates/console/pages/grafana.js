@@ -35,7 +35,7 @@ export const text = (value) => (typeof value === "string" || typeof value === "n
 export const finite = (value) => (text(value).trim() !== "" && Number.isFinite(Number(value)) ? Number(value) : undefined);
 
 /**
- * Compiles `/pattern/flags`, or a pattern that must match a whole name.
+ * Compiles `/pattern/flags`, or a pattern that must match a whole name. Only `patterns.js` may run it.
  * @param {string} source
  */
 export function pattern(source) {

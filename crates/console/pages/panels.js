@@ -7,6 +7,7 @@ import { color_of, display, field_of, range_of, reduce, thresholds_of, transform
 import { objects, pattern, text } from "./grafana.js";
 import { LINES, POINTS, instant, legend, plot, series, series_name, svg } from "./graph.js";
 import { table_panel } from "./panel_table.js";
+import { match, with_patterns } from "./patterns.js";
 import { formatter, is_binary } from "./units.js";
 import { expand_query, expand_text, with_time } from "./variables.js";
 
@@ -111,7 +112,7 @@ function reduce_all(panel, { results }) {
   const { calcs, fields } = panel.options.reduceOptions ?? {};
   const all = with_fields(panel, results).slice(0, VALUES_MAX).map(({ name, field, points, metric }) => {
     // A panel may show a label, such as a version, instead of the value.
-    const label = text(fields) ? Object.keys(metric).find((key) => key === fields || (text(fields).startsWith("/^") && pattern(fields).test(key))) : undefined;
+    const label = text(fields) ? Object.keys(metric).find((key) => key === fields || (text(fields).startsWith("/^") && match(pattern(fields), key))) : undefined;
     return { name, field, points, value: label ? metric[label] : reduce(points, text(calcs?.[0]) || "lastNotNull") };
   });
   return [all, Math.max(0, ...all.map(({ value }) => (typeof value === "number" ? value : 0)))];
@@ -202,7 +203,8 @@ function contents(panel, scope, route) {
   try {
     const known = drawings.get(value);
     // Copies of a repeated panel are new objects, but share their options.
-    const nodes = known && known.options === panel.options ? known.nodes : (DRAW[panel.kind]?.(panel, value) ?? []);
+    const nodes = known && known.options === panel.options ? known.nodes : with_patterns(() => DRAW[panel.kind]?.(panel, value) ?? []);
+    if (!nodes) return ["loading", [quiet("…")]];
     drawings.set(value, { options: panel.options, nodes });
     return ["drawn", nodes.map((node) => node.cloneNode(true))];
   } catch (error) {

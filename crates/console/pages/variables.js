@@ -5,6 +5,7 @@ import { error_message, fetch_json } from "./api.js";
 import { make, make_with } from "./base.js";
 import { objects, pattern, text } from "./grafana.js";
 import { instant, series_name } from "./graph.js";
+import { match_all } from "./patterns.js";
 
 /**
  * `values`: the selection, with "All" expanded. `all_value`: what stands for "All" in queries, if that is selected.
@@ -93,7 +94,11 @@ async function query_options(query, { at, range_s }) {
   };
   const [, name, argument = ""] = /^\s*(label_values|label_names|metrics|query_result)\s*\((.*)\)\s*$/s.exec(query) ?? [];
   if (name === "label_names") return list("labels", argument);
-  if (name === "metrics") return (await list("label/__name__/values")).filter((metric) => new RegExp(argument).test(metric));
+  if (name === "metrics") {
+    const names = await list("label/__name__/values");
+    const matches = await match_all(new RegExp(argument), names);
+    return names.filter((_, i) => matches[i]);
+  }
   if (name === "label_values") {
     const [, selector, label = ""] = /^(?:(.*),)?\s*([\w.]+)\s*$/s.exec(argument) ?? [];
     return list(`label/${label}/values`, selector);
@@ -117,13 +122,14 @@ async function options_of(raw, scope, route) {
   }
   if (raw.type !== "query") return [[query, query]];
   const found = await query_options(expand_query(query, with_time(scope, route.range_s, SCRAPE_S)), route);
-  const filter = text(raw.regex) ? pattern(expand_text(text(raw.regex), scope)) : /^.*$/s;
+  const matches = text(raw.regex) ? await match_all(pattern(expand_text(text(raw.regex), scope)), found) : undefined;
   /** @type {Map<string, string>} */
   const options = new Map();
-  for (const match of found.map((one) => filter.exec(one))) {
-    const value = match?.groups?.["value"] ?? match?.[1] ?? match?.input;
-    if (value !== undefined) options.set(value, match?.groups?.["text"] ?? value);
-  }
+  found.forEach((whole, i) => {
+    const match = matches?.[i];
+    const value = match?.groups["value"] ?? match?.first ?? whole;
+    if (match || !matches) options.set(value, match?.groups["text"] ?? value);
+  });
   const sorted = [...options].sort((a, b) => a[1].localeCompare(b[1], "en", { numeric: true }));
   // Grafana's even sort modes are descending.
   return (raw.sort > 0 && raw.sort % 2 === 0 ? sorted.reverse() : sorted).slice(0, OPTIONS_MAX);

@@ -99,6 +99,24 @@ def thirty_panels_load_in_time(page: Browser) -> None:
     assert min(times) < 2000 or "SYNOD_IDLE" not in os.environ, times
 
 
+def slow_regular_expressions_fail_alone(page: Browser) -> None:
+    sample_series.write([{"__name__": "slow", "name": "a" * 60 + "!"}])
+    slow, target = "/^(a+)+$/", {"expr": "slow", "legendFormat": "{{name}}"}
+    variable = {"type": "query", "query": "label_values(slow, name)"}
+
+    def panel(regex: str) -> dict[str, Any]:
+        rename = {"id": "renameByRegex", "options": {"regex": regex, "renamePattern": "renamed$1"}}
+        return {"type": "timeseries", "targets": [target], "transformations": [rename]}
+
+    variables = [{**variable, "name": "slow", "regex": slow}, {**variable, "name": "fast", "regex": "/a(a!)/"}]
+    store("slow", {"templating": {"list": variables}, "panels": [panel("/^(a|aa)+$/"), panel("/a+(!)/")]})
+    page.open("#dashboards/slow?range=900")
+    page.expect("#page", f"The variable slow failed: the regular expression {slow} takes more than")
+    assert page.texts("[data-param=var-fast] option") == ["a!"]
+    page.expect("[data-state=failed]", "takes more than")
+    page.expect("[data-state=drawn]", "renamed!")
+
+
 def count_panels(page: Browser, file: Path) -> None:
     synod("dashboard", "import", str(file), "--name", "public")
     sample_series.write(sample_series.label_sets(json.loads(synod("dashboard", "export", "public"))))
@@ -116,4 +134,5 @@ with Browser() as browser:
     else:
         every_kind_of_panel_is_drawn(browser)
         builtin_dashboards_are_drawn(browser)
+        slow_regular_expressions_fail_alone(browser)
         thirty_panels_load_in_time(browser)
