@@ -161,14 +161,6 @@ impl Permissions<'_> {
         if current.is_some_and(|current| current.job.application_name() != application) {
             return deny(format!("job {:?} belongs to another application", job.name));
         }
-        let query = |job: &Job| Some(job.scaling.as_ref()?.metric.as_ref()?.query.clone());
-        let is_new_query = query(job) != current.and_then(|current| query(&current.job));
-        if is_new_query
-            && query(job).is_some()
-            && !self.allows(AuthAction::Call(RequiredAccess::READ_SERIES))
-        {
-            return deny("autoscaling on a query needs READ permission on synod/api/series".into());
-        }
         view.check_claims(job).map_err(JobError::Denied)?;
         // A team may restart and resize what an administrator has deployed for it.
         let is_size = |field: &String| field == "count" || field == "scaling";

@@ -9,7 +9,7 @@ mod access;
 mod applications;
 mod digests;
 mod exec;
-mod list;
+pub mod list;
 mod log_archive;
 mod logs;
 pub mod output;

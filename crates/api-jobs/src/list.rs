@@ -1,21 +1,76 @@
-//! The job list. It shows only the latest jobs, so filtering runs here over all of them.
+//! The jobs page, from this node's replica. Its list shows only the latest jobs, so filtering runs here over all of them.
 
+use crate::access::Permissions;
+use crate::output;
+use crate::status::{JOBS_PATH, read_snapshot, requested_job};
+use http::StatusCode;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use synod_jobs::{JobSnapshot, NodeStatus};
+use synod_console::query_param;
+use synod_http::{Caller, Request, Router, respond};
+use synod_jobs::{JobSnapshot, NodeStatus, Visibility, now_ms};
+use synod_kv_runtime::MemberHandle;
+
+/// Registers the jobs page.
+pub fn route(router: &mut Router, handle: MemberHandle) {
+    router.route(JOBS_PATH, output::permission, move |request: Request, caller: Caller| {
+        let (handle, job) = (handle.clone(), requested_job(&request));
+        let [find, state] =
+            ["find", "state"].map(|name| query_param(&request, name).unwrap_or_default());
+        let page = move || {
+            let view = read_snapshot(&handle).map(|(view, _)| view).unwrap_or_default();
+            let published = handle.published();
+            let permissions = Permissions { users: published.users(), principal: &caller.identity };
+            let page = permissions.with_visibility(|visibility| match job {
+                Some(job) => Ok(detail(&view, visibility, &job)),
+                None => Ok(Some(report(&view, visibility, &find, &state).to_string())),
+            });
+            page.ok().flatten()
+        };
+        async move {
+            match tokio::task::spawn_blocking(page).await.ok().flatten() {
+                Some(text) => respond(StatusCode::OK, "application/json", text),
+                None => respond(StatusCode::NOT_FOUND, "text/plain", "job not found\n"),
+            }
+        }
+    });
+}
+
+/// Replaces the reason why a job is pending with one that names no job hidden from the caller.
+fn limit_reason(view: &JobSnapshot, visibility: Visibility<'_>, job: &str, reason: &mut String) {
+    if !reason.is_empty() && !matches!(visibility, Visibility::All) {
+        let pending = view.blocked_reasons_of(job, visibility, now_ms()).pending;
+        *reason = pending.map(|explanation| explanation.to_string()).unwrap_or_default();
+    }
+}
+
+fn detail(view: &JobSnapshot, visibility: Visibility<'_>, job: &str) -> Option<String> {
+    view.jobs
+        .get(job)
+        .filter(|stored| visibility.includes(stored.record.job.application_name()))?;
+    let mut detail = view.detail(job, now_ms())?;
+    limit_reason(view, visibility, job, &mut detail.pending_reason);
+    serde_json::to_string(&detail).ok()
+}
 
 /// Returns the job report with counts per state and the drained nodes. `find` filters by name
 /// substring and `state` by state; both may be empty.
-pub(crate) fn report(view: &JobSnapshot, now_ms: u64, find: &str, state: &str) -> Value {
-    let mut states = BTreeMap::<&str, usize>::new();
-    let report = view.report(now_ms, |record| {
-        if !record.job.name.contains(find) {
+fn report(view: &JobSnapshot, visibility: Visibility<'_>, find: &str, state: &str) -> Value {
+    let (mut states, now_ms) = (BTreeMap::<&str, usize>::new(), now_ms());
+    let mut report = view.report(now_ms, |record| {
+        if !record.job.name.contains(find) || !visibility.includes(record.job.application_name()) {
             return false;
         }
         let status = JobSnapshot::status_name(record, view.task_counts(record));
         *states.entry(status).or_default() += 1;
         state.is_empty() || state == status
     });
+    for job in &mut report.jobs {
+        limit_reason(view, visibility, &job.job, &mut job.pending_reason);
+    }
+    if !matches!(visibility, Visibility::All) {
+        return json!({"jobs": report.jobs, "states": states, "own_jobs_only": true});
+    }
     let mut report = json!(report);
     report["states"] = json!(states);
     let with_zone = |status: NodeStatus| {

@@ -16,7 +16,7 @@ use synod_kv_services::Keyspace;
 /// Returns the permission required to read jobs and their output.
 pub(crate) fn permission(request: &Request) -> RequiredAccess {
     match request.uri().path() {
-        JOBS_PATH => RequiredAccess::READ_JOBS,
+        JOBS_PATH => RequiredAccess::READ_OWN_JOBS,
         // The handlers check the application of the job.
         OUTPUT_PATH | logs::LOGS_PATH => RequiredAccess::User,
         // Any other spelling of the path.

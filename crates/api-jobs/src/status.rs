@@ -1,15 +1,14 @@
-//! Job status from a node's local replica: metrics, the jobs page, and signals for the diagnosis.
+//! Job status from a node's local replica: metrics, and signals for the diagnosis.
 
-use crate::{list, output, workers};
+use crate::workers;
 use bytes::Bytes;
-use http::StatusCode;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use synod_client::Entry;
 use synod_console::query_param;
 use synod_diagnose::{FailingInstance, JobSignals};
-use synod_http::{Caller, InProcess, Request, Router, respond};
+use synod_http::{InProcess, Request};
 use synod_jobs::{
     JobSnapshot, JobTotals, NodeState, NodeStatus, NodeUpkeep, RequestCounts, now_ms,
 };
@@ -279,26 +278,4 @@ fn pending_s(totals: &JobTotals) -> u64 {
 /// Returns the job named in a request, or `None` for all jobs.
 pub(crate) fn requested_job(request: &Request) -> Option<String> {
     query_param(request, "job")
-}
-
-/// Registers the jobs page, which shows this node's view.
-pub fn route(router: &mut Router, handle: MemberHandle) {
-    router.route(JOBS_PATH, output::permission, move |request: Request, _: Caller| {
-        let (handle, job) = (handle.clone(), requested_job(&request));
-        let [find, state] =
-            ["find", "state"].map(|name| query_param(&request, name).unwrap_or_default());
-        let report = move || {
-            let view = read_snapshot(&handle).map(|(view, _)| view).unwrap_or_default();
-            match job {
-                Some(job) => view.detail(&job, now_ms()).map(|detail| serde_json::to_vec(&detail)),
-                None => Some(serde_json::to_vec(&list::report(&view, now_ms(), &find, &state))),
-            }
-        };
-        async move {
-            match tokio::task::spawn_blocking(report).await.ok().flatten() {
-                Some(Ok(text)) => respond(StatusCode::OK, "application/json", text),
-                _ => respond(StatusCode::NOT_FOUND, "text/plain", "job not found\n"),
-            }
-        }
-    });
 }

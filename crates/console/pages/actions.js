@@ -5,6 +5,7 @@ import { error_message, fetch_text } from "./api.js";
 import { abbreviate, address, element, escape_bidi, make, make_with } from "./base.js";
 
 const JOB_PERMISSION = "write permission on synod/job/";
+const OWN_JOB_PERMISSION = `${JOB_PERMISSION}, or a grant of the job's application`;
 
 /**
  * An input of the dialog: the parameter's name, its label, and its attributes or its options.
@@ -39,21 +40,21 @@ const ACTIONS = {
     label: "Stop",
     question_for: (name) => `Stop ${name}?`,
     effect: "Its tasks are sent a stop signal, and are killed if they do not exit in time. It is not restarted.",
-    permission: JOB_PERMISSION,
+    permission: OWN_JOB_PERMISSION,
   },
-  restart: { label: "Restart", question_for: (name) => `Restart ${name}?`, effect: "Its instances are restarted one at a time, as in an update.", permission: JOB_PERMISSION },
+  restart: { label: "Restart", question_for: (name) => `Restart ${name}?`, effect: "Its instances are restarted one at a time, as in an update.", permission: OWN_JOB_PERMISSION },
   scale: {
     label: "Scale",
     question_for: (name) => `Scale ${name}?`,
     effect: "Instances are started or stopped to match. The others keep running.",
-    permission: JOB_PERMISSION,
+    permission: OWN_JOB_PERMISSION,
     inputs: ({ count }) => (count ? [["count", "Instances", COUNT]] : [["min", "Minimum instances", COUNT], ["max", "Maximum instances", COUNT]]),
   },
   revert: {
     label: "Revert",
     question_for: (name) => `Revert ${name}?`,
     effect: "The earlier version is rolled out one instance at a time. The number of instances stays the same.",
-    permission: JOB_PERMISSION,
+    permission: OWN_JOB_PERMISSION,
     inputs: ({ versions = "" }) => [["version", "Version", versions.split(",").map((number) => /** @type {[string, string]} */ ([number, number]))]],
   },
   "save-panel": {
@@ -71,7 +72,7 @@ const ACTIONS = {
     label: "Run again",
     question_for: (name) => `Run ${name} again?`,
     effect: "Running tasks are stopped. Then all tasks start again, including completed ones.",
-    permission: JOB_PERMISSION,
+    permission: OWN_JOB_PERMISSION,
   },
   compact: {
     label: "Compact",

@@ -69,11 +69,12 @@ export function firing_line({ at }) {
   return firing.length ? make("p", bad(`${plural(firing.length, "alert")} firing: `), comma_list(links)) : "";
 }
 
+/** @returns {{value?: {data: {groups: {name: string, file: string, rules: Rule[]}[]}}, why?: string}} */
+const rule_groups = () => cached("rules", RULES_EVERY_MS, () => fetch_json("/api/v1/rules"));
+
 /** This node's rules for alerts, each with its group and file. */
 function rules() {
-  /** @type {() => Promise<{data: {groups: {name: string, file: string, rules: Rule[]}[]}}>} */
-  const get = () => fetch_json("/api/v1/rules");
-  const groups = cached("rules", RULES_EVERY_MS, get).value?.data.groups ?? [];
+  const groups = rule_groups().value?.data.groups ?? [];
   return groups.flatMap(({ name, file, rules: all }) => all.filter(({ type }) => type === "alerting").map((rule) => ({ ...rule, where: `${name} of ${file}` })));
 }
 
@@ -82,7 +83,7 @@ function rule_parts(route) {
   const rule = rules().find(({ name }) => name === route.subject);
   /** @type {[string, string, "count"][]} */
   const wanted = [["Alerts of this rule", `count by (alertstate) (ALERTS{alertname=${JSON.stringify(route.subject)}})`, "count"]];
-  if (!rule) return [section("Rule", quiet("This node has no such rule.")), charts(route, wanted)];
+  if (!rule) return [section("Rule", quiet(rule_groups().why ?? "This node has no such rule.")), charts(route, wanted)];
   wanted.push(["Value while active", rule.query, "count"]);
   const about = definitions([
     ["Expression", make("pre", rule.query)],
@@ -104,11 +105,12 @@ export const alerts = {
     const firing = all.filter(({ state }) => state === "firing").length;
     const [shown, pages] = paginate(route, all);
     const names = [...new Set(rules().map(({ name }) => name))].sort();
+    const [{ why }, links] = [rule_groups(), make("p.buttons", ...names.map((name) => link_to("alerts", name)))];
     return [
       title(route.subject || "Alerts", all.length ? `${firing} firing, ${all.length - firing} pending` : missing.length ? "No data." : good("No alerts are pending or firing.")),
-      ...missing.map((why) => make("p", warn(why))),
+      ...missing.map((reason) => make("p", warn(reason))),
       all.length ? section("", make("ol.list.incidents", ...shown.map(item)), pages) : "",
-      ...(route.subject ? rule_parts(route) : [section(`${plural(names.length, "rule")} on this node`, make("p.buttons", ...names.map((name) => link_to("alerts", name))))]),
+      ...(route.subject ? rule_parts(route) : [why ? section("Rules", quiet(why)) : section(`${plural(names.length, "rule")} on this node`, links)]),
     ];
   },
 };

@@ -6,16 +6,50 @@ const TIMEOUT_MS = 10_000;
 const CACHE_MAX = 1000;
 /** Maximum queries in flight. Browsers open six connections, and one stays free for the rest of the page. */
 const QUERIES_MAX = 5;
+/** The permission that a request needs, by the start of its path. The first match counts. @type {[string, string][]} */
+const PERMISSIONS = [
+  ["/api/v1/", "READ on synod/api/series"],
+  ["/synod/usage", "READ on synod/api/series, or a grant of the service's application"],
+  ["/synod/job", "READ on the prefix synod/job/, or a grant of the job's application"],
+  ["/synod/services", "READ on the prefix synod/service/, or a grant of an application"],
+  ["/synod/consul", "READ on the prefix synod/service/"],
+  ["/synod/zookeeper", "READ on the prefix synod/zookeeper/"],
+  ["/synod/node/log", "the root role"],
+  ["/synod/v1/session/", "READ on the prefix synod/session/"],
+  ["/synod/v1/lock/", "READ on the lock's keys"],
+  ["/synod/", "READ on synod/api/metrics"],
+];
+
+/**
+ * Names the permission that a request needs. An action's dialog names its own.
+ * @param {string} path
+ * @param {string} [body]
+ */
+function permission_for(path, body) {
+  if (path !== "/v3/kv/range") return path.startsWith("/synod/action/") ? undefined : PERMISSIONS.find(([start]) => path.startsWith(start))?.[1];
+  const { key, range_end } = JSON.parse(body ?? "{}");
+  return !range_end ? `READ on ${text_of(key)}` : range_end === btoa("\0") ? "READ on all keys" : `READ on the keys from ${text_of(key)}`;
+}
+
+/** @param {string} permission */
+export const permission_error = (permission) => new Error(`You need a permission to see this: ${permission}.`);
+
+/** Makes the browser ask for a password if the cluster has users. There is no timeout, which would close the prompt. */
+export async function log_in() {
+  await fetch("/synod/login").catch(() => {});
+}
 
 /**
  * Returns the response body, or throws with the node's error message.
  * @param {string} path
- * @param {RequestInit} how
+ * @param {{method?: string, body?: string, headers?: Record<string, string>}} how
  */
 export async function fetch_text(path, how = {}) {
-  const response = await fetch(path, { ...how, signal: AbortSignal.timeout(TIMEOUT_MS) });
+  const response = await fetch(path, { ...how, headers: { ...how.headers, "synod-console": "1" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
   const text = await response.text();
   if (response.ok) return text;
+  const permission = response.status === 403 && !text.startsWith("cross-origin") && permission_for(path, how.body);
+  if (permission) throw permission_error(permission);
   let why = text.trim();
   try {
     const details = JSON.parse(text);

@@ -2,7 +2,7 @@
 // Routing and refresh. The page, time and search are all in the URL, so that views can be shared.
 
 import { alerts } from "./alerts.js";
-import { error_message } from "./api.js";
+import { error_message, log_in } from "./api.js";
 import { address, bad, element, escape_bidi, format_time, make, make_with, section } from "./base.js";
 import { cells } from "./cells.js";
 import { consul } from "./consul.js";
@@ -29,6 +29,7 @@ const RANGE_S = 3600;
 /** Debounce time for keystrokes and for background responses. */
 const DEBOUNCE_MS = 150;
 
+const logged_in = log_in();
 const slider = /** @type {HTMLInputElement} */ (element("back"));
 const range = /** @type {HTMLSelectElement} */ (element("range"));
 
@@ -88,6 +89,7 @@ async function show() {
   due = Infinity;
   show_frame();
   if (shown_ms && document.hidden) return;
+  await logged_in;
   const begun = performance.now();
   const parts = await page.show(here).catch(error_message);
   if (mine !== turn) return;

@@ -1,7 +1,7 @@
 // @ts-check
 // Incidents and changes, as all pages show them.
 
-import { cached, fetch_json } from "./api.js";
+import { cached, fetch_json, permission_error } from "./api.js";
 import { abbreviate, bad, definitions, duration, format_time, link_to, make, quiet, section, sentence, timed_list } from "./base.js";
 
 /**
@@ -21,7 +21,8 @@ import { abbreviate, bad, definitions, duration, format_time, link_to, make, qui
  *   remedy: string, since_ms?: number, change?: Change}} Incident
  * @typedef {Incident & {from_ms: number, until_ms: number | null}} IncidentRecord
  * @typedef {{summary: string, incidents: Incident[], warnings: {what: string, remedy: string}[], nodes: Member[],
- *   verdicts?: {origin: string, suffering: string[]}[], unusual?: string[], at_ms?: number, events?: [number, string][]}} Diagnosis
+ *   verdicts?: {origin: string, suffering: string[]}[], unusual?: string[], at_ms?: number, events?: [number, string][],
+ *   own_services_only?: boolean}} Diagnosis
  */
 
 const REFRESH_MS = 2000;
@@ -40,6 +41,13 @@ export const NODE_CHANGES = ["start", "stop", "setting", "version", "certificate
  * @returns {Promise<Diagnosis>}
  */
 export const diagnosis = ({ at }) => fetch_json(`/synod/diagnosis${at === null ? "" : `?at=${at}`}`);
+
+/** Like `diagnosis`, but fails for a caller who sees only the services of an application. @param {Route} route */
+export async function cluster_diagnosis(route) {
+  const found = await diagnosis(route);
+  if (found.own_services_only) throw permission_error("READ on synod/api/metrics");
+  return found;
+}
 
 /**
  * Returns the incidents and changes up to the route's time, newest first; empty until they have loaded.

@@ -13,7 +13,7 @@ import { machines } from "./workers.js";
  *   running: number, unwell?: number, done: number, failed: number, why: string}} Job
  * @typedef {import("./workers.js").NodeStatus} NodeStatus
  * @typedef {{nodes: {node: string, whole: Amounts, free: Amounts}[], queues: {queue: string, share: number}[],
- *   jobs: Job[], states: Record<string, number>, drained: string[], node_states: NodeStatus[]}} Report
+ *   jobs: Job[], states: Record<string, number>, drained: string[], node_states: NodeStatus[], own_jobs_only?: boolean}} Report
  */
 
 /** @param {Job} job */
@@ -50,14 +50,14 @@ export const jobs = {
     const [shown, pages] = paginate(route, state ? found.jobs : await running_first(found, find));
     const matching = state ? (found.states[state] ?? 0) : total;
     const cut = matching > found.jobs.length ? quiet(`Showing ${state ? "" : "running jobs and "}the latest of ${matching.toLocaleString()}. Use the search to find others.`) : "";
-    const queues = found.queues.map(({ queue, share }) => [queue, `${(share * 100).toFixed(1)} %`]);
+    const queues = found.own_jobs_only ? undefined : found.queues.map(({ queue, share }) => [queue, `${(share * 100).toFixed(1)} %`]);
     const heads = ["Job", "State", "Tasks", "Queue", "Submitted", "Why it is pending"];
     return [
       title("Jobs", plural(total, "job")),
       search(route, "Search by name", choice(route, "state", [["", "All"], ...states])),
-      find || state ? "" : make("div.halves", charts(route, [["Tasks", "max by (state) (synod_job_tasks)", "count"]]), machines(found)),
+      find || state || found.own_jobs_only ? "" : make("div.halves", charts(route, [["Tasks", "max by (state) (synod_job_tasks)", "count"]]), machines(found)),
       section("", table(heads, shown.map(row), find || state ? "No matching jobs." : "There are no jobs."), pages, cut),
-      section("Queues", table(["Queue", "Share of the cluster"], queues, "All queues are empty.")),
+      queues ? section("Queues", table(["Queue", "Share of the cluster"], queues, "All queues are empty.")) : "",
     ];
   },
 };

@@ -4,7 +4,7 @@
 import { button } from "./actions.js";
 import { cached, fetch_json, fetch_text } from "./api.js";
 import { bad, comma_list, definitions, duration, format_time, good, link_to, make, plural, quiet, section, size, table, timed_list, title, warn } from "./base.js";
-import { NODE_CHANGES, SERVICE_CAUSES, diagnosis, history_section, incidents_section } from "./diagnosis.js";
+import { NODE_CHANGES, SERVICE_CAUSES, cluster_diagnosis, history_section, incidents_section } from "./diagnosis.js";
 import { charts } from "./graph.js";
 import { worker_state } from "./workers.js";
 
@@ -131,7 +131,7 @@ function one_node(route, { nodes: all, incidents }) {
   const name = route.subject;
   const node = all.find((one) => one.name === name);
   /** @type {import("./jobs.js").Report | undefined} */
-  const jobs = cached("jobs", REFRESH_MS, () => fetch_json("/synod/jobs")).value;
+  const jobs = cached("jobs", REFRESH_MS, () => fetch_json("/synod/jobs").then((report) => (report.own_jobs_only ? undefined : report))).value;
   const [takes, drained] = [jobs?.nodes.some((one) => one.node === name), jobs?.drained.includes(name)];
   const drain = route.at === null && (takes || drained) ? button(drained ? "undrain" : "drain", name) : "";
   const matches = (/** @type {import("./diagnosis.js").Incident} */ one) => !SERVICE_CAUSES.includes(one.cause) && `-${one.node}-`.includes(`-${name}-`);
@@ -160,7 +160,7 @@ export const nodes = {
   every_ms: 1000,
   past: true,
   async show(route) {
-    const found = await diagnosis(route);
+    const found = await cluster_diagnosis(route);
     if (route.subject) return one_node(route, found);
     return [title("Nodes", plural(found.nodes.length, "member")), section("", nodes_table(found.nodes)), charts(route, graphs_of(""))];
   },

@@ -3,7 +3,7 @@
 
 import { firing_line } from "./alerts.js";
 import { abbreviate, address, duration, format_time, make, make_with, plural, quiet, section, sentence, timed_list, warn } from "./base.js";
-import { diagnosis, history_list, incident_item, past } from "./diagnosis.js";
+import { cluster_diagnosis, history_list, incident_item, past } from "./diagnosis.js";
 import { charts, lanes, svg } from "./graph.js";
 import { graphs_of, nodes_table, top_clients } from "./nodes.js";
 
@@ -127,7 +127,7 @@ export const now = {
   every_ms: 1000,
   past: true,
   async show(route) {
-    const { summary, incidents, warnings, nodes, unusual = [], events = [] } = await diagnosis(route);
+    const { summary, incidents, warnings, nodes, unusual = [], events = [] } = await cluster_diagnosis(route);
     const { sign, verdict, count, firing } = headline_of(route, summary, incidents);
     const headline = make_with("h1", { "aria-live": "polite" }, sign, verdict);
     const more = incidents.length > 1 ? `${plural(incidents.length - 1, "more incident")}; ` : "";

@@ -16,26 +16,18 @@ import { error_cell, usage_charts, usage_of, usage_table } from "./usage.js";
  * @typedef {{at_ms: number, state: string, why: string}} Transition
  */
 
-/** Pages of the registry that are read. */
-const PAGES_MAX = 10;
 const REFRESH_MS = 3000;
 /** Maximum lanes in a chart, and lines in a list of transitions. */
 const SHOWN = 20;
 /** @type {Record<string, string>} */
 const KINDS = { healthy: "good", failing: "bad", "not checked": "quiet" };
 
-/** Returns the registered instances of a service, or of all. @param {string} service */
-export async function instances_of(service) {
-  /** @type {Instance[]} */
-  const all = [];
-  for (let [page, more] = [0, true]; more && page < PAGES_MAX; page++) {
-    const last = all.at(-1);
-    const found = await fetch_json("/synod/v1/service/list", { service, after: last ? `${last.service}/${last.instance}` : "" });
-    all.push(...(found.instances ?? []));
-    more = Boolean(found.more);
-  }
-  return all;
-}
+/**
+ * Returns the registered instances of a service, or of all that the user may see.
+ * @param {string} service
+ * @returns {Promise<Instance[]>}
+ */
+export const instances_of = (service) => fetch_json(`/synod/services?${new URLSearchParams({ service })}`);
 
 /** @param {Instance} one */
 export const fails = (one) => Boolean(one.silent) || one.health === "FAILING";

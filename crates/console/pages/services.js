@@ -118,7 +118,7 @@ function banner(route) {
   const { value, why } = current_diagnosis();
   if (!value) return section("", quiet(why ?? "…"));
   const { sign, verdict, count, firing } = headline_of({ ...route, at: null }, value.summary, value.incidents);
-  const line = make("p", make("strong", sign, verdict), " ", link_to("now", "", count || "Cluster"));
+  const line = make("p", make("strong", sign, verdict), " ", value.own_services_only ? "" : link_to("now", "", count || "Cluster"));
   return make(value.incidents.length ? "section.verdict.banner.ill" : "section.verdict.banner", make("div", line, firing));
 }
 
@@ -128,7 +128,7 @@ export const services = {
   every_ms: 2000,
   async show(route) {
     if (route.subject) return one_service(route);
-    // Nothing is awaited, so that the verdict appears even if the registry cannot be read without a quorum.
+    // Nothing is awaited, so that the verdict appears even if the registry or the series are slow.
     const [registry, traffic] = [all_instances(), cached("traffic", TRAFFIC_EVERY_MS, load_traffic)];
     const { incidents: every_incident = [], verdicts = [] } = current_diagnosis().value ?? {};
     const incidents = every_incident.filter(({ cause }) => SERVICE_CAUSES.includes(cause));

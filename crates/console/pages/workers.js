@@ -2,7 +2,7 @@
 // The nodes that run jobs: a summary by zone and state, and a list with the problems first.
 
 import { button } from "./actions.js";
-import { fetch_json } from "./api.js";
+import { fetch_json, permission_error } from "./api.js";
 import { bad, choice, format_time, good, link_to, make, paginate, plural, search, section, table, title, warn } from "./base.js";
 
 /**
@@ -104,6 +104,7 @@ export const workers = {
     const [find = "", state = "", zone = ""] = ["find", "state", "zone"].map((name) => route.params.get(name) ?? "");
     /** @type {Report} */
     const report = await fetch_json("/synod/jobs");
+    if (report.own_jobs_only) throw permission_error("READ on the prefix synod/job/");
     const all = problems_first(report);
     const found = all.filter((one) => one.node.includes(find) && (!zone || zone_of(one) === zone));
     const states = count(found).map((one) => /** @type {[string, string]} */ ([one.state, `${one.state} ${one.number}`]));

@@ -54,9 +54,9 @@ function problems(of) {
 
 /** A user who may read the tree may lack permission to see the members. */
 async function members() {
-  /** @type {{nodes: {name: string, signals?: {zookeeper?: Clients}}[]} | null} */
+  /** @type {{nodes: {name: string, signals?: {zookeeper?: Clients}}[], own_services_only?: boolean} | null} */
   const found = await fetch_json("/synod/diagnosis").catch(() => null);
-  if (!found) return [];
+  if (!found || found.own_services_only) return [];
   const rows = found.nodes.flatMap(({ name, signals }) => {
     const of = signals?.zookeeper;
     return of?.listens ? [[link_to("nodes", name), String(of.sessions), String(of.watches), problems(of)]] : [];

@@ -51,8 +51,11 @@ fn action_name(request: &Request) -> &str {
 }
 
 fn permission(request: &Request) -> RequiredAccess {
-    if JOB_ACTIONS.contains(&action_name(request)) {
-        RequiredAccess::Api(JOBS, KeyPermission::Write)
+    if matches!(action_name(request), "drain" | "undrain") {
+        RequiredAccess::WRITE_JOBS
+    } else if JOB_ACTIONS.contains(&action_name(request)) {
+        // The job API checks that the job is the caller's.
+        RequiredAccess::ApiOrApplication(JOBS, KeyPermission::Write)
     } else if action_name(request) == SAVE_PANEL {
         // The dashboard's keys are written on behalf of the caller.
         RequiredAccess::User

@@ -10,7 +10,9 @@
 pub mod actions;
 mod dashboard;
 pub mod dashboard_store;
+mod instances;
 mod pages;
+mod viewer;
 
 use bytes::Bytes;
 pub use dashboard::{
@@ -18,9 +20,12 @@ pub use dashboard::{
     check_dashboard_name,
 };
 use http::{HeaderValue, Response, StatusCode, header};
+pub use instances::check_output;
 pub use pages::{RootRedirect, is_root};
+use synod_diagnose::Audience;
 use synod_diagnose_collector::{MTU_PROBE_BYTES, Recording, SIGNALS_PATH, WRITES_PATH};
-use synod_http::{Body, Caller, Request, RequiredAccess, Router, node_permission};
+use synod_http::{Body, Caller, Request, RequiredAccess, Router, is_read_only, node_permission};
+pub use viewer::{Viewer, Viewers};
 
 /// Path at which a node serves its most recent log lines.
 pub const LOG_PATH: &str = "/synod/log";
@@ -32,23 +37,8 @@ const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-
                       connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Registers the console's routes.
-pub fn add_routes(router: &mut Router, recording: &Recording) {
+pub fn add_routes(router: &mut Router, recording: &Recording, viewers: &Viewers) {
     let members = recording.members().clone();
-    let shared_members = members.clone();
-    router.route(SIGNALS_PATH, node_permission, move |request: Request, _: Caller| {
-        let (shared_members, member) = (shared_members.clone(), query_param(&request, "of"));
-        let bytes = query_param(&request, "bytes").and_then(|bytes| bytes.parse::<usize>().ok());
-        async move {
-            match (member, bytes) {
-                (Some(id), _) => shared_members
-                    .signals_of(&id)
-                    .await
-                    .map_or_else(member_unreachable, |signals| json(&signals)),
-                (None, Some(bytes)) => page(TEXT, vec![b' '; bytes.min(MTU_PROBE_BYTES)].into()),
-                (None, None) => json(&shared_members.local_signals()),
-            }
-        }
-    });
     let shared_members = members.clone();
     let log = move |request: Request, _: Caller| {
         let (shared_members, name) =
@@ -67,44 +57,102 @@ pub fn add_routes(router: &mut Router, recording: &Recording) {
             members.events(&name).await.map_or_else(member_unreachable, |text| page(TEXT, text))
         }
     });
-    let shared_recording = recording.clone();
-    router.route("/synod/diagnosis", node_permission, move |request: Request, _: Caller| {
-        let (shared_recording, time) = (shared_recording.clone(), query_param(&request, "at"));
-        async move {
-            let Some(time) = time else { return json(&shared_recording.diagnose_now().await) };
-            let found = match time.parse() {
-                Ok(time) => shared_recording.diagnose_at(time).await,
-                Err(_) => Err(format!("at={time} is not a number of milliseconds since 1970")),
-            };
-            match found {
-                Ok(diagnosis) => json(&diagnosis),
-                Err(reason) => error_response(StatusCode::BAD_REQUEST, &reason),
-            }
-        }
+    let mut routes = ViewRoutes { router, recording, viewers };
+    routes.add(SIGNALS_PATH, node_permission, signals);
+    routes.add("/synod/diagnosis", own_permission, diagnosis);
+    routes.add("/synod/incidents", own_permission, |view| async move {
+        json(&view.recording.incidents(&view.audience))
     });
-    let mut add_get = |path, handler: fn(&Recording, &Request) -> Response<Body>| {
-        let shared_recording = recording.clone();
-        router.route(path, node_permission, move |request: Request, _: Caller| {
-            std::future::ready(handler(&shared_recording, &request))
-        });
-    };
-    add_get("/synod/incidents", |shared_recording, _| json(&shared_recording.incidents()));
-    add_get("/synod/checks", |shared_recording, request| {
-        json(
-            &shared_recording
-                .check_transitions(&query_param(request, "service").unwrap_or_default()),
-        )
+    routes.add("/synod/checks", own_permission, |view| async move {
+        let service = query_param(&view.request, "service").unwrap_or_default();
+        json(&view.recording.check_transitions(&service, &view.audience))
     });
-    let shared_recording = recording.clone();
-    router.route("/synod/changes", node_permission, move |_: Request, caller: Caller| {
-        std::future::ready(json(&shared_recording.changes(&caller.identity)))
+    routes.add("/synod/changes", own_permission, |view| async move {
+        json(&view.recording.changes(&view.caller.identity, &view.audience))
     });
+    instances::route(router, viewers);
+    // The console requests this first, so that the browser asks for the password only once.
+    router.route(
+        "/synod/login",
+        |_| RequiredAccess::User,
+        |_: Request, caller: Caller| {
+            std::future::ready(json(
+                &serde_json::json!({"user": caller.identity.user().map(|name| &**name)}),
+            ))
+        },
+    );
     let shared_recording = recording.clone();
     let writes = move |_: Request, _: Caller| {
         std::future::ready(json(&shared_recording.members().local_writes()))
     };
     router.route(WRITES_PATH, |_| RequiredAccess::Root, writes);
     router.route(pages::CONSOLE_PATH, |_| RequiredAccess::Public, pages::serve);
+}
+
+/// A request whose response depends on the caller's rights.
+struct View {
+    recording: Recording,
+    request: Request,
+    caller: Caller,
+    audience: Audience,
+}
+
+struct ViewRoutes<'a> {
+    router: &'a mut Router,
+    recording: &'a Recording,
+    viewers: &'a Viewers,
+}
+
+impl ViewRoutes<'_> {
+    fn add<F: Future<Output = Response<Body>> + Send + 'static>(
+        &mut self,
+        path: &str,
+        permission: fn(&Request) -> RequiredAccess,
+        handler: fn(View) -> F,
+    ) {
+        let (recording, viewers) = (self.recording.clone(), self.viewers.clone());
+        self.router.route(path, permission, move |request: Request, caller: Caller| {
+            let (recording, viewers) = (recording.clone(), viewers.clone());
+            async move {
+                let audience = viewers.of(&caller.identity).await.audience;
+                handler(View { recording, request, caller, audience }).await
+            }
+        });
+    }
+}
+
+fn own_permission(request: &Request) -> RequiredAccess {
+    if is_read_only(request.method()) {
+        RequiredAccess::READ_OWN_DIAGNOSIS
+    } else {
+        RequiredAccess::Root
+    }
+}
+
+async fn signals(View { recording, request, audience, .. }: View) -> Response<Body> {
+    let bytes = query_param(&request, "bytes").and_then(|bytes| bytes.parse::<usize>().ok());
+    let signals = match (query_param(&request, "of"), bytes) {
+        (Some(id), _) => recording.members().signals_of(&id).await,
+        (None, Some(bytes)) => return page(TEXT, vec![b' '; bytes.min(MTU_PROBE_BYTES)].into()),
+        (None, None) => Some(recording.members().local_signals()),
+    };
+    let Some(mut signals) = signals else { return member_unreachable() };
+    audience.limit_signals(&mut signals);
+    json(&signals)
+}
+
+async fn diagnosis(View { recording, request, audience, .. }: View) -> Response<Body> {
+    let Some(time) = query_param(&request, "at") else {
+        return json(&recording.diagnose_now(&audience).await);
+    };
+    let found = match time.parse() {
+        Ok(time) => recording.diagnose_at(time, &audience).await,
+        Err(_) => Err(format!("at={time} is not a number of milliseconds since 1970")),
+    };
+    match found {
+        Ok(diagnosis) => json(&diagnosis),
+        Err(reason) => error_response(StatusCode::BAD_REQUEST, &reason),
+    }
 }
 
 /// Returns the value of a query parameter.

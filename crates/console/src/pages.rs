@@ -6,6 +6,8 @@ use http::{HeaderValue, Response, StatusCode, header};
 use synod_http::{Api, Body, Caller, Rejection, Request, ResponseFuture, is_read_only};
 
 pub(crate) const CONSOLE_PATH: &str = "/console";
+/// The header that marks the requests of the console's pages.
+const CONSOLE_HEADER: &str = "synod-console";
 
 macro_rules! files {
     ($($name:literal)*) => { &[$(($name, include_bytes!(concat!("../pages/", $name)))),*] };
@@ -72,6 +74,11 @@ impl<A: Api> Api for RootRedirect<A> {
     }
 
     fn reject(&self, request: &Request, reason: &Rejection) -> Response<Body> {
+        // etcd's gateway refuses an anonymous request with 400, but a browser sends its password
+        // only after a 401.
+        if request.headers().contains_key(CONSOLE_HEADER) {
+            return reason.to_response();
+        }
         self.0.reject(request, reason)
     }
 }

@@ -50,6 +50,8 @@ pub struct CollectorConfig {
     pub settings: BTreeMap<String, String>,
     /// Lists objects to track in the timeline besides members, cells, users and services.
     pub tracked_objects: fn(&MemberHandle) -> TrackedObjects,
+    /// Returns the error of a deployed instance's health check, given its service and its name.
+    pub check_output: fn(&MemberHandle, &str, &str) -> Option<String>,
     /// The writes that this node contributes to the timeline.
     pub rare_writes: Arc<RareWrites>,
     /// Client statistics.

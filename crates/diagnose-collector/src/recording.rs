@@ -14,9 +14,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use synod_base::NodeId;
 use synod_diagnose::{
-    ChangeEvent, ChangeKind, ClusterRecord, Diagnosis, HealthTransition, IncidentHistory,
-    IncidentRecord, MonitorFindings, NO_INODES, Node, ServiceSummary, Timeline, analyze_with,
-    pick_successor, trim_history,
+    Audience, ChangeEvent, ChangeKind, ClusterRecord, Diagnosis, HIDDEN_OUTPUT, HealthTransition,
+    Incident, IncidentHistory, IncidentRecord, MonitorFindings, NO_INODES, Node, ServiceSummary,
+    Timeline, analyze_with, pick_successor, trim_history,
 };
 use synod_diagnose_recorder::Recorder;
 use synod_kv_runtime::MemberHandle;
@@ -137,7 +137,7 @@ impl Recording {
         let (name, collector) = (name.unwrap_or_default(), collector.clone());
         let writer = writer.flatten();
         let timeline = Mutex::new(changes::load_timeline(&dir));
-        let registry = ServiceView::new(handle.clone());
+        let registry = ServiceView::new(handle.clone(), config);
         let prior_incidents = changes::load_incidents(&dir);
         let findings = config.findings.clone();
         let shared = Shared {
@@ -199,7 +199,7 @@ impl Recording {
                 !diagnosis.incidents.is_empty() && saved_at.elapsed() > INCIDENT_SAVE_INTERVAL;
             if is_due || !opened.is_empty() || !ended.is_empty() {
                 saved_at = Instant::now();
-                self.enqueue(|| WriterMessage::Incidents(self.incidents(), unix_ms(now)));
+                self.enqueue(|| WriterMessage::Incidents(self.all_incidents(), unix_ms(now)));
             }
             log_incidents(&opened, &ended);
             let events = handle.events_after(since);
@@ -308,8 +308,20 @@ impl Recording {
     }
 
     /// Returns the recent health check transitions of a service, by instance.
-    pub fn check_transitions(&self, service: &str) -> BTreeMap<String, VecDeque<HealthTransition>> {
-        self.0.registry.transitions(service)
+    pub fn check_transitions(
+        &self,
+        service: &str,
+        audience: &Audience,
+    ) -> BTreeMap<String, VecDeque<HealthTransition>> {
+        if !audience.sees_service(service) {
+            return BTreeMap::new();
+        }
+        let mut transitions = self.0.registry.transitions(service);
+        if !audience.reads_output(service) {
+            let with_reason = transitions.values_mut().flatten().filter(|t| !t.reason.is_empty());
+            with_reason.for_each(|transition| transition.reason = HIDDEN_OUTPUT.into());
+        }
+        transitions
     }
 
     /// Returns the name and free disk bytes of each node that reports them.
@@ -342,7 +354,11 @@ impl Recording {
     }
 
     /// Returns the open and recently ended incidents, newest first.
-    pub fn incidents(&self) -> Vec<Value> {
+    pub fn incidents(&self, audience: &Audience) -> Vec<Value> {
+        self.all_incidents().into_iter().filter_map(|past| limit_incident(past, audience)).collect()
+    }
+
+    fn all_incidents(&self) -> Vec<Value> {
         let mut incidents = self.history().all();
         let timeline = self.timeline();
         for past in &mut incidents {
@@ -359,19 +375,20 @@ impl Recording {
     }
 
     /// Returns the changes that a caller may see, newest first.
-    pub fn changes(&self, caller: &Principal) -> Vec<ChangeEvent> {
+    pub fn changes(&self, caller: &Principal, audience: &Audience) -> Vec<ChangeEvent> {
         let (published, root) = (self.0.members.handle.published(), RequiredAccess::Root);
         let is_root =
             authorize_caller(published.users(), caller, None, None, AuthAction::Call(root)).is_ok();
         let mut changes = self.timeline().all();
         changes.retain(|change| is_root || !change.kind.reveals_user_data());
-        changes
+        changes.into_iter().filter_map(|change| audience.limit_change(change)).collect()
     }
 
     /// Diagnoses the cluster now, with each incident's start time and the change that preceded it.
-    pub async fn diagnose_now(&self) -> Diagnosis {
+    pub async fn diagnose_now(&self, audience: &Audience) -> Diagnosis {
         let nodes = self.0.members.nodes().await;
-        let mut diagnosis = analyze_with(nodes, &self.0.registry.services(), &(self.0.findings)());
+        let mut diagnosis =
+            audience.diagnose(nodes, self.0.registry.services(), (self.0.findings)());
         let (history, now_ms) = (self.history(), unix_ms(SystemTime::now()));
         for incident in &mut diagnosis.incidents {
             incident.since_ms = incident.since_ms.or(history.since(incident));
@@ -382,7 +399,7 @@ impl Recording {
     }
 
     /// Diagnoses the cluster at a past time from the recording.
-    pub async fn diagnose_at(&self, at_ms: u64) -> Result<Value, String> {
+    pub async fn diagnose_at(&self, at_ms: u64, audience: &Audience) -> Result<Value, String> {
         let dir = self.0.dir.clone();
         let joined =
             tokio::task::spawn_blocking(move || synod_diagnose_recorder::find(&dir, at_ms)).await;
@@ -397,14 +414,30 @@ impl Recording {
         }
         let record: ClusterRecord =
             serde_json::from_slice(&record.bytes).map_err(|e| e.to_string())?;
-        let (at_ms, events) = (record.at_ms, record.events);
-        let mut found = analyze_with(record.nodes, &record.services, &record.findings);
+        let (at_ms, events) =
+            (record.at_ms, if audience.sees_cluster { record.events } else { Vec::new() });
+        let mut found = audience.diagnose(record.nodes, record.services, record.findings);
         self.timeline().attach_suspects(&mut found, at_ms);
         let mut body = serde_json::to_value(&found).map_err(|e| e.to_string())?;
         body["at_ms"] = at_ms.into();
         body["events"] = serde_json::json!(events);
         Ok(body)
     }
+}
+
+/// Limits a stored incident to what a caller may see. Another release may have stored it, and what
+/// this one cannot read is shown only to those who may see everything.
+fn limit_incident(past: Value, audience: &Audience) -> Option<Value> {
+    if audience.sees_cluster && audience.reads_all_jobs {
+        return Some(past);
+    }
+    let incident: Incident = serde_json::from_value(past.clone()).ok()?;
+    if !incident.cause.is_about_service() {
+        return audience.sees_cluster.then_some(past);
+    }
+    let (from_ms, until_ms) = (past["from_ms"].as_u64()?, past["until_ms"].as_u64());
+    let incident = audience.limit_past_incident(incident)?;
+    Some(serde_json::json!(IncidentRecord { incident, from_ms, until_ms }))
 }
 
 fn log_incidents(opened: &[IncidentRecord], ended: &[IncidentRecord]) {

@@ -1,6 +1,7 @@
 //! Registered services and their health check history, read from this node's replica of the
 //! keyspace.
 
+use crate::CollectorConfig;
 use crate::sampler::unix_ms;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,12 +13,13 @@ use synod_kv_services::registry;
 #[derive(Clone)]
 pub(crate) struct ServiceView {
     handle: MemberHandle,
+    check_output: fn(&MemberHandle, &str, &str) -> Option<String>,
     checks: Arc<Mutex<CheckHistory>>,
 }
 
 impl ServiceView {
-    pub fn new(handle: MemberHandle) -> ServiceView {
-        ServiceView { handle, checks: Arc::default() }
+    pub fn new(handle: MemberHandle, config: &CollectorConfig) -> ServiceView {
+        ServiceView { handle, check_output: config.check_output, checks: Arc::default() }
     }
 
     /// See [`CheckHistory::transitions`].
@@ -30,7 +32,14 @@ impl ServiceView {
         // Hold the lock while reading, or an older state applied after a newer one would look like
         // a transition.
         let mut checks = self.checks.lock().unwrap_or_else(PoisonError::into_inner);
-        let instances = registry::list_local(&self.handle, "").unwrap_or_default();
+        let mut instances = registry::list_local(&self.handle, "").unwrap_or_default();
+        for failing in instances.iter_mut().filter(|listed| listed.record.healthy == Some(false)) {
+            if let Some(output) =
+                (self.check_output)(&self.handle, &failing.service, &failing.instance)
+            {
+                failing.record.why = output;
+            }
+        }
         let checked = instances.iter().map(|listed| CheckResult {
             service: &listed.service,
             instance: &listed.instance,

@@ -24,4 +24,4 @@ pub use ranking::{Candidate, Level, Ranking, rank};
 pub use score::{Deviation, Series};
 pub use signal::{Kind, Signal, Thresholds, Unit};
 pub use tracker::{Observation, PAST_ROUNDS, ROUND_MS, Report, SERIES_MAX, Tracker};
-pub use verdict::Verdict;
+pub use verdict::{Suspect, Verdict};

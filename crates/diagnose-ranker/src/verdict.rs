@@ -18,6 +18,8 @@ const SHOWN_MAX: usize = 3;
 const EVIDENCE_MAX: usize = 9;
 /// Maximum deviations of each candidate in a fingerprint.
 const FINGERPRINT_MAX: usize = 5;
+/// Maximum services that a verdict describes one by one.
+const SUSPECTS_MAX: usize = 50;
 /// Maximum other candidates in a verdict.
 pub(crate) const RUNNERS_UP_MAX: usize = 2;
 
@@ -45,6 +47,18 @@ pub struct Verdict {
     /// The leading candidates' deviations by service and signal, in hundredths of a point. A fall
     /// is negative.
     pub fingerprint: BTreeMap<String, i32>,
+    /// The origin, the runners-up and the affected services, in rank order.
+    pub suspects: Vec<Suspect>,
+}
+
+/// The observations about one service.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Suspect {
+    pub service: String,
+    /// The symptom that its clients see, if any.
+    pub impact: Option<String>,
+    /// Its strongest deviations.
+    pub evidence: Vec<String>,
 }
 
 /// The inputs of a ranking.
@@ -152,7 +166,19 @@ impl Context<'_> {
             runners_up: others.iter().take(RUNNERS_UP_MAX).map(runner_up).collect(),
             blind_spots: self.blind_spots(origin, is_unlinked),
             fingerprint: self.fingerprint(candidates),
+            suspects: self.suspects(candidates),
         })
+    }
+
+    fn suspects(&self, candidates: &[&Candidate<'_>]) -> Vec<Suspect> {
+        let ranked = candidates.iter().enumerate();
+        let named = ranked.filter(|(rank, one)| *rank <= RUNNERS_UP_MAX || one.impact.is_some());
+        let describe = |(_, candidate): (usize, &&Candidate<'_>)| Suspect {
+            service: candidate.owner.into(),
+            impact: candidate.impact.map(|symptom| self.describe(&symptom)),
+            evidence: self.describe_strongest(candidate).into_iter().take(SHOWN_MAX).collect(),
+        };
+        named.take(SUSPECTS_MAX).map(describe).collect()
     }
 
     fn fingerprint(&self, candidates: &[&Candidate<'_>]) -> BTreeMap<String, i32> {

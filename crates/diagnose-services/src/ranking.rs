@@ -8,7 +8,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_diagnose::{
     INCIDENT_NOTES, IncidentMemory, KnownIncident, MonitorFindings, NOTES_MAX, ServiceVerdict,
 };
-use synod_diagnose_ranker::{Observation, PAST_ROUNDS, ROUND_MS, SERIES_MAX, Tracker, Verdict};
+use synod_diagnose_ranker::{
+    Observation, PAST_ROUNDS, ROUND_MS, SERIES_MAX, Suspect, Tracker, Verdict,
+};
 use synod_http::Router;
 use synod_kv_coordination::prefix_range;
 use synod_kv_runtime::MemberHandle;
@@ -226,6 +228,11 @@ fn run_round(
 }
 
 fn to_record(verdict: Verdict) -> ServiceVerdict {
+    let suspect = |Suspect { service, impact, evidence }| synod_diagnose::Suspect {
+        service,
+        impact,
+        evidence,
+    };
     ServiceVerdict {
         origin: verdict.origin,
         is_probable: verdict.is_probable,
@@ -237,6 +244,7 @@ fn to_record(verdict: Verdict) -> ServiceVerdict {
         runners_up: verdict.runners_up,
         blind_spots: verdict.blind_spots,
         fingerprint: verdict.fingerprint,
+        suspects: verdict.suspects.into_iter().map(suspect).collect(),
         ..ServiceVerdict::default()
     }
 }
@@ -292,6 +300,8 @@ mod tests {
         let [verdict] = &found.verdicts[..] else { panic!("{found:?}") };
         assert_eq!(verdict.summary, "Requests to web fail. The problem probably begins at db");
         assert!(verdict.impact.starts_with("the 5xx share of web is 25 %"), "{verdict:?}");
+        let suspects: Vec<_> = verdict.suspects.iter().map(|one| &*one.service).collect();
+        assert_eq!(suspects, ["db", "web"]);
     }
 
     #[test]

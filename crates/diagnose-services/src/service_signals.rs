@@ -101,7 +101,7 @@ fn log_signal() -> Signal {
     let rates = format!("sum by ({SERVICE}, template) (rate(synod_service_log_lines_total[20s]))");
     let max_rate = format!("clamp_min(max by ({SERVICE}) ({rates}), 1)");
     Signal {
-        name: "the relative frequency of a log statement",
+        name: synod_diagnose::LOG_SIGNAL,
         query: format!("{rates} / on ({SERVICE}) group_left {max_rate}"),
         owner_label: SERVICE,
         instance_label: Some("template"),

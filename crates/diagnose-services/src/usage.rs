@@ -6,7 +6,7 @@ use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
-use synod_console::query_param;
+use synod_console::{Viewer, Viewers, query_param};
 use synod_http::{Caller, Request, Router, respond};
 use synod_kv_coordination::RequiredAccess;
 use synod_monitor::Monitor;
@@ -167,11 +167,15 @@ fn report(source: &dyn SeriesSource, service: String, at_ms: u64) -> ServiceUsag
 
 async fn handle_request(
     monitor: Monitor,
+    viewer: Viewer,
     request: Request,
 ) -> Result<ServiceUsage, (StatusCode, String)> {
     let invalid = |reason: &str| (StatusCode::BAD_REQUEST, reason.to_owned());
     let service = query_param(&request, "service");
     let service = service.ok_or_else(|| invalid("the query parameter `service` is missing"))?;
+    if !viewer.reads_all_series && !viewer.audience.own_jobs.contains(&service) {
+        return Err((StatusCode::FORBIDDEN, "permission denied".into()));
+    }
     let at_ms = match query_param(&request, "at").map(|text| text.parse::<u64>()) {
         None => synod_jobs::now_ms(),
         Some(Ok(at_ms)) if at_ms < 1 << 53 => at_ms,
@@ -185,19 +189,20 @@ async fn handle_request(
 }
 
 /// Registers the report's route. Responses use the JSON envelope of the Prometheus API.
-pub fn route(router: &mut Router, monitor: &Monitor) {
-    let monitor = monitor.clone();
-    let handler = move |request: Request, _: Caller| {
-        let monitor = monitor.clone();
+pub fn route(router: &mut Router, monitor: &Monitor, viewers: &Viewers) {
+    let (monitor, viewers) = (monitor.clone(), viewers.clone());
+    let handler = move |request: Request, caller: Caller| {
+        let (monitor, viewers) = (monitor.clone(), viewers.clone());
         async move {
-            let (status, body) = match handle_request(monitor, request).await {
+            let viewer = viewers.of(&caller.identity).await;
+            let (status, body) = match handle_request(monitor, viewer, request).await {
                 Ok(usage) => (StatusCode::OK, json!({"status": "success", "data": usage})),
                 Err((status, reason)) => (status, json!({"status": "error", "error": reason})),
             };
             respond(status, "application/json", format!("{body}\n"))
         }
     };
-    router.route(USAGE_PATH, |_| RequiredAccess::READ_SERIES, handler);
+    router.route(USAGE_PATH, |_| RequiredAccess::READ_OWN_SERIES, handler);
 }
 
 #[cfg(test)]

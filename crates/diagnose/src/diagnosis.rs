@@ -8,7 +8,7 @@ use crate::{
     addresses, cells, client_errors, exhaustion, jobs, links, load, lost_state, machine, restarts,
     services, zookeeper,
 };
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// The log write latency that counts as slow, ms.
 const SLOW_WRITE_MS: f64 = 100.0;
@@ -37,7 +37,7 @@ const SUMMARY_COUNT_MIN: usize = 4;
 const WRITES_MIN: u64 = 3;
 
 /// The confidence in a verdict.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Certainty {
     /// No other cause fits.
@@ -49,7 +49,7 @@ pub enum Certainty {
 }
 
 /// A diagnosed fault.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Incident {
     /// The machine-readable cause.
     pub cause: Cause,
@@ -103,6 +103,9 @@ pub struct Diagnosis {
     pub verdicts: Vec<ServiceVerdict>,
     /// The member reports that were evaluated.
     pub nodes: Vec<Node>,
+    /// Whether it covers only the caller's services, and not the cluster.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub own_services_only: bool,
 }
 
 /// Diagnoses a cluster from its members' signals and its registered services.
@@ -187,7 +190,16 @@ pub fn analyze_with(
     warnings.extend(suffering::warning(findings));
     let (unusual, alerts) = (findings.anomalies.clone(), findings.alerts.clone());
     let verdicts = findings.verdicts.clone();
-    Diagnosis { summary, incidents, warnings, anomalies: unusual, alerts, verdicts, nodes }
+    Diagnosis {
+        summary,
+        incidents,
+        warnings,
+        anomalies: unusual,
+        alerts,
+        verdicts,
+        nodes,
+        own_services_only: false,
+    }
 }
 
 fn warnings(nodes: &[Node]) -> Vec<Warning> {

@@ -8,6 +8,7 @@
 //! **Must not know**: sockets, clocks, and which fault a test injected.
 
 mod addresses;
+mod audience;
 mod backups;
 mod cause;
 mod cells;
@@ -36,6 +37,7 @@ mod timeline;
 mod workers;
 mod zookeeper;
 
+pub use audience::{Audience, HIDDEN_OUTPUT, LOG_SIGNAL};
 pub use backups::BackupProblem;
 pub use cause::{Cause, ReportedCause};
 pub use certificates::{CERTIFICATES, CertificateRecord};
@@ -56,6 +58,6 @@ pub use signals::{
     LeaderChange, LockWait, Node, NodeExit, PeerView, ReleaseSummary, SeriesUsage, ServiceSummary,
     Signals, SnapshotTransfer, ZooKeeperSignals,
 };
-pub use suffering::{MonitorFindings, ServiceVerdict};
+pub use suffering::{MonitorFindings, ServiceVerdict, Suspect};
 pub use timeline::{ChangeEvent, ChangeKind, Timeline};
 pub use workers::FaultyWorkers;

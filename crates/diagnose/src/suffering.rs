@@ -70,6 +70,19 @@ pub struct ServiceVerdict {
     pub note: String,
     /// An earlier incident that resembles it.
     pub precedent: Option<KnownIncident>,
+    /// The services that it names, in rank order, from which a team's part of it is built.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub suspects: Vec<Suspect>,
+}
+
+/// The observations of a verdict about one service.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Suspect {
+    pub service: String,
+    /// The symptom that its clients see, if any.
+    pub impact: Option<String>,
+    pub evidence: Vec<String>,
 }
 
 impl ServiceVerdict {

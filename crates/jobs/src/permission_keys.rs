@@ -1,7 +1,6 @@
 //! The placeholder keys whose permissions limit a role to an application.
 
-/// The prefix of the placeholder keys of applications.
-pub const APPLICATIONS: &str = "synod/application/";
+pub use synod_kv_coordination::APPLICATIONS;
 
 /// Returns the prefix of an application's placeholder keys.
 pub fn application_prefix(application: &str) -> String {

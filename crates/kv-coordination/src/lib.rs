@@ -38,7 +38,7 @@ mod session_clock;
 mod tests;
 pub mod txn;
 
-pub use auth::access::{ErrorCode, Principal, RequiredAccess};
+pub use auth::access::{APPLICATIONS, ErrorCode, Principal, RequiredAccess};
 pub use auth::authorize::{AuthAction, DenialReason, ResourcePolicy, check_access, check_roles};
 pub use auth::identity::{
     ClientCertificate, RECORDS_HEADER, REVOKED_PREFIX, UserDeletion, UserId, is_record,

@@ -37,6 +37,7 @@ mod traces;
 mod transport;
 
 pub use api::fanout::Peer;
+pub use api::scope::{SeriesScope, is_scoped_path};
 pub use ingest::gateway::validate_push;
 pub use ingest::reports::{REPORT_BYTES_MAX, ReportKind};
 pub use metrics::METRICS;

@@ -137,6 +137,8 @@ pub(crate) struct Shared {
     pub log_error: Mutex<Option<String>>,
     /// Limits the number of concurrent queries.
     pub query_permits: Arc<Semaphore>,
+    /// Limits the number of concurrent requests of low priority.
+    pub low_priority_permits: Arc<Semaphore>,
     /// Background threads. Each exits when its sender is dropped.
     threads: Mutex<Vec<(Sender<()>, JoinHandle<()>)>>,
 }
@@ -189,6 +191,7 @@ impl Monitor {
             ingested: AtomicU64::new(0),
             log_error: Mutex::default(),
             query_permits: Arc::new(Semaphore::new(query_concurrency())),
+            low_priority_permits: Arc::new(Semaphore::new(query_concurrency() / 2)),
             threads: Mutex::default(),
         });
         let (stop, stopped) = channel();

@@ -4,12 +4,12 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use http::{Response, header};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_diagnose_collector::FetchFn;
 use synod_monitor::Peer;
 
 /// Prometheus's alerts endpoint. With [`ALL_NODES`] in the query, it includes the other members' alerts.
-const ALERTS_PATH: &str = "/api/v1/alerts";
+pub(crate) const ALERTS_PATH: &str = "/api/v1/alerts";
 const ALL_NODES: &str = "nodes=all";
 
 pub(crate) fn wants_all_nodes(uri: &http::Uri) -> bool {
@@ -33,6 +33,21 @@ pub(crate) async fn with_peer_alerts(
         response.headers_mut().remove(header::CONTENT_LENGTH);
     }
     response
+}
+
+/// Keeps only the alerts whose label `service` names one of `services`.
+pub(crate) fn retain_services(response: &mut Response<Bytes>, services: &BTreeSet<String>) {
+    if !response.status().is_success() {
+        return;
+    }
+    let mut body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
+    if let Some(Value::Array(alerts)) = body.pointer_mut("/data/alerts") {
+        alerts.retain(|alert| {
+            alert["labels"]["service"].as_str().is_some_and(|service| services.contains(service))
+        });
+    }
+    *response.body_mut() = body.to_string().into();
+    response.headers_mut().remove(header::CONTENT_LENGTH);
 }
 
 /// Deduplicates alerts and lists the `nodes` that have each. An alert fires if it fires on any

@@ -6,6 +6,7 @@ use crate::{CliResult, alerts, series_reports};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use synod_console::{Viewer, Viewers, query_param};
 use synod_diagnose_collector::FetchFn;
 use synod_http::{Body, Caller, Request, Router, read_body};
 use synod_kv_coordination::{Instance, RequiredAccess};
@@ -13,7 +14,7 @@ use synod_kv_runtime::MemberHandle;
 use synod_kv_services::registry;
 use synod_monitor::config::Job;
 use synod_monitor::{
-    BUILTIN_ALERTS, ClusterContext, INTERVAL, Monitor, NODE, Peer, RuleSettings,
+    BUILTIN_ALERTS, ClusterContext, INTERVAL, Monitor, NODE, Peer, RuleSettings, SeriesScope,
     Settings as MonitorSettings,
 };
 use synod_promql::{Labels, format_duration};
@@ -41,40 +42,76 @@ pub fn permission(request: &Request) -> RequiredAccess {
         _ if synod_monitor::TRACE_PATHS.contains(&path) => RequiredAccess::WRITE_SERIES,
         _ if has_prefix("/metrics/job") => RequiredAccess::WRITE_SERIES,
         _ if has_prefix("/api/v1/admin/") => RequiredAccess::Root,
-        "/federate" | "/graph" => RequiredAccess::READ_SERIES,
+        _ if synod_monitor::is_scoped_path(path) => RequiredAccess::READ_OWN_SERIES,
+        alerts::ALERTS_PATH => RequiredAccess::READ_OWN_SERIES,
+        "/graph" => RequiredAccess::READ_SERIES,
         _ if has_prefix("/api/v1/") => RequiredAccess::READ_SERIES,
         _ => RequiredAccess::Root,
     }
 }
 
+/// Returns the series that a request may select. The parameter `for_job` narrows them to the job's
+/// application, which is how the scheduler runs an autoscaling query.
+async fn scope(viewers: &Viewers, caller: &Caller, for_job: Option<String>) -> SeriesScope {
+    let Viewer { audience, reads_all_series } = viewers.of(&caller.identity).await;
+    let mut services = (!reads_all_series).then(|| audience.own_jobs.clone());
+    if let Some(job) = for_job
+        && let Some(mut jobs) = viewers.application_jobs(job).await
+    {
+        jobs.retain(|job| services.as_ref().is_none_or(|allowed| allowed.contains(job)));
+        services = Some(jobs);
+    }
+    let hides_logs = reads_all_series && !audience.reads_all_jobs;
+    let log_services = hides_logs.then_some(audience.own_jobs);
+    SeriesScope { services, log_services, is_low_priority: !reads_all_series }
+}
+
 /// Registers the monitor's API and metrics. `local_node` holds this node's name, member handle and
 /// client for other members.
-pub fn route(router: &mut Router, monitor: &Monitor, local_node: (&str, &MemberHandle, &FetchFn)) {
+pub fn route(
+    router: &mut Router,
+    monitor: &Monitor,
+    viewers: &Viewers,
+    local_node: (&str, &MemberHandle, &FetchFn),
+) {
     let local_node =
         Arc::new((local_node.0.to_owned(), local_node.1.clone(), local_node.2.clone()));
     let metrics_monitor = monitor.clone();
     router.register_metrics(move |page| metrics_monitor.write_metrics(page));
     series_reports::route(router, monitor);
-    synod_diagnose_services::usage::route(router, monitor);
+    synod_diagnose_services::usage::route(router, monitor, viewers);
     for path in Monitor::PATHS {
-        let (monitor, local_node) = (monitor.clone(), local_node.clone());
-        router.route(path, permission, move |request: Request, _: Caller| {
-            let (monitor, local_node) = (monitor.clone(), local_node.clone());
+        let shared = (monitor.clone(), viewers.clone(), local_node.clone());
+        router.route(path, permission, move |request: Request, caller: Caller| {
+            let (monitor, viewers, local_node) = shared.clone();
             async move {
-                let (head, body) = request.into_parts();
-                match read_body(body, REQUEST_BYTES_MAX).await {
-                    Ok(body) if alerts::wants_all_nodes(&head.uri) => {
-                        let (name, handle, fetch) = &*local_node;
-                        let response = monitor.handle(http::Request::from_parts(head, body)).await;
-                        alerts::with_peer_alerts((name, response), peers(handle), fetch)
-                            .await
-                            .map(Body::from)
-                    }
-                    Ok(body) => {
-                        monitor.handle(http::Request::from_parts(head, body)).await.map(Body::from)
-                    }
-                    Err(reason) => reason.into(),
+                let reads_series = matches!(
+                    permission(&request),
+                    RequiredAccess::READ_OWN_SERIES | RequiredAccess::READ_SERIES
+                );
+                let for_job = query_param(&request, "for_job");
+                let (mut head, body) = request.into_parts();
+                let body = match read_body(body, REQUEST_BYTES_MAX).await {
+                    Ok(body) => body,
+                    Err(reason) => return reason.into(),
+                };
+                let mut own_services = None;
+                if reads_series {
+                    let scope = scope(&viewers, &caller, for_job).await;
+                    own_services.clone_from(&scope.services);
+                    head.extensions.insert(scope);
                 }
+                let uri = head.uri.clone();
+                let mut response = monitor.handle(http::Request::from_parts(head, body)).await;
+                if alerts::wants_all_nodes(&uri) {
+                    let (name, handle, fetch) = &*local_node;
+                    response =
+                        alerts::with_peer_alerts((name, response), peers(handle), fetch).await;
+                }
+                if let Some(services) = own_services.filter(|_| uri.path() == alerts::ALERTS_PATH) {
+                    alerts::retain_services(&mut response, &services);
+                }
+                response.map(Body::from)
             }
         });
     }

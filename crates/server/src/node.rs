@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_api_etcd::{DiskSpaceProbe, EtcdApi, EtcdConfig};
-use synod_api_jobs::status::{self, JobScanner};
+use synod_api_jobs::status::JobScanner;
 use synod_backup_service::status::BackupStatus;
 use synod_console::RootRedirect;
 use synod_console::actions::ConsoleActions;
@@ -278,8 +278,9 @@ async fn start_apis(
     let guard = guard(keyspace, etcd.login(), settings.open_metrics);
     let mut router = Router::new(guard, settings.cors.value().clone(), clients.clone());
     let fetch = monitor::peer_fetcher(settings)?;
+    let viewers = synod_console::Viewers::new(handle);
     if let Some(monitor) = monitor {
-        monitor::route(&mut router, monitor, (&settings.name, handle, &fetch));
+        monitor::route(&mut router, monitor, &viewers, (&settings.name, handle, &fetch));
     }
     objects.route(&mut router);
     crate::zones::start(&mut router, keyspace, objects, settings);
@@ -302,7 +303,7 @@ async fn start_apis(
     let consul_listeners = settings.listen_consul()?;
     let all_listeners = [listening, &zookeeper_listeners, &consul_listeners].concat();
     let load = JobScanner::watch(handle.clone());
-    status::route(&mut router, handle.clone());
+    synod_api_jobs::list::route(&mut router, handle.clone());
     let job_api = synod_api_jobs::route(&mut router, keyspace, job_api_config(settings, objects));
     synod_join::routes::route(&mut router, keyspace, signing_file(settings));
     crate::log_tail::route(&mut router);
@@ -311,7 +312,7 @@ async fn start_apis(
         collector_config(context, load.clone(), zookeeper.clone(), all_listeners.clone());
     synod_diagnose_services::ranking::publish(&router, monitor, &diagnosis_config.findings);
     let recording = synod_diagnose_collector::start(handle, fetch, &diagnosis_config);
-    synod_console::add_routes(&mut router, &recording);
+    synod_console::add_routes(&mut router, &recording, &viewers);
     etcd.set_disk_space_probe(disk_space_check(settings, &recording));
     let scanner = load.clone();
     router.register_metrics(move |page| load.write_metrics(page));
@@ -383,6 +384,7 @@ fn collector_config(
         quota_bytes: settings.quota_bytes,
         settings: timeline::settings(settings),
         tracked_objects: timeline::tracked_objects,
+        check_output: synod_console::check_output,
         rare_writes: keyspace.rare_writes().clone(),
         clients: clients.clone(),
         jobs: Arc::new(move || jobs.signals()),

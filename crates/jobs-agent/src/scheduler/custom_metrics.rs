@@ -45,7 +45,10 @@ pub(crate) async fn run(
             let mut pending = JoinSet::new();
             for (service, query) in batch.iter().cloned() {
                 let settings = settings.clone();
-                pending.spawn(async move { (service, evaluate(&settings, &query).await) });
+                pending.spawn(async move {
+                    let value = evaluate(&settings, &service, &query).await;
+                    (service, value)
+                });
             }
             for (service, response) in pending.join_all().await {
                 match response {
@@ -81,10 +84,11 @@ fn has_changed(old: &BTreeMap<String, f64>, new: &BTreeMap<String, f64>) -> bool
     old.len() != new.len() || new.iter().any(differs)
 }
 
-/// Tries each endpoint until one returns a number.
-async fn evaluate(settings: &NodeSettings, query: &str) -> Result<f64, String> {
-    let query = form_urlencoded::byte_serialize(query.as_bytes()).collect::<String>();
-    let path = format!("/api/v1/query?query={query}");
+/// Tries each endpoint until one returns a number. The query sees only the service's application.
+async fn evaluate(settings: &NodeSettings, service: &str, query: &str) -> Result<f64, String> {
+    let [service, query] = [service, query]
+        .map(|text| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>());
+    let path = format!("/api/v1/query?for_job={service}&query={query}");
     let mut error = String::new();
     for endpoint in &settings.endpoints {
         let response =

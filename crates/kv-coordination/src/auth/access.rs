@@ -4,6 +4,9 @@ use crate::UserId;
 use std::sync::Arc;
 use synod_kv_state::KeyPermission;
 
+/// The prefix of the placeholder keys of applications.
+pub const APPLICATIONS: &str = "synod/application/";
+
 /// The principal that a request runs as. No user name can impersonate the node itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Principal {
@@ -36,6 +39,9 @@ pub enum RequiredAccess {
     Root,
     /// This permission on a placeholder key that represents an API.
     Api(&'static str, KeyPermission),
+    /// Like `Api`, or the same permission on some application. The handler must limit the call to
+    /// the caller's applications.
+    ApiOrApplication(&'static str, KeyPermission),
     /// A worker that joined with a token, or WRITE permission on all jobs, which is what other
     /// workers have.
     Worker,
@@ -48,6 +54,15 @@ impl RequiredAccess {
     /// Permission to query time series.
     pub const READ_SERIES: RequiredAccess =
         RequiredAccess::Api("synod/api/series", KeyPermission::Read);
+    /// Permission to see the diagnosis, at least of one's own services.
+    pub const READ_OWN_DIAGNOSIS: RequiredAccess =
+        RequiredAccess::ApiOrApplication("synod/api/metrics", KeyPermission::Read);
+    /// Permission to query time series, at least those of one's own services.
+    pub const READ_OWN_SERIES: RequiredAccess =
+        RequiredAccess::ApiOrApplication("synod/api/series", KeyPermission::Read);
+    /// Permission to see jobs, at least one's own.
+    pub const READ_OWN_JOBS: RequiredAccess =
+        RequiredAccess::ApiOrApplication(crate::JOBS, KeyPermission::Read);
     /// Permission to push time series.
     pub const WRITE_SERIES: RequiredAccess =
         RequiredAccess::Api("synod/api/series", KeyPermission::Write);

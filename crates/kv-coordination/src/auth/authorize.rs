@@ -1,7 +1,7 @@
 //! The single authorization decision for all APIs.
 
 use crate::txn::single_key;
-use crate::{Principal, RequiredAccess};
+use crate::{APPLICATIONS, Principal, RequiredAccess, prefix_range};
 use std::fmt;
 use synod_kv_state::{AuthStore, KeyPermission, KeyRange, RangeGrant};
 
@@ -117,12 +117,24 @@ pub fn check_roles(
     let name: &str = id.name();
     let user =
         users.users.get(name).filter(|_| id.exists(users)).ok_or(DenialReason::UnknownUser)?;
+    let has_any_key = |range: &KeyRange, permission| {
+        let mut grants = user.roles.iter().filter_map(|role| users.roles.get(role)).flatten();
+        let permits = |grant: &RangeGrant| {
+            if permission == KeyPermission::Read { grant.read } else { grant.write }
+        };
+        grants.any(|grant| permits(grant) && grant.range.overlaps(range))
+    };
     let (allowed, denial) = match action {
         AuthAction::Call(RequiredAccess::Public | RequiredAccess::User) => return Ok(()),
         AuthAction::Call(RequiredAccess::Root) => (false, DenialReason::NotRoot),
         AuthAction::Call(RequiredAccess::Api(key, permission)) => {
             (users.is_permitted(name, &single_key(key), permission), DenialReason::NoPermission)
         }
+        AuthAction::Call(RequiredAccess::ApiOrApplication(key, permission)) => (
+            users.is_permitted(name, &single_key(key), permission)
+                || has_any_key(&prefix_range(APPLICATIONS.as_bytes()), permission),
+            DenialReason::NoPermission,
+        ),
         AuthAction::Call(RequiredAccess::Worker) => (
             crate::worker_name(users, principal).is_some()
                 || users.is_permitted(name, &single_key(crate::JOBS), KeyPermission::Write),
@@ -132,14 +144,7 @@ pub fn check_roles(
             (users.is_permitted(name, range, permission), DenialReason::NoPermission)
         }
         AuthAction::AnyKey(range, permission) => {
-            let mut grants = user.roles.iter().filter_map(|role| users.roles.get(role)).flatten();
-            let permits = |grant: &RangeGrant| {
-                if permission == KeyPermission::Read { grant.read } else { grant.write }
-            };
-            (
-                grants.any(|grant| permits(grant) && grant.range.overlaps(range)),
-                DenialReason::NoPermission,
-            )
+            (has_any_key(range, permission), DenialReason::NoPermission)
         }
         AuthAction::OwnedBy(owner) => (owner == name, DenialReason::NotOwner),
         AuthAction::ReadRole(role) => (user.roles.contains(role), DenialReason::NotRoot),

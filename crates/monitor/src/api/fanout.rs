@@ -7,6 +7,7 @@
 //! node clocks differ and a counter must not appear to decrease.
 
 use crate::api::params::CancelFlag;
+use crate::api::scope::SeriesScope;
 use crate::ingest::histogram::decode_histogram;
 use crate::ingest::wire::{
     LabelMatcher, QueryResult, ReadQuery, ReadRequest, ReadResponse, WireSample,
@@ -97,6 +98,7 @@ pub(crate) struct Fanout<'a> {
     cancel: CancelFlag,
     warnings: Mutex<BTreeSet<String>>,
     memory: Mutex<Reservation>,
+    scope: SeriesScope,
 }
 
 impl<'a> Fanout<'a> {
@@ -109,8 +111,13 @@ impl<'a> Fanout<'a> {
         deadline: Instant,
     ) -> Fanout<'a> {
         let peers = if local { Vec::new() } else { monitor.peers() };
-        let (warnings, memory) = Default::default();
-        Fanout { monitor, peers, deadline, cancel: cancel.clone(), warnings, memory }
+        let (warnings, memory, scope) = Default::default();
+        Fanout { monitor, peers, deadline, cancel: cancel.clone(), warnings, memory, scope }
+    }
+
+    /// Limits the series that this source selects.
+    pub fn within(self, scope: &SeriesScope) -> Fanout<'a> {
+        Fanout { scope: scope.clone(), ..self }
     }
 
     /// Reserves more memory until this source is dropped.
@@ -227,10 +234,13 @@ impl<'a> Fanout<'a> {
             Ok(Ok((response.results.into_iter().flat_map(decode_series).collect(), memory)))
         })
     }
-}
 
-impl SeriesSource for Fanout<'_> {
-    fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
+    fn select_everywhere(
+        &self,
+        matchers: &[Matcher],
+        from: i64,
+        to: i64,
+    ) -> Result<Vec<Series>, String> {
         let (head, samples_max) = (&self.monitor.0.head, self.monitor.0.settings.query.samples);
         let local =
             select_in_budget(&mut lock_ignoring_poison(&self.memory), samples_max, |most| {
@@ -253,6 +263,18 @@ impl SeriesSource for Fanout<'_> {
             results.push(series);
         }
         Ok(merge_series(results))
+    }
+}
+
+impl SeriesSource for Fanout<'_> {
+    fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
+        if self.scope.is_everything() {
+            return self.select_everywhere(matchers, from, to);
+        }
+        let Some(matchers) = self.scope.narrow(matchers) else { return Ok(Vec::new()) };
+        let mut series = self.select_everywhere(&matchers, from, to)?;
+        series.retain(|series| self.scope.includes(&series.labels));
+        Ok(series)
     }
 
     fn reserve(&self, samples: usize) -> Result<(), String> {

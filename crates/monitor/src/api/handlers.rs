@@ -2,17 +2,16 @@
 
 use crate::api::fanout::Fanout;
 use crate::api::federate;
-use crate::api::json::{
-    self, ApiError, ApiResponse, QueryStats, respond, text, text_response, write_labels, write_list,
-};
+use crate::api::json::{self, ApiError, ApiResponse, QueryStats, respond, text, text_response};
 use crate::api::params::{CancelFlag, Params, QueueTime};
 use crate::api::parse_query;
 use crate::api::remote_read;
 use crate::api::request_limits::check_parameters;
 use crate::api::routes;
+use crate::api::scope::SeriesScope;
 use crate::api::status::build_info;
 use crate::ingest;
-use crate::memory::{self, ForEach, Listing, answer_bytes};
+use crate::memory::{self, answer_bytes};
 use crate::monitor::{Monitor, now_ms};
 use crate::scrape::exposition::MetricMetadata;
 use bytes::Bytes;
@@ -21,8 +20,7 @@ use std::fmt::Write;
 use std::time::{Duration, Instant};
 use synod_kv_runtime::memory::{Exhausted, count_until_sent};
 use synod_promql::{
-    Annotation, Labels, Limits, QueryRange, QueryValue, ValueType, evaluate_with_stats, parse,
-    parse_selector,
+    Annotation, Limits, QueryRange, QueryValue, ValueType, evaluate_with_stats, parse,
 };
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -33,7 +31,7 @@ const STEPS_MAX: i64 = 11_000;
 const TEXT: &str = "text/plain; charset=utf-8";
 
 /// Warning added when a list is truncated to the request's `limit`.
-const TRUNCATED: &str = "results truncated due to limit";
+pub(super) const TRUNCATED: &str = "results truncated due to limit";
 
 impl Monitor {
     /// Path prefixes served by the monitoring API.
@@ -52,7 +50,7 @@ impl Monitor {
         let cancel = CancelFlag::default();
         let _guard = cancel.guard();
         request.extensions_mut().insert(cancel);
-        let permit = match self.acquire_query_permit(request.uri().path()).await {
+        let permit = match self.acquire_query_permits(&request).await {
             Ok(permit) => permit,
             Err(late) => return respond(Err(late)),
         };
@@ -79,17 +77,27 @@ impl Monitor {
 
     /// Waits for a query permit. Concurrency is limited so that queries cannot starve the rest of
     /// the node of CPU.
-    async fn acquire_query_permit(
+    async fn acquire_query_permits(
         &self,
-        path: &str,
-    ) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
-        if !matches!(path, "/api/v1/query" | "/api/v1/query_range") {
-            return Ok(None);
-        }
-        let acquiring = self.0.query_permits.clone().acquire_owned();
+        request: &Request<Bytes>,
+    ) -> Result<Vec<OwnedSemaphorePermit>, ApiError> {
+        let scope = request.extensions().get::<SeriesScope>();
+        let is_low_priority = scope.is_some_and(|scope| scope.is_low_priority);
+        let is_query = matches!(request.uri().path(), "/api/v1/query" | "/api/v1/query_range");
+        let semaphores =
+            [(is_low_priority, &self.0.low_priority_permits), (is_query, &self.0.query_permits)];
+        let acquiring = async {
+            let mut permits = Vec::new();
+            for (is_needed, semaphore) in semaphores {
+                if is_needed {
+                    // The semaphores are never closed.
+                    permits.extend(semaphore.clone().acquire_owned().await);
+                }
+            }
+            permits
+        };
         match tokio::time::timeout(self.0.settings.query_timeout, acquiring).await {
-            // The semaphore is never closed.
-            Ok(permit) => Ok(permit.ok()),
+            Ok(permits) => Ok(permits),
             Err(_) => Err(ApiError {
                 status: StatusCode::SERVICE_UNAVAILABLE,
                 kind: "timeout",
@@ -229,7 +237,8 @@ impl Monitor {
                 return Err(ApiError::bad_data(reason));
             }
         };
-        Ok(Fanout::new(self, local, form.cancel_flag(), Instant::now() + timeout))
+        Ok(Fanout::new(self, local, form.cancel_flag(), Instant::now() + timeout)
+            .within(form.scope()))
     }
 
     fn query(&self, form: &Params, is_range: bool) -> Result<ApiResponse, ApiError> {
@@ -294,67 +303,6 @@ impl Monitor {
         Ok(response)
     }
 
-    /// Finds the label sets of the series that match `match[]` in the requested time range.
-    fn matching_series(
-        &self,
-        form: &Params,
-        found: &mut impl Extend<Labels>,
-    ) -> Result<(), ApiError> {
-        let mut matcher_sets = Vec::new();
-        for selector in form.get_all("match[]") {
-            let matchers = parse_selector(selector)
-                .map_err(|e| ApiError::bad_data(format!("invalid parameter \"match[]\": {e}")))?;
-            matcher_sets.push(matchers);
-        }
-        let (from, to) = form.time_range().map_err(ApiError::bad_data)?;
-        self.labels_of(&matcher_sets, from, to, found).map_err(ApiError::internal)
-    }
-
-    fn series_api(&self, form: &Params) -> Result<ApiResponse, ApiError> {
-        if form.get("match[]").is_none() {
-            return Err(ApiError::bad_data("no match[] parameter provided"));
-        }
-        let limit = form.limit().map_err(ApiError::bad_data)?;
-        let mut found = Listing::of_series(limit);
-        self.matching_series(form, &mut found)?;
-        let (others, mut warnings) = self.query_peers("/api/v1/series", form, limit)?;
-        for series in others.iter().filter_map(|s| s.as_object()) {
-            let pairs = series.iter().filter_map(|(n, v)| Some((&**n, v.as_str()?)));
-            found.extend([Labels::new(pairs)]);
-        }
-        let mut data = String::new();
-        write_list(&mut data, found.items().map_err(over_budget)?, write_labels);
-        warnings.extend(found.is_truncated().then(|| TRUNCATED.to_owned()));
-        Ok(ApiResponse { data, warnings, infos: Vec::new() })
-    }
-
-    /// Returns the sorted, distinct label names, or values of one label, of the matching series.
-    fn labels_api(
-        &self,
-        path: &str,
-        form: &Params,
-        name: Option<&str>,
-        extract: impl Fn(&Labels) -> Vec<String>,
-    ) -> Result<ApiResponse, ApiError> {
-        let limit = form.limit().map_err(ApiError::bad_data)?;
-        let (from, to) = form.time_range().map_err(ApiError::bad_data)?;
-        let mut listing = Listing::of_strings(limit);
-        match form.get("match[]") {
-            None => self.label_strings(name, from, to, &mut listing).map_err(ApiError::internal)?,
-            Some(_) => {
-                self.matching_series(form, &mut ForEach(|l: Labels| listing.extend(extract(&l))))?
-            }
-        }
-        let (others, mut warnings) = self.query_peers(path, form, limit)?;
-        listing.extend(others.iter().filter_map(|name| Some(name.as_str()?.to_owned())));
-        let mut data = String::new();
-        write_list(&mut data, listing.items().map_err(over_budget)?, |out, n| {
-            out.push_str(&text(n))
-        });
-        warnings.extend(listing.is_truncated().then(|| TRUNCATED.to_owned()));
-        Ok(ApiResponse { data, warnings, infos: Vec::new() })
-    }
-
     /// Forwards the request to the other nodes and concatenates their lists. Requests `limit + 1`
     /// items from each node so that truncation can be detected.
     pub(crate) fn query_peers(
@@ -368,14 +316,7 @@ impl Monitor {
         let query = form.encoded_with(&[("nodes", "local"), ("limit", &limit.to_string())]);
         let responses = fanout.broadcast(
             |peer| http::Request::get(format!("{}{path}?{query}", peer.url)).body(Bytes::new()),
-            |body| {
-                let mut response: serde_json::Value =
-                    serde_json::from_slice(body).map_err(|e| e.to_string())?;
-                match response["data"].take() {
-                    serde_json::Value::Array(items) => Ok(items),
-                    _ => Err("the response's `data` field is not a list".into()),
-                }
-            },
+            parse_list,
         );
         Ok((responses.into_iter().flatten().collect(), fanout.warnings()))
     }
@@ -419,7 +360,7 @@ fn memory_error_or(source: &Fanout<'_>, fallback: ApiError) -> ApiError {
     source.memory_refusal().map_or(fallback, over_budget)
 }
 
-fn over_budget(reason: Exhausted) -> ApiError {
+pub(super) fn over_budget(reason: Exhausted) -> ApiError {
     ApiError {
         status: memory::status(reason, StatusCode::UNPROCESSABLE_ENTITY),
         kind: if reason.retryable { "unavailable" } else { "execution" },
@@ -489,6 +430,16 @@ fn not_found(path: &str) -> ApiError {
 /// Percent-encodes a URL query parameter.
 pub(crate) fn url_encode(text: &str) -> String {
     percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
+}
+
+/// Parses another node's response whose data is a list.
+pub(super) fn parse_list(body: &[u8]) -> Result<Vec<serde_json::Value>, String> {
+    let mut response: serde_json::Value =
+        serde_json::from_slice(body).map_err(|e| e.to_string())?;
+    match response["data"].take() {
+        serde_json::Value::Array(items) => Ok(items),
+        _ => Err("the response's `data` field is not a list".into()),
+    }
 }
 
 /// Parses another node's response to `/api/v1/metadata`.

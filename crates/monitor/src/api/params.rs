@@ -1,5 +1,6 @@
 //! Request parameters from the query string and the form body.
 
+use crate::api::scope::SeriesScope;
 use bytes::Bytes;
 use http::Request;
 use std::sync::Arc;
@@ -34,15 +35,20 @@ impl Drop for CancelGuard {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct QueueTime(pub Duration);
 
-/// A request's parameters in order, with its cancellation flag and queue time.
-pub(crate) struct Params(Vec<(String, String)>, CancelFlag, QueueTime);
+/// A request's parameters in order, with its cancellation flag, queue time and scope.
+pub(crate) struct Params(Vec<(String, String)>, CancelFlag, QueueTime, SeriesScope);
 
 impl Params {
     /// Collects the parameters of the form `body` and the query string.
     pub fn from_request(request: &Request<Bytes>, body: &[u8]) -> Params {
         let form = Params::new(request.uri().query().unwrap_or_default(), body);
         let queued = request.extensions().get().copied().unwrap_or_default();
-        Params(form.0, request.extensions().get().cloned().unwrap_or_default(), queued)
+        let scope = request.extensions().get().cloned().unwrap_or_default();
+        Params(form.0, request.extensions().get().cloned().unwrap_or_default(), queued, scope)
+    }
+
+    pub fn scope(&self) -> &SeriesScope {
+        &self.3
     }
 
     /// Returns the request's cancellation flag.
@@ -61,7 +67,7 @@ impl Params {
         };
         let query_pairs = form_urlencoded::parse(query.as_bytes()).map(owned);
         let pairs = form_urlencoded::parse(body).map(owned).chain(query_pairs).collect();
-        Params(pairs, CancelFlag::default(), QueueTime::default())
+        Params(pairs, CancelFlag::default(), QueueTime::default(), SeriesScope::default())
     }
 
     /// Returns the first value of the parameter.

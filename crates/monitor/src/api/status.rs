@@ -92,7 +92,11 @@ impl Monitor {
         let head = self.head();
         let stats = head.stats();
         let (mut names, mut pairs) = (BTreeMap::new(), BTreeMap::new());
-        for labels in head.labels_of(&[], i64::MIN, i64::MAX) {
+        for labels in head
+            .labels_of(&[], i64::MIN, i64::MAX)
+            .into_iter()
+            .filter(|labels| form.scope().includes(labels))
+        {
             *names.entry(labels.get(NAME).to_owned()).or_insert(0) += 1;
             for (name, value) in labels.iter() {
                 *pairs.entry((name.to_owned(), value.to_owned())).or_insert(0usize) += 1;

@@ -142,7 +142,7 @@ fn check_jobs_are_apart(ann: &User<'_>, bob: &User<'_>) {
         let path = format!("/synod/job/{page}{token}");
         assert_eq!((ann.get(&path), bob.get(&path)), (403, 200), "{path}");
     }
-    assert_eq!(ann.get("/synod/jobs"), 403);
+    assert_eq!(ann.get("/synod/jobs?job=blog-web"), 404);
     for line in [
         "job stop blog-web",
         "job revert blog-web",

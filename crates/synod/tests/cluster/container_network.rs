@@ -93,7 +93,7 @@ fn push(cluster: &Cluster, name: &str, layer: &[u8], config: &Value) {
     send("PUT", &format!("/v2/{name}/manifests/1"), manifest.to_string().as_bytes());
 }
 
-/// Starts three nodes with the images `plain:1` and `checked:1`.
+/// Starts three nodes with the images `plain:1`, `checked:1` and `leaky:1`.
 fn start_cluster(runc: &Path, busybox: &Path) -> Cluster {
     let mut cluster = Cluster::prepare(3, &["--listen-s3-urls", "http://127.0.0.1:0", "--jobs"]);
     let runc_dir = runc.parent().unwrap().display();
@@ -116,6 +116,9 @@ fn start_cluster(runc: &Path, busybox: &Path) -> Cluster {
         "Retries": 1,
     });
     push(&cluster, "checked", &layer, &config);
+    let fails_later = "[ ! -e /www/seen ] && echo > /www/seen || { echo swordfish; false; }";
+    config["Healthcheck"]["Test"][1] = fails_later.into();
+    push(&cluster, "leaky", &layer, &config);
     cluster
 }
 
@@ -206,6 +209,25 @@ fn isolated_services_find_each_other_by_name() {
     in_own_network(move || {
         run_ok(Command::new("ip").args(["address", "add", OUTSIDE, "dev", "lo"]));
         run_applications(start_cluster(&runc, &busybox));
+    });
+}
+
+#[test]
+fn output_of_a_health_check_reaches_the_diagnosis_but_not_the_registry() {
+    require_root("run containers");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    let (runc, busybox) = (peer("runc/usr/sbin/runc"), peer("busybox-static/bin/busybox"));
+    in_own_network(move || {
+        let cluster = start_cluster(&runc, &busybox);
+        deploy(&cluster, &service("shop", "db", "leaky", "n0"));
+        let printed = |args: &[&str]| text(&run(&cluster.endpoints(), args).stdout);
+        let quoted = "one check reports: the health check failed (exit status: 1): \"swordfish\"";
+        until("the verdict", || printed(&["explain"]).contains(quoted));
+        let listed = printed(&["service", "list"]);
+        assert!(
+            listed.contains("health check failed") && !listed.contains("swordfish"),
+            "{listed}"
+        );
     });
 }
 

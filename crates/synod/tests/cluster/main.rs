@@ -73,6 +73,7 @@ mod storage_client;
 mod storage_workers;
 mod takeover;
 mod task_processes;
+mod teams;
 mod upgrade;
 mod workers;
 mod zookeeper;

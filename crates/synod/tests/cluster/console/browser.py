@@ -53,14 +53,24 @@ def wait_for(
 class Browser:
     """One tab. Uncaught exceptions and policy violations in a page fail the test."""
 
+    def __init__(self, home: Path | None = None, password: tuple[str, str] | None = None) -> None:
+        """`home` has the certificate store. `password` is the name and password to type when asked."""
+        self.env = {**os.environ, "HOME": str(home)} if home else None
+        self.password, self.prompts = password, 0
+
     def __enter__(self) -> "Browser":
         self.profile = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
+        # Without this setting, Chromium waits for someone to choose a client certificate.
+        choice: Any = {"auto_select_certificate": {"*,*": {"setting": {"filters": [{}]}}}}
+        preferences = Path(self.profile.name, "Default/Preferences")
+        preferences.parent.mkdir()
+        preferences.write_text(json.dumps({"profile": {"content_settings": {"exceptions": choice}}}))
         (their_input, ours_out), (ours_in, their_output) = os.pipe(), os.pipe()
         ends = [fcntl.fcntl(end, fcntl.F_DUPFD, 10) for end in (their_input, their_output)]
         # Chromium expects the pipes as descriptors 3 and 4.
         script = f'exec chromium "$@" 3<&{ends[0]} 4>&{ends[1]}'
         command = ["bash", "-c", script, "chromium", *FLAGS, f"--user-data-dir={self.profile.name}"]
-        self.process = subprocess.Popen(command, pass_fds=ends, stderr=subprocess.DEVNULL)
+        self.process = subprocess.Popen(command, pass_fds=ends, stderr=subprocess.DEVNULL, env=self.env)
         for end in (their_input, their_output, *ends):
             os.close(end)
         self.input, self.output = ours_in, os.fdopen(ours_out, "wb")
@@ -70,6 +80,8 @@ class Browser:
         self.session = self.call("Target.attachToTarget", **target, flatten=True)
         for domain in ("Runtime", "Log"):
             self.call(f"{domain}.enable")
+        if self.password:
+            self.call("Fetch.enable", handleAuthRequests=True, patterns=[{"urlPattern": "*/synod/login"}])
         self.resize(1440, 900)
         return self
 
@@ -78,11 +90,23 @@ class Browser:
         self.process.wait()
         self.profile.cleanup()
 
-    def call(self, method: str, **params: Any) -> Any:
+    def send(self, method: str, **params: Any) -> int:
         self.calls += 1
         message = {"id": self.calls, "method": method, "params": params, **self.session}
         self.output.write(json.dumps(message).encode() + b"\0")
         self.output.flush()
+        return self.calls
+
+    def answer_prompt(self, event: str | None, params: dict[str, Any]) -> None:
+        if event == "Fetch.requestPaused":
+            self.send("Fetch.continueRequest", requestId=params["requestId"])
+        elif event == "Fetch.authRequired" and self.password:
+            self.prompts += 1
+            answer = {"response": "ProvideCredentials", "username": self.password[0], "password": self.password[1]}
+            self.send("Fetch.continueWithAuth", requestId=params["requestId"], authChallengeResponse=answer)
+
+    def call(self, method: str, **params: Any) -> Any:
+        number = self.send(method, **params)
         while True:
             while b"\0" not in self.buffer:
                 chunk = os.read(self.input, 1 << 20)
@@ -92,7 +116,8 @@ class Browser:
             reply = json.loads(text)
             source = reply.get("params", {}).get("entry", {}).get("source")
             assert reply.get("method") != "Runtime.exceptionThrown" and source != "security", reply
-            if reply.get("id") == self.calls:
+            self.answer_prompt(reply.get("method"), reply.get("params", {}))
+            if reply.get("id") == number:
                 assert "error" not in reply, reply
                 return reply["result"]
 

@@ -1,0 +1,354 @@
+//! Limits a diagnosis, the incident history and the timeline to what a caller may see.
+//!
+//! **Invariants**
+//! - A program's output is shown only to those who may read its job.
+//! - A team's view is assembled from the parts that are known to be its own, so a new signal or
+//!   cause stays hidden until it is added here.
+
+use crate::cause::Cause;
+use crate::diagnosis::{Diagnosis, Incident, analyze_with};
+use crate::signals::{JobSignals, Node, ServiceSummary, Signals};
+use crate::suffering::{self, MonitorFindings, ServiceVerdict, Suspect};
+use crate::timeline::{ChangeEvent, ChangeKind};
+use crate::{jobs, services};
+use std::collections::BTreeSet;
+
+/// The name of the signal whose descriptions quote a log line: `NAME of SERVICE (TEMPLATE) is …`.
+pub const LOG_SIGNAL: &str = "the relative frequency of a log statement";
+/// Stands in for a program's output.
+pub const HIDDEN_OUTPUT: &str = "(hidden: needs permission to read the job)";
+
+/// The rights of a caller that decide what a diagnosis shows.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Audience {
+    /// Whether it may see the state of the nodes and of all services.
+    pub sees_cluster: bool,
+    pub reads_all_jobs: bool,
+    /// The jobs of the applications that it was granted.
+    pub own_jobs: BTreeSet<String>,
+}
+
+/// Hides what follows the first colon, which is where a message begins to quote.
+fn hide_quote(text: &mut String) {
+    if let Some((subject, _)) = text.split_once(": ") {
+        *text = format!("{subject}: {HIDDEN_OUTPUT}");
+    }
+}
+
+impl Audience {
+    /// Returns the audience from which nothing is hidden.
+    pub fn unrestricted() -> Audience {
+        Audience { sees_cluster: true, reads_all_jobs: true, own_jobs: BTreeSet::new() }
+    }
+
+    pub fn sees_service(&self, service: &str) -> bool {
+        self.sees_cluster || self.own_jobs.contains(service)
+    }
+
+    pub fn reads_output(&self, job: &str) -> bool {
+        self.reads_all_jobs || self.own_jobs.contains(job)
+    }
+
+    /// Cuts a description at the first log statement that the caller may not read.
+    fn hide_statements(&self, text: &mut String) {
+        let hidden_from = text.match_indices(LOG_SIGNAL).find_map(|(start, _)| {
+            let (subject, _) = text[start..].split_once(" (")?;
+            let service = subject.rsplit(' ').next()?;
+            (!self.reads_output(service)).then_some(start + subject.len())
+        });
+        if let Some(end) = hidden_from {
+            *text = format!("{} has changed {HIDDEN_OUTPUT}", &text[..end]);
+        }
+    }
+
+    /// Removes the output of programs from a node's report.
+    pub fn limit_signals(&self, signals: &mut Signals) {
+        let crashing = signals.jobs.crashing.iter_mut();
+        crashing.filter(|(job, _)| !self.reads_output(job)).for_each(|(_, text)| hide_quote(text));
+    }
+
+    /// Diagnoses as much of the cluster as the caller may see.
+    pub fn diagnose(
+        &self,
+        mut nodes: Vec<Node>,
+        mut services: Vec<ServiceSummary>,
+        mut findings: MonitorFindings,
+    ) -> Diagnosis {
+        if !self.sees_cluster {
+            return self.diagnose_own(nodes, services, &findings);
+        }
+        let reports = nodes.iter_mut().filter_map(|node| node.signals.as_mut());
+        reports.for_each(|signals| self.limit_signals(signals));
+        for service in &mut services {
+            if !service.failure_message.is_empty() && !self.reads_output(&service.name) {
+                service.failure_message = HIDDEN_OUTPUT.into();
+            }
+        }
+        for verdict in &mut findings.verdicts {
+            verdict.suspects.clear();
+            let lines = verdict.evidence.iter_mut().chain(&mut verdict.runners_up);
+            lines.for_each(|line| self.hide_statements(line));
+        }
+        findings.anomalies.iter_mut().for_each(|line| self.hide_statements(line));
+        analyze_with(nodes, &services, &findings)
+    }
+
+    fn diagnose_own(
+        &self,
+        nodes: Vec<Node>,
+        mut services: Vec<ServiceSummary>,
+        findings: &MonitorFindings,
+    ) -> Diagnosis {
+        let leader = [self.own_job_report(&nodes)];
+        let has_cluster_fault = analyze_with(nodes, &[], &MonitorFindings::default())
+            .incidents
+            .iter()
+            .any(|incident| !incident.cause.is_about_service());
+        services.retain(|service| self.own_jobs.contains(&service.name));
+        for service in &mut services {
+            service.dependencies.retain(|name| self.own_jobs.contains(name));
+        }
+        let findings = MonitorFindings {
+            verdicts: findings.verdicts.iter().filter_map(|all| self.own_verdict(all)).collect(),
+            calls: findings.calls.clone(),
+            ..MonitorFindings::default()
+        };
+        let services = suffering::with_calls(&services, &findings);
+        let mut incidents = services::incidents(&services);
+        incidents.extend(jobs::service_incidents(&leader, &services));
+        let incidents = suffering::merge(incidents, &findings);
+        let mut warnings = services::warnings(&services);
+        warnings.extend(jobs::warnings(&leader));
+        let summary = match (incidents.first(), has_cluster_fault) {
+            (Some(worst), false) => format!("{}.", worst.summary),
+            (Some(worst), true) => format!("{}. The cluster has a fault too.", worst.summary),
+            (None, true) => "No fault is known in your services, but the cluster has one.".into(),
+            (None, false) => "All is well with your services.".into(),
+        };
+        Diagnosis {
+            summary,
+            incidents,
+            warnings,
+            anomalies: Vec::new(),
+            alerts: Vec::new(),
+            verdicts: findings.verdicts,
+            nodes: Vec::new(),
+            own_services_only: true,
+        }
+    }
+
+    /// Returns a leader that reports only the caller's jobs.
+    fn own_job_report(&self, nodes: &[Node]) -> Node {
+        let mut all = jobs::leader_jobs(nodes).cloned().unwrap_or_default();
+        all.unschedulable.retain(|(job, _)| self.own_jobs.contains(job));
+        all.crashing.retain(|(job, _)| self.own_jobs.contains(job));
+        all.down.retain(|job| self.own_jobs.contains(job));
+        all.failing.retain(|instance| self.own_jobs.contains(&instance.service));
+        let jobs = JobSignals {
+            nodes: all.nodes,
+            has_scheduler: all.has_scheduler,
+            unschedulable: all.unschedulable,
+            crashing: all.crashing,
+            down: all.down,
+            failing: all.failing,
+            ..JobSignals::default()
+        };
+        let id = String::from("leader");
+        let signals = Signals { leader: id.clone(), jobs, ..Signals::default() };
+        Node { id, signals: Some(signals), ..Node::default() }
+    }
+
+    /// Returns the caller's part of a verdict. The ranker joins incidents that begin at the same
+    /// time, so a verdict can span applications that have nothing to do with each other.
+    fn own_verdict(&self, verdict: &ServiceVerdict) -> Option<ServiceVerdict> {
+        let is_own = |service: &String| self.own_jobs.contains(service);
+        let own: Vec<&Suspect> =
+            verdict.suspects.iter().filter(|suspect| is_own(&suspect.service)).collect();
+        let Suspect { service: origin, evidence, .. } = own.first()?;
+        let affected: Vec<String> =
+            verdict.affected.iter().filter(|s| is_own(s)).cloned().collect();
+        let base = ServiceVerdict {
+            origin: origin.clone(),
+            since_ms: verdict.since_ms,
+            ..ServiceVerdict::default()
+        };
+        if own.len() == verdict.suspects.len() && affected == verdict.affected {
+            return Some(ServiceVerdict {
+                is_probable: verdict.is_probable,
+                affected,
+                summary: verdict.summary.clone(),
+                impact: verdict.impact.clone(),
+                evidence: verdict.evidence.clone(),
+                runners_up: verdict.runners_up.clone(),
+                blind_spots: verdict.blind_spots.clone(),
+                ..base
+            });
+        }
+        let summary = match (affected.first(), *origin == verdict.origin) {
+            (None, false) => return None,
+            (None, true) => {
+                format!(
+                    "Clients of another application are affected. The problem may begin at {origin}"
+                )
+            }
+            (Some(outermost), true) => {
+                format!("Clients of {outermost} are affected. The problem may begin at {origin}")
+            }
+            (Some(outermost), false) => format!(
+                "Clients of {outermost} are affected. The problem may begin at {origin}, or in another application"
+            ),
+        };
+        let symptoms: Vec<&str> = own.iter().filter_map(|one| one.impact.as_deref()).collect();
+        Some(ServiceVerdict {
+            affected,
+            summary,
+            impact: symptoms.join("; "),
+            evidence: evidence.clone(),
+            blind_spots: vec!["the services of other applications".into()],
+            ..base
+        })
+    }
+
+    /// Returns a change as the caller may see it, or `None` if it may not.
+    pub fn limit_change(&self, mut change: ChangeEvent) -> Option<ChangeEvent> {
+        use ChangeKind::{Deployment, Job, Rollback, Service};
+        if !self.sees_cluster {
+            let is_own = matches!(change.kind, Service | Deployment | Job | Rollback)
+                && self.own_jobs.contains(&change.object);
+            // The verdict is one line about any number of applications.
+            return is_own.then_some(ChangeEvent { verdict: None, ..change });
+        }
+        if change.kind == Rollback && !self.reads_output(&change.object) {
+            hide_quote(&mut change.summary);
+        }
+        change.verdict.iter_mut().for_each(|line| self.hide_statements(line));
+        Some(change)
+    }
+
+    /// Returns an incident about a service from the history as the caller may see it, or `None` if
+    /// it may not. Its text was written for the whole cluster.
+    pub fn limit_past_incident(&self, mut incident: Incident) -> Option<Incident> {
+        let service = incident.node.clone();
+        let is_ranked = incident.cause == Cause::ClientsSuffer;
+        if self.sees_cluster {
+            if is_ranked {
+                incident.evidence.iter_mut().for_each(|line| self.hide_statements(line));
+            } else if !self.reads_output(&service) {
+                incident.evidence.iter_mut().for_each(hide_quote);
+            }
+            return Some(incident);
+        }
+        if is_ranked {
+            incident.summary = format!("Clients are affected. The problem may begin at {service}");
+        }
+        self.own_jobs.contains(&service).then(|| Incident {
+            impact: String::new(),
+            evidence: Vec::new(),
+            remedy: format!("`synod explain service {service} --at TIME` shows the evidence"),
+            change: incident.change.take().and_then(|change| self.limit_change(change)),
+            ..incident
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECRET: &str = "postgres://u:hunter2@db";
+
+    fn team(job: &str) -> Audience {
+        Audience { own_jobs: [job.to_owned()].into(), ..Audience::default() }
+    }
+
+    fn metrics_reader() -> Audience {
+        Audience { sees_cluster: true, ..Audience::default() }
+    }
+
+    fn statement(service: &str) -> String {
+        format!("{LOG_SIGNAL} of {service} (cannot reach {SECRET} for {service}) is 90 %")
+    }
+
+    /// Diagnoses a cluster in which `shop-web` and `blog-web` fail in every way at the same time.
+    fn diagnose(audience: &Audience) -> Diagnosis {
+        let names = ["blog-web", "shop-web"];
+        let crashing = names.map(|name| (name.to_owned(), format!("{name}/0 on n1: {SECRET}")));
+        let jobs = JobSignals {
+            nodes: 1,
+            has_scheduler: true,
+            crashing: crashing.into(),
+            ..JobSignals::default()
+        };
+        let signals = Signals { leader: "a".into(), jobs, ..Signals::default() };
+        let node = Node { id: "a".into(), signals: Some(signals), ..Node::default() };
+        let service = |name: &str| ServiceSummary {
+            name: name.into(),
+            instances: 1,
+            failure_message: SECRET.into(),
+            dependencies: names.map(String::from).into(),
+            ..ServiceSummary::default()
+        };
+        let suspect = |name: &str| Suspect {
+            service: name.into(),
+            impact: Some(format!("the 5xx share of {name} is 50 %")),
+            evidence: vec![statement(name)],
+        };
+        let verdict = ServiceVerdict {
+            origin: "blog-web".into(),
+            affected: names.map(String::from).into(),
+            summary: "Requests to shop-web fail. The problem may begin at blog-web".into(),
+            evidence: vec![statement("blog-web")],
+            runners_up: vec![format!("shop-web: {}", statement("shop-web"))],
+            suspects: names.map(suspect).into(),
+            ..ServiceVerdict::default()
+        };
+        let findings = MonitorFindings {
+            verdicts: vec![verdict],
+            anomalies: vec![statement("blog-web")],
+            ..MonitorFindings::default()
+        };
+        audience.diagnose(vec![node], names.map(service).into(), findings)
+    }
+
+    #[test]
+    fn output_needs_the_permission_to_read_the_job() {
+        let (all, limited) = (diagnose(&Audience::unrestricted()), diagnose(&metrics_reader()));
+        assert!(format!("{all:?}").contains(SECRET));
+        assert!(!format!("{limited:?}").contains(SECRET), "{limited:?}");
+        assert_eq!((&limited.summary, limited.incidents.len()), (&all.summary, 3));
+        let past = all.incidents.into_iter().map(|one| metrics_reader().limit_past_incident(one));
+        assert!(!format!("{:?}", past.collect::<Vec<_>>()).contains(SECRET));
+    }
+
+    #[test]
+    fn team_sees_its_own_faults_and_no_other_name() {
+        for (own, other) in [("shop-web", "blog"), ("blog-web", "shop")] {
+            let found = diagnose(&team(own));
+            let causes: Vec<Cause> = found.incidents.iter().map(|one| one.cause).collect();
+            assert_eq!(causes, [Cause::ServiceDown, Cause::ClientsSuffer]);
+            assert_eq!(found.verdicts[0].evidence, [statement(own)]);
+            let past = diagnose(&Audience::unrestricted()).incidents.into_iter();
+            let past: Vec<_> = past.filter_map(|one| team(own).limit_past_incident(one)).collect();
+            assert!(!past.is_empty() && found.warnings.len() == 1);
+            assert!(!format!("{found:?} {past:?}").contains(other), "{found:?} {past:?}");
+        }
+        assert!(diagnose(&team("wiki-web")).summary.starts_with("All is well with your"));
+    }
+
+    #[test]
+    fn rollback_shows_its_reason_only_to_readers_of_the_job() {
+        let change = ChangeEvent {
+            at_ms: 1,
+            kind: ChangeKind::Rollback,
+            object: "shop-web".into(),
+            summary: format!("Deployment shop-web was rolled back from version 2 to 1: {SECRET}"),
+            verdict: Some(format!("Requests to shop-web fail: {}", statement("blog-web"))),
+        };
+        let shown = |audience: Audience| format!("{:?}", audience.limit_change(change.clone()));
+        assert_eq!(Audience::unrestricted().limit_change(change.clone()).as_ref(), Some(&change));
+        assert!(!shown(metrics_reader()).contains(SECRET));
+        assert!(shown(team("shop-web")).contains(SECRET));
+        assert!(!shown(team("shop-web")).contains("blog"));
+        assert_eq!(shown(team("blog-web")), "None");
+    }
+}
