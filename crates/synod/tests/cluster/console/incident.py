@@ -51,7 +51,7 @@ assert "found no incident" in synod("explain", "service", "db", "--note", NOTE, 
 
 Path(flags, "db").touch()
 expect("web", "web is affected by an incident that originates in db")
-wait_for("the record of it", lambda: "db has an incident" in explain("db", "--at", "3s"))
+wait_for("the record of it", lambda: json.loads(explain("db", "--at", "3s", "--output", "json"))["verdict"])
 during = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
 verdict = wait_for(
     "an alert with the verdict",
