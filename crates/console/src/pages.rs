@@ -6,6 +6,8 @@ use http::{HeaderValue, Response, StatusCode, header};
 use synod_http::{Api, Body, Caller, Rejection, Request, ResponseFuture, is_read_only};
 
 pub(crate) const CONSOLE_PATH: &str = "/console";
+/// The header that marks the requests of the console's pages.
+const CONSOLE_HEADER: &str = "synod-console";
 
 macro_rules! files {
     ($($name:literal)*) => { &[$(($name, include_bytes!(concat!("../pages/", $name)))),*] };
@@ -15,7 +17,7 @@ const FILES: &[(&str, &[u8])] = files! {
     "actions.js" "alerts.js" "api.js" "base.js" "cells.js" "console.css" "console.js"
     "dashboards.js" "diagnosis.js" "fields.js" "grafana.js" "graph.js" "incidents.js" "index.html"
     "job.js" "jobs.js" "keys.js" "nodes.js" "now.js" "objects.js" "panel_table.js" "panels.js"
-    "patch.js" "query.js" "service.js" "service_map.js" "services.js" "sessions.js" "units.js"
+    "patch.js" "pattern_worker.js" "patterns.js" "query.js" "service.js" "service_map.js" "services.js" "sessions.js" "units.js"
     "usage.js" "variables.js" "workers.js" "consul.js" "zookeeper.js"
 };
 
@@ -72,6 +74,11 @@ impl<A: Api> Api for RootRedirect<A> {
     }
 
     fn reject(&self, request: &Request, reason: &Rejection) -> Response<Body> {
+        // etcd's gateway refuses an anonymous request with 400, but a browser sends its password
+        // only after a 401.
+        if request.headers().contains_key(CONSOLE_HEADER) {
+            return reason.to_response();
+        }
         self.0.reject(request, reason)
     }
 }

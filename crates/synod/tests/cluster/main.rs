@@ -75,6 +75,7 @@ mod storage_quotas;
 mod storage_workers;
 mod takeover;
 mod task_processes;
+mod teams;
 mod upgrade;
 mod workers;
 mod zookeeper;
