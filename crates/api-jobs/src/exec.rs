@@ -190,7 +190,7 @@ fn issue_for_shells(
     }
     if let ShellsRequest::End { id } = request {
         let (user, address) = (caller.identity.user().map(|user| &**user), caller.address.ip());
-        tracing::info!(target: "synod::audit", event = "exec_end", user, %address, id, "authorized a user to end a command inside a task");
+        tracing::info!(target: "synod::audit", event = "exec_end", user, %address, key = id, "authorized a user to end a command inside a task");
     }
     respond(
         StatusCode::OK,

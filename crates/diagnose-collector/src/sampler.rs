@@ -439,9 +439,22 @@ impl SignalSampler {
             exit_reason: self.exit_reason.get().cloned().unwrap_or_default(),
             ..Signals::default()
         };
-        if let Some((first, last)) = history.samples.front().zip(history.samples.back()) {
+        history.add_rates(&mut signals);
+        let change = |(to, time): &(String, Instant)| LeaderChange {
+            to: to.clone(),
+            ago_ms: time.elapsed().as_millis() as u64,
+        };
+        signals.leaders = history.leaders.iter().map(change).collect();
+        signals
+    }
+}
+
+impl History {
+    /// Fills in the signals that come from differences between samples.
+    fn add_rates(&self, signals: &mut Signals) {
+        if let Some((first, last)) = self.samples.front().zip(self.samples.back()) {
             let seconds = (last.taken_at - first.taken_at).as_secs_f64().max(0.001);
-            let from = history.samples.iter().rev().nth(WRITE_WINDOW_SAMPLES).unwrap_or(first);
+            let from = self.samples.iter().rev().nth(WRITE_WINDOW_SAMPLES).unwrap_or(first);
             signals.writes = last.writes - from.writes;
             signals.writes_window_ms = (last.taken_at - from.taken_at).as_millis() as u64;
             signals.write_ms = (last.write_s - from.write_s) * 1e3 / (signals.writes.max(1)) as f64;
@@ -452,18 +465,12 @@ impl SignalSampler {
             signals.memory_wait = (last.memory_s - first.memory_s) / seconds;
             signals.tick_lateness = (last.late_s - first.late_s) / seconds;
             signals.leases_expired = last.leases_expired.saturating_sub(first.leases_expired);
-            let gaps = history.samples.iter().zip(history.samples.iter().skip(1));
+            let gaps = self.samples.iter().zip(self.samples.iter().skip(1));
             let longest = gaps
                 .map(|(sample, next)| next.taken_at - sample.taken_at)
                 .max()
                 .unwrap_or_default();
             signals.stall_ms = longest.saturating_sub(SAMPLE_INTERVAL).as_millis() as u64;
         }
-        let change = |(to, time): &(String, Instant)| LeaderChange {
-            to: to.clone(),
-            ago_ms: time.elapsed().as_millis() as u64,
-        };
-        signals.leaders = history.leaders.iter().map(change).collect();
-        signals
     }
 }

@@ -112,11 +112,8 @@ async fn serve(mut args: WorkerArgs) -> CliResult {
     let mut router = Router::new(OutputGuard { verifier, key_header }, Vec::new(), Arc::default());
     synod_api_jobs::output::route(&mut router, job_agent::jobs_dir(&args.data_dir), authority);
     let connections = reserve_descriptors(node::raise_open_file_limit());
-    let limits = ConnectionLimits {
-        connections,
-        connections_per_address: connections,
-        streams: STREAMS_MAX,
-    };
+    let (connections_per_address, streams) = (connections, STREAMS_MAX);
+    let limits = ConnectionLimits { connections, connections_per_address, streams };
     let listen = ListenConfig { tls: tls.clone(), setting: "--listen", ..address.into() };
     let serving = router.serve(&[listen], limits).await.map_err(|e| e.to_string())?;
     let context = WorkerContext {

@@ -9,11 +9,13 @@ use synod_client::Condition;
 /// How long a write may be due before the scheduler counts as stalled, ms.
 const STALLED_AFTER_MS: u64 = 30_000;
 
+type Revisions = Vec<(String, i64)>;
+
 /// The writes that were due at the last observation.
 #[derive(Default)]
 pub struct StallDetector {
     /// By its conditions: the job of each write, and since when it has been due.
-    due: BTreeMap<Vec<(String, i64)>, (Option<String>, u64)>,
+    due: BTreeMap<Revisions, (Option<String>, u64)>,
 }
 
 impl StallDetector {

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from harness import STOP_AT_EXIT, SYNOD, get, main, run, start_cluster, synod, wait_for
+from harness import STOP_AT_EXIT, SYNOD, get, main, run, start, start_cluster, synod, wait_for
 from judge import Synod, build_images
 
 ARCHIVES = build_images()
@@ -78,7 +78,8 @@ def deploy_careless_services() -> None:
     services["dump"] |= {"volumes": ["rows:/data"], "environment": endless}
     project = {"name": "lab", "services": services, "volumes": {"data": {}, "rows": {}}}
     Path("lab.yaml").write_text(json.dumps(project))
-    synod("deploy", "lab.yaml", "--detach", TEAM)
+    start("lab", SYNOD, "deploy", "lab.yaml", TEAM)
+    wait_for("its services", lambda: synod("job", "list", TEAM).count("lab-") == len(services))
 
 
 def repeat_until_refused(reason: str, *args: str, **options: str) -> None:
