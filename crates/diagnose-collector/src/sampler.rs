@@ -449,7 +449,7 @@ impl SignalSampler {
     }
 }
 
-impl History {
+impl SampleHistory {
     /// Fills in the signals that come from differences between samples.
     fn add_rates(&self, signals: &mut Signals) {
         if let Some((first, last)) = self.samples.front().zip(self.samples.back()) {

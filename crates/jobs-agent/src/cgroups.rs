@@ -7,7 +7,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use synod_base::hash64;
 use synod_jobs::RunEnd;
@@ -60,8 +60,9 @@ pub struct ParentCgroup {
     dirs: Vec<PathBuf>,
     /// This process's own memory limit, bytes.
     memory_limit: Option<u64>,
-    /// The memory that each task has reserved. Recent kernels do not store it in a v1 cgroup.
-    reservations: Mutex<BTreeMap<String, u64>>,
+    /// The memory that each task has reserved, which recent kernels do not store in a v1 cgroup,
+    /// and whether the task was killed for exceeding it.
+    reservations: Mutex<BTreeMap<String, (u64, bool)>>,
 }
 
 /// A task's resource limits.
@@ -123,6 +124,19 @@ fn read_field(file: &Path, name: &str) -> Option<u64> {
 
 fn field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
+fn kill_processes(dir: &Path) {
+    // Without `cgroup.kill`, kill processes one by one. The next pass catches any child
+    // forked in between.
+    if write(dir, "cgroup.kill", 1).is_err() {
+        let procs = std::fs::read_to_string(dir.join("cgroup.procs"));
+        for pid in procs.unwrap_or_default().lines() {
+            if let Some(pid) = pid.parse().ok().and_then(Pid::from_raw) {
+                let _ = kill_process(pid, Signal::KILL);
+            }
+        }
+    }
 }
 
 fn write(dir: &Path, file: &str, value: impl ToString) -> io::Result<()> {
@@ -219,15 +233,44 @@ impl ParentCgroup {
             Enforcement::CgroupV2 => ["anon", "shmem"],
             _ => ["total_rss", "total_shmem"],
         };
-        let mut reservations = self.reservations.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reservations = self.reservations();
         reservations.retain(|task, _| self.memory_dir(task).is_some_and(|dir| dir.exists()));
-        let measure = |(task, &reserved): (&String, &u64)| {
+        let measure = |(task, &(reserved, _)): (&String, &(u64, bool))| {
             let dir = self.memory_dir(task)?;
             let stat = std::fs::read_to_string(dir.join("memory.stat")).ok()?;
             let used = fields.iter().filter_map(|name| field(&stat, name)).sum();
             Some((dir, TaskMemory { reserved, used }))
         };
         reservations.iter().filter_map(measure).collect()
+    }
+
+    fn reservations(&self) -> MutexGuard<'_, BTreeMap<String, (u64, bool)>> {
+        self.reservations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the memory that is free or holds files, within the limit that the tasks share.
+    pub(crate) fn available_memory(&self) -> Option<u64> {
+        let (usage, prefix) = match self.enforcement {
+            Enforcement::CgroupV2 => ("memory.current", ""),
+            _ => ("memory.usage_in_bytes", "total_"),
+        };
+        let (limit, dir) = (self.memory_limit?, self.dirs.first()?.parent()?);
+        let stat = std::fs::read_to_string(dir.join("memory.stat")).ok()?;
+        let names = ["active_file", "inactive_file", "slab_reclaimable"];
+        let cached: u64 =
+            names.iter().filter_map(|name| field(&stat, &format!("{prefix}{name}"))).sum();
+        Some(limit.saturating_sub(read_number(&dir.join(usage))?.saturating_sub(cached)))
+    }
+
+    /// Kills the processes in a task's cgroup to free its memory.
+    pub(crate) fn evict(&self, dir: &Path) {
+        let task = dir.file_name().unwrap_or_default().to_string_lossy();
+        self.reservations().entry(task.into()).and_modify(|(_, is_evicted)| *is_evicted = true);
+        kill_processes(dir);
+    }
+
+    pub(crate) fn was_evicted(&self, task: &str) -> bool {
+        self.reservations().get(task).is_some_and(|(_, is_evicted)| *is_evicted)
     }
 
     /// Creates a task's cgroup.
@@ -242,8 +285,8 @@ impl ParentCgroup {
             Enforcement::CgroupV1 => set_limits_v1(&group.dirs, limits)?,
             Enforcement::Unlimited => {}
         }
-        let mut reservations = self.reservations.lock().unwrap_or_else(PoisonError::into_inner);
-        reservations.insert(task.to_owned(), limits.memory);
+        let mut reservations = self.reservations();
+        reservations.insert(task.to_owned(), (limits.memory, false));
         Ok(group)
     }
 
@@ -389,16 +432,7 @@ impl Cgroup {
         }
         let deadline = Instant::now() + KILL_TIMEOUT;
         loop {
-            // Without `cgroup.kill`, kill processes one by one. The next pass catches any child
-            // forked in between.
-            if write(dir, "cgroup.kill", 1).is_err() {
-                let procs = std::fs::read_to_string(dir.join("cgroup.procs"));
-                for pid in procs.unwrap_or_default().lines() {
-                    if let Some(pid) = pid.parse().ok().and_then(Pid::from_raw) {
-                        let _ = kill_process(pid, Signal::KILL);
-                    }
-                }
-            }
+            kill_processes(dir);
             // Removal fails while a process remains.
             let remaining = self.dirs.iter().filter(|dir| {
                 let removed = std::fs::remove_dir(dir);

@@ -17,11 +17,11 @@ const DYNAMIC_PORTS: (u16, u16) = (23_000, 26_999);
 /// Timeout for querying the GPU driver.
 const GPU_QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn total_memory() -> u64 {
-    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-    kib.unwrap_or(0) << 10
+/// Reads a line of `/proc/meminfo`, in bytes.
+pub(crate) fn meminfo(label: &str) -> Option<u64> {
+    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix(label))?;
+    Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
 /// Returns the free disk space in the tasks' directory.
@@ -81,8 +81,10 @@ pub(crate) async fn build_offer(
     // A container has its own limits and PID namespace, so it counts as a separate machine.
     let pid_namespace = std::fs::read_link("/proc/self/ns/pid").unwrap_or_default();
     let cores = || std::thread::available_parallelism().map_or(1, usize::from) as u64 * 1_000;
-    let memory =
-        || total_memory().min(cgroups.memory_limit().unwrap_or(u64::MAX)) / 10 * OFFERED_TENTHS;
+    let memory = || {
+        meminfo("MemTotal:").unwrap_or(0).min(cgroups.memory_limit().unwrap_or(u64::MAX)) / 10
+            * OFFERED_TENTHS
+    };
     let builtin =
         [node, std::env::consts::OS, std::env::consts::ARCH, cgroups.enforcement().name()];
     let builtin =

@@ -1,4 +1,5 @@
-//! Keeps the tasks' OOM scores in line with how far each exceeds its reservation.
+//! Keeps the tasks' OOM scores in line with how far each exceeds its reservation, and kills the
+//! worst one when memory is nearly gone.
 
 use crate::cgroups::ParentCgroup;
 use std::collections::BTreeMap;
@@ -6,7 +7,7 @@ use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use synod_jobs::model::scheduling::oom::oom_adjustments;
+use synod_jobs::model::scheduling::oom::{eviction, oom_adjustments};
 
 /// The next pass comes before tasks that allocate this fast can use up the free memory.
 const BYTES_PER_MS: u64 = 2 << 20;
@@ -34,9 +35,14 @@ pub(crate) async fn run(cgroups: Arc<ParentCgroup>, total: u64) -> Infallible {
     }
 }
 
-/// Returns what is written now, and the memory that no task uses.
+/// Returns what is written now, and the available memory.
 fn adjust(cgroups: &ParentCgroup, total: u64, before: &Written) -> (Written, u64) {
     let (dirs, tasks): (Vec<_>, Vec<_>) = cgroups.memory_of_tasks().into_iter().unzip();
+    let available = [crate::fingerprint::meminfo("MemAvailable:"), cgroups.available_memory()];
+    let available = available.into_iter().flatten().min().unwrap_or(u64::MAX);
+    if let Some(victim) = eviction(&tasks, total, available) {
+        cgroups.evict(&dirs[victim]);
+    }
     let mut written = Written::new();
     for (dir, adjustment) in dirs.into_iter().zip(oom_adjustments(&tasks, total)) {
         let wanted =
@@ -52,5 +58,5 @@ fn adjust(cgroups: &ParentCgroup, total: u64, before: &Written) -> (Written, u64
         }
         written.insert(dir, wanted);
     }
-    (written, total.saturating_sub(tasks.iter().map(|task| task.used).sum()))
+    (written, available)
 }

@@ -265,7 +265,9 @@ impl TaskRunner {
         if let Ok(Outcome::HandedOver(_)) = &done {
             return done;
         }
-        let oom_kill = cgroup.oom_kill(limits.memory_max);
+        let evicted =
+            self.shared.cgroups.was_evicted(&self.name()).then_some(RunEnd::MACHINE_OUT_OF_MEMORY);
+        let oom_kill = evicted.or_else(|| cgroup.oom_kill(limits.memory_max));
         let done = done.map(|done| match (&container, done) {
             (Some(container), Outcome::Finished(run)) => {
                 Outcome::Finished(container.translate_outcome(job, run))

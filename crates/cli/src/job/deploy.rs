@@ -529,7 +529,7 @@ impl RolloutProgress {
         } else if healthy == desired && record.rollout.previous.is_none() {
             messages.push(format!(
                 "all instances of {name} are healthy, but the scheduler has not marked the deployment complete: the scheduler \
-                 may be running an older release"
+                 may be overloaded, or running an older release"
             ));
         }
         for messages in messages {

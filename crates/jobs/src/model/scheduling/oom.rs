@@ -1,4 +1,4 @@
-//! Decides whom the kernel kills when a machine runs out of memory.
+//! Decides whom to kill when a machine runs out of memory.
 //!
 //! The kernel picks the process with the highest score: its share of the memory, in thousandths,
 //! plus its `oom_score_adj`. Size alone would pick a large database that keeps to its reservation
@@ -10,12 +10,22 @@ const DEFAULT_ADJUSTMENT: u64 = 500;
 const LAST_ADJUSTMENT: u64 = 100;
 /// The largest adjustment, which outweighs any size.
 const FIRST_ADJUSTMENT: u64 = 1_000;
+/// The bounds of the available memory below which a task is evicted, bytes.
+const AVAILABLE_MIN: (u64, u64) = (32 << 20, 256 << 20);
 
 /// A task's memory, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct TaskMemory {
     pub reserved: u64,
     pub used: u64,
+}
+
+/// Returns the index of the task to kill now, if any. The kernel waits until no memory is left, and
+/// the machine may page its programs in and out for minutes before that.
+pub fn eviction(tasks: &[TaskMemory], total: u64, available: u64) -> Option<usize> {
+    let threshold = (total / 16).clamp(AVAILABLE_MIN.0, AVAILABLE_MIN.1);
+    let excess = |index: &usize| tasks[*index].used.saturating_sub(tasks[*index].reserved);
+    (0..tasks.len()).max_by_key(excess).filter(|index| available < threshold && excess(index) > 0)
 }
 
 /// Returns the `oom_score_adj` of each task on a machine with `total` bytes.
@@ -45,5 +55,14 @@ mod tests {
         };
         assert_eq!(adjustments(&[(600, 590), (100, 120), (30, 200)]), [100, 400, 1_000]);
         assert_eq!(adjustments(&[(200, 200), (30, 10)]), [300, 470]);
+    }
+
+    #[test]
+    fn only_a_task_over_its_reservation_is_evicted_and_only_when_memory_is_short() {
+        let tasks =
+            [(900, 900), (10, 30), (10, 20)].map(|(reserved, used)| TaskMemory { reserved, used });
+        assert_eq!(eviction(&tasks, 2 << 30, 127 << 20), Some(1));
+        assert_eq!(eviction(&tasks, 2 << 30, 128 << 20), None);
+        assert_eq!(eviction(&tasks[..1], 2 << 30, 0), None);
     }
 }
