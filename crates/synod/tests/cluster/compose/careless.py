@@ -31,10 +31,11 @@ class Handler(h.BaseHTTPRequestHandler):
 h.HTTPServer(("0.0.0.0", 8000), Handler).serve_forever()
 """
 LEAK = "import time\nheld = []\nwhile True: held.append(b'x' * (16 << 20)); time.sleep(0.05)"
+FILL = "import sys, time\nwhile True: open(sys.argv[1], 'ab').write(bytes(8 << 20)); time.sleep(0.1)"
 PROGRAMS = {
     "memory": ["python3", "-c", LEAK],
-    "disk": ["sh", "-c", "while :; do head -c 16M /dev/zero >>/data/file; sleep 0.1; done"],
-    "layer": ["sh", "-c", "while :; do head -c 16M /dev/zero >>/tmp/file; sleep 0.1; done"],
+    "disk": ["python3", "-c", FILL, "/data/file"],
+    "layer": ["python3", "-c", FILL, "/tmp/file"],
     "processes": ["sh", "-c", "(while :; do sleep 600 & done) 2>/dev/null; exec sleep 600"],
     "logs": ["sh", "-c", "while :; do seq 20000; sleep 0.2; done"],
     "series": ["python3", "-c", EXPORTER],
@@ -101,10 +102,10 @@ def take_the_rest() -> None:
 def wait_for_status(job: str, text: str) -> None:
     def has_text() -> bool:
         status = synod("job", "status", job)
-        assert text in status, status
+        assert text in status, status + synod("job", "logs", job, "--stderr", check=False)[-500:]
         return True
 
-    wait_for(text, has_text, 180)
+    wait_for(text, has_text, 60)
 
 
 def test() -> None:
@@ -135,7 +136,8 @@ def test() -> None:
         deploy_careless_services()
         take_the_rest()
         wait_for_status("lab-memory", "ran out of memory")
-        wait_for_status("lab-disk", "quota")
+        for job in ("lab-disk", "lab-layer"):
+            wait_for_status(job, "quota")
         wait_for("the verdict", lambda: "Application lab" in synod("explain", check=False), 60)
 
         synod("backup", "key", "backup.key")
