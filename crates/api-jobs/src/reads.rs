@@ -179,6 +179,7 @@ impl JobApi {
                 if !matches!(visibility, Visibility::All) {
                     permissions.check_job(&view, &job)?;
                 }
+                view.check_planned_quotas(&job).map_err(JobError::Invalid)?;
                 Ok(json!(view.dry_run(&job, visibility)))
             })
         });

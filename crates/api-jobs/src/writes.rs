@@ -8,8 +8,8 @@ use synod_client::{Access, Change, Client, Condition};
 use synod_http::Caller;
 use synod_jobs::api::{ChangeResponse, ImageRequest, ImageResponse};
 use synod_jobs::{
-    ATTEMPTS_MAX, Job, JobChange, JobError, JobRecord, JobSnapshot, JobWrite, PinnedImage, Scope,
-    Visibility, now_ms, pin_image,
+    ATTEMPTS_MAX, Job, JobChange, JobError, JobSnapshot, JobWrite, PinnedImage, Scope, Visibility,
+    now_ms, pin_image,
 };
 use synod_kv_coordination::{prefix_range, txn};
 use synod_kv_services::access::{CallerContext, run_as_caller};
@@ -97,7 +97,7 @@ impl JobApi {
         }
         for attempt in 0..ATTEMPTS_MAX {
             let _turn = if attempt > 0 { Some(RETRIES.lock().await) } else { None };
-            let requested = change.clone();
+            let mut requested = change.clone();
             let prepared = self.with_state(caller, move |replica, permissions| {
                 let scope = if is_direct { requested.scope() } else { scope_to_check(&requested) };
                 let mut view = replica.view(&scope, Visibility::All)?;
@@ -105,14 +105,15 @@ impl JobApi {
                 if !is_direct {
                     permissions.check_change(&view, &requested)?;
                 }
-                let mut write = view.prepare(&requested, now_ms())?;
-                let has_quota = |record: &JobRecord| {
-                    view.application(record.job.application_name()).limits_jobs()
-                };
-                if scope != Scope::All && write.record.as_ref().is_some_and(has_quota) {
+                let stored = view.jobs.get(requested.name()).map(|stored| &stored.record.job);
+                let is_stop = matches!(requested, JobChange::Stop { .. });
+                let job = requested.job_mut().map(|job| &*job).or(stored).filter(|_| !is_stop);
+                if scope != Scope::All
+                    && job.is_some_and(|job| view.application(job.application_name()).limits_jobs())
+                {
                     view = replica.view(&Scope::All, Visibility::All)?;
-                    write = view.prepare(&requested, now_ms())?;
                 }
+                let write = view.prepare(&requested, now_ms())?;
                 Ok((view, write))
             });
             let (view, write) = prepared.await?;

@@ -68,7 +68,8 @@ fn check(file: &Path) -> bool {
     } else {
         println!("  FAILED:");
         errors.iter().for_each(|error| println!("    {error}"));
-        if errors.iter().any(|error| error.contains("unknown field \"groups\"")) {
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        if text.lines().any(|line| line.trim_start_matches('\u{feff}').starts_with("groups:")) {
             println!(
                 "    this is a rule file: use `synod rules check {}`",
                 shell_quote(&file.display().to_string())

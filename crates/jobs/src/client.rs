@@ -241,10 +241,33 @@ impl JobClient {
                 |job: Option<&Job>| job.cloned().ok_or_else(|| not_found().to_string());
             return self.deploy(name, true, unchanged_job).await.map(Some);
         }
+        let application = previous.job.application_name();
+        if view.application(application).limits_jobs() {
+            // Once stopped, the job would count as new, and be refused.
+            for ApplicationStatus { record, usage, .. } in
+                self.applications(Some(application)).await?
+            {
+                let mut reserved =
+                    usage.iter().filter(|(kind, _)| **kind <= crate::QuotaKind::Jobs);
+                if let Some((kind, _)) = reserved
+                    .find(|(kind, used)| record.quota.get(kind).is_some_and(|quota| *used > quota))
+                {
+                    return Err(JobError::Invalid(format!(
+                        "application {application} is over its {} quota, so job {name} could not start again, and was not stopped",
+                        kind.name()
+                    )));
+                }
+            }
+        }
         self.stop(name).await?;
         loop {
             match self.submit(&previous.job).await {
                 Err(JobError::Stopping(_)) => tokio::time::sleep(STOP_POLL_INTERVAL).await,
+                Err(error @ (JobError::Invalid(_) | JobError::Denied(_))) => {
+                    return Err(JobError::Invalid(format!(
+                        "job {name} is stopped, and cannot start again: {error}"
+                    )));
+                }
                 done => return done.map(|()| None),
             }
         }

@@ -141,6 +141,14 @@ pub(crate) fn error_chain(e: &dyn std::error::Error) -> String {
     text
 }
 
+fn has_unknown_issuer(error: &(dyn std::error::Error + 'static)) -> bool {
+    // The source of an I/O error skips the error that it wraps.
+    let inner = error.downcast_ref::<io::Error>().and_then(|e| Some(e.get_ref()? as _));
+    let unknown = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
+    error.downcast_ref() == Some(&unknown)
+        || inner.or(error.source()).is_some_and(has_unknown_issuer)
+}
+
 impl S3Client {
     /// Creates a client without connecting.
     pub fn open(account: S3Account) -> Result<S3Client, String> {
@@ -224,11 +232,6 @@ impl Shared {
             let host = self.addresses()[0].clone();
             let response = tokio::time::timeout(REQUEST_TIMEOUT, self.send_once(spec, &host)).await;
             let on_unreachable = |reason: String| {
-                let reason = if reason.contains("UnknownIssuer") {
-                    format!("{reason}; set AWS_CA_BUNDLE to the store's CA certificate")
-                } else {
-                    reason
-                };
                 self.fail_over(&host);
                 (
                     true,
@@ -295,7 +298,13 @@ impl Shared {
         let now = time::now() / 1_000;
         signing::sign_outgoing(&mut head, &account.credentials, &account.region, &spec.body, now)?;
         let request = Request::from_parts(head, Full::new(spec.body.clone()));
-        let response = self.http.request(request).await.map_err(|e| error_chain(&e))?;
+        let response =
+            self.http.request(request).await.map_err(|e| match has_unknown_issuer(&e) {
+                true => {
+                    format!("{}; set AWS_CA_BUNDLE to the store's CA certificate", error_chain(&e))
+                }
+                false => error_chain(&e),
+            })?;
         let (head, body) = response.into_parts();
         let body =
             Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|e| error_chain(&*e))?;

@@ -7,7 +7,7 @@ use std::fmt::Write;
 /// The groups, most common first. A test checks that every command is in exactly one.
 const GROUPS: [(&str, &[&str]); 9] = [
     ("Get started", &["demo", "up", "status"]),
-    ("Run applications", &["deploy", "job", "volume", "route", "service"]),
+    ("Run applications", &["deploy", "job", "application", "volume", "route", "service"]),
     (
         "Find out what is wrong",
         &["explain", "doctor", "top", "dashboard", "alerts", "query", "targets"],

@@ -73,6 +73,10 @@ impl GrantApplicationArgs {
         if application == DEFAULT_APPLICATION {
             return Err("cannot grant access to the default application; name another one".into());
         }
+        if self.role == "root" {
+            return Err("the role root has every application already".into());
+        }
+        self.networks.iter().try_for_each(|name| validate_name("network", name))?;
         let kind = if self.read_only { Type::Read } else { Type::Readwrite };
         let mut permissions = Vec::new();
         // A later permission on the same keys replaces an earlier one.

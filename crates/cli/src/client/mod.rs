@@ -315,8 +315,8 @@ async fn probe_endpoint(
 /// Formats the error for when all endpoints fail. Prefers any error over "Connection refused",
 /// because another node may have rejected the client.
 pub fn unreachable_message(failed: &[String]) -> String {
-    let informative =
-        failed.iter().find(|reason| !reason.contains("Connection refused")).or(failed.last());
+    let refused = std::io::Error::from(rustix::io::Errno::CONNREFUSED).to_string();
+    let informative = failed.iter().find(|reason| !reason.contains(&refused)).or(failed.last());
     let reason = informative.map_or("no endpoint was given", |reason| reason);
     format!("no endpoint answers ({reason})")
 }

@@ -75,7 +75,7 @@ struct SetArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
     dump_time: Option<u64>,
     /// Size that its dumps may have in one backup [default: 256GiB]
-    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     dump_size: Option<u64>,
     /// Capabilities that its team may add to Docker's defaults, such as NET_ADMIN,SYS_PTRACE [default: none]
     #[arg(long, value_name = "LIST")]
@@ -83,6 +83,10 @@ struct SetArgs {
     /// Ports that its team may publish on the machines, such as dynamic,8080-8089; or none [default: any]
     #[arg(long, value_name = "LIST")]
     host_ports: Option<String>,
+}
+
+fn parse_size(text: &str) -> CliResult<u64> {
+    parse_bytes(text).map_err(|_| format!("{text:?} is not a size such as 300MiB or 2GiB"))
 }
 
 fn list_items(text: &str) -> impl Iterator<Item = &str> {
@@ -137,12 +141,12 @@ impl SetArgs {
                     record.quota.remove(&kind);
                     continue;
                 }
+                _ if text == "0" => Ok(0),
                 QuotaKind::Cpu => parse_cores(text),
                 QuotaKind::Jobs | QuotaKind::Series => {
                     text.parse().map_err(|_| format!("{text:?} is not a whole number"))
                 }
-                _ => parse_bytes(text)
-                    .map_err(|_| format!("{text:?} is not a size such as 300MiB or 2GiB")),
+                _ => parse_size(text),
             };
             record
                 .quota
@@ -183,6 +187,8 @@ pub fn run(ApplicationArgs { command, connect }: ApplicationArgs) -> CliResult {
             }
             ApplicationCommand::Reset { name } => (existing(&name).await?.name, None),
             ApplicationCommand::Set(args) => {
+                synod_jobs_placement::validate_name("application", &args.name)?;
+                args.apply(Application::default())?;
                 let current = find(&args.name).await?;
                 if current.is_none() {
                     note(&format!("application {} has no jobs and no owner yet", args.name));
@@ -220,7 +226,13 @@ fn list(connect: &ConnectArgs, applications: &[ApplicationStatus]) {
     let row = |status: &ApplicationStatus| {
         let [memory, cpu, jobs] =
             [QuotaKind::Memory, QuotaKind::Cpu, QuotaKind::Jobs].map(|kind| usage(status, kind));
-        [status.name.clone(), memory, cpu, jobs, join(status.owners.keys().cloned().collect())]
+        [
+            status.name.clone(),
+            memory,
+            cpu,
+            format!("jobs: {jobs}"),
+            join(status.owners.keys().cloned().collect()),
+        ]
     };
     table::print(
         ["APPLICATION", "MEMORY", "CPU", "JOBS", "OWNERS"],

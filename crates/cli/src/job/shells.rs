@@ -7,7 +7,7 @@ use http_body_util::{BodyExt, Limited};
 use serde_json::json;
 use std::time::Duration;
 use synod_jobs::exec::{Shell, ShellsRequest};
-use synod_jobs::{JobSnapshot, now_ms};
+use synod_jobs::{JobSnapshot, NodeState, now_ms};
 use tokio::task::JoinSet;
 
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
@@ -44,6 +44,11 @@ pub(super) async fn run(
             }
         }
     }
+    let lost =
+        view.node_statuses(now_ms()).into_iter().filter(|status| status.state == NodeState::Lost);
+    failures.extend(lost.map(|status| {
+        format!("cannot ask {}, which is lost: if it still runs, so may its shells", status.node)
+    }));
     shells.sort_by_key(|shell| shell.since_ms);
     print(connect, &shells);
     match end {

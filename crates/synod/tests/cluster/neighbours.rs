@@ -90,6 +90,8 @@ fn administrator_sets_quotas_and_privileges() {
     ann.fails(&deploy("web", "--port web=9000"), "may not publish port 9000");
     ann.ok(&deploy("web", "--port web=8080 --count 2"));
     ann.fails(&deploy("db", "--no-port --count 2"), "memory quota: it uses 64 MiB of 100 MiB");
+    ann.fails(&deploy("db", "--no-port --count 4"), "it uses 64 MiB of 100 MiB");
+    ann.fails("job plan --application shop --memory 64MiB --command true", "memory quota");
     ann.fails("job scale shop-web 1..4", "memory quota");
     ann.fails(&deploy("EU-web", "--no-port"), "belongs to another application");
     ann.fails(&deploy("pay.example.com", "--no-port"), "without a dot");
@@ -102,6 +104,9 @@ fn administrator_sets_quotas_and_privileges() {
     ann.fails("application show blog", "not found");
     root.ok("application reset shop");
     ann.ok(&deploy("more", "--count 9"));
+    ann.ok("job run --application shop --name batch --cores 0.1 --detach --command sleep 600");
+    root.ok("application set shop --jobs 1");
+    ann.fails("job restart shop-batch", "was not stopped");
 
     until("the registry", || cy.push(&cluster, "wiki") == 201);
     cy.ok("deploy web --application wiki --image wiki:1 --where absent=1 --anyway --detach");
@@ -163,7 +168,7 @@ fn shells_end_with_the_right_that_opened_them() {
     let cluster = start_with_teams();
     let endpoints = cluster.endpoints();
     let [root, ann, bob] = ["root", "ann", "bob"].map(|name| User { endpoints: &endpoints, name });
-    let _worker = start_worker(&cluster, ":", &["--user=root:root"]);
+    let worker = start_worker(&cluster, ":", &["--user=root:root"]);
     wait_for_text(&root, "job nodes", "w1");
     ann.ok("deploy web --application shop --where node=w1 --no-port --command sleep 600");
     bob.ok("deploy web --application blog --where node=n0 --no-port --command sleep 600");
@@ -186,6 +191,10 @@ fn shells_end_with_the_right_that_opened_them() {
         let find = format!("job exec {job} -- pgrep -f ^sleep.601$");
         until("the commands to exit", || root.run(&find).is_err_and(|printed| printed.is_empty()));
     }
+    worker.signal("STOP");
+    wait_for_text(&root, "job nodes", "lost");
+    root.fails("job shells", "cannot ask w1, which is lost");
+    worker.signal("CONT");
 }
 
 /// The database is by far the largest process, and would be the kernel's own choice.

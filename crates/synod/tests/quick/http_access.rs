@@ -103,6 +103,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("POST", "/synod/job/exec-ticket", "*"),
     ("POST", "/synod/job/exec", ""),
     ("GET", "/synod/job/exec-verify", ""),
+    ("GET", "/synod/job/exec-recheck", ""),
     ("POST", "/synod/action/stop?name=a", "jobs"),
     ("POST", "/synod/action/restart?name=a", "jobs"),
     ("POST", "/synod/action/scale?name=a", "jobs"),

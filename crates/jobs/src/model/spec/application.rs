@@ -67,6 +67,7 @@ impl QuotaKind {
     /// Formats an amount with its unit.
     pub fn format(self, amount: u64) -> String {
         match self {
+            QuotaKind::Cpu if amount == 1_000 => "1 core".into(),
             QuotaKind::Cpu => format!("{} cores", amount as f64 / 1e3),
             QuotaKind::Jobs | QuotaKind::Series | QuotaKind::Unknown => amount.to_string(),
             _ => format_bytes(amount),
@@ -203,6 +204,11 @@ impl JobSnapshot {
             sums = [0, 1, 2].map(|index| sums[index].saturating_add(amounts[index]));
         }
         [QuotaKind::Memory, QuotaKind::Cpu, QuotaKind::Jobs].into_iter().zip(sums).collect()
+    }
+
+    /// Checks that a job would be within its application's quotas.
+    pub fn check_planned_quotas(&self, job: &Job) -> Result<(), String> {
+        self.check_job_quotas(&JobRecord::from_submission(job, None, 0))
     }
 
     /// Checks that a job's new record keeps its application within its quotas.
