@@ -138,7 +138,8 @@ mod tests {
             ("synod_jobs::agent=off", "synod_jobs_agent::reconciler=off"),
             (
                 "synod_server=off",
-                "synod_api_jobs=off,synod_diagnose_services=off,synod_join=off,synod_server=off",
+                "synod_api_consul::proxy::agent=off,synod_api_jobs=off,synod_backup_service=off,\
+                 synod_diagnose_services=off,synod_join=off,synod_server=off",
             ),
             ("synod_hostile=debug", "synod_hostile=debug"),
             ("synod::event=off", "synod::event=off"),
