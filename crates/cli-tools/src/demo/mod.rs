@@ -187,6 +187,8 @@ async fn deploy(service: Service, endpoints: &str, proxy: &str) -> CliResult {
     let service = name(service);
     let output = tokio::process::Command::new(&program)
         .args(["deploy", &service, "--count", "2", "--check-path", service::HEALTH_PATH])
+        // The shop is known to work, and the user is waiting.
+        .args(["--min-healthy-time", "0s"])
         .args(["--endpoints", endpoints, "--command"])
         .arg(&program)
         .args(["demo", "serve", &service, proxy, "--endpoints", endpoints])
