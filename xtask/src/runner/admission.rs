@@ -8,6 +8,8 @@ use std::time::Duration;
 /// The load averages lag by a minute, which is longer than most tests.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_PERCENT_MIN: u64 = 5;
+const NICE_FIELD: usize = 1;
+const IDLE_FIELD: usize = 3;
 
 /// Waits until the CPU is partly idle, or until `is_alone` holds.
 pub(super) fn wait_for_spare_cpu(is_alone: impl Fn() -> bool) {
@@ -23,17 +25,19 @@ pub(super) fn wait_for_spare_cpu(is_alone: impl Fn() -> bool) {
     }
 }
 
-/// Parses the idle and the total ticks of all CPUs. The fields after the eighth repeat guests' time.
+/// Parses the spare and the total ticks of all CPUs. Time at low priority is spare, because such
+/// work yields to a test. The fields after the eighth repeat guests' time.
 fn cpu_ticks(stat: &str) -> (u64, u64) {
     let ticks: Vec<u64> = stat.split_whitespace().skip(1).take(8).flat_map(str::parse).collect();
-    (ticks.get(3).copied().unwrap_or(0), ticks.iter().sum())
+    let spare = [NICE_FIELD, IDLE_FIELD].iter().filter_map(|&field| ticks.get(field)).sum();
+    (spare, ticks.iter().sum())
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn idle_and_total_ticks_are_parsed() {
-        assert_eq!(super::cpu_ticks("cpu  10 1 5 70 4 0 2 8 3 0\ncpu0 1 1"), (70, 100));
+    fn spare_and_total_ticks_are_parsed() {
+        assert_eq!(super::cpu_ticks("cpu  10 1 5 70 4 0 2 8 3 0\ncpu0 1 1"), (71, 100));
         assert_eq!(super::cpu_ticks(""), (0, 0));
     }
 }
