@@ -7,7 +7,8 @@ use std::process::{Command, Stdio};
 
 /// Prefixes of cluster tests that run while no other test does. They saturate the machine, measure
 /// CPU shares or delays, or expect the diagnosis to find nothing but the fault that they inject.
-const EXCLUSIVE: [&str; 7] = [
+const EXCLUSIVE: [&str; 8] = [
+    "compose::scripts::reference_application_is_unharmed",
     "explain::injected_faults",
     "explain::postmortems::",
     "cgroup_v2::",
