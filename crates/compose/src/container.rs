@@ -1,13 +1,14 @@
 //! The settings of a service's process: its entry point, privileges and limits.
 
+use synod_jobs::Job;
 use crate::Findings;
 use crate::canonical::clean;
 use crate::findings::Section;
-use crate::service::{assignments, words};
-use crate::syntax::{bytes, scalar};
+use crate::service::{assignments, conflict_message, words};
+use crate::syntax::{bytes, millicores, scalar};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use synod_oci::{ContainerOptions, Mount, MountSource, Ulimit};
+use synod_oci::{ContainerOptions, Mount, MountSource, PIDS_LIMIT_MAX, Ulimit};
 
 pub(crate) fn options(service: &mut Section, findings: &mut Findings) -> ContainerOptions {
     let mut options = ContainerOptions {
@@ -46,6 +47,38 @@ pub(crate) fn options(service: &mut Section, findings: &mut Findings) -> Contain
         }
     }
     options
+}
+
+/// Applies the limits on CPU time and on processes. `limits` is `deploy.resources.limits`.
+pub(crate) fn apply_limits(
+    service: &mut Section,
+    limits: &mut Section,
+    job: &mut Job,
+    findings: &mut Findings,
+) {
+    let mut read = |key: &str, nested_key: &str, parse: fn(&Value) -> Result<u64, String>| {
+        // In Docker, zero sets no limit.
+        let direct = service.parse(key, findings, parse).filter(|limit| *limit > 0);
+        let nested = limits.parse(nested_key, findings, parse).filter(|limit| *limit > 0);
+        if direct.zip(nested).is_some_and(|(direct, nested)| direct != nested) {
+            findings.refuse(&service.path_of(key), conflict_message(&limits.path_of(nested_key)));
+        }
+        nested.or(direct)
+    };
+    let (cpus_milli, pids_limit) = (read("cpus", "cpus", millicores), read("pids_limit", "pids", pids));
+    if pids_limit > Some(PIDS_LIMIT_MAX) {
+        let message = format!("a container can have at most {PIDS_LIMIT_MAX} processes and threads");
+        findings.ignore(&service.path_of("pids_limit"), message);
+    }
+    let options = &mut job.isolation.get_or_insert_default().container;
+    options.cpus_milli = cpus_milli;
+    options.pids_limit = pids_limit.map(|limit| limit.min(PIDS_LIMIT_MAX));
+}
+
+/// Parses a number of processes. A negative one means no limit.
+fn pids(value: &Value) -> Result<u64, String> {
+    let number: i64 = scalar(value)?.parse().map_err(|_| "expected a whole number")?;
+    Ok(u64::try_from(number).unwrap_or(u64::MAX))
 }
 
 /// Parses `PATH[:OPTIONS]`.

@@ -14,7 +14,7 @@ const UNLIMITED_MEMORY: u64 = 1 << 40;
 const DEFAULT_GRACE_MS: u64 = 10_000;
 
 /// Unsupported settings of a service that affect neither data nor exposure.
-const HARMLESS: [&str; 23] = [
+const HARMLESS: [&str; 21] = [
     "annotations",
     "attach",
     "blkio_config",
@@ -23,7 +23,6 @@ const HARMLESS: [&str; 23] = [
     "cpu_period",
     "cpu_quota",
     "cpu_shares",
-    "cpus",
     "cpuset",
     "develop",
     "dns",
@@ -35,7 +34,6 @@ const HARMLESS: [&str; 23] = [
     "logging",
     "memswap_limit",
     "oom_score_adj",
-    "pids_limit",
     "stdin_open",
     "tty",
 ];
@@ -354,7 +352,7 @@ fn apply_deploy(service: &mut Section, job: &mut Job, findings: &mut Findings) {
     placement.finish(&["max_replicas_per_node", "preferences"], findings);
 
     let mut resources = deploy.section("resources", findings);
-    let (limit, limits) = memory(service, "mem_limit", &mut resources, "limits", findings);
+    let (limit, mut limits) = memory(service, "mem_limit", &mut resources, "limits", findings);
     let (reserved, mut reservations) =
         memory(service, "mem_reservation", &mut resources, "reservations", findings);
     let limit = limit.unwrap_or(UNLIMITED_MEMORY);
@@ -362,7 +360,8 @@ fn apply_deploy(service: &mut Section, job: &mut Job, findings: &mut Findings) {
     job.memory_max = Some(limit);
     let cores = reservations.parse("cpus", findings, millicores).filter(|cores| *cores > 0);
     job.cores_milli = cores.unwrap_or(job.cores_milli);
-    limits.finish(&["cpus", "pids"], findings);
+    container::apply_limits(service, &mut limits, job, findings);
+    limits.finish(&[], findings);
     reservations.finish(&[], findings);
     resources.finish(&[], findings);
     deploy.finish(&["endpoint_mode", "labels", "restart_policy", "rollback_config"], findings);
@@ -387,7 +386,7 @@ fn parse_constraint(text: &str) -> Result<Option<JobConstraint>, String> {
     }))
 }
 
-fn conflict_message(other: &str) -> String {
+pub(crate) fn conflict_message(other: &str) -> String {
     format!("conflicts with {other}; set only that field, or give both the same value")
 }
 

@@ -453,3 +453,17 @@ fn a_host_is_served_by_a_port_that_other_machines_reach() {
         assert_eq!((format!("{name}={target:?}").as_str(), job.tcp), (wanted, false));
     }
 }
+
+#[test]
+fn cpu_and_process_limits_are_obeyed() {
+    let limits = |settings: &str| {
+        let mut project = read_service(settings);
+        let options = project.services[0].isolation().container.clone();
+        (options.cpus_milli, options.pids_limit, project.findings.ignored.len())
+    };
+    assert_eq!(limits("cpus: 1.5, pids_limit: 100"), (Some(1_500), Some(100), 0));
+    let nested = "deploy: { resources: { limits: { cpus: '0.25', pids: 7 } } }";
+    assert_eq!(limits(nested), (Some(250), Some(7), 0));
+    assert_eq!(limits("cpus: 0, pids_limit: -1"), (None, Some(16_384), 1));
+    assert!(only_refusal(&read_service(&format!("cpus: 1, {nested}"))).contains("conflicts"));
+}

@@ -13,8 +13,10 @@ use synod_base::hash64;
 use synod_jobs::RunEnd;
 use synod_jobs::model::scheduling::oom::TaskMemory;
 
-/// Maximum processes and threads per task.
-const PROCESSES_MAX: u64 = 4_096;
+/// The default limit on the processes and threads of a task.
+const DEFAULT_PIDS_LIMIT: u64 = 4_096;
+/// The period over which a CPU limit applies, as in Docker.
+const CPU_PERIOD_US: u64 = 100_000;
 /// Timeout for a killed cgroup to become empty.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -74,6 +76,16 @@ pub struct ResourceLimits {
     pub memory: u64,
     /// The hard memory limit, bytes.
     pub memory_max: u64,
+    /// The limit on CPU time, in millicores.
+    pub cpus_milli: Option<u64>,
+    /// The limit on processes and threads, if it is not the default.
+    pub pids_limit: Option<u64>,
+}
+
+impl ResourceLimits {
+    fn cpu_quota_us(&self) -> Option<u64> {
+        self.cpus_milli.map(|milli| milli.saturating_mul(CPU_PERIOD_US / 1_000))
+    }
 }
 
 /// The v2 cgroup of the node's own process, a sibling of its tasks' parent cgroup.
@@ -368,7 +380,10 @@ fn set_limits_v2(dir: &Path, limits: &ResourceLimits) -> io::Result<()> {
     // Swapped memory would escape the limit. Without swap, the file does not exist.
     let _ = write(dir, "memory.swap.max", 0);
     write(dir, "cpu.weight", (limits.cores_milli / 10).clamp(1, 10_000))?;
-    write(dir, "pids.max", PROCESSES_MAX)
+    if let Some(quota) = limits.cpu_quota_us() {
+        write(dir, "cpu.max", format!("{quota} {CPU_PERIOD_US}"))?;
+    }
+    write(dir, "pids.max", limits.pids_limit.unwrap_or(DEFAULT_PIDS_LIMIT))
 }
 
 fn set_limits_v1(dirs: &[PathBuf], limits: &ResourceLimits) -> io::Result<()> {
@@ -377,7 +392,15 @@ fn set_limits_v1(dirs: &[PathBuf], limits: &ResourceLimits) -> io::Result<()> {
     // Include swap, if swap accounting is on.
     let _ = write(memory, "memory.memsw.limit_in_bytes", limits.memory_max);
     write(cpu, "cpu.shares", (limits.cores_milli * 1_024 / 1_000).clamp(2, 262_144))?;
-    write(pids, "pids.max", PROCESSES_MAX)
+    if let Some(quota) = limits.cpu_quota_us() {
+        write(cpu, "cpu.cfs_period_us", CPU_PERIOD_US)?;
+        match write(cpu, "cpu.cfs_quota_us", quota) {
+            // The kernel refuses a quota above that of an ancestor, which then limits the task.
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => {}
+            written => written?,
+        }
+    }
+    write(pids, "pids.max", limits.pids_limit.unwrap_or(DEFAULT_PIDS_LIMIT))
 }
 
 /// A task's cgroup. Does nothing if cgroups are unavailable.

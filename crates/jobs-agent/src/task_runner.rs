@@ -247,7 +247,10 @@ impl TaskRunner {
         commands: &mut mpsc::Receiver<TaskCommand>,
         stop_reason: &mut Option<StopReason>,
     ) -> Result<Outcome, String> {
+        let options = job.isolation.as_ref().map(|isolation| &isolation.container);
         let limits = ResourceLimits {
+            cpus_milli: options.and_then(|options| options.cpus_milli),
+            pids_limit: options.and_then(|options| options.pids_limit),
             cores_milli: self.grant.cores_milli,
             memory: self.grant.memory,
             memory_max: job.memory_max.unwrap_or(self.grant.memory),

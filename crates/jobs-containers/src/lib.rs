@@ -28,5 +28,5 @@ pub use network::{Calls, Endpoint, NameTable, Network, NetworkSpec, Services};
 pub use registry::{PinnedImage, Registry};
 pub use rootfs::{exec_in_rootfs, has_written};
 pub use runtime::{ContainerRuntime, ContainerTask};
-pub use synod_s3_client::RegistryLogin;
+pub use synod_s3_client::{PullEvent, RegistryLogin};
 pub use volumes::expose_dirs;

@@ -17,7 +17,7 @@ pub use config::{ImageConfig, ImageHealthCheck};
 pub use manifest::{Descriptor, MANIFEST_MAX, MEDIA_TYPES, Manifest, Platform, Referrer};
 pub use options::{
     CONTENT_BYTES_MAX, CONTENT_ENTRY, ContainerOptions, Content, FileAccess, MOUNTS_MAX, Mount,
-    MountSource, Ulimit, VolumeSeed,
+    MountSource, PIDS_LIMIT_MAX, Ulimit, VolumeSeed,
 };
 pub use reference::{Digest, ImageReference, validate_name, validate_tag};
 pub use spec::{Namespaces, RuntimeMount, RuntimeSpec};

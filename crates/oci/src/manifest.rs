@@ -42,6 +42,9 @@ pub struct Platform {
     /// The operating system, such as `linux`.
     #[serde(default, deserialize_with = "crate::null_as_default")]
     pub os: String,
+    /// The level of the instruction set, such as `v3`. Empty for the baseline.
+    #[serde(default, deserialize_with = "crate::null_as_default")]
+    pub variant: String,
 }
 
 /// An image manifest or index.
@@ -141,13 +144,15 @@ impl Referrer {
 }
 
 impl Descriptor {
-    /// Chooses an index's image for Linux on `arch`, or else one that names no platform.
+    /// Chooses an index's image for Linux on `arch`, or else one that names no platform. Of
+    /// several variants it takes the lowest, which every processor can run.
     pub fn select<'a>(index: &'a [Descriptor], arch: &str) -> Option<&'a Descriptor> {
         let matches_arch =
             |image: &&Descriptor| image.platform.as_ref().is_some_and(|p| p.matches(arch));
         index
             .iter()
-            .find(matches_arch)
+            .filter(matches_arch)
+            .min_by_key(|image| image.platform.as_ref().map(|platform| &platform.variant))
             .or_else(|| index.iter().find(|image| image.platform.is_none()))
     }
 }
@@ -220,5 +225,15 @@ mod tests {
         let size = |index: &[Descriptor], arch: &str| Some(Descriptor::select(index, arch)?.size);
         assert_eq!((size(&manifests, "aarch64"), size(&manifests, "x86_64")), (Some(5), Some(7)));
         assert_eq!(size(&manifests[1..], "x86_64"), None);
+    }
+
+    #[test]
+    fn baseline_variant_is_chosen() {
+        let index = ["v4", "", "v2"].map(|variant| {
+            let platform = json!({ "os": "linux", "architecture": "amd64", "variant": variant });
+            let digest = Digest::from_sha256(&[1; 32]);
+            serde_json::from_value(json!({ "digest": digest, "size": 1, "platform": platform })).unwrap()
+        });
+        assert_eq!(Descriptor::select(&index, "x86_64"), Some(&index[1]));
     }
 }

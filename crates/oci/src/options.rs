@@ -9,6 +9,11 @@ use std::collections::BTreeMap;
 pub const MOUNTS_MAX: usize = 64;
 /// Maximum size in bytes of the archive with one mount's content.
 pub const CONTENT_BYTES_MAX: u64 = 256 << 20;
+/// The highest `pids_limit`. It is half of the smallest `pid_max` in common use, so that one container
+/// cannot take all process IDs of its machine.
+pub const PIDS_LIMIT_MAX: u64 = 16_384;
+/// The range of `cpus_milli`. The kernel refuses a quota below 1 % of its period.
+const CPUS_MILLI: std::ops::RangeInclusive<u64> = 10..=4_096_000;
 /// The name of the only top-level entry in an archive of [`Content`].
 pub const CONTENT_ENTRY: &str = "content";
 /// Capabilities that may be added to the defaults. None of them gives access to the machine's files,
@@ -78,6 +83,12 @@ pub struct ContainerOptions {
     /// Resource limits, by names such as `nofile`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ulimits: BTreeMap<String, Ulimit>,
+    /// The limit on CPU time, millicores.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpus_milli: Option<u64>,
+    /// The limit on processes and threads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pids_limit: Option<u64>,
 }
 
 /// A resource limit. A negative value means no limit.
@@ -245,6 +256,12 @@ impl ContainerOptions {
             if self.mounts[..index].iter().any(|other| other.path == mount.path) {
                 return Err(format!("mount {}: duplicate mount path", mount.path));
             }
+        }
+        if self.cpus_milli.is_some_and(|milli| !CPUS_MILLI.contains(&milli)) {
+            return Err("cpus: the limit must be 0.01 to 4096".into());
+        }
+        if self.pids_limit.is_some_and(|limit| !(1..=PIDS_LIMIT_MAX).contains(&limit)) {
+            return Err(format!("pids_limit: the limit must be 1 to {PIDS_LIMIT_MAX}"));
         }
         if let Some(dir) = self.working_dir.as_ref().filter(|dir| !dir.starts_with('/')) {
             return Err(format!("working_dir {dir:?}: expected an absolute path"));

@@ -1,14 +1,17 @@
 //! Copies an image from another registry into the cluster's.
 
+mod http;
 mod login;
 mod repository;
+mod source;
 
 pub use login::RegistryLogin;
 pub use repository::Repository;
 
 use crate::S3Account;
 use bytes::Bytes;
-use repository::Source;
+use source::{Download, Source};
+use std::time::Duration;
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 use synod_oci::{Descriptor, Digest, Manifest};
@@ -29,6 +32,15 @@ pub struct ImageCopy<'a> {
     pub login: Option<RegistryLogin>,
 }
 
+/// The progress of a copy.
+#[derive(Clone, Copy, Debug)]
+pub enum PullEvent<'a> {
+    /// The transfer of a blob of this size begins.
+    Blob { size: u64 },
+    /// A request has failed, and is repeated after the delay.
+    Retry { reason: &'a str, delay: Duration },
+}
+
 /// A manifest, as its registry sent it.
 struct Fetched {
     media_type: String,
@@ -42,13 +54,13 @@ fn digest_of(content: &[u8]) -> Digest {
 
 impl ImageCopy<'_> {
     /// Copies the blobs that the cluster lacks, and returns the copy's digest. The tag is written
-    /// last, so a failed copy leaves no image behind. `on_blob` is called before each transfer.
+    /// last, so a failed copy leaves no image behind.
     pub async fn run(
         &self,
         account: &S3Account,
-        on_blob: &dyn Fn(&Descriptor),
+        report: &dyn Fn(PullEvent<'_>),
     ) -> Result<Digest, String> {
-        let mut source = Source::new(self.host, self.repository, self.login.clone())?;
+        let mut source = Source::new(self.host, self.repository, self.login.clone(), report)?;
         let destination = Repository::new(account, self.copy_repository)?;
         let mut top = fetch(&mut source, self.reference).await?;
         if let Manifest::Index(entries) = &top.manifest {
@@ -56,7 +68,7 @@ impl ImageCopy<'_> {
             for entry in chosen.iter().map(|index| &entries[*index]) {
                 let digest = entry.digest.as_str();
                 let image = fetch(&mut source, digest).await?;
-                copy_blobs(&mut source, &destination, &image.manifest, on_blob).await?;
+                copy_blobs(&mut source, &destination, &image.manifest, report).await?;
                 destination.put_manifest(digest, &image.media_type, image.text).await?;
             }
             // The cluster's registry accepts an index only if it has every manifest that the index
@@ -65,7 +77,7 @@ impl ImageCopy<'_> {
                 top.text = keep_entries(&top.text, &chosen)?;
             }
         } else {
-            copy_blobs(&mut source, &destination, &top.manifest, on_blob).await?;
+            copy_blobs(&mut source, &destination, &top.manifest, report).await?;
         }
         let digest = digest_of(&top.text);
         destination.put_manifest(self.copy_tag, &top.media_type, top.text).await?;
@@ -74,7 +86,7 @@ impl ImageCopy<'_> {
 }
 
 /// Fetches a manifest, and verifies it if `reference` is a digest.
-async fn fetch(source: &mut Source, reference: &str) -> Result<Fetched, String> {
+async fn fetch(source: &mut Source<'_>, reference: &str) -> Result<Fetched, String> {
     let (media_type, text) = source.manifest(reference).await?;
     if reference.parse::<Digest>().is_ok_and(|wanted| wanted != digest_of(&text)) {
         return Err(format!("the manifest does not match its digest {reference}"));
@@ -84,18 +96,18 @@ async fn fetch(source: &mut Source, reference: &str) -> Result<Fetched, String> 
 }
 
 async fn copy_blobs(
-    source: &mut Source,
+    source: &mut Source<'_>,
     destination: &Repository,
     image: &Manifest,
-    on_blob: &dyn Fn(&Descriptor),
+    report: &dyn Fn(PullEvent<'_>),
 ) -> Result<(), String> {
     if matches!(image, Manifest::Index(_)) {
         return Err("nested image indexes are not supported".into());
     }
     for blob in image.required_blobs() {
         if !destination.has_blob(&blob.digest).await? {
-            on_blob(blob);
-            destination.put_blob(blob, source.blob(&blob.digest).await?).await?;
+            report(PullEvent::Blob { size: blob.size });
+            destination.copy_blob(&blob.digest, Download::new(source, blob)).await?;
         }
     }
     Ok(())

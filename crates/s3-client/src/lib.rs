@@ -22,7 +22,7 @@ mod url;
 pub mod xml;
 
 pub use account::{ENV_VARIABLES, KeyPair, S3Account};
-pub use images::{ImageCopy, RegistryLogin, Repository};
+pub use images::{ImageCopy, PullEvent, RegistryLogin, Repository};
 pub use objects::{Listing, ObjectInfo};
 pub use reader::ObjectReader;
 pub use transport::S3Client;

@@ -3,12 +3,13 @@
 //! The container has a network namespace that is connected to nothing. slirp4netns carries its
 //! outbound traffic. Each service name has a virtual address, which an nftables rule in the
 //! namespace redirects to the relay. The relay also brings in the connections to published ports,
-//! and those from other containers' relays.
+//! and those from other containers' relays. The names are in `/etc/hosts` and in DNS.
 //!
 //! The task's shim runs the [`Network`], so it keeps working while the agent is down. The agent
 //! passes it the service endpoints through the files of a [`NameTable`].
 
 mod calls;
+mod dns;
 mod handoff;
 mod names;
 mod namespace;
@@ -38,11 +39,12 @@ pub(crate) const NAMESPACE_LINK: &str = "netns";
 /// The files in the bundle that are mounted in the container's `/etc`.
 pub(crate) const ETC_FILES: [&str; 3] = [names::HOSTS, names::HOSTNAME, names::RESOLV_CONF];
 
-/// The container's subnet, and the addresses that slirp4netns uses in it. Like the virtual
+/// The container's subnet, and the address that slirp4netns gives it. Like the virtual
 /// addresses, they are in the benchmarking range (RFC 2544), so they shadow no private network.
 const LINK_RANGE: &str = "198.19.255.0/24";
 const OWN_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 100);
-const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 3);
+/// The address of Docker's embedded name server, which configuration files often name.
+const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The virtual addresses of service names.
 const VIRTUAL_RANGE: &str = "198.19.0.0/17";
 const FIRST_VIRTUAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 1);
@@ -203,7 +205,8 @@ async fn run(
 ) -> io::Result<()> {
     let namespace = Namespace::create()?;
     let mut uplink = namespace.connect_uplink().await?;
-    namespace.redirect_services(spec.is_internal).await?;
+    let dns_ports = dns::start(&namespace, &spec)?;
+    namespace.redirect_services(spec.is_internal, dns_ports).await?;
     let link = spec.dir.join(NAMESPACE_LINK);
     let _ = std::fs::remove_file(&link);
     std::os::unix::fs::symlink(namespace.path(), link)?;

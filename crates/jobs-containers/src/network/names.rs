@@ -85,15 +85,17 @@ impl NameTable {
         self.services.get(index as usize).map(|(_, instances)| instances.as_slice())
     }
 
+    /// Returns each name of the container or of a service, with its address.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = (Ipv4Addr, &String)> {
+        let own_entries = self.own_names.iter().map(|name| (OWN_ADDRESS, name));
+        let addresses = (FIRST_VIRTUAL_ADDRESS.to_bits()..).map(Ipv4Addr::from_bits);
+        own_entries.chain(addresses.zip(self.services.iter().map(|(name, _)| name)))
+    }
+
     fn hosts(&self) -> String {
         let mut text = String::from("127.0.0.1 localhost\n::1 localhost ip6-localhost\n");
         text.extend(self.extra_hosts.iter().map(|(name, address)| format!("{address} {name}\n")));
-        let own_entries = self.own_names.iter().map(|name| (OWN_ADDRESS, name));
-        let addresses = (FIRST_VIRTUAL_ADDRESS.to_bits()..).map(Ipv4Addr::from_bits);
-        let service_entries = addresses.zip(self.services.iter().map(|(name, _)| name));
-        text.extend(
-            own_entries.chain(service_entries).map(|(address, name)| format!("{address} {name}\n")),
-        );
+        text.extend(self.addresses().map(|(address, name)| format!("{address} {name}\n")));
         text
     }
 }
@@ -107,12 +109,15 @@ fn write_in_place(path: PathBuf, text: &str) -> io::Result<()> {
     file.write_all(text.as_bytes())
 }
 
-/// Returns the machine's resolver settings with slirp4netns as the name server, which can also
-/// reach a resolver on the machine's loopback address.
+/// Returns the machine's resolver settings with the container's own name server.
 fn resolv_conf(host_conf: &str) -> String {
     let is_kept = |line: &&str| ["search", "domain", "options"].iter().any(|k| line.starts_with(k));
     let mut text = format!("nameserver {DNS_ADDRESS}\n");
     text.extend(host_conf.lines().filter(is_kept).flat_map(|line| [line, "\n"]));
+    // As in Docker, a service's name is tried before the search domains are.
+    if !text.contains("ndots:") {
+        text += "options ndots:0\n";
+    }
     text
 }
 
@@ -146,6 +151,6 @@ mod tests {
     #[test]
     fn search_domains_are_kept_and_name_servers_replaced() {
         let machine = "# comment\nnameserver 127.0.0.53\nsearch example.com\n";
-        assert_eq!(resolv_conf(machine), "nameserver 198.19.255.3\nsearch example.com\n");
+        assert_eq!(resolv_conf(machine), "nameserver 127.0.0.11\nsearch example.com\noptions ndots:0\n");
     }
 }

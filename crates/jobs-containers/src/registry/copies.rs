@@ -3,7 +3,7 @@
 use super::Registry;
 use std::io::ErrorKind;
 use synod_oci::{Descriptor, Digest, ImageReference};
-use synod_s3_client::{ImageCopy, RegistryLogin};
+use synod_s3_client::{ImageCopy, PullEvent, RegistryLogin};
 
 const DOCKER_HUB: &str = "registry-1.docker.io";
 const DOCKER_HUB_NAMES: [&str; 3] = ["docker.io", "index.docker.io", DOCKER_HUB];
@@ -65,13 +65,13 @@ impl Registry {
     }
 
     /// Copies an image from its registry for nodes of these architectures, and returns the
-    /// copy's digest. `on_blob` gets the size of each blob that is transferred.
+    /// copy's digest.
     pub async fn pull(
         &self,
         text: &str,
         architectures: &[String],
         login: Option<RegistryLogin>,
-        on_blob: &dyn Fn(u64),
+        report: &dyn Fn(PullEvent<'_>),
     ) -> Result<Digest, String> {
         let reference: ImageReference = text.parse()?;
         let (host, repository) = origin(&reference);
@@ -85,8 +85,7 @@ impl Registry {
             architectures,
             login,
         };
-        let on_blob = |blob: &Descriptor| on_blob(blob.size);
-        copy.run(self.s3.account(), &on_blob).await
+        copy.run(self.s3.account(), report).await
     }
 
     /// Returns the name under which to push an image, so that [`Registry::find_copy`] finds it.

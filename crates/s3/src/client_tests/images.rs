@@ -4,13 +4,16 @@ use crate::test_nodes::TestCluster;
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use synod_oci::{Descriptor, Digest, MEDIA_TYPES};
-use synod_s3_client::{ImageCopy, RegistryLogin, S3Account};
+use synod_oci::{Digest, MEDIA_TYPES};
+use synod_s3_client::{ImageCopy, PullEvent, RegistryLogin, S3Account};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 /// A status, header lines and a body.
 type Reply = (u16, String, String);
+
+/// A header line that makes the connection close in the middle of the body.
+const BREAKS: &str = "x-breaks: 1\r\n";
 
 /// Serves requests until the test ends. `reply` gets the path and the whole head of a request.
 async fn serve(reply: impl Fn(&str, &str) -> Reply + Send + 'static) -> String {
@@ -23,7 +26,7 @@ async fn serve(reply: impl Fn(&str, &str) -> Reply + Send + 'static) -> String {
                 head.push(char::from(stream.read_u8().await.unwrap()));
             }
             let (status, headers, body) = reply(head.split(' ').nth(1).unwrap(), &head);
-            let length = body.len();
+            let length = body.len() + if headers.contains(BREAKS) { 1_000 } else { 0 };
             let response = format!(
                 "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {length}\r\n\
                  {headers}\r\n{body}"
@@ -125,7 +128,7 @@ async fn copy(
         login: Some(RegistryLogin { username: "ann".into(), password: "x".into() }),
     };
     let transfers = Cell::new(0);
-    let count = |_: &Descriptor| transfers.set(transfers.get() + 1);
+    let count = |event: PullEvent<'_>| transfers.set(transfers.get() + usize::from(matches!(event, PullEvent::Blob { .. })));
     let result = copy.run(&account, &count).await;
     (result, transfers.get())
 }
@@ -155,4 +158,47 @@ async fn an_image_is_copied_once_with_a_token_and_redirects() {
     assert_eq!(digest_of(index.as_bytes()), digest);
     assert!(index.contains("amd64") && !index.contains("s390x"), "{index}");
     assert_eq!(copy(&nodes, &host, "1", "x86_64").await, (Ok(digest), 0));
+}
+
+/// Starts a registry that fails two of three requests, and sends a quarter of a layer at a time.
+/// Without `has_ranges`, each response starts over, and gets further than the one before.
+async fn flaky_registry(layer: String, has_ranges: bool) -> String {
+    let requests = std::sync::atomic::AtomicUsize::new(0);
+    serve(move |path, head| {
+        let number = requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        if number % 3 < 2 {
+            return ([503, 429][number % 3], String::new(), String::new());
+        }
+        if path.contains("/manifests/") {
+            return (200, format!("content-type: {}\r\n", MEDIA_TYPES[1]), manifest(&layer));
+        }
+        if path.ends_with(digest_of(b"{}").hex()) {
+            return (200, String::new(), "{}".into());
+        }
+        let range = head.split_once("range: bytes=").and_then(|(_, rest)| rest.split_once('-'));
+        let start: usize = range.map_or(0, |(start, _)| start.parse().unwrap());
+        let (size, end) = (layer.len(), layer.len().min(start + layer.len() / 4));
+        let breaks = if end < size { BREAKS } else { "" };
+        if has_ranges && start > 0 {
+            let headers = format!("content-range: bytes {start}-{}/{size}\r\n{breaks}", size - 1);
+            (206, headers, layer[start..end].into())
+        } else {
+            (200, breaks.into(), layer[..end].into())
+        }
+    })
+    .await
+}
+
+/// The cluster's registry verifies the digest, so a byte that is lost or repeated fails the copy.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pull_survives_errors_and_broken_connections() {
+    let nodes = TestCluster::start().await;
+    // The first layer takes two chunks to upload.
+    for (has_ranges, lines) in [(true, 33_000), (false, 100)] {
+        let filler = "-".repeat(1_024);
+        let layer: String = (0..lines).map(|number| format!("{number}{filler}")).collect();
+        let digest = digest_of(manifest(&layer).as_bytes());
+        let host = flaky_registry(layer, has_ranges).await;
+        assert_eq!(copy(&nodes, &host, "1", "x86_64").await.0, Ok(digest));
+    }
 }

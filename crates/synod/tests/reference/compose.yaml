@@ -46,6 +46,8 @@ services:
       SYNOD_BACKUP_RESTORE: rm -rf /uploads/* && tar -x -C /uploads
     volumes: ["uploads:/uploads"]
     mem_limit: 512m
+    cpus: 1.5
+    pids_limit: 200
     healthcheck:
       <<: *check
       test: [CMD, wget, -qO-, "http://127.0.0.1:8000/up"]

@@ -1,5 +1,6 @@
 //! Finds an application's images in the cluster's registry, builds its own, and pulls the rest.
 
+use synod_jobs_containers::PullEvent;
 use super::{ComposeArgs, build, logins};
 use crate::CliResult;
 use crate::client::ConnectArgs;
@@ -62,7 +63,7 @@ pub(super) async fn pin(
                 Some(host) if dry_run => note(&format!("{name} would be pulled from {host}")),
                 Some(host) => {
                     note(&format!("pulling {name} from {host}"));
-                    let progress = |size| note(&format!("{name}: copying {}", format_bytes(size)));
+                    let progress = |event: PullEvent<'_>| note(&describe_pull(&name, event));
                     let login = logins::find(&host).unwrap_or_else(|reason| {
                         note(&format!("pulling without a login: {reason}"));
                         None
@@ -221,4 +222,13 @@ fn push_commands(name: &str, source: ImageSource, target: &str) -> Vec<String> {
     };
     let push = [format!("docker tag {name} {target}"), format!("docker push {target}")];
     obtain.into_iter().chain(push).collect()
+}
+
+fn describe_pull(image: &str, event: PullEvent<'_>) -> String {
+    printable(&match event {
+        PullEvent::Blob { size } => format!("{image}: copying {}", format_bytes(size)),
+        PullEvent::Retry { reason, delay } => {
+            format!("{image}: retrying in {:.1} s: {reason}", delay.as_secs_f64())
+        }
+    })
 }

@@ -28,12 +28,26 @@ def upload(site: Site) -> Iterator[object]:
     yield site.exec("web", "stat -c '%n %U:%G %a %s' /uploads/*")
 
 
-def memory_limit(site: Site) -> Iterator[object]:
+def limits(site: Site) -> Iterator[object]:
     # Runtimes read these files to size themselves: the first on cgroup v2, the second on v1.
-    script = "cd /sys/fs/cgroup; cat memory.max memory/memory.limit_in_bytes 2>/dev/null || true"
-    limit = site.exec("web", script)
-    assert limit == f"{512 << 20}\n", f"the container sees the limit {limit!r}"
-    yield limit
+    for files, wanted in [
+        ("memory.max memory/memory.limit_in_bytes", 512 << 20),
+        ("cpu.max cpu/cpu.cfs_quota_us", 150_000),
+        ("pids.max pids/pids.max", 200),
+    ]:
+        limit = site.exec("web", f"cd /sys/fs/cgroup; cat {files} 2>/dev/null || true")
+        assert limit.split()[:1] == [str(wanted)], f"{files}: the container sees {limit!r}"
+        yield limit
+    yield from names(site)
 
 
-judge({one.__name__: one for one in (order, upload, memory_limit)}[sys.argv[3]])
+def names(site: Site) -> Iterator[object]:
+    yield site.exec("web", "grep ^nameserver /etc/resolv.conf")
+    # nginx's resolver does not read /etc/hosts.
+    assert site.request("/resolved/up") == site.request("/up")
+    yield site.request("/resolved/up")
+    for query in ("-type=a db", "-type=aaaa db", "-type=a DB", "-type=a absent"):
+        yield query, site.exec("web", f"nslookup {query} 127.0.0.11 | grep -c ^Name: || true")
+
+
+judge({one.__name__: one for one in (order, upload, limits)}[sys.argv[3]])

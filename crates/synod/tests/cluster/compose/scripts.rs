@@ -57,8 +57,8 @@ fn reference_application_keeps_an_upload_as_under_docker() {
 }
 
 #[test]
-fn reference_application_sees_its_memory_limit_as_under_docker() {
-    compare_with_docker("memory_limit");
+fn reference_application_sees_its_limits_and_names_as_under_docker() {
+    compare_with_docker("limits");
 }
 
 fn drill(name: &str) {
